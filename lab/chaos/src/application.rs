@@ -1,4 +1,4 @@
-//! Deploys a scenario's images and manifests with the `trellis` program, and removes them afterwards.
+//! Deploys a scenario's images and manifests with `trellis` or `kubectl`, and removes them afterwards.
 
 use std::{
     collections::BTreeSet,
@@ -6,19 +6,27 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    time::Duration,
 };
 
-use serde_json::Value;
+use serde_json::json;
+use trellis_model::{
+    Resource, Typed,
+    k8s_openapi::api::{
+        apps::v1::StatefulSet,
+        core::v1::{PersistentVolume, PersistentVolumeClaim},
+    },
+};
 
 use super::{
-    objects::{self, items, text},
+    objects::{Metadata, items, text},
     scenario::Scenario,
 };
-use crate::{Error, Result, backend::ChaosBackend, wait, workload::web};
+use crate::{Error, Result, backend::ChaosBackend, cluster::Client, wait, workload::web};
 
 const CLAIMS: &str = "persistentvolumeclaims";
-const STATEFUL_SETS: &str = "statefulsets";
-const RETAIN_CLAIMS: &str = r#"{"spec": {"persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Retain"}}}"#;
+/// What `kubectl` gets beyond the time that it may wait for a deletion.
+const KUBECTL_MARGIN: Duration = Duration::from_secs(60);
 
 pub(crate) struct Application<'a> {
     lab: &'a dyn ChaosBackend,
@@ -38,16 +46,18 @@ impl<'a> Application<'a> {
     pub fn deploy(&mut self) -> Result<()> {
         let uses_demo = |path: &PathBuf| fs::read_to_string(path).is_ok_and(|text| text.contains(web::IMAGE));
         let has_own_pods = self.scenario.cluster_checks || !self.scenario.data.is_empty();
-        if has_own_pods || self.scenario.manifests.iter().any(uses_demo) {
+        if self.lab.kubectl().is_none() && (has_own_pods || self.scenario.manifests.iter().any(uses_demo)) {
             self.archives.push(web::write_archive(&self.lab.lab_layout().root)?);
         }
         self.import(&["--all-nodes"])?;
         if !self.scenario.manifests.is_empty() {
-            let existing = [self.list(CLAIMS)?, self.list(STATEFUL_SETS)?].concat();
-            self.older = existing.iter().map(|object| objects::uid(object).to_owned()).collect();
+            let api = Client::open(self.lab)?;
+            for kind in [Resource::PersistentVolumeClaim, Resource::StatefulSet] {
+                self.older.extend(api.list_any(kind, "", "")?.iter().map(|object| object.uid().to_owned()));
+            }
         }
         for manifest in &self.scenario.manifests {
-            let printed = self.trellis(&["apply", "-f"], manifest)?;
+            let printed = self.cli(&["apply", "-f"], manifest)?;
             if printed.lines().all(|line| line.ends_with(" created")) {
                 self.created.push(manifest);
             }
@@ -64,67 +74,71 @@ impl<'a> Application<'a> {
     /// A manifest that also describes older objects is left alone.
     pub fn remove(&self) -> Result<()> {
         let Some((first, others)) = self.created.split_first() else { return Ok(()) };
-        let mut sets = self.list(STATEFUL_SETS)?;
+        let api = Client::open(self.lab)?;
+        let mut sets = api.list::<StatefulSet>("", "")?;
         sets.retain(|set| !self.is_older(set));
-        let mut claims = self.list(CLAIMS)?;
-        sets.iter().try_for_each(|set| self.disown_older_claims(set, &claims))?;
+        let mut claims = api.list::<PersistentVolumeClaim>("", "")?;
+        sets.iter().try_for_each(|set| self.disown_older_claims(&api, set, &claims))?;
 
         // One command for all files, because a claim in one cannot go before the Pod that another describes.
         let timeout = self.timeout();
         let mut args =
             ["delete", "--ignore-not-found", "--cascade=foreground", &timeout, "-f"].map(OsStr::new).to_vec();
         others.iter().rev().for_each(|manifest| args.extend([manifest.as_os_str(), OsStr::new("-f")]));
-        let deleted = self.trellis(&args, first);
+        let deleted = self.cli(&args, first);
 
-        let remaining = self.list(STATEFUL_SETS)?;
-        let stays = |set: &Value| set["metadata"]["deletionTimestamp"].is_null();
-        sets.retain(|set| !remaining.iter().any(|other| objects::uid(other) == objects::uid(set) && stays(other)));
-        let left = self.list(CLAIMS)?;
-        for claim in left.iter().filter(|claim| !self.is_older(claim) && sets.iter().any(|set| is_claim_of(set, claim)))
+        let remaining = api.list::<StatefulSet>("", "")?;
+        let stays = |set: &StatefulSet| set.metadata.deletion_timestamp.is_none();
+        sets.retain(|set| !remaining.iter().any(|other| other.uid() == set.uid() && stays(other)));
+        let left = api.list::<PersistentVolumeClaim>("", "")?;
+        for claim in
+            left.iter().filter(|claim| !self.is_older(*claim) && sets.iter().any(|set| is_claim_of(set, claim)))
         {
-            let args = ["delete", CLAIMS, "--ignore-not-found", &timeout, "-n", objects::namespace(claim)];
-            self.trellis(&args, objects::name(claim))?;
+            let args = ["delete", CLAIMS, "--ignore-not-found", &timeout, "-n", claim.namespace()];
+            self.cli(&args, claim.name())?;
         }
         deleted?;
         claims.extend(left);
-        self.wait_for_volumes(&claims)
+        self.wait_for_volumes(&api, &claims)
     }
 
-    fn is_older(&self, object: &Value) -> bool {
-        self.older.contains(objects::uid(object))
+    fn is_older(&self, object: &impl Typed) -> bool {
+        self.older.contains(object.uid())
     }
 
     /// A StatefulSet with `whenDeleted: Delete` also owns the claims that it found, and would take them along.
-    fn disown_older_claims(&self, set: &Value, claims: &[Value]) -> Result<()> {
-        let is_at_risk = |claim: &Value| self.is_older(claim) && is_claim_of(set, claim);
-        let deletes_claims = set["spec"]["persistentVolumeClaimRetentionPolicy"]["whenDeleted"] == "Delete";
+    fn disown_older_claims(&self, api: &Client, set: &StatefulSet, claims: &[PersistentVolumeClaim]) -> Result<()> {
+        let is_at_risk = |claim: &PersistentVolumeClaim| self.is_older(claim) && is_claim_of(set, claim);
+        let policy = set.spec.as_ref().and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref());
+        let deletes_claims = policy.is_some_and(|policy| text(&policy.when_deleted) == "Delete");
         if !deletes_claims || !claims.iter().any(is_at_risk) {
             return Ok(());
         }
-        let args = ["patch", STATEFUL_SETS, "--type=merge", "-p", RETAIN_CLAIMS, "-n", objects::namespace(set)];
-        self.trellis(&args, objects::name(set))?;
+        let retain = json!({"spec": {"persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Retain"}}});
+        api.patch::<StatefulSet>(set.namespace(), set.name(), &retain)?;
         let is_owned =
-            |claim: &Value| items(&claim["metadata"]["ownerReferences"]).any(|o| o["uid"] == objects::uid(set));
-        self.wait_until_none(CLAIMS, "older claims to be released", |claim| is_at_risk(claim) && is_owned(claim))
+            |claim: &PersistentVolumeClaim| items(&claim.metadata.owner_references).any(|o| o.uid == set.uid());
+        self.wait_until_none(api, "older claims to be released", |claim| is_at_risk(claim) && is_owned(claim))
     }
 
     /// Waits until the nodes have deleted the data of those claims that are gone.
-    fn wait_for_volumes(&self, claims: &[Value]) -> Result<()> {
-        let mut gone: BTreeSet<&str> = claims.iter().map(objects::uid).collect();
-        for claim in self.list(CLAIMS)? {
-            gone.remove(objects::uid(&claim));
+    fn wait_for_volumes(&self, api: &Client, claims: &[PersistentVolumeClaim]) -> Result<()> {
+        let mut gone: BTreeSet<&str> = claims.iter().map(Metadata::uid).collect();
+        for claim in api.list::<PersistentVolumeClaim>("", "")? {
+            gone.remove(claim.uid());
         }
-        self.wait_until_none("persistentvolumes", "the claims' volumes to be deleted", |volume| {
-            let is_provisioned = volume["metadata"]["annotations"]["pv.kubernetes.io/provisioned-by"].is_string();
-            let is_deleted = is_provisioned && volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete";
-            is_deleted && gone.contains(text(&volume["spec"]["claimRef"]["uid"]))
+        self.wait_until_none(api, "the claims' volumes to be deleted", |volume: &PersistentVolume| {
+            let Some(spec) = &volume.spec else { return false };
+            let is_provisioned = volume.annotation("pv.kubernetes.io/provisioned-by").is_some();
+            let is_deleted = is_provisioned && text(&spec.persistent_volume_reclaim_policy) == "Delete";
+            is_deleted && spec.claim_ref.as_ref().is_some_and(|claim| gone.contains(text(&claim.uid)))
         })
     }
 
-    fn wait_until_none(&self, resource: &str, what: &str, is_pending: impl Fn(&Value) -> bool) -> Result<()> {
+    fn wait_until_none<T: Typed>(&self, api: &Client, what: &str, is_pending: impl Fn(&T) -> bool) -> Result<()> {
         wait::until(what, self.scenario.converge_within, || {
-            let all = self.list(resource).map_err(|error| error.to_string())?;
-            all.iter().find(|object| is_pending(object)).map_or(Ok(()), |object| Err(objects::name(object).to_owned()))
+            let all = api.list::<T>("", "").map_err(|error| error.to_string())?;
+            all.iter().find(|object| is_pending(object)).map_or(Ok(()), |object| Err(object.name().to_owned()))
         })
     }
 
@@ -132,23 +146,20 @@ impl<'a> Application<'a> {
         format!("--timeout={}s", self.scenario.converge_within.as_secs().max(1))
     }
 
-    /// All objects of all namespaces, however many pages they fill.
-    fn list(&self, resource: &str) -> Result<Vec<Value>> {
-        let printed = self.trellis(&["get", "--all-namespaces", "-o", "json"], resource)?;
-        let invalid = |why: String| Error::Format { what: format!("the list of {resource}"), why };
-        let mut list: Value = serde_json::from_str(&printed).map_err(|error| invalid(error.to_string()))?;
-        match list.get_mut("items").map(Value::take) {
-            Some(Value::Array(objects)) => Ok(objects),
-            _ => Err(invalid("it has no items".to_owned())),
-        }
-    }
-
+    /// The nodes of a context pull their images.
     fn import(&self, nodes: &[&str]) -> Result<()> {
+        if self.lab.kubectl().is_some() {
+            return Ok(());
+        }
         let args = [&["image", "import"], nodes].concat();
-        self.archives.iter().try_for_each(|archive| self.trellis(&args, archive).map(drop))
+        self.archives.iter().try_for_each(|archive| self.cli(&args, archive).map(drop))
     }
 
-    fn trellis(&self, args: &[impl AsRef<OsStr>], last: impl AsRef<OsStr>) -> Result<String> {
+    fn cli(&self, args: &[impl AsRef<OsStr>], last: impl AsRef<OsStr>) -> Result<String> {
+        if let Some(kubectl) = self.lab.kubectl() {
+            let args: Vec<&OsStr> = args.iter().map(AsRef::as_ref).chain([last.as_ref()]).collect();
+            return kubectl.run_within(&args, &[], self.scenario.converge_within + KUBECTL_MARGIN);
+        }
         let mut command = Command::new(self.lab.cli());
         command.args(args).arg(last).env("TRELLIS_CONFIG", self.lab.lab_layout().contexts());
         let words: Vec<_> = command.get_args().map(OsStr::to_string_lossy).collect();
@@ -164,25 +175,26 @@ impl<'a> Application<'a> {
 }
 
 /// Whether the claim is called `TEMPLATE-SET-ORDINAL` after one of the StatefulSet's templates.
-fn is_claim_of(set: &Value, claim: &Value) -> bool {
-    let Some((prefix, ordinal)) = objects::name(claim).rsplit_once('-') else { return false };
-    let names_it = |template: &Value| prefix == format!("{}-{}", objects::name(template), objects::name(set));
-    objects::namespace(set) == objects::namespace(claim)
+fn is_claim_of(set: &StatefulSet, claim: &PersistentVolumeClaim) -> bool {
+    let Some((prefix, ordinal)) = claim.name().rsplit_once('-') else { return false };
+    let names_it = |template: &PersistentVolumeClaim| prefix == format!("{}-{}", template.name(), set.name());
+    set.namespace() == claim.namespace()
         && ordinal.parse::<u32>().is_ok()
-        && items(&set["spec"]["volumeClaimTemplates"]).any(names_it)
+        && set.spec.iter().flat_map(|spec| items(&spec.volume_claim_templates)).any(names_it)
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
+    use crate::objects::fixtures::typed;
 
     #[test]
     fn a_stateful_set_makes_only_the_claims_named_after_its_templates() {
         let set = json!({"metadata": {"name": "db", "namespace": "shop"},
             "spec": {"volumeClaimTemplates": [{"metadata": {"name": "data"}}]}});
-        let made = |namespace, name| is_claim_of(&set, &json!({"metadata": {"name": name, "namespace": namespace}}));
+        let made = |namespace, name| {
+            is_claim_of(&typed(&set), &typed(&json!({"metadata": {"name": name, "namespace": namespace}})))
+        };
         assert!(made("shop", "data-db-0") && made("shop", "data-db-12"));
         assert!(!made("default", "data-db-0"));
         assert!(!["data-db-x", "data-db-2-0", "logs-db-0", "data-db"].into_iter().any(|name| made("shop", name)));

@@ -9,15 +9,27 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use serde_json::{Value, json};
+use trellis_model::{
+    Typed,
+    k8s_openapi::api::{
+        apps::v1::{Deployment, StatefulSet},
+        core::v1::Service,
+        networking::v1::NetworkPolicy,
+    },
+};
 use trellis_proto::patience::{factor, stretched};
 
 use super::{
     checks::{activity::Activity, identity, policy},
     client::REPORT_PORT,
     clock::Seconds,
-    objects::text,
+    objects,
 };
-use crate::{Result, cluster::Api, workload::web};
+use crate::{
+    Result,
+    cluster::{Client, decode},
+    workload::web,
+};
 
 /// Holds everything that the cluster checks create. It is deleted before and after a test.
 pub(crate) const NAMESPACE: &str = "trellis-chaos";
@@ -106,31 +118,33 @@ impl Reports {
 }
 
 /// Creates the Pods. The namespace must exist.
-pub(crate) fn deploy(api: &Api) -> Result<()> {
-    let apply = |mut object: Value| {
-        object["metadata"]["namespace"] = json!(NAMESPACE);
-        api.apply(&object)
-    };
-    apply(json!({
+pub(crate) fn deploy(api: &Client) -> Result<()> {
+    let policy = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "protected"},
         "spec": {"podSelector": {"matchLabels": {"app": "protected"}}, "policyTypes": ["Ingress"],
             "ingress": [{"from": [{"podSelector": {"matchLabels": {"app": ALLOWED}}}]}]},
-    }))?;
-    apply(web::service("protected"))?;
-    let mut server = web::deployment("protected", 2);
+    });
+    apply(api, decode::<NetworkPolicy>(&policy)?)?;
+    apply(api, decode::<Service>(&web::service("protected"))?)?;
+    let mut server: Deployment = decode(&web::deployment("protected", 2))?;
     // Without a probe a new Pod receives connections from its first moment.
-    if let Some(container) = server["spec"]["template"]["spec"]["containers"][0].as_object_mut() {
-        container.remove("readinessProbe");
+    if let Some(pod) = server.spec.as_mut().and_then(|spec| spec.template.spec.as_mut()) {
+        pod.containers.iter_mut().for_each(|container| container.readiness_probe = None);
     }
-    apply(server)?;
-    let service = api.get("Service", NAMESPACE, "protected")?.unwrap_or_default();
-    let address = text(&service["spec"]["clusterIP"]);
-    apply(stateful_set(FORBIDDEN, address, &json!({})))?;
+    apply(api, server)?;
+    let service = api.get::<Service>(NAMESPACE, "protected")?.unwrap_or_default();
+    let address = objects::cluster_ip(&service);
+    apply(api, stateful_set(FORBIDDEN, address, &json!({}))?)?;
     let fence = json!({"trellis.dev/fence-after": format!("{}s", stretched(FENCE_AFTER).as_secs())});
-    apply(stateful_set(ALLOWED, address, &fence))
+    apply(api, stateful_set(ALLOWED, address, &fence)?)
 }
 
-fn stateful_set(name: &str, server: &str, annotations: &Value) -> Value {
+fn apply(api: &Client, mut object: impl Typed) -> Result<()> {
+    object.meta_mut().namespace = Some(NAMESPACE.to_owned());
+    api.apply(object)
+}
+
+fn stateful_set(name: &str, server: &str, annotations: &Value) -> Result<StatefulSet> {
     let field = |name: &str, path: &str| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}});
     let value = |name: &str, value: String| json!({"name": name, "value": value});
     let env = [
@@ -142,7 +156,7 @@ fn stateful_set(name: &str, server: &str, annotations: &Value) -> Value {
         value("PERIOD", stretched(HEARTBEAT_PERIOD).as_secs_f64().to_string()),
         value("TIMEOUT", factor().to_string()),
     ];
-    json!({
+    decode(&json!({
         "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": name},
         "spec": {
             "replicas": REPLICAS, "serviceName": name, "podManagementPolicy": "Parallel",
@@ -155,5 +169,5 @@ fn stateful_set(name: &str, server: &str, annotations: &Value) -> Value {
                 }]},
             },
         },
-    })
+    }))
 }

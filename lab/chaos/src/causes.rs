@@ -330,7 +330,7 @@ mod tests {
         impact,
         objects::{
             Objects,
-            fixtures::{deployment, node, pod, service},
+            fixtures::{any, deployment, node, pod, service},
         },
     };
 
@@ -341,7 +341,7 @@ mod tests {
         let dependencies = Graph(history.objects.clone()).of_host("web.default");
         let impaired = vec!["n1".to_owned()];
         let mut impacts = impact::assess(&history.objects, &impaired);
-        later.into_iter().for_each(|(at, pod)| history.update(pod, at));
+        later.into_iter().for_each(|(at, pod)| history.update(any(&pod), at));
         impacts.iter_mut().for_each(|impact| impact.follow_up(&history, &impaired, 1.0, 20.0));
         let label = "kill n1".to_owned();
         (FaultRecord { kind: "kill", label, start: 1.0, impaired, impacts, ..FaultRecord::default() }, dependencies)

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use trellis_model::k8s_openapi::api::core::v1::{ConfigMap, Pod, Service};
 
 use super::{
     canary, data,
-    objects::{self, Objects, Workload, items, text},
+    objects::{self, Metadata, Objects, Workload, items, text},
 };
 
 const SYSTEM_NAMESPACE: &str = "kube-system";
@@ -30,9 +30,9 @@ impl Dependencies {
     }
 }
 
-/// Whether the test itself created the object.
-pub(crate) fn belongs_to_test(object: &Value) -> bool {
-    objects::namespace(object) == canary::NAMESPACE || data::is_client(object)
+/// Whether the test itself created the Pod.
+pub(crate) fn belongs_to_test(pod: &Pod) -> bool {
+    pod.namespace() == canary::NAMESPACE || data::is_client(&pod.metadata)
 }
 
 /// The cluster's objects before the first fault, with its ConfigMaps.
@@ -51,7 +51,7 @@ impl Graph {
         let mut direct = self.behind_services(&words);
         for pod in self.pods() {
             let workload = Workload::of(pod);
-            if words.name(objects::name(pod), &workload.namespace) || words.name(&workload.name, &workload.namespace) {
+            if words.name(pod.name(), &workload.namespace) || words.name(&workload.name, &workload.namespace) {
                 direct.insert(workload);
             }
         }
@@ -60,11 +60,11 @@ impl Graph {
 
     /// Every workload that is neither the cluster's nor the test's.
     pub fn user_workloads(&self) -> BTreeSet<Workload> {
-        self.pods().filter(|pod| objects::namespace(pod) != SYSTEM_NAMESPACE).map(Workload::of).collect()
+        self.pods().filter(|pod| pod.namespace() != SYSTEM_NAMESPACE).map(Workload::of).collect()
     }
 
-    fn pods(&self) -> impl Iterator<Item = &Value> {
-        self.0.of("Pod").filter(|pod| !belongs_to_test(pod))
+    fn pods(&self) -> impl Iterator<Item = &Pod> {
+        self.0.pods().filter(|pod| !belongs_to_test(pod))
     }
 
     fn closure(&self, direct: BTreeSet<Workload>) -> Dependencies {
@@ -94,52 +94,47 @@ impl Graph {
         all.filter(|other| workloads.iter().any(|workload| workload.namespace == other.namespace)).collect()
     }
 
-    pub fn pods_of(&self, service: &Value) -> Vec<&Value> {
-        let namespace = objects::namespace(service);
+    pub fn pods_of(&self, service: &Service) -> Vec<&Pod> {
         // A Service without a selector, such as Patroni's, has only its endpoints.
-        let slices = self.0.of("EndpointSlice").filter(|slice| {
-            objects::namespace(slice) == namespace
-                && slice["metadata"]["labels"]["kubernetes.io/service-name"] == objects::name(service)
-        });
-        let endpoints = slices.flat_map(|slice| items(&slice["endpoints"]));
-        let addresses: Vec<&Value> = endpoints.flat_map(|endpoint| items(&endpoint["addresses"])).collect();
-        let serves = |pod: &&Value| {
-            objects::namespace(pod) == namespace
-                && (objects::has_labels(pod, &service["spec"]["selector"])
-                    || addresses.contains(&&pod["status"]["podIP"]))
+        let endpoints = self.0.slices_of(service).flat_map(|slice| &slice.endpoints);
+        let addresses: Vec<&str> = endpoints.flat_map(|endpoint| &endpoint.addresses).map(String::as_str).collect();
+        let serves = |pod: &&Pod| {
+            objects::selects(service, pod)
+                || (pod.namespace() == service.namespace() && addresses.contains(&objects::pod_ip(pod)))
         };
         self.pods().filter(serves).collect()
     }
 
     fn behind_services(&self, words: &Words) -> BTreeSet<Workload> {
         let mut found = BTreeSet::new();
-        for service in self.0.of("Service").filter(|service| words.name_service(service)) {
+        for service in self.0.of::<Service>().filter(|service| words.name_service(service)) {
             found.extend(self.pods_of(service).into_iter().map(Workload::of));
         }
-        let by_address = self.pods().filter(|pod| words.all.contains(text(&pod["status"]["podIP"])));
-        found.extend(by_address.filter(|pod| pod["spec"]["hostNetwork"] != true).map(Workload::of));
+        let by_address = self.pods().filter(|pod| words.all.contains(objects::pod_ip(pod)));
+        found.extend(by_address.filter(|pod| !objects::uses_host_network(pod)).map(Workload::of));
         found
     }
 
     /// The texts of a Pod in which it may name another Service.
-    fn configuration<'a>(&'a self, pod: &'a Value) -> Vec<&'a str> {
-        let spec = &pod["spec"];
-        let (mut texts, mut maps) = (Vec::new(), Vec::new());
-        for container in items(&spec["containers"]).chain(items(&spec["initContainers"])) {
-            texts.extend(items(&container["command"]).chain(items(&container["args"])).map(text));
-            for variable in items(&container["env"]) {
-                texts.push(text(&variable["value"]));
-                maps.push(&variable["valueFrom"]["configMapKeyRef"]["name"]);
+    fn configuration<'a>(&'a self, pod: &'a Pod) -> Vec<&'a str> {
+        let (mut texts, mut maps) = (Vec::new(), Vec::<&String>::new());
+        for container in objects::containers(objects::pod_spec(pod)) {
+            texts.extend(items(&container.command).chain(items(&container.args)).map(String::as_str));
+            for variable in items(&container.env) {
+                texts.push(text(&variable.value));
+                maps.extend(
+                    variable.value_from.iter().flat_map(|source| &source.config_map_key_ref).map(|map| &map.name),
+                );
             }
-            maps.extend(items(&container["envFrom"]).map(|source| &source["configMapRef"]["name"]));
+            maps.extend(items(&container.env_from).flat_map(|source| &source.config_map_ref).map(|map| &map.name));
         }
-        for volume in items(&spec["volumes"]) {
-            maps.push(&volume["configMap"]["name"]);
-            maps.extend(items(&volume["projected"]["sources"]).map(|source| &source["configMap"]["name"]));
+        for volume in objects::volumes(pod) {
+            maps.extend(volume.config_map.as_ref().map(|map| &map.name));
+            let projections = volume.projected.iter().flat_map(|projected| items(&projected.sources));
+            maps.extend(projections.flat_map(|source| &source.config_map).map(|map| &map.name));
         }
-        for name in maps.into_iter().filter_map(Value::as_str) {
-            let data = self.0.get("ConfigMap", objects::namespace(pod), name).and_then(|map| map["data"].as_object());
-            texts.extend(data.into_iter().flat_map(|data| data.values().map(text)));
+        for map in maps.into_iter().filter_map(|name| self.0.get::<ConfigMap>(pod.namespace(), name)) {
+            texts.extend(map.data.iter().flat_map(|data| data.values()).map(String::as_str));
         }
         texts
     }
@@ -164,8 +159,8 @@ impl Words {
         self.all.contains(name) && (namespace == self.home || (namespace != name && self.all.contains(namespace)))
     }
 
-    fn name_service(&self, service: &Value) -> bool {
-        let (name, namespace) = (objects::name(service), objects::namespace(service));
+    fn name_service(&self, service: &Service) -> bool {
+        let (name, namespace) = (service.name(), service.namespace());
         let is_host = |word: &String| {
             let host = word.trim_end_matches(".cluster.local").trim_end_matches(".svc");
             match host.split('.').collect::<Vec<_>>()[..] {
@@ -176,14 +171,14 @@ impl Words {
                 _ => false,
             }
         };
-        let address = text(&service["spec"]["clusterIP"]);
+        let address = objects::cluster_ip(service);
         self.name(name, namespace) || (address != "None" && self.all.contains(address)) || self.all.iter().any(is_host)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 

@@ -3,16 +3,14 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use serde_json::Value;
-use trellis_model::{Typed, k8s_openapi::api::core::v1::Pod};
+use trellis_model::{AnyObject, k8s_openapi::api::core::v1::Pod};
 
 use super::{
     checks::addresses::Addresses,
     clock::Seconds,
     dependencies,
-    objects::{self, Objects, PodState, Workload, items, text},
+    objects::{self, Metadata, Objects, PodState, Workload, items, text},
 };
-use crate::cluster::api::condition;
 
 const EXIT_CODE_OF_SIGKILL: i32 = 137;
 
@@ -58,14 +56,15 @@ pub(crate) struct Leadership {
 }
 
 impl PodRecord {
-    fn follow_containers(&mut self, pod: Pod, now: Seconds) {
-        self.grace_period = pod.spec.and_then(|spec| spec.termination_grace_period_seconds).map(|grace| grace as f64);
-        let statuses = pod.status.and_then(|status| status.container_statuses).unwrap_or_default();
-        let restarts: usize = statuses.iter().map(|status| usize::from(status.restart_count as u16)).sum();
+    fn follow_containers(&mut self, pod: &Pod, now: Seconds) {
+        self.grace_period = objects::pod_spec(pod).termination_grace_period_seconds.map(|grace| grace as f64);
+        let mut statuses = items(&objects::pod_status(pod).container_statuses);
+        let restarts: usize = statuses.clone().map(|status| usize::from(status.restart_count as u16)).sum();
         self.restarts.resize(restarts.max(self.restarts.len()), now);
-        self.killed_container = statuses
-            .into_iter()
-            .find_map(|status| (status.state?.terminated?.exit_code == EXIT_CODE_OF_SIGKILL).then_some(status.name));
+        self.killed_container = statuses.find_map(|status| {
+            let terminated = status.state.as_ref()?.terminated.as_ref()?;
+            (terminated.exit_code == EXIT_CODE_OF_SIGKILL).then(|| status.name.clone())
+        });
     }
 
     pub fn state_at(&self, at: Seconds) -> PodState {
@@ -74,14 +73,14 @@ impl PodRecord {
 }
 
 impl History {
-    pub fn update(&mut self, object: Value, now: Seconds) {
+    pub fn update(&mut self, object: AnyObject, now: Seconds) {
         self.record(&object, false, now);
-        self.objects.0.insert(objects::uid(&object).to_owned(), object);
+        self.objects.0.insert(object.uid().to_owned(), object);
     }
 
-    pub fn remove(&mut self, object: &Value, now: Seconds) {
+    pub fn remove(&mut self, object: &AnyObject, now: Seconds) {
         self.record(object, true, now);
-        self.objects.0.remove(objects::uid(object));
+        self.objects.0.remove(object.uid());
     }
 
     /// Takes over a complete list.
@@ -111,14 +110,14 @@ impl History {
         changes.iter().find(|(at, ready)| *at > from && *ready).map(|(at, _)| *at)
     }
 
-    fn record(&mut self, object: &Value, deleted: bool, now: Seconds) {
+    fn record(&mut self, object: &AnyObject, deleted: bool, now: Seconds) {
         self.addresses.observe(object, deleted, now);
-        let name = objects::name(object).to_owned();
-        if object["kind"] == "Node" {
-            let ready = !deleted && condition(object, "Ready") == Some("True");
+        let name = object.name().to_owned();
+        if let AnyObject::Node(node) = object {
+            let ready = !deleted && objects::has_condition(node, "Ready");
             push_change(self.nodes.entry(name).or_default(), now, ready);
-        } else if object["kind"] == "Pod" {
-            let pod = self.pods.entry(objects::uid(object).to_owned()).or_insert_with(|| PodRecord {
+        } else if let AnyObject::Pod(object) = object {
+            let pod = self.pods.entry(object.uid().to_owned()).or_insert_with(|| PodRecord {
                 name,
                 workload: Workload::of(object),
                 node: String::new(),
@@ -129,9 +128,7 @@ impl History {
                 grace_period: None,
                 killed_container: None,
             });
-            if let Ok(typed) = Pod::from_manifest(object) {
-                pod.follow_containers(typed, now);
-            }
+            pod.follow_containers(object, now);
             objects::node_of(object).clone_into(&mut pod.node);
             pod.obstacle = obstacle(object).or(pod.obstacle.take());
             push_change(&mut pod.states, now, if deleted { PodState::Gone } else { PodState::of(object) });
@@ -147,11 +144,14 @@ fn push_change<T: PartialEq>(changes: &mut Vec<(Seconds, T)>, now: Seconds, valu
     }
 }
 
-pub(crate) fn obstacle(pod: &Value) -> Option<String> {
-    let status = &pod["status"];
-    let unscheduled = items(&status["conditions"]).filter(|c| c["type"] == "PodScheduled" && c["status"] == "False");
-    let containers = items(&status["initContainerStatuses"]).chain(items(&status["containerStatuses"]));
-    let normal = ["", "ContainerCreating", "PodInitializing"];
-    let waiting = containers.map(|c| &c["state"]["waiting"]).filter(|w| !normal.contains(&text(&w["reason"])));
-    unscheduled.chain(waiting).next().map(|found| format!("{}: {}", text(&found["reason"]), text(&found["message"])))
+pub(crate) fn obstacle(pod: &Pod) -> Option<String> {
+    let status = objects::pod_status(pod);
+    let unscheduled =
+        items(&status.conditions).filter(|found| found.type_ == "PodScheduled" && found.status == "False");
+    let unscheduled = unscheduled.map(|condition| (text(&condition.reason), text(&condition.message)));
+    let containers = items(&status.init_container_statuses).chain(items(&status.container_statuses));
+    let waiting = containers.filter_map(|container| container.state.as_ref()?.waiting.as_ref());
+    let waiting = waiting.map(|state| (text(&state.reason), text(&state.message)));
+    let stuck = waiting.filter(|(reason, _)| !["", "ContainerCreating", "PodInitializing"].contains(reason));
+    unscheduled.chain(stuck).next().map(|(reason, message)| format!("{reason}: {message}"))
 }

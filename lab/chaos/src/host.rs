@@ -1,6 +1,7 @@
 //! Commands of a scenario that run on this machine. For them, `trellis` and `kubectl` address the lab.
 
 use std::{
+    ffi::OsString,
     fs::{self, File},
     io::Write,
     os::unix::{fs::OpenOptionsExt, process::CommandExt},
@@ -24,14 +25,44 @@ pub(crate) fn command(lab: &dyn ChaosBackend, argv: &[String], directory: &Path)
     command.env("PATH", path.unwrap_or(inherited));
     command.env("TRELLIS_LAB", &lab.topology().name);
     command.env("TRELLIS_CONFIG", absolute(layout.contexts())).env_remove("TRELLIS_CONTEXT");
+    if lab.kubectl().is_some() {
+        command.env("KUBECONFIG", before_own_kubeconfigs(layout.root.join(KUBECONFIG)));
+        return command;
+    }
     command.env("KUBECONFIG", absolute(layout.root.join(KUBECONFIG)));
     // Under sudo, the default would leave root's files in the user's home.
     command.env("KUBECACHEDIR", absolute(layout.root.join("kubectl-cache")));
     command
 }
 
+/// A value for KUBECONFIG. The first file that sets the current context decides it.
+fn before_own_kubeconfigs(first: PathBuf) -> OsString {
+    let own: Vec<PathBuf> = match std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) {
+        Some(list) => std::env::split_paths(&list).collect(),
+        None => Vec::from_iter(std::env::home_dir().map(|home| home.join(".kube/config"))),
+    };
+    // Without the first file, the others could select another cluster.
+    let all = first.is_file().then(|| std::env::join_paths([first].into_iter().chain(own).map(absolute)));
+    all.and_then(Result::ok).unwrap_or_else(|| "/dev/null".into())
+}
+
 /// Writes the kubeconfig that [`command`] names.
 pub(crate) fn write_kubeconfig(lab: &dyn ChaosBackend) -> Result<()> {
+    let content = match lab.kubectl() {
+        Some(kubectl) => {
+            serde_json::json!({"apiVersion": "v1", "kind": "Config", "current-context": kubectl.context()})
+                .to_string()
+                .into_bytes()
+        }
+        None => lab_kubeconfig(lab)?,
+    };
+    let path = lab.lab_layout().root.join(KUBECONFIG);
+    let _ = fs::remove_file(&path);
+    let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
+    file.and_then(|mut file| file.write_all(&content)).map_err(Error::io(path.display().to_string()))
+}
+
+fn lab_kubeconfig(lab: &dyn ChaosBackend) -> Result<Vec<u8>> {
     let what = "trellis config kubeconfig";
     let argv = [lab.cli().display().to_string(), "config".to_owned(), "kubeconfig".to_owned()];
     let output = command(lab, &argv, Path::new(".")).output().map_err(Error::io(what))?;
@@ -39,10 +70,7 @@ pub(crate) fn write_kubeconfig(lab: &dyn ChaosBackend) -> Result<()> {
         let printed = format!(": {}", String::from_utf8_lossy(&output.stderr).trim());
         return Err(Error::Command { what: what.to_owned(), status: output.status.to_string(), output: printed });
     }
-    let path = lab.lab_layout().root.join(KUBECONFIG);
-    let _ = fs::remove_file(&path);
-    let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
-    file.and_then(|mut file| file.write_all(&output.stdout)).map_err(Error::io(path.display().to_string()))
+    Ok(output.stdout)
 }
 
 fn absolute(path: PathBuf) -> PathBuf {

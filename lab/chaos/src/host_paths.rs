@@ -6,11 +6,7 @@ use std::{
 };
 
 use serde::Serialize;
-use serde_json::Value;
-use trellis_model::{
-    Typed,
-    k8s_openapi::api::core::v1::{HostPathVolumeSource, PersistentVolume, Pod, Volume},
-};
+use trellis_model::k8s_openapi::api::core::v1::{HostPathVolumeSource, PersistentVolume, Pod, Volume};
 
 use crate::{
     backend::{ChaosBackend, Durability},
@@ -41,30 +37,25 @@ impl OffDiskPath {
 
 pub(crate) fn find<'a>(
     lab: &dyn ChaosBackend,
-    pods: impl Iterator<Item = &'a Value>,
-    volumes: &[Value],
+    pods: impl Iterator<Item = &'a Pod>,
+    volumes: &[PersistentVolume],
 ) -> BTreeSet<OffDiskPath> {
-    let volumes: Vec<PersistentVolume> = volumes.iter().filter_map(decode).collect();
     let mut uses = BTreeSet::new();
-    for object in pods {
-        let mut paths = decode(object).map(|pod| writable_paths(&pod, &volumes)).unwrap_or_default();
+    for pod in pods {
+        let mut paths = writable_paths(pod, volumes);
         for shared in lab.topology().mounts.iter().filter(|mount| !mount.read_only) {
             // A volume includes the mounts below it.
             if paths.iter().any(|path| shared.node.starts_with(path)) {
                 paths.push(shared.node.clone());
             }
         }
-        uses.extend(paths.into_iter().map(|path| (objects::node_of(object), path, Workload::of(object))));
+        uses.extend(paths.into_iter().map(|path| (objects::node_of(pod), path, Workload::of(pod))));
     }
     let classified = uses.into_iter().map(|(node, path, workload)| {
         let durability = lab.durability(node, &resolve(lab, node, &path));
         OffDiskPath { workload, path, durability }
     });
     classified.filter(|found| found.durability != Durability::Disk).collect()
-}
-
-fn decode<T: Typed>(object: &Value) -> Option<T> {
-    T::from_json(object.to_string().as_bytes()).ok()
 }
 
 /// Follows the node's symbolic links, such as `/var/run`, if the node answers.
@@ -116,16 +107,16 @@ fn data_path(source: &HostPathVolumeSource) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::json;
 
     use super::*;
+    use crate::objects::fixtures::typed;
 
     #[test]
     fn writable_paths_are_found_in_the_pod_and_behind_its_claims() {
         let volume = |namespace: &str, claim: &str, source: &str, path: &str| {
             let spec = json!({"claimRef": {"namespace": namespace, "name": claim}, source: {"path": path}});
-            decode(&json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {}, "spec": spec})).unwrap()
+            typed(&json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {}, "spec": spec}))
         };
         let volumes = [
             volume("other", "a", "hostPath", "/other"),
@@ -140,7 +131,7 @@ mod tests {
                 {"name": "b", "persistentVolumeClaim": {"claimName": "b"}},
                 {"name": "socket", "hostPath": {"path": "/run/s", "type": "Socket"}},
                 {"name": "logs", "hostPath": {"path": "/var/log"}}]}});
-        let found = writable_paths(&decode(&pod).unwrap(), &volumes);
+        let found = writable_paths(&typed(&pod), &volumes);
         assert_eq!(found, ["/tmp/a", "/run/b", "/var/log/trellis"].map(PathBuf::from));
     }
 }

@@ -3,14 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
-use serde_json::Value;
+use trellis_model::{
+    AnyObject,
+    k8s_openapi::api::{
+        apps::v1::StatefulSet,
+        core::v1::{Node, NodeSelectorRequirement, NodeSelectorTerm, Pod, Volume},
+    },
+};
 
 use super::{
     clock::Seconds,
     dependencies,
     faults::FaultRecord,
     history::{History, PodRecord},
-    objects::{self, Objects, PodState, Workload, items, text},
+    objects::{self, Metadata, Objects, PodState, Workload, items, text},
 };
 
 /// Covers the rounding of times that are added and subtracted.
@@ -64,31 +70,37 @@ pub(crate) enum Storage {
 }
 
 impl Storage {
-    pub fn of(pod: &Value, owner: Option<&Value>) -> Self {
-        let spec = &pod["spec"];
-        let of_volume = |volume: &Value| {
-            let source = ["persistentVolumeClaim", "hostPath", "nfs", "csi"].iter().find_map(|key| volume.get(key))?;
-            let containers = items(&spec["containers"]).chain(items(&spec["initContainers"]));
-            let mut mounts = containers.flat_map(|container| items(&container["volumeMounts"]));
-            if source["readOnly"] == true || !mounts.any(|at| at["name"] == volume["name"] && at["readOnly"] != true) {
+    pub fn of(pod: &Pod, owner: Option<&AnyObject>) -> Self {
+        let set = owner.and_then(|owner| owner.downcast_ref::<StatefulSet>()?.spec.as_ref());
+        let of_volume = |volume: &Volume| {
+            let read_only = match volume {
+                Volume { persistent_volume_claim: Some(claim), .. } => claim.read_only,
+                Volume { host_path: Some(_), .. } => None,
+                Volume { nfs: Some(nfs), .. } => nfs.read_only,
+                Volume { csi: Some(csi), .. } => csi.read_only,
+                _ => return None,
+            };
+            let containers = objects::containers(objects::pod_spec(pod));
+            let mut mounts = containers.flat_map(|container| items(&container.volume_mounts));
+            if read_only == Some(true) || !mounts.any(|at| at.name == volume.name && at.read_only != Some(true)) {
                 return None;
             }
-            let mut templates = owner.into_iter().flat_map(|set| items(&set["spec"]["volumeClaimTemplates"]));
-            let is_own = templates.any(|template| template["metadata"]["name"] == volume["name"]);
+            let mut templates = set.into_iter().flat_map(|set| items(&set.volume_claim_templates));
+            let is_own = templates.any(|template| template.name() == volume.name);
             Some(if is_own { Self::Own } else { Self::Shared })
         };
-        items(&spec["volumes"]).filter_map(of_volume).max().unwrap_or(Self::Temporary)
+        objects::volumes(pod).filter_map(of_volume).max().unwrap_or(Self::Temporary)
     }
 }
 
-pub(crate) fn is_database_without_volume(pod: &Value) -> bool {
-    let mut images = objects::pod_spec(pod).containers.into_iter().filter_map(|container| container.image);
-    Storage::of(pod, None) == Storage::Temporary && images.any(|image| crate::data::preset_of_image(&image).is_some())
+pub(crate) fn is_database_without_volume(pod: &Pod) -> bool {
+    let mut images = objects::pod_spec(pod).containers.iter().map(|container| text(&container.image));
+    Storage::of(pod, None) == Storage::Temporary && images.any(|image| crate::data::preset_of_image(image).is_some())
 }
 
 /// Whether the Pod's spec shows a place for data that is deleted with the Pod.
-pub(crate) fn may_hold_volatile_data(pod: &Value) -> bool {
-    let mut volumes = objects::pod_spec(pod).volumes.into_iter().flatten();
+pub(crate) fn may_hold_volatile_data(pod: &Pod) -> bool {
+    let mut volumes = objects::volumes(pod);
     is_database_without_volume(pod) || volumes.any(|volume| volume.empty_dir.is_some() || volume.ephemeral.is_some())
 }
 
@@ -105,25 +117,25 @@ pub(crate) fn assess(all: &Objects, nodes: &[String]) -> Vec<Impact> {
 
 /// The impacts of a fault on `pods`, which are `NAMESPACE/NAME`.
 fn assess_pods(all: &Objects, pods: &[String]) -> Vec<Impact> {
-    assess_where(all, &[], |pod| pods.contains(&format!("{}/{}", objects::namespace(pod), objects::name(pod))))
+    assess_where(all, &[], |pod| pods.contains(&format!("{}/{}", pod.namespace(), pod.name())))
 }
 
-fn assess_where(all: &Objects, nodes: &[String], is_hit: impl Fn(&Value) -> bool) -> Vec<Impact> {
-    let mut workloads: BTreeMap<Workload, Vec<&Value>> = BTreeMap::new();
-    let ready = all.of("Pod").filter(|pod| PodState::of(pod) == PodState::Ready);
+fn assess_where(all: &Objects, nodes: &[String], is_hit: impl Fn(&Pod) -> bool) -> Vec<Impact> {
+    let mut workloads: BTreeMap<Workload, Vec<&Pod>> = BTreeMap::new();
+    let ready = all.pods().filter(|pod| PodState::of(pod) == PodState::Ready);
     for pod in ready.filter(|pod| !dependencies::belongs_to_test(pod)) {
         workloads.entry(Workload::of(pod)).or_default().push(pod);
     }
-    let impact = |(workload, pods): (Workload, Vec<&Value>)| {
-        let hit: Vec<&Value> = pods.iter().copied().filter(|pod| is_hit(pod)).collect();
+    let impact = |(workload, pods): (Workload, Vec<&Pod>)| {
+        let hit: Vec<&Pod> = pods.iter().copied().filter(|pod| is_hit(pod)).collect();
         let pod = *hit.first()?;
-        let owner = all.get(&workload.kind, &workload.namespace, &workload.name);
-        let has_node_name = owner.is_some_and(|owner| owner["spec"]["template"]["spec"]["nodeName"].is_string());
+        let owner = all.workload(&workload);
+        let has_node_name = owner.and_then(AnyObject::pod_spec).is_some_and(|spec| spec.node_name.is_some());
         let on: BTreeSet<&str> = hit.iter().map(|pod| objects::node_of(pod)).collect();
         Some(Impact {
             nodes: on.into_iter().map(str::to_owned).collect(),
             ready: pods.len(),
-            hit: hit.iter().map(|pod| objects::uid(pod).to_owned()).collect(),
+            hit: hit.iter().map(|pod| pod.uid().to_owned()).collect(),
             selector: stable_selector(pod, &workload),
             shared_labels: shared_labels(&pods),
             has_claim: has_claim(pod),
@@ -133,8 +145,8 @@ fn assess_where(all: &Objects, nodes: &[String], is_hit: impl Fn(&Value) -> bool
                 _ if has_node_name => Some("nodeName"),
                 _ => pinned_by(pod, all, nodes),
             },
-            fenced: pod["metadata"]["annotations"]["trellis.dev/fence-after"].is_string(),
-            has_readiness_probe: items(&pod["spec"]["containers"]).any(|c| c["readinessProbe"].is_object()),
+            fenced: pod.annotation("trellis.dev/fence-after").is_some(),
+            has_readiness_probe: objects::pod_spec(pod).containers.iter().any(|c| c.readiness_probe.is_some()),
             replaced_after: None,
             detected_after: None,
             recreated_after: None,
@@ -146,32 +158,33 @@ fn assess_where(all: &Objects, nodes: &[String], is_hit: impl Fn(&Value) -> bool
 }
 
 /// A target that selects the same Pod in another run: its name if that is stable, or else its labels.
-pub(crate) fn stable_selector(pod: &Value, workload: &Workload) -> String {
+pub(crate) fn stable_selector(pod: &Pod, workload: &Workload) -> String {
     if matches!(workload.kind.as_str(), "StatefulSet" | "Pod") {
-        return objects::name(pod).to_owned();
+        return pod.name().to_owned();
     }
-    let labels = pod["metadata"]["labels"].as_object().into_iter().flatten();
+    let labels = pod.metadata.labels.iter().flatten();
     let generated = ["pod-template-hash", "controller-revision-hash", "pod-template-generation"];
     let stable = labels.filter(|(key, _)| !generated.contains(&key.as_str()));
-    stable.map(|(key, value)| format!("{key}={}", text(value))).collect::<Vec<_>>().join(",")
+    stable.map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }
 
-pub(crate) fn shared_labels(pods: &[&Value]) -> Vec<String> {
-    let labels = pods.first().and_then(|pod| pod["metadata"]["labels"].as_object()).into_iter().flatten();
-    let shared = labels.filter(|(key, value)| pods.iter().all(|pod| pod["metadata"]["labels"][*key] == **value));
-    shared.map(|(key, value)| format!("{key}={}", text(value))).collect()
+pub(crate) fn shared_labels(pods: &[&Pod]) -> Vec<String> {
+    let labels = pods.first().and_then(|pod| pod.metadata.labels.as_ref()).into_iter().flatten();
+    let shared = labels.filter(|(key, value)| pods.iter().all(|pod| pod.label(key) == Some(value.as_str())));
+    shared.map(|(key, value)| format!("{key}={value}")).collect()
 }
 
-fn pinned_by(pod: &Value, all: &Objects, lost: &[String]) -> Option<&'static str> {
-    let spec = &pod["spec"];
-    let survivors: Vec<&Value> = all.of("Node").filter(|node| !lost.iter().any(|n| n == objects::name(node))).collect();
-    let none_has = |fits: &dyn Fn(&Value) -> bool| !survivors.is_empty() && !survivors.iter().any(|node| fits(node));
-    let selector = &spec["nodeSelector"];
-    let required = &spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
-    let terms = &required["nodeSelectorTerms"];
-    if selector.as_object().is_some_and(|s| !s.is_empty()) && none_has(&|node| objects::has_labels(node, selector)) {
+fn pinned_by(pod: &Pod, all: &Objects, lost: &[String]) -> Option<&'static str> {
+    let spec = objects::pod_spec(pod);
+    let survivors: Vec<&Node> = all.of::<Node>().filter(|node| !lost.iter().any(|n| n == node.name())).collect();
+    let none_has = |fits: &dyn Fn(&Node) -> bool| !survivors.is_empty() && !survivors.iter().any(|node| fits(node));
+    let selector = spec.node_selector.as_ref().filter(|labels| !labels.is_empty());
+    let affinity = spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref());
+    let required = affinity.and_then(|affinity| affinity.required_during_scheduling_ignored_during_execution.as_ref());
+    let terms = required.map(|required| &required.node_selector_terms);
+    if selector.is_some_and(|labels| none_has(&|node| node.has_labels(labels))) {
         Some("nodeSelector")
-    } else if terms.is_array() && none_has(&|node| items(terms).any(|term| may_match(term, node))) {
+    } else if terms.is_some_and(|terms| none_has(&|node| terms.iter().any(|term| may_match(term, node)))) {
         Some("node affinity")
     } else if has_claim(pod) {
         Some("PersistentVolumeClaim")
@@ -180,15 +193,17 @@ fn pinned_by(pod: &Value, all: &Objects, lost: &[String]) -> Option<&'static str
     }
 }
 
-pub(crate) fn has_claim(pod: &Value) -> bool {
-    items(&pod["spec"]["volumes"]).any(|volume| volume["persistentVolumeClaim"].is_object())
+pub(crate) fn has_claim(pod: &Pod) -> bool {
+    objects::volumes(pod).any(|volume| volume.persistent_volume_claim.is_some())
 }
 
 /// Evaluates only the operator `In`, which is the one that pins. For the rest, the scheduler's message is reported.
-fn may_match(term: &Value, node: &Value) -> bool {
-    let allows = |rule: &Value, value: &Value| rule["operator"] != "In" || items(&rule["values"]).any(|v| v == value);
-    items(&term["matchExpressions"]).all(|rule| allows(rule, &node["metadata"]["labels"][text(&rule["key"])]))
-        && items(&term["matchFields"]).all(|rule| allows(rule, &node["metadata"]["name"]))
+fn may_match(term: &NodeSelectorTerm, node: &Node) -> bool {
+    let allows = |rule: &NodeSelectorRequirement, value: Option<&str>| {
+        rule.operator != "In" || items(&rule.values).any(|allowed| Some(allowed.as_str()) == value)
+    };
+    items(&term.match_expressions).all(|rule| allows(rule, node.label(&rule.key)))
+        && items(&term.match_fields).all(|rule| allows(rule, Some(node.name())))
 }
 
 impl Impact {

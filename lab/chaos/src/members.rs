@@ -22,7 +22,11 @@ pub(crate) struct Member {
     pub connection: Connection,
 }
 
+/// A cluster that is reached through `kubectl` has none.
 pub(crate) fn connect(lab: &dyn ChaosBackend) -> Result<Vec<Member>> {
+    if lab.kubectl().is_some() {
+        return Ok(Vec::new());
+    }
     let path = lab.lab_layout().contexts();
     let context = contexts::read(&path)?;
     let connect = |name: &String| {

@@ -2,27 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
 use trellis_diagnose::net::mesh::Proxy;
-use trellis_model::{Typed, k8s_openapi::api::core::v1::Pod, policy};
+use trellis_model::{k8s_openapi::api::core::v1::Pod, policy};
 
 use crate::{
     data::is_client,
     dependencies::Dependencies,
     fault::shaper::{Port, Protocol},
-    objects::{Objects, Workload, items, node_of},
+    objects::{Objects, Workload, node_of},
     scenario::Probe,
 };
 
-pub(crate) fn proxy_of(pod: &Value) -> Option<Proxy> {
-    // Faults ask often, and most Pods need not be decoded.
-    items(&pod["spec"]["containers"]).chain(items(&pod["spec"]["initContainers"])).nth(1)?;
-    Proxy::of(&Pod::from_manifest(pod).ok()?)
-}
-
 /// The port on which meshed clients reach any of these ports of the Pod. A fault that spares it misses those clients.
-pub(crate) fn tunnel_port(pod: &Value, ports: &BTreeSet<Port>) -> Option<Port> {
-    let proxy = proxy_of(pod)?;
+pub(crate) fn tunnel_port(pod: &Pod, ports: &BTreeSet<Port>) -> Option<Port> {
+    let proxy = Proxy::of(pod)?;
     let mut tcp = ports.iter().filter(|port| port.protocol == Protocol::Tcp);
     let number = tcp.find_map(|port| proxy.tunnel_port_for((policy::Protocol::Tcp, port.number)))?;
     Some(Port { protocol: Protocol::Tcp, number })
@@ -31,14 +24,14 @@ pub(crate) fn tunnel_port(pod: &Value, ports: &BTreeSet<Port>) -> Option<Port> {
 /// Whether the data checks' clients on this node have a proxy. It connects to replicas in advance, and to its control
 /// plane, so its connections do not show who answered a read.
 pub(crate) fn hides_reads(objects: &Objects, node: &str) -> bool {
-    objects.of("Pod").any(|pod| node_of(pod) == node && is_client(pod) && proxy_of(pod).is_some())
+    objects.pods().any(|pod| node_of(pod) == node && is_client(&pod.metadata) && Proxy::of(pod).is_some())
 }
 
 /// What a check does not show because a proxy receives its requests.
 pub(crate) fn note(probe: &Probe, dependencies: &Dependencies, objects: &Objects) -> Option<String> {
     let Probe::Request(request) = probe else { return None };
-    let mut servers = objects.of("Pod").filter(|pod| dependencies.direct.contains(&Workload::of(pod)));
-    let (workload, proxy) = servers.find_map(|pod| Some((Workload::of(pod), proxy_of(pod)?)))?;
+    let mut servers = objects.pods().filter(|pod| dependencies.direct.contains(&Workload::of(pod)));
+    let (workload, proxy) = servers.find_map(|pod| Some((Workload::of(pod), Proxy::of(pod)?)))?;
     let subject = format!("The sidecar proxy {} of {workload}", proxy.container);
     Some(match request.http {
         None => format!(

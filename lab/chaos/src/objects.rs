@@ -1,79 +1,228 @@
 //! The cluster's current objects, and what the test reads from them.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, sync::LazyLock};
 
 use serde::Serialize;
-use serde_json::Value;
 use trellis_model::{
-    Typed,
-    k8s_openapi::api::core::v1::{Pod, PodSpec},
+    AnyObject, Resource, Typed, conditions,
+    k8s_openapi::api::{
+        core::v1::{Container, ContainerStatus, Node, Pod, PodSpec, PodStatus, Service, ServiceSpec, Volume},
+        discovery::v1::EndpointSlice,
+    },
 };
 
-use crate::cluster::api::condition;
-
 /// The kinds that the observer follows.
-pub(crate) const KINDS: [&str; 7] =
-    ["Node", "Pod", "Service", "EndpointSlice", "Deployment", "StatefulSet", "DaemonSet"];
+pub(crate) const KINDS: [Resource; 7] = [
+    Resource::Node,
+    Resource::Pod,
+    Resource::Service,
+    Resource::EndpointSlice,
+    Resource::Deployment,
+    Resource::StatefulSet,
+    Resource::DaemonSet,
+];
 
 /// Keyed by UID.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Objects(pub BTreeMap<String, Value>);
+pub(crate) struct Objects(pub BTreeMap<String, AnyObject>);
 
 impl Objects {
-    pub fn of<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = &'a Value> {
-        self.0.values().filter(move |object| object["kind"] == kind)
+    pub fn of<T: Typed>(&self) -> impl Iterator<Item = &T> {
+        self.0.values().filter_map(T::from_any)
     }
 
-    pub fn get<'a>(&'a self, kind: &'a str, in_namespace: &str, named: &str) -> Option<&'a Value> {
-        self.of(kind).find(|object| namespace(object) == in_namespace && name(object) == named)
+    pub fn pods(&self) -> impl Iterator<Item = &Pod> {
+        self.of()
+    }
+
+    pub fn get<T: Typed>(&self, namespace: &str, name: &str) -> Option<&T> {
+        self.of::<T>().find(|object| object.namespace() == namespace && object.name() == name)
+    }
+
+    pub fn pod(&self, uid: &str) -> Option<&Pod> {
+        self.0.get(uid)?.downcast_ref()
+    }
+
+    pub fn workload(&self, workload: &Workload) -> Option<&AnyObject> {
+        let Workload { kind, namespace, name } = workload;
+        self.0
+            .values()
+            .find(|object| object.name() == name && object.namespace() == namespace && object.kind().name() == kind)
+    }
+
+    pub fn slices_of(&self, service: &Service) -> impl Iterator<Item = &EndpointSlice> {
+        self.of::<EndpointSlice>().filter(move |slice| {
+            slice.namespace() == service.namespace()
+                && slice.label("kubernetes.io/service-name") == Some(service.name())
+        })
+    }
+
+    pub fn extend(&mut self, objects: impl IntoIterator<Item = AnyObject>) {
+        self.0.extend(objects.into_iter().map(|object| (object.uid().to_owned(), object)));
     }
 
     #[cfg(test)]
-    pub fn with(objects: impl IntoIterator<Item = Value>) -> Self {
-        Self(objects.into_iter().map(|object| (uid(&object).to_owned(), object)).collect())
+    pub fn with(manifests: impl IntoIterator<Item = serde_json::Value>) -> Self {
+        let mut all = Self::default();
+        all.extend(manifests.into_iter().map(|manifest| fixtures::any(&manifest)));
+        all
     }
 }
 
-pub(crate) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
+/// A missing name, namespace or UID is empty.
+pub(crate) trait Metadata: Typed {
+    fn name(&self) -> &str {
+        text(&self.meta().name)
+    }
+
+    fn namespace(&self) -> &str {
+        text(&self.meta().namespace)
+    }
+
+    fn uid(&self) -> &str {
+        text(&self.meta().uid)
+    }
+
+    fn label(&self, key: &str) -> Option<&str> {
+        self.meta().labels.as_ref()?.get(key).map(String::as_str)
+    }
+
+    fn annotation(&self, key: &str) -> Option<&str> {
+        self.meta().annotations.as_ref()?.get(key).map(String::as_str)
+    }
+
+    /// Whether the object has all of the labels. No labels select nothing.
+    fn has_labels(&self, labels: &BTreeMap<String, String>) -> bool {
+        !labels.is_empty() && labels.iter().all(|(key, value)| self.label(key) == Some(value.as_str()))
+    }
 }
 
-pub(crate) fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
+impl<T: Typed> Metadata for T {}
+
+pub(crate) fn text(field: &Option<String>) -> &str {
+    field.as_deref().unwrap_or_default()
 }
 
-pub(crate) fn name(object: &Value) -> &str {
-    text(&object["metadata"]["name"])
+pub(crate) fn items<T>(field: &Option<Vec<T>>) -> std::slice::Iter<'_, T> {
+    field.as_deref().unwrap_or_default().iter()
 }
 
-pub(crate) fn namespace(object: &Value) -> &str {
-    text(&object["metadata"]["namespace"])
+pub(crate) fn pod_spec(pod: &Pod) -> &PodSpec {
+    static EMPTY: LazyLock<PodSpec> = LazyLock::new(PodSpec::default);
+    pod.spec.as_ref().unwrap_or(&EMPTY)
 }
 
-pub(crate) fn uid(object: &Value) -> &str {
-    text(&object["metadata"]["uid"])
+pub(crate) fn pod_status(pod: &Pod) -> &PodStatus {
+    static EMPTY: LazyLock<PodStatus> = LazyLock::new(PodStatus::default);
+    pod.status.as_ref().unwrap_or(&EMPTY)
 }
 
-pub(crate) fn node_of(pod: &Value) -> &str {
-    text(&pod["spec"]["nodeName"])
+pub(crate) fn service_spec(service: &Service) -> &ServiceSpec {
+    static EMPTY: LazyLock<ServiceSpec> = LazyLock::new(ServiceSpec::default);
+    service.spec.as_ref().unwrap_or(&EMPTY)
 }
 
-pub(crate) fn ready_pods<'a>(all: &'a Objects, workload: &'a Workload) -> impl Iterator<Item = &'a Value> {
-    all.of("Pod").filter(move |pod| PodState::of(pod) == PodState::Ready && Workload::of(pod) == *workload)
+pub(crate) fn node_of(pod: &Pod) -> &str {
+    text(&pod_spec(pod).node_name)
 }
 
-pub(crate) fn pod_spec(pod: &Value) -> PodSpec {
-    Pod::from_manifest(pod).ok().and_then(|pod| pod.spec).unwrap_or_default()
+pub(crate) fn pod_ip(pod: &Pod) -> &str {
+    text(&pod_status(pod).pod_ip)
 }
 
-/// Whether the object has all of the labels. No labels select nothing.
-pub(crate) fn has_labels(object: &Value, labels: &Value) -> bool {
-    let labels = labels.as_object().filter(|labels| !labels.is_empty());
-    labels.is_some_and(|labels| labels.iter().all(|(key, value)| object["metadata"]["labels"][key] == *value))
+pub(crate) fn uses_host_network(pod: &Pod) -> bool {
+    pod_spec(pod).host_network == Some(true)
 }
 
-pub(crate) fn has_taint(node: &Value, key: &str) -> bool {
-    items(&node["spec"]["taints"]).any(|taint| taint["key"] == key)
+pub(crate) fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
+    items(&pod_spec(pod).volumes)
+}
+
+/// Init containers come last.
+pub(crate) fn containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
+    spec.containers.iter().chain(items(&spec.init_containers))
+}
+
+/// Those of init containers come last.
+pub(crate) fn container_statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+    let status = pod_status(pod);
+    items(&status.container_statuses).chain(items(&status.init_container_statuses))
+}
+
+pub(crate) fn is_running(status: &ContainerStatus) -> bool {
+    status.state.as_ref().is_some_and(|state| state.running.is_some())
+}
+
+/// Without the runtime's scheme.
+pub(crate) fn container_id(status: &ContainerStatus) -> &str {
+    text(&status.container_id).rsplit('/').next().unwrap_or_default()
+}
+
+pub(crate) fn ready_pods<'a>(all: &'a Objects, workload: &'a Workload) -> impl Iterator<Item = &'a Pod> {
+    all.pods().filter(move |pod| PodState::of(pod) == PodState::Ready && Workload::of(pod) == *workload)
+}
+
+pub(crate) fn cluster_ip(service: &Service) -> &str {
+    text(&service_spec(service).cluster_ip)
+}
+
+pub(crate) fn selects(service: &Service, pod: &Pod) -> bool {
+    let selector = service_spec(service).selector.as_ref();
+    service.namespace() == pod.namespace() && selector.is_some_and(|labels| pod.has_labels(labels))
+}
+
+pub(crate) fn has_taint(node: &Node, key: &str) -> bool {
+    node.spec.iter().flat_map(|spec| items(&spec.taints)).any(|taint| taint.key == key)
+}
+
+/// Whether the condition's status is `True`.
+pub(crate) fn has_condition(node: &Node, condition: &str) -> bool {
+    node.status.as_ref().is_some_and(|status| conditions::is_true(status.conditions.as_ref(), condition))
+}
+
+/// The counts of a Deployment, StatefulSet or DaemonSet.
+#[derive(Default)]
+pub(crate) struct Replicas {
+    pub desired: i32,
+    pub updated: i32,
+    /// A DaemonSet does not report it.
+    pub existing: i32,
+    pub observed_generation: i64,
+}
+
+impl Replicas {
+    pub fn of(workload: &AnyObject) -> Self {
+        match workload {
+            AnyObject::Deployment(deployment) => {
+                let status = deployment.status.clone().unwrap_or_default();
+                Self {
+                    desired: deployment.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(0),
+                    updated: status.updated_replicas.unwrap_or(0),
+                    existing: status.replicas.unwrap_or(0),
+                    observed_generation: status.observed_generation.unwrap_or(0),
+                }
+            }
+            AnyObject::StatefulSet(set) => {
+                let status = set.status.clone().unwrap_or_default();
+                Self {
+                    desired: set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(0),
+                    updated: status.updated_replicas.unwrap_or(0),
+                    existing: status.replicas,
+                    observed_generation: status.observed_generation.unwrap_or(0),
+                }
+            }
+            AnyObject::DaemonSet(set) => {
+                let status = set.status.clone().unwrap_or_default();
+                Self {
+                    desired: status.desired_number_scheduled,
+                    updated: status.updated_number_scheduled.unwrap_or(0),
+                    existing: 0,
+                    observed_generation: status.observed_generation.unwrap_or(0),
+                }
+            }
+            _ => Self::default(),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -87,14 +236,15 @@ pub(crate) enum PodState {
 }
 
 impl PodState {
-    pub fn of(pod: &Value) -> Self {
-        if matches!(text(&pod["status"]["phase"]), "Succeeded" | "Failed") {
+    pub fn of(pod: &Pod) -> Self {
+        let status = pod_status(pod);
+        if matches!(text(&status.phase), "Succeeded" | "Failed") {
             Self::Gone
-        } else if !pod["metadata"]["deletionTimestamp"].is_null() {
+        } else if pod.metadata.deletion_timestamp.is_some() {
             Self::Terminating
-        } else if condition(pod, "trellis.dev/NodeLost") == Some("True") {
+        } else if conditions::is_true(status.conditions.as_ref(), "trellis.dev/NodeLost") {
             Self::NodeLost
-        } else if condition(pod, "Ready") == Some("True") {
+        } else if conditions::is_true(status.conditions.as_ref(), "Ready") {
             Self::Ready
         } else {
             Self::NotReady
@@ -111,23 +261,23 @@ pub(crate) struct Workload {
 }
 
 impl Workload {
-    pub fn named(object: &Value) -> Self {
-        Self::new(text(&object["kind"]), namespace(object), name(object))
+    pub fn named(object: &AnyObject) -> Self {
+        Self::new(object.kind().name(), object.namespace(), object.name())
     }
 
     pub fn new(kind: &str, namespace: &str, name: &str) -> Self {
         Self { kind: kind.to_owned(), namespace: namespace.to_owned(), name: name.to_owned() }
     }
 
-    pub fn of(pod: &Value) -> Self {
-        let Some(owner) = items(&pod["metadata"]["ownerReferences"]).find(|owner| owner["controller"] == true) else {
-            return Self::named(pod);
+    pub fn of(pod: &Pod) -> Self {
+        let Some(owner) = items(&pod.metadata.owner_references).find(|owner| owner.controller == Some(true)) else {
+            return Self::new("Pod", pod.namespace(), pod.name());
         };
-        let (kind, name) = (text(&owner["kind"]), text(&owner["name"]));
-        let suffix = format!("-{}", text(&pod["metadata"]["labels"]["pod-template-hash"]));
+        let (kind, name) = (&owner.kind, &owner.name);
+        let suffix = format!("-{}", pod.label("pod-template-hash").unwrap_or_default());
         match name.strip_suffix(&suffix) {
-            Some(deployment) if kind == "ReplicaSet" => Self::new("Deployment", namespace(pod), deployment),
-            _ => Self::new(kind, namespace(pod), name),
+            Some(deployment) if kind == "ReplicaSet" => Self::new("Deployment", pod.namespace(), deployment),
+            _ => Self::new(kind, pod.namespace(), name),
         }
     }
 }
@@ -140,7 +290,18 @@ impl fmt::Display for Workload {
 
 #[cfg(test)]
 pub(crate) mod fixtures {
+    #![allow(clippy::unwrap_used)]
     use serde_json::{Value, json};
+    use trellis_model::{AnyObject, Resource, Typed};
+
+    pub fn any(manifest: &Value) -> AnyObject {
+        let kind = Resource::from_resource_name(manifest["kind"].as_str().unwrap()).unwrap();
+        AnyObject::decode(kind, manifest.to_string().as_bytes()).unwrap()
+    }
+
+    pub fn typed<T: Typed>(manifest: &Value) -> T {
+        crate::cluster::decode(manifest).unwrap()
+    }
 
     pub fn node(name: &str) -> Value {
         json!({"kind": "Node", "metadata": {"name": name, "uid": name, "labels": {"kubernetes.io/hostname": name}},

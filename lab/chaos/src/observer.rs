@@ -1,26 +1,30 @@
-//! Follows the cluster through every member at once, so that no fault of one member delays what is recorded.
+//! Follows the cluster. In a lab it asks every member at once, so that no fault of one delays what is recorded.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
-use serde_json::Value;
 use tokio::{runtime::Handle, time::timeout};
 use tonic::Status;
+use trellis_model::{AnyObject, Resource};
 use trellis_proto::{
     api::{EventType, StatusReply, StatusRequest, WatchEvent, WatchRequest},
     patience::stretched,
 };
 
 use super::{
-    clock::{Clock, Shared},
+    clock::{Clock, Seconds, Shared},
     history::History,
     members::{self, Member, RETRY_DELAY, WATCH_SILENCE},
-    objects::{self, KINDS, Objects},
+    objects::{KINDS, Objects},
 };
-use crate::cluster::api::key;
+use crate::cluster::{Change, Client, Kubectl, api::key};
 
 const STATUS_PERIOD: Duration = Duration::from_millis(250);
 /// An older status no longer describes the cluster.
 const STATUS_LIFETIME: Duration = Duration::from_secs(2);
+const KUBECTL_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(crate) struct Observed {
@@ -28,6 +32,17 @@ pub(crate) struct Observed {
     /// Every change up to this revision is in the history.
     revision: u64,
     status: Option<(Instant, StatusReply)>,
+    /// See [`ControlPlane::Opaque`]. `None` in a lab.
+    stale_kinds: Option<BTreeMap<Resource, String>>,
+}
+
+/// What is known about the health of the control plane.
+#[derive(Clone, Copy)]
+pub(crate) enum ControlPlane<'a> {
+    /// The leader's view of a lab's members, unless there is no leader.
+    Members(Option<&'a StatusReply>),
+    /// Only the Kubernetes API is visible. These kinds are not being watched, for these reasons.
+    Opaque(&'a BTreeMap<Resource, String>),
 }
 
 impl Observed {
@@ -36,6 +51,28 @@ impl Observed {
         let (at, status) = self.status.as_ref()?;
         (*at >= since && at.elapsed() < stretched(STATUS_LIFETIME)).then_some(status)
     }
+
+    pub fn control_plane(&self, since: Instant) -> ControlPlane<'_> {
+        self.stale_kinds.as_ref().map_or_else(|| ControlPlane::Members(self.status(since)), ControlPlane::Opaque)
+    }
+
+    fn apply(&mut self, kind: Resource, change: Change, now: Seconds) {
+        match change {
+            Change::Listed(objects) => {
+                let mut all = self.history.objects.clone();
+                all.0.retain(|_, object| object.kind() != kind);
+                all.extend(objects);
+                self.history.replace(all, now);
+                self.stale_kinds.get_or_insert_default().remove(&kind);
+            }
+            Change::Updated(object) => self.history.update(object, now),
+            Change::Deleted(object) => self.history.remove(&object, now),
+        }
+    }
+
+    fn mark_stale(&mut self, kind: Resource, why: String) {
+        self.stale_kinds.get_or_insert_default().insert(kind, why);
+    }
 }
 
 pub(crate) fn leader_of(status: &StatusReply) -> Option<&str> {
@@ -43,14 +80,28 @@ pub(crate) fn leader_of(status: &StatusReply) -> Option<&str> {
 }
 
 /// The tasks run until the runtime is dropped.
-pub(crate) fn start(runtime: &Handle, members: &[Member], clock: &Clock) -> Shared<Observed> {
-    let observed = Shared::default();
+pub(crate) fn start(runtime: &Handle, api: &Client, members: &[Member], clock: &Clock) -> Shared<Observed> {
+    let observed = Shared::<Observed>::default();
+    if let Client::Context(kubectl) = api {
+        for kind in KINDS {
+            observed.lock().mark_stale(kind, "the first list has not arrived".to_owned());
+            runtime.spawn(follow_kind(kubectl.clone(), kind, observed.clone(), clock.clone()));
+        }
+    }
     for member in members {
         let observer = Observer { member: member.clone(), observed: Shared::clone(&observed), clock: clock.clone() };
         runtime.spawn(observer.clone().follow_objects());
         runtime.spawn(observer.follow_leader());
     }
     observed
+}
+
+async fn follow_kind(kubectl: Kubectl, kind: Resource, observed: Shared<Observed>, clock: Clock) {
+    loop {
+        let Err(error) = kubectl.watch(kind, |change| observed.lock().apply(kind, change, clock.now())).await;
+        observed.lock().mark_stale(kind, error.to_string());
+        tokio::time::sleep(KUBECTL_RETRY_DELAY).await;
+    }
 }
 
 #[derive(Clone)]
@@ -87,7 +138,7 @@ impl Observer {
     }
 
     async fn watch(&self, from_revision: u64) -> Result<(), Status> {
-        let kinds = KINDS.iter().map(|kind| key(kind, "", "")).collect();
+        let kinds = KINDS.iter().map(|kind| key(kind.name(), "", "")).collect();
         let request = WatchRequest { kinds, from_revision, ..WatchRequest::default() };
         let mut stream = members::once(self.member.connection.resources().watch(request)).await?;
         let mut initial = (from_revision == 0).then(Objects::default);
@@ -95,7 +146,7 @@ impl Observer {
             if let Some(all) = &mut initial
                 && let Some(object) = parse(&event)
             {
-                all.0.insert(objects::uid(&object).to_owned(), object);
+                all.extend([object]);
                 continue;
             }
             // Each member delivers every change in order, so the first delivery of a revision is the next change.
@@ -115,6 +166,35 @@ impl Observer {
     }
 }
 
-fn parse(event: &WatchEvent) -> Option<Value> {
-    serde_json::from_slice(&event.object.as_ref()?.json).ok()
+fn parse(event: &WatchEvent) -> Option<AnyObject> {
+    let object = event.object.as_ref()?;
+    let key = object.key.as_ref()?;
+    AnyObject::decode(Resource::from_group_kind(&key.group, &key.kind).ok()?, &object.json).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::{
+        checks::convergence,
+        objects::fixtures::{any, node, pod},
+        topology::Topology,
+    };
+
+    #[test]
+    fn a_broken_watch_prevents_convergence_until_its_kind_is_listed_again() {
+        let topology = Topology::simple("lab", 1, 0).unwrap();
+        let problems = |observed: &Observed| {
+            convergence::problems(&observed.history.objects, observed.control_plane(Instant::now()), &topology)
+        };
+        let mut observed = Observed::default();
+        observed.apply(Resource::Node, Change::Listed(vec![any(&node("n1"))]), 0.0);
+        observed.apply(Resource::Pod, Change::Updated(any(&pod("a", "n1"))), 0.0);
+        observed.mark_stale(Resource::Pod, "forbidden".to_owned());
+        assert_eq!(problems(&observed), ["pods are not being watched: forbidden"]);
+        observed.apply(Resource::Pod, Change::Listed(vec![any(&pod("b", "n1"))]), 1.0);
+        assert!(problems(&observed).is_empty());
+        assert_eq!(Vec::from_iter(observed.history.objects.0.keys()), ["b", "n1"]);
+    }
 }

@@ -6,9 +6,9 @@
 use std::{collections::BTreeMap, fs, io::ErrorKind, path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use trellis_model::{
     capabilities::Capability,
+    k8s_openapi::api::core::v1::{Namespace, Node},
     lost_pods,
     node_loss::MONITOR_GRACE_PERIOD,
     settings::{
@@ -20,7 +20,13 @@ use trellis_model::{
 use trellis_proto::{file, patience::stretched};
 
 use super::scenario::Scenario;
-use crate::{Error, Result, backend::ChaosBackend, cluster::Api, wait};
+use crate::{
+    Error, Result,
+    backend::ChaosBackend,
+    cluster::Client,
+    objects::{Metadata, items},
+    wait,
+};
 
 /// The default of kube-controller-manager's `--node-monitor-grace-period`.
 const GRACE_PERIOD: Duration = Duration::from_secs(50);
@@ -87,10 +93,10 @@ impl Timing {
         if self == Self::Trellis {
             return Ok(());
         }
-        let api = Api::open(&lab.lab_layout().contexts())?;
-        let current = api.settings()?;
-        require_support(&current, &api.list("Node", "", "")?)?;
-        let wanted = to_apply(api.status()?.feature_level);
+        let api = Client::open(lab)?;
+        let current = api.lab_api()?.settings()?;
+        require_support(&current, &api.list::<Node>("", "")?)?;
+        let wanted = to_apply(api.lab_api()?.status()?.feature_level);
         let previous = current.into_iter().filter(|(name, _)| wanted.contains_key(name)).collect();
         let path = saved_path(lab);
         file::write_compact(&path, &Saved { version: SAVED_VERSION, previous })
@@ -104,8 +110,8 @@ impl Timing {
         let Some(saved) = file::read::<Saved>(&path, SAVED_VERSION).map_err(|error| unusable(lab, &error))? else {
             return Ok(());
         };
-        let api = Api::open(&lab.lab_layout().contexts())?;
-        change(&api, &to_restore(saved.previous, &api.settings()?))?;
+        let api = Client::open(lab)?;
+        change(&api, &to_restore(saved.previous, &api.lab_api()?.settings()?))?;
         match fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(Error::io(path.display().to_string())(error)),
             _ => Ok(()),
@@ -145,7 +151,7 @@ fn to_restore(mut previous: Values, current: &Values) -> Values {
 }
 
 /// An older member or netd would go on reacting quickly, and the report would claim a timing that the test did not have.
-fn require_support(settings: &Values, nodes: &[Value]) -> Result<()> {
+fn require_support(settings: &Values, nodes: &[Node]) -> Result<()> {
     let lacking = |who: String| Error::Lacking {
         what: format!("{who} is too old for --timing kubernetes"),
         how: "upgrade it, or create a new lab".to_owned(),
@@ -153,25 +159,25 @@ fn require_support(settings: &Values, nodes: &[Value]) -> Result<()> {
     if !settings.contains_key(NODE_MONITOR_GRACE_PERIOD.name) {
         return Err(lacking("the control plane".to_owned()));
     }
-    let is_supported = |node: &&Value| {
-        let declared = node["status"]["declaredFeatures"].as_array();
-        declared.is_some_and(|names| names.iter().any(|name| name == Capability::NodeMonitorGracePeriod.name()))
+    let is_supported = |node: &&Node| {
+        let mut declared = node.status.iter().flat_map(|status| items(&status.declared_features));
+        declared.any(|name| name == Capability::NodeMonitorGracePeriod.name())
     };
     match nodes.iter().find(|node| !is_supported(node)) {
-        Some(node) => Err(lacking(format!("node {}", node["metadata"]["name"].as_str().unwrap_or_default()))),
+        Some(node) => Err(lacking(format!("node {}", node.name()))),
         None => Ok(()),
     }
 }
 
 /// Changes the settings, and waits until the leader has passed the grace period on to the netds.
-fn change(api: &Api, values: &Values) -> Result<()> {
-    api.set_settings(values)?;
+fn change(api: &Client, values: &Values) -> Result<()> {
+    api.lab_api()?.set_settings(values)?;
     let Some(grace_period) = values.get(NODE_MONITOR_GRACE_PERIOD.name) else { return Ok(()) };
     let seconds = |text: Option<&str>| text.and_then(|text| settings::duration(text, 1..=u64::MAX).ok());
     wait::until("the leader to act on the timing", stretched(EFFECT_LIMIT), || {
         let namespace =
-            api.get("Namespace", "", MODE_NAMESPACE).map_err(|error| error.to_string())?.unwrap_or_default();
-        let published = namespace["metadata"]["annotations"][MONITOR_GRACE_PERIOD].as_str();
+            api.get::<Namespace>("", MODE_NAMESPACE).map_err(|error| error.to_string())?.unwrap_or_default();
+        let published = namespace.annotation(MONITOR_GRACE_PERIOD);
         if seconds(published) == seconds(grace_period.as_deref()) {
             return Ok(());
         }
@@ -184,9 +190,10 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::path::Path;
 
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::objects::fixtures::typed;
     use crate::topology::Topology;
 
     #[test]
@@ -242,6 +249,7 @@ mod tests {
         let node =
             |name: &str, features: Value| json!({"metadata": {"name": name}, "status": {"declaredFeatures": features}});
         let nodes = [node("n1", json!([Capability::NodeMonitorGracePeriod.name()])), node("n2", json!(["Fencing"]))];
+        let nodes: [Node; 2] = nodes.map(|node| typed(&node));
         let refusal = |settings: &Values| require_support(settings, &nodes).unwrap_err().to_string();
         assert!(refusal(&Values::new()).contains("the control plane is too old"));
         assert!(refusal(&kubernetes()).contains("node n2 is too old"));

@@ -2,8 +2,9 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tonic::Status;
+use trellis_model::{Typed, k8s_openapi::api::core::v1::ConfigMap};
 use trellis_proto::{
     api::{ApplyRequest, Consistency, ObjectReply, PatchRequest},
     client::{Connection, request_id},
@@ -63,8 +64,8 @@ async fn add_key(connection: &Connection, name: &str, number: u64, create: bool)
 pub(crate) async fn read_back(connection: &Connection) -> Result<BTreeSet<u64>, Status> {
     let list = members::list(connection, key("ConfigMap", NAMESPACE, ""), Consistency::Linearizable).await?;
     let mut present = BTreeSet::new();
-    for object in list.items.iter().filter_map(|object| serde_json::from_slice::<Value>(&object.json).ok()) {
-        let keys = object["data"].as_object().into_iter().flat_map(|data| data.keys());
+    for object in list.items.iter().filter_map(|object| ConfigMap::from_json(&object.json).ok()) {
+        let keys = object.data.iter().flat_map(|data| data.keys());
         present.extend(keys.filter_map(|key| key.strip_prefix('w')?.parse::<u64>().ok()));
     }
     Ok(present)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use trellis_model::{AnyObject, Resource};
 
 use super::{Outcome, Violation};
 use crate::{
@@ -32,10 +32,10 @@ pub(crate) struct Addresses {
 }
 
 impl Addresses {
-    pub fn observe(&mut self, object: &Value, deleted: bool, now: Seconds) {
-        let uid = objects::uid(object);
-        if deleted && object["kind"] == "Node" {
-            let on_node = self.holders.values_mut().filter(|holder| holder.node == objects::name(object));
+    pub fn observe(&mut self, object: &AnyObject, deleted: bool, now: Seconds) {
+        let uid = object.uid();
+        if deleted && object.kind() == Resource::Node {
+            let on_node = self.holders.values_mut().filter(|holder| holder.node == object.name());
             on_node.for_each(|holder| holder.released = true);
         }
         let Some(address) = address_of(object).filter(|_| !deleted) else {
@@ -50,22 +50,22 @@ impl Addresses {
             let message = format!("{description} got {address}, which {} still holds.", other.description);
             self.violations.push(Violation::at(now, message));
         }
-        let (address, node) = (address.to_owned(), objects::node_of(object).to_owned());
+        let (address, node) = (address.to_owned(), object.downcast_ref().map_or("", objects::node_of).to_owned());
         self.holders.insert(uid.to_owned(), Holder { address, description, node, released: false });
         self.assignments += 1;
     }
 }
 
-fn address_of(object: &Value) -> Option<&str> {
-    let address = match text(&object["kind"]) {
-        "Pod" if object["spec"]["hostNetwork"] != true && PodState::of(object) != PodState::Gone => {
-            &object["status"]["podIP"]
+fn address_of(object: &AnyObject) -> Option<&str> {
+    let address = match object {
+        AnyObject::Pod(pod) if !objects::uses_host_network(pod) && PodState::of(pod) != PodState::Gone => {
+            objects::pod_ip(pod)
         }
-        "Service" => &object["spec"]["clusterIP"],
-        "Node" => &object["spec"]["podCIDR"],
+        AnyObject::Service(service) => objects::cluster_ip(service),
+        AnyObject::Node(node) => text(&node.spec.as_ref()?.pod_cidr),
         _ => return None,
     };
-    address.as_str().filter(|address| !["", "None"].contains(address))
+    Some(address).filter(|address| !["", "None"].contains(address))
 }
 
 pub(crate) fn check(addresses: &Addresses) -> Outcome {
@@ -74,10 +74,10 @@ pub(crate) fn check(addresses: &Addresses) -> Outcome {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
-    use crate::objects::fixtures;
+    use crate::objects::fixtures::{self, any};
 
     fn pod(name: &str) -> Value {
         let mut pod = fixtures::pod(name, "n1");
@@ -87,7 +87,7 @@ mod tests {
 
     fn observe(changes: &[(Value, bool)]) -> Outcome {
         let mut addresses = Addresses::default();
-        changes.iter().for_each(|(object, deleted)| addresses.observe(object, *deleted, 1.0));
+        changes.iter().for_each(|(object, deleted)| addresses.observe(&any(object), *deleted, 1.0));
         check(&addresses)
     }
 

@@ -2,16 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
 use sha2::{Digest, Sha256};
+use trellis_model::{
+    Resource,
+    k8s_openapi::api::core::v1::{Node, Pod, Service},
+};
 use trellis_proto::{api::StatusReply, node_config::Role};
 
 use super::{Outcome, Violation};
 use crate::{
     clock::Seconds,
-    cluster::api::condition,
     data, history,
-    objects::{self, Objects, PodState, Workload, has_taint, items, text},
+    objects::{self, Metadata, Objects, PodState, Replicas, Workload, has_taint, text},
+    observer::ControlPlane,
     topology::Topology,
 };
 
@@ -25,42 +28,50 @@ list interface /sys/class/net 'trl[0-9a-f]\{12\}'
 find /sys/fs/cgroup -maxdepth 6 -type d -path '*/trellis/pod*' -prune 2>/dev/null | sed 's/.*\/pod/cgroup\t/'
 echo end"#;
 
-/// What keeps the cluster from having converged. `status` is the leader's view of the members.
-pub(crate) fn problems(all: &Objects, status: Option<&StatusReply>, topology: &Topology) -> Vec<String> {
+/// What keeps the cluster from having converged.
+pub(crate) fn problems(all: &Objects, control_plane: ControlPlane<'_>, topology: &Topology) -> Vec<String> {
     let workloads = workload_problems(all).into_iter().map(|(_, problem)| problem).collect();
-    [node_problems(all, status, topology), workloads, endpoint_problems(all)].concat()
+    [node_problems(all, control_plane, topology), workloads, endpoint_problems(all)].concat()
 }
 
-pub(crate) fn node_problems(all: &Objects, status: Option<&StatusReply>, topology: &Topology) -> Vec<String> {
+pub(crate) fn node_problems(all: &Objects, control_plane: ControlPlane<'_>, topology: &Topology) -> Vec<String> {
     let mut problems = Vec::new();
     for node in &topology.nodes {
         let name = &node.name;
         let is_voter = |status: &StatusReply| {
             status.members.iter().any(|member| member.name == *name && member.reachable() && member.role != "learner")
         };
-        if node.is_control_plane() && status.is_some_and(|status| !is_voter(status)) {
+        if node.is_control_plane() && matches!(control_plane, ControlPlane::Members(Some(status)) if !is_voter(status))
+        {
             problems.push(format!("{name} is not a reachable voter"));
         }
-        let is_ready = |node: &Value| {
+        let is_ready = |node: &Node| {
             let absent = ["node.kubernetes.io/unreachable", "node.kubernetes.io/not-ready"];
-            condition(node, "Ready") == Some("True") && !absent.iter().any(|key| has_taint(node, key))
+            objects::has_condition(node, "Ready") && !absent.iter().any(|key| has_taint(node, key))
         };
-        if node.roles.contains(&Role::Worker) && !all.get("Node", "", name).is_some_and(is_ready) {
+        if node.roles.contains(&Role::Worker) && !all.get::<Node>("", name).is_some_and(is_ready) {
             problems.push(format!("node {name} is not Ready"));
         }
     }
-    if status.is_none() {
-        problems.push("the control plane has no leader, or answers too slowly to confirm one".to_owned());
+    match control_plane {
+        ControlPlane::Members(Some(_)) => {}
+        ControlPlane::Members(None) => {
+            problems.push("the control plane has no leader, or answers too slowly to confirm one".to_owned())
+        }
+        // One reason is enough, because they usually share it.
+        ControlPlane::Opaque(stale) => problems.extend(
+            stale.first_key_value().map(|(kind, why)| format!("{} are not being watched: {why}", kind.plural())),
+        ),
     }
     problems
 }
 
 pub(crate) fn workload_problems(all: &Objects) -> Vec<(Workload, String)> {
-    let mut pods: BTreeMap<Workload, Vec<&Value>> = BTreeMap::new();
-    for pod in all.of("Pod") {
+    let mut pods: BTreeMap<Workload, Vec<&Pod>> = BTreeMap::new();
+    for pod in all.pods() {
         // A flapping node's replaced Pods are held back on purpose.
         let flapping =
-            || all.get("Node", "", objects::node_of(pod)).is_some_and(|n| has_taint(n, "trellis.dev/flapping"));
+            || all.get::<Node>("", objects::node_of(pod)).is_some_and(|n| has_taint(n, "trellis.dev/flapping"));
         match PodState::of(pod) {
             PodState::Gone => {}
             PodState::NodeLost if flapping() => {}
@@ -68,18 +79,18 @@ pub(crate) fn workload_problems(all: &Objects) -> Vec<(Workload, String)> {
         }
     }
     let mut problems = Vec::new();
-    for object in all.of("Deployment").chain(all.of("StatefulSet")).chain(all.of("DaemonSet")) {
-        if data::is_client(object) {
+    let of_kind = |kind| all.0.values().filter(move |object| object.kind() == kind);
+    for object in [Resource::Deployment, Resource::StatefulSet, Resource::DaemonSet].into_iter().flat_map(of_kind) {
+        if data::is_client(object.meta()) {
             continue;
         }
         let workload = Workload::named(object);
-        let desired = object["spec"]["replicas"].as_u64().or(object["status"]["desiredNumberScheduled"].as_u64());
-        let (pods, desired) = (pods.remove(&workload).unwrap_or_default(), desired.unwrap_or(0));
+        let (pods, desired) = (pods.remove(&workload).unwrap_or_default(), Replicas::of(object).desired);
         if let Some(pod) = pods.iter().find(|pod| PodState::of(pod) != PodState::Ready) {
             let why = history::obstacle(pod).map(|obstacle| format!(" ({obstacle})")).unwrap_or_default();
-            let problem = format!("Pod {} of {workload} is {:?}{why}", objects::name(pod), PodState::of(pod));
+            let problem = format!("Pod {} of {workload} is {:?}{why}", pod.name(), PodState::of(pod));
             problems.push((workload, problem));
-        } else if pods.len() as u64 != desired {
+        } else if i32::try_from(pods.len()) != Ok(desired) {
             let problem = format!("{workload} has {} Ready Pods instead of {desired}", pods.len());
             problems.push((workload, problem));
         }
@@ -89,31 +100,35 @@ pub(crate) fn workload_problems(all: &Objects) -> Vec<(Workload, String)> {
 
 /// Compares each Service's ready endpoints with its Ready Pods.
 fn endpoint_problems(all: &Objects) -> Vec<String> {
-    let mismatch = |service: &&Value| {
-        let nearby = |object: &&Value| objects::namespace(object) == objects::namespace(service);
-        let pods = all.of("Pod").filter(nearby).filter(|pod| objects::has_labels(pod, &service["spec"]["selector"]));
-        let ready: BTreeSet<&str> = pods.filter(|pod| PodState::of(pod) == PodState::Ready).map(objects::uid).collect();
-        let slices = all.of("EndpointSlice").filter(nearby);
-        let slices = slices.filter(|s| s["metadata"]["labels"]["kubernetes.io/service-name"] == objects::name(service));
+    let mismatch = |service: &&Service| {
+        let pods = all.pods().filter(|pod| objects::selects(service, pod));
+        let ready: BTreeSet<&str> =
+            pods.filter(|pod| PodState::of(pod) == PodState::Ready).map(Metadata::uid).collect();
+        let endpoints = all.slices_of(service).flat_map(|slice| &slice.endpoints);
         let endpoints =
-            slices.flat_map(|slice| items(&slice["endpoints"])).filter(|e| e["conditions"]["ready"] == true);
-        let published = endpoints.map(|endpoint| text(&endpoint["targetRef"]["uid"])).filter(|uid| !uid.is_empty());
+            endpoints.filter(|endpoint| endpoint.conditions.as_ref().and_then(|all| all.ready) == Some(true));
+        let published =
+            endpoints.filter_map(|endpoint| endpoint.target_ref.as_ref()?.uid.as_deref()).filter(|uid| !uid.is_empty());
         let published: BTreeSet<&str> = published.collect();
-        if service["spec"]["publishNotReadyAddresses"] == true {
+        if objects::service_spec(service).publish_not_ready_addresses == Some(true) {
             !ready.is_subset(&published)
         } else {
             ready != published
         }
     };
-    let managed =
-        all.of("Service").filter(|s| s["spec"]["selector"].is_object() && s["spec"]["type"] != "ExternalName");
-    let describe = |service| format!("the endpoints of {} are not its Ready Pods", Workload::named(service));
+    let managed = all.of::<Service>().filter(|service| {
+        let spec = objects::service_spec(service);
+        spec.selector.is_some() && text(&spec.type_) != "ExternalName"
+    });
+    let describe = |service: &Service| {
+        format!("the endpoints of Service {}/{} are not its Ready Pods", service.namespace(), service.name())
+    };
     managed.filter(mismatch).map(describe).collect()
 }
 
 /// The lines of a node's [`LIST_RESOURCES`] that belong to none of its Pods.
 pub(crate) fn leaks(node: &str, listing: &str, all: &Objects) -> Vec<String> {
-    let uids = all.of("Pod").filter(|pod| objects::node_of(pod) == node).map(objects::uid);
+    let uids = all.pods().filter(|pod| objects::node_of(pod) == node).map(Metadata::uid);
     let owned: BTreeSet<String> = uids.flat_map(|uid| [uid.to_owned(), interface_of(uid)]).collect();
     let held: BTreeSet<(&str, &str)> = listing.lines().filter_map(|line| line.split_once('\t')).collect();
     let leaked = held.into_iter().filter(|(_, owner)| !owned.contains(*owner));
@@ -126,14 +141,14 @@ pub(crate) fn gap(node: &str, listing: &str, all: &Objects) -> Option<String> {
         return Some(format!("the listing of {node} is empty or incomplete"));
     }
     let held: BTreeSet<(&str, &str)> = listing.lines().filter_map(|line| line.split_once('\t')).collect();
-    for pod in all.of("Pod").filter(|pod| objects::node_of(pod) == node && PodState::of(pod) == PodState::Ready) {
-        let (uid, interface) = (objects::uid(pod), interface_of(objects::uid(pod)));
+    for pod in all.pods().filter(|pod| objects::node_of(pod) == node && PodState::of(pod) == PodState::Ready) {
+        let (uid, interface) = (pod.uid(), interface_of(pod.uid()));
         let mut expected = vec![("directory", uid), ("shim", uid), ("cgroup", uid)];
-        if pod["spec"]["hostNetwork"] != true {
+        if !objects::uses_host_network(pod) {
             expected.push(("interface", interface.as_str()));
         }
         if let Some((what, _)) = expected.into_iter().find(|resource| !held.contains(resource)) {
-            return Some(format!("the listing of {node} lacks the {what} of the running Pod {}", objects::name(pod)));
+            return Some(format!("the listing of {node} lacks the {what} of the running Pod {}", pod.name()));
         }
     }
     None
@@ -157,22 +172,24 @@ pub(crate) fn check(problems: &[String], at: Seconds, slowest: Option<Seconds>) 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use serde_json::json;
+    use serde_json::{Value, json};
     use trellis_proto::api::Member;
 
     use super::*;
-    use crate::objects::fixtures::{deployment, node, pod, service};
+    use crate::objects::fixtures::{any, deployment, node, pod, service};
 
     fn judge(change: impl FnOnce(&mut BTreeMap<String, Value>, &mut Member)) -> Outcome {
         let slice = json!({"kind": "EndpointSlice",
             "metadata": {"uid": "slice", "namespace": "default", "labels": {"kubernetes.io/service-name": "web"}},
             "endpoints": [{"conditions": {"ready": true}, "targetRef": {"uid": "a"}}]});
-        let mut all = Objects::with([node("n1"), deployment(1), pod("a", "n1"), service(), slice]);
+        let all = [node("n1"), deployment(1), pod("a", "n1"), service(), slice];
+        let mut all = BTreeMap::from(all.map(|object| (any(&object).uid().to_owned(), object)));
         let mut member =
             Member { name: "n1".into(), role: "leader".into(), reachable: Some(true), ..Member::default() };
-        change(&mut all.0, &mut member);
+        change(&mut all, &mut member);
+        let all = Objects::with(all.into_values());
         let status = StatusReply { members: vec![member], ..StatusReply::default() };
-        check(&problems(&all, Some(&status), &Topology::simple("lab", 1, 0).unwrap()), 0.0, None)
+        check(&problems(&all, ControlPlane::Members(Some(&status)), &Topology::simple("lab", 1, 0).unwrap()), 0.0, None)
     }
 
     fn lost() -> Value {

@@ -16,6 +16,7 @@ use todc_utils::{
     specifications::Specification,
 };
 use tonic::{Code, Status};
+use trellis_model::{Typed, k8s_openapi::api::core::v1::ConfigMap};
 use trellis_proto::{
     api::{CreateRequest, GetRequest, ObjectReply, UpdateRequest},
     client::request_id,
@@ -182,8 +183,8 @@ fn manifest(register: usize, value: u64, revision: Option<u64>) -> Value {
 
 fn version_of(reply: &ObjectReply) -> Option<Version> {
     let object = reply.object.as_ref()?;
-    let json: Value = serde_json::from_slice(&object.json).ok()?;
-    Some((json["data"]["value"].as_str()?.parse().ok()?, object.revision))
+    let data = ConfigMap::from_json(&object.json).ok()?.data?;
+    Some((data.get("value")?.parse().ok()?, object.revision))
 }
 
 struct Register;

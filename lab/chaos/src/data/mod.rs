@@ -38,6 +38,7 @@ use tokio::{
 };
 use trellis_lab_history::{checker, difference};
 pub(crate) use trellis_lab_history::{history, transaction};
+use trellis_model::k8s_openapi::api::networking::v1::NetworkPolicy;
 use trellis_proto::node_config::Role;
 
 pub(crate) use self::presets::preset_of_image;
@@ -59,7 +60,7 @@ use super::{
     report::data::DataResult,
     scenario::{DataCheck, DataClient, EnvValue},
 };
-use crate::{Error, Result, backend::ChaosBackend, cluster::Api};
+use crate::{Error, Result, backend::ChaosBackend, cluster::Client};
 
 struct Running {
     token: String,
@@ -91,7 +92,7 @@ impl<'a> DataChecks<'a> {
     }
 
     /// Deploys the clients, which write from then on. The application must be running.
-    pub fn start(&mut self, checks: &[DataCheck], api: &Api) -> Result<()> {
+    pub fn start(&mut self, checks: &[DataCheck], api: &Client) -> Result<()> {
         for check in checks {
             let what = format!("{}: data check {:?} in namespace {}", check.origin, check.name, check.namespace);
             let running = self.deploy(check, api).map_err(|error| Error::Format { what, why: error.to_string() })?;
@@ -101,7 +102,7 @@ impl<'a> DataChecks<'a> {
         nodes.iter().try_for_each(|node| self.start_relay(node))
     }
 
-    fn deploy(&self, check: &DataCheck, api: &Api) -> Result<Running> {
+    fn deploy(&self, check: &DataCheck, api: &Client) -> Result<Running> {
         if self.links.is_empty() {
             return Err(Error::Topology("no node runs Pods".to_owned()));
         }
@@ -113,12 +114,12 @@ impl<'a> DataChecks<'a> {
             DataClient::Preset(preset) => presets::program(check, preset, &lookup)?,
         };
         let driver = program.driver.clone();
-        let daemon_set = pods::daemon_set(check, program, &token, &lookup)?;
-        let redactor = Redactor::for_pod(&daemon_set["spec"]["template"]["spec"], &lookup)?;
-        for policy in pods::policies(check, &token, &lookup.list("NetworkPolicy", "")?) {
-            api.apply(&policy)?;
+        let pod = pods::client_pod(check, program, &token, &lookup)?;
+        let redactor = Redactor::for_pod(crate::objects::pod_spec(&pod), &lookup)?;
+        for policy in pods::policies(check, &token, &lookup.list::<NetworkPolicy>("")?) {
+            api.apply(policy)?;
         }
-        api.apply(&daemon_set)?;
+        api.apply(pods::daemon_set(check, &token, pod))?;
         let clients = Arc::new(Clients::new(check, &token, &self.links, &self.test, redactor));
         let task = self.runtime.spawn(workload::run(Arc::clone(&clients), self.healed.subscribe()));
         Ok(Running { token, driver, clients, task })
@@ -154,7 +155,7 @@ impl<'a> DataChecks<'a> {
     }
 
     /// Why a client Pod of the check does not run, if the cluster says so.
-    pub fn diagnose(&self, check: &DataCheck, api: &Api) -> Option<String> {
+    pub fn diagnose(&self, check: &DataCheck, api: &Client) -> Option<String> {
         let running = self.running.iter().find(|running| running.clients.check.name == check.name)?;
         pods::diagnose(&running.token, &InNamespace { api, namespace: &check.namespace })
     }

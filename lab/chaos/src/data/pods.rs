@@ -1,6 +1,25 @@
 //! The objects that run a data check's clients: a DaemonSet, and NetworkPolicies that admit its Pods.
 
 use serde_json::{Value, json};
+use trellis_model::{
+    Typed,
+    k8s_openapi::{
+        api::{
+            apps::v1::{DaemonSet, DaemonSetSpec},
+            core::v1::{
+                EnvVar, Event, Namespace, Pod, PodTemplateSpec, ResourceQuota, ResourceRequirements, Service,
+                ServiceAccount,
+            },
+            networking::v1::{
+                NetworkPolicy, NetworkPolicyEgressRule, NetworkPolicyIngressRule, NetworkPolicyPeer, NetworkPolicySpec,
+            },
+        },
+        apimachinery::pkg::{
+            api::resource::Quantity,
+            apis::meta::v1::{LabelSelector, ObjectMeta},
+        },
+    },
+};
 
 use super::{
     program::{Program, quote},
@@ -9,9 +28,9 @@ use super::{
 };
 use crate::{
     Error, Result,
-    cluster::Api,
+    cluster::{Client, decode},
     history::obstacle,
-    objects::{self, items, text},
+    objects::{self, Metadata, items, text},
     scenario::{DataCheck, EnvValue},
     workload::web,
 };
@@ -32,19 +51,33 @@ cd "$0"
 printf %s "$1" >client.sh
 "#;
 
-pub(super) fn daemon_set(check: &DataCheck, program: Program, token: &str, lookup: &dyn Lookup) -> Result<Value> {
-    let namespace = lookup.require("Namespace", &check.namespace)?;
-    let mut labels = json!(check.labels);
-    labels[CLIENT_LABEL] = json!(token);
-    refuse_selected(&labels, lookup)?;
+pub(super) fn daemon_set(check: &DataCheck, token: &str, pod: Pod) -> DaemonSet {
+    let labels = ObjectMeta { labels: pod.metadata.labels, ..ObjectMeta::default() };
+    let template = PodTemplateSpec { metadata: Some(labels), spec: pod.spec };
+    let spec = DaemonSetSpec { selector: selector(token), template, ..DaemonSetSpec::default() };
+    DaemonSet { metadata: metadata(check, token, ""), spec: Some(spec), status: None }
+}
+
+pub(super) fn client_pod(check: &DataCheck, program: Program, token: &str, lookup: &impl Lookup) -> Result<Pod> {
+    let namespace = lookup.require::<Namespace>(&check.namespace)?;
+    let mut labels = check.labels.clone();
+    labels.insert(CLIENT_LABEL.to_owned(), token.to_owned());
+    let is_restricted = namespace.label("pod-security.kubernetes.io/enforce") == Some("restricted");
+    let security = is_restricted.then(|| {
+        json!({
+            "runAsNonRoot": true, "runAsUser": NOBODY, "runAsGroup": NOBODY, "allowPrivilegeEscalation": false,
+            "capabilities": {"drop": ["ALL"]}, "seccompProfile": {"type": "RuntimeDefault"},
+        })
+    });
+    let resources = resources(&lookup.list::<ResourceQuota>("")?);
 
     let script =
         format!("_port={PORT}\n_token={}\n{}{}", quote(token), program.functions, include_str!("scripts/client.sh"));
     let tools = json!({"name": "tools", "mountPath": TOOLS});
-    let mut install = json!({
+    let install = json!({
         "name": "install", "image": web::IMAGE, "imagePullPolicy": "IfNotPresent",
         "command": ["/bin/busybox", "sh", "-c", literal(INSTALL), TOOLS, literal(&script)],
-        "volumeMounts": [tools],
+        "volumeMounts": [tools], "resources": resources, "securityContext": security,
     });
     // Output that fills the volume is cut short, and must then be over the limit.
     let mut volumes = vec![
@@ -56,36 +89,25 @@ pub(super) fn daemon_set(check: &DataCheck, program: Program, token: &str, looku
         volumes.push(json!({"name": name, "secret": {"secretName": secret}}));
         mounts.push(json!({"name": name, "mountPath": path, "readOnly": true}));
     }
-    let mut client = json!({
+    let client = json!({
         "name": "client", "image": program.image, "imagePullPolicy": "IfNotPresent",
         "command": [format!("{TOOLS}/busybox"), "sh", format!("{TOOLS}/client.sh")],
-        "env": environment(check, program.env), "envFrom": program.env_from, "volumeMounts": mounts,
+        "env": environment(check, &program.env), "envFrom": program.env_from, "volumeMounts": mounts,
+        "resources": resources, "securityContext": security,
     });
-    let is_restricted = namespace["metadata"]["labels"]["pod-security.kubernetes.io/enforce"] == "restricted";
-    let resources = resources(&lookup.list("ResourceQuota", "")?);
-    for container in [&mut install, &mut client] {
-        container["resources"] = resources.clone();
-        if is_restricted {
-            container["securityContext"] = json!({
-                "runAsNonRoot": true, "runAsUser": NOBODY, "runAsGroup": NOBODY, "allowPrivilegeEscalation": false,
-                "capabilities": {"drop": ["ALL"]}, "seccompProfile": {"type": "RuntimeDefault"},
-            });
-        }
-    }
-    let mut spec = json!({
+    let spec = json!({
         "initContainers": [install], "containers": [client], "volumes": volumes,
+        "serviceAccountName": check.service_account,
         "imagePullSecrets": program.pull_secrets, "enableServiceLinks": false, "terminationGracePeriodSeconds": 1,
         // Neither a taint nor node pressure evicts a client.
         "tolerations": [{"operator": "Exists"}], "priorityClassName": "system-node-critical",
     });
+    let pod = decode(&json!({"metadata": {"namespace": check.namespace, "labels": labels}, "spec": spec}))?;
+    refuse_selected(&pod, lookup)?;
     if let Some(account) = &check.service_account {
-        lookup.require("ServiceAccount", account)?;
-        spec["serviceAccountName"] = json!(account);
+        lookup.require::<ServiceAccount>(account)?;
     }
-    Ok(json!({
-        "apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": metadata(check, token, ""),
-        "spec": {"selector": selector(token), "template": {"metadata": {"labels": labels}, "spec": spec}},
-    }))
+    Ok(pod)
 }
 
 /// Escapes the text against the expansion of `$(NAME)` in a container's command and variables.
@@ -93,15 +115,21 @@ fn literal(text: &str) -> String {
     text.replace('$', "$$")
 }
 
-fn metadata(check: &DataCheck, token: &str, suffix: &str) -> Value {
-    json!({"name": format!("trellis-chaos-data-{token}{suffix}"), "namespace": check.namespace, "labels": {CLIENT_LABEL: token}})
+fn metadata(check: &DataCheck, token: &str, suffix: &str) -> ObjectMeta {
+    ObjectMeta {
+        name: Some(format!("trellis-chaos-data-{token}{suffix}")),
+        namespace: Some(check.namespace.clone()),
+        labels: selector(token).match_labels,
+        ..ObjectMeta::default()
+    }
 }
 
-fn selector(token: &str) -> Value {
-    json!({"matchLabels": {CLIENT_LABEL: token}})
+fn selector(token: &str) -> LabelSelector {
+    LabelSelector { match_labels: Some([(CLIENT_LABEL.to_owned(), token.to_owned())].into()), match_expressions: None }
 }
 
-fn environment(check: &DataCheck, mut env: Vec<Value>) -> Vec<Value> {
+fn environment(check: &DataCheck, login: &[EnvVar]) -> Vec<Value> {
+    let mut env: Vec<Value> = login.iter().map(|variable| json!(variable)).collect();
     env.push(json!({"name": "TRELLIS_CHAOS_NODE_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.hostIP"}}}));
     for (name, value) in &check.env {
         env.push(match value {
@@ -115,90 +143,98 @@ fn environment(check: &DataCheck, mut env: Vec<Value>) -> Vec<Value> {
 }
 
 /// Only what a quota demands, because a client with requests could preempt the application.
-fn resources(quotas: &[Value]) -> Value {
-    let has = |name: &str| quotas.iter().any(|quota| !quota["spec"]["hard"][name].is_null());
-    let mut resources = json!({});
+fn resources(quotas: &[ResourceQuota]) -> ResourceRequirements {
+    let limited = quotas.iter().filter_map(|quota| quota.spec.as_ref()?.hard.as_ref());
+    let has = |name: &str| limited.clone().any(|hard| hard.contains_key(name));
+    let mut resources = ResourceRequirements::default();
     for (name, request, limit) in [("cpu", "10m", "200m"), ("memory", "16Mi", "128Mi")] {
         let needs_limit = has(&format!("limits.{name}"));
         if needs_limit {
-            resources["limits"][name] = json!(limit);
+            resources.limits.get_or_insert_default().insert(name.to_owned(), Quantity(limit.to_owned()));
         }
         if needs_limit || has(name) || has(&format!("requests.{name}")) {
-            resources["requests"][name] = json!(request);
+            resources.requests.get_or_insert_default().insert(name.to_owned(), Quantity(request.to_owned()));
         }
     }
     resources
 }
 
 /// Clients that a Service selects would receive the application's traffic.
-fn refuse_selected(labels: &Value, lookup: &dyn Lookup) -> Result<()> {
-    let client = json!({"metadata": {"labels": labels}});
-    let services = lookup.list("Service", "")?;
-    match services.iter().find(|service| objects::has_labels(&client, &service["spec"]["selector"])) {
+fn refuse_selected(client: &Pod, lookup: &impl Lookup) -> Result<()> {
+    let services = lookup.list::<Service>("")?;
+    match services.iter().find(|service| objects::selects(service, client)) {
         Some(service) => Err(Error::Format {
             what: "labels".to_owned(),
-            why: format!("Service {} would select the client Pods", objects::name(service)),
+            why: format!("Service {} would select the client Pods", service.name()),
         }),
         None => Ok(()),
     }
 }
 
 /// Lets the clients through the namespace's `existing` policies. No other Pod gains or loses access.
-pub(super) fn policies(check: &DataCheck, token: &str, existing: &[Value]) -> Vec<Value> {
+pub(super) fn policies(check: &DataCheck, token: &str, existing: &[NetworkPolicy]) -> Vec<NetworkPolicy> {
     let mut specs = Vec::new();
-    let own = existing.iter().filter(|policy| !is_client(policy));
-    let of_type = |kind: &'static str| own.clone().filter(move |p| items(&p["spec"]["policyTypes"]).any(|t| t == kind));
+    let own = existing.iter().filter(|policy| !is_client(&policy.metadata)).filter_map(|policy| policy.spec.as_ref());
+    let of_type = |kind: &'static str| own.clone().filter(move |spec| items(&spec.policy_types).any(|own| own == kind));
     if of_type("Egress").next().is_some() {
-        specs.push(json!({"podSelector": selector(token), "policyTypes": ["Egress"], "egress": [{}]}));
+        specs.push(NetworkPolicySpec {
+            pod_selector: Some(selector(token)),
+            policy_types: Some(vec!["Egress".to_owned()]),
+            egress: Some(vec![NetworkPolicyEgressRule::default()]),
+            ingress: None,
+        });
     }
     // A policy isolates the Pods that it selects, so each of these selects only Pods that are isolated already.
     for policy in of_type("Ingress") {
-        let spec = json!({
-            "podSelector": policy["spec"]["podSelector"].as_object().cloned().unwrap_or_default(),
-            "policyTypes": ["Ingress"], "ingress": [{"from": [{"podSelector": selector(token)}]}],
-        });
+        let clients = NetworkPolicyPeer { pod_selector: Some(selector(token)), ..NetworkPolicyPeer::default() };
+        let spec = NetworkPolicySpec {
+            pod_selector: Some(policy.pod_selector.clone().unwrap_or_default()),
+            policy_types: Some(vec!["Ingress".to_owned()]),
+            ingress: Some(vec![NetworkPolicyIngressRule { from: Some(vec![clients]), ports: None }]),
+            egress: None,
+        };
         if !specs.contains(&spec) {
             specs.push(spec);
         }
     }
-    let policy = |(index, spec): (usize, Value)| {
-        let metadata = metadata(check, token, &format!("-{index}"));
-        json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": spec})
-    };
+    let policy =
+        |(index, spec)| NetworkPolicy { metadata: metadata(check, token, &format!("-{index}")), spec: Some(spec) };
     specs.into_iter().enumerate().map(policy).collect()
 }
 
 /// Whether the object belongs to a data check, and so not to the application.
-pub(crate) fn is_client(object: &Value) -> bool {
-    !object["metadata"]["labels"][CLIENT_LABEL].is_null()
+pub(crate) fn is_client(object: &ObjectMeta) -> bool {
+    object.labels.as_ref().is_some_and(|labels| labels.contains_key(CLIENT_LABEL))
 }
 
 /// Deletes the objects of all data checks, also those of a test that was killed.
-pub(crate) fn remove_all(api: &Api) -> Result<()> {
-    for kind in ["DaemonSet", "NetworkPolicy"] {
-        for object in api.list(kind, "", CLIENT_LABEL)? {
-            api.delete(kind, objects::namespace(&object), objects::name(&object), None)?;
-        }
-    }
-    Ok(())
+pub(crate) fn remove_all(api: &Client) -> Result<()> {
+    remove::<DaemonSet>(api)?;
+    remove::<NetworkPolicy>(api)
+}
+
+fn remove<T: Typed>(api: &Client) -> Result<()> {
+    let objects = api.list::<T>("", CLIENT_LABEL)?;
+    objects.iter().try_for_each(|object| api.delete::<T>(object.namespace(), object.name(), None))
 }
 
 /// Why a client Pod does not run, if the cluster says so.
-pub(super) fn diagnose(token: &str, lookup: &dyn Lookup) -> Option<String> {
-    for pod in lookup.list("Pod", &format!("{CLIENT_LABEL}={token}")).ok()? {
+pub(super) fn diagnose(token: &str, lookup: &impl Lookup) -> Option<String> {
+    for pod in lookup.list::<Pod>(&format!("{CLIENT_LABEL}={token}")).ok()? {
         if let Some(why) = obstacle(&pod) {
             return Some(format!("the client Pod on {} cannot start: {why}", objects::node_of(&pod)));
         }
     }
-    let events = lookup.list("Event", "").ok()?;
-    let is_ours = |event: &&Value| event["type"] == "Warning" && text(&event["involvedObject"]["name"]).contains(token);
-    events.iter().rfind(is_ours).map(|event| format!("{}: {}", text(&event["reason"]), text(&event["message"])))
+    let events = lookup.list::<Event>("").ok()?;
+    let is_ours = |event: &&Event| text(&event.type_) == "Warning" && text(&event.involved_object.name).contains(token);
+    events.iter().rfind(is_ours).map(|event| format!("{}: {}", text(&event.reason), text(&event.message)))
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::objects::fixtures::typed;
     use crate::scenario::parse_data_check;
 
     fn check() -> DataCheck {
@@ -207,29 +243,32 @@ mod tests {
 
     #[test]
     fn policies_isolate_no_further_pod() {
-        let policy = |kind: &str, app: &str| json!({"spec": {"policyTypes": [kind], "podSelector": {"matchLabels": {"app": app}}}});
+        let policy = |kind: &str, app: &str| {
+            typed(&json!({"spec": {"policyTypes": [kind], "podSelector": {"matchLabels": {"app": app}}}}))
+        };
         assert!(policies(&check(), "t", &[]).is_empty());
         let added =
             policies(&check(), "t", &[policy("Ingress", "db"), policy("Ingress", "db"), policy("Egress", "web")]);
-        let selected: Vec<&Value> = added.iter().map(|policy| &policy["spec"]["podSelector"]["matchLabels"]).collect();
-        assert_eq!(selected, [&json!({CLIENT_LABEL: "t"}), &json!({"app": "db"})]);
+        let selected = Vec::from_iter(added.into_iter().map(|policy| policy.spec?.pod_selector?.match_labels));
+        assert_eq!(json!(selected), json!([{CLIENT_LABEL: "t"}, {"app": "db"}]));
     }
 
     #[test]
     fn clients_have_only_the_resources_that_a_quota_demands() {
-        assert_eq!(resources(&[json!({"spec": {"hard": {"pods": "9"}}})]), json!({}));
+        assert_eq!(json!(resources(&[typed(&json!({"spec": {"hard": {"pods": "9"}}}))])), json!({}));
         let quota = json!({"spec": {"hard": {"cpu": "1", "limits.memory": "1Gi"}}});
         let expected = json!({"requests": {"cpu": "10m", "memory": "16Mi"}, "limits": {"memory": "128Mi"}});
-        assert_eq!(resources(&[quota]), expected);
+        assert_eq!(json!(resources(&[typed(&quota)])), expected);
     }
 
     #[test]
     fn labels_that_a_service_selects_are_refused() {
         let objects = vec![
             json!({"kind": "Namespace", "metadata": {"name": "default"}}),
-            json!({"kind": "Service", "metadata": {"name": "db"}, "spec": {"selector": {"app": "db"}}}),
+            json!({"kind": "Service", "metadata": {"name": "db", "namespace": "default"},
+                "spec": {"selector": {"app": "db"}}}),
         ];
-        let error = daemon_set(&check(), Program::default(), "t", &objects).unwrap_err();
+        let error = client_pod(&check(), Program::default(), "t", &objects).unwrap_err();
         assert_eq!(error.to_string(), "labels: Service db would select the client Pods");
     }
 }

@@ -1,6 +1,15 @@
 //! Derives a preset's client from a Service and its Pods: the image, the port and the credentials.
 
-use serde_json::{Value, json};
+use trellis_model::k8s_openapi::{
+    api::{
+        core::v1::{
+            ConfigMap, ConfigMapKeySelector, Container, ContainerPort, EnvVar, EnvVarSource, Pod, Secret,
+            SecretKeySelector, Service, ServicePort,
+        },
+        discovery::v1::EndpointSlice,
+    },
+    apimachinery::pkg::util::intstr::IntOrString,
+};
 
 use super::{
     driver::{Driver, Server},
@@ -9,7 +18,7 @@ use super::{
 };
 use crate::{
     Error, Result,
-    objects::{items, text},
+    objects::{self, items, text},
     scenario::{DataCheck, Preset, PresetKind},
     workload::web,
 };
@@ -141,14 +150,16 @@ impl PresetKind {
     }
 }
 
-pub(super) fn program(check: &DataCheck, preset: &Preset, lookup: &dyn Lookup) -> Result<Program> {
+pub(super) fn program(check: &DataCheck, preset: &Preset, lookup: &impl Lookup) -> Result<Program> {
     let known = conventions(preset.kind);
     let invalid = |why: &str| Error::Format { what: format!("Service {}", preset.service), why: why.to_owned() };
-    let service = lookup.require("Service", &preset.service)?;
-    let is_headless = service["spec"]["clusterIP"] == "None";
+    let service = lookup.require::<Service>(&preset.service)?;
+    let is_headless = objects::cluster_ip(&service) == "None";
     let port = match (service_port(&service, preset.port, &known), preset.port) {
         (Some(port), _) => port.clone(),
-        (None, given) if is_headless => json!({"port": given.unwrap_or(known.ports[known.ports.len() - 1])}),
+        (None, given) if is_headless => {
+            ServicePort { port: given.unwrap_or(known.ports[known.ports.len() - 1]).into(), ..ServicePort::default() }
+        }
         (None, Some(given)) => return Err(invalid(&format!("it has no port {given}"))),
         (None, None) => return Err(invalid("it has no port")),
     };
@@ -157,15 +168,15 @@ pub(super) fn program(check: &DataCheck, preset: &Preset, lookup: &dyn Lookup) -
     let (container, target_port) = server(&pod, &port, &known);
     let uses_etcdctl = check.uses_etcdctl();
     let script = if uses_etcdctl { Some(include_str!("scripts/etcd.sh")) } else { known.script };
-    let default_image = if script.is_some() { container["image"].as_str() } else { Some(web::IMAGE) };
+    let default_image = if script.is_some() { container.image.as_deref() } else { Some(web::IMAGE) };
     let Some(image) = preset.image.as_deref().or(default_image) else {
         return Err(invalid("it has no Pod to take the client's image from; check its selector, or set `image`"));
     };
     let is_sentinel = preset.options.master.is_some()
-        || text(&port["name"]).contains("sentinel")
-        || [&port["port"], &target_port].contains(&&json!(SENTINEL_PORT));
-    let number = if is_headless { &target_port } else { &port["port"] };
-    let port = serde_json::from_value(number.clone()).map_err(|_| invalid("its port is not a number"))?;
+        || text(&port.name).contains("sentinel")
+        || [port.port, target_port].contains(&SENTINEL_PORT.into());
+    let number = if is_headless { target_port } else { port.port };
+    let port = u16::try_from(number).map_err(|_| invalid("its port is out of range"))?;
     let mut options = preset.options.clone();
     if preset.kind == PresetKind::Nats {
         options.replicas.get_or_insert(pods.len().clamp(1, DEFAULT_STREAM_REPLICAS) as u32);
@@ -179,9 +190,9 @@ pub(super) fn program(check: &DataCheck, preset: &Preset, lookup: &dyn Lookup) -
         functions: [&variables(check, preset, &server), include_str!("scripts/preset.sh"), script.unwrap_or("")]
             .concat(),
         driver: if uses_etcdctl { Driver::Commands } else { Driver::Preset(server) },
-        env: login(check, preset, container, lookup)?,
+        env: login(check, preset, &container, lookup)?,
         env_from: Vec::new(),
-        pull_secrets: items(&pod["spec"]["imagePullSecrets"]).cloned().collect(),
+        pull_secrets: items(&objects::pod_spec(&pod).image_pull_secrets).cloned().collect(),
     })
 }
 
@@ -203,26 +214,27 @@ fn variables(check: &DataCheck, preset: &Preset, server: &Server) -> String {
     script
 }
 
-fn service_port<'a>(service: &'a Value, given: Option<u16>, known: &Conventions) -> Option<&'a Value> {
-    let ports = || items(&service["spec"]["ports"]);
+fn service_port<'a>(service: &'a Service, given: Option<u16>, known: &Conventions) -> Option<&'a ServicePort> {
+    let ports = || items(&objects::service_spec(service).ports);
     if let Some(given) = given {
-        return ports().find(|port| port["port"] == given);
+        return ports().find(|port| port.port == i32::from(given));
     }
     let preferred = known.ports.iter().zip(known.port_names).find_map(|(number, name)| {
-        let by_number = ports().find(|port| port["port"] == *number || port["targetPort"] == *number);
-        by_number.or_else(|| ports().find(|port| text(&port["name"]).contains(name)))
+        let number = i32::from(*number);
+        let by_number = ports().find(|port| port.port == number || port.target_port == Some(IntOrString::Int(number)));
+        by_number.or_else(|| ports().find(|port| text(&port.name).contains(name)))
     });
     preferred.or_else(|| ports().next())
 }
 
 /// Some of the Service's Pods. Its EndpointSlices also cover a Service without a selector.
-fn backends(service: &str, lookup: &dyn Lookup) -> Result<Vec<Value>> {
+fn backends(service: &str, lookup: &impl Lookup) -> Result<Vec<Pod>> {
     let mut pods = Vec::new();
-    let slices = lookup.list("EndpointSlice", &format!("kubernetes.io/service-name={service}"))?;
-    for endpoint in slices.iter().flat_map(|slice| items(&slice["endpoints"])) {
-        if let Some(name) = endpoint["targetRef"]["name"].as_str()
+    let slices = lookup.list::<EndpointSlice>(&format!("kubernetes.io/service-name={service}"))?;
+    for endpoint in slices.iter().flat_map(|slice| &slice.endpoints) {
+        if let Some(name) = endpoint.target_ref.as_ref().and_then(|target| target.name.as_ref())
             && pods.len() < DEFAULT_STREAM_REPLICAS
-            && let Some(pod) = lookup.get("Pod", name)?
+            && let Some(pod) = lookup.get::<Pod>(name)?
         {
             pods.push(pod);
         }
@@ -231,31 +243,35 @@ fn backends(service: &str, lookup: &dyn Lookup) -> Result<Vec<Value>> {
 }
 
 /// The container behind a Service's port, and the port's number there.
-fn server<'a>(pod: &'a Value, port: &Value, known: &Conventions) -> (&'a Value, Value) {
-    let target = if port["targetPort"].is_null() { &port["port"] } else { &port["targetPort"] };
-    let containers = &pod["spec"]["containers"];
-    for container in items(containers) {
-        let mut declared = items(&container["ports"]);
-        if let Some(found) = declared.find(|own| own["containerPort"] == *target || own["name"] == *target) {
-            return (container, found["containerPort"].clone());
+fn server(pod: &Pod, port: &ServicePort, known: &Conventions) -> (Container, i32) {
+    let target = port.target_port.clone().unwrap_or(IntOrString::Int(port.port));
+    let is_target = |own: &&ContainerPort| match &target {
+        IntOrString::Int(number) => own.container_port == *number,
+        IntOrString::String(name) => own.name.as_ref() == Some(name),
+    };
+    let containers = &objects::pod_spec(pod).containers;
+    for container in containers {
+        if let Some(found) = items(&container.ports).find(is_target) {
+            return (container.clone(), found.container_port);
         }
     }
-    let is_database = |container: &&Value| {
-        let words = format!("{} {}", text(&container["name"]), text(&container["image"]));
+    let is_database = |container: &&Container| {
+        let words = format!("{} {}", container.name, text(&container.image));
         words.contains(known.name) && !words.contains("exporter")
     };
-    let number = if target.is_number() { target } else { &port["port"] };
-    (items(containers).find(is_database).unwrap_or(&containers[0]), number.clone())
+    let number = if let IntOrString::Int(number) = target { number } else { port.port };
+    (containers.iter().find(is_database).or(containers.first()).cloned().unwrap_or_default(), number)
 }
 
 /// The client's variables for the user, the password and the database.
-fn login(check: &DataCheck, preset: &Preset, server: &Value, lookup: &dyn Lookup) -> Result<Vec<Value>> {
+fn login(check: &DataCheck, preset: &Preset, server: &Container, lookup: &impl Lookup) -> Result<Vec<EnvVar>> {
     let known = conventions(preset.kind);
-    let mut user = preset.user.as_ref().map(|user| json!({"value": user.replace('$', "$$")}));
+    let mut user =
+        preset.user.as_ref().map(|user| EnvVar { value: Some(user.replace('$', "$$")), ..EnvVar::default() });
     let password = match &check.secret {
         Some(secret) => {
             let keys: Vec<String> = lookup.secret(secret)?.into_keys().collect();
-            let reference = |key: &String| json!({"valueFrom": {"secretKeyRef": {"name": secret, "key": key}}});
+            let reference = |key: &String| secret_variable(secret, key);
             user = user.or(find_key(&keys, &["USERNAME", "USER"], known.users).map(reference));
             let only = keys.first().filter(|_| keys.len() == 1);
             let Some(key) = find_key(&keys, &["PASSWORD"], known.passwords).or(only) else {
@@ -274,10 +290,7 @@ fn login(check: &DataCheck, preset: &Preset, server: &Value, lookup: &dyn Lookup
     let database = inherit(server, known.databases, lookup)?;
     let mut env = Vec::new();
     for (name, source) in [(USER, user), (PASSWORD, password), (DATABASE, database)] {
-        if let Some(mut variable) = source {
-            variable["name"] = json!(name);
-            env.push(variable);
-        }
+        env.extend(source.map(|variable| EnvVar { name: name.to_owned(), ..variable }));
     }
     Ok(env)
 }
@@ -289,30 +302,47 @@ fn find_key<'a>(keys: &'a [String], generic: &[&str], specific: &[&str]) -> Opti
 }
 
 /// The source of the first of these variables that the server's container has.
-fn inherit(container: &Value, names: &[&str], lookup: &dyn Lookup) -> Result<Option<Value>> {
+fn inherit(container: &Container, names: &[&str], lookup: &impl Lookup) -> Result<Option<EnvVar>> {
     for name in names {
-        if let Some(variable) = items(&container["env"]).filter(|variable| variable["name"] == *name).last() {
+        if let Some(variable) = items(&container.env).rfind(|variable| variable.name == *name) {
             return Ok(Some(variable.clone()));
         }
-        for source in items(&container["envFrom"]) {
-            let Some(key) = name.strip_prefix(text(&source["prefix"])) else { continue };
-            for (field, kind, key_field) in
-                [("secretRef", "Secret", "secretKeyRef"), ("configMapRef", "ConfigMap", "configMapKeyRef")]
+        for source in items(&container.env_from) {
+            let Some(key) = name.strip_prefix(text(&source.prefix)) else { continue };
+            if let Some(secret) = &source.secret_ref
+                && let Some(data) = lookup.get::<Secret>(&secret.name)?.and_then(|found| found.data)
+                && data.contains_key(key)
             {
-                if let Some(object) = source[field]["name"].as_str()
-                    && lookup.get(kind, object)?.is_some_and(|found| !found["data"][key].is_null())
-                {
-                    return Ok(Some(json!({"valueFrom": {key_field: {"name": object, "key": key}}})));
-                }
+                return Ok(Some(secret_variable(&secret.name, key)));
+            }
+            if let Some(map) = &source.config_map_ref
+                && let Some(data) = lookup.get::<ConfigMap>(&map.name)?.and_then(|found| found.data)
+                && data.contains_key(key)
+            {
+                return Ok(Some(config_map_variable(&map.name, key)));
             }
         }
     }
     Ok(None)
 }
 
+fn secret_variable(name: &str, key: &str) -> EnvVar {
+    let selector = SecretKeySelector { name: name.to_owned(), key: key.to_owned(), optional: None };
+    let source = EnvVarSource { secret_key_ref: Some(selector), ..EnvVarSource::default() };
+    EnvVar { value_from: Some(source), ..EnvVar::default() }
+}
+
+fn config_map_variable(name: &str, key: &str) -> EnvVar {
+    let selector = ConfigMapKeySelector { name: name.to_owned(), key: key.to_owned(), optional: None };
+    let source = EnvVarSource { config_map_key_ref: Some(selector), ..EnvVarSource::default() };
+    EnvVar { value_from: Some(source), ..EnvVar::default() }
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use serde_json::{Value, json};
+
     use super::*;
     use crate::scenario::{DataClient, parse_data_check};
 
@@ -341,8 +371,11 @@ mod tests {
         let program = derive("preset = 'postgres'\nservice = 'db'", &service, &containers).unwrap();
         assert_eq!(program.image, "spilo");
         assert!(program.functions.contains("_service_port='80'"));
-        assert_eq!(program.env[0], json!({"name": USER, "value": "app"}));
-        assert_eq!(program.env[1]["valueFrom"]["secretKeyRef"], json!({"name": "server", "key": "POSTGRES_PASSWORD"}));
+        assert_eq!(json!(program.env[0]), json!({"name": USER, "value": "app"}));
+        assert_eq!(
+            json!(program.env[1])["valueFrom"]["secretKeyRef"],
+            json!({"name": "server", "key": "POSTGRES_PASSWORD"})
+        );
 
         let headless = json!({"clusterIP": "None", "ports": service["ports"]});
         let program = derive("preset = 'postgres'\nservice = 'db'", &headless, &containers).unwrap();
@@ -355,7 +388,7 @@ mod tests {
         let derive = |more: &str| derive(&format!("preset = 'redis'\n{more}"), &service, &containers);
         let program = derive("service = 'db'\nsecret = 'chart'").unwrap();
         assert!(matches!(program.driver, Driver::Preset(Server { is_sentinel: true, .. })));
-        assert_eq!(program.env[0]["valueFrom"]["secretKeyRef"]["key"], "redis-password");
+        assert_eq!(json!(program.env[0])["valueFrom"]["secretKeyRef"]["key"], "redis-password");
         assert!(matches!(
             derive("service = 'db:6379'").unwrap().driver,
             Driver::Preset(Server { is_sentinel: false, .. })

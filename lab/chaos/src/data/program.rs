@@ -1,6 +1,6 @@
 //! What a client Pod runs: an image, and shell functions for the check's commands.
 
-use serde_json::{Value, json};
+use trellis_model::k8s_openapi::api::core::v1::{EnvFromSource, EnvVar, LocalObjectReference, SecretEnvSource};
 
 use super::driver::Driver;
 use crate::scenario::{Commands, DataCheck, Process};
@@ -11,9 +11,9 @@ pub(super) struct Program {
     pub driver: Driver,
     /// Defines the functions `do_*` that the driver starts through `scripts/client.sh`.
     pub functions: String,
-    pub env: Vec<Value>,
-    pub env_from: Vec<Value>,
-    pub pull_secrets: Vec<Value>,
+    pub env: Vec<EnvVar>,
+    pub env_from: Vec<EnvFromSource>,
+    pub pull_secrets: Vec<LocalObjectReference>,
 }
 
 impl Program {
@@ -42,10 +42,12 @@ impl Program {
         let definitions = functions
             .iter()
             .map(|(name, words)| format!("do_{name}() {{ {}; }}\n", words.map_or(":".to_owned(), line)));
+        let secret = check.secret.clone().map(|name| SecretEnvSource { name, optional: None });
+        let source = secret.map(|secret| EnvFromSource { secret_ref: Some(secret), ..EnvFromSource::default() });
         Self {
             image: image.to_owned(),
             functions: definitions.collect(),
-            env_from: check.secret.iter().map(|name| json!({"secretRef": {"name": name}})).collect(),
+            env_from: Vec::from_iter(source),
             ..Self::default()
         }
     }

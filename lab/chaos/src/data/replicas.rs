@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
 use trellis_lab_core::connections::Destination;
+use trellis_model::k8s_openapi::api::core::v1::{Pod, Service};
 
-use crate::objects::{self, Objects, PodState, Workload};
+use crate::objects::{self, Metadata, Objects, PodState, Workload, text};
 
 /// Pods as `NAMESPACE/NAME`.
 pub(super) type Pods = BTreeSet<String>;
@@ -13,23 +13,24 @@ pub(super) type Pods = BTreeSet<String>;
 pub(super) fn reached(objects: &Objects, destinations: &BTreeSet<Destination>) -> Pods {
     let addresses: BTreeSet<String> = destinations.iter().map(|found| found.reached.to_string()).collect();
     // A node's address does not identify a Pod, and DNS queries go there too.
-    let addressable = live_pods(objects).filter(|pod| pod["spec"]["hostNetwork"] != true);
-    addressable.filter(|pod| addresses.contains(objects::text(&pod["status"]["podIP"]))).map(full_name).collect()
+    let addressable = live_pods(objects).filter(|pod| !objects::uses_host_network(pod));
+    addressable.filter(|pod| addresses.contains(objects::pod_ip(pod))).map(full_name).collect()
 }
 
 /// The Pods behind a dialed Service with session affinity. More reads do not reach more of them.
 pub(super) fn behind_affinity(objects: &Objects, destinations: &BTreeSet<Destination>) -> Pods {
-    behind_services(objects, destinations, |service| service["spec"]["sessionAffinity"] == "ClientIP")
+    behind_services(objects, destinations, |service| {
+        text(&objects::service_spec(service).session_affinity) == "ClientIP"
+    })
 }
 
 /// The Pods that the dialed Services select.
-fn behind_services(objects: &Objects, destinations: &BTreeSet<Destination>, counts: fn(&Value) -> bool) -> Pods {
+fn behind_services(objects: &Objects, destinations: &BTreeSet<Destination>, counts: fn(&Service) -> bool) -> Pods {
     let addresses: BTreeSet<String> = destinations.iter().map(|found| found.dialed.to_string()).collect();
     let mut pods = Pods::new();
-    for service in objects.of("Service").filter(|service| counts(service)) {
-        if addresses.contains(objects::text(&service["spec"]["clusterIP"])) {
-            let nearby = live_pods(objects).filter(|pod| objects::namespace(pod) == objects::namespace(service));
-            pods.extend(nearby.filter(|pod| objects::has_labels(pod, &service["spec"]["selector"])).map(full_name));
+    for service in objects.of::<Service>().filter(|service| counts(service)) {
+        if addresses.contains(objects::cluster_ip(service)) {
+            pods.extend(live_pods(objects).filter(|pod| objects::selects(service, pod)).map(full_name));
         }
     }
     pods
@@ -43,10 +44,10 @@ pub(super) fn all(objects: &Objects, destinations: &BTreeSet<Destination>) -> Po
     live_pods(objects).filter(|pod| workloads.contains(&Workload::of(pod))).map(full_name).collect()
 }
 
-fn live_pods(objects: &Objects) -> impl Iterator<Item = &Value> {
-    objects.of("Pod").filter(|pod| matches!(PodState::of(pod), PodState::Ready | PodState::NotReady))
+fn live_pods(objects: &Objects) -> impl Iterator<Item = &Pod> {
+    objects.pods().filter(|pod| matches!(PodState::of(pod), PodState::Ready | PodState::NotReady))
 }
 
-fn full_name(pod: &Value) -> String {
-    format!("{}/{}", objects::namespace(pod), objects::name(pod))
+fn full_name(pod: &Pod) -> String {
+    format!("{}/{}", pod.namespace(), pod.name())
 }

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use base64::{Engine, engine::general_purpose::STANDARD};
-use serde_json::Value;
+use trellis_model::{
+    Typed,
+    k8s_openapi::api::core::v1::{PodSpec, Secret, SecretKeySelector},
+};
 
 use crate::{
     Error, Result,
-    cluster::Api,
+    cluster::Client,
     objects::{items, text},
 };
 
@@ -16,36 +18,35 @@ const SENSITIVE_NAMES: [&str; 4] = ["PASS", "SECRET", "TOKEN", "AUTH"];
 
 /// Reads objects of the check's namespace.
 pub(super) trait Lookup {
-    fn get(&self, kind: &str, name: &str) -> Result<Option<Value>>;
+    fn get<T: Typed>(&self, name: &str) -> Result<Option<T>>;
 
-    fn list(&self, kind: &str, selector: &str) -> Result<Vec<Value>>;
+    fn list<T: Typed>(&self, selector: &str) -> Result<Vec<T>>;
 
-    fn require(&self, kind: &str, name: &str) -> Result<Value> {
-        let missing = || Error::Format { what: format!("{kind} {name}"), why: "not found".to_owned() };
-        self.get(kind, name)?.ok_or_else(missing)
+    fn require<T: Typed>(&self, name: &str) -> Result<T> {
+        let missing = || Error::Format { what: format!("{} {name}", T::RESOURCE.name()), why: "not found".to_owned() };
+        self.get(name)?.ok_or_else(missing)
     }
 
     /// The decoded entries of a Secret.
     fn secret(&self, name: &str) -> Result<BTreeMap<String, String>> {
-        let secret = self.require("Secret", name)?;
-        let entries = secret["data"].as_object().into_iter().flatten();
-        let decode = |value| String::from_utf8_lossy(&STANDARD.decode(text(value)).unwrap_or_default()).into_owned();
-        Ok(entries.map(|(key, value)| (key.clone(), decode(value))).collect())
+        let secret = self.require::<Secret>(name)?;
+        let entries = secret.data.into_iter().flatten();
+        Ok(entries.map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned())).collect())
     }
 }
 
 pub(super) struct InNamespace<'a> {
-    pub api: &'a Api,
+    pub api: &'a Client,
     pub namespace: &'a str,
 }
 
 impl Lookup for InNamespace<'_> {
-    fn get(&self, kind: &str, name: &str) -> Result<Option<Value>> {
-        self.api.get(kind, if kind == "Namespace" { "" } else { self.namespace }, name)
+    fn get<T: Typed>(&self, name: &str) -> Result<Option<T>> {
+        self.api.get(if T::RESOURCE.namespaced() { self.namespace } else { "" }, name)
     }
 
-    fn list(&self, kind: &str, selector: &str) -> Result<Vec<Value>> {
-        self.api.list(kind, self.namespace, selector)
+    fn list<T: Typed>(&self, selector: &str) -> Result<Vec<T>> {
+        self.api.list(self.namespace, selector)
     }
 }
 
@@ -57,27 +58,26 @@ pub(super) struct Redactor {
 
 impl Redactor {
     /// Fails if the Pod refers to a Secret or a key that does not exist.
-    pub fn for_pod(spec: &Value, lookup: &dyn Lookup) -> Result<Self> {
-        let container = &spec["containers"][0];
+    pub fn for_pod(spec: &PodSpec, lookup: &impl Lookup) -> Result<Self> {
         let mut secrets = Vec::new();
-        let imported = items(&container["envFrom"]).map(|source| &source["secretRef"]["name"]);
-        let mounted = items(&spec["volumes"]).map(|volume| &volume["secret"]["secretName"]);
-        for name in imported.chain(mounted).filter_map(Value::as_str) {
+        let sources = spec.containers.iter().flat_map(|container| items(&container.env_from));
+        let imported = sources.filter_map(|source| Some(&source.secret_ref.as_ref()?.name));
+        let mounted = items(&spec.volumes).filter_map(|volume| volume.secret.as_ref()?.secret_name.as_ref());
+        for name in imported.chain(mounted) {
             secrets.extend(lookup.secret(name)?.into_values());
         }
-        for variable in items(&container["env"]) {
-            let reference = &variable["valueFrom"]["secretKeyRef"];
-            if reference.is_object() {
-                let (name, key) = (text(&reference["name"]), text(&reference["key"]));
+        for variable in spec.containers.iter().flat_map(|container| items(&container.env)) {
+            let reference = variable.value_from.as_ref().and_then(|source| source.secret_key_ref.as_ref());
+            if let Some(SecretKeySelector { name, key, optional }) = reference {
                 let missing =
                     || Error::Format { what: format!("Secret {name}"), why: format!("it has no key {key:?}") };
                 match lookup.secret(name).and_then(|mut entries| entries.remove(key).ok_or_else(missing)) {
                     Ok(value) => secrets.push(value),
-                    Err(_) if reference["optional"] == true => {}
+                    Err(_) if *optional == Some(true) => {}
                     Err(error) => return Err(error),
                 }
-            } else if SENSITIVE_NAMES.iter().any(|word| text(&variable["name"]).to_uppercase().contains(word)) {
-                secrets.push(text(&variable["value"]).to_owned());
+            } else if SENSITIVE_NAMES.iter().any(|word| variable.name.to_uppercase().contains(word)) {
+                secrets.push(text(&variable.value).to_owned());
             }
         }
         // Output is examined line by line.
@@ -94,22 +94,24 @@ impl Redactor {
 
 /// A fixed list of objects. It ignores selectors.
 #[cfg(test)]
-impl Lookup for Vec<Value> {
-    fn get(&self, kind: &str, name: &str) -> Result<Option<Value>> {
-        Ok(self.list(kind, "")?.into_iter().find(|object| object["metadata"]["name"] == name))
+impl Lookup for Vec<serde_json::Value> {
+    fn get<T: Typed>(&self, name: &str) -> Result<Option<T>> {
+        Ok(self.list::<T>("")?.into_iter().find(|object| text(&object.meta().name) == name))
     }
 
-    fn list(&self, kind: &str, _: &str) -> Result<Vec<Value>> {
-        Ok(self.iter().filter(|object| object["kind"] == kind).cloned().collect())
+    fn list<T: Typed>(&self, _: &str) -> Result<Vec<T>> {
+        Ok(self.iter().map(crate::objects::fixtures::any).filter_map(T::from_owned).collect())
     }
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use base64::{Engine, engine::general_purpose::STANDARD};
     use serde_json::json;
 
     use super::*;
+    use crate::objects::fixtures::typed;
 
     #[test]
     fn every_credential_of_the_pod_is_redacted() {
@@ -122,8 +124,9 @@ mod tests {
                 {"name": "PGPASSWORD", "value": "literal"},
                 {"name": "HOST", "value": "db"},
             ]);
-            json!({"containers": [{"env": env, "envFrom": [{"secretRef": {"name": "b"}}]}],
-                "volumes": [{"secret": {"secretName": "c"}}]})
+            let spec = json!({"containers": [{"env": env, "envFrom": [{"secretRef": {"name": "b"}}]}],
+                "volumes": [{"secret": {"secretName": "c"}}]});
+            typed::<trellis_model::k8s_openapi::api::core::v1::Pod>(&json!({"spec": spec})).spec.unwrap()
         };
         let redactor = Redactor::for_pod(&pod("k"), &objects).unwrap();
         assert_eq!(redactor.apply("alpha alphabet line2 literal db"), "*** *** *** *** db");

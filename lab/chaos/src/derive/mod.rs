@@ -165,22 +165,22 @@ impl Subject {
         for path in &deployment.manifests {
             let text = trellis_lab_core::text_file::read(path)?;
             for document in trellis_model::yaml::Reader::default().documents(&text).into_iter().flatten() {
-                let mut workload = Workload::named(&document.value);
+                // It may be of a kind that Trellis does not serve.
+                let field = |path| document.value.pointer(path).and_then(|value| value.as_str()).unwrap_or_default();
+                let mut workload = Workload::new(field("/kind"), field("/metadata/namespace"), field("/metadata/name"));
                 if workload.namespace.is_empty() {
                     "default".clone_into(&mut workload.namespace);
                 }
                 described.insert(workload);
             }
         }
-        let older: BTreeSet<Workload> = inspector.older.of("Pod").map(Workload::of).collect();
+        let older: BTreeSet<Workload> = inspector.older.pods().map(Workload::of).collect();
         let is_included = |workload: &Workload| match &self.namespace {
             Some(namespace) => workload.namespace == *namespace,
             None => described.contains(workload) || !older.contains(workload),
         };
-        let pods = inspector
-            .objects
-            .of("Pod")
-            .filter(|pod| PodState::of(pod) < PodState::Terminating && !belongs_to_test(pod));
+        let pods =
+            inspector.objects.pods().filter(|pod| PodState::of(pod) < PodState::Terminating && !belongs_to_test(pod));
         Ok(pods.map(Workload::of).filter(is_included).collect())
     }
 

@@ -3,15 +3,12 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use toml::Table;
-use trellis_model::{
-    Typed,
-    k8s_openapi::{
-        api::{
-            core::v1::{Container, Pod, Probe, Service, ServicePort},
-            networking::v1::{Ingress, IngressBackend},
-        },
-        apimachinery::pkg::util::intstr::IntOrString,
+use trellis_model::k8s_openapi::{
+    api::{
+        core::v1::{Container, Pod, Probe, Service, ServicePort},
+        networking::v1::{Ingress, IngressBackend},
     },
+    apimachinery::pkg::util::intstr::IntOrString,
 };
 
 use super::Candidate;
@@ -19,7 +16,7 @@ use crate::{
     data,
     dependencies::Graph,
     impact,
-    objects::{self, PodState, Workload},
+    objects::{self, Metadata, PodState, Workload},
     scenario::PresetKind,
 };
 
@@ -42,13 +39,13 @@ pub(super) struct Port {
 /// A port that several Services lead to is listed once.
 pub(super) fn all(graph: &Graph, is_included: impl Fn(&Workload) -> bool) -> Vec<Port> {
     let mut ports = Vec::new();
-    for object in graph.0.of("Service") {
+    for object in graph.0.of::<Service>() {
         let ready = graph.pods_of(object).into_iter().filter(|pod| PodState::of(pod) == PodState::Ready);
         let included = ready.filter(|pod| is_included(&Workload::of(pod)));
-        let Some(pod) = included.min_by_key(|pod| objects::name(pod)) else { continue };
-        let Some(service) = Service::from_manifest(object).ok().and_then(|service| service.spec) else { continue };
+        let Some(pod) = included.min_by_key(|pod| pod.name()) else { continue };
+        let Some(service) = &object.spec else { continue };
         let tcp = service.ports.iter().flatten().filter(|port| port.protocol.as_deref().unwrap_or("TCP") == "TCP");
-        ports.extend(tcp.filter_map(|port| Port::of(objects::name(object), service.cluster_ip.as_deref()?, port, pod)));
+        ports.extend(tcp.filter_map(|port| Port::of(object.name(), service.cluster_ip.as_deref()?, port, pod)));
     }
     ports.sort_by_key(|port| {
         (port.workload.clone(), port.target, port.is_read_only(), port.is_headless, port.service.clone())
@@ -67,23 +64,22 @@ fn number(port: &IntOrString, containers: &[Container]) -> Option<u16> {
 }
 
 impl Port {
-    fn of(service: &str, cluster_ip: &str, spec: &ServicePort, object: &serde_json::Value) -> Option<Self> {
-        let pod = Pod::from_manifest(object).ok()?;
-        let containers = pod.spec?.containers;
+    fn of(service: &str, cluster_ip: &str, spec: &ServicePort, pod: &Pod) -> Option<Self> {
+        let containers = objects::pod_spec(pod).containers.clone();
         let target = number(spec.target_port.as_ref().unwrap_or(&IntOrString::Int(spec.port)), &containers)?;
         let is_headless = cluster_ip == "None";
         let address = if is_headless {
-            SocketAddr::new(pod.status?.pod_ip?.parse().ok()?, target)
+            SocketAddr::new(objects::pod_ip(pod).parse().ok()?, target)
         } else {
             SocketAddr::new(cluster_ip.parse().ok()?, spec.port.try_into().ok()?)
         };
         let mut images = containers.iter().filter_map(|container| container.image.as_deref());
         Some(Self {
-            workload: Workload::of(object),
+            workload: Workload::of(pod),
             service: service.to_owned(),
             address,
             database: images.find_map(|image| data::preset_of_image(image).filter(|kind| kind.listens_on(target))),
-            has_claim: impact::has_claim(object),
+            has_claim: impact::has_claim(pod),
             spec: spec.clone(),
             target,
             is_headless,
@@ -140,9 +136,9 @@ impl Port {
     }
 
     pub fn ingress_routes(&self, graph: &Graph) -> Vec<Candidate> {
-        let own = graph.0.of("Ingress").filter(|ingress| objects::namespace(ingress) == self.workload.namespace);
+        let own = graph.0.of::<Ingress>().filter(|ingress| ingress.namespace() == self.workload.namespace);
         let mut routes = Vec::new();
-        for rule in own.filter_map(|ingress| Ingress::from_manifest(ingress).ok()?.spec?.rules).flatten() {
+        for rule in own.filter_map(|ingress| ingress.spec.as_ref()?.rules.as_ref()).flatten() {
             for route in rule.http.iter().flat_map(|http| &http.paths).filter(|route| self.is(&route.backend)) {
                 let candidate = self.http(route.path.as_deref().unwrap_or("/"), "An Ingress route");
                 routes.push(match &rule.host {

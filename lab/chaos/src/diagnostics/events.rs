@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde::Serialize;
-use serde_json::Value;
+use trellis_model::k8s_openapi::api::core::v1;
 
 use super::Origin;
 use crate::{
@@ -28,17 +28,22 @@ pub(crate) struct Event {
     pub count: u64,
 }
 
-pub(crate) fn select(all: &[Value], application: &BTreeSet<Workload>, history: &History, origin: Origin) -> Vec<Event> {
-    let is_relevant = |object: &Value| {
-        let (kind, namespace, name) = (text(&object["kind"]), text(&object["namespace"]), text(&object["name"]));
-        match (kind, history.pods.get(text(&object["uid"]))) {
+pub(crate) fn select(
+    all: &[v1::Event],
+    application: &BTreeSet<Workload>,
+    history: &History,
+    origin: Origin,
+) -> Vec<Event> {
+    let is_relevant = |object: &v1::ObjectReference| {
+        let (kind, namespace, name) = (text(&object.kind), text(&object.namespace), text(&object.name));
+        match (kind, history.pods.get(text(&object.uid))) {
             ("Node", _) => true,
             (_, Some(pod)) => application.contains(&pod.workload),
             // Its ReplicaSets and claims have its name in theirs.
             _ => application.iter().any(|workload| workload.namespace == namespace && name.contains(&workload.name)),
         }
     };
-    let relevant = all.iter().filter(|event| is_relevant(&event["involvedObject"]));
+    let relevant = all.iter().filter(|event| is_relevant(&event.involved_object));
     let mut events: Vec<Event> = relevant.filter_map(|event| convert(event, origin)).collect();
     events.sort_by(|a, b| b.warning.cmp(&a.warning).then(a.at.total_cmp(&b.at)));
     events.truncate(MAX_EVENTS);
@@ -47,30 +52,35 @@ pub(crate) fn select(all: &[Value], application: &BTreeSet<Workload>, history: &
 }
 
 /// `None` for an Event from before the test.
-fn convert(event: &Value, origin: Origin) -> Option<Event> {
+fn convert(event: &v1::Event, origin: Origin) -> Option<Event> {
+    let series = event.series.as_ref();
     let times = [
-        &event["series"]["lastObservedTime"],
-        &event["lastTimestamp"],
-        &event["eventTime"],
-        &event["metadata"]["creationTimestamp"],
+        series.and_then(|series| series.last_observed_time.as_ref()).map(|time| time.0),
+        event.last_timestamp.as_ref().map(|time| time.0),
+        event.event_time.as_ref().map(|time| time.0),
+        event.metadata.creation_timestamp.as_ref().map(|time| time.0),
     ];
-    let at = origin.seconds(times.iter().find_map(|time| text(time).parse().ok())?);
+    let at = origin.seconds(times.into_iter().flatten().next()?);
     // An Event of the first second may have been rounded down to before the start.
     if at <= -1.0 {
         return None;
     }
-    let object = &event["involvedObject"];
-    let (kind, name) = (text(&object["kind"]), text(&object["name"]));
+    let object = &event.involved_object;
+    let (kind, name) = (text(&object.kind), text(&object.name));
     Some(Event {
         at: at.max(0.0),
-        warning: event["type"] == "Warning",
-        object: match text(&object["namespace"]) {
+        warning: text(&event.type_) == "Warning",
+        object: match text(&object.namespace) {
             "" => format!("{kind} {name}"),
             namespace => format!("{kind} {namespace}/{name}"),
         },
-        reason: text(&event["reason"]).to_owned(),
-        message: text(&event["message"]).chars().take(MAX_MESSAGE_CHARACTERS).collect(),
-        count: event["series"]["count"].as_u64().or(event["count"].as_u64()).unwrap_or(1),
+        reason: text(&event.reason).to_owned(),
+        message: text(&event.message).chars().take(MAX_MESSAGE_CHARACTERS).collect(),
+        count: series
+            .and_then(|series| series.count)
+            .or(event.count)
+            .and_then(|count| count.try_into().ok())
+            .unwrap_or(1),
     })
 }
 
@@ -80,13 +90,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::objects::fixtures::pod;
+    use crate::objects::fixtures::{any, pod, typed};
 
     #[test]
     fn only_events_of_the_nodes_and_the_application_during_the_test_are_kept() {
         let mut history = History::default();
-        history.update(pod("a", "n1"), 0.0);
-        history.remove(&pod("a", "n1"), 1.0);
+        history.update(any(&pod("a", "n1")), 0.0);
+        history.remove(&any(&pod("a", "n1")), 1.0);
         let event = |kind: &str, namespace: &str, name: &str, second: u32| {
             json!({"involvedObject": {"kind": kind, "namespace": namespace, "name": name, "uid": name},
                 "lastTimestamp": format!("2026-01-01T00:00:{second:02}Z")})
@@ -99,7 +109,12 @@ mod tests {
             event("Deployment", "default", "unrelated", 13),
         ];
         let application = [Workload::new("Deployment", "default", "web")].into();
-        let found = select(&all, &application, &history, Origin("2026-01-01T00:00:10Z".parse().unwrap()));
+        let found = select(
+            &all.map(|event| typed(&event)),
+            &application,
+            &history,
+            Origin("2026-01-01T00:00:10Z".parse().unwrap()),
+        );
         let found: Vec<(Seconds, &str)> = found.iter().map(|event| (event.at, event.object.as_str())).collect();
         assert_eq!(found, [(2.0, "Node n1"), (3.0, "ReplicaSet default/web-abc"), (4.0, "Pod default/a")]);
     }

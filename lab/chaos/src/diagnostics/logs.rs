@@ -9,13 +9,14 @@ use futures::{StreamExt, stream};
 use jiff::Timestamp;
 use serde::Serialize;
 use tokio::{runtime::Handle, task::JoinHandle, time::timeout};
-use tonic::Status;
-use trellis_proto::{api::LogsRequest, client::Connection, patience::stretched};
+use trellis_proto::{api::LogsRequest, patience::stretched};
 
 use super::Origin;
 use crate::{
+    Result,
     clock::{Seconds, Shared},
-    objects::{self, Objects, Workload, items, text},
+    cluster::LogReader,
+    objects::{self, Metadata, Objects, Workload},
     observer::Observed,
 };
 
@@ -26,9 +27,29 @@ const MAX_LINES: usize = 2000;
 const MAX_LINE_BYTES: usize = 500;
 /// How much of what a container printed earlier a new stream asks for.
 const BACKLOG_LINES: u32 = 500;
-const POLL_PERIOD: Duration = Duration::from_millis(500);
-const FINAL_READ_LIMIT: Duration = Duration::from_secs(5);
 const CONCURRENT_READS: usize = 8;
+
+struct Limits {
+    /// The logs of further containers are read only at the end.
+    streams: usize,
+    poll_period: Duration,
+    final_read: Duration,
+}
+
+impl Limits {
+    fn of(reader: &LogReader) -> Self {
+        match reader {
+            LogReader::Lab(_) => Self {
+                streams: MAX_CONTAINERS,
+                poll_period: Duration::from_millis(500),
+                final_read: Duration::from_secs(5),
+            },
+            LogReader::Context(_) => {
+                Self { streams: 16, poll_period: Duration::from_secs(2), final_read: Duration::from_secs(30) }
+            }
+        }
+    }
+}
 
 /// One container's log, across its restarts.
 #[derive(Clone, Debug, Serialize)]
@@ -60,7 +81,7 @@ struct Lines(BTreeMap<(Timestamp, usize), String>);
 
 #[derive(Clone)]
 struct Follower {
-    connection: Connection,
+    reader: LogReader,
     observed: Shared<Observed>,
     application: BTreeSet<Workload>,
     logs: Shared<Vec<(Container, Shared<Lines>)>>,
@@ -74,11 +95,11 @@ pub(crate) struct PodLogs {
 impl PodLogs {
     pub fn follow(
         runtime: &Handle,
-        connection: Connection,
+        reader: LogReader,
         observed: Shared<Observed>,
         application: BTreeSet<Workload>,
     ) -> Self {
-        let follower = Follower { connection, observed, application, logs: Shared::default() };
+        let follower = Follower { reader, observed, application, logs: Shared::default() };
         Self { task: runtime.spawn(follower.clone().run()), follower }
     }
 
@@ -92,11 +113,11 @@ impl PodLogs {
             let Some(lines) = follower.lines_of(container, &present) else { continue };
             for previous in [true, false] {
                 let request = LogsRequest { previous, tail_lines: Some(MAX_LINES as u32), ..request(container) };
-                reads.push(read(follower.connection.clone(), request, lines.clone()));
+                reads.push(read(follower.reader.clone(), request, lines.clone()));
             }
         }
         let all = stream::iter(reads).buffer_unordered(CONCURRENT_READS).count();
-        let _ = runtime.block_on(async { timeout(stretched(FINAL_READ_LIMIT), all).await });
+        let _ = runtime.block_on(async { timeout(stretched(Limits::of(&follower.reader).final_read), all).await });
 
         let mut logs = std::mem::take(&mut *follower.logs.lock());
         logs.sort_by(|a, b| a.0.cmp(&b.0));
@@ -114,6 +135,7 @@ impl PodLogs {
 impl Follower {
     /// Keeps one stream open for each running container. Aborting it ends them all.
     async fn run(self) {
+        let limits = Limits::of(&self.reader);
         let mut tasks = tokio::task::JoinSet::new();
         let mut streams: BTreeMap<Container, (Instance, tokio::task::AbortHandle)> = BTreeMap::new();
         loop {
@@ -130,14 +152,15 @@ impl Follower {
             });
             for (container, instance) in &present {
                 if !streams.contains_key(container)
+                    && tasks.len() < limits.streams
                     && let Some(lines) = self.lines_of(container, &present)
                 {
                     let request = LogsRequest { follow: true, ..request(container) };
-                    let stream = read(self.connection.clone(), request, lines);
+                    let stream = read(self.reader.clone(), request, lines);
                     streams.insert(container.clone(), (*instance, tasks.spawn(stream)));
                 }
             }
-            tokio::time::sleep(stretched(POLL_PERIOD)).await;
+            tokio::time::sleep(stretched(limits.poll_period)).await;
         }
     }
 
@@ -163,26 +186,30 @@ impl Follower {
 
 #[derive(Clone, Copy)]
 struct Instance {
-    restarts: u64,
+    restarts: i32,
     is_running: bool,
 }
 
 fn started_containers(all: &Objects, application: &BTreeSet<Workload>) -> BTreeMap<Container, Instance> {
     let mut containers = BTreeMap::new();
-    for pod in all.of("Pod").filter(|pod| application.contains(&Workload::of(pod))) {
-        for status in items(&pod["status"]["initContainerStatuses"]).chain(items(&pod["status"]["containerStatuses"])) {
-            let restarts = status["restartCount"].as_u64().unwrap_or(0);
-            if status["state"]["waiting"].is_object() && !status["lastState"]["terminated"].is_object() {
+    for pod in all.pods().filter(|pod| application.contains(&Workload::of(pod))) {
+        for status in objects::container_statuses(pod) {
+            let is_waiting = status.state.as_ref().is_some_and(|state| state.waiting.is_some());
+            let has_run = status.last_state.as_ref().is_some_and(|state| state.terminated.is_some());
+            if is_waiting && !has_run {
                 continue;
             }
             let container = Container {
-                namespace: objects::namespace(pod).to_owned(),
-                pod: objects::name(pod).to_owned(),
-                uid: objects::uid(pod).to_owned(),
-                name: text(&status["name"]).to_owned(),
+                namespace: pod.namespace().to_owned(),
+                pod: pod.name().to_owned(),
+                uid: pod.uid().to_owned(),
+                name: status.name.clone(),
                 node: objects::node_of(pod).to_owned(),
             };
-            containers.insert(container, Instance { restarts, is_running: status["state"]["running"].is_object() });
+            containers.insert(
+                container,
+                Instance { restarts: status.restart_count, is_running: objects::is_running(status) },
+            );
         }
     }
     containers
@@ -200,13 +227,9 @@ fn request(container: &Container) -> LogsRequest {
 }
 
 /// Errors are expected, because the node may be off or the container may have no previous run.
-async fn read(connection: Connection, request: LogsRequest, lines: Shared<Lines>) -> Result<(), Status> {
-    let opened = connection.call(|_| async { connection.pods().logs(request.clone()).await }).await?;
-    let (mut chunks, mut last) = (opened.into_inner(), None);
-    while let Some(chunk) = chunks.message().await? {
-        lines.lock().add(&chunk.data, &mut last);
-    }
-    Ok(())
+async fn read(reader: LogReader, request: LogsRequest, lines: Shared<Lines>) -> Result<()> {
+    let mut last = None;
+    reader.read(&request, |chunk| lines.lock().add(chunk, &mut last)).await
 }
 
 impl Lines {

@@ -1,7 +1,7 @@
 //! Damage to a file in a Pod's volume. The Pod's processes are frozen before it and killed after it, so only their
 //! successors can see it.
 
-use serde_json::Value;
+use trellis_model::k8s_openapi::api::core::v1::Pod;
 
 use super::{
     Context, FaultRecord, Injector, Observation, Progress,
@@ -11,7 +11,7 @@ use super::{
 use crate::{
     Result,
     fault::corruption::{Corruption, Damage},
-    objects::{PodState, items},
+    objects::{self, PodState, items},
     plan::{PodTarget, Targets},
 };
 
@@ -23,14 +23,13 @@ pub(super) struct Corrupt {
     /// As the helpers have read them back.
     changes: Vec<String>,
     /// Of each Pod's containers, before the damage.
-    restarts: Vec<u64>,
+    restarts: Vec<i32>,
     notes: Vec<String>,
 }
 
 /// The most restarts of any of the Pod's containers.
-fn restarts(pod: &Value) -> u64 {
-    let counts = items(&pod["status"]["containerStatuses"]).filter_map(|status| status["restartCount"].as_u64());
-    counts.max().unwrap_or(0)
+fn restarts(pod: &Pod) -> i32 {
+    items(&objects::pod_status(pod).container_statuses).map(|status| status.restart_count).max().unwrap_or(0)
 }
 
 impl Corrupt {
@@ -95,7 +94,7 @@ impl Injector for Corrupt {
     /// The agent restarts the containers. The damage stays, unless the server refuses it and `restore` is set.
     fn undo(&mut self, cx: &Context<'_>) -> Result<()> {
         for ((pod, helper), before) in self.victims.each().zip(&self.restarts) {
-            let has_refused = |now: &Value| PodState::of(now) != PodState::Ready || restarts(now) > before + 1;
+            let has_refused = |now: &Pod| PodState::of(now) != PodState::Ready || restarts(now) > before + 1;
             let Some(now) = current(cx, pod).filter(|now| cx.is_running(&pod.node) && has_refused(now)) else {
                 continue;
             };

@@ -2,16 +2,14 @@
 
 use std::{collections::BTreeMap, fs, io::ErrorKind, path::PathBuf};
 
-use serde_json::Value;
 use trellis_lab_core::devices::{self, RESOURCE};
 use trellis_model::{
-    Typed as _,
     devices::{held_by, plugins},
     k8s_openapi::api::core::v1::{Node, Pod},
 };
 
 use super::{Context, FaultRecord, Injector, Observation};
-use crate::{Error, Result, backend::ChaosBackend};
+use crate::{Error, Result, backend::ChaosBackend, objects};
 
 pub(super) struct DeviceFailure {
     /// The device of each node.
@@ -25,7 +23,7 @@ impl DeviceFailure {
 
     fn observe(&self, cx: &Context<'_>, expects_unhealthy: bool) -> Result<Observation> {
         Observation::of_each(&self.devices, |(node, id)| {
-            let object = cx.api.get("Node", "", node)?.and_then(|object| Node::from_manifest(&object).ok());
+            let object = cx.api.get::<Node>("", node)?;
             let plugin =
                 plugins(&object.unwrap_or_default().metadata).remove(RESOURCE).filter(|state| state.registered);
             let is_unhealthy = plugin.map(|state| state.unhealthy.contains(id));
@@ -44,10 +42,10 @@ impl DeviceFailure {
 }
 
 /// The first test device that a Pod on the node holds.
-fn held_device(pods: &[Value], node: &str) -> Option<String> {
-    let pods = pods.iter().filter(|pod| pod["spec"]["nodeName"] == node).filter_map(|pod| Pod::from_manifest(pod).ok());
+fn held_device(pods: &[Pod], node: &str) -> Option<String> {
+    let pods = pods.iter().filter(|pod| objects::node_of(pod) == node);
     let first_of =
-        |pod: Pod| held_by(&pod).iter().find(|held| held.resource == RESOURCE).map(|held| held.id.to_owned());
+        |pod: &Pod| held_by(pod).iter().find(|held| held.resource == RESOURCE).map(|held| held.id.to_owned());
     pods.filter_map(first_of).min()
 }
 
@@ -79,7 +77,7 @@ impl Injector for DeviceFailure {
 
     fn prepare(&mut self, cx: &Context<'_>) -> Result<()> {
         // Another fault may have taken the API down.
-        let pods = cx.api.list("Pod", "", "").unwrap_or_default();
+        let pods = cx.api.list::<Pod>("", "").unwrap_or_default();
         for (node, id) in &mut self.devices {
             let own = devices::ids(cx.lab.topology().node(node)?.devices);
             *id = held_device(&pods, node).filter(|held| own.contains(held)).unwrap_or_else(|| devices::id(0));

@@ -5,18 +5,20 @@ use std::{
     net::Ipv4Addr,
 };
 
+use trellis_model::k8s_openapi::api::core::v1::Service;
+
 use super::{
     Context, Injector, Lapse, Observation, Reason,
     helper::{Helper, Request},
 };
 use crate::{
     Error, Result,
-    objects::{Objects, text},
+    objects::{self, Objects},
 };
 
-pub(super) fn server(objects: &Objects) -> Result<Ipv4Addr> {
-    let service = objects.get("Service", "kube-system", "kube-dns");
-    let address = service.and_then(|service| text(&service["spec"]["clusterIP"]).parse().ok());
+pub(crate) fn server(objects: &Objects) -> Result<Ipv4Addr> {
+    let service = objects.get::<Service>("kube-system", "kube-dns");
+    let address = service.and_then(|service| objects::cluster_ip(service).parse().ok());
     let missing = || Error::Format { what: "Service kube-system/kube-dns".to_owned(), why: "not found".to_owned() };
     address.ok_or_else(missing)
 }

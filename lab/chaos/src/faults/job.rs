@@ -31,9 +31,12 @@ const POLL_PERIOD: Duration = Duration::from_millis(5);
 /// A process that the command left in the background may keep its streams open.
 const DRAIN_LIMIT: Duration = Duration::from_millis(200);
 
-/// The `trellis` program, addressing the lab.
-pub(crate) fn trellis(lab: &dyn ChaosBackend, args: &[&str]) -> Command {
-    let mut command = host::command(lab, &[lab.cli().display().to_string()], Path::new("."));
+/// `trellis` for a lab, and `kubectl` for a context.
+pub(crate) fn cli(lab: &dyn ChaosBackend, args: &[&str]) -> Command {
+    let mut command = match lab.kubectl() {
+        Some(kubectl) => kubectl.command(),
+        None => host::command(lab, &[lab.cli().display().to_string()], Path::new(".")),
+    };
     command.args(args);
     command
 }

@@ -32,7 +32,7 @@ impl Undo {
         match self {
             // The control plane may be electing a leader.
             Self::Uncordon { node } => wait::until(&format!("the uncordoning of {node}"), limit, || {
-                job::run(job::trellis(lab, &["uncordon", node]), limit).map(drop).map_err(|error| error.to_string())
+                job::run(job::cli(lab, &["uncordon", node]), limit).map(drop).map_err(|error| error.to_string())
             }),
             Self::DeleteFloodAccount => {
                 let api = Api::open(&lab.lab_layout().contexts())?;

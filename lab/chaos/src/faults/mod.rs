@@ -34,6 +34,7 @@ use std::collections::BTreeMap;
 
 pub(crate) use self::{
     calls::{CallerRecord, Callers, CheckImpact, DependencyRecord},
+    dns::server as dns_server,
     gaps::{Gap, Lapse, Reason},
     intercept::Tracers,
     record::{FaultRecord, Proof, TriggerRecord},
@@ -49,7 +50,7 @@ use super::{
 use crate::{
     Result,
     backend::{ChaosBackend, Power},
-    cluster::{Api, up},
+    cluster::{Client, up},
 };
 
 /// One occurrence of a fault. The runner calls the methods in the order in which they are declared.
@@ -205,7 +206,7 @@ impl Observation {
 
 pub(crate) struct Context<'a> {
     pub lab: &'a dyn ChaosBackend,
-    pub api: &'a Api,
+    pub api: &'a Client,
     pub observed: &'a Shared<Observed>,
     pub tracers: &'a Tracers,
     pub callers: &'a Shared<Callers>,

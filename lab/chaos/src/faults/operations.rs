@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use serde_json::Value;
+use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
 use trellis_proto::patience::stretched;
 
 use super::{
@@ -16,21 +16,21 @@ use crate::{
     Error, Result,
     cluster::up::daemons_of,
     data::{self, CLIENT_LABEL},
-    objects::{self, Objects, PodState, Workload},
+    objects::{self, Metadata, Objects, PodState, Workload},
     plan::PodTarget,
 };
 
 const ROLLOUT_REQUEST_LIMIT: Duration = Duration::from_secs(30);
 
 fn is_cordoned(all: &Objects, node: &str) -> bool {
-    all.get("Node", "", node).is_some_and(|node| node["spec"]["unschedulable"] == true)
+    all.get::<Node>("", node).and_then(|node| node.spec.as_ref()?.unschedulable) == Some(true)
 }
 
 /// The UIDs of the Pods that a drain must evict.
 fn evictable(all: &Objects, node: &str) -> Vec<String> {
-    let stays = |pod: &Value| Workload::of(pod).kind == "DaemonSet" || data::is_client(pod);
-    let pods = all.of("Pod").filter(|pod| objects::node_of(pod) == node && !stays(pod));
-    pods.map(|pod| objects::uid(pod).to_owned()).collect()
+    let stays = |pod: &Pod| Workload::of(pod).kind == "DaemonSet" || data::is_client(&pod.metadata);
+    let pods = all.pods().filter(|pod| objects::node_of(pod) == node && !stays(pod));
+    pods.map(|pod| pod.uid().to_owned()).collect()
 }
 
 pub(super) struct Drain {
@@ -53,7 +53,7 @@ impl Injector for Drain {
         let observed = cx.observed.lock();
         let all = &observed.history.objects;
         // A machine without an agent has no Node.
-        self.nodes.retain(|node| all.get("Node", "", node).is_some());
+        self.nodes.retain(|node| all.get::<Node>("", node).is_some());
         self.pods = self.nodes.iter().map(|node| (node.clone(), evictable(all, node))).collect();
         let schedulable: Vec<&String> = self.nodes.iter().filter(|node| !is_cordoned(all, node)).collect();
         drop(observed);
@@ -69,7 +69,7 @@ impl Injector for Drain {
         }
         let spare_clients = format!("--pod-selector=!{CLIENT_LABEL}");
         let args = ["drain", "--force", "--ignore-daemonsets", "--delete-emptydir-data", &spare_clients];
-        let mut command = job::trellis(cx.lab, &args);
+        let mut command = job::cli(cx.lab, &args);
         command.args(&self.nodes);
         self.job = Some(Job::start(command)?);
         Ok(())
@@ -85,7 +85,7 @@ impl Injector for Drain {
         Observation::of_each(&self.pods, |(node, pods)| {
             Ok(match pods.iter().find_map(|uid| all.0.get(uid)) {
                 _ if !is_cordoned(all, node) => Observation::NotYet(format!("{node} is not cordoned")),
-                Some(pod) => Observation::NotYet(format!("Pod {} is still on {node}", objects::name(pod))),
+                Some(pod) => Observation::NotYet(format!("Pod {} is still on {node}", pod.name())),
                 None => Observation::Seen(format!("{node} is cordoned; Pods evicted: {}", pods.len())),
             })
         })
@@ -180,7 +180,7 @@ impl RestartWorkload {
     /// Those that are not terminating.
     fn pods(&self, cx: &Context<'_>) -> Vec<PodTarget> {
         let observed = cx.observed.lock();
-        let own = observed.history.objects.of("Pod").filter(|pod| Workload::of(pod) == self.workload);
+        let own = observed.history.objects.pods().filter(|pod| Workload::of(pod) == self.workload);
         own.filter(|pod| PodState::of(pod) < PodState::Terminating).map(PodTarget::of).collect()
     }
 
@@ -221,7 +221,7 @@ impl Injector for RestartWorkload {
         let Workload { kind, namespace, name } = &self.workload;
         let args =
             ["rollout", "restart", &format!("{}/{name}", kind.to_lowercase()), &format!("--namespace={namespace}")];
-        job::run(job::trellis(cx.lab, &args), stretched(ROLLOUT_REQUEST_LIMIT)).map(drop)
+        job::run(job::cli(cx.lab, &args), stretched(ROLLOUT_REQUEST_LIMIT)).map(drop)
     }
 
     fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation> {

@@ -45,7 +45,7 @@ fn observe_queue(member: &str, metrics: &str) -> Observation {
 impl Injector for Overload {
     fn prepare(&mut self, cx: &Context<'_>) -> Result<()> {
         self.cleanup = Some(Entry::record(cx.lab, Undo::DeleteFloodAccount)?);
-        self.account = Some(Account::create(cx.api)?);
+        self.account = Some(Account::create(cx.api.lab_api()?)?);
         Ok(())
     }
 

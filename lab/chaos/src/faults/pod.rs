@@ -1,6 +1,6 @@
 //! Faults of single Pods and containers. The helper on each Pod's node carries them out.
 
-use serde_json::Value;
+use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_proto::patience::stretched;
 
 use super::{
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     Error, Result,
-    objects::{PodState, items, text},
+    objects::{self, PodState, text},
     plan::PodTarget,
 };
 
@@ -45,8 +45,8 @@ pub(super) fn containers(pod: &PodTarget) -> Containers {
 }
 
 /// The Pod as the cluster has it now, unless it has been deleted.
-pub(super) fn current(cx: &Context<'_>, pod: &PodTarget) -> Option<Value> {
-    cx.observed.lock().history.objects.0.get(&pod.uid).cloned()
+pub(super) fn current(cx: &Context<'_>, pod: &PodTarget) -> Option<Pod> {
+    cx.observed.lock().history.objects.pod(&pod.uid).cloned()
 }
 
 pub(super) fn volumes(cx: &Context<'_>, pod: &PodTarget, name: Option<&str>) -> Result<VolumePaths> {
@@ -95,7 +95,7 @@ impl Injector for KillPod {
         }
         for ((pod, helper), processes) in self.victims.each().zip(frozen) {
             // With a grace period of 0, a StatefulSet could start the successor while this Pod still exists.
-            cx.api.delete("Pod", &pod.namespace, &pod.name, Some(1))?;
+            cx.api.delete::<Pod>(&pod.namespace, &pod.name, Some(1))?;
             // The agent may have killed some of them by now.
             helper.call::<usize>(&Request::Kill(containers(pod)))?;
             self.killed.push((format!("Pod {pod}"), processes));
@@ -175,19 +175,19 @@ impl Injector for KillContainer {
 }
 
 /// The first container of `before` was killed.
-pub(super) fn observe_restart(before: &PodTarget, now: Option<&Value>) -> Observation {
+pub(super) fn observe_restart(before: &PodTarget, now: Option<&Pod>) -> Observation {
     let now = now.filter(|pod| PodState::of(pod) != PodState::Gone);
     let (Some(now), Some(killed)) = (now, before.containers.first()) else {
         return Observation::Seen(format!("Pod {before} has ended"));
     };
     let what = format!("container {} of {before}", killed.name);
-    let statuses = items(&now["status"]["containerStatuses"]).chain(items(&now["status"]["initContainerStatuses"]));
-    for status in statuses.filter(|status| status["name"] == killed.name.as_str()) {
-        let id = text(&status["containerID"]).rsplit('/').next().unwrap_or_default();
-        if status["state"]["running"].is_object() && id != killed.id {
+    for status in objects::container_statuses(now).filter(|status| status.name == killed.name) {
+        let id = objects::container_id(status);
+        if objects::is_running(status) && id != killed.id {
             return Observation::Seen(format!("{what} runs again, with the ID {id}"));
         }
-        if status["state"]["terminated"].is_object() && now["spec"]["restartPolicy"] == "Never" {
+        let has_terminated = status.state.as_ref().is_some_and(|state| state.terminated.is_some());
+        if has_terminated && text(&objects::pod_spec(now).restart_policy) == "Never" {
             return Observation::Seen(format!("{what} has terminated, and its restartPolicy is Never"));
         }
     }
@@ -308,7 +308,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::objects::fixtures;
+    use crate::objects::fixtures::{self, typed};
 
     #[test]
     fn only_a_running_container_with_a_new_id_has_restarted() {
@@ -316,10 +316,10 @@ mod tests {
             let mut pod = fixtures::pod("a", "n1");
             let id = format!("trellis://{id}");
             pod["status"]["containerStatuses"] = json!([{"name": "web", "containerID": id, "state": {state: {}}}]);
-            pod
+            typed::<Pod>(&pod)
         };
         let before = PodTarget::of(&pod("old", "running"));
-        let restarted = |now: Value| matches!(observe_restart(&before, Some(&now)), Observation::Seen(_));
+        let restarted = |now: Pod| matches!(observe_restart(&before, Some(&now)), Observation::Seen(_));
         assert!(restarted(pod("new", "running")));
         assert!(!restarted(pod("old", "running")) && !restarted(pod("new", "waiting")));
         assert!(!restarted(pod("old", "terminated")));

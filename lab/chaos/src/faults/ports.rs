@@ -5,11 +5,14 @@ use std::{
     time::Instant,
 };
 
-use serde_json::Value;
+use trellis_model::k8s_openapi::api::{
+    core::v1::{Service, ServicePort},
+    discovery::v1::{Endpoint, EndpointPort},
+};
 
 use super::{
     Context, DependencyRecord, FaultRecord, Injector, Lapse, Observation, Reason,
-    calls::{Calls, Tally, targets::uses_host_network},
+    calls::{Calls, Tally},
     helper::{self, Helper, Request},
     site::{LOOK_PERIOD, successor},
 };
@@ -21,7 +24,7 @@ use crate::{
         shaper::{Port, Protocol},
     },
     mesh,
-    objects::{Objects, items, name, namespace, text, uid},
+    objects::{self, Metadata, Objects, items, text},
     plan::PodTarget,
     scenario::{Fault, PortName, PortScope, ServiceName},
 };
@@ -96,11 +99,12 @@ impl PortFault {
         let callers: Option<BTreeSet<_>> =
             self.has_callers().then(|| self.calls.pods(objects).iter().map(|caller| caller.address).collect());
         for PodPorts { uid, ports, clients, .. } in backends.iter_mut().map(|backend| &mut backend.ports) {
-            let tunnel = objects.0.get(uid.as_str()).and_then(|pod| mesh::tunnel_port(pod, ports));
+            let tunnel = objects.pod(uid.as_str()).and_then(|pod| mesh::tunnel_port(pod, ports));
             ports.extend(tunnel);
             clients.clone_from(&callers);
         }
-        let on_host_network = |backend: &&Backend| objects.0.get(&backend.ports.uid).is_some_and(uses_host_network);
+        let on_host_network =
+            |backend: &&Backend| objects.pod(&backend.ports.uid).is_some_and(objects::uses_host_network);
         match backends.iter().find(on_host_network) {
             Some(backend) => Err(Error::Lacking {
                 what: format!("Pod {} uses the node's network", backend.name),
@@ -335,48 +339,45 @@ pub(super) fn service_backends(
     port: Option<&PortName>,
 ) -> Result<Vec<Backend>> {
     let invalid = |why: String| Error::Format { what: format!("Service {service}"), why };
-    let object = objects.get("Service", &service.namespace, &service.name);
+    let object = objects.get::<Service>(&service.namespace, &service.name);
     let object = object.ok_or_else(|| invalid("it does not exist".to_owned()))?;
-    let is_selected = |declared: &&Value| match port {
+    let is_selected = |declared: &&ServicePort| match port {
         None => true,
-        Some(PortName::Number(number)) => declared["port"] == number.get(),
-        Some(PortName::Name(name)) => declared["name"] == name.as_str(),
+        Some(PortName::Number(number)) => declared.port == i32::from(number.get()),
+        Some(PortName::Name(name)) => declared.name.as_ref() == Some(name),
     };
     let selected: Vec<&str> =
-        items(&object["spec"]["ports"]).filter(is_selected).map(|declared| text(&declared["name"])).collect();
+        items(&objects::service_spec(object).ports).filter(is_selected).map(|declared| text(&declared.name)).collect();
     if selected.is_empty() {
         return Err(invalid(port.map_or("it has no ports".to_owned(), |port| format!("it has no port {port}"))));
     }
     let mut backends: BTreeMap<String, Backend> = BTreeMap::new();
-    for slice in objects.of("EndpointSlice").filter(|slice| namespace(slice) == service.namespace) {
-        if slice["metadata"]["labels"]["kubernetes.io/service-name"] != service.name.as_str() {
-            continue;
-        }
-        let ports = items(&slice["ports"]).filter(|target| selected.contains(&text(&target["name"])));
+    for slice in objects.slices_of(object) {
+        let ports = items(&slice.ports).filter(|target| selected.contains(&text(&target.name)));
         let ports: BTreeSet<Port> = ports.filter_map(target_port).collect();
-        for backend in items(&slice["endpoints"]).filter_map(|endpoint| endpoint_backend(objects, endpoint)) {
+        for backend in slice.endpoints.iter().filter_map(|endpoint| endpoint_backend(objects, endpoint)) {
             backends.entry(backend.name.clone()).or_insert(backend).ports.ports.extend(&ports);
         }
     }
     Ok(backends.into_values().filter(|backend| !backend.ports.ports.is_empty()).collect())
 }
 
-fn target_port(port: &Value) -> Option<Port> {
-    let protocol = match text(&port["protocol"]) {
+fn target_port(port: &EndpointPort) -> Option<Port> {
+    let protocol = match text(&port.protocol) {
         "TCP" | "" => Protocol::Tcp,
         "UDP" => Protocol::Udp,
         _ => return None,
     };
-    Some(Port { protocol, number: port["port"].as_u64()?.try_into().ok()? })
+    Some(Port { protocol, number: port.port?.try_into().ok()? })
 }
 
-fn endpoint_backend(objects: &Objects, endpoint: &Value) -> Option<Backend> {
-    let pod = objects.0.get(text(&endpoint["targetRef"]["uid"]))?;
-    let address = text(&endpoint["addresses"][0]).parse().ok()?;
+fn endpoint_backend(objects: &Objects, endpoint: &Endpoint) -> Option<Backend> {
+    let pod = objects.pod(text(&endpoint.target_ref.as_ref()?.uid))?;
+    let address = endpoint.addresses.first()?.parse().ok()?;
     Some(Backend {
-        node: text(&pod["spec"]["nodeName"]).to_owned(),
-        name: format!("{}/{}", namespace(pod), name(pod)),
-        ports: PodPorts { uid: uid(pod).to_owned(), address, ports: BTreeSet::new(), clients: None },
+        node: objects::node_of(pod).to_owned(),
+        name: format!("{}/{}", pod.namespace(), pod.name()),
+        ports: PodPorts { uid: pod.uid().to_owned(), address, ports: BTreeSet::new(), clients: None },
     })
 }
 

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use trellis_model::k8s_openapi::api::core::v1::Pod;
+
 use super::{Context, FaultRecord, Injector, Observation, Progress, pod::current};
 use crate::{Result, plan::PodTarget};
 
@@ -34,9 +36,9 @@ impl Injector for RestartPod {
     fn inject(&mut self, cx: &Context<'_>) -> Result<()> {
         self.deleted = Instant::now();
         for Termination { pod, grace, .. } in &mut self.terminations {
-            let seconds = current(cx, pod).and_then(|pod| pod["spec"]["terminationGracePeriodSeconds"].as_u64());
+            let seconds = current(cx, pod).and_then(|pod| pod.spec?.termination_grace_period_seconds?.try_into().ok());
             *grace = Duration::from_secs(seconds.unwrap_or(DEFAULT_GRACE_SECONDS));
-            cx.api.delete("Pod", &pod.namespace, &pod.name, None)?;
+            cx.api.delete::<Pod>(&pod.namespace, &pod.name, None)?;
         }
         Ok(())
     }

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use trellis_model::{
+    AnyObject, Resource,
+    k8s_openapi::api::core::v1::{Container, Pod, PodSpec},
+};
 use trellis_proto::patience::stretched;
 
 use super::{
@@ -14,8 +17,8 @@ use crate::{
     Error, Result,
     backend::ChaosBackend,
     checks::convergence,
-    cluster::Api,
-    objects::{self, Objects, PodState, Workload, items, text},
+    cluster::Client,
+    objects::{self, Metadata, Objects, PodState, Replicas, Workload, text},
     plan::PodTarget,
     scenario::ImageChange,
 };
@@ -41,49 +44,47 @@ impl ContainerImage {
         let Self { kind, namespace, name, container, image } = self;
         let (resource, change) = (format!("{}/{name}", kind.to_lowercase()), format!("{container}={image}"));
         let args = ["set", "image", &resource, &change, &format!("--namespace={namespace}")];
-        job::run(job::trellis(lab, &args), stretched(REQUEST_LIMIT)).map(drop)
+        job::run(job::cli(lab, &args), stretched(REQUEST_LIMIT)).map(drop)
     }
 
     /// Sets the image, unless the workload is gone, and deletes the Pods that cannot run with the `replaced` one.
     /// A StatefulSet would wait for those for ever.
     pub fn roll_back(&self, lab: &dyn ChaosBackend, replaced: &str) -> Result<()> {
-        let api = Api::open(&lab.lab_layout().contexts())?;
-        if api.get(&self.kind, &self.namespace, &self.name)?.is_none() {
+        let api = Client::open(lab)?;
+        let unknown = || Error::Format { what: self.workload().to_string(), why: "unknown kind".to_owned() };
+        let kind = Resource::from_resource_name(&self.kind).ok_or_else(unknown)?;
+        if api.get_any(kind, &self.namespace, &self.name)?.is_none() {
             return Ok(());
         }
         self.set(lab)?;
-        for pod in api.list("Pod", &self.namespace, "")? {
+        for pod in api.list::<Pod>(&self.namespace, "")? {
             let is_stuck = self.kind == "StatefulSet" && PodState::of(&pod) == PodState::NotReady;
-            if is_stuck && Workload::of(&pod) == self.workload() && self.image_in(&pod["spec"]) == Some(replaced) {
-                api.delete("Pod", &self.namespace, objects::name(&pod), None)?;
+            if is_stuck && Workload::of(&pod) == self.workload() && self.image_in(pod.spec.as_ref()) == Some(replaced) {
+                api.delete::<Pod>(&self.namespace, pod.name(), None)?;
             }
         }
         Ok(())
     }
 
-    fn image_in<'a>(&self, pod_spec: &'a Value) -> Option<&'a str> {
-        containers(pod_spec).find(|container| container["name"] == self.container.as_str())?["image"].as_str()
+    fn image_in<'a>(&self, spec: Option<&'a PodSpec>) -> Option<&'a str> {
+        objects::containers(spec?).find(|container| container.name == self.container)?.image.as_deref()
     }
 
     /// Whether all Pods of the workload are Ready with this image.
     fn observe(&self, all: &Objects) -> Observation {
         let (workload, image) = (self.workload(), &self.image);
-        let Some(object) = all.get(&self.kind, &self.namespace, &self.name) else {
+        let Some(object) = all.workload(&workload) else {
             return Observation::NotYet(format!("{workload} has been deleted"));
         };
-        let count = |field: &str| object["status"][field].as_u64().unwrap_or(0);
-        let is_current = Some(count("observedGeneration")) >= object["metadata"]["generation"].as_u64();
-        if !is_current || self.image_in(&object["spec"]["template"]["spec"]) != Some(image.as_str()) {
+        let Replicas { desired, updated, existing, observed_generation } = Replicas::of(object);
+        let is_current = Some(observed_generation) >= object.meta().generation;
+        if !is_current || self.image_in(object.pod_spec()) != Some(image.as_str()) {
             return Observation::NotYet(format!("{workload} does not have the image {image}"));
         }
-        let (desired, updated) = match object["spec"]["replicas"].as_u64() {
-            Some(replicas) => (replicas, count("updatedReplicas")),
-            None => (count("desiredNumberScheduled"), count("updatedNumberScheduled")),
-        };
         let progress = format!("{updated} of the {desired} Pods of {workload} have the image {image}");
         match convergence::workload_problems(all).into_iter().find(|(other, _)| *other == workload) {
             Some((_, problem)) => Observation::NotYet(format!("{progress}; {problem}")),
-            None if updated == desired && count("replicas") <= desired => {
+            None if updated == desired && existing <= desired => {
                 Observation::Seen(format!("{progress}, and are Ready"))
             }
             None => Observation::NotYet(progress),
@@ -91,15 +92,21 @@ impl ContainerImage {
     }
 }
 
-fn containers(pod_spec: &Value) -> impl Iterator<Item = &Value> {
-    items(&pod_spec["containers"]).chain(items(&pod_spec["initContainers"]))
-}
-
 /// Whether a change of the workload's template replaces all of its Pods.
-pub(crate) fn rolls_out(workload: &Value) -> bool {
-    let spec = &workload["spec"];
-    let partition = spec["updateStrategy"]["rollingUpdate"]["partition"].as_u64().unwrap_or(0);
-    spec["paused"] != true && spec["updateStrategy"]["type"] != "OnDelete" && partition == 0
+pub(crate) fn rolls_out(workload: &AnyObject) -> bool {
+    match workload {
+        AnyObject::Deployment(deployment) => deployment.spec.as_ref().and_then(|spec| spec.paused) != Some(true),
+        AnyObject::StatefulSet(set) => {
+            let strategy = set.spec.as_ref().and_then(|spec| spec.update_strategy.clone()).unwrap_or_default();
+            let partition = strategy.rolling_update.and_then(|update| update.partition).unwrap_or(0);
+            text(&strategy.type_) != "OnDelete" && partition == 0
+        }
+        AnyObject::DaemonSet(set) => {
+            let strategy = set.spec.as_ref().and_then(|spec| spec.update_strategy.as_ref());
+            strategy.is_none_or(|strategy| text(&strategy.type_) != "OnDelete")
+        }
+        _ => false,
+    }
 }
 
 pub(super) struct Rollout {
@@ -121,17 +128,17 @@ impl Rollout {
 
     fn current_image(&self, cx: &Context<'_>) -> Result<ContainerImage> {
         let Workload { kind, namespace, name } = self.change.workload.clone();
-        let object = cx.observed.lock().history.objects.get(&kind, &namespace, &name).cloned();
+        let object = cx.observed.lock().history.objects.workload(&self.change.workload).cloned();
         let object = object.ok_or_else(|| self.refusal("not found".to_owned()))?;
         if !rolls_out(&object) {
             return Err(self.refusal("it is paused, has a partition or updates only on delete".to_owned()));
         }
         let wanted = self.change.container.as_deref();
-        let is_wanted = |container: &&Value| wanted.is_none_or(|name| container["name"] == name);
-        let Some(found) = containers(&object["spec"]["template"]["spec"]).find(is_wanted) else {
+        let is_wanted = |container: &&Container| wanted.is_none_or(|name| container.name == name);
+        let Some(found) = object.pod_spec().into_iter().flat_map(objects::containers).find(is_wanted) else {
             return Err(self.refusal(format!("it has no container {:?}", wanted.unwrap_or_default())));
         };
-        let (container, image) = (text(&found["name"]).to_owned(), text(&found["image"]).to_owned());
+        let (container, image) = (found.name.clone(), text(&found.image).to_owned());
         Ok(ContainerImage { kind, namespace, name, container, image })
     }
 
@@ -157,7 +164,7 @@ impl Injector for Rollout {
         let ImageChange { workload, image, .. } = &self.change;
         record.label = format!("rollout of {image} to {workload}");
         let observed = cx.observed.lock();
-        let pods = observed.history.objects.of("Pod").filter(|pod| Workload::of(pod) == *workload);
+        let pods = observed.history.objects.pods().filter(|pod| Workload::of(pod) == *workload);
         record.pods = pods.map(|pod| PodTarget::of(pod).to_string()).collect();
     }
 

@@ -6,6 +6,7 @@ use std::{
 };
 
 use serde::de::DeserializeOwned;
+use trellis_model::k8s_openapi::api::core::v1::Pod;
 
 use super::{
     Context, Lapse, Reason,
@@ -27,7 +28,7 @@ pub(super) const LOOK_PERIOD: Duration = Duration::from_millis(200);
 
 /// The Pod that has the name now, if it is on a node.
 pub(crate) fn successor(objects: &Objects, pod: &PodTarget) -> Option<PodTarget> {
-    let now = objects.get("Pod", &pod.namespace, &pod.name).filter(|now| PodState::of(now) != PodState::Gone)?;
+    let now = objects.get::<Pod>(&pod.namespace, &pod.name).filter(|now| PodState::of(now) != PodState::Gone)?;
     Some(PodTarget::of(now)).filter(|now| !now.node.is_empty())
 }
 
@@ -173,11 +174,11 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::objects::fixtures::pod;
+    use crate::objects::fixtures::{pod, typed};
 
     #[test]
     fn the_successor_has_the_same_name_and_a_node() {
-        let old = PodTarget::of(&pod("db-0", "n1"));
+        let old = PodTarget::of(&typed(&pod("db-0", "n1")));
         for (name, node, phase, follows) in [
             ("db-0", "n2", "Pending", true),
             ("db-0", "", "Pending", false),

@@ -10,12 +10,12 @@ use std::{
 };
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
-use serde_json::Value;
+use trellis_model::k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use trellis_proto::node_config::Role;
 
 use super::{
     data,
-    objects::{self, Objects, PodState, Workload, items, text},
+    objects::{self, Metadata, Objects, PodState, Workload, items},
     scenario::{Action, Fault, Target, TargetCommand, Timing},
 };
 use crate::{
@@ -121,23 +121,23 @@ pub(crate) struct RunningContainer {
 }
 
 impl PodTarget {
-    pub fn of(pod: &Value) -> Self {
-        let lists = ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"];
-        let statuses = lists.into_iter().flat_map(|list| items(&pod["status"][list]));
-        let container = |status: &Value| RunningContainer {
-            name: text(&status["name"]).to_owned(),
-            id: text(&status["containerID"]).rsplit('/').next().unwrap_or_default().to_owned(),
+    pub fn of(pod: &Pod) -> Self {
+        let ephemeral = items(&objects::pod_status(pod).ephemeral_container_statuses);
+        let statuses = objects::container_statuses(pod).chain(ephemeral);
+        let container = |status: &ContainerStatus| RunningContainer {
+            name: status.name.clone(),
+            id: objects::container_id(status).to_owned(),
         };
-        let running = statuses.filter(|status| status["state"]["running"].is_object()).map(container);
+        let running = statuses.filter(|status| objects::is_running(status)).map(container);
         let mut containers: Vec<_> = running.filter(|container| !container.id.is_empty()).collect();
-        let position = |name: &str| items(&pod["spec"]["containers"]).position(|spec| spec["name"] == name);
+        let position = |name: &str| objects::pod_spec(pod).containers.iter().position(|spec| spec.name == name);
         containers.sort_by_key(|container| position(&container.name).unwrap_or(usize::MAX));
         Self {
-            namespace: objects::namespace(pod).to_owned(),
-            name: objects::name(pod).to_owned(),
-            uid: objects::uid(pod).to_owned(),
+            namespace: pod.namespace().to_owned(),
+            name: pod.name().to_owned(),
+            uid: pod.uid().to_owned(),
             node: objects::node_of(pod).to_owned(),
-            address: text(&pod["status"]["podIP"]).parse().ok(),
+            address: objects::pod_ip(pod).parse().ok(),
             containers,
         }
     }
@@ -171,7 +171,7 @@ pub(crate) type Answers = BTreeMap<TargetCommand, String>;
 /// What a target command's answer stands for.
 enum Named<'a> {
     Node(&'a str),
-    Pod(&'a Value),
+    Pod(&'a Pod),
 }
 
 /// What targets are resolved against.
@@ -188,8 +188,8 @@ pub(crate) struct View<'a> {
 }
 
 impl<'a> View<'a> {
-    fn pods(&self) -> impl Iterator<Item = &'a Value> {
-        self.objects.of("Pod").filter(|pod| !data::is_client(pod))
+    fn pods(&self) -> impl Iterator<Item = &'a Pod> {
+        self.objects.pods().filter(|pod| !data::is_client(&pod.metadata))
     }
 
     /// Reads the first line of the command's output as a node's name or address, or a Pod's name, DNS name or address.
@@ -202,10 +202,9 @@ impl<'a> View<'a> {
             return Ok(Named::Node(&node.name));
         }
         let running = self.pods().filter(|pod| PodState::of(pod) != PodState::Gone);
-        let mut named: Vec<&Value> =
-            running.filter(|pod| is_called(pod, answer, target.namespace.as_deref())).collect();
+        let mut named: Vec<&Pod> = running.filter(|pod| is_called(pod, answer, target.namespace.as_deref())).collect();
         if named.len() > 1 {
-            named.retain(|pod| objects::namespace(pod) == "default");
+            named.retain(|pod| pod.namespace() == "default");
         }
         let problem = match named[..] {
             [pod] => return Ok(Named::Pod(pod)),
@@ -233,16 +232,16 @@ impl<'a> View<'a> {
     }
 
     /// A target that names nodes selects all of their Pods.
-    fn selects(&self, target: &Target, pod: &Value) -> bool {
+    fn selects(&self, target: &Target, pod: &Pod) -> bool {
         if let Target::Command(command) = target
             && let Ok(Named::Pod(named)) = self.resolve(command)
         {
-            return objects::uid(named) == objects::uid(pod);
+            return named.uid() == pod.uid();
         }
         let Target::Pod { namespace, selector } = target else {
             return self.topology.node(objects::node_of(pod)).is_ok_and(|node| self.matches(target, node));
         };
-        objects::namespace(pod) == namespace && PodState::of(pod) == PodState::Ready && matches_selector(pod, selector)
+        pod.namespace() == namespace && PodState::of(pod) == PodState::Ready && matches_selector(pod, selector)
     }
 
     /// Without a known leader, nothing can be excepted by its role.
@@ -271,8 +270,7 @@ impl<'a> View<'a> {
     fn eligible_pods(&self, fault: &Fault, target: &Target) -> Vec<PodTarget> {
         let matching = self.pods().filter(|pod| self.selects(target, pod));
         let allowed = matching.filter(|pod| !self.excepts(fault, |except| self.selects(except, pod)));
-        let supported =
-            allowed.filter(|pod| fault.action != Action::PartitionPod || pod["spec"]["hostNetwork"] != true);
+        let supported = allowed.filter(|pod| fault.action != Action::PartitionPod || !objects::uses_host_network(pod));
         let is_available = |pod: &PodTarget| {
             let has_container = match &fault.action {
                 Action::KillContainer { container: Some(name) } => pod.containers.iter().any(|own| own.name == *name),
@@ -304,26 +302,26 @@ impl<'a> View<'a> {
 }
 
 /// `selector` is a name, or `KEY=VALUE` labels.
-pub(crate) fn matches_selector(pod: &Value, selector: &str) -> bool {
+pub(crate) fn matches_selector(pod: &Pod, selector: &str) -> bool {
     let has = |term: &str| match term.split_once('=') {
-        Some((key, value)) => pod["metadata"]["labels"][key] == value,
-        None => objects::name(pod) == term,
+        Some((key, value)) => pod.label(key) == Some(value),
+        None => pod.name() == term,
     };
     selector.split(',').all(has)
 }
 
 /// Whether `answer` is the Pod's address, `[NAMESPACE/]NAME`, or `NAME.SUBDOMAIN[.NAMESPACE[.svc...]]`.
-fn is_called(pod: &Value, answer: &str, namespace: Option<&str>) -> bool {
+fn is_called(pod: &Pod, answer: &str, namespace: Option<&str>) -> bool {
     if answer.parse::<Ipv4Addr>().is_ok() {
-        return pod["status"]["podIP"] == answer;
+        return objects::pod_ip(pod) == answer;
     }
     let labels: Vec<&str> = answer.split('.').collect();
     let (name, namespace) = match answer.split_once('/') {
         Some((namespace, name)) => (name, Some(namespace)),
-        None if objects::name(pod) == answer => (answer, namespace),
+        None if pod.name() == answer => (answer, namespace),
         None => (labels[0], labels.get(2).copied().or(namespace)),
     };
-    objects::name(pod) == name && namespace.is_none_or(|namespace| objects::namespace(pod) == namespace)
+    pod.name() == name && namespace.is_none_or(|namespace| pod.namespace() == namespace)
 }
 
 /// Chooses each eligible node or Pod of a fault once before any repeats.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 use crate::{objects::fixtures, scenario::Scenario};

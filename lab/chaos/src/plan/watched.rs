@@ -1,6 +1,6 @@
 //! The Pods that a fault with `on` watches.
 
-use serde_json::Value;
+use trellis_model::k8s_openapi::api::core::v1::Pod;
 
 use super::{PodTarget, SelectError, Targets, View};
 use crate::{
@@ -14,7 +14,7 @@ pub(super) const MAX_PODS: usize = 32;
 impl<'a> View<'a> {
     pub(super) fn watched_pods(&self, fault: &Fault, targets: &Targets) -> Result<Vec<PodTarget>, SelectError> {
         let Some(trigger) = &fault.trigger else { return Ok(Vec::new()) };
-        let mut pods: Vec<&Value> = match &trigger.pod {
+        let mut pods: Vec<&Pod> = match &trigger.pod {
             Some(target) => self.pods().filter(|pod| self.selects(target, pod)).collect(),
             None => self.affected_pods(fault, targets),
         };
@@ -25,8 +25,7 @@ impl<'a> View<'a> {
                 volume.as_ref().map_or(" with a volume".to_owned(), |name| format!(" with a volume {name:?}"))
             }
             Event::Log { container: Some(name), .. } => {
-                let has_it = |list: &Value| objects::items(list).any(|container| container["name"] == name.as_str());
-                pods.retain(|pod| has_it(&pod["spec"]["containers"]) || has_it(&pod["spec"]["initContainers"]));
+                pods.retain(|pod| objects::containers(objects::pod_spec(pod)).any(|container| container.name == *name));
                 format!(" with a container {name:?}")
             }
             Event::Log { container: None, .. } => String::new(),
@@ -39,20 +38,19 @@ impl<'a> View<'a> {
     }
 
     /// The fault's Pods, or else those by which it chose its nodes, or else the application's Pods on its nodes.
-    fn affected_pods(&self, fault: &Fault, targets: &Targets) -> Vec<&'a Value> {
+    fn affected_pods(&self, fault: &Fault, targets: &Targets) -> Vec<&'a Pod> {
         if !targets.pods.is_empty() {
-            return targets.pods.iter().filter_map(|pod| self.objects.0.get(&pod.uid)).collect();
+            return targets.pods.iter().filter_map(|pod| self.objects.pod(&pod.uid)).collect();
         }
         let nodes = targets.nodes();
-        let is_near = |pod: &&Value| nodes.is_empty() || nodes.iter().any(|node| node == objects::node_of(pod));
-        let near: Vec<&Value> =
-            self.pods().filter(|pod| PodState::of(pod) == PodState::Ready).filter(is_near).collect();
+        let is_near = |pod: &&Pod| nodes.is_empty() || nodes.iter().any(|node| node == objects::node_of(pod));
+        let near: Vec<&Pod> = self.pods().filter(|pod| PodState::of(pod) == PodState::Ready).filter(is_near).collect();
         let pod_targets = fault.groups.iter().flatten().filter(|target| match target {
             Target::Command(command) => matches!(self.resolve(command), Ok(super::Named::Pod(_))),
             other => matches!(other, Target::Pod { .. }),
         });
         let pod_targets: Vec<&Target> = pod_targets.collect();
-        let is_affected = |pod: &&Value| match pod_targets[..] {
+        let is_affected = |pod: &&Pod| match pod_targets[..] {
             [] => self.application.contains(&Workload::of(pod)),
             _ => pod_targets.iter().any(|target| self.selects(target, pod)),
         };

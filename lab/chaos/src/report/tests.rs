@@ -79,8 +79,8 @@ fn failed_report() -> Report {
         ..kill()
     }];
     let dependencies = Graph(history.objects.clone()).of_host("web");
-    history.remove(&fixtures::node("n1"), 11.0);
-    history.update(fixtures::pod(MARKUP, "n2"), 14.0);
+    history.remove(&fixtures::any(&fixtures::node("n1")), 11.0);
+    history.update(fixtures::any(&fixtures::pod(MARKUP, "n2")), 14.0);
     for (node, term, at) in [("n1", 1, 0.0), ("n1", 1, 10.0), ("n2", 2, 11.0), ("n2", 2, 100.0)] {
         history.confirm_leader(node, term, at);
     }

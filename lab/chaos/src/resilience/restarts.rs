@@ -1,6 +1,6 @@
 //! What happened while a workload's Pods were replaced gracefully.
 
-use trellis_model::{Typed, k8s_openapi::api::core::v1::Service};
+use trellis_model::k8s_openapi::api::core::v1::Service;
 
 use super::{Episode, Finding, Weakness};
 use crate::{
@@ -35,10 +35,10 @@ impl Episode<'_> {
     }
 
     fn service_addresses(&self) -> impl Iterator<Item = String> {
-        let own = self.graph.0.of("Service").filter(|service| {
+        let own = self.graph.0.of::<Service>().filter(|service| {
             self.graph.pods_of(service).into_iter().any(|pod| Workload::of(pod) == self.target.workload)
         });
-        own.filter_map(|service| Service::from_manifest(service).ok()?.spec?.cluster_ip)
+        own.filter_map(|service| service.spec.as_ref()?.cluster_ip.clone())
     }
 
     pub(super) fn has_headless_service(&self) -> bool {

@@ -177,9 +177,9 @@ fn a_restart_may_lose_requests_only_while_no_pod_is_ready() {
 #[test]
 fn a_fix_says_when_its_rollout_would_delete_data() {
     let add_volume = |case: &mut Case| {
-        let pod = case.graph.0.0.get_mut("middle").unwrap();
-        pod["apiVersion"] = "v1".into();
+        let mut pod = case.graph.0.0["middle"].to_value();
         pod["spec"]["volumes"] = json!([{"name": "data", "emptyDir": {}}]);
+        case.graph.0.extend([fixtures::any(&pod)]);
     };
     let findings = case(DELAY).calls(10, 0, 13).with(add_volume).finds("no-timeout middle");
     assert!(findings[0].fix.ends_with(SAVE_DATA));

@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use trellis_model::Resource;
 use trellis_proto::patience::stretched;
 
 use super::{Options, Runner};
@@ -11,7 +12,7 @@ use crate::{
     backend::{ChaosBackend, chaos_lock},
     faults,
     http::Response,
-    objects::{self, Objects, text},
+    objects::{self, Objects},
     scenario::Scenario,
     traffic::Traffic,
 };
@@ -64,8 +65,8 @@ impl<'a> Inspector<'a> {
         application.deploy()?;
         runner.wait_until_healthy()?;
         let mut objects = Objects::default();
-        for kind in objects::KINDS.into_iter().chain(["ConfigMap", "Ingress"]) {
-            objects.0.extend(runner.list_all(kind)?.into_iter().map(|item| (objects::uid(&item).to_owned(), item)));
+        for kind in objects::KINDS.into_iter().chain([Resource::ConfigMap, Resource::Ingress]) {
+            objects.extend(runner.api.list_any(kind, "", "")?);
         }
         runner.progress.finish();
         Ok(Self { runner, options, objects, older })
@@ -88,8 +89,7 @@ impl<'a> Inspector<'a> {
             return started;
         }
         let mut traffic = Traffic::new(*lab, scenario, runtime.handle().clone(), clock.clone());
-        let dns = self.objects.get("Service", "kube-system", "kube-dns");
-        traffic.dns = dns.and_then(|service| text(&service["spec"]["clusterIP"]).parse().ok());
+        traffic.dns = faults::dns_server(&self.objects).ok();
         match traffic.probe_once(0)? {
             None => Ok(()),
             Some(why) => Err(Error::Format { what: scenario.checks[0].name.clone(), why }),

@@ -208,8 +208,10 @@ impl Runner<'_> {
         }
         let problems = convergence::workload_problems(&self.observed.lock().history.objects);
         let workloads: Vec<_> = problems.into_iter().map(|(workload, _)| workload).collect();
-        report.diagnoses = self.api.runtime().block_on(unready::diagnose(self.api.connection(), &workloads));
-        match self.list_all("Event") {
+        if let Ok(api) = self.api.lab_api() {
+            report.diagnoses = api.runtime().block_on(unready::diagnose(api.connection(), &workloads));
+        }
+        match self.api.list("", "") {
             Ok(all) => report.events = events::select(&all, &report.workloads, &self.observed.lock().history, origin),
             Err(error) if self.scenario.resilience => report.run.push(Outcome::not_run("Events", error.to_string())),
             Err(error) => self.progress.done(&format!("the report has no Events: {error}")),

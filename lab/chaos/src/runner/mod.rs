@@ -20,9 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use serde_json::Value;
 use tokio::runtime::Runtime;
-use trellis_proto::api::Consistency;
 
 pub(crate) use self::{
     inspection::{Inspector, with_application},
@@ -48,7 +46,7 @@ use super::{
 use crate::{
     Error, Result,
     backend::{ChaosBackend, chaos_lock},
-    cluster::{Api, api::key},
+    cluster::Client,
 };
 
 const POLL_PERIOD: Duration = Duration::from_millis(50);
@@ -74,7 +72,7 @@ struct Runner<'a> {
     progress: Console,
     waiting: Shared<waiting::Wait>,
     clock: Clock,
-    api: Api,
+    api: Client,
     members: Vec<Member>,
     observed: Shared<Observed>,
     application: Application<'a>,
@@ -164,7 +162,8 @@ impl<'a> Runner<'a> {
         let runtime = runtime.map_err(Error::io("start a runtime"))?;
         interrupt::watch()?;
         let (clock, members) = (Clock::default(), members::connect(lab)?);
-        let observed = observer::start(runtime.handle(), &members, &clock);
+        let api = Client::open(lab)?;
+        let observed = observer::start(runtime.handle(), &api, &members, &clock);
         let test = Surroundings {
             clock: clock.clone(),
             observed: observed.clone(),
@@ -177,7 +176,7 @@ impl<'a> Runner<'a> {
             timing: options.timing,
             progress: Console::new(clock.clone()),
             waiting: Shared::default(),
-            api: Api::open(&lab.lab_layout().contexts())?,
+            api,
             observed,
             members,
             application: Application::new(lab, scenario),
@@ -200,13 +199,6 @@ impl<'a> Runner<'a> {
 
     fn check_interrupt(&self) -> Result<()> {
         interrupt::check()
-    }
-
-    /// All objects of a kind, in all namespaces.
-    fn list_all(&self, kind: &str) -> Result<Vec<Value>> {
-        let list = members::list(self.api.connection(), key(kind, "", ""), Consistency::default());
-        let list = self.api.runtime().block_on(list).map_err(Error::api(format!("list {kind}s")))?;
-        Ok(list.items.iter().filter_map(|item| serde_json::from_slice(&item.json).ok()).collect())
     }
 
     /// Polls until `attempt` succeeds. The inner error is its last one at the deadline; the outer is an interrupt.
@@ -234,7 +226,7 @@ impl<'a> Runner<'a> {
     /// What keeps the cluster from having converged, by a status of the members that is newer than `since`.
     fn problems(&self, since: Instant) -> Vec<String> {
         let observed = self.observed.lock();
-        convergence::problems(&observed.history.objects, observed.status(since), self.lab.topology())
+        convergence::problems(&observed.history.objects, observed.control_plane(since), self.lab.topology())
     }
 
     fn wait_until_healthy(&self) -> Result<()> {

@@ -2,13 +2,13 @@
 
 use std::net::Ipv4Addr;
 
-use trellis_model::{settings::LOAD_BALANCER_POOL, virtual_ip};
+use trellis_model::{k8s_openapi::api::core::v1::Service, settings::LOAD_BALANCER_POOL, virtual_ip};
 
 use super::Runner;
 use crate::{
     Error, Result,
-    cluster::api::condition,
-    objects::text,
+    cluster::Client,
+    objects::{self, items, text},
     scenario::{Origin, Probe, When},
 };
 
@@ -30,21 +30,28 @@ impl Runner<'_> {
     fn load_balancer_address(&self, host: &str) -> Result<Ipv4Addr> {
         let mut labels = host.split('.');
         let (name, namespace) = (labels.next().unwrap_or_default(), labels.next().unwrap_or("default"));
-        let read = || self.api.get("Service", namespace, name);
-        if read()?.is_some_and(|service| service["spec"]["type"] != "LoadBalancer") {
+        let read = || self.api.get::<Service>(namespace, name);
+        if read()?.is_some_and(|service| text(&objects::service_spec(&service).type_) != "LoadBalancer") {
             return Err(Error::Lacking {
                 what: format!("an outside client cannot reach Service {namespace}/{name} by name"),
                 how: "give it the type LoadBalancer, or check a node's address and the node port".to_owned(),
             });
         }
-        let has_pool = self.api.settings()?.get(LOAD_BALANCER_POOL.name).is_some_and(Option::is_some);
+        let has_pool = match &self.api {
+            Client::Lab(api) => api.settings()?.get(LOAD_BALANCER_POOL.name).is_some_and(Option::is_some),
+            Client::Context(_) => false,
+        };
         self.wait(&format!("the address of Service {namespace}/{name}"), || {
             let service = read().map_err(|error| error.to_string())?.ok_or("it does not exist")?;
-            let is_builtin = service["spec"]["loadBalancerClass"].is_null();
-            if has_pool && is_builtin && condition(&service, virtual_ip::ASSIGNED) != Some("True") {
+            let is_builtin = objects::service_spec(&service).load_balancer_class.is_none();
+            let status = service.status.unwrap_or_default();
+            let is_assigned =
+                items(&status.conditions).any(|found| found.type_ == virtual_ip::ASSIGNED && found.status == "True");
+            if has_pool && is_builtin && !is_assigned {
                 return Err("it has no virtual IP".to_owned());
             }
-            text(&service["status"]["loadBalancer"]["ingress"][0]["ip"]).parse().map_err(|_| "it is pending".to_owned())
+            let first = status.load_balancer.and_then(|balancer| balancer.ingress?.into_iter().next());
+            first.and_then(|ingress| ingress.ip?.parse().ok()).ok_or_else(|| "it is pending".to_owned())
         })
     }
 }

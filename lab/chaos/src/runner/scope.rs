@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, fs::File, io::Read, path::Path};
 
-use trellis_model::{Typed, k8s_openapi::api::networking::v1::Ingress};
+use trellis_model::{
+    Resource,
+    k8s_openapi::api::{core::v1::PersistentVolume, networking::v1::Ingress},
+};
 
 use super::Runner;
 use crate::{
@@ -11,7 +14,7 @@ use crate::{
     faults,
     host_paths::{self, OffDiskPath},
     ingress,
-    objects::{self, Objects, Workload},
+    objects::{Objects, Workload},
     scenario::{Fault, Probe, document},
 };
 
@@ -49,8 +52,8 @@ impl Runner<'_> {
             self.check_targets(planned)
         };
         let mut objects = graph.0.clone();
-        for object in [self.list_all("PersistentVolume")?, self.list_all("PodDisruptionBudget")?].concat() {
-            objects.0.insert(objects::uid(&object).to_owned(), object);
+        for kind in [Resource::PersistentVolume, Resource::PodDisruptionBudget] {
+            objects.extend(self.api.list_any(kind, "", "")?);
         }
         plan(Deployed { objects: &objects, application, checked: &checked, accepts: &accepts })
     }
@@ -58,11 +61,8 @@ impl Runner<'_> {
     pub(super) fn find_scope(&self) -> Result<Scope> {
         let scenario = self.scenario;
         let mut graph = Graph(self.observed.lock().history.objects.clone());
-        for map in self.list_all("ConfigMap")? {
-            graph.0.0.insert(objects::uid(&map).to_owned(), map);
-        }
-        let ingresses = self.list_all("Ingress")?;
-        let ingresses: Vec<Ingress> = ingresses.iter().filter_map(|found| Ingress::from_manifest(found).ok()).collect();
+        graph.0.extend(self.api.list_any(Resource::ConfigMap, "", "")?);
+        let ingresses = self.api.list::<Ingress>("", "")?;
         let of_probe = |probe: &Probe| match probe {
             Probe::Request(request) => match ingress::backend(&ingresses, request) {
                 Some(backend) => graph.of_texts([request.host.as_str(), backend.as_str()]),
@@ -84,8 +84,8 @@ impl Runner<'_> {
         } else if scenario.resilience {
             application = graph.neighbors(&application);
         }
-        let pods = graph.0.of("Pod").filter(|pod| application.contains(&Workload::of(pod)));
-        let off_disk_paths = host_paths::find(self.lab, pods, &self.list_all("PersistentVolume")?);
+        let pods = graph.0.pods().filter(|pod| application.contains(&Workload::of(pod)));
+        let off_disk_paths = host_paths::find(self.lab, pods, &self.api.list::<PersistentVolume>("", "")?);
         Ok(Scope { graph, application, checks, off_disk_paths })
     }
 }

@@ -3,17 +3,17 @@
 use std::time::Instant;
 
 use serde_json::json;
+use trellis_model::k8s_openapi::api::core::v1::{Namespace, Service};
 
 use super::Runner;
 use crate::{
     Error, Result,
     canary::{self, NAMESPACE},
     checks::{api_clients::ApiClients, convergence},
-    cluster::up,
+    cluster::{decode, up},
     data,
     diagnostics::logs::PodLogs,
-    faults, host,
-    objects::text,
+    faults, host, objects,
     report::printable,
     scenario::{Action, When},
 };
@@ -38,17 +38,17 @@ impl Runner<'_> {
         self.progress.now("deploying");
         self.delete_namespace()?;
         self.application.deploy()?;
-        self.wait("the removal of an earlier test's objects", || match self.api.get("Namespace", "", NAMESPACE) {
+        self.wait("the removal of an earlier test's objects", || match self.api.get::<Namespace>("", NAMESPACE) {
             Ok(None) => Ok(()),
             Ok(Some(_)) => Err(format!("namespace {NAMESPACE} is terminating")),
             Err(error) => Err(error.to_string()),
         })?;
         if scenario.cluster_checks {
-            self.api.apply(&json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}))?;
+            self.api.apply(decode::<Namespace>(&json!({"metadata": {"name": NAMESPACE}}))?)?;
             canary::deploy(&self.api)?;
         }
-        let dns = self.api.get("Service", "kube-system", "kube-dns")?.unwrap_or_default();
-        self.traffic.dns = text(&dns["spec"]["clusterIP"]).parse().ok();
+        let dns = self.api.get::<Service>("kube-system", "kube-dns")?.unwrap_or_default();
+        self.traffic.dns = objects::cluster_ip(&dns).parse().ok();
         self.resolve_outside(&[When::Before])?;
         self.check_before()?;
         // A `before` check may have set the pool.
@@ -63,11 +63,10 @@ impl Runner<'_> {
         self.wait_until_healthy()?;
         self.scope = self.find_scope()?;
         self.check_targets(&scenario.faults)?;
-        // Logs have their own connection, so that they hold up no check.
-        let (connection, workloads) = (self.api.connection().for_bulk(), self.scope.application.clone());
-        self.pod_logs = Some(PodLogs::follow(self.runtime.handle(), connection, self.observed.clone(), workloads));
+        let (reader, workloads) = (self.api.logs(), self.scope.application.clone());
+        self.pod_logs = Some(PodLogs::follow(self.runtime.handle(), reader, self.observed.clone(), workloads));
         if scenario.cluster_checks {
-            let connection = self.api.connection();
+            let connection = self.api.lab_api()?.connection();
             self.api_clients = Some(ApiClients::start(self.runtime.handle(), connection, &self.members, &self.clock)?);
         }
         self.progress.done("the cluster is healthy and all checks pass");
@@ -80,7 +79,7 @@ impl Runner<'_> {
         self.wait("all nodes before the first fault", || {
             let observed = self.observed.lock();
             let (objects, topology) = (&observed.history.objects, self.lab.topology());
-            let problems = convergence::node_problems(objects, observed.status(since), topology);
+            let problems = convergence::node_problems(objects, observed.control_plane(since), topology);
             if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
         })
     }
@@ -99,7 +98,7 @@ impl Runner<'_> {
 
     fn delete_namespace(&self) -> Result<()> {
         data::remove_all(&self.api)?;
-        self.api.delete("Namespace", "", NAMESPACE, None)
+        self.api.delete::<Namespace>("", NAMESPACE, None)
     }
 
     pub(super) fn clean_up(&self, keep: bool) {

@@ -73,15 +73,18 @@ impl Runner<'_> {
     }
 
     fn ask_why(&self) -> Option<Job> {
+        if self.lab.kubectl().is_some() {
+            return None;
+        }
         let unready = convergence::workload_problems(&self.observed.lock().history.objects);
         let command = match unready.as_slice() {
             // Examining everything probes healthy Pods too, which must not disturb a running test.
             [] | [_, _, ..] if self.faults.is_empty() && (!unready.is_empty() || self.data.stages().is_empty()) => {
-                job::trellis(self.lab, &["why", "-A"])
+                job::cli(self.lab, &["why", "-A"])
             }
             [] => return None,
             [(Workload { kind, namespace, name }, _), ..] => {
-                job::trellis(self.lab, &["why", "-n", namespace, &format!("{}/{name}", kind.to_lowercase())])
+                job::cli(self.lab, &["why", "-n", namespace, &format!("{}/{name}", kind.to_lowercase())])
             }
         };
         Job::start(command).ok()

@@ -20,7 +20,7 @@ use trellis_proto::{
 use super::contexts;
 use crate::{Error, Result};
 
-/// Objects a page; a lab's lists fit one.
+/// Objects per page.
 const PAGE: u32 = 500;
 /// Long enough for a member without a leader to say so (5 s) and for the next one to answer.
 const LIMIT: Duration = Duration::from_secs(15);
@@ -90,23 +90,53 @@ impl Api {
     /// All objects of a kind (in a namespace, or everywhere when it is empty) that the selector
     /// takes.
     pub fn list(&self, kind: &str, namespace: &str, selector: &str) -> Result<Vec<Value>> {
-        let request = ListRequest {
+        self.list_with(kind, namespace, selector, |json| parse(&format!("list {kind}s"), json))
+    }
+
+    pub(super) fn list_with<T>(
+        &self,
+        kind: &str,
+        namespace: &str,
+        selector: &str,
+        decode: impl Fn(&[u8]) -> Result<T>,
+    ) -> Result<Vec<T>> {
+        let mut request = ListRequest {
             key: Some(key(kind, namespace, "")),
             label_selector: selector.to_owned(),
             limit: PAGE,
             ..ListRequest::default()
         };
-        let what = format!("list {kind}s");
-        let reply = self.call(LIMIT, request, |c, q| async move { ResourcesClient::new(c).list(q).await });
-        reply.map_err(Error::api(what.clone()))?.items.iter().map(|o| parse(&what, &o.json)).collect()
+        let mut objects = Vec::new();
+        loop {
+            let reply =
+                self.call(LIMIT, request.clone(), |_, q| async move { self.connection.resources().list(q).await });
+            let page = reply.map_err(Error::api(format!("list {kind}s")))?;
+            for item in &page.items {
+                objects.push(decode(&item.json)?);
+            }
+            if page.continue_token.is_empty() {
+                return Ok(objects);
+            }
+            request.continue_token = page.continue_token;
+        }
     }
 
     /// One object; none when there is none of that name.
     pub fn get(&self, kind: &str, namespace: &str, name: &str) -> Result<Option<Value>> {
+        self.get_with(kind, namespace, name, |json| parse(&format!("get {kind} {name}"), json))
+    }
+
+    pub(super) fn get_with<T>(
+        &self,
+        kind: &str,
+        namespace: &str,
+        name: &str,
+        decode: impl Fn(&[u8]) -> Result<T>,
+    ) -> Result<Option<T>> {
         let request = GetRequest { key: Some(key(kind, namespace, name)), ..GetRequest::default() };
         let what = format!("get {kind} {name}");
         match self.call(LIMIT, request, |c, q| async move { ResourcesClient::new(c).get(q).await }) {
-            Ok(reply) => reply.object.map(|o| parse(&what, &o.json)).transpose(),
+            Ok(reply) => reply.object.map(|o| decode(&o.json)).transpose(),
             Err(status) if status.code() == Code::NotFound => Ok(None),
             Err(status) => Err(Error::api(what)(status)),
         }

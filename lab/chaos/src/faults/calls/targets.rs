@@ -5,15 +5,14 @@ use std::{
     net::{Ipv4Addr, SocketAddrV4},
 };
 
-use serde_json::Value;
-use trellis_model::{Typed, k8s_openapi::api::core::v1::Service};
+use trellis_diagnose::net::mesh::Proxy;
+use trellis_model::k8s_openapi::api::core::v1::{Pod, Service};
 
 use crate::{
     Error, Result, canary,
     fault::{calls::Rule, shaper::Protocol},
     faults::{dns, ports::service_backends},
-    mesh,
-    objects::{self, Objects, PodState, Workload},
+    objects::{self, Metadata, Objects, PodState, Workload},
     plan::{PodTarget, matches_selector},
     scenario::{Action, Caller, Fault, PortName, PortScope, ServiceName},
 };
@@ -84,12 +83,16 @@ impl Calls {
     }
 
     pub fn pods(&self, objects: &Objects) -> Vec<CallerPod> {
-        let is_selected = |pod: &&Value| self.from.is_empty() || self.from.iter().any(|caller| selects(caller, pod));
-        let caller = |object: &Value| {
+        let is_selected = |pod: &&Pod| self.from.is_empty() || self.from.iter().any(|caller| selects(caller, pod));
+        let caller = |object: &Pod| {
             let (pod, workload) = (PodTarget::of(object), Workload::of(object));
-            Some(CallerPod { address: pod.address?, pod, workload, is_meshed: mesh::proxy_of(object).is_some() })
+            Some(CallerPod { address: pod.address?, pod, workload, is_meshed: Proxy::of(object).is_some() })
         };
-        candidates(objects).filter(is_selected).filter(|pod| !uses_host_network(pod)).filter_map(caller).collect()
+        candidates(objects)
+            .filter(is_selected)
+            .filter(|pod| !objects::uses_host_network(pod))
+            .filter_map(caller)
+            .collect()
     }
 
     pub(super) fn destinations(&self, objects: &Objects) -> Result<Destinations> {
@@ -102,8 +105,8 @@ impl Calls {
             let tcp = backend.ports.ports.iter().filter(|port| port.protocol == Protocol::Tcp);
             found.endpoints.extend(tcp.map(|port| SocketAddrV4::new(backend.ports.address, port.number)));
         }
-        let object = objects.get("Service", &service.namespace, &service.name);
-        let spec = object.and_then(|object| Service::from_manifest(object).ok()?.spec).unwrap_or_default();
+        let object = objects.get::<Service>(&service.namespace, &service.name);
+        let spec = object.and_then(|object| object.spec.clone()).unwrap_or_default();
         let Some(address) = spec.cluster_ip.and_then(|address| address.parse().ok()) else { return Ok(found) };
         for declared in spec.ports.unwrap_or_default() {
             let Ok(number) = u16::try_from(declared.port) else { continue };
@@ -122,11 +125,11 @@ impl Calls {
     pub fn check(&self, objects: &Objects) -> Result<()> {
         let invalid = |what: &str, why: String| Err(Error::Format { what: what.to_owned(), why });
         for caller in &self.from {
-            let pods: Vec<&Value> = candidates(objects).filter(|pod| selects(caller, pod)).collect();
+            let pods: Vec<&Pod> = candidates(objects).filter(|pod| selects(caller, pod)).collect();
             if pods.is_empty() {
                 return invalid("`from`", format!("no Pod matches {caller}"));
             }
-            if let Some(pod) = pods.into_iter().find(|pod| uses_host_network(pod)) {
+            if let Some(pod) = pods.into_iter().find(|pod| objects::uses_host_network(pod)) {
                 return invalid("`from`", format!("Pod {} uses the node's network", PodTarget::of(pod)));
             }
         }
@@ -144,17 +147,13 @@ impl Calls {
     }
 }
 
-fn candidates(objects: &Objects) -> impl Iterator<Item = &Value> {
-    objects.of("Pod").filter(|pod| objects::namespace(pod) != canary::NAMESPACE && PodState::of(pod) != PodState::Gone)
+fn candidates(objects: &Objects) -> impl Iterator<Item = &Pod> {
+    objects.pods().filter(|pod| pod.namespace() != canary::NAMESPACE && PodState::of(pod) != PodState::Gone)
 }
 
-fn selects(caller: &Caller, pod: &Value) -> bool {
+fn selects(caller: &Caller, pod: &Pod) -> bool {
     match caller {
         Caller::Workload(workload) => Workload::of(pod) == *workload,
-        Caller::Pods { namespace, selector } => objects::namespace(pod) == namespace && matches_selector(pod, selector),
+        Caller::Pods { namespace, selector } => pod.namespace() == namespace && matches_selector(pod, selector),
     }
-}
-
-pub(crate) fn uses_host_network(pod: &Value) -> bool {
-    pod["spec"]["hostNetwork"] == true
 }

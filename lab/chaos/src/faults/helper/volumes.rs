@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use trellis_model::k8s_openapi::api::core::v1::Pod;
 
 use crate::{
     Error, Result,
     fault::volume::Volume,
-    objects::{self, items, text},
+    objects::{self, Metadata},
 };
 
 pub(super) const PODS_DIRECTORY: &str = "/var/lib/trellis/node-agent/pods";
@@ -19,26 +19,27 @@ pub(crate) struct VolumePaths(Vec<(String, PathBuf)>);
 
 impl VolumePaths {
     /// The named volume, or else the Pod's claims, or else its emptyDirs and hostPaths.
-    pub fn of(pod: &Value, name: Option<&str>) -> Result<Self> {
-        let with_source = |sources: [&str; 2]| -> Vec<&Value> {
-            let named = items(&pod["spec"]["volumes"]).filter(|volume| name.is_none_or(|name| volume["name"] == name));
-            named.filter(|volume| sources.iter().any(|source| volume[source].is_object())).collect()
-        };
-        let mut choices =
-            [["persistentVolumeClaim", "ephemeral"], ["emptyDir", "hostPath"]].into_iter().map(with_source);
+    pub fn of(pod: &Pod, name: Option<&str>) -> Result<Self> {
+        let named = || objects::volumes(pod).filter(|volume| name.is_none_or(|name| volume.name == name));
+        let claims = named().filter(|volume| volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some());
+        let directories = named().filter(|volume| volume.empty_dir.is_some() || volume.host_path.is_some());
+        let mut choices = [Vec::from_iter(claims), Vec::from_iter(directories)].into_iter();
         let Some(volumes) = choices.find(|volumes| !volumes.is_empty()) else {
             let named = name.map(|name| format!(" named {name:?}")).unwrap_or_default();
             return Err(Error::Format {
-                what: format!("Pod {}/{}", objects::namespace(pod), objects::name(pod)),
+                what: format!("Pod {}/{}", pod.namespace(), pod.name()),
                 why: format!("it has no claim, emptyDir or hostPath volume{named}"),
             });
         };
-        let directory = Path::new(PODS_DIRECTORY).join(objects::uid(pod)).join("volumes");
-        let locate = |volume: &Value| {
-            let name = text(&volume["name"]);
-            (name.to_owned(), volume["hostPath"]["path"].as_str().map_or_else(|| directory.join(name), PathBuf::from))
-        };
-        Ok(Self(volumes.into_iter().map(locate).collect()))
+        let directory = Path::new(PODS_DIRECTORY).join(pod.uid()).join("volumes");
+        let located = volumes.into_iter().map(|volume| {
+            let path = volume
+                .host_path
+                .as_ref()
+                .map_or_else(|| directory.join(&volume.name), |host| PathBuf::from(&host.path));
+            (volume.name.clone(), path)
+        });
+        Ok(Self(located.collect()))
     }
 
     /// Fails unless all of them are on the node's own disk.
@@ -64,12 +65,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::objects::fixtures::typed;
 
     #[test]
     fn claims_come_first_and_other_mounts_are_refused() {
         let mut pod = objects::fixtures::pod("db-0", "n1");
         pod["spec"]["volumes"] = json!([{"name": "tmp", "emptyDir": {}}, {"name": "data", "persistentVolumeClaim": {}},
             {"name": "config", "configMap": {}}, {"name": "other", "hostPath": {"path": "/proc"}}]);
+        let pod: Pod = typed(&pod);
         let names = |name| Vec::from_iter(VolumePaths::of(&pod, name).unwrap().0.into_iter().map(|(name, _)| name));
         assert_eq!([names(None), names(Some("tmp"))], [["data"], ["tmp"]]);
         assert!(VolumePaths::of(&pod, Some("config")).is_err());

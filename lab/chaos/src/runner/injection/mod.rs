@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use trellis_model::k8s_openapi::api::core::v1::Node;
 use trellis_proto::patience::stretched;
 
 use self::triggers::Armed;
@@ -16,9 +17,9 @@ use super::{POLL_PERIOD, Runner};
 use crate::{
     Error, Result,
     clock::Seconds,
-    cluster::api::condition,
     faults::{self, Context, FaultRecord, Injector, Observation, Overlap, Progress, Proof},
-    impact, objects,
+    impact,
+    objects::{self, Metadata},
     outages::senders::Senders,
     plan::{self, Selector, Step, Targets},
     report::printable,
@@ -396,10 +397,10 @@ impl<'a> Runner<'a> {
     fn wait_out_pressure(&self) -> Result<()> {
         let relieved = || {
             let observed = self.observed.lock();
-            for node in observed.history.objects.of("Node") {
+            for node in observed.history.objects.of::<Node>() {
                 let mut kinds = ["MemoryPressure", "DiskPressure", "PIDPressure"].into_iter();
-                if let Some(kind) = kinds.find(|kind| condition(node, kind) == Some("True")) {
-                    return Err(format!("node {} has {kind}", objects::name(node)));
+                if let Some(kind) = kinds.find(|kind| objects::has_condition(node, kind)) {
+                    return Err(format!("node {} has {kind}", node.name()));
                 }
             }
             Ok(())

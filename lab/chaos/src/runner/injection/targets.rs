@@ -54,9 +54,11 @@ impl<'a> Runner<'a> {
     /// Refuses, before the first fault, one whose target matches nothing, such as a misspelled Pod.
     pub(in crate::runner) fn check_targets(&self, planned: &'a [Fault]) -> Result<()> {
         let since = Instant::now();
-        self.wait("a leader", || {
-            self.observed.lock().status(since).and_then(leader_of).map(drop).ok_or("no leader".into())
-        })?;
+        if !self.members.is_empty() {
+            self.wait("a leader", || {
+                self.observed.lock().status(since).and_then(leader_of).map(drop).ok_or("no leader".into())
+            })?;
+        }
         for (entry, fault) in planned.iter().enumerate() {
             let step = Step { fault, entry, at: None, duration: fault.duration.min, choice: self.seed, only: None };
             // The application may still be electing the primary that a command asks for.

@@ -73,7 +73,7 @@ impl Checklist {
         }
         for mut component in components.clone() {
             let workload = component.workload.clone();
-            let is_protected = !settings.destructive && older.of("Pod").any(|pod| Workload::of(pod) == workload);
+            let is_protected = !settings.destructive && older.pods().any(|pod| Workload::of(pod) == workload);
             let shares_volume = !settings.destructive && component.shares_volume_with_replacement(&graph.0);
             let risk = if shares_volume && !component.is_recreated(&graph.0) {
                 Some("the old and the new Pod would write to one volume")
@@ -165,7 +165,7 @@ fn notes(component: &Component, all: &Objects) -> Option<String> {
     let advice = if impact::is_database_without_volume(pod) {
         "Another replica would have other data, so set up its replication first."
     } else {
-        causes::replica_advice(Storage::of(pod, all.get(&workload.kind, &workload.namespace, &workload.name)))
+        causes::replica_advice(Storage::of(pod, all.workload(workload)))
     };
     Some(format!("{workload} has one replica, so it is down whenever that Pod is. {advice}"))
 }

@@ -2,14 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
-use trellis_model::{Typed, k8s_openapi::api::apps::v1::Deployment};
+use trellis_model::k8s_openapi::api::{
+    apps::v1::Deployment,
+    core::v1::{Container, PersistentVolume, Pod, Service},
+    policy::v1::PodDisruptionBudget,
+};
 
 use crate::{
     dependencies::belongs_to_test,
     faults::rolls_out,
     impact::{self, Storage},
-    objects::{self, Objects, PodState, Workload, items, text},
+    objects::{self, Metadata, Objects, PodState, Workload, items, text},
 };
 
 /// The workloads that rank lower get no schedules of their own.
@@ -65,38 +68,42 @@ pub(super) struct NodeContents {
 
 impl NodeContents {
     fn of(objects: &Objects, nodes: &BTreeSet<&str>) -> Self {
-        let is_resident = |pod: &&Value| {
+        let is_resident = |pod: &&Pod| {
             nodes.contains(objects::node_of(pod)) && PodState::of(pod) != PodState::Gone && !belongs_to_test(pod)
         };
-        let pods: Vec<&Value> = objects.of("Pod").filter(is_resident).collect();
-        let blocks = |budget: &Value| {
-            let labels = &budget["spec"]["selector"]["matchLabels"];
-            let may_select = |pod: &&Value| {
-                objects::namespace(pod) == objects::namespace(budget)
-                    && (labels.is_null() || objects::has_labels(pod, labels))
+        let pods: Vec<&Pod> = objects.pods().filter(is_resident).collect();
+        let blocks = |budget: &PodDisruptionBudget| {
+            let labels = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()?.match_labels.as_ref());
+            let may_select = |pod: &&Pod| {
+                pod.namespace() == budget.namespace() && labels.is_none_or(|labels| pod.has_labels(labels))
             };
-            budget["status"]["disruptionsAllowed"].as_u64().unwrap_or(0) == 0 && pods.iter().any(may_select)
+            budget.status.as_ref().is_none_or(|status| status.disruptions_allowed <= 0) && pods.iter().any(may_select)
         };
-        let is_local = |volume: &Value| {
-            let affinity = volume["spec"]["nodeAffinity"].to_string();
-            volume["spec"]["hostPath"].is_object() || nodes.iter().any(|node| affinity.contains(&format!("{node:?}")))
+        let is_local = |volume: &PersistentVolume| {
+            let Some(spec) = &volume.spec else { return false };
+            let required = spec.node_affinity.iter().flat_map(|affinity| &affinity.required);
+            let terms = required.flat_map(|selector| &selector.node_selector_terms);
+            let rules = terms.flat_map(|term| items(&term.match_expressions).chain(items(&term.match_fields)));
+            spec.host_path.is_some()
+                || rules.flat_map(|rule| items(&rule.values)).any(|value| nodes.contains(value.as_str()))
         };
         Self {
             has_pod_without_controller: pods.iter().any(|pod| Workload::of(pod).kind == "Pod"),
             has_pod_with_only_empty_dirs: pods.iter().any(|pod| has_only_empty_dirs(pod)),
-            has_protected_pod: objects.of("PodDisruptionBudget").any(blocks),
-            has_persistent_data: objects.of("PersistentVolume").any(is_local)
-                || pods.iter().any(|pod| impact::has_claim(pod) || has_volume(pod, "hostPath")),
+            has_protected_pod: objects.of::<PodDisruptionBudget>().any(blocks),
+            has_persistent_data: objects.of::<PersistentVolume>().any(is_local)
+                || pods.iter().any(|pod| impact::has_claim(pod) || has_host_path(pod)),
         }
     }
 }
 
-fn has_volume(pod: &Value, source: &str) -> bool {
-    items(&pod["spec"]["volumes"]).any(|volume| volume[source].is_object())
+fn has_host_path(pod: &Pod) -> bool {
+    objects::volumes(pod).any(|volume| volume.host_path.is_some())
 }
 
-fn has_only_empty_dirs(pod: &Value) -> bool {
-    (has_volume(pod, "emptyDir") || has_volume(pod, "ephemeral")) && !impact::has_claim(pod)
+fn has_only_empty_dirs(pod: &Pod) -> bool {
+    objects::volumes(pod).any(|volume| volume.empty_dir.is_some() || volume.ephemeral.is_some())
+        && !impact::has_claim(pod)
 }
 
 impl Component {
@@ -111,30 +118,28 @@ impl Component {
     }
 
     fn of(objects: &Objects, workload: &Workload) -> Option<Self> {
-        let is_replica = |pod: &&Value| PodState::of(pod) == PodState::Ready && Workload::of(pod) == *workload;
-        let mut pods: Vec<&Value> = objects.of("Pod").filter(is_replica).collect();
-        pods.sort_by_key(|pod| objects::name(pod));
+        let is_replica = |pod: &&Pod| PodState::of(pod) == PodState::Ready && Workload::of(pod) == *workload;
+        let mut pods: Vec<&Pod> = objects.pods().filter(is_replica).collect();
+        pods.sort_by_key(|pod| pod.name());
         let first = *pods.first().filter(|_| workload.kind != "Job")?;
         let qualify = |name: &str| format!("{}/{name}", workload.namespace);
-        let replica = |pod: &&Value| Replica {
+        let replica = |pod: &&Pod| Replica {
             target: qualify(&impact::stable_selector(pod, workload)),
             node: objects::node_of(pod).to_owned(),
         };
-        let selects = |service: &&Value| {
-            objects::namespace(service) == workload.namespace
-                && items(&service["spec"]["ports"]).next().is_some()
-                && objects::has_labels(first, &service["spec"]["selector"])
+        let selects = |service: &&Service| {
+            items(&objects::service_spec(service).ports).next().is_some() && objects::selects(service, first)
         };
-        let container = |spec: &Value| (text(&spec["name"]).to_owned(), text(&spec["image"]).to_owned());
-        let owner = objects.get(&workload.kind, &workload.namespace, &workload.name);
+        let container = |spec: &Container| (spec.name.clone(), text(&spec.image).to_owned());
+        let owner = objects.workload(workload);
         Some(Self {
             workload: workload.clone(),
             replicas: pods.iter().map(replica).collect(),
             primary: primary_selector(&pods).map(|labels| qualify(&labels)),
             has_claims: impact::has_claim(first),
-            service: objects.of("Service").filter(selects).map(objects::name).min().map(qualify),
-            containers: items(&first["spec"]["containers"]).map(container).collect(),
-            rolls_out: workload.kind != "Pod" && owner.is_some_and(rolls_out),
+            service: objects.of::<Service>().filter(selects).map(Metadata::name).min().map(qualify),
+            containers: objects::pod_spec(first).containers.iter().map(container).collect(),
+            rolls_out: owner.is_some_and(rolls_out),
             has_only_empty_dirs: has_only_empty_dirs(first),
             calls: None,
             nodes: NodeContents::of(objects, &pods.iter().map(|pod| objects::node_of(pod)).collect()),
@@ -151,7 +156,7 @@ impl Component {
     }
 
     pub fn uses_host_network(&self, all: &Objects) -> bool {
-        objects::ready_pods(all, &self.workload).any(|pod| objects::pod_spec(pod).host_network == Some(true))
+        objects::ready_pods(all, &self.workload).any(objects::uses_host_network)
     }
 
     pub fn is_stateless(&self, all: &Objects) -> bool {
@@ -171,9 +176,9 @@ impl Component {
 
     /// Whether a rollout stops all old Pods first.
     pub fn is_recreated(&self, all: &Objects) -> bool {
-        let owner = all.get("Deployment", &self.workload.namespace, &self.workload.name).filter(|_| self.rolls_out);
-        let strategy = owner.and_then(|owner| Deployment::from_manifest(owner).ok()?.spec?.strategy?.type_);
-        strategy.as_deref() == Some("Recreate")
+        let owner = all.get::<Deployment>(&self.workload.namespace, &self.workload.name).filter(|_| self.rolls_out);
+        let strategy = owner.and_then(|owner| owner.spec.as_ref()?.strategy.as_ref()?.type_.as_deref());
+        strategy == Some("Recreate")
     }
 
     pub fn has_stable_names(&self) -> bool {
@@ -188,15 +193,15 @@ impl Component {
 }
 
 /// Operators mark the primary with a label such as `role=master` or `vault-active=true`.
-fn primary_selector(pods: &[&Value]) -> Option<String> {
+fn primary_selector(pods: &[&Pod]) -> Option<String> {
     let names_primary = |key: &str, value: &str| {
         PRIMARY_ROLES.iter().any(|role| value.eq_ignore_ascii_case(role) || (value == "true" && key.ends_with(role)))
     };
-    let holders = |key: &str, value: &Value| pods.iter().filter(|pod| pod["metadata"]["labels"][key] == *value).count();
-    let mut labels = pods.iter().filter_map(|pod| pod["metadata"]["labels"].as_object()).flatten();
-    let (key, value) = labels.find(|(key, value)| names_primary(key, text(value)) && holders(key, value) == 1)?;
+    let holders = |key: &str, value: &str| pods.iter().filter(|pod| pod.label(key) == Some(value)).count();
+    let mut labels = pods.iter().filter_map(|pod| pod.metadata.labels.as_ref()).flatten();
+    let (key, value) = labels.find(|(key, value)| names_primary(key, value) && holders(key, value) == 1)?;
     let mut terms = impact::shared_labels(pods);
     terms.retain(|label| !label.contains("-hash="));
-    terms.push(format!("{key}={}", text(value)));
+    terms.push(format!("{key}={value}"));
     (pods.len() > 1).then(|| terms.join(","))
 }

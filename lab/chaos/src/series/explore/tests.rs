@@ -40,7 +40,7 @@ fn plan(others: Vec<Value>, nodes: usize, destructive: bool) -> (Vec<Schedule>, 
     let mut topology = Topology::simple("lab", 1, nodes - 1).unwrap();
     topology.nodes[0].devices = 1;
     let (_directory, base) = load(CHECK, &topology);
-    let (base, application) = (base.unwrap(), others.iter().map(Workload::of).collect());
+    let (base, application) = (base.unwrap(), Objects::with(others.clone()).pods().map(Workload::of).collect());
     let set = json!({"kind": "StatefulSet", "metadata": {"name": "db", "namespace": "default", "uid": "db"}});
     let mut service = fixtures::service();
     service["spec"]["ports"] = json!([{"port": 80}]);

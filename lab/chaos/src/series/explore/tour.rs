@@ -7,6 +7,7 @@ use std::{
 };
 
 use toml::Table;
+use trellis_model::k8s_openapi::api::core::v1::Pod;
 
 use super::{
     Explore, SCHEDULE_FILE,
@@ -18,11 +19,11 @@ use super::{
 use crate::{
     Error, Options, Report, Result, Verdict,
     backend::ChaosBackend,
-    cluster::Api,
+    cluster::Client,
     dependencies::Graph,
     derive::{Derived, Subject},
     interrupt,
-    objects::{self, Workload},
+    objects::{Metadata, Workload},
     report::{
         exploration::{Exploration, ExploredRun, Omission},
         printable,
@@ -214,9 +215,9 @@ impl Tour<'_> {
                 return Err(Error::Format { what: workload.to_string(), why });
             }
             say(&format!("replacing the Pods of {workload}, which did not recover"));
-            let api = Api::open(&self.lab.lab_layout().contexts())?;
-            for pod in api.list("Pod", &workload.namespace, "")?.iter().filter(|pod| Workload::of(pod) == *workload) {
-                api.delete("Pod", &workload.namespace, objects::name(pod), None)?;
+            let api = Client::open(self.lab)?;
+            for pod in api.list::<Pod>(&workload.namespace, "")?.iter().filter(|pod| Workload::of(pod) == *workload) {
+                api.delete::<Pod>(&workload.namespace, pod.name(), None)?;
             }
         }
         Ok(())
