@@ -199,9 +199,15 @@ pub enum Command {
     ///
     /// Exits with 0 if all expectations hold, 1 if one is violated, and 2 if the test could not run.
     #[command(subcommand)]
-    Chaos(crate::chaos_command::Chaos),
+    Chaos(Box<crate::chaos_command::Chaos>),
     #[command(name = "chaos-client", hide = true)]
     ChaosClient {
+        #[arg(long)]
+        faults: bool,
+    },
+    #[command(name = "chaos-helper", hide = true)]
+    ChaosHelper {
+        role: crate::chaos::HelperRole,
         #[arg(long)]
         faults: bool,
     },

@@ -44,10 +44,13 @@ const FOLLOW_PERIOD: Duration = Duration::from_millis(200);
 const UNSYNCED_WRITES_SURVIVE: &str = "unsynced writes survive `kill`";
 
 pub fn dispatch(args: Args) -> Result<ExitCode> {
-    if let Command::Chaos(command @ crate::chaos_command::Chaos::Judge(_)) = &args.command {
+    if let Command::Chaos(command) = &args.command
+        && !command.needs_lab()
+    {
         return command.run(None);
     }
     match &args.command {
+        Command::ChaosHelper { role, faults } => return role.run(*faults).map(|()| ExitCode::SUCCESS),
         Command::Up(up) if up.check => return check_topology(args.name.clone(), up).map(|()| ExitCode::SUCCESS),
         Command::Chaos(command) if command.is_check() => {
             let lab = open(args.name.as_deref().unwrap_or(DEFAULT_NAME)).ok().filter(|_| !args.vagrant);
@@ -72,8 +75,8 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::UnderlayHold { .. } => spawn::hold_main(),
         Command::NodeInit { spec } => init::main(spec),
         Command::Peer { spec, command } => peer::main(spec, command),
-        // `main` has printed it, without root.
-        Command::Completion { .. } => Ok(()),
+        // These have run already, without root.
+        Command::Completion { .. } | Command::ChaosHelper { .. } => Ok(()),
         Command::ChaosClient { faults: false } => chaos::client::main(),
         Command::ChaosClient { faults: true } => chaos::serve_faults(),
         Command::Chaos(command) if command.is_fresh() => return command.run(None),

@@ -8,6 +8,8 @@ const GLOBAL: &str = "--name --vagrant --vagrant-dir";
 const CHANGE_OR_ENTER_A_LAB: &str = "up, down, stop, add, remove, snapshot save, snapshot restore, snapshot delete, expose,
     registry, dashboard, kill, shutdown, start, pause, resume, wipe, partition, loss, delay, heal, exec, outside, shell, logs, demo,
     daemon, bench, bench-scale, chaos kill-nodes, chaos run, chaos explore, chaos init, chaos replay, chaos shrink";
+const CHAOS_TESTS: &str = "chaos kill-nodes, chaos run, chaos explore, chaos init, chaos replay, chaos shrink";
+const ONLY_LABS: &str = "it applies only to a lab, and --context names another cluster";
 const SHOW_LABS: &str = "status, list, snapshot list";
 const NEEDS_VAGRANT: &str = "it applies only to VMs; add --vagrant";
 const VMS_HAVE_NO_NAME: &str = "--vagrant acts on the VMs of the Vagrantfile; choose those with --vagrant-dir";
@@ -21,6 +23,13 @@ pub const RULES: &[Rule] = &[
     Rule::warn(SHOW_LABS, "--name", VMS_HAVE_NO_NAME).when("--vagrant"),
     Rule::warn("completion", GLOBAL, "the script is the same for every lab"),
     Rule::warn("chaos judge", GLOBAL, "a history is judged without a lab"),
+    Rule::refuse("chaos clean", GLOBAL, ONLY_LABS),
+    Rule::refuse(CHAOS_TESTS, "--name --vagrant", ONLY_LABS).when("--context"),
+    Rule::refuse("chaos run, chaos explore, chaos replay, chaos shrink", "--fresh --from-snapshot", ONLY_LABS)
+        .when("--context"),
+    Rule::refuse("chaos kill-nodes, chaos run, chaos explore", "--timing", ONLY_LABS).when("--context"),
+    Rule::refuse("chaos explore, chaos init", "--image", ONLY_LABS).when("--context"),
+    Rule::refuse("chaos run", "--check", "use --dry-run with --context").when("--context"),
     Rule::warn("list", "--name", "every lab is listed; `status` shows one").unless("--vagrant"),
     Rule::refuse("down", "--name", "--all removes every lab; leave it out to remove only this one")
         .when("--all")
@@ -73,6 +82,9 @@ mod tests {
             ("--vagrant-dir /src kill n1", "refusing to ignore --vagrant-dir:"),
             ("--vagrant up --workers 1", "refusing to ignore --workers:"),
             ("--vagrant stop --grace-period 1", "--grace-period has no effect:"),
+            ("chaos run a.toml --context a --check", "refusing to ignore --check:"),
+            ("chaos run a.toml --context a --fresh", "refusing to ignore --fresh:"),
+            ("--vagrant chaos init a.yaml --context a", "refusing to ignore --vagrant:"),
             ("-n big ls", "--name has no effect:"),
             ("expose --namespace shop", "--namespace has no effect:"),
             ("-n big chaos run --fresh a.toml", "--name has no effect:"),

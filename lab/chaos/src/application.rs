@@ -20,17 +20,28 @@ use trellis_model::{
 
 use super::{
     objects::{Metadata, items, text},
+    remote::manifests::Record,
     scenario::Scenario,
 };
-use crate::{Error, Result, backend::ChaosBackend, cluster::Client, wait, workload::web};
+use crate::{
+    Error, Result,
+    backend::{ChaosBackend, KubeContext},
+    cluster::Client,
+    wait,
+    workload::web,
+};
 
 const CLAIMS: &str = "persistentvolumeclaims";
 /// What `kubectl` gets beyond the time that it may wait for a deletion.
 const KUBECTL_MARGIN: Duration = Duration::from_secs(60);
+const REMOVAL_LIMIT: Duration = Duration::from_secs(300);
 
 pub(crate) struct Application<'a> {
     lab: &'a dyn ChaosBackend,
-    scenario: &'a Scenario,
+    manifests: &'a [PathBuf],
+    has_own_pods: bool,
+    /// Of each wait.
+    limit: Duration,
     archives: Vec<PathBuf>,
     /// The manifests of which no object existed before.
     created: Vec<&'a Path>,
@@ -40,23 +51,34 @@ pub(crate) struct Application<'a> {
 
 impl<'a> Application<'a> {
     pub fn new(lab: &'a dyn ChaosBackend, scenario: &'a Scenario) -> Self {
-        Self { lab, scenario, archives: scenario.images.clone(), created: Vec::new(), older: BTreeSet::new() }
+        Self {
+            lab,
+            manifests: &scenario.manifests,
+            has_own_pods: scenario.cluster_checks || !scenario.data.is_empty(),
+            limit: scenario.converge_within,
+            archives: scenario.images.clone(),
+            created: Vec::new(),
+            older: BTreeSet::new(),
+        }
     }
 
     pub fn deploy(&mut self) -> Result<()> {
         let uses_demo = |path: &PathBuf| fs::read_to_string(path).is_ok_and(|text| text.contains(web::IMAGE));
-        let has_own_pods = self.scenario.cluster_checks || !self.scenario.data.is_empty();
-        if self.lab.kubectl().is_none() && (has_own_pods || self.scenario.manifests.iter().any(uses_demo)) {
+        if self.lab.kubectl().is_none() && (self.has_own_pods || self.manifests.iter().any(uses_demo)) {
             self.archives.push(web::write_archive(&self.lab.lab_layout().root)?);
         }
         self.import(&["--all-nodes"])?;
-        if !self.scenario.manifests.is_empty() {
+        if !self.manifests.is_empty() {
             let api = Client::open(self.lab)?;
             for kind in [Resource::PersistentVolumeClaim, Resource::StatefulSet] {
                 self.older.extend(api.list_any(kind, "", "")?.iter().map(|object| object.uid().to_owned()));
             }
         }
-        for manifest in &self.scenario.manifests {
+        if let Some(context) = self.context() {
+            Self::remove_recorded(context)?;
+            return Record::create(context, self.manifests, self.older.clone());
+        }
+        for manifest in self.manifests {
             let printed = self.cli(&["apply", "-f"], manifest)?;
             if printed.lines().all(|line| line.ends_with(" created")) {
                 self.created.push(manifest);
@@ -73,10 +95,43 @@ impl<'a> Application<'a> {
     /// Deletes what the test created, with the claims that its StatefulSets made, and waits until all of it is gone.
     /// A manifest that also describes older objects is left alone.
     pub fn remove(&self) -> Result<()> {
+        self.context().map_or_else(|| self.delete(|_| true), Self::remove_recorded)
+    }
+
+    /// Instead of [`Application::remove`].
+    pub fn keep(&self) {
+        self.context().into_iter().for_each(Record::forget);
+    }
+
+    /// Removes what this test, or a killed one, has created on the user's own cluster.
+    pub fn remove_recorded(context: &KubeContext) -> Result<()> {
+        let Some(record) = Record::load(context)? else { return Ok(()) };
+        let manifest = record.write_manifest(context)?;
+        let application = Application {
+            lab: context,
+            manifests: &[],
+            has_own_pods: false,
+            limit: REMOVAL_LIMIT,
+            archives: Vec::new(),
+            created: Vec::from_iter(manifest.as_deref()),
+            older: record.older.clone(),
+        };
+        // Other people may have created StatefulSets meanwhile.
+        application.delete(|set| record.has_stateful_set(set.namespace(), set.name()))?;
+        Record::forget(context);
+        Ok(())
+    }
+
+    /// The context, if its [`Record`] belongs to this application.
+    fn context(&self) -> Option<&'a KubeContext> {
+        self.lab.remote().filter(|_| !self.manifests.is_empty())
+    }
+
+    fn delete(&self, is_own: impl Fn(&StatefulSet) -> bool) -> Result<()> {
         let Some((first, others)) = self.created.split_first() else { return Ok(()) };
         let api = Client::open(self.lab)?;
         let mut sets = api.list::<StatefulSet>("", "")?;
-        sets.retain(|set| !self.is_older(set));
+        sets.retain(|set| !self.is_older(set) && is_own(set));
         let mut claims = api.list::<PersistentVolumeClaim>("", "")?;
         sets.iter().try_for_each(|set| self.disown_older_claims(&api, set, &claims))?;
 
@@ -136,14 +191,14 @@ impl<'a> Application<'a> {
     }
 
     fn wait_until_none<T: Typed>(&self, api: &Client, what: &str, is_pending: impl Fn(&T) -> bool) -> Result<()> {
-        wait::until(what, self.scenario.converge_within, || {
+        wait::until(what, self.limit, || {
             let all = api.list::<T>("", "").map_err(|error| error.to_string())?;
             all.iter().find(|object| is_pending(object)).map_or(Ok(()), |object| Err(object.name().to_owned()))
         })
     }
 
     fn timeout(&self) -> String {
-        format!("--timeout={}s", self.scenario.converge_within.as_secs().max(1))
+        format!("--timeout={}s", self.limit.as_secs().max(1))
     }
 
     /// The nodes of a context pull their images.
@@ -158,7 +213,7 @@ impl<'a> Application<'a> {
     fn cli(&self, args: &[impl AsRef<OsStr>], last: impl AsRef<OsStr>) -> Result<String> {
         if let Some(kubectl) = self.lab.kubectl() {
             let args: Vec<&OsStr> = args.iter().map(AsRef::as_ref).chain([last.as_ref()]).collect();
-            return kubectl.run_within(&args, &[], self.scenario.converge_within + KUBECTL_MARGIN);
+            return kubectl.run_within(&args, &[], self.limit + KUBECTL_MARGIN);
         }
         let mut command = Command::new(self.lab.cli());
         command.args(args).arg(last).env("TRELLIS_CONFIG", self.lab.lab_layout().contexts());

@@ -9,7 +9,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::{Error, Result, backend::ChaosBackend};
+use crate::{Error, Result, backend::ChaosBackend, cluster::Kubectl};
 
 const KUBECONFIG: &str = "chaos.kubeconfig";
 
@@ -49,17 +49,35 @@ fn before_own_kubeconfigs(first: PathBuf) -> OsString {
 /// Writes the kubeconfig that [`command`] names.
 pub(crate) fn write_kubeconfig(lab: &dyn ChaosBackend) -> Result<()> {
     let content = match lab.kubectl() {
-        Some(kubectl) => {
-            serde_json::json!({"apiVersion": "v1", "kind": "Config", "current-context": kubectl.context()})
-                .to_string()
-                .into_bytes()
-        }
+        Some(kubectl) => write_cli(&lab.cli()).and_then(|()| context_kubeconfig(kubectl))?,
         None => lab_kubeconfig(lab)?,
     };
     let path = lab.lab_layout().root.join(KUBECONFIG);
     let _ = fs::remove_file(&path);
     let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
     file.and_then(|mut file| file.write_all(&content)).map_err(Error::io(path.display().to_string()))
+}
+
+/// Lets a scenario that runs `trellis exec` or `trellis get` work on a context too.
+fn write_cli(path: &Path) -> Result<()> {
+    let write = || {
+        fs::create_dir_all(path.with_file_name(""))?;
+        let mut file = File::options().write(true).create(true).truncate(true).mode(0o700).open(path)?;
+        file.write_all(b"#!/bin/sh\nexec kubectl \"$@\"\n")
+    };
+    write().map_err(Error::io(path.display().to_string()))
+}
+
+/// Selects the context, with the namespace `default` as in a lab. It holds no credentials.
+fn context_kubeconfig(kubectl: &Kubectl) -> Result<Vec<u8>> {
+    let template = r#"--output=jsonpath={.contexts[0].context.cluster}{"\n"}{.contexts[0].context.user}"#;
+    let (name, printed) = (kubectl.context(), kubectl.run(&["config", "view", "--minify", template])?);
+    let (cluster, user) = printed.split_once('\n').unwrap_or((&printed, ""));
+    let config = serde_json::json!({
+        "apiVersion": "v1", "kind": "Config", "current-context": name,
+        "contexts": [{"name": name, "context": {"cluster": cluster, "user": user, "namespace": "default"}}],
+    });
+    Ok(config.to_string().into_bytes())
 }
 
 fn lab_kubeconfig(lab: &dyn ChaosBackend) -> Result<Vec<u8>> {

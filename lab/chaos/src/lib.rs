@@ -37,6 +37,7 @@ mod observer;
 mod outages;
 mod plan;
 mod recording;
+pub mod remote;
 mod report;
 mod resilience;
 mod runner;
@@ -51,6 +52,7 @@ use trellis_lab_core::{
 };
 
 pub use data::generated::GeneratedHistory;
+pub use faults::helper::roles::HelperRole;
 pub use faults::helper::serve as serve_faults;
 pub use recording::Targeting;
 pub use report::{Report, Verdict};

@@ -18,6 +18,7 @@ use super::{
     history::History,
     members::{self, Member, RETRY_DELAY, WATCH_SILENCE},
     objects::{KINDS, Objects},
+    remote::Visible,
 };
 use crate::cluster::{Change, Client, Kubectl, api::key};
 
@@ -80,12 +81,18 @@ pub(crate) fn leader_of(status: &StatusReply) -> Option<&str> {
 }
 
 /// The tasks run until the runtime is dropped.
-pub(crate) fn start(runtime: &Handle, api: &Client, members: &[Member], clock: &Clock) -> Shared<Observed> {
+pub(crate) fn start(
+    runtime: &Handle,
+    api: &Client,
+    members: &[Member],
+    visible: &Visible,
+    clock: &Clock,
+) -> Shared<Observed> {
     let observed = Shared::<Observed>::default();
     if let Client::Context(kubectl) = api {
         for kind in KINDS {
             observed.lock().mark_stale(kind, "the first list has not arrived".to_owned());
-            runtime.spawn(follow_kind(kubectl.clone(), kind, observed.clone(), clock.clone()));
+            runtime.spawn(follow_kind(kubectl.clone(), kind, visible.clone(), observed.clone(), clock.clone()));
         }
     }
     for member in members {
@@ -96,9 +103,17 @@ pub(crate) fn start(runtime: &Handle, api: &Client, members: &[Member], clock: &
     observed
 }
 
-async fn follow_kind(kubectl: Kubectl, kind: Resource, observed: Shared<Observed>, clock: Clock) {
+async fn follow_kind(kubectl: Kubectl, kind: Resource, visible: Visible, observed: Shared<Observed>, clock: Clock) {
+    let record = |mut change: Change| {
+        match &mut change {
+            Change::Listed(objects) => objects.retain(|object| visible.includes(object)),
+            Change::Updated(object) | Change::Deleted(object) if !visible.includes(object) => return,
+            Change::Updated(_) | Change::Deleted(_) => {}
+        }
+        observed.lock().apply(kind, change, clock.now());
+    };
     loop {
-        let Err(error) = kubectl.watch(kind, |change| observed.lock().apply(kind, change, clock.now())).await;
+        let Err(error) = kubectl.watch(kind, record).await;
         observed.lock().mark_stale(kind, error.to_string());
         tokio::time::sleep(KUBECTL_RETRY_DELAY).await;
     }

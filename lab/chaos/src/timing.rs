@@ -67,22 +67,39 @@ struct Saved {
     previous: Values,
 }
 
+/// How much longer than a lab a cluster takes to react to a lost node.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Reaction {
+    /// Until its Pods get no more traffic.
+    pub grace_period: Duration,
+    /// From then until they are replaced.
+    pub toleration: Duration,
+}
+
+impl Reaction {
+    pub const KUBERNETES: Self = Self { grace_period: GRACE_PERIOD, toleration: TOLERATION };
+
+    /// Limits that the scenario states stay as they are.
+    pub fn lengthen(self, scenario: &mut Scenario) {
+        let document = &scenario.document;
+        let is_expected = |key: &str| document.0.get("expect").is_some_and(|expect| expect.get(key).is_some());
+        if !is_expected("converge_within") {
+            scenario.converge_within += self.grace_period + self.toleration;
+        }
+        for (check, table) in scenario.checks.iter_mut().zip(document.tables("check")) {
+            if !is_expected("max_outage") && !table.contains_key("max_outage") {
+                check.max_outage += self.grace_period;
+            }
+        }
+    }
+}
+
 impl Timing {
     /// The scenario with its default deadlines lengthened by the time that the cluster takes longer to react.
     pub(crate) fn lengthen(self, scenario: &Scenario) -> Scenario {
         let mut scenario = scenario.clone();
-        if self == Self::Trellis {
-            return scenario;
-        }
-        let document = &scenario.document;
-        let is_expected = |key: &str| document.0.get("expect").is_some_and(|expect| expect.get(key).is_some());
-        if !is_expected("converge_within") {
-            scenario.converge_within += GRACE_PERIOD + TOLERATION;
-        }
-        for (check, table) in scenario.checks.iter_mut().zip(document.tables("check")) {
-            if !is_expected("max_outage") && !table.contains_key("max_outage") {
-                check.max_outage += GRACE_PERIOD;
-            }
+        if self == Self::Kubernetes {
+            Reaction::KUBERNETES.lengthen(&mut scenario);
         }
         scenario
     }
@@ -90,7 +107,7 @@ impl Timing {
     /// Configures the lab, before the application is deployed.
     pub(crate) fn apply(self, lab: &dyn ChaosBackend) -> Result<()> {
         self.restore(lab)?;
-        if self == Self::Trellis {
+        if self == Self::Trellis || lab.remote().is_some() {
             return Ok(());
         }
         let api = Client::open(lab)?;

@@ -113,6 +113,12 @@ impl Limits {
 }
 
 impl Node {
+    /// A machine that the lab has not created.
+    pub(crate) fn existing(name: String, roles: Vec<Role>, address: Ipv4Addr) -> Self {
+        let (labels, limits) = Default::default();
+        Self { name, roles, address, labels, limits, nat: false, devices: 0, port: None }
+    }
+
     /// Does it carry a member of the control plane?
     #[must_use]
     pub fn is_control_plane(&self) -> bool {

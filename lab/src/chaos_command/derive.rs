@@ -4,10 +4,10 @@ use std::{io::Write, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Args;
 
+use super::{Cluster, Place};
 use crate::{
     Error, Result,
-    backend::Lifecycle,
-    chaos::{Options, Timing, derive::Subject, scenario::Request, series},
+    chaos::{Options, Timing, derive::Subject, remote, scenario::Request, series},
 };
 
 #[derive(Args, Debug)]
@@ -50,11 +50,18 @@ pub struct Init {
     files: Vec<PathBuf>,
     #[command(flatten)]
     application: Application,
+    #[command(flatten)]
+    pub(super) cluster: Cluster,
 }
 
 impl Init {
-    pub(super) fn run(&self, lab: &dyn Lifecycle) -> Result<ExitCode> {
-        let subject = self.application.subject(&self.files);
+    pub(super) fn run(&self, place: Place<'_>) -> Result<ExitCode> {
+        let (lab, subject) = (place.backend()?, place.restrict(self.application.subject(&self.files))?);
+        if let Place::DryRun(context) = place {
+            remote::dry_run_derived(context, &subject, &mut std::io::stdout())?;
+            println!("`chaos init` only prints these faults.");
+            return Ok(ExitCode::SUCCESS);
+        }
         let text = series::Explore::new(Duration::ZERO, PathBuf::new()).describe(lab, &subject, &without_report())?;
         std::io::stdout().write_all(text.as_bytes()).map_err(Error::io("print the scenario"))?;
         Ok(ExitCode::SUCCESS)

@@ -4,17 +4,17 @@ use std::{path::PathBuf, time::Duration};
 
 use crate::{
     Error, Result,
-    backend::Lifecycle,
     chaos::{
         Verdict,
         derive::is_manifest,
+        remote,
         scenario::{Scenario, parse_duration},
         series,
     },
 };
 use clap::{Args, value_parser};
 
-use super::{Common, Fresh, derive::Application};
+use super::{Common, Fresh, Place, derive::Application};
 
 #[derive(Args, Debug)]
 pub struct Explore {
@@ -51,15 +51,15 @@ pub struct Explore {
     #[command(flatten)]
     pub(super) fresh: Fresh,
     #[command(flatten)]
-    common: Common,
+    pub(super) common: Common,
 }
 
 impl Explore {
-    pub(super) fn run(&self, lab: Option<&dyn Lifecycle>) -> Result<Verdict> {
+    pub(super) fn run(&self, place: Place<'_>) -> Result<Verdict> {
         if self.budget.is_zero() {
             return Err(Error::Format { what: "--budget".to_owned(), why: "it must be above 0s".to_owned() });
         }
-        let venue = self.fresh.venue(lab)?;
+        let venue = self.fresh.venue(place)?;
         let output = self.output.clone().unwrap_or_else(|| self.common.report.join("shrunk.toml"));
         let mut search = series::Explore::new(self.budget, output);
         search.destructive = self.destructive;
@@ -75,15 +75,19 @@ impl Explore {
             ),
             Some(file) => {
                 let mut scenario = Scenario::load_without_faults(file, venue.topology())?;
-                let options = self.common.options(&mut scenario, self.keep);
-                search.run(&venue, &scenario, &options, &mut std::io::stdout())
+                let options = self.common.options(place, &mut scenario, self.keep);
+                place.test(&scenario, || search.run(&venue, &scenario, &options, &mut std::io::stdout()))
             }
             None if self.files.is_empty() && self.fresh.fresh => {
                 refuse("--fresh".to_owned(), "a new lab is empty; name the manifests to deploy")
             }
             None => {
-                let subject = self.application.subject(&self.files);
-                search.run_derived(&venue, &subject, &self.common.run_options(self.keep), &mut std::io::stdout())
+                let subject = place.restrict(self.application.subject(&self.files))?;
+                if let Place::DryRun(context) = place {
+                    return remote::dry_run_derived(context, &subject, &mut std::io::stdout())
+                        .map(|()| Verdict::Passed);
+                }
+                search.run_derived(&venue, &subject, &self.common.run_options(place, self.keep), &mut std::io::stdout())
             }
         }
     }

@@ -1,5 +1,6 @@
 //! The command line of `trellis-lab chaos`.
 
+mod context;
 mod derive;
 mod explore;
 mod judge;
@@ -13,6 +14,7 @@ use crate::{
     chaos::{
         Options, Report, Timing,
         derive::Subject,
+        remote,
         scenario::{KillNodes, Request, Scenario, data_table, parse_duration},
         series::{self, FreshLab, Venue},
     },
@@ -22,6 +24,7 @@ use crate::{
 use clap::{Args, Subcommand};
 
 use self::{
+    context::{Clean, Cluster, Place},
     derive::Init,
     explore::Explore,
     judge::Judge,
@@ -36,6 +39,7 @@ pub enum Chaos {
     /// TRELLIS_PATIENCE multiplies the default durations.
     #[command(after_help = "Example:\n  trellis-lab chaos kill-nodes --url http://web.default/ --rounds 5 --down 10s \
                             --max-outage 5s --report report")]
+    #[command(mut_arg("context", |context| context.requires("power_command")))]
     KillNodes {
         /// http://SERVICE.NAMESPACE[:PORT]/PATH, requested from every node (repeatable)
         #[arg(long, required_unless_present_any = ["data", "namespace"], value_parser = Request::http)]
@@ -116,6 +120,9 @@ pub enum Chaos {
                             trellis-lab chaos judge history.edn --isolation snapshot-isolation"
     )]
     Judge(Judge),
+    /// Undo the faults and remove the objects that a killed test has left on your own cluster
+    #[command(after_help = "Example:\n  trellis-lab chaos clean --context staging")]
+    Clean(Clean),
 }
 
 #[derive(Args, Debug)]
@@ -132,6 +139,8 @@ pub struct Common {
     /// How quickly the cluster reacts to a lost node
     #[arg(long, value_enum, default_value_t)]
     timing: Timing,
+    #[command(flatten)]
+    cluster: Cluster,
 }
 
 /// The options that give each run a known starting state.
@@ -155,17 +164,18 @@ pub struct Fresh {
 }
 
 impl Fresh {
-    fn venue<'a>(&self, lab: Option<&'a dyn Lifecycle>) -> Result<Venue<'a>> {
-        match lab {
-            Some(_) if self.fresh => Err(Error::Lacking {
+    fn venue<'a>(&self, place: Place<'a>) -> Result<Venue<'a>> {
+        match place {
+            Place::Context(context) | Place::DryRun(context) => Ok(Venue::Existing(context)),
+            Place::Lab(_) if self.fresh => Err(Error::Lacking {
                 what: "--fresh is not available with --vagrant".to_owned(),
                 how: "create the VMs with `trellis-lab --vagrant up`".to_owned(),
             }),
-            Some(lab) => match &self.from_snapshot {
+            Place::Lab(lab) => match &self.from_snapshot {
                 Some(name) => Ok(Venue::Restored(lab, Box::new(Snapshot::open(lab.lab_layout(), name)?))),
                 None => Ok(Venue::Existing(lab)),
             },
-            None => {
+            Place::FreshLabs => {
                 let exe = std::env::current_exe().map_err(Error::io("find this program"))?;
                 let lab = FreshLab::new(exe, self.topology.clone(), self.control_planes, self.workers)?;
                 Ok(Venue::Fresh(Box::new(lab)))
@@ -175,15 +185,15 @@ impl Fresh {
 }
 
 impl Common {
-    fn options(&self, scenario: &mut Scenario, keep: bool) -> Options {
+    fn options(&self, place: Place<'_>, scenario: &mut Scenario, keep: bool) -> Options {
         if self.no_cluster_checks {
             scenario.disable_cluster_checks();
         }
-        self.run_options(keep)
+        self.run_options(place, keep)
     }
 
-    fn run_options(&self, keep: bool) -> Options {
-        Options { seed: self.seed, report: self.report.clone(), keep, timing: self.timing }
+    fn run_options(&self, place: Place<'_>, keep: bool) -> Options {
+        Options { seed: self.seed, report: self.report.clone(), keep, timing: place.timing(self.timing) }
     }
 }
 
@@ -191,10 +201,25 @@ impl Chaos {
     /// Whether the command creates its own labs.
     pub fn is_fresh(&self) -> bool {
         match self {
-            Self::KillNodes { .. } | Self::Init(_) | Self::Judge(_) => false,
+            Self::KillNodes { .. } | Self::Init(_) | Self::Judge(_) | Self::Clean(_) => false,
             Self::Run { fresh, .. } | Self::Explore(Explore { fresh, .. }) => fresh.fresh,
             Self::Replay(Replay { source, .. }) | Self::Shrink(Shrink { source, .. }) => source.fresh.fresh,
         }
+    }
+
+    fn cluster(&self) -> Option<&Cluster> {
+        match self {
+            Self::KillNodes { common, .. } | Self::Run { common, .. } | Self::Explore(Explore { common, .. }) => {
+                Some(&common.cluster)
+            }
+            Self::Replay(Replay { source, .. }) | Self::Shrink(Shrink { source, .. }) => Some(&source.cluster),
+            Self::Init(init) => Some(&init.cluster),
+            Self::Judge(_) | Self::Clean(_) => None,
+        }
+    }
+
+    pub(crate) fn needs_lab(&self) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.context.is_none())
     }
 
     pub(crate) fn is_check(&self) -> bool {
@@ -216,22 +241,28 @@ impl Chaos {
 
     /// `lab` is `None` only if the command [is fresh](Self::is_fresh), or needs no lab.
     pub fn run(&self, lab: Option<&dyn Lifecycle>) -> Result<ExitCode> {
-        let existing =
-            || lab.ok_or_else(|| Error::Lacking { what: "no lab".to_owned(), how: "run `trellis-lab up`".to_owned() });
+        match self.cluster() {
+            Some(cluster) => cluster.run(lab, |place| self.run_in(place)),
+            None => self.run_in(Place::FreshLabs),
+        }
+    }
+
+    fn run_in(&self, place: Place<'_>) -> Result<ExitCode> {
         let verdict = match self {
-            Self::Init(init) => return init.run(existing()?),
-            Self::Explore(explore) => explore.run(lab)?,
-            Self::Replay(replay) => replay.run(lab)?,
-            Self::Shrink(shrink) => return shrink.run(lab),
+            Self::Init(init) => return init.run(place),
+            Self::Explore(explore) => explore.run(place)?,
+            Self::Replay(replay) => replay.run(place)?,
+            Self::Shrink(shrink) => return shrink.run(place),
             Self::Judge(judge) => return judge.run(),
+            Self::Clean(clean) => return clean.run(),
             Self::Run { scenario, keep, seeds, fresh, common, .. } => {
-                let venue = fresh.venue(lab)?;
+                let venue = fresh.venue(place)?;
                 let mut scenario = Scenario::load(scenario, venue.topology())?;
-                let options = common.options(&mut scenario, *keep);
-                match seeds {
-                    Some(count) => series::run_seeds(&venue, &scenario, &options, *count, &mut std::io::stdout())?,
-                    None => run_once(&venue, &scenario, &options)?.verdict(),
-                }
+                let options = common.options(place, &mut scenario, *keep);
+                place.test(&scenario, || match seeds {
+                    Some(count) => series::run_seeds(&venue, &scenario, &options, *count, &mut std::io::stdout()),
+                    None => Ok(run_once(&venue, &scenario, &options)?.verdict()),
+                })?
             }
             Self::KillNodes {
                 url,
@@ -258,18 +289,23 @@ impl Chaos {
                     converge_within: *converge_within,
                 };
                 if namespace.is_some() {
-                    let subject = Subject {
+                    let subject = place.restrict(Subject {
                         namespace: namespace.clone(),
                         requests: url.clone(),
                         read_only: *read_only,
                         ..Subject::default()
-                    };
-                    subject.add_checks(existing()?, &derive::without_report(), &mut test)?;
+                    })?;
+                    if let Place::DryRun(context) = place {
+                        let scenario = test.scenario(place.backend()?.topology())?;
+                        remote::dry_run(context, &scenario, Some(&subject), &mut std::io::stdout())?;
+                        return Ok(ExitCode::SUCCESS);
+                    }
+                    subject.add_checks(place.backend()?, &derive::without_report(), &mut test)?;
                 }
-                let venue = Fresh::default().venue(lab)?;
+                let venue = Fresh::default().venue(place)?;
                 let mut scenario = test.scenario(venue.topology())?;
-                let options = common.options(&mut scenario, false);
-                run_once(&venue, &scenario, &options)?.verdict()
+                let options = common.options(place, &mut scenario, false);
+                place.test(&scenario, || Ok(run_once(&venue, &scenario, &options)?.verdict()))?
             }
         };
         Ok(ExitCode::from(verdict.exit_code()))

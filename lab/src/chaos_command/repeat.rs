@@ -4,15 +4,14 @@ use std::{io::Write, path::PathBuf, process::ExitCode};
 
 use crate::{
     Result,
-    backend::Lifecycle,
     chaos::{
-        Targeting, Verdict,
+        Targeting, Verdict, remote,
         series::{self, EarlierRun, Venue},
     },
 };
 use clap::{Args, value_parser};
 
-use super::{Fresh, run_once};
+use super::{Cluster, Fresh, Place, run_once};
 
 /// The run to repeat, and the lab to repeat it in.
 #[derive(Args, Debug)]
@@ -25,6 +24,8 @@ pub struct Source {
     directory: Option<PathBuf>,
     #[command(flatten)]
     pub(super) fresh: Fresh,
+    #[command(flatten)]
+    pub(super) cluster: Cluster,
 }
 
 #[derive(Args, Debug)]
@@ -68,7 +69,7 @@ pub struct Shrink {
 
 impl Source {
     /// A fresh lab has as many nodes as the earlier run's, unless a flag says otherwise.
-    fn open<'a>(&self, lab: Option<&'a dyn Lifecycle>) -> Result<(EarlierRun, Venue<'a>)> {
+    fn open<'a>(&self, place: Place<'a>) -> Result<(EarlierRun, Venue<'a>)> {
         let mut earlier = EarlierRun::load(&self.earlier)?;
         if let Some(directory) = &self.directory {
             earlier.relocate(directory)?;
@@ -79,17 +80,21 @@ impl Source {
             fresh.control_planes.get_or_insert(control_planes);
             fresh.workers.get_or_insert(workers);
         }
-        Ok((earlier, fresh.venue(lab)?))
+        Ok((earlier, fresh.venue(place)?))
     }
 }
 
 impl Replay {
-    pub(super) fn run(&self, lab: Option<&dyn Lifecycle>) -> Result<Verdict> {
-        let (earlier, venue) = self.source.open(lab)?;
+    pub(super) fn run(&self, place: Place<'_>) -> Result<Verdict> {
+        let (earlier, venue) = self.source.open(place)?;
         let targeting = if self.by_role { Targeting::ByRole } else { Targeting::ByNode };
         let scenario = earlier.scenario(venue.topology(), targeting)?;
+        if let Place::DryRun(context) = place {
+            return remote::dry_run(context, &scenario, None, &mut std::io::stdout()).map(|()| Verdict::Passed);
+        }
         let mut options = earlier.options(self.report.clone().unwrap_or_else(|| earlier.directory().join("replay")))?;
         options.keep = self.keep;
+        options.timing = place.timing(options.timing);
         let verdict = run_once(&venue, &scenario, &options)?.verdict();
         if earlier.verdict() == Verdict::Failed && verdict == Verdict::Passed {
             let advice = if self.by_role { "" } else { " If its Pods were on other nodes this time, add --by-role." };
@@ -100,8 +105,12 @@ impl Replay {
 }
 
 impl Shrink {
-    pub(super) fn run(&self, lab: Option<&dyn Lifecycle>) -> Result<ExitCode> {
-        let (earlier, venue) = self.source.open(lab)?;
+    pub(super) fn run(&self, place: Place<'_>) -> Result<ExitCode> {
+        let (earlier, venue) = self.source.open(place)?;
+        if let Place::DryRun(context) = place {
+            let scenario = earlier.scenario(venue.topology(), Targeting::ByRole)?;
+            return remote::dry_run(context, &scenario, None, &mut std::io::stdout()).map(|()| ExitCode::SUCCESS);
+        }
         let search = series::Shrink {
             check: self.check.clone(),
             max_runs: self.max_runs,

@@ -19,6 +19,7 @@ use crate::{
 };
 
 pub(crate) const NAME: &str = "Converged without leaks";
+pub(crate) const NAME_WITHOUT_LEAK_CHECK: &str = "Converged";
 
 /// Prints one line for each thing that a node holds for a Pod: what it is, a tab, and the Pod's UID or interface.
 pub(crate) const LIST_RESOURCES: &str = r#"list() { ls "$2" 2>/dev/null | sed -n "s/^\($3\)\$/$1\t\1/p"; }

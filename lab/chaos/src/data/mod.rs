@@ -60,7 +60,11 @@ use super::{
     report::data::DataResult,
     scenario::{DataCheck, DataClient, EnvValue},
 };
-use crate::{Error, Result, backend::ChaosBackend, cluster::Client};
+use crate::{
+    Error, Result,
+    backend::{ChaosBackend, context::guard::Allowed},
+    cluster::Client,
+};
 
 struct Running {
     token: String,
@@ -114,7 +118,11 @@ impl<'a> DataChecks<'a> {
             DataClient::Preset(preset) => presets::program(check, preset, &lookup)?,
         };
         let driver = program.driver.clone();
-        let pod = pods::client_pod(check, program, &token, &lookup)?;
+        let mut pod = pods::client_pod(check, program, &token, &lookup)?;
+        if let Some(context) = self.lab.remote() {
+            Allowed::read(context.api())?.require_namespace(&check.namespace)?;
+            pods::confine(&mut pod, context.settings().image());
+        }
         let redactor = Redactor::for_pod(crate::objects::pod_spec(&pod), &lookup)?;
         for policy in pods::policies(check, &token, &lookup.list::<NetworkPolicy>("")?) {
             api.apply(policy)?;

@@ -28,6 +28,7 @@ use super::{
 };
 use crate::{
     Error, Result,
+    backend::context::guard,
     cluster::{Client, decode},
     history::obstacle,
     objects::{self, Metadata, items, text},
@@ -56,6 +57,18 @@ pub(super) fn daemon_set(check: &DataCheck, token: &str, pod: Pod) -> DaemonSet 
     let template = PodTemplateSpec { metadata: Some(labels), spec: pod.spec };
     let spec = DaemonSetSpec { selector: selector(token), template, ..DaemonSetSpec::default() };
     DaemonSet { metadata: metadata(check, token, ""), spec: Some(spec), status: None }
+}
+
+/// On the user's own cluster, a client runs only on the allowed Nodes, and preempts no Pod.
+pub(super) fn confine(pod: &mut Pod, busybox: &str) {
+    let spec = pod.spec.get_or_insert_default();
+    spec.node_selector = Some([(guard::LABEL.to_owned(), guard::VALUE.to_owned())].into());
+    spec.priority_class_name = None;
+    for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
+        if container.image.as_deref() == Some(web::IMAGE) {
+            container.image = Some(busybox.to_owned());
+        }
+    }
 }
 
 pub(super) fn client_pod(check: &DataCheck, program: Program, token: &str, lookup: &impl Lookup) -> Result<Pod> {

@@ -66,7 +66,11 @@ impl Chooser<'_> {
     }
 
     fn tried_write(&self, candidate: Candidate) -> Candidate {
-        if self.read_only { candidate.omit("--read-only forbids writes") } else { self.tried(candidate) }
+        if self.read_only {
+            candidate.omit("--read-only forbids writes, as does --context without --allow-writes")
+        } else {
+            self.tried(candidate)
+        }
     }
 
     fn of_database(&self, port: &Port) -> Vec<Candidate> {

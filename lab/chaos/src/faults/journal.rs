@@ -80,16 +80,23 @@ impl Entry {
 }
 
 /// Runs the pending steps, the latest first. One that fails is reported and forgotten, or it would block every test.
+/// While a context cannot be reached, the steps are kept.
 pub(super) fn heal(lab: &dyn ChaosBackend) -> Result<()> {
     let entries = fs::read_dir(lab.lab_layout().root.join(DIRECTORY)).into_iter().flatten().flatten();
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     files.sort();
+    let is_reachable = || lab.kubectl().is_none_or(|kubectl| kubectl.run(&["get", "namespace", "default"]).is_ok());
     let mut healed = Ok(());
     for file in files.iter().rev() {
         let undo = fs::read(file).ok().and_then(|bytes| serde_json::from_slice::<Undo>(&bytes).ok());
         let failed =
             |error: Error| Error::Format { what: "cannot undo an earlier fault".into(), why: error.to_string() };
-        healed = healed.and(undo.map_or(Ok(()), |undo| undo.run(lab)).map_err(failed));
+        let was_reachable = is_reachable();
+        let undone = undo.map_or(Ok(()), |undo| undo.run(lab)).map_err(failed);
+        if undone.is_err() && !(was_reachable && is_reachable()) {
+            return undone;
+        }
+        healed = healed.and(undone);
         let _ = fs::remove_file(file);
     }
     healed

@@ -33,10 +33,11 @@ pub(crate) mod trigger;
 use std::collections::BTreeMap;
 
 pub(crate) use self::{
-    calls::{CallerRecord, Callers, CheckImpact, DependencyRecord},
+    calls::{CallerRecord, Callers, CheckImpact, DependencyRecord, targets::Calls},
     dns::server as dns_server,
     gaps::{Gap, Lapse, Reason},
     intercept::Tracers,
+    ports::service_backends,
     record::{FaultRecord, Proof, TriggerRecord},
     rollout::rolls_out,
     site::successor,
@@ -246,12 +247,17 @@ impl Context<'_> {
 
 /// Fails, without disturbing the lab, if it cannot inject this fault.
 pub(crate) fn check_support(lab: &dyn ChaosBackend, fault: &Fault) -> Result<()> {
+    lab.remote().map_or(Ok(()), |context| crate::remote::guard::check_support(context, fault))?;
     injector(fault, Targets::default()).check_support(lab)
 }
 
 /// Undoes every fault, whoever injected it. One failure does not keep the other nodes from being healed.
 pub(crate) fn heal_all(lab: &dyn ChaosBackend) -> Result<()> {
     let mut healed = lab.heal();
+    // There, the helpers undo their own faults, and a node may be off on purpose.
+    if lab.remote().is_some() {
+        return healed.and(journal::heal(lab));
+    }
     let heal = |node: &str| {
         match lab.power(node)? {
             Power::Paused => lab.resume(node)?,

@@ -122,6 +122,9 @@ impl Injector for PowerCut {
                 if helper::ask::<String>(cx.lab, node, &Request::Boot)? == *boot {
                     return Ok(Observation::NotYet(format!("{node} has not rebooted")));
                 }
+                if cx.lab.remote().is_some() {
+                    return Ok(Observation::Seen(format!("{node} has a new boot ID, and runs Pods again")));
+                }
                 observe_daemons(cx.lab, node, format!("{node} booted again and runs its daemons"))
             })
         })

@@ -143,7 +143,7 @@ impl Injector for RestartNode {
         if let waiting @ Progress::Waiting(_) = self.drain.advance(cx)? {
             return Ok(waiting);
         }
-        for node in &self.nodes {
+        for node in self.nodes.iter().filter(|_| cx.lab.remote().is_none()) {
             for daemon in daemons_of(cx.lab.topology().node(node)?).iter().rev() {
                 cx.lab.stop_daemon(node, &daemon.name)?;
             }

@@ -31,7 +31,7 @@ use crate::{
 
 /// A Pod and those of its ports that the fault affects.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Backend {
+pub(crate) struct Backend {
     node: String,
     /// `NAMESPACE/NAME`
     pub name: String,
@@ -333,7 +333,7 @@ fn pod_backend(pod: &PodTarget, number: u16) -> Option<Backend> {
 }
 
 /// The Service's Pods, also those that are not Ready, with the target ports of `port`.
-pub(super) fn service_backends(
+pub(crate) fn service_backends(
     objects: &Objects,
     service: &ServiceName,
     port: Option<&PortName>,

@@ -386,10 +386,13 @@ impl Selector {
         targets.sort_by_key(|(_, candidates)| candidates.len());
         let mut rng = StdRng::seed_from_u64(step.choice);
         let mut pods: Vec<PodTarget> = Vec::new();
+        // Such a Pod is chosen last, and then refused with the name of its unlabeled node.
+        let is_off_limits = |pod: &PodTarget| view.topology.node(&pod.node).is_err();
         for (target, mut candidates) in targets {
             candidates.retain(|pod| !pods.iter().any(|taken| taken.uid == pod.uid));
             candidates.shuffle(&mut rng);
-            let chosen = candidates.into_iter().min_by_key(|pod| self.uses(step, pod.to_string()));
+            let chosen =
+                candidates.into_iter().min_by_key(|pod| (is_off_limits(pod), self.uses(step, pod.to_string())));
             let needs = match &fault.action {
                 Action::KillContainer { container: Some(name) } => format!(" with a running container {name:?}"),
                 Action::PartitionPod => " without hostNetwork".to_owned(),

@@ -25,7 +25,7 @@ pub(crate) struct Logs(Vec<(String, String, u64)>);
 impl Logs {
     pub fn mark(lab: &dyn ChaosBackend) -> Self {
         let mut positions = Vec::new();
-        for node in &lab.topology().nodes {
+        for node in lab.topology().nodes.iter().filter(|_| lab.remote().is_none()) {
             for daemon in daemons_of(node) {
                 let position = lab.log_position(&node.name, &daemon.name);
                 positions.push((node.name.clone(), daemon.name, position));

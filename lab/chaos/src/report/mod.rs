@@ -82,6 +82,9 @@ pub struct Report {
     /// The file that `chaos judge` read. Such a report has one data check, and nothing of a lab.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) history_file: Option<String>,
+    /// Set if the test ran on the user's own cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) context: Option<String>,
     pub(crate) seed: u64,
     pub(crate) timing: Timing,
     pub(crate) duration: Seconds,

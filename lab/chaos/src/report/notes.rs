@@ -83,7 +83,11 @@ impl Report {
         if self.faults.iter().any(|fault| fault.kind == "kill" || fault.kind == "wipe") {
             notes.extend(self.off_disk_paths.iter().map(OffDiskPath::note));
         }
+        if self.context.is_some() && self.faults.iter().any(|fault| fault.kind == "kill") {
+            notes.push("Whether a kill loses unsynced writes depends on the power command.".to_owned());
+        }
         match self.timing {
+            _ if self.context.is_some() => {}
             Timing::Kubernetes => {
                 notes.push("The cluster reacted to lost nodes as slowly as Kubernetes does by default.".to_owned());
             }

@@ -10,9 +10,10 @@ use crate::{
     Error, Result,
     application::Application,
     backend::{ChaosBackend, chaos_lock},
-    faults,
+    faults::{self, helper},
     http::Response,
     objects::{self, Objects},
+    remote::{self, Visible},
     scenario::Scenario,
     traffic::Traffic,
 };
@@ -37,14 +38,15 @@ pub(crate) fn with_application<I, T>(
     inspect: impl FnOnce(&Inspector<'_>) -> Result<I>,
     test: impl FnOnce(I) -> Result<T>,
 ) -> Result<T> {
+    remote::admit(lab, scenario)?;
     let lock = chaos_lock(lab)?;
     let mut application = Application::new(lab, scenario);
     let inspected = Inspector::deploy(lab, scenario, options, &mut application).and_then(|found| inspect(&found));
     drop(lock);
     let result = inspected.and_then(test);
-    if !options.keep
-        && let Err(error) = application.remove()
-    {
+    if options.keep {
+        application.keep();
+    } else if let Err(error) = application.remove() {
         crate::series::say(&format!("cannot remove the test's objects: {error}"));
     }
     result
@@ -68,6 +70,8 @@ impl<'a> Inspector<'a> {
         for kind in objects::KINDS.into_iter().chain([Resource::ConfigMap, Resource::Ingress]) {
             objects.extend(runner.api.list_any(kind, "", "")?);
         }
+        let visible = Visible::of(lab);
+        objects.0.retain(|_, object| visible.includes(object));
         runner.progress.finish();
         Ok(Self { runner, options, objects, older })
     }
@@ -75,7 +79,11 @@ impl<'a> Inspector<'a> {
     /// A GET from the first node.
     pub fn get(&self, address: SocketAddr, path: &str) -> Option<Response> {
         let lab = self.runner.lab;
-        lab.http_get(&lab.topology().nodes[0].name, address, path, stretched(PAGE_LIMIT)).ok()
+        let (node, limit) = (&lab.topology().nodes[0].name, stretched(PAGE_LIMIT));
+        if lab.remote().is_some() {
+            return helper::ask(lab, node, &helper::Request::Get { address, path: path.to_owned(), limit }).ok();
+        }
+        lab.http_get(node, address, path, limit).ok()
     }
 
     /// Runs the scenario's only `[[check]]` or `[[data]]` once.

@@ -97,6 +97,7 @@ impl Runner<'_> {
             scenario: scenario.name.clone(),
             description: scenario.description.clone(),
             lab: topology.name.clone(),
+            context: self.lab.remote().map(|_| topology.name.clone()),
             seed: self.seed,
             timing: self.timing,
             duration,
@@ -125,6 +126,10 @@ impl Runner<'_> {
         if scenario.resilience {
             crate::resilience::judge(&mut report, scenario, &self.scope.graph, &self.scope.checks);
         }
+        if report.context.is_some() {
+            let converged = report.cluster.iter_mut().filter(|outcome| outcome.name == convergence::NAME);
+            converged.for_each(|outcome| convergence::NAME_WITHOUT_LEAK_CHECK.clone_into(&mut outcome.name));
+        }
         report.recording = self.record(&report);
         report
     }
@@ -152,7 +157,11 @@ impl Runner<'_> {
     fn unsynced_writes_survived(&self) -> Vec<String> {
         let killed = self.faults.iter().filter(|fault| fault.kind == "kill").flat_map(|fault| &fault.nodes);
         let killed: BTreeSet<&String> = killed.collect();
-        killed.into_iter().filter(|node| !self.lab.loses_unsynced_writes(node)).cloned().collect()
+        killed
+            .into_iter()
+            .filter(|node| self.lab.remote().is_none() && !self.lab.loses_unsynced_writes(node))
+            .cloned()
+            .collect()
     }
 
     fn add_causes(&self, report: &mut Report) {

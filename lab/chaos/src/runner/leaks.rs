@@ -19,7 +19,7 @@ enum Finding {
 impl Runner<'_> {
     /// Adds the leaks to `unconverged`. Fails if a node's listing cannot be trusted.
     pub(super) fn find_leaks(&mut self) -> Result<()> {
-        if !self.unconverged.is_empty() {
+        if !self.unconverged.is_empty() || self.lab.remote().is_some() {
             return Ok(());
         }
         self.progress.now("looking for leaks");

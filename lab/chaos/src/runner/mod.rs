@@ -38,6 +38,7 @@ use super::{
     members::{self, Member},
     observer::{self, Observed},
     outages::recovery::Unrecovered,
+    remote::{self, Visible},
     report::{Logs, Report, ReportDirectory, printable},
     scenario::Scenario,
     timing::Timing,
@@ -111,13 +112,19 @@ pub(crate) fn run_planned(
     plan: impl FnOnce(Deployed<'_>) -> Result<Option<Scenario>>,
 ) -> Result<Report> {
     let planned = OnceCell::new();
+    // No earlier verdict may remain after a refusal.
+    remote::admit(lab, scenario).inspect_err(|_| drop(ReportDirectory::create(&options.report)))?;
     let _lock = chaos_lock(lab)?;
-    let scenario = &options.timing.lengthen(scenario);
+    let adapt = |scenario: &Scenario| match lab.remote() {
+        Some(context) => remote::adapt(context, scenario),
+        None => Ok(options.timing.lengthen(scenario)),
+    };
+    let scenario = &adapt(scenario)?;
     let directory = ReportDirectory::create(&options.report)?;
     let mut runner = Runner::new(lab, scenario, options)?;
-    let prepared = runner.set_up().and_then(|()| runner.offer_to(plan));
+    let prepared = runner.set_up().and_then(|()| runner.offer_to(plan)?.as_ref().map(adapt).transpose());
     if let Ok(Some(replacement)) = &prepared {
-        runner.scenario = planned.get_or_init(|| options.timing.lengthen(replacement));
+        runner.scenario = planned.get_or_init(|| replacement.clone());
     }
     if let Err(error) = prepared.and_then(|_| runner.watch_callers()) {
         runner.callers.lock().finish();
@@ -163,7 +170,7 @@ impl<'a> Runner<'a> {
         interrupt::watch()?;
         let (clock, members) = (Clock::default(), members::connect(lab)?);
         let api = Client::open(lab)?;
-        let observed = observer::start(runtime.handle(), &api, &members, &clock);
+        let observed = observer::start(runtime.handle(), &api, &members, &Visible::of(lab), &clock);
         let test = Surroundings {
             clock: clock.clone(),
             observed: observed.clone(),

@@ -39,8 +39,8 @@ impl Runner<'_> {
         self.delete_namespace()?;
         self.application.deploy()?;
         self.wait("the removal of an earlier test's objects", || match self.api.get::<Namespace>("", NAMESPACE) {
-            Ok(None) => Ok(()),
-            Ok(Some(_)) => Err(format!("namespace {NAMESPACE} is terminating")),
+            Ok(Some(_)) if lab.remote().is_none() => Err(format!("namespace {NAMESPACE} is terminating")),
+            Ok(_) => Ok(()),
             Err(error) => Err(error.to_string()),
         })?;
         if scenario.cluster_checks {
@@ -98,11 +98,18 @@ impl Runner<'_> {
 
     fn delete_namespace(&self) -> Result<()> {
         data::remove_all(&self.api)?;
+        // There, a Namespace of this name is the user's.
+        if self.lab.remote().is_some() {
+            return Ok(());
+        }
         self.api.delete::<Namespace>("", NAMESPACE, None)
     }
 
     pub(super) fn clean_up(&self, keep: bool) {
         self.progress.now("cleaning up");
+        if keep {
+            self.application.keep();
+        }
         let removed = self.delete_namespace().and_then(|()| if keep { Ok(()) } else { self.application.remove() });
         if let Err(error) = removed {
             self.progress.done(&format!("cannot remove the test's objects: {error}"));

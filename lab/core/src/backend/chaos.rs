@@ -12,8 +12,8 @@ use nix::{
     fcntl::{Flock, FlockArg},
 };
 
-use super::{Backend, Durability, Namespaces, disk};
-use crate::{Error, Result, fault::kernel::Feature, layout::Layout};
+use super::{Backend, Durability, KubeContext, Namespaces, disk};
+use crate::{Error, Result, cluster::Kubectl, fault::kernel::Feature, layout::Layout};
 
 /// In the lab's directory: the timing settings that a chaos test has replaced.
 pub const CHAOS_TIMING_FILE: &str = "chaos-timing.json";
@@ -40,6 +40,16 @@ pub fn chaos_lock(lab: &dyn ChaosBackend) -> Result<Flock<File>> {
 
 /// A backend that chaos tests can run on.
 pub trait ChaosBackend: Backend {
+    /// Set for the user's own cluster, which is not a lab.
+    fn remote(&self) -> Option<&KubeContext> {
+        None
+    }
+
+    /// The API of a [remote](ChaosBackend::remote) cluster.
+    fn kubectl(&self) -> Option<&Kubectl> {
+        self.remote().map(KubeContext::api)
+    }
+
     /// The lab's directory.
     fn lab_layout(&self) -> &Layout;
 

@@ -2,6 +2,7 @@
 //! the Vagrantfile.
 
 mod chaos;
+pub mod context;
 mod directories;
 pub(crate) mod disk;
 mod durability;
@@ -19,6 +20,7 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration}
 use serde::Serialize;
 
 pub use chaos::{CHAOS_TIMING_FILE, ChaosBackend, chaos_lock};
+pub use context::KubeContext;
 pub use disk::DEFAULT_DISK_BYTES;
 pub use durability::Durability;
 pub use lifecycle::Lifecycle;

@@ -12,7 +12,7 @@ use hyper::{
     header,
 };
 use hyper_util::rt::TokioIo;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
 use crate::{Error, Result};
@@ -24,7 +24,7 @@ const MAX_BODY_BYTES: usize = 1 << 20;
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// What came back.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Response {
     /// HTTP status.
     pub status: u16,

@@ -9,6 +9,8 @@ pub(crate) mod echo;
 pub(crate) mod intercept;
 pub(crate) mod load;
 pub(crate) mod logs;
+mod pending;
+pub(crate) mod roles;
 mod server;
 pub(crate) mod volumes;
 
@@ -32,7 +34,7 @@ pub use self::server::serve;
 use super::job::Capture;
 use crate::{
     Error, Result,
-    backend::ChaosBackend,
+    backend::{ChaosBackend, context::helpers::node::HelperPod},
     fault::{
         calls::CallerSpec,
         corruption::Corruption,
@@ -61,6 +63,12 @@ pub(crate) enum Request {
         to: Ipv4Addr,
         count: u32,
         wait: Duration,
+    },
+    /// Returns the [`crate::http::Response`].
+    Get {
+        address: SocketAddr,
+        path: String,
+        limit: Duration,
     },
     /// Freezes containers until the helper exits, and returns the number of frozen processes.
     Freeze(Containers),
@@ -181,6 +189,13 @@ impl Helper {
         Ok(helper)
     }
 
+    /// Starts a child of this helper.
+    fn spawn_on_own_node() -> Result<Self> {
+        let mut client = HelperPod::current().map_or_else(|| Command::new("/proc/self/exe"), |pod| pod.command());
+        client.arg("chaos-client");
+        Self::spawn(client, "its node")
+    }
+
     /// `client` runs `trellis-lab chaos-client`.
     fn spawn(mut client: Command, node: &str) -> Result<Self> {
         // Its own process group keeps Ctrl-C from it.
@@ -244,6 +259,11 @@ impl Drop for Helper {
             }
         });
     }
+}
+
+/// Where this node has a directory for each Pod, named by its UID.
+fn pods_directory() -> PathBuf {
+    HelperPod::current().map_or_else(|| "/var/lib/trellis/node-agent/pods".into(), |pod| pod.pods_directory)
 }
 
 /// Sends one request to a helper of its own.

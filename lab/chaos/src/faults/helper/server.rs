@@ -1,28 +1,24 @@
-//! The helper's side of the conversation, and its record of what it must undo.
+//! The helper's side of the conversation.
 
 use std::{
     collections::BTreeSet,
     fs,
     io::{self, Write},
-    path::{Path, PathBuf},
 };
 
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    Reply, Request, clock,
-    containers::{self, Containers},
-    echo,
+    Reply, Request, clock, containers, echo,
     intercept::{self, TracedPod},
     load::{self, Worker},
-    logs::LogSearch,
-    volumes::PODS_DIRECTORY,
+    logs::{LogSearch, log_directory},
+    pending::{self, Pending, Undo},
 };
 use crate::{
-    Error, Result, cgroup,
+    Error, Result,
     fault::{
-        calls::{self, Callers, Origin},
+        calls::{Callers, Origin},
         corruption::Original,
         isolation,
         ports::{self, PortFaults, dns},
@@ -30,40 +26,9 @@ use crate::{
     netns,
 };
 
-/// One file per pending [`Undo`], in case its helper is killed. A reboot ends these faults and empties the directory.
-const PENDING: &str = "/run/trellis-chaos";
-
-/// Reverses one change. It succeeds if the change was never made or its Pod is gone.
-#[derive(Serialize, Deserialize)]
-enum Undo {
-    Thaw(Containers),
-    Reconnect { pod_uid: String },
-    ReleaseNat { pod_uid: String },
-    EndLoad(load::Spec),
-    RestoreClock { base: f64, protected_kernel: String },
-}
-
-impl Undo {
-    fn run(&self) -> Result<()> {
-        match self {
-            Self::Thaw(containers) => containers.thaw(),
-            Self::Reconnect { pod_uid } => match containers::process_in_pod_network(pod_uid) {
-                Some(pid) => netns::inside(pid, isolation::reconnect),
-                None => Ok(()),
-            },
-            Self::ReleaseNat { pod_uid } => match containers::process_in_pod_network(pod_uid) {
-                Some(pid) => netns::inside(pid, calls::release_nat),
-                None => Ok(()),
-            },
-            Self::EndLoad(spec) => cgroup::destroy(&spec.cgroups()),
-            Self::RestoreClock { base, protected_kernel } => clock::set_base(*base, protected_kernel),
-        }
-    }
-}
-
 #[derive(Default)]
 struct Server {
-    pending: Vec<PathBuf>,
+    pending: Pending,
     worker: Option<Worker>,
     ports: PortFaults,
     callers: Callers,
@@ -90,21 +55,18 @@ pub fn serve() -> Result<()> {
     }
     // The proxies need NAT to close their connections.
     drop(server.callers);
-    undo_all(server.pending.iter().rev())
+    server.pending.undo()
 }
 
 impl Server {
     fn handle(&mut self, request: Request) -> Result<Value> {
         Ok(match request {
             Request::Boot => json!(boot()?),
-            Request::Heal => {
-                let files = fs::read_dir(PENDING).into_iter().flatten().flatten();
-                undo_all(files.map(|file| file.path()))?;
-                Value::Null
-            }
+            Request::Heal => json!(pending::undo_everything()?),
             Request::Echo { to, count, wait } => json!(echo::send(to, count, wait)?),
+            Request::Get { address, path, limit } => json!(crate::http::get(address, &path, limit)?),
             Request::Freeze(containers) => {
-                self.remember(&Undo::Thaw(containers.clone()))?;
+                self.pending.remember(&Undo::Thaw(containers.clone()))?;
                 containers.freeze()?;
                 json!(containers.count_frozen())
             }
@@ -117,7 +79,7 @@ impl Server {
             }
             Request::Isolate { pod_uid } => {
                 let pid = pod_process(&pod_uid)?;
-                self.remember(&Undo::Reconnect { pod_uid })?;
+                self.pending.remember(&Undo::Reconnect { pod_uid })?;
                 netns::inside(pid, isolation::isolate)?;
                 Value::Null
             }
@@ -134,7 +96,7 @@ impl Server {
                     if let Origin::Pod { uid, .. } = &spec.origin
                         && !self.caller_pods.contains(uid)
                     {
-                        self.remember(&Undo::ReleaseNat { pod_uid: uid.clone() })?;
+                        self.pending.remember(&Undo::ReleaseNat { pod_uid: uid.clone() })?;
                         self.caller_pods.insert(uid.clone());
                     }
                 }
@@ -146,7 +108,7 @@ impl Server {
             }
             Request::QueryDns { server } => json!(dns::answers(server)),
             Request::StartLoad(spec) => {
-                self.remember(&Undo::EndLoad(spec.clone()))?;
+                self.pending.remember(&Undo::EndLoad(spec.clone()))?;
                 self.worker = Some(Worker::start(spec)?);
                 Value::Null
             }
@@ -157,7 +119,7 @@ impl Server {
             Request::JumpClock { millis, protected_kernel } => {
                 clock::require_own_kernel(&protected_kernel)?;
                 let base = clock::base()?;
-                self.remember(&Undo::RestoreClock { base, protected_kernel: protected_kernel.clone() })?;
+                self.pending.remember(&Undo::RestoreClock { base, protected_kernel: protected_kernel.clone() })?;
                 clock::set_base(base + millis as f64 / 1e3, &protected_kernel)?;
                 Value::Null
             }
@@ -181,7 +143,7 @@ impl Server {
             }
             Request::RestoreFile(containers) => {
                 let Some(original) = self.original.take() else { return Ok(json!(false)) };
-                self.remember(&Undo::Thaw(containers.clone()))?;
+                self.pending.remember(&Undo::Thaw(containers.clone()))?;
                 containers.freeze()?;
                 let is_restored = original.restore().map_err(Error::io("restore the damaged file"))?;
                 if is_restored {
@@ -204,15 +166,6 @@ impl Server {
             }
         })
     }
-
-    /// Call it before the change.
-    fn remember(&mut self, undo: &Undo) -> Result<()> {
-        let file = Path::new(PENDING).join(format!("{}-{}.json", std::process::id(), self.pending.len()));
-        let written = fs::create_dir_all(PENDING).and_then(|()| fs::write(&file, json!(undo).to_string()));
-        written.map_err(Error::io(file.display().to_string()))?;
-        self.pending.push(file);
-        Ok(())
-    }
 }
 
 fn pod_process(pod_uid: &str) -> Result<i32> {
@@ -220,25 +173,6 @@ fn pod_process(pod_uid: &str) -> Result<i32> {
         what: format!("Pod {pod_uid}"),
         why: "it has no process in a network namespace of its own".to_owned(),
     })
-}
-
-fn log_directory(pod_uid: &str) -> PathBuf {
-    Path::new(PODS_DIRECTORY).join(pod_uid).join("logs")
-}
-
-/// One failure does not keep the other changes from being undone.
-fn undo_all(files: impl Iterator<Item = impl AsRef<Path>>) -> Result<()> {
-    let mut result = Ok(());
-    for file in files {
-        // Another helper may have undone it, or been killed before it wrote the file and made the change.
-        let undo = fs::read(&file).ok().and_then(|bytes| serde_json::from_slice::<Undo>(&bytes).ok());
-        let undone = undo.map_or(Ok(()), |undo| undo.run());
-        if undone.is_ok() {
-            let _ = fs::remove_file(&file);
-        }
-        result = result.and(undone);
-    }
-    result
 }
 
 pub(crate) fn kernel_boot_id() -> Result<String> {

@@ -22,6 +22,7 @@ use crate::{
     objects::{self, Metadata},
     outages::senders::Senders,
     plan::{self, Selector, Step, Targets},
+    remote,
     report::printable,
     scenario::{Action, Fault},
 };
@@ -162,6 +163,10 @@ impl<'a> Runner<'a> {
     fn prepare(&self, fault: &Fault, targets: &Targets, batch: &Batch<'a>) -> Result<Box<dyn Injector>> {
         let mut injector = faults::injector(fault, targets.clone());
         let cx = self.context(batch, self.faults.len());
+        if let Some(context) = self.lab.remote() {
+            context.renew_lease()?;
+            remote::guard::check_fault(&cx, fault, targets).map_err(|error| failure(fault, error.to_string()))?;
+        }
         self.callers.lock().prepare_for(&cx, Some(&fault.action));
         let prepared = injector.prepare(&cx);
         prepared.map(|()| injector).map_err(|error| failure(fault, error.to_string()))
@@ -211,7 +216,7 @@ impl<'a> Runner<'a> {
         let overlapping = batch.active().map(|other| &self.faults[other.record]).chain([record]);
         let removed: Vec<&String> = overlapping.filter(|f| f.removes_nodes()).flat_map(|f| &f.impaired).collect();
         let members_left = topology.control_planes().filter(|node| !removed.contains(&&node.name)).count();
-        members_left * 2 <= topology.control_planes().count()
+        !self.members.is_empty() && members_left * 2 <= topology.control_planes().count()
     }
 
     fn fail_injection(&mut self, fault: &Fault, record: usize, why: String) -> Error {

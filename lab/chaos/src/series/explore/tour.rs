@@ -217,6 +217,7 @@ impl Tour<'_> {
             say(&format!("replacing the Pods of {workload}, which did not recover"));
             let api = Client::open(self.lab)?;
             for pod in api.list::<Pod>(&workload.namespace, "")?.iter().filter(|pod| Workload::of(pod) == *workload) {
+                crate::remote::guard::check_pod(self.lab, pod)?;
                 api.delete::<Pod>(&workload.namespace, pod.name(), None)?;
             }
         }

@@ -1,0 +1,128 @@
+//! `--dry-run`: what a test would do to the cluster, and the permissions that it needs.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::Write,
+};
+
+use super::{adapt, manifests::Manifests, permissions::Permissions, review};
+use crate::{
+    Error, Result,
+    backend::{
+        Backend, KubeContext,
+        context::{NAMESPACE, helpers},
+    },
+    derive::Subject,
+    report::printable,
+    scenario::{Probe, Scenario, document::Document},
+};
+
+/// Like [`dry_run`], for an application without a scenario.
+pub fn dry_run_derived(context: &KubeContext, subject: &Subject, out: &mut dyn Write) -> Result<()> {
+    dry_run(context, &subject.deployment(context.topology())?, Some(subject), out)
+}
+
+/// Changes nothing, and fails if the test would be refused. Further checks would be derived from `subject`.
+pub fn dry_run(
+    context: &KubeContext,
+    scenario: &Scenario,
+    subject: Option<&Subject>,
+    out: &mut dyn Write,
+) -> Result<()> {
+    let (allowed, manifests) = review(context, scenario)?;
+    context.namespaces().clone_from(&allowed.namespaces);
+    let only = subject.and_then(|subject| subject.namespace.clone());
+    let namespaces = only.map_or_else(|| allowed.namespaces.clone(), |name| BTreeSet::from([name]));
+    let mut needed = Permissions::of(scenario, &namespaces);
+    needed.add_objects(context.api(), "get create delete", &manifests.new)?;
+    needed.add_objects(context.api(), "get", &manifests.existing)?;
+    let mut checks = checks(&adapt(context, scenario)?);
+    if let Some(subject) = subject {
+        checks.push("requests to the application's Services, which are found at the start".to_owned());
+        if !subject.read_only {
+            checks.push("writes through its forms, and to its databases from a Pod on each allowed Node".to_owned());
+            namespaces.iter().for_each(|namespace| needed.add_data_checks(namespace));
+        }
+    }
+    let denied = needed.denied(context.api())?;
+    let sections = [
+        ("Context", vec![format!("{} at {}", context.topology().name, context.server())]),
+        ("Allowed Nodes", vec![join(&allowed.nodes)]),
+        ("Allowed Namespaces", vec![join(&allowed.namespaces)]),
+        ("Would create", created(context, &manifests)),
+        ("Would use as they are", manifests.existing.iter().map(ToString::to_string).collect()),
+        ("Would check", checks),
+        ("Would inject", faults(context, scenario)),
+        ("Permissions needed", rows(&needed)),
+        ("Permissions missing", rows(&denied)),
+    ];
+    for (title, lines) in sections.iter().filter(|(_, lines)| !lines.is_empty()) {
+        let lines: Vec<String> = lines.iter().map(|line| printable(line)).collect();
+        writeln!(out, "{title}:\n  {}", lines.join("\n  ")).map_err(Error::io("print the plan"))?;
+    }
+    if denied.0.is_empty() {
+        return Ok(());
+    }
+    Err(Error::Lacking { what: "permissions are missing".to_owned(), how: "see the list above".to_owned() })
+}
+
+fn join(words: &BTreeSet<impl AsRef<str>>) -> String {
+    Vec::from_iter(words.iter().map(AsRef::as_ref)).join(", ")
+}
+
+fn created(context: &KubeContext, manifests: &Manifests) -> Vec<String> {
+    let (name, image) = (helpers::NAME, context.settings().image());
+    let mut lines = vec![
+        format!("Namespace {NAMESPACE}, with a Lease"),
+        format!("DaemonSet {NAMESPACE}/{name} from {image}: privileged, with hostPID and hostNetwork"),
+    ];
+    lines.extend(manifests.new.iter().map(ToString::to_string));
+    lines
+}
+
+fn checks(scenario: &Scenario) -> Vec<String> {
+    let mut lines = vec![format!("that the workloads converge within {:?}", scenario.converge_within)];
+    for check in &scenario.checks {
+        let probe = match &check.probe {
+            Probe::Request(request) => request.to_string(),
+            Probe::Command { argv, .. } => format!("`{}` on this machine", argv.join(" ")),
+        };
+        lines.push(format!("{probe}, which may fail for {:?}", check.max_outage));
+    }
+    for check in &scenario.data {
+        lines.push(format!("{:?}, which writes test data from a DaemonSet in {}", check.name, check.namespace));
+    }
+    lines
+}
+
+fn faults(context: &KubeContext, scenario: &Scenario) -> Vec<String> {
+    let one_line = |table: &toml::Table| Vec::from_iter(Document(table.clone()).to_toml().lines()).join(", ");
+    let mut lines: Vec<String> = scenario.document.tables("fault").map(one_line).collect();
+    let explores_nodes = lines.is_empty() && !scenario.resilience;
+    if lines.is_empty() {
+        lines
+            .push("the faults that `explore` chooses: failed and delayed calls, restarts and kills of Pods".to_owned());
+    }
+    if explores_nodes {
+        lines.push("also freezes, partitions, disk and clock faults of Pods, pressure, and drains".to_owned());
+    }
+    if let Some(program) = &context.settings().power_command
+        && (explores_nodes || scenario.faults.iter().any(|fault| fault.action.cuts_power()))
+    {
+        lines.push(format!("power cuts with `{} off NODE`", program.display()));
+    }
+    lines
+}
+
+fn rows(permissions: &Permissions) -> Vec<String> {
+    let mut resources: BTreeMap<_, BTreeSet<&str>> = BTreeMap::new();
+    for (scope, verbs) in &permissions.0 {
+        resources.entry((scope.namespace.as_str(), verbs)).or_default().insert(&scope.resource);
+    }
+    let mut lines = Vec::new();
+    for ((namespace, verbs), resources) in resources {
+        let place = if namespace.is_empty() { "(cluster)" } else { namespace };
+        lines.push(format!("{place:21} {:26} {}", join(verbs), join(&resources)));
+    }
+    lines
+}

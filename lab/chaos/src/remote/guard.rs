@@ -1,0 +1,175 @@
+//! Refuses the faults that a context cannot have, and those that would touch something without the label.
+
+use std::collections::BTreeSet;
+
+use trellis_model::k8s_openapi::api::core::v1::Pod;
+
+use crate::{
+    Error, Result,
+    backend::{
+        Backend, ChaosBackend, KubeContext, Power,
+        context::{
+            Settings,
+            guard::{Allowed, SELECTOR},
+        },
+    },
+    faults::{Calls, Context, service_backends},
+    objects::{self, Metadata, Objects, Workload},
+    plan::{PodTarget, Targets},
+    scenario::{Action, Caller, Fault, Scenario, Target},
+};
+
+/// Marks a static Pod, which a drain leaves alone.
+const MIRROR: &str = "kubernetes.io/config.mirror";
+
+/// For `map_err`: adds where the error comes from.
+pub(super) fn at(origin: &str) -> impl FnOnce(Error) -> Error {
+    move |error| Error::Format { what: origin.to_owned(), why: error.to_string() }
+}
+
+/// Why the fault cannot be injected.
+pub(super) fn obstacle(fault: &Fault, settings: &Settings) -> Option<&'static str> {
+    if fault.targets().any(|target| matches!(target, Target::Leader | Target::Follower)) {
+        return Some("only a lab shows its leader; name a node or a Pod");
+    }
+    match &fault.action {
+        Action::Kill | Action::RestartNodes => settings.power_command.is_none().then_some("it needs --power-command"),
+        Action::Partition { .. } => Some("it would cut off the node's helper; use partition-pod, or loss with `from`"),
+        Action::Loss(_) | Action::Delay(_) => Some("it would affect the node's helper; aim it at a `service`"),
+        Action::DnsFailure => Some("only a lab has DNS servers that may fail; name the callers with `from`"),
+        Action::ClockJump { .. } => Some("it would affect every process of the node; aim it at a `pod`"),
+        Action::Corrupt { .. } => Some("the damage would outlast the test"),
+        Action::Rollout(change) => (!change.rollback).then_some("without `rollback` it would outlast the test"),
+        Action::Pause
+        | Action::Wipe
+        | Action::Crash { .. }
+        | Action::DiskFull
+        | Action::DeviceFailure
+        | Action::Overload => Some("it needs a lab"),
+        Action::KillPod
+        | Action::RestartPod
+        | Action::KillContainer { .. }
+        | Action::FreezePod
+        | Action::PartitionPod
+        | Action::Ports { .. }
+        | Action::Http { .. }
+        | Action::Dns(_)
+        | Action::Pressure(_)
+        | Action::Intercept { .. }
+        | Action::Drain
+        | Action::RestartWorkload(_)
+        | Action::Command(_) => None,
+    }
+}
+
+/// Needs no helper.
+pub(crate) fn check_support(context: &KubeContext, fault: &Fault) -> Result<()> {
+    if let Some(why) = obstacle(fault, context.settings()) {
+        let what = format!("this {} fault is not available with --context", fault.action.kind());
+        return Err(Error::Lacking { what, how: why.to_owned() });
+    }
+    for node in context.topology().nodes.iter().filter(|_| fault.action.cuts_power()) {
+        if context.power(&node.name)? != Power::On {
+            return Err(Error::Lacking {
+                what: format!("the power command reports that node {} is off", node.name),
+                how: "switch it on; after a killed test, `chaos clean` does".to_owned(),
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Checks what the scenario itself names.
+pub(super) fn check_scenario(scenario: &Scenario, allowed: &Allowed, settings: &Settings) -> Result<()> {
+    for fault in &scenario.faults {
+        namespaces_of(fault).iter().try_for_each(|name| allowed.require_namespace(name)).map_err(at(&fault.origin))?;
+    }
+    for check in &scenario.data {
+        allowed.require_namespace(&check.namespace).map_err(at(&check.origin))?;
+        if !settings.allow_writes {
+            return Err(Error::Lacking {
+                what: format!("{}: data check {:?} writes test data, which stays", check.origin, check.name),
+                how: "add --allow-writes".to_owned(),
+            });
+        }
+    }
+    // Without one, the test would wait for no workload.
+    if allowed.namespaces.is_empty() {
+        return Err(Error::Lacking {
+            what: "no Namespace allows chaos tests".to_owned(),
+            how: format!("run `kubectl label namespace NAME {SELECTOR}` for the application's"),
+        });
+    }
+    Ok(())
+}
+
+pub(super) fn workload_of(fault: &Fault) -> Option<&Workload> {
+    match &fault.action {
+        Action::RestartWorkload(workload) => Some(workload),
+        Action::Rollout(change) => Some(&change.workload),
+        _ => None,
+    }
+}
+
+pub(super) fn namespaces_of(fault: &Fault) -> BTreeSet<String> {
+    let of_targets = fault.targets().filter_map(|target| match target {
+        Target::Pod { namespace, .. } => Some(namespace),
+        Target::Command(command) => command.namespace.as_ref(),
+        _ => None,
+    });
+    let of_callers = fault.from.iter().map(|caller| match caller {
+        Caller::Workload(Workload { namespace, .. }) | Caller::Pods { namespace, .. } => namespace,
+    });
+    let mut names: BTreeSet<String> = of_targets.chain(of_callers).cloned().collect();
+    names.extend(workload_of(fault).map(|workload| workload.namespace.clone()));
+    names.extend(Calls::of(fault).service().map(|(service, _)| service.namespace.clone()));
+    names
+}
+
+/// Checks the chosen targets against the labels as they are now.
+pub(crate) fn check_fault(cx: &Context<'_>, fault: &Fault, targets: &Targets) -> Result<()> {
+    let Some(context) = cx.lab.remote() else { return Ok(()) };
+    let allowed = Allowed::read(context.api())?;
+    check_targets(fault, targets, &cx.observed.lock().history.objects, &allowed)?;
+    if matches!(fault.action, Action::Drain | Action::RestartNodes) {
+        check_evictions(&cx.api.list("", "")?, &targets.nodes(), &allowed)?;
+    }
+    Ok(())
+}
+
+/// For Pods that the test deletes other than by a fault.
+pub(crate) fn check_pod(lab: &dyn ChaosBackend, pod: &Pod) -> Result<()> {
+    lab.kubectl().map_or(Ok(()), |kubectl| require_pod(&PodTarget::of(pod), &Allowed::read(kubectl)?))
+}
+
+pub(super) fn check_targets(fault: &Fault, targets: &Targets, all: &Objects, allowed: &Allowed) -> Result<()> {
+    namespaces_of(fault).iter().try_for_each(|name| allowed.require_namespace(name))?;
+    targets.nodes().iter().try_for_each(|name| allowed.require_node(name))?;
+    let (mut pods, calls) = ([&targets.pods[..], &targets.watched].concat(), Calls::of(fault));
+    if calls.is_watched() || !fault.from.is_empty() {
+        pods.extend(calls.pods(all).into_iter().map(|caller| caller.pod));
+    }
+    if let Some((service, port)) = calls.service() {
+        let backends = service_backends(all, service, port)?;
+        pods.extend(backends.iter().filter_map(|backend| all.pod(&backend.ports.uid)).map(PodTarget::of));
+    }
+    if let Some(workload) = workload_of(fault) {
+        pods.extend(all.pods().filter(|pod| Workload::of(pod) == *workload).map(PodTarget::of));
+    }
+    pods.iter().try_for_each(|pod| require_pod(pod, allowed))
+}
+
+fn require_pod(pod: &PodTarget, allowed: &Allowed) -> Result<()> {
+    let node = if pod.node.is_empty() { Ok(()) } else { allowed.require_node(&pod.node) };
+    allowed.require_namespace(&pod.namespace).and(node).map_err(at(&format!("Pod {pod}")))
+}
+
+pub(super) fn check_evictions(pods: &[Pod], nodes: &[String], allowed: &Allowed) -> Result<()> {
+    for pod in pods.iter().filter(|pod| nodes.iter().any(|node| node == objects::node_of(pod))) {
+        if Workload::of(pod).kind != "DaemonSet" && pod.annotation(MIRROR).is_none() {
+            let what = format!("draining {} would evict Pod {}", objects::node_of(pod), PodTarget::of(pod));
+            allowed.require_namespace(pod.namespace()).map_err(at(&what))?;
+        }
+    }
+    Ok(())
+}

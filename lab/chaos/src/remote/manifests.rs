@@ -1,0 +1,214 @@
+//! A scenario's manifests on the user's cluster. Only new objects are created, so deleting those restores the cluster.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt, fs,
+    path::PathBuf,
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use trellis_proto::{file, patience::stretched};
+
+use super::guard::at;
+use crate::{
+    Error, Result,
+    backend::{
+        ChaosBackend, KubeContext,
+        context::guard::{self, Allowed},
+    },
+    cluster::Kubectl,
+    series::say,
+};
+
+/// Tells the test's object from a later one of the same name.
+const CREATED_BY: &str = "trellis.dev/chaos-test";
+const CALL_LIMIT: Duration = Duration::from_secs(120);
+const RECORD_VERSION: u32 = 1;
+
+/// An object of any kind, also a custom one.
+#[derive(Clone, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Object {
+    pub api_version: String,
+    pub kind: String,
+    pub metadata: Meta,
+    #[serde(flatten)]
+    content: Map<String, Value>,
+}
+
+#[derive(Clone, Default, Deserialize, Serialize)]
+pub(super) struct Meta {
+    name: String,
+    /// Empty for a cluster-scoped kind, once `kubectl` has read the object.
+    #[serde(default)]
+    pub namespace: String,
+    labels: Option<BTreeMap<String, String>>,
+    annotations: Option<BTreeMap<String, String>>,
+    #[serde(flatten)]
+    others: Map<String, Value>,
+}
+
+impl Object {
+    pub fn group(&self) -> &str {
+        self.api_version.rsplit_once('/').map_or("", |(group, _)| group)
+    }
+
+    fn key(&self) -> [&str; 4] {
+        [self.group(), &self.kind, &self.metadata.namespace, &self.metadata.name]
+    }
+
+    fn is_namespace(&self) -> bool {
+        self.group().is_empty() && self.kind == "Namespace"
+    }
+
+    /// Without the content, which may be secret.
+    fn reference(&self) -> Self {
+        let Meta { name, namespace, .. } = self.metadata.clone();
+        Self { metadata: Meta { name, namespace, ..Meta::default() }, content: Map::new(), ..self.clone() }
+    }
+}
+
+impl fmt::Display for Object {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Meta { name, namespace, .. } = &self.metadata;
+        write!(f, "{} {namespace}{}{name}", self.kind, if namespace.is_empty() { "" } else { "/" })
+    }
+}
+
+/// Adds the object, or the items of a list.
+pub(super) fn flatten(mut document: Value, objects: &mut Vec<Object>) -> serde_json::Result<()> {
+    if let Some(Value::Array(items)) = document.get_mut("items") {
+        return items.drain(..).try_for_each(|item| flatten(item, objects));
+    }
+    objects.push(serde_json::from_value(document)?);
+    Ok(())
+}
+
+fn list_of(objects: &[Object]) -> String {
+    json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string()
+}
+
+fn call(kubectl: &Kubectl, args: &[&str], objects: &[Object]) -> Result<Vec<Object>> {
+    let mut returned = Vec::new();
+    if objects.is_empty() {
+        return Ok(returned);
+    }
+    let args = [args, &["--filename=-", "--output=json"]].concat();
+    let printed = kubectl.run_within(&args, list_of(objects).as_bytes(), stretched(CALL_LIMIT))?;
+    let mut documents = serde_json::Deserializer::from_str(&printed).into_iter();
+    let read = documents.try_for_each(|document| flatten(document?, &mut returned));
+    read.map_err(|error| Error::Format { what: "the output of kubectl".to_owned(), why: error.to_string() })?;
+    Ok(returned)
+}
+
+#[derive(Default)]
+pub(super) struct Manifests {
+    pub new: Vec<Object>,
+    pub existing: Vec<Object>,
+}
+
+impl Manifests {
+    pub fn read(kubectl: &Kubectl, paths: &[PathBuf]) -> Result<Self> {
+        let mut objects = Vec::new();
+        for path in paths {
+            let invalid = |why: String| Error::Format { what: path.display().to_string(), why };
+            let text = trellis_lab_core::text_file::read(path)?;
+            for document in trellis_model::yaml::Reader::default().documents(&text) {
+                let document = document.map_err(|error| invalid(error.to_string()))?;
+                flatten(document.value, &mut objects).map_err(|error| invalid(error.to_string()))?;
+            }
+        }
+        // A scenario's names do not depend on the context's namespace.
+        for object in objects.iter_mut().filter(|object| object.metadata.namespace.is_empty()) {
+            "default".clone_into(&mut object.metadata.namespace);
+        }
+        let objects = call(kubectl, &["create", "--dry-run=client", "--validate=false"], &objects)?;
+        let found = call(kubectl, &["get", "--ignore-not-found"], &objects)?;
+        let (existing, new) = objects.into_iter().partition(|object| found.iter().any(|one| one.key() == object.key()));
+        Ok(Self { new, existing })
+    }
+
+    /// Adds the new Namespaces, and refuses a new object outside of the allowed ones.
+    pub fn admit(&self, allowed: &mut Allowed) -> Result<()> {
+        let (namespaces, others): (Vec<&Object>, Vec<&Object>) = self.new.iter().partition(|one| one.is_namespace());
+        allowed.namespaces.extend(namespaces.iter().map(|namespace| namespace.metadata.name.clone()));
+        if let Some(object) = others.iter().find(|object| object.metadata.namespace.is_empty()) {
+            return Err(Error::Lacking {
+                what: format!("{object} would affect the whole cluster"),
+                how: "create it yourself before the test".to_owned(),
+            });
+        }
+        for object in others.into_iter().chain(&self.existing).filter(|object| !object.metadata.namespace.is_empty()) {
+            allowed.require_namespace(&object.metadata.namespace).map_err(at(&object.to_string()))?;
+        }
+        Ok(())
+    }
+}
+
+/// What the test has created. It is written to this machine first, so that another process can remove it.
+#[derive(Deserialize, Serialize)]
+pub(crate) struct Record {
+    version: u32,
+    token: String,
+    objects: Vec<Object>,
+    /// The UIDs of the claims and StatefulSets that existed before.
+    pub older: BTreeSet<String>,
+}
+
+impl Record {
+    /// Creates the new objects of the manifests.
+    pub fn create(context: &KubeContext, paths: &[PathBuf], older: BTreeSet<String>) -> Result<()> {
+        let mut manifests = Manifests::read(context.api(), paths)?;
+        manifests.admit(&mut Allowed::read(context.api())?)?;
+        for object in &manifests.existing {
+            say(&format!("{object} exists, and is used as it is"));
+        }
+        let token = format!("{:08x}", rand::random::<u32>());
+        for object in &mut manifests.new {
+            object.metadata.annotations.get_or_insert_default().insert(CREATED_BY.to_owned(), token.clone());
+            if object.is_namespace() {
+                object.metadata.labels.get_or_insert_default().insert(guard::LABEL.to_owned(), guard::VALUE.to_owned());
+            }
+        }
+        let objects = manifests.new.iter().map(Object::reference).collect();
+        let record = Self { version: RECORD_VERSION, token, objects, older };
+        file::write_compact(&Self::path(context), &record).map_err(|error| unusable(&error))?;
+        call(context.api(), &["apply"], &manifests.new).map(drop)
+    }
+
+    /// The record, with those of its objects that exist and are the test's.
+    pub fn load(context: &KubeContext) -> Result<Option<Self>> {
+        let record = file::read::<Self>(&Self::path(context), RECORD_VERSION).map_err(|error| unusable(&error))?;
+        let Some(mut record) = record else { return Ok(None) };
+        let mut found = call(context.api(), &["get", "--ignore-not-found"], &record.objects)?;
+        found
+            .retain(|one| one.metadata.annotations.as_ref().and_then(|all| all.get(CREATED_BY)) == Some(&record.token));
+        record.objects = found.iter().map(Object::reference).collect();
+        Ok(Some(record))
+    }
+
+    /// A file for `kubectl delete`, unless nothing is left.
+    pub fn write_manifest(&self, context: &KubeContext) -> Result<Option<PathBuf>> {
+        let path = context.lab_layout().root.join("to-delete.json");
+        fs::write(&path, list_of(&self.objects)).map_err(Error::io(path.display().to_string()))?;
+        Ok((!self.objects.is_empty()).then_some(path))
+    }
+
+    pub fn has_stateful_set(&self, namespace: &str, name: &str) -> bool {
+        self.objects.iter().any(|object| object.key() == ["apps", "StatefulSet", namespace, name])
+    }
+
+    pub fn forget(context: &KubeContext) {
+        let _ = fs::remove_file(Self::path(context));
+    }
+
+    fn path(context: &KubeContext) -> PathBuf {
+        context.lab_layout().root.join("created.json")
+    }
+}
+
+fn unusable(error: &file::FileError) -> Error {
+    Error::Format { what: "the record of the test's objects".to_owned(), why: error.to_string() }
+}

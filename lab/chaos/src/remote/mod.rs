@@ -1,0 +1,130 @@
+//! What is different on the user's own cluster: the guards, the default limits, the dry run and the cleanup.
+
+mod dry_run;
+pub(crate) mod guard;
+mod limits;
+pub(crate) mod manifests;
+mod permissions;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::BTreeSet,
+    io, thread,
+    time::{Duration, Instant},
+};
+
+use trellis_model::{AnyObject, Resource, k8s_openapi::api::core::v1::Pod};
+use trellis_proto::patience::stretched;
+
+pub use self::dry_run::{dry_run, dry_run_derived};
+pub(crate) use self::limits::adapt;
+use self::manifests::Manifests;
+use crate::{
+    Error, Result,
+    application::Application,
+    backend::{Backend, ChaosBackend, KubeContext, context::guard::Allowed},
+    cluster::Client,
+    data,
+    derive::Subject,
+    faults,
+    objects::Metadata,
+    scenario::Scenario,
+    series::say,
+    wait,
+};
+
+/// For requests that the killed test's `kubectl` processes were about to send.
+const WATCHDOG_DELAY: Duration = Duration::from_secs(2);
+const WATCHDOG_LIMIT: Duration = Duration::from_secs(3600);
+const REMOVAL_LIMIT: Duration = Duration::from_secs(60);
+
+/// The objects that a run works with. What it cannot see, it neither waits for nor disturbs.
+#[derive(Clone)]
+pub(crate) enum Visible {
+    All,
+    Namespaces(BTreeSet<String>),
+}
+
+impl Visible {
+    pub fn of(lab: &dyn ChaosBackend) -> Self {
+        lab.remote().map_or(Self::All, |context| Self::Namespaces(context.namespaces().clone()))
+    }
+
+    /// Also the Service whose address the checks need for DNS.
+    pub fn includes(&self, object: &AnyObject) -> bool {
+        let Self::Namespaces(names) = self else { return true };
+        let is_dns =
+            (object.kind(), object.namespace(), object.name()) == (Resource::Service, "kube-system", "kube-dns");
+        is_dns || object.namespace().is_empty() || names.contains(object.namespace())
+    }
+}
+
+/// Refuses a scenario that may not run, and otherwise makes the cluster ready for it. A lab always is.
+pub(crate) fn admit(lab: &dyn ChaosBackend, scenario: &Scenario) -> Result<()> {
+    let Some(context) = lab.remote() else { return Ok(()) };
+    let (allowed, _) = review(context, scenario)?;
+    *context.namespaces() = allowed.namespaces;
+    context.begin(&|| {
+        say(&format!("starting the helpers in context {}", context.topology().name));
+        if !scenario.images.is_empty() {
+            say("`images` are not imported with --context; the nodes must have them, or pull them");
+        }
+        faults::heal_all(context)
+    })
+}
+
+/// Changes nothing. The Namespaces that the manifests will create count as allowed.
+fn review(context: &KubeContext, scenario: &Scenario) -> Result<(Allowed, Manifests)> {
+    for fault in &scenario.faults {
+        guard::check_support(context, fault).map_err(guard::at(&fault.origin))?;
+    }
+    let mut allowed = Allowed::read(context.api())?;
+    let manifests = Manifests::read(context.api(), &scenario.manifests)?;
+    manifests.admit(&mut allowed)?;
+    guard::check_scenario(scenario, &allowed, context.settings())?;
+    Ok((allowed, manifests))
+}
+
+/// Refuses a Namespace without the label, and derives no check that writes unless that is allowed.
+pub fn restrict(context: &KubeContext, subject: &mut Subject) -> Result<()> {
+    subject.read_only |= !context.settings().allow_writes;
+    let Some(namespace) = &subject.namespace else { return Ok(()) };
+    let (allowed, _) = review(context, &subject.deployment(context.topology())?)?;
+    allowed.require_namespace(namespace)
+}
+
+/// Removes everything that this process has added to the cluster.
+pub fn finish(context: &KubeContext) -> Result<()> {
+    context.end(&|| faults::heal_all(context), &|| remove_objects(context))
+}
+
+/// Undoes the faults of a test that was killed, and removes its objects.
+pub fn clean(context: &KubeContext) -> Result<()> {
+    context.clean(&|| faults::heal_all(context), &|| remove_objects(context))
+}
+
+/// Waits until the test that holds the standard input has died, and then cleans up after it.
+pub fn watch_over(context: &KubeContext) -> Result<()> {
+    let _ = io::copy(&mut io::stdin(), &mut io::sink());
+    let deadline = Instant::now() + WATCHDOG_LIMIT;
+    loop {
+        thread::sleep(WATCHDOG_DELAY);
+        match clean(context) {
+            // Another test has taken over.
+            Err(error @ Error::Lacking { .. }) => return Err(error),
+            Err(error) if Instant::now() < deadline && context.lab_layout().root.exists() => say(&error.to_string()),
+            finished => return finished,
+        }
+    }
+}
+
+fn remove_objects(context: &KubeContext) -> Result<()> {
+    let api = Client::open(context)?;
+    data::remove_all(&api)?;
+    Application::remove_recorded(context)?;
+    wait::until("the removal of the data clients", stretched(REMOVAL_LIMIT), || {
+        let pods = api.list::<Pod>("", data::CLIENT_LABEL).map_err(|error| error.to_string())?;
+        pods.first().map_or(Ok(()), |pod| Err(format!("Pod {}/{}", pod.namespace(), pod.name())))
+    })
+}
