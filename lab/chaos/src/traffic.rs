@@ -20,7 +20,7 @@ use trellis_proto::patience::stretched;
 
 use super::{
     canary::Reports,
-    client::{Config, Event, Finished, REPORT_PORT, Stream},
+    client::{Config, Event, Finished, REPORT_PORT, Stream, Transit},
     clock::{Clock, Seconds, Shared},
     command_check::{self, Outputs},
     host,
@@ -74,7 +74,7 @@ pub(crate) struct Recorded {
 
 impl Recorded {
     fn add(&mut self, node: Option<usize>, finished: Finished, now: Seconds) {
-        let Finished { check, latency, error, wrong_answer, oldest_pending, reconnections } = finished;
+        let Finished { check, latency, error, wrong_answer, oldest_pending, reconnections, .. } = finished;
         self.latest.insert((check, node), error.clone());
         let latency = latency.as_secs_f64();
         // A request from the setup may predate the check's first success. A command cannot, as its runs do not overlap.
@@ -346,8 +346,9 @@ impl Client {
             // If this fails, the client has exited and its stderr says why.
             let _ = stdin.write_all(config.as_bytes()).await;
             let mut lines = BufReader::new(stdout).lines();
+            let mut transit = Transit::default();
             while let Ok(Some(line)) = lines.next_line().await {
-                self.record(&line);
+                self.record(&line, &mut transit);
             }
         };
         let mut printed = Vec::new();
@@ -362,13 +363,16 @@ impl Client {
         Ok(exited.then(|| command_check::last_line(&printed).unwrap_or_default()))
     }
 
-    fn record(&self, line: &str) {
+    fn record(&self, line: &str, transit: &mut Transit) {
         let (mut recorded, now) = (self.recorded.lock(), self.clock.now());
         match serde_json::from_str(line) {
             // From the setup. `add` cannot tell the outside client from a command.
             Ok(Event::Request(finished))
                 if self.index.is_none() && now > 0.0 && now <= finished.latency.as_secs_f64() => {}
-            Ok(Event::Request(finished)) => recorded.add(self.index, finished, now),
+            Ok(Event::Request(finished)) => {
+                let delay = transit.delay(&finished, Instant::now());
+                recorded.add(self.index, finished, now - delay.as_secs_f64());
+            }
             Ok(Event::Pod(report)) => recorded.canaries.add(&self.node, &report, now),
             Err(_) => {}
         }

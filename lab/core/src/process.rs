@@ -30,6 +30,11 @@ impl Process {
         (!stat.has_exited()).then_some(Self { pid, start_ticks: stat.start_ticks })
     }
 
+    /// The one that started first. PIDs do not tell, because they wrap around.
+    pub fn oldest(pids: impl IntoIterator<Item = i32>) -> Option<Self> {
+        pids.into_iter().filter_map(Self::of).min_by_key(|process| process.start_ticks)
+    }
+
     /// Reads what [`Process::store`] wrote; none when that process is gone.
     #[must_use]
     pub fn load(path: &Path) -> Option<Self> {

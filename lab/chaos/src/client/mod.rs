@@ -30,12 +30,14 @@ use tokio::{
 
 use self::{dns::Resolver, pool::Pool};
 use super::{clock::Shared, data::relay, scenario::Request};
-use crate::{Error, Result};
+use crate::{Error, Result, backend::context::helpers::node::HelperPod};
 
 /// The test's Pods report to this port of their node.
 pub(crate) const REPORT_PORT: u16 = 7947;
 const MAX_REPORT_BYTES: u64 = 256;
 const MAX_REPORTERS: usize = 64;
+/// NTP slews each of the two clocks by up to 500 ppm.
+const MAX_CLOCK_DRIFT: f64 = 0.001;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Config {
@@ -81,6 +83,27 @@ pub(crate) struct Finished {
     pub oldest_pending: Duration,
     /// The kept-alive connections that were found closed since the sender's last result.
     pub reconnections: usize,
+    /// Since the client's start. Only a client in a helper Pod sets it, because the API server may hold up its lines.
+    pub finished_at: Option<Duration>,
+}
+
+/// Estimates how much later than the fastest one each result of a client arrives. It needs no synchronized clocks.
+#[derive(Default)]
+pub(crate) struct Transit {
+    /// The latest result's time on this machine's clock and on the client's.
+    latest: Option<(Instant, Duration)>,
+}
+
+impl Transit {
+    pub fn delay(&mut self, finished: &Finished, arrival: Instant) -> Duration {
+        let Some(remote) = finished.finished_at else { return Duration::ZERO };
+        let local = self.latest.map_or(arrival, |(local, before)| {
+            let elapsed = remote.saturating_sub(before).min(arrival - local);
+            arrival.min(local + elapsed.mul_f64(1.0 + MAX_CLOCK_DRIFT))
+        });
+        self.latest = Some((local, remote));
+        arrival - local
+    }
 }
 
 /// Runs the client until stdin closes.
@@ -103,8 +126,9 @@ pub fn main() -> Result<()> {
             let listener = TcpListener::bind(address).await.map_err(Error::io(format!("listen on {address}")))?;
             tokio::spawn(accept_reporters(listener));
         }
+        let epoch = HelperPod::current().map(|_| Instant::now());
         for stream in config.streams {
-            tokio::spawn(send_requests(stream, config.dns));
+            tokio::spawn(send_requests(stream, config.dns, epoch));
         }
         let _ = closed.await;
         Ok(())
@@ -119,7 +143,7 @@ fn emit(event: &Event) {
 }
 
 /// Starts a request at every tick, whether or not the earlier ones have finished.
-async fn send_requests(stream: Stream, dns: Option<Ipv4Addr>) {
+async fn send_requests(stream: Stream, dns: Option<Ipv4Addr>, epoch: Option<Instant>) {
     let mut ticks = interval_at((Instant::now() + stream.offset).into(), stream.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let resolver = match stream.address {
@@ -145,6 +169,7 @@ async fn send_requests(stream: Stream, dns: Option<Ipv4Addr>) {
                 wrong_answer: failure.is_some_and(|failure| failure.is_wrong_answer()),
                 oldest_pending: pending.first().map_or(Duration::ZERO, Instant::elapsed),
                 reconnections: pool.take_closed_count(),
+                finished_at: epoch.as_ref().map(Instant::elapsed),
             }));
         });
     }
@@ -172,5 +197,21 @@ async fn relay(connection: TcpStream) {
             return;
         }
         emit(&Event::Pod(line.trim_end().to_owned()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn results_that_arrive_in_a_burst_keep_their_times() {
+        let (start, mut transit) = (Instant::now(), Transit::default());
+        let mut delay = |(sent, arrived): (Option<u64>, u64)| {
+            let finished = Finished { finished_at: sent.map(Duration::from_secs), ..Finished::default() };
+            transit.delay(&finished, start + Duration::from_secs(arrived)).as_secs_f64().round()
+        };
+        let results = [(Some(0), 2), (Some(2), 2), (Some(3), 9), (Some(7), 9), (Some(10), 10), (None, 20)];
+        assert_eq!(results.map(&mut delay), [0.0, 0.0, 6.0, 2.0, 0.0, 0.0]);
     }
 }

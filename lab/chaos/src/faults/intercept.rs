@@ -91,6 +91,7 @@ impl Victim {
                 self.hits.push(0);
                 Some(Reason::Restarted)
             }
+            State::Extended => Some(Reason::Restarted),
             State::InEffect(tally) => {
                 self.count(tally.hits);
                 tally.bypass.map(|bypass| Reason::Error(bypass.to_string()))

@@ -2,10 +2,11 @@
 
 use std::{
     fmt, fs, io,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
-use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags, StatxFlags, fstat, openat2, statx};
 use serde::{Deserialize, Serialize};
 use trellis_sandbox::mounts::{self, MountInfo};
 
@@ -13,6 +14,7 @@ use trellis_sandbox::mounts::{self, MountInfo};
 const OWN_MOUNTS: [&str; 5] = ["/", "/var", "/var/lib", "/var/lib/trellis", "/var/lib/kubelet"];
 /// Holds the mount points of size-limited volumes. Their images are on the file system of this directory.
 const IMAGE_MOUNTS: &str = ".mounts";
+const BLOCK_FILE_SYSTEMS: [&str; 5] = ["ext3", "ext4", "xfs", "btrfs", "zfs"];
 const MAX_PATTERN_BYTES: usize = 256;
 
 /// The major and minor number of a file system.
@@ -43,6 +45,24 @@ impl Volume {
     pub fn is_on_own_disk(&self) -> bool {
         is_on_own_disk(&self.directory)
     }
+
+    /// Whether it is neither in memory nor on a file server.
+    #[must_use]
+    pub fn is_on_block_device(&self) -> bool {
+        mount_of(&self.directory).is_ok_and(|mount| BLOCK_FILE_SYSTEMS.contains(&mount.fs_type.as_str()))
+    }
+}
+
+/// This process's paths to the directory that another process has mounted at `mount_path`.
+pub fn paths_of_mount(pid: i32, mount_path: &Path) -> io::Result<Vec<PathBuf>> {
+    let root = fs::File::open(format!("/proc/{pid}/root"))?;
+    let directory = openat2(root, mount_path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::IN_ROOT)?;
+    let id = statx(&directory, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID)?.stx_mnt_id;
+    let (theirs, status) = (mounts::by_id(pid, id).ok_or(io::ErrorKind::NotFound)?, fstat(&directory)?);
+    let own = mounts::all().map_err(io::Error::other)?.into_iter().filter(|own| own.fs_type == theirs.fs_type);
+    let candidates = own.filter_map(|own| Some(own.mount_point.join(theirs.root.strip_prefix(&own.root).ok()?)));
+    let is_same = |found: fs::Metadata| (found.dev(), found.ino()) == (status.st_dev, status.st_ino);
+    Ok(candidates.filter(|path| fs::metadata(path).is_ok_and(is_same)).collect())
 }
 
 fn is_on_own_disk(path: &Path) -> bool {

@@ -17,11 +17,12 @@ use trellis_proto::patience::stretched;
 use crate::{
     Result,
     cgroup::{self, CgroupDir},
+    process::Process,
     wait,
 };
 
-/// How far below a hierarchy's root the agent's `--cgroup-root` may be.
-const MAX_ROOT_DEPTH: usize = 4;
+/// How far below a hierarchy's root a Pod's cgroup may be.
+const MAX_POD_DEPTH: usize = 6;
 const EXIT_LIMIT: Duration = Duration::from_secs(10);
 const KILL_POLL_PERIOD: Duration = Duration::from_millis(100);
 
@@ -37,8 +38,13 @@ impl Containers {
     fn cgroups(&self) -> Vec<Vec<CgroupDir>> {
         let pod = pod_cgroups(&self.pod_uid);
         let is_populated = |dir: &CgroupDir| !cgroup::processes(std::slice::from_ref(dir)).is_empty();
-        let populated = |id: &String| cgroup::of_node(&pod, id).into_iter().filter(is_populated).collect();
+        let populated =
+            |id: &String| pod.iter().filter_map(|pod| container_cgroup(pod, id)).filter(is_populated).collect();
         self.ids.iter().map(populated).filter(|dirs: &Vec<CgroupDir>| !dirs.is_empty()).collect()
+    }
+
+    pub(super) fn processes(&self) -> Vec<i32> {
+        cgroup::processes(&self.cgroups().concat())
     }
 
     /// The Pod's shim is not frozen, so it can still enforce `fence-after`.
@@ -101,25 +107,69 @@ pub(super) fn node_cgroups() -> Vec<CgroupDir> {
 
 /// The Pod's cgroup in each hierarchy. There is none if the Pod is gone.
 pub(super) fn pod_cgroups(pod_uid: &str) -> Vec<CgroupDir> {
-    let name = format!("trellis/pod{pod_uid}");
-    let find_in = |root: CgroupDir| Some(CgroupDir { path: find(&root.path, &name, MAX_ROOT_DEPTH)?, ..root });
+    let find_in = |root: CgroupDir| Some(CgroupDir { path: find_pod(&root.path, pod_uid)?, ..root });
     node_cgroups().into_iter().filter_map(find_in).collect()
 }
 
-fn find(directory: &Path, name: &str, depth: usize) -> Option<PathBuf> {
-    let candidate = directory.join(name);
-    if candidate.is_dir() {
-        return Some(candidate);
+/// Trellis and the kubelet's cgroupfs driver use `podUID`. The systemd driver prefixes the names of the parent slices.
+fn find_pod(root: &Path, uid: &str) -> Option<PathBuf> {
+    let (plain, slice) = (format!("/pod{uid}"), format!("-pod{}.slice", uid.replace('-', "_")));
+    let is_pod = |path: &&PathBuf| path.to_str().is_some_and(|path| path.ends_with(&plain) || path.ends_with(&slice));
+    let mut level = vec![root.to_owned()];
+    for _ in 0..MAX_POD_DEPTH {
+        level = level.iter().flat_map(|parent| subdirectories(parent)).collect();
+        if let Some(pod) = level.iter().find(is_pod) {
+            return Some(pod.clone());
+        }
     }
-    let depth = depth.checked_sub(1)?;
-    let entries = fs::read_dir(directory).ok()?.flatten();
-    let mut children = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    children.find_map(|child| find(&child.path(), name, depth))
+    None
 }
 
-/// The Pod's oldest process that is not in the node's network namespace. That is its shim, which outlives containers.
+pub(super) fn subdirectories(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
+}
+
+fn container_cgroup(pod: &CgroupDir, id: &str) -> Option<CgroupDir> {
+    let is_container = |path: &PathBuf| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let runtime = name.strip_suffix(".scope").unwrap_or(&name).strip_suffix(id);
+        matches!(runtime, Some("" | "cri-containerd-" | "crio-" | "docker-"))
+    };
+    Some(CgroupDir { path: subdirectories(&pod.path).find(is_container)?, controllers: pod.controllers.clone() })
+}
+
+/// The Pod's oldest process that is not in the node's network namespace: its shim or pause process, which outlives
+/// containers.
 pub(crate) fn process_in_pod_network(pod_uid: &str) -> Option<i32> {
     let node = fs::read_link("/proc/self/ns/net").ok()?;
     let has_own_network = |pid: &i32| fs::read_link(format!("/proc/{pid}/ns/net")).is_ok_and(|own| own != node);
-    cgroup::processes(&pod_cgroups(pod_uid)).into_iter().find(has_own_network)
+    Some(Process::oldest(cgroup::processes(&pod_cgroups(pod_uid)).into_iter().filter(has_own_network))?.pid)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn containers_are_found_under_trellis_and_both_drivers_of_the_kubelet() {
+        for container in [
+            "a/b/c/d/trellis/pod1-2/c0de",
+            "kubepods/pod1-2/c0de",
+            "kubepods/burstable/pod1-2/crio-c0de",
+            "kubepods.slice/kubepods-pod1_2.slice/crio-c0de.scope",
+            "kubepods.slice/kubepods-besteffort.slice/kubepods-besteffort-pod1_2.slice/cri-containerd-c0de.scope",
+            "kubelet.slice/kubelet-kubepods.slice/kubelet-kubepods-pod1_2.slice/docker-c0de.scope",
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let expected = root.path().join(container);
+            fs::create_dir_all(expected.with_file_name("crio-conmon-c0de.scope")).unwrap();
+            let pod = CgroupDir { controllers: String::new(), path: find_pod(root.path(), "1-2").unwrap() };
+            assert_eq!(container_cgroup(&pod, "c0de"), None, "{container}");
+            fs::create_dir(&expected).unwrap();
+            assert_eq!(container_cgroup(&pod, "c0de").unwrap().path, expected);
+            assert_eq!((find_pod(root.path(), "1"), container_cgroup(&pod, "de")), (None, None), "{container}");
+        }
+    }
 }

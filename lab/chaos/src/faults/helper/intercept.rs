@@ -1,21 +1,27 @@
 //! Traces one Pod, together with a probe: a process that the helper can ask what the faults look like from inside.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    ffi::OsString,
     fs::{self, File},
     io::{self, Write},
     os::unix::fs::OpenOptionsExt,
     path::Path,
-    process::Command,
     time::{Duration, Instant},
 };
 
 use nix::libc;
 use serde::{Deserialize, Serialize};
 
-use super::{Helper, Request, clock, containers::pod_cgroups, load::WORKER_CGROUPS, volumes::VolumePaths};
+use super::{
+    Helper, Request, clock,
+    containers::{pod_cgroups, subdirectories},
+    load::WORKER_CGROUPS,
+    volumes::VolumePaths,
+};
 use crate::{
-    Error, Result, cgroup,
+    Error, Result,
+    cgroup::{self, CgroupDir},
     fault::{
         intercept::{HeldSync, Interception, Interceptor, Kind, Role, Tally, is_traced},
         volume::Volume,
@@ -25,6 +31,8 @@ use crate::{
 
 /// Below the Pod's cgroup, as are those of its containers and of pressure workers.
 const SHIM_CGROUP: &str = "shim";
+/// Starts the name of the cgroup of CRI-O's monitor of a container.
+const MONITOR_PREFIX: &str = "crio-conmon-";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Spec {
@@ -39,6 +47,8 @@ pub(crate) enum State {
     NotRunning,
     /// The Pod did not have the fault until now.
     Started,
+    /// A new container has run without the fault until now.
+    Extended,
     InEffect(Tally),
 }
 
@@ -68,7 +78,11 @@ struct Session {
     /// Declared first, because it must have detached before anything else waits for the probe.
     interceptor: Interceptor,
     probe: Helper,
-    shim: Process,
+    /// The shim, or else the pause process.
+    sandbox: Process,
+    cgroups: Vec<CgroupDir>,
+    /// The names of the traced containers' cgroups. `None` if the Pod's shim is traced, and with it every container.
+    containers: Option<BTreeSet<OsString>>,
     pod_uid: String,
     faults: BTreeMap<Kind, Vec<Volume>>,
 }
@@ -78,12 +92,15 @@ pub(super) struct TracedPod(Option<Session>);
 
 impl TracedPod {
     pub fn ensure(&mut self, spec: Spec) -> Result<State> {
-        self.0.take_if(|session| session.pod_uid != spec.pod_uid || !session.shim.alive());
+        self.0.take_if(|session| session.pod_uid != spec.pod_uid || !session.sandbox.alive());
         if self.0.is_none() {
             self.0 = Session::start(&spec.pod_uid)?;
         }
         let (Some(session), kind) = (&mut self.0, spec.fault.kind()) else { return Ok(State::NotRunning) };
         if session.faults.contains_key(&kind) {
+            if session.trace_new_processes()? {
+                return Ok(State::Extended);
+            }
             return Ok(State::InEffect(session.interceptor.tally(kind).map_err(tracing_error)?));
         }
         let volumes = spec.volumes.open()?;
@@ -127,20 +144,51 @@ impl Session {
     fn start(pod_uid: &str) -> Result<Option<Self>> {
         let cgroups = pod_cgroups(pod_uid);
         let shims = cgroup::processes(&cgroup::of_node(&cgroups, SHIM_CGROUP));
-        let Some(shim) = shims.into_iter().find_map(Process::of) else { return Ok(None) };
-        let marker = format!("/pod{pod_uid}/");
+        let containers = shims.is_empty().then(|| running_containers(&cgroups));
+        let sandbox = Process::oldest(shims).or_else(|| Process::oldest(cgroup::processes(&cgroups)));
+        let name = cgroups.first().and_then(|pod| pod.path.file_name());
+        let (Some(sandbox), Some(name)) = (sandbox, name) else { return Ok(None) };
+        let marker = format!("/{}/", name.display());
         let role_of =
             move |thread| role(&fs::read_to_string(format!("/proc/{thread}/cgroup")).unwrap_or_default(), &marker);
         let interceptor = Interceptor::start(role_of).map_err(tracing_error)?;
-        let mut client = Command::new("/proc/self/exe");
-        client.arg("chaos-client");
-        let probe = Helper::spawn(client, "its node")?;
+        let probe = Helper::spawn_on_own_node()?;
         let probe_pid = probe.child.as_ref().map(|child| child.id().cast_signed());
-        let session = Self { interceptor, probe, shim, pod_uid: pod_uid.to_owned(), faults: BTreeMap::new() };
+        let (pod_uid, faults) = (pod_uid.to_owned(), BTreeMap::new());
+        let session = Self { interceptor, probe, sandbox, cgroups: cgroups.clone(), containers, pod_uid, faults };
         let list = move || cgroup::processes(&cgroups).into_iter().chain(probe_pid).collect();
         session.interceptor.attach(list).map_err(tracing_error)?;
         Ok(Some(session))
     }
+
+    /// Returns whether a container has started. A kubelet's runtime is outside the Pod, and is never traced.
+    fn trace_new_processes(&mut self) -> Result<bool> {
+        let Some(known) = &mut self.containers else { return Ok(false) };
+        let (running, cgroups) = (running_containers(&self.cgroups), self.cgroups.clone());
+        if !cgroup::processes(&cgroups).into_iter().all(is_traced) {
+            self.interceptor.attach(move || cgroup::processes(&cgroups)).map_err(tracing_error)?;
+        }
+        let has_new = !running.is_subset(known);
+        *known = running;
+        Ok(has_new)
+    }
+}
+
+fn running_containers(pod: &[CgroupDir]) -> BTreeSet<OsString> {
+    let mut names = BTreeSet::new();
+    for path in pod.iter().flat_map(|pod| subdirectories(&pod.path)) {
+        let name = path.file_name().unwrap_or_default().to_owned();
+        let group = CgroupDir { controllers: String::new(), path };
+        if is_container(&name.to_string_lossy()) && !cgroup::processes(&[group]).is_empty() {
+            names.insert(name);
+        }
+    }
+    names
+}
+
+/// `group` is a cgroup's path below its Pod's.
+fn is_container(group: &str) -> bool {
+    group != SHIM_CGROUP && !WORKER_CGROUPS.contains(&group) && !group.starts_with(MONITOR_PREFIX)
 }
 
 /// By a thread's `/proc/PID/cgroup`. Beside cgroup v1, a container may stay in the shim's group in some hierarchies.
@@ -148,7 +196,7 @@ fn role(cgroups: &str, pod_marker: &str) -> Role {
     let groups: Vec<&str> = cgroups.lines().filter_map(|line| Some(line.split_once(pod_marker)?.1)).collect();
     if groups.is_empty() {
         Role::Probe
-    } else if groups.iter().all(|group| *group == SHIM_CGROUP || WORKER_CGROUPS.contains(group)) {
+    } else if !groups.into_iter().any(is_container) {
         Role::Parent
     } else {
         Role::Target

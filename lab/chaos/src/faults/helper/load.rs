@@ -6,7 +6,6 @@ use std::{
     fs::{self, File},
     hint::black_box,
     os::unix::fs::{FileExt, OpenOptionsExt},
-    process::Command,
     thread,
     time::{Duration, Instant},
 };
@@ -17,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{Helper, Request, containers};
 use crate::{
     Error, Result,
+    backend::context::helpers::node::HelperPod,
     cgroup::{self, CgroupDir},
     process::Process,
     scenario::Load,
@@ -76,9 +76,7 @@ impl Worker {
             return Err(Error::Format { what: "the pressure's target".to_owned(), why: "it has no cgroup".to_owned() });
         }
         cgroup::create(&cgroups)?;
-        let mut client = Command::new("/proc/self/exe");
-        client.arg("chaos-client");
-        let mut pipe = Helper::spawn(client, "its node")?;
+        let mut pipe = Helper::spawn_on_own_node()?;
         let process = Process::of(pipe.call(&Request::Work(spec))?);
         let mut worker = Self { _pipe: pipe, process, initial_cpu: Duration::ZERO };
         worker.initial_cpu = worker.usage().map_or(Duration::ZERO, |usage| usage.cpu);
@@ -110,6 +108,10 @@ pub(crate) fn number(text: &str, key: &str) -> u64 {
 /// Moves this process into the worker's cgroup, starts the load in the background, and returns the process's ID.
 pub(super) fn work(spec: &Spec) -> Result<u32> {
     cgroup::enter(&spec.cgroups())?;
+    // A helper Pod's score makes a worker the OOM killer's first victim. That is wanted only outside the target Pod.
+    if spec.pod_uid.is_some() && HelperPod::current().is_some() {
+        let _ = fs::write("/proc/self/oom_score_adj", "0");
+    }
     match spec.load {
         Load::Cpu { workers } => {
             let busy = CPU_PERIOD.mul_f64(spec.duty.clamp(0.0, 1.0));
@@ -117,9 +119,10 @@ pub(super) fn work(spec: &Spec) -> Result<u32> {
         }
         Load::Memory { bytes } => in_background(move || allocate(bytes))?,
         Load::Io { workers } => {
+            let directory = HelperPod::current().map_or_else(|| DATA_DIRECTORY.into(), |pod| pod.pods_directory);
             for _ in 0..workers {
-                let file = File::options().write(true).custom_flags(nix::libc::O_TMPFILE).open(DATA_DIRECTORY);
-                let file = file.map_err(Error::io(format!("create a file in {DATA_DIRECTORY}")))?;
+                let file = File::options().write(true).custom_flags(nix::libc::O_TMPFILE).open(&directory);
+                let file = file.map_err(Error::io(format!("create a file in {}", directory.display())))?;
                 in_background(move || write(&file))?;
             }
         }

@@ -13,6 +13,8 @@ use jiff::Timestamp;
 use regex::bytes::Regex;
 use serde::{Deserialize, Serialize};
 
+/// The kubelet names each Pod's directory here `NAMESPACE_NAME_UID`.
+const KUBELET_LOGS: &str = "/var/log/pods";
 /// Of each file, in one search.
 const MAX_READ_BYTES: u64 = 4 << 20;
 const MAX_QUOTED_CHARACTERS: usize = 200;
@@ -106,6 +108,17 @@ impl LogSearch {
             }
         }
     }
+}
+
+/// Has a subdirectory for each of the Pod's containers.
+pub(super) fn log_directory(pod_uid: &str) -> PathBuf {
+    let of_agent = super::pods_directory().join(pod_uid).join("logs");
+    if of_agent.exists() {
+        return of_agent;
+    }
+    let suffix = format!("_{pod_uid}");
+    let mut directories = fs::read_dir(KUBELET_LOGS).into_iter().flatten().flatten().map(|entry| entry.path());
+    directories.find(|directory| directory.to_string_lossy().ends_with(&suffix)).unwrap_or(of_agent)
 }
 
 struct LogFile {

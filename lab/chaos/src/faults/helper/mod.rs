@@ -48,6 +48,7 @@ use crate::{
 
 /// The flag of `chaos-client` that makes it a helper.
 const FLAG: &str = "--faults";
+const AGENT_PODS_DIRECTORY: &str = "/var/lib/trellis/node-agent/pods";
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 /// A helper on a frozen node exits later, when the node is resumed.
 const EXIT_LIMIT: Duration = Duration::from_secs(1);
@@ -263,7 +264,7 @@ impl Drop for Helper {
 
 /// Where this node has a directory for each Pod, named by its UID.
 fn pods_directory() -> PathBuf {
-    HelperPod::current().map_or_else(|| "/var/lib/trellis/node-agent/pods".into(), |pod| pod.pods_directory)
+    HelperPod::current().map_or_else(|| AGENT_PODS_DIRECTORY.into(), |pod| pod.pods_directory)
 }
 
 /// Sends one request to a helper of its own.

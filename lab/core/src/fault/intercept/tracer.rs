@@ -94,7 +94,8 @@ impl Tracer {
                 }
             }
             if is_complete {
-                return Ok(());
+                // The new processes need the patch of a clock that is shifted already.
+                return self.clock.take().map_or(Ok(()), |clock| self.shift_clock(clock));
             }
         }
         Err(io::Error::other("new processes appear faster than they can be traced"))
