@@ -88,6 +88,8 @@ pub enum Capability {
     ImageSharing,
     /// Mounts `nfs` volumes.
     NfsVolumes,
+    /// Runs Pods with `hostUsers: false`. It also depends on the node's kernel.
+    UserNamespaces,
 }
 
 impl Capability {
@@ -116,6 +118,7 @@ impl Capability {
         Self::HostnameOverride,
         Self::ImageSharing,
         Self::NfsVolumes,
+        Self::UserNamespaces,
     ];
 
     /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
@@ -138,6 +141,7 @@ impl Capability {
             Self::HostnameOverride => "HostnameOverride",
             Self::CsiVolumes => "CSIVolumes",
             Self::NfsVolumes => "NFSVolumes",
+            Self::UserNamespaces => "UserNamespaces",
             Self::BidirectionalMounts => "BidirectionalMounts",
             Self::VolumeTransfer => "VolumeTransfer",
             Self::VolumeTrash => "VolumeTrash",
@@ -163,6 +167,7 @@ impl Capability {
                 .flat_map(|c| c.env.iter().flatten())
                 .any(|variable| variable.value_from.as_ref().is_some_and(|source| source.file_key_ref.is_some())),
             Self::HostnameOverride => spec.hostname_override.is_some(),
+            Self::UserNamespaces => spec.host_users == Some(false),
             Self::ImageVolumes => spec.volumes.iter().flatten().any(|v| v.image.is_some()),
             Self::CsiVolumes => spec.volumes.iter().flatten().any(|v| v.csi.is_some()),
             Self::NfsVolumes => spec.volumes.iter().flatten().any(|v| v.nfs.is_some()),
@@ -244,6 +249,12 @@ impl Capabilities {
         self.0 & capability.bit() != 0
     }
 
+    /// The set without this capability.
+    #[must_use]
+    pub fn without(self, capability: Capability) -> Self {
+        Self(self.0 & !capability.bit())
+    }
+
     /// The capabilities in `required` that this set lacks.
     pub fn missing(self, required: Self) -> impl Iterator<Item = Capability> {
         Self(required.0 & !self.0).iter()
@@ -290,6 +301,8 @@ mod tests {
         let spec = json!({"containers": [], "ephemeralContainers": [{"name": "d"}],
             "readinessGates": [{"conditionType": "a"}], "volumes": [{"name": "v", "image": {"reference": "a"}}]});
         assert_eq!(required(spec), ["EphemeralContainers", "ImageVolumes", "ReadinessGates"]);
+        assert_eq!(required(json!({"containers": [], "hostUsers": false})), ["UserNamespaces"]);
+        assert_eq!(required(json!({"containers": [], "hostUsers": true})), [""; 0]);
     }
 
     #[test]

@@ -133,6 +133,12 @@ pub fn violations(level: Level, meta: Option<&ObjectMeta>, spec: &PodSpec) -> Ve
     let mut found = Violations::default();
     host_access(spec, &mut found);
     baseline(meta, &subjects, &mut found);
+    // Kubernetes also lets such a Pod run as root. Here a node may ignore `hostUsers`, which only keeps /proc masked.
+    if level == Level::Restricted || spec.host_users != Some(false) {
+        found.each("procMount", &subjects, "must not set securityContext.procMount to \"Unmasked\"", |c| {
+            c.proc_mount.as_ref().is_some_and(|mode| mode != "Default")
+        });
+    }
     if level == Level::Restricted {
         restricted(spec, &subjects, &mut found);
     }
@@ -183,9 +189,6 @@ fn baseline(meta: Option<&ObjectMeta>, all: &[Subject], found: &mut Violations) 
         extra.map(|name| format!("{} must not include {name:?} in securityContext.capabilities.add", s.name))
     });
     found.add("non-default capabilities", capabilities);
-    found.each("procMount", all, "must not set securityContext.procMount to \"Unmasked\"", |c| {
-        c.proc_mount.as_ref().is_some_and(|mode| mode != "Default")
-    });
     found.each("seccompProfile", all, "must not set securityContext.seccompProfile.type to \"Unconfined\"", |c| {
         c.seccomp_profile.as_ref().is_some_and(|profile| profile.type_ == "Unconfined")
     });
@@ -267,6 +270,14 @@ mod tests {
         crate::merge::rfc7386(&mut spec["containers"][0], container);
         let found = violations(level, None, &serde_json::from_value(spec).unwrap());
         found.iter().map(|text| text.split(" (").next().unwrap().to_owned()).collect()
+    }
+
+    #[test]
+    fn baseline_allows_an_unmasked_proc_in_a_user_namespace() {
+        let (pod, container) = (json!({"hostUsers": false}), json!({"securityContext": {"procMount": "Unmasked"}}));
+        assert_eq!(failed(Level::Baseline, &pod, &container), [""; 0]);
+        assert_eq!(failed(Level::Baseline, &json!({}), &container), ["procMount"]);
+        assert_eq!(failed(Level::Restricted, &pod, &container), ["procMount"]);
     }
 
     #[test]

@@ -66,6 +66,7 @@ const POD_SPEC: &[&str] = &[
     "hostIPC",
     "hostNetwork",
     "hostPID",
+    "hostUsers",
     "hostname",
     "hostnameOverride",
     "imagePullSecrets.**",
@@ -147,6 +148,7 @@ const CONTAINER: &[&str] = &[
     "securityContext.runAsNonRoot",
     "securityContext.capabilities.**",
     "securityContext.privileged",
+    "securityContext.procMount",
     "securityContext.readOnlyRootFilesystem",
     "securityContext.allowPrivilegeEscalation",
     "securityContext.appArmorProfile.**",
@@ -166,12 +168,6 @@ const PROBE: &[&str] = &[
     "terminationGracePeriodSeconds",
     "timeoutSeconds",
 ];
-
-/// Asking for false is asking for something: Kubernetes' default is true.
-const FALSE_ASKS: &[&str] = &["hostUsers"];
-
-/// Default values: asking for them asks for nothing.
-const DEFAULTS: &[(&str, &str)] = &[("hostUsers", "true"), ("procMount", "\"Default\"")];
 
 /// Fields of patterns, one level deep per name.
 #[derive(Default)]
@@ -202,7 +198,7 @@ impl Tree {
     }
 
     fn unacted(&self, value: &Value, path: &str, out: &mut Vec<String>) {
-        if self.whole || asks_nothing(path, value) {
+        if self.whole || asks_nothing(value) {
             return;
         }
         match value {
@@ -215,7 +211,7 @@ impl Tree {
                     let at = if path.is_empty() { k.clone() } else { format!("{path}.{k}") };
                     match below {
                         Some(t) => t.unacted(v, &at, out),
-                        None if asks_nothing(&at, v) => {}
+                        None if asks_nothing(v) => {}
                         // An extended resource.
                         None if k.contains('/') && path.contains(".resources.") => {}
                         None => out.push(at),
@@ -233,18 +229,14 @@ impl Tree {
 }
 
 /// The field is there, and asks for no more than its absence would.
-fn asks_nothing(path: &str, value: &Value) -> bool {
-    let name = path.rsplit('.').next().unwrap_or(path);
-    let empty = match value {
-        Value::Null => true,
-        Value::Bool(false) => !FALSE_ASKS.contains(&name),
+fn asks_nothing(value: &Value) -> bool {
+    match value {
+        Value::Null | Value::Bool(false) => true,
         Value::String(s) => s.is_empty(),
         Value::Array(a) => a.is_empty(),
         Value::Object(m) => m.is_empty(),
         _ => false,
-    };
-    let text = || value.to_string();
-    empty || DEFAULTS.iter().any(|(n, v)| *n == name && text() == *v)
+    }
 }
 
 static POD_TREE: LazyLock<Tree> = LazyLock::new(|| Tree::of(POD_SPEC));
@@ -358,7 +350,6 @@ mod tests {
         assert_eq!(
             paths(&v),
             [
-                "spec.template.spec.hostUsers",
                 "spec.template.spec.volumes[0].iscsi",
                 "spec.template.spec.volumes[3].emptyDir.medium",
                 "spec.template.spec.containers[0].volumeDevices",

@@ -19,7 +19,7 @@ use crate::{
         log_layout, manager,
         registry::Registry,
     },
-    runtime::{cluster_dns::LastDnsAddress, netd::Netd, program::ShimProgram, warmth::Warmth},
+    runtime::{cluster_dns::LastDnsAddress, netd::Netd, program::ShimProgram, userns, warmth::Warmth},
     server,
     volume::{csi::Csi, kubelet::KubeletPods},
 };
@@ -71,6 +71,7 @@ pub struct Settings {
     pub cluster_dns: Vec<String>,
     /// The unsafe sysctls that Pods may set: names, or prefixes that end in `*`.
     pub allowed_unsafe_sysctls: Vec<String>,
+    pub(crate) user_namespaces: userns::Mode,
     /// Whether CNI plugins run, and where they are.
     pub cni: trellis_cni::Settings,
     /// When unused images go.
@@ -103,7 +104,9 @@ pub async fn run_monitored(
     let monitor = Monitor { ctx: ctx.clone(), credentials: credentials.clone(), network: network.clone() };
     server::start(monitor.clone(), &config).await;
     tokio::spawn(monitoring::serve(metrics_address, ports::AGENT_METRICS, monitor));
+    let (mode, shim, data_dir) = (settings.user_namespaces, settings.shim.clone(), settings.data_dir.clone());
     let reporter = NodeReporter {
+        capabilities: tokio::task::spawn_blocking(move || userns::node_capabilities(mode, &shim, &data_dir)).await?,
         conn: ctx.conn.clone(),
         config: config.clone(),
         machine: ctx.machine.clone(),
@@ -264,6 +267,7 @@ async fn context(
         shim_program: ShimProgram::at(settings.shim.clone()),
         cgroup_root: settings.cgroup_root.clone(),
         admission: Admission::new(&settings.allowed_unsafe_sysctls),
+        user_namespaces: settings.user_namespaces,
         cluster_dns: settings.cluster_dns.clone(),
         last_dns_address: LastDnsAddress::default(),
         warmth: Warmth::start(),

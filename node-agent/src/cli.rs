@@ -4,6 +4,7 @@ use crate::app::{Settings, run_monitored};
 use crate::end::{Ending, end_pods};
 use crate::pod::eviction::EvictionConfig;
 use crate::pod::log_layout;
+use crate::runtime::userns;
 use clap::{CommandFactory, Parser, ValueEnum, error::ErrorKind};
 use std::{path::PathBuf, time::Duration};
 use tokio::signal::unix::{SignalKind, signal};
@@ -55,6 +56,9 @@ struct Arguments {
     /// Unsafe sysctls that Pods may set on this node: names, or prefixes that end in *, separated by commas.
     #[arg(long, env = "TRELLIS_ALLOWED_UNSAFE_SYSCTLS", value_name = "NAMES", value_delimiter = ',')]
     allowed_unsafe_sysctls: Vec<String>,
+    /// What to do with a Pod that sets hostUsers: false.
+    #[arg(long, env = "TRELLIS_USER_NAMESPACES", value_name = "MODE", value_enum, default_value = "enforce")]
+    user_namespaces: userns::Mode,
     #[command(flatten)]
     cni: trellis_cni::Settings,
     /// Disk usage at which unused images are removed, in percent.
@@ -162,6 +166,7 @@ pub fn main(version: &'static str) -> anyhow::Result<()> {
         cgroup_root: arguments.cgroup_root,
         insecure_registries: arguments.insecure_registries,
         allowed_unsafe_sysctls: arguments.allowed_unsafe_sysctls,
+        user_namespaces: arguments.user_namespaces,
         cluster_dns: arguments.cluster_dns,
         cni: arguments.cni,
         image_limits: Limits {

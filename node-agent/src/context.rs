@@ -52,6 +52,7 @@ pub struct Context {
     pub host_ip: String,
     /// Which new Pods may run here.
     pub admission: Admission,
+    pub(crate) user_namespaces: crate::runtime::userns::Mode,
     /// The machine.
     pub machine: Machine,
     /// Its memory, and what it is short of.

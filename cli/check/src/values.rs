@@ -78,7 +78,7 @@ impl<'a> Scan<'a> {
                 out.push(shared::DEVICE_CLAIM.at(field, "Trellis does not allocate devices to resource claims"));
             }
             "hostUsers" if *value == false => {
-                out.push(shared::USER_NAMESPACE.at(field, "Trellis has no user namespaces"));
+                out.push(shared::USER_NAMESPACE.at(field, "a user namespace needs idmapped mounts"));
             }
             "nfs" if value["server"].is_string() => out.push(volumes::nfs(field)),
             "nodeSelector" => out.extend(node_selector(value, field, inventory)),

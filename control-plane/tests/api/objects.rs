@@ -206,11 +206,11 @@ async fn a_patch_is_warned_about_for_what_it_says_itself() {
     let bed = Bed::start().await;
     let admin = bed.admin();
     let mut object = pod("a");
-    object["spec"]["hostUsers"] = false.into();
+    object["spec"]["securityContext"] = json!({"seLinuxOptions": {"type": "t"}});
     let request =
         api::CreateRequest { key: key("", "Pod", "", ""), json: object.to_string().into(), ..Default::default() };
     let told = admin.resources().create(request).await.unwrap().into_inner().warnings;
-    assert!(told.iter().any(|w| w.contains("spec.hostUsers")), "the control: {told:?}");
+    assert!(told.iter().any(|w| w.contains("seLinuxOptions")), "the control: {told:?}");
     let patch = async |patch: serde_json::Value| {
         let request = api::PatchRequest {
             key: key("", "Pod", "default", "a"),

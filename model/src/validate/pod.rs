@@ -62,6 +62,7 @@ fn pod_spec(s: &PodSpec, of_pod: bool, path: &Path, out: &mut Vec<FieldError>) {
         toleration(t, &path.child("tolerations").index(i), out);
     }
     security::pod(s, &path.child("securityContext"), out);
+    security::user_namespace(s, path, out);
     gates(s, path, out);
     super::scheduling::scheduling(s, path, out);
     super::os::os(s, path, out);

@@ -85,6 +85,24 @@ fn node_pod_cidrs() {
 }
 
 #[test]
+fn a_user_namespace_excludes_the_nodes_namespaces() {
+    let spec = |fields: Value| {
+        let mut s = container(&json!({}));
+        crate::merge::rfc7386(&mut s, &fields);
+        pod(s)
+    };
+    refused(
+        spec,
+        &[
+            (json!({"hostUsers":true,"hostPID":true}), ""),
+            (json!({"hostUsers":false,"hostNetwork":true}), "spec.hostNetwork: Forbidden: when `hostUsers` is false"),
+            (json!({"hostUsers":false,"hostPID":true}), "spec.HostPID: Forbidden: when `hostUsers` is false"),
+            (json!({"hostUsers":false,"hostIPC":true}), "spec.HostIPC: Forbidden: when `hostUsers` is false"),
+        ],
+    );
+}
+
+#[test]
 fn what_only_privileged_containers_may() {
     let spec = |v: Value| {
         let mut s = container(&v["c"]);

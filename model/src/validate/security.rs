@@ -35,6 +35,32 @@ pub(super) fn pod(s: &PodSpec, path: &Path, out: &mut Vec<FieldError>) {
     sysctls(s, c, &path.child("sysctls"), out);
 }
 
+/// A Pod in a user namespace can use neither the node's namespaces nor block devices.
+pub(super) fn user_namespace(s: &PodSpec, path: &Path, out: &mut Vec<FieldError>) {
+    if s.host_users != Some(false) {
+        return;
+    }
+    let mut forbid = |field: Path| out.push(FieldError::forbidden(&field, "when `hostUsers` is false"));
+    // Kubernetes capitalizes two of the names.
+    for (name, value) in [("hostNetwork", s.host_network), ("HostPID", s.host_pid), ("HostIPC", s.host_ipc)] {
+        if value == Some(true) {
+            forbid(path.child(name));
+        }
+    }
+    let lists: [(&str, Vec<_>); 3] = [
+        ("initContainers", s.init_containers.iter().flatten().map(|c| &c.volume_devices).collect()),
+        ("containers", s.containers.iter().map(|c| &c.volume_devices).collect()),
+        ("ephemeralContainers", s.ephemeral_containers.iter().flatten().map(|c| &c.volume_devices).collect()),
+    ];
+    for (list, containers) in lists {
+        for (i, devices) in containers.into_iter().enumerate() {
+            if devices.as_ref().is_some_and(|devices| !devices.is_empty()) {
+                forbid(path.child(list).index(i).child("volumeDevices"));
+            }
+        }
+    }
+}
+
 /// A user's or group's id.
 fn id(value: Option<i64>, path: &Path, out: &mut Vec<FieldError>) {
     if let Some(v) = value

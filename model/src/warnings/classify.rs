@@ -34,7 +34,6 @@ fn pod_rule(field: &str) -> Rule {
     match field.rsplit('.').next().unwrap_or(field) {
         "resourceClaims" | "claims" => rules::DEVICE_CLAIM,
         "volumeDevices" => rules::BLOCK_VOLUME,
-        "hostUsers" => rules::USER_NAMESPACE,
         // The volume is on the disk instead.
         "medium" => rules::WARNING,
         name if name.starts_with("hugepages-") => rules::HUGE_PAGES,

@@ -90,7 +90,7 @@ rules! {
     KUBELET_DIRECTORY = "kubelet-directory", Step, "set Longhorn's chart value csi.kubeletRootDir to /var/lib/kubelet";
     NODE_ROLE = "node-role", Step, "select node-role.kubernetes.io/control-plane: \"\" instead";
     RUNTIME_HANDLER = "runtime-handler", Step, "leave it out, or use the handler runc if its Pods need no special runtime";
-    USER_NAMESPACE = "user-namespace", Step, "remove the field if the Pod may run without a user namespace";
+    USER_NAMESPACE = "user-namespace", Note, "run the Pod on a node with Linux 6.3 or later, and without NFS volumes";
     K3S_ADDRESS = "k3s-address", Step, "change it, or give `trellis cluster init` k3s' ranges with --pod-cidr and --service-cidr";
     IPV6_IGNORED = "ipv6-ignored", Note, "";
     WARNING = "warning", Note, "";

@@ -30,6 +30,7 @@ pub mod sealed;
 pub mod seccomp;
 pub mod spawn;
 pub mod subpath;
+pub mod userns;
 
 pub use cleanup::{Cleanup, cleanup, remove_tree};
 pub use error::SandboxError;

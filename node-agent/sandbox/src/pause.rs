@@ -17,7 +17,7 @@ use rustix::mount::{MountFlags, UnmountFlags};
 use rustix::process::DumpableBehavior;
 use rustix::thread::{CapabilitySet, CapabilitySets};
 
-use crate::{SandboxError, mounts, process};
+use crate::{SandboxError, mounts, process, userns};
 
 /// The kernel's overflow id: nobody's files, nobody's processes.
 const NOBODY: u32 = 65534;
@@ -32,12 +32,23 @@ const READY: &str = "ready";
 /// # Errors
 /// What the kernel says; also when the caller has more than one thread.
 pub fn start() -> Result<i32, SandboxError> {
+    start_in(None)
+}
+
+/// Like [`start`]. Given the file of a user namespace, that namespace owns the process and its PID namespace.
+///
+/// # Errors
+/// See [`start`].
+pub fn start_in(user_namespace: Option<&Path>) -> Result<i32, SandboxError> {
     let error = |e: io::Error| SandboxError::new("start", "the first process of a shared PID namespace", e);
     let pipe = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC);
     let (reader, writer) = pipe.map_err(|e| error(e.into()))?;
     // In between: the namespace is for the children of whoever asks for it, and the caller's own
     // children are to stay outside.
     let helper = process::fork_child(&[writer.as_raw_fd()], || {
+        if let Some(Err(e)) = user_namespace.map(|file| File::open(file).and_then(userns::join)) {
+            return say(&writer, &format!("cannot join the user namespace: {e}"));
+        }
         let forked = nix::sched::unshare(CloneFlags::CLONE_NEWPID).map_err(|e| error(e.into()));
         match forked.and_then(|()| process::fork_inside(&[writer.as_raw_fd()], || stay(&writer))) {
             Ok(pid) => say(&writer, &pid.to_string()),

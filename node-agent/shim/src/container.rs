@@ -22,6 +22,7 @@ use crate::helper::{Helper, Purpose, Report};
 use crate::logs::{Sink, Stream};
 use crate::server::{Shim, refuse};
 use crate::spec::Pids;
+use crate::userns::{self, UserNamespace};
 
 /// How long a killed container may take to vanish (a process in uninterruptible sleep).
 const KILL_WITHIN: Duration = Duration::from_secs(8);
@@ -187,7 +188,12 @@ impl Shim {
             upper,
             cgroup_path: cgroup_path.clone(),
         };
-        let pipes = if request.spec["process"]["terminal"] == true { None } else { Some(Pipes::make(&request)?) };
+        let users = self.surface.users.clone();
+        let pipes = if request.spec["process"]["terminal"] == true {
+            None
+        } else {
+            Some(Pipes::make(&request, users.as_ref())?)
+        };
         let (ours, theirs) = UnixStream::pair().map_err(|e| format!("cannot create a socket pair: {e}"))?;
         let node_mounts = self.surface.node_mounts.try_clone().map_err(|e| format!("cannot copy a descriptor: {e}"))?;
         let mut keep = vec![theirs.as_raw_fd(), node_mounts.as_raw_fd()];
@@ -207,6 +213,7 @@ impl Shim {
             pids,
             v1_groups: if self.surface.is_v2 { Vec::new() } else { group.v1_dirs().collect() },
             shm: self.surface.shm.clone(),
+            users,
             late_sysctls: self.surface.late_sysctls.clone(),
             filters: self.config.filters.clone(),
             v2_group: if self.surface.is_v2 { self.containers_v2_dir(&id) } else { None },
@@ -422,12 +429,13 @@ struct Pipes {
 }
 
 impl Pipes {
-    fn make(request: &CreateContainer) -> Result<Self, String> {
+    fn make(request: &CreateContainer, users: Option<&UserNamespace>) -> Result<Self, String> {
         let pipe = || {
             rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).map_err(|e| format!("cannot create a pipe: {e}"))
         };
         let user = &request.spec["process"]["user"];
         let id = |name: &str| user[name].as_u64().and_then(|v| u32::try_from(v).ok()).unwrap_or(0);
+        let id = |name: &str| userns::on_node(users, id(name));
         let (out, out_child) = pipe()?;
         let (err, err_child) = pipe()?;
         for (ours, theirs) in [(&out, &out_child), (&err, &err_child)] {

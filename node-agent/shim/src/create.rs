@@ -28,6 +28,7 @@ use crate::payload::Payload;
 use crate::reason::concise;
 use crate::sources;
 use crate::spec::{Pids, Surroundings, keep_cgroup_options, prepare};
+use crate::userns::{self, UserNamespace};
 
 /// What the helper needs.
 pub struct Create {
@@ -45,6 +46,8 @@ pub struct Create {
     pub v1_groups: Vec<(String, PathBuf)>,
     /// The Pod's shared `/dev/shm`.
     pub shm: PathBuf,
+    /// The Pod's user namespace.
+    pub users: Option<UserNamespace>,
     /// Files and values of sysctls that waited for the Pod's interface.
     pub late_sysctls: Vec<(PathBuf, String)>,
     /// Where compiled seccomp filters are kept.
@@ -104,16 +107,29 @@ impl Create {
             keep_cgroup_options(&mut spec, &mounts::all().map_err(|e| e.to_string())?);
         }
         let volumes = volumes::of(&spec);
+        let users = self.users.take();
         if let Some(node) = self.node_mounts.take() {
-            sources::stage(&mut spec, &self.request.sub_paths, &node, &self.bundle.join("sources"))?;
+            sources::stage(
+                &mut spec,
+                &self.request.sub_paths,
+                &node,
+                &self.bundle.join("sources"),
+                users.as_ref(),
+                &self.shm,
+            )?;
         }
         let volume_on_dev = dev::set_aside(&mut spec)?;
+        let owner = users.as_ref().map(UserNamespace::create_files_as_root).transpose().map_err(|e| e.to_string())?;
         if matches!(self.request.rootfs, Rootfs::Overlay { .. }) {
             make_way(&spec, &rootfs)?;
         }
         make_cwd(&spec, &rootfs)?;
         self.mount_writable(&mut spec, &rootfs, notes);
         mount_points::prepare(&mut spec, &rootfs, &volumes)?;
+        drop(owner);
+        if let Some(users) = &users {
+            userns::mounts::hand_over(users, &mut spec).map_err(|e| e.to_string())?;
+        }
         clamp_oom_score(&mut spec, notes);
         let save = |spec: &Spec, name| {
             spec.save(self.bundle.join(name)).map_err(|e| format!("cannot write the bundle's {name}: {e}"))
@@ -126,7 +142,7 @@ impl Create {
         let made = self.run_libcontainer(payload)?;
         if let (Some(master), Some(process)) = (&made.1, spec.process()) {
             // Best effort: most programs never open it again.
-            let _ = own_terminal(master, process.user().uid());
+            let _ = own_terminal(master, userns::on_node(users.as_ref(), process.user().uid()));
         }
         deny_swap(&spec, group.iter().chain(v1_groups.iter().map(|(_, dir)| dir)))?;
         deny_console(&rules, &v1_groups)?;
@@ -164,7 +180,12 @@ impl Create {
         for dir in [upper, work, &target] {
             fs::create_dir_all(dir).map_err(|e| format!("cannot create directory {}: {e}", dir.display()))?;
         }
-        mounts::overlay(mounts::Overlay { lower, upper, work }, &target).map_err(|e| e.to_string())?;
+        let layers = mounts::Overlay { lower, upper, work };
+        let mounted = match &self.users {
+            Some(users) => userns::mounts::overlay(users, layers, &self.bundle.join("layers"), &target),
+            None => mounts::overlay(layers, &target),
+        };
+        mounted.map_err(|e| e.to_string())?;
         Ok(target)
     }
 

@@ -17,10 +17,12 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::mount::MountFlags;
 use trellis_sandbox::cgroup::{Cgroup, CgroupRoot, Cgroups, Limits};
 use trellis_sandbox::{SandboxError, mounts, netns, pause, process};
+use trellis_shim_protocol::userns::IdRange;
 use trellis_shim_protocol::{SANDBOX, SHIM_LOG, SandboxConfig};
 
 use crate::server::{Shim, Surface};
 use crate::state;
+use crate::userns::UserNamespace;
 
 /// A configuration is a few kilobytes; sysctls and names bound it.
 const MAX_CONFIG_BYTES: u64 = 256 * 1024;
@@ -46,9 +48,12 @@ fn io_error<'a>(what: &'static str, path: &'a Path) -> impl Fn(io::Error) -> Sta
     move |source| StartError::Io { what, path: path.to_owned(), source }
 }
 
-/// The whole program.
-pub fn run() -> Result<(), StartError> {
+/// The whole program. With `ids`, the Pod gets a user namespace.
+pub fn run(ids: Option<IdRange>) -> Result<(), StartError> {
     let config = read_config()?;
+    if ids.is_some() && (config.host_network || config.host_pid || config.host_ipc) {
+        return Err(StartError::Config("hostUsers: false excludes hostNetwork, hostPID and hostIPC".to_owned()));
+    }
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
@@ -71,7 +76,7 @@ pub fn run() -> Result<(), StartError> {
     }
     let uid = config.pod_uid.clone();
     let keep = [outer_proc.as_raw_fd(), ready_child.as_raw_fd()];
-    process::fork_child(&keep, || match become_shim(config, &cgroups, outer_proc, ready_child) {
+    process::fork_child(&keep, || match become_shim(config, ids, &cgroups, outer_proc, ready_child) {
         Ok(()) => 0,
         Err(e) => {
             eprintln!("trellis-shim: {e}");
@@ -82,7 +87,11 @@ pub fn run() -> Result<(), StartError> {
     let mut byte = [0];
     match ready.read_exact(&mut byte) {
         Ok(()) => Ok(()),
-        Err(_) => Err(StartError::Child(uid)),
+        Err(_) => {
+            // Otherwise its message and ours would be interleaved.
+            let _ = nix::sys::wait::wait();
+            Err(StartError::Child(uid))
+        }
     }
 }
 
@@ -138,7 +147,13 @@ fn make_group(cgroups: &Cgroups, config: &SandboxConfig) -> Result<Cgroup, Sandb
 }
 
 /// In the forked child: detaches, builds the sandbox, says so, and serves.
-fn become_shim(config: SandboxConfig, cgroups: &Cgroups, outer_proc: OwnedFd, ready: File) -> Result<(), StartError> {
+fn become_shim(
+    config: SandboxConfig,
+    ids: Option<IdRange>,
+    cgroups: &Cgroups,
+    outer_proc: OwnedFd,
+    ready: File,
+) -> Result<(), StartError> {
     let kernel = |verb: &'static str| move |e: io::Error| SandboxError::new(verb, "the shim's process", e);
     rustix::process::setsid().map_err(|e| kernel("make a session of")(e.into()))?;
     // It is wanted alive when memory is short; without CAP_SYS_RESOURCE it stays as the agent's.
@@ -154,9 +169,11 @@ fn become_shim(config: SandboxConfig, cgroups: &Cgroups, outer_proc: OwnedFd, re
         .map_err(|e| kernel("read signals of")(e.into()))?;
 
     let node_mounts = crate::sources::own_namespace().map_err(kernel("open the mount namespace of"))?;
-    let late_sysctls = build_sandbox(&config, cgroups)?;
+    let users = build_sandbox(&config, ids, cgroups)?;
+    let late_sysctls = set_sysctls(&config, users.as_ref())?;
     // Not the shim's own namespace: it has the node's root and every capability.
-    let pause = (config.share_pid && !config.host_pid).then(pause::start).transpose()?;
+    let start_pause = || pause::start_in(users.as_ref().map(|users| users.file.as_path()));
+    let pause = (config.share_pid && !config.host_pid).then(start_pause).transpose()?;
     let log_path = config.dir.join(SHIM_LOG);
     let log = File::options()
         .create(true)
@@ -172,7 +189,7 @@ fn become_shim(config: SandboxConfig, cgroups: &Cgroups, outer_proc: OwnedFd, re
     // The hierarchies were rebased: paths are relative to where they are mounted now.
     let rebased = Cgroups::detect(&CgroupRoot::Mounted)?;
     let (group, is_v2) = (rebased.group(&config.cgroup_path), rebased.is_v2());
-    let surface = Surface { listener, signals, outer_proc, node_mounts, group, is_v2, shm, pause, late_sysctls };
+    let surface = Surface { listener, signals, outer_proc, node_mounts, group, is_v2, shm, pause, users, late_sysctls };
     let mut shim = Shim::new(config, surface);
     shim.persist().map_err(io_error("cannot write the state in", &log_path))?;
 
@@ -183,12 +200,11 @@ fn become_shim(config: SandboxConfig, cgroups: &Cgroups, outer_proc: OwnedFd, re
     Ok(())
 }
 
-/// In a network of the Pod's own any user may listen on ports below 1024, and ping, as containerd and Docker have it:
-/// images count on it. The Pod's own sysctls come later.
-const FOR_EVERYBODY: [(&str, &str); 2] = [("ip_unprivileged_port_start", "0"), ("ping_group_range", "0 2147483647")];
-
-/// Answers the sysctls of interfaces that are still to come.
-fn build_sandbox(config: &SandboxConfig, cgroups: &Cgroups) -> Result<Vec<(PathBuf, String)>, StartError> {
+fn build_sandbox(
+    config: &SandboxConfig,
+    ids: Option<IdRange>,
+    cgroups: &Cgroups,
+) -> Result<Option<UserNamespace>, StartError> {
     let mut flags = CloneFlags::CLONE_NEWNS;
     if !config.host_network {
         flags |= CloneFlags::CLONE_NEWNET;
@@ -199,11 +215,15 @@ fn build_sandbox(config: &SandboxConfig, cgroups: &Cgroups) -> Result<Vec<(PathB
     if !config.hostname.is_empty() {
         flags |= CloneFlags::CLONE_NEWUTS;
     }
-    unshare(flags)?;
+    unshare(if ids.is_some() { CloneFlags::CLONE_NEWNS } else { flags })?;
     mounts::all_downstream()?;
     let harmless = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     if !config.host_pid {
         mounts::filesystem("proc", Path::new("/proc"), harmless, "")?;
+    }
+    let users = ids.map(|ids| UserNamespace::create(ids, &config.dir)).transpose()?;
+    if let Some(users) = &users {
+        users.enter_owned_namespaces()?;
     }
     for hierarchy in cgroups.hierarchies() {
         if hierarchy.base != hierarchy.mount_point {
@@ -214,7 +234,8 @@ fn build_sandbox(config: &SandboxConfig, cgroups: &Cgroups) -> Result<Vec<(PathB
     if !config.host_ipc {
         let shm = config.dir.join("shm");
         fs::create_dir_all(&shm).map_err(io_error("cannot create directory", &shm))?;
-        mounts::filesystem("tmpfs", &shm, harmless, &format!("mode=1777,size={}", config.shm_bytes))?;
+        let owner = ids.map(|root| format!(",uid={root},gid={root}")).unwrap_or_default();
+        mounts::filesystem("tmpfs", &shm, harmless, &format!("mode=1777,size={}{owner}", config.shm_bytes))?;
     }
     if !config.hostname.is_empty() {
         rustix::system::sethostname(config.hostname.as_bytes())
@@ -222,9 +243,22 @@ fn build_sandbox(config: &SandboxConfig, cgroups: &Cgroups) -> Result<Vec<(PathB
     }
     if !config.host_network {
         netns::loopback_up()?;
-        for (name, value) in FOR_EVERYBODY {
+    }
+    Ok(users)
+}
+
+/// Returns the sysctls of interfaces that are still to come.
+fn set_sysctls(config: &SandboxConfig, users: Option<&UserNamespace>) -> Result<Vec<(PathBuf, String)>, StartError> {
+    let write = |path: &Path, value: &str| match users {
+        Some(users) => users.write_sysctl(path, value),
+        None => fs::write(path, value),
+    };
+    if !config.host_network {
+        // Any user may listen on ports below 1024, and ping, as under containerd and Docker: images count on it.
+        let all_groups = if users.is_some() { "0 65535" } else { "0 2147483647" };
+        for (name, value) in [("ip_unprivileged_port_start", "0"), ("ping_group_range", all_groups)] {
             // Best effort: a Pod runs without it, too.
-            let _ = fs::write(Path::new("/proc/sys/net/ipv4").join(name), value);
+            let _ = write(&Path::new("/proc/sys/net/ipv4").join(name), value);
         }
     }
     let mut late = Vec::new();
@@ -245,7 +279,7 @@ fn build_sandbox(config: &SandboxConfig, cgroups: &Cgroups) -> Result<Vec<(PathB
         }
         let path = Path::new("/proc/sys").join(inside);
         let of_interface = ["net.ipv4.conf.", "net.ipv6.conf.", "net.ipv4.neigh.", "net.ipv6.neigh."];
-        match fs::write(&path, value) {
+        match write(&path, value) {
             Err(e)
                 if e.kind() == io::ErrorKind::NotFound && of_interface.iter().any(|begin| name.starts_with(begin)) =>
             {

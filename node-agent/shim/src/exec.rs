@@ -6,6 +6,7 @@
 //! container's first process: identity, filter, capabilities, `execve`.
 
 use std::ffi::CString;
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -18,13 +19,14 @@ use rustix::process::DumpableBehavior;
 use rustix::pty::OpenptFlags;
 use rustix::thread::ThreadNameSpaceType;
 use trellis_sandbox::cgroup::Cgroup;
-use trellis_sandbox::process;
+use trellis_sandbox::{process, userns};
 use trellis_shim_protocol::Exec;
 
 use crate::container::owned_by;
 use crate::create::{PREPARED, chain, set_oom_score};
 use crate::filter;
 use crate::helper::{Report, report};
+use crate::userns::UserNamespace;
 
 /// A shell's exit code for a program that is not there.
 pub const NOT_FOUND: i32 = 127;
@@ -63,6 +65,8 @@ pub struct ExecJob {
     pub pid: i32,
     /// The container's cgroup.
     pub cgroup: Cgroup,
+    /// The Pod's user namespace.
+    pub users: Option<UserNamespace>,
     /// Standard input, output, error; `None` with a terminal.
     pub stdio: Option<[OwnedFd; 3]>,
     /// Where to report.
@@ -108,12 +112,20 @@ impl ExecJob {
         if has(LinuxNamespaceType::Cgroup) {
             kinds |= ThreadNameSpaceType::CONTROL_GROUP;
         }
+        let cannot_join = |e: io::Error| format!("cannot join the Pod's user namespace: {e}");
+        let mut user_namespace = None;
+        if let Some(UserNamespace { file, ids }) = &self.users {
+            // Inside, only a pipe that belongs to the Pod can be given to the program's user.
+            self.stdio.iter().flatten().try_for_each(|fd| owned_by(fd, ids.first(), ids.first()))?;
+            user_namespace = Some(File::open(file).map_err(cannot_join)?);
+        }
         // The container sees the next fork, which is a copy of the shim until its `execve`, with what the Pod's other
         // containers have left in its memory. Its root must not look into it then (runc does the same).
         rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)
             .map_err(|e| format!("cannot hide from container {}: {e}", self.request.id))?;
         rustix::thread::move_into_thread_name_spaces(pidfd.as_fd(), kinds)
             .map_err(|e| format!("cannot enter the namespaces of container {}: {e}", self.request.id))?;
+        user_namespace.map_or(Ok(()), userns::join).map_err(cannot_join)?;
         let mut keep = vec![self.socket.as_raw_fd()];
         keep.extend(self.stdio.iter().flatten().map(AsRawFd::as_raw_fd));
         // This process is still in the shim's PID namespace, so this is the number the shim will reap.

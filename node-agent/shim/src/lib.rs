@@ -39,8 +39,12 @@ mod server;
 mod sources;
 mod spec;
 mod state;
+mod userns;
 
+use std::path::Path;
 use std::process::ExitCode;
+
+use trellis_shim_protocol::userns::{CHECK_COMMAND, IdRange, RUN_OPTION};
 
 /// Runs the program with the arguments of this process.
 pub fn main(version: &str) -> ExitCode {
@@ -48,13 +52,12 @@ pub fn main(version: &str) -> ExitCode {
     // It is executed from a descriptor, whose number the kernel takes for its name.
     let _ = rustix::thread::set_name(c"trellis-shim");
     match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
-        ["run"] => match daemon::run() {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(e) => {
-                eprintln!("trellis-shim: {e}");
-                ExitCode::FAILURE
-            }
-        },
+        ["run"] => exit_code(daemon::run(None)),
+        ["run", RUN_OPTION, first] => exit_code(match IdRange::parse(first) {
+            Some(ids) => daemon::run(Some(ids)),
+            None => Err(daemon::StartError::Config(format!("{first:?} is not the first ID of a range"))),
+        }),
+        [CHECK_COMMAND, dir] => exit_code(userns::mounts::check(Path::new(dir))),
         ["--version" | "version"] => {
             println!("trellis-shim {version} (protocol {})", trellis_shim_protocol::VERSION);
             ExitCode::SUCCESS
@@ -62,6 +65,16 @@ pub fn main(version: &str) -> ExitCode {
         _ => {
             eprintln!("usage: trellis-shim run < sandbox.json\nIt is started by trellis-node-agent, one for each Pod.");
             ExitCode::from(2)
+        }
+    }
+}
+
+fn exit_code(result: Result<(), impl std::error::Error>) -> ExitCode {
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(e) => {
+            eprintln!("trellis-shim: {e}");
+            ExitCode::FAILURE
         }
     }
 }

@@ -148,6 +148,7 @@ impl Shim {
             filters: self.config.filters.clone(),
             pid: state.pid,
             cgroup: container.group.clone(),
+            users: self.surface.users.clone(),
             request,
             stdio,
             socket: theirs,

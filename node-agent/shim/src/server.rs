@@ -20,6 +20,7 @@ use crate::descendants::OutputDrain;
 use crate::helper::Helper;
 use crate::logs::READ_BYTES;
 use crate::requests::MAX_RUNNING_EXECS;
+use crate::userns::UserNamespace;
 
 /// An agent uses a handful to ask and for events, and one for each exec that runs. Who comes when all are taken is not
 /// heard, not even to end the Pod.
@@ -43,6 +44,8 @@ pub struct Surface {
     pub shm: PathBuf,
     /// The first process of the PID namespace that the Pod's containers share, if they do.
     pub pause: Option<i32>,
+    /// The Pod's user namespace.
+    pub users: Option<UserNamespace>,
     /// Files and values of sysctls that can only be set when the Pod has its interface.
     pub late_sysctls: Vec<(PathBuf, String)>,
 }

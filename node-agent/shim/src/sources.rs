@@ -19,6 +19,8 @@ use trellis_shim_protocol::SubPath;
 use trellis_shim_protocol::volumes::{self, Volumes};
 
 use crate::mount_points::failure;
+use crate::userns::UserNamespace;
+use crate::userns::mounts::{map_source, needs_mapping};
 
 const CLONE: OpenTreeFlags =
     OpenTreeFlags::OPEN_TREE_CLONE.union(OpenTreeFlags::OPEN_TREE_CLOEXEC).union(OpenTreeFlags::AT_RECURSIVE);
@@ -29,15 +31,24 @@ pub fn own_namespace() -> io::Result<OwnedFd> {
 }
 
 /// Attaches the sources below `dir`, and points the spec's mounts there. Only for a helper: it changes the process's
-/// mount namespace.
+/// mount namespace. With `users`, all sources except `shm` are staged, and idmapped.
 ///
 /// # Errors
 /// A message that names the volume and its mount path.
-pub fn stage(spec: &mut Spec, sub_paths: &[SubPath], node: &OwnedFd, dir: &Path) -> Result<(), String> {
+pub fn stage(
+    spec: &mut Spec,
+    sub_paths: &[SubPath],
+    node: &OwnedFd,
+    dir: &Path,
+    users: Option<&UserNamespace>,
+    shm: &Path,
+) -> Result<(), String> {
     let volumes = volumes::of(spec);
     let sub_path_of = |mount: &Mount| sub_paths.iter().find(|sub| sub.destination == *mount.destination());
     let mut staged: Vec<&mut Mount> = spec.mounts_mut().iter_mut().flatten().collect();
-    staged.retain(|mount| sub_path_of(mount).is_some() || may_hold_mounts(mount, &volumes));
+    let is_mapped =
+        |mount: &Mount| users.is_some() && needs_mapping(mount, shm, volumes.contains_key(mount.destination()));
+    staged.retain(|mount| is_mapped(mount) || sub_path_of(mount).is_some() || may_hold_mounts(mount, &volumes));
     if staged.is_empty() {
         return Ok(());
     }
@@ -54,6 +65,10 @@ pub fn stage(spec: &mut Spec, sub_paths: &[SubPath], node: &OwnedFd, dir: &Path)
     fs::create_dir_all(dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
     for (number, (mount, tree)) in staged.into_iter().zip(trees).enumerate() {
         let target = dir.join(number.to_string());
+        if let Some(users) = users {
+            let mapped = map_source(users, &tree, mount, volumes.get(mount.destination()));
+            mapped.map_err(|e| failure(&volumes, mount.destination(), &e.to_string()))?;
+        }
         let attached = attach(&tree, &target, has_option(mount, "rprivate"));
         attached.map_err(|e| failure(&volumes, mount.destination(), &e.to_string()))?;
         mount.set_source(Some(target));
@@ -66,7 +81,7 @@ fn may_hold_mounts(mount: &Mount, volumes: &Volumes) -> bool {
     volumes.contains_key(mount.destination()) && ["rprivate", "rslave", "rshared"].iter().any(|o| has_option(mount, o))
 }
 
-fn has_option(mount: &Mount, option: &str) -> bool {
+pub fn has_option(mount: &Mount, option: &str) -> bool {
     mount.options().iter().flatten().any(|own| own == option)
 }
 
@@ -89,7 +104,7 @@ fn clone_source(mount: &Mount, sub_path: Option<&SubPath>) -> Result<OwnedFd, St
     tree.map_err(|e| format!("cannot open its subPath: {e}"))
 }
 
-fn attach(tree: &OwnedFd, target: &Path, is_private: bool) -> io::Result<()> {
+pub fn attach(tree: &OwnedFd, target: &Path, is_private: bool) -> io::Result<()> {
     if FileType::from_raw_mode(rustix::fs::fstat(tree)?.st_mode) == FileType::Directory {
         fs::create_dir(target)?;
     } else {

@@ -91,6 +91,7 @@ fn with_extended(mut amounts: BTreeMap<String, Quantity>, old: Option<&NodeStatu
 /// Keeps the Node object true.
 #[derive(Debug)]
 pub struct NodeReporter {
+    pub(crate) capabilities: Capabilities,
     /// The control plane.
     pub conn: Connection,
     /// This node's configuration.
@@ -324,7 +325,7 @@ impl NodeReporter {
                 kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(ports::AGENT) }),
             }),
             node_info: Some(node_info()),
-            declared_features: Some(Capabilities::supported().names()),
+            declared_features: Some(self.capabilities.names()),
             conditions: Some(self.conditions(old, network, &pressure.conditions)),
             ..old.cloned().unwrap_or_default()
         };

@@ -51,6 +51,8 @@ pub(crate) struct PodMetrics {
     mount_durations: Family<[Label; 2], Histogram>,
     step_durations: Family<[Label; 1], Histogram>,
     start_durations: Histogram,
+    user_namespaced: Counter,
+    user_namespaced_errors: Counter,
 }
 
 /// From 5 ms to 12 minutes.
@@ -72,6 +74,8 @@ impl Default for PodMetrics {
             mount_durations: Family::new_with_constructor(histogram),
             step_durations: Family::new_with_constructor(|| Histogram::new(STEP_BUCKETS_SECONDS)),
             start_durations: histogram(),
+            user_namespaced: Counter::default(),
+            user_namespaced_errors: Counter::default(),
         };
         for labels in Operation::ALL.map(Operation::labels) {
             drop(metrics.operations.get_or_create(&labels));
@@ -93,6 +97,15 @@ impl PodMetrics {
         self.operations.get_or_create(&labels).inc();
         self.operation_errors.get_or_create(&labels).inc_by(failed.into());
         self.operation_durations.get_or_create(&labels).observe(began.elapsed().as_secs_f64());
+    }
+
+    pub fn record_user_namespaced(&self, operation: Operation, failed: bool) {
+        if matches!(operation, Operation::RunSandbox) {
+            self.user_namespaced.inc();
+        }
+        if failed && matches!(operation, Operation::RunSandbox | Operation::StartContainer) {
+            self.user_namespaced_errors.inc();
+        }
     }
 
     pub fn record_mount(&self, began: Instant, failed: bool) {
@@ -121,5 +134,9 @@ impl PodMetrics {
         metrics.add("kubelet_pod_worker_duration_seconds", help, self.step_durations.clone());
         let help = "The time from a Pod's arrival on the node until it is Running";
         metrics.add("kubelet_pod_start_duration_seconds", help, self.start_durations.clone());
+        let help = "Attempts to start a Pod with hostUsers: false";
+        metrics.add("kubelet_started_user_namespaced_pods", help, self.user_namespaced.clone());
+        let help = "Failures to start a sandbox or container of a Pod with hostUsers: false";
+        metrics.add("kubelet_started_user_namespaced_pods_errors", help, self.user_namespaced_errors.clone());
     }
 }

@@ -10,4 +10,5 @@ pub mod netd;
 pub mod program;
 pub mod shim;
 pub mod spec;
+pub(crate) mod userns;
 pub mod warmth;

@@ -20,8 +20,9 @@ use trellis_shim_protocol::{
     SandboxState,
     attach::Attach,
     codec::{CodecError, Decoder, encode},
-    launch::{LaunchError, launch, launch_sealed},
+    launch::{LaunchError, launch_with},
     offered_versions,
+    userns::IdRange,
 };
 
 /// Label of a container that holds its name in the Pod.
@@ -93,13 +94,13 @@ impl Shim {
         self.socket.with_file_name(trellis_shim_protocol::STATE)
     }
 
-    /// Starts one.
-    pub async fn launch(program: &ShimProgram, config: SandboxConfig) -> Result<Self, ShimError> {
+    /// Starts one. With `ids`, the Pod gets a user namespace.
+    pub async fn launch(program: &ShimProgram, config: SandboxConfig, ids: Option<IdRange>) -> Result<Self, ShimError> {
         let shim = Self { socket: config.socket() };
         let program = program.clone();
-        let started = tokio::task::spawn_blocking(move || match program.sealed() {
-            Some(sealed) => launch_sealed(program.path(), sealed.as_fd(), &config).map(drop),
-            None => launch(program.path(), &config).map(drop),
+        let started = tokio::task::spawn_blocking(move || {
+            let sealed = program.sealed();
+            launch_with(program.path(), sealed.as_ref().map(AsFd::as_fd), &config, ids).map(drop)
         });
         started.await.map_err(|_| ShimError::Ending)??;
         Ok(shim)

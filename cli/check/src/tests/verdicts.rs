@@ -33,7 +33,7 @@ fn the_server_warns_about_each_finding_of_the_shared_rules() {
         (with_volume("hostPath: {path: /var/lib/rancher/k3s}"), NeedsStep, "distribution-path"),
         (with_volume("gitRepo: {repository: r}"), CannotRun, "volume-type"),
         (deployment("resourceClaims: [{name: g, resourceClaimName: g}]", ""), CannotRun, "device-claim"),
-        (deployment("hostUsers: false", ""), NeedsStep, "user-namespace"),
+        (deployment("hostUsers: false", ""), Unchanged, ""),
         (deployment("os: {name: windows}", ""), CannotRun, "windows"),
         (deployment("securityContext: {seLinuxOptions: {type: t}}", ""), Unchanged, "warning"),
         (deployment("", "resources: {limits: {memory: 1Gi, hugepages-2Mi: 2Mi}}"), CannotRun, "huge-pages"),

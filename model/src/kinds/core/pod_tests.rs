@@ -123,7 +123,6 @@ fn what_kubernetes_would_refuse_or_ignore_gets_a_warning() {
     let found = warnings::for_manifest(Resource::Pod, &json!({"spec": spec}));
     let found: Vec<_> = found.iter().map(|text| text.replace("spec.containers[0].securityContext.", "")).collect();
     let expected = [
-        "procMount: Trellis does not act on this field yet",
         "spec.overhead: works in Trellis, but Kubernetes refuses it without a runtimeClassName",
         "spec.priority: works in Trellis, but Kubernetes refuses it without a priorityClassName",
         "spec.securityContext.runAsGroup: works in Trellis, but Kubernetes with containerd cannot start the Pod unless runAsUser is set beside it",

@@ -12,6 +12,7 @@ use std::process::{Command, Stdio};
 
 use crate::client::{Client, ClientError};
 use crate::types::SandboxConfig;
+use crate::userns::{self, IdRange};
 
 /// Why a shim did not start.
 #[derive(Debug, thiserror::Error)]
@@ -45,7 +46,7 @@ pub enum LaunchError {
 /// See [`LaunchError`]. Nothing of a shim that failed to start is left but its folder and cgroup,
 /// which `trellis_sandbox::cleanup` removes.
 pub fn launch(program: &Path, config: &SandboxConfig) -> Result<Client, LaunchError> {
-    start(program, program, config)
+    launch_with(program, None, config, None)
 }
 
 /// As [`launch`], executing `copy`, a sealed copy of `program` (`trellis_sandbox::sealed`): what a
@@ -55,16 +56,27 @@ pub fn launch(program: &Path, config: &SandboxConfig) -> Result<Client, LaunchEr
 /// # Errors
 /// See [`launch`].
 pub fn launch_sealed(program: &Path, copy: BorrowedFd<'_>, config: &SandboxConfig) -> Result<Client, LaunchError> {
-    // Looked up by the child, before its execve closes the descriptor.
-    start(program, Path::new(&format!("/proc/self/fd/{}", copy.as_raw_fd())), config)
+    launch_with(program, Some(copy), config, None)
 }
 
-fn start(program: &Path, image: &Path, config: &SandboxConfig) -> Result<Client, LaunchError> {
+/// As [`launch`] or [`launch_sealed`]. With `ids`, the Pod gets a user namespace.
+///
+/// # Errors
+/// See [`launch`].
+pub fn launch_with(
+    program: &Path,
+    copy: Option<BorrowedFd<'_>>,
+    config: &SandboxConfig,
+    ids: Option<IdRange>,
+) -> Result<Client, LaunchError> {
+    // Looked up by the child, before its execve closes the descriptor.
+    let image = copy.map_or_else(|| program.to_owned(), |copy| format!("/proc/self/fd/{}", copy.as_raw_fd()).into());
     let spawn = |source| LaunchError::Spawn { program: program.to_owned(), pod_uid: config.pod_uid.clone(), source };
     let text = serde_json::to_vec(config).map_err(|e| spawn(e.into()))?;
     let mut child = Command::new(image)
         .arg0(program)
         .arg("run")
+        .args(ids.iter().flat_map(|ids| [userns::RUN_OPTION.to_owned(), ids.to_string()]))
         .env_clear()
         .current_dir("/")
         .stdin(Stdio::piped())

@@ -25,6 +25,7 @@ pub mod pid_target;
 pub mod records;
 pub mod seccomp;
 pub mod types;
+pub mod userns;
 pub mod volumes;
 
 pub use client::{Client, ClientError, EventStream};

@@ -79,6 +79,8 @@ pub struct Machine {
     pub(crate) is_legacy: bool,
     /// An agent of 0.4.0 or earlier started the Pod, so its containers are set up as they were then.
     pub(crate) predates_level_5: bool,
+    /// An agent of 0.5.0 or earlier started the Pod, and ignored `hostUsers`.
+    pub(crate) predates_level_6: bool,
     pub(crate) containers: Vec<Record>,
     restart_all: Option<restart_all::RestartAll>,
     /// How long a running container continues after its image was edited. The driver sets it.
@@ -145,6 +147,7 @@ impl Machine {
             fenceable: false,
             is_legacy: false,
             predates_level_5: false,
+            predates_level_6: false,
             containers,
             restart_all: None,
             image_change_delay: Duration::ZERO,

@@ -60,6 +60,9 @@ pub struct Persisted {
     /// Likewise for [`Machine::predates_level_5`].
     #[serde(default)]
     level_5_rules: bool,
+    /// Likewise for [`Machine::predates_level_6`].
+    #[serde(default)]
+    level_6_rules: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     restart_all: Option<RestartAll>,
     containers: Vec<PersistedContainer>,
@@ -220,6 +223,7 @@ impl Machine {
             ending: ending.map(|e| PersistedEnding { remove: e.then == Then::Remove, kill_at: e.kill_at }),
             level_4_rules: !self.is_legacy,
             level_5_rules: !self.predates_level_5,
+            level_6_rules: !self.predates_level_6,
             restart_all: self.restart_all.clone(),
             containers: containers.collect(),
         }
@@ -268,6 +272,7 @@ impl Machine {
         let mut m = Self::new(plan, now);
         m.is_legacy = !saved.level_4_rules;
         m.predates_level_5 = !saved.level_5_rules;
+        m.predates_level_6 = !saved.level_6_rules;
         let (shim, last_words) = match shim {
             Some(report) if report.dead => (None, report.containers.as_slice()),
             living => (living, &[][..]),

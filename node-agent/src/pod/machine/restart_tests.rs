@@ -181,6 +181,16 @@ fn an_agent_remembers_that_a_pod_predates_level_5() {
 }
 
 #[test]
+fn an_agent_remembers_that_a_pod_predates_level_6() {
+    let mut node = Node::new(with_own_policy(Role::Main, Always, Never));
+    node.restart_agent(&[]);
+    assert!(!node.machine.predates_level_6);
+    node.restart_agent(&["level_6_rules"]);
+    node.restart_agent(&[]);
+    assert!(node.machine.predates_level_6);
+}
+
+#[test]
 fn all_containers_restart_once_and_in_order() {
     for (source, crashes) in [("a", false), ("a", true), ("s", false), ("s", true)] {
         let mut node = job(crashes);

@@ -9,6 +9,7 @@ use crate::{
     runtime::{
         apparmor, etc, shim,
         spec::{self, capabilities, env, user},
+        userns,
     },
     volume::{mounts, propagation},
 };
@@ -235,6 +236,9 @@ fn build(
         && let Some(why) = propagation::downgrade_if_impossible(&mut spec, &volumes.sub_paths)
     {
         step.note(true, "FieldsIgnored", format!("Using HostToContainer propagation: {why}"), Some(&c.name));
+    }
+    if userns::is_requested(&step.pod) && userns::is_active(&step.ctx.shim_dir(step.uid())) {
+        userns::apply(&mut spec, c).map_err(|e| e.to_string())?;
     }
     if let Some(process) = spec.process_mut() {
         process.set_apparmor_profile(apparmor::profile(&step.pod, c)?);

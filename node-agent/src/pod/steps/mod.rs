@@ -14,6 +14,7 @@ mod nfs;
 pub mod probe;
 pub(crate) mod runtime_class;
 pub mod sandbox;
+mod user_namespace;
 pub mod volumes;
 
 use super::{
@@ -63,6 +64,8 @@ pub struct Step {
     pub(crate) is_legacy: bool,
     /// An agent of 0.4.0 or earlier started the Pod.
     pub(crate) predates_level_5: bool,
+    /// An agent of 0.5.0 or earlier started the Pod, and ignored `hostUsers`.
+    pub(crate) predates_level_6: bool,
     /// The [`late_volumes`] that are ready.
     pub(crate) late_volumes: tokio::sync::watch::Sender<BTreeSet<String>>,
     /// Its worker.

@@ -9,6 +9,7 @@ use super::{
     },
     Step, cni, dns,
     foreign::{self, Unwanted},
+    user_namespace,
 };
 use crate::{
     context::Context,
@@ -16,6 +17,7 @@ use crate::{
         etc,
         shim::{self, Shim},
         spec::{capabilities, resources},
+        userns::ranges,
     },
     volume,
 };
@@ -78,7 +80,11 @@ pub async fn create(step: Step) -> Event {
     }
     step.ctx.cni.publish_list();
     let config = config(&step);
-    match Shim::launch(&step.ctx.shim_program, config).await {
+    let ids = match user_namespace::ids(&step).await {
+        Ok(ids) => ids,
+        Err(error) => return Event::SandboxFailed { message: error.to_string() },
+    };
+    match Shim::launch(&step.ctx.shim_program, config, ids).await {
         Ok(_) => Event::SandboxCreated,
         Err(error) => {
             let containers = step.pod.spec.as_ref().map_or(&[][..], |spec| &spec.containers);
@@ -176,9 +182,12 @@ fn remove_files(dir: &PodDir, memory: &Path, keep_logs: bool, keep_volumes: bool
     for folder in [dir.containers(), dir.etc()] {
         volume::local::remove(&folder)?;
     }
-    match std::fs::remove_file(dir.shim_state()) {
-        Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
-        _ => {}
+    let id_range = (!keep_volumes).then(|| ranges::record(dir.path()));
+    for file in id_range.into_iter().chain([dir.shim_state()]) {
+        match std::fs::remove_file(file) {
+            Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
+            _ => {}
+        }
     }
     if keep_logs {
         return Ok(());

@@ -23,7 +23,11 @@ const REPLACED_POD_DELAY: Duration = Duration::from_secs(15);
 /// Starts timing an operation. The result records its outcome and passes it on.
 fn recorder(step: &steps::Step, operation: Operation) -> impl FnOnce(Event) -> Event + use<> {
     let (ctx, began) = (Arc::clone(&step.ctx), Instant::now());
+    let is_user_namespaced = crate::runtime::userns::is_requested(&step.pod);
     move |outcome| {
+        if is_user_namespaced {
+            ctx.registry.metrics.record_user_namespaced(operation, is_runtime_error(&outcome));
+        }
         ctx.registry.metrics.record_operation(operation, began, is_runtime_error(&outcome));
         outcome
     }
@@ -108,6 +112,7 @@ impl Worker {
             addresses: self.machine.addresses.clone(),
             is_legacy: self.machine.is_legacy,
             predates_level_5: self.machine.predates_level_5,
+            predates_level_6: self.machine.predates_level_6,
             late_volumes: self.late_volumes.clone(),
             tx: self.tx.clone(),
         }

@@ -58,7 +58,7 @@ pub fn apply(spec: &mut Spec, pod: &Pod, c: &Container) -> Result<(), SpecError>
                 resources.set_devices(Some(vec![everything()]));
             }
         }
-        // `procMount: Unmasked` is safe only in a user namespace, and Pods get none.
+        // `procMount: Unmasked` is safe only in a user namespace: see `userns::apply`.
         if let Some(masked) = linux.masked_paths().as_ref() {
             linux.set_masked_paths(Some([masked.as_slice(), &THERMAL_PATHS].concat()));
         }
