@@ -79,6 +79,7 @@ mod terminal;
 mod trust;
 mod tunnels;
 pub mod upgrade;
+mod user_namespaces;
 mod virtual_ips;
 mod volume_backup;
 mod volume_binding;
@@ -114,6 +115,7 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (&[], why::table::LONG),
     (csi::SCENARIOS, csi::LONG),
     (nfs::SCENARIOS, &[]),
+    (user_namespaces::SCENARIOS, &[]),
     (devices::SCENARIOS, devices::LONG),
     (shared_images::SCENARIOS, &[]),
     (image_peers::SCENARIOS, &[]),
