@@ -21,6 +21,7 @@
 //! | `served-since/<resource>` | the revision from which a kind above the first feature level is served, decimal |
 //! | `served-since/level-4` | the revision at which the cluster reached feature level 4, decimal |
 //! | `served-since/level-5` | the same for feature level 5 |
+//! | `served-since/level-6` | the same for feature level 6 |
 //! | `members-next-id` | the next member's id, decimal |
 //! | `members-first-id` | after a recovery or restore, the [lowest valid id](trellis_store::raft::FIRST_MEMBER_ID), decimal |
 //! | `locked-out/<name>` | the record of a member that a recovery or restore left out |
@@ -127,6 +128,8 @@ pub fn revoked_user(name: &str) -> String {
 pub const LEVEL_4_SINCE: &str = "served-since/level-4";
 /// The same for feature level 5.
 pub const LEVEL_5_SINCE: &str = "served-since/level-5";
+/// The same for feature level 6.
+pub const LEVEL_6_SINCE: &str = "served-since/level-6";
 
 /// The revision from which a kind is served. The leader records it when the feature level has risen.
 pub fn served_since(kind: Resource) -> String {

@@ -44,6 +44,7 @@ mod service_cidr;
 mod spelling;
 mod status;
 mod storage_class;
+mod user_namespaces;
 mod webhook;
 
 pub(crate) use attributes::{Attributes, delete_options};
@@ -86,6 +87,7 @@ const PLUGINS: &[&dyn Plugin] = &[
     &resize::Resize,
     &pod_security::PodSecurity,
     &ephemeral_containers::EphemeralContainers,
+    &user_namespaces::UserNamespaces,
     &node_names::NodeNames,
     &certificate_requests::CertificateRequests,
     &custom_resources::CustomResources,

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_apiserver::admission::set_propagation;
 use trellis_apiserver::crd::{CustomResourceDefinition, is_established};
-use trellis_apiserver::names::{LEVEL_4_SINCE, LEVEL_5_SINCE};
+use trellis_apiserver::names::{LEVEL_4_SINCE, LEVEL_5_SINCE, LEVEL_6_SINCE};
 use trellis_apiserver::ops::admit::{FOREGROUND, ORPHAN};
 use trellis_apiserver::ops::delete::KEPT_NAMESPACES;
 use trellis_model::Resource;
@@ -81,7 +81,7 @@ impl ServedSince {
             let counter = OWNER_SCOPE_SINCE.to_owned();
             since.unrecorded.push(Write::Raise { key: record_key(), counter, above: 0, to: revision.max(1) });
         }
-        for (reached, record) in [(4, LEVEL_4_SINCE), (5, LEVEL_5_SINCE)] {
+        for (reached, record) in [(4, LEVEL_4_SINCE), (5, LEVEL_5_SINCE), (6, LEVEL_6_SINCE)] {
             if level >= reached && store.sys_get(record).is_none() {
                 let counter = record.to_owned();
                 since.unrecorded.push(Write::Raise { key: record_key(), counter, above: 0, to: revision.max(1) });

@@ -45,6 +45,7 @@ fn rules() -> Vec<Rule> {
     let term = json!({"topologyKey": "zone"});
     let restarting = json!({"name": "c", "image": "web", "restartPolicyRules": [{"action": "Stop"}]});
     vec![
+        spec(5, "/spec/hostUsers", json!({"hostUsers": false, "hostPID": true})),
         spec(4, "/spec/resources", json!({"resources": {"requests": {"cpu": "1000"}, "limits": {"cpu": "1"}}})),
         spec(4, "/spec/hostnameOverride", json!({"hostnameOverride": "Not_A_Name"})),
         spec(3, "/spec/containers/0/restartPolicyRules", json!({"containers": [restarting]})),
@@ -494,4 +495,22 @@ fn pod_level_resources_and_dropped_capabilities_apply_only_on_request() {
     assert_eq!(seen(&running(&mut sim)[0]), json!(["1", ["ALL", "KILL"], false]));
     patch(&mut sim, Deployment, Subresource::Main, json!({"spec": {"replicas": 6}})).unwrap();
     assert_eq!(running(&mut sim).len(), 4, "the scheduler counts the Pod-level requests");
+}
+
+#[test]
+fn an_earlier_workload_gets_user_namespaces_only_on_request() {
+    let container = json!({"name": "c", "image": "web", "securityContext": {"procMount": "Unmasked"}});
+    let deployment = manifest(Deployment, &json!({"spec": {"hostUsers": false, "containers": [container]}}));
+    let mut sim = upgraded(5, &deployment);
+    let first = running(&mut sim).remove(0);
+    assert_eq!(first.spec.unwrap().host_users, None);
+    let opt_in = json!({"metadata": {"annotations": {"trellis.dev/user-namespace": "true"}}});
+    patch(&mut sim, Deployment, Subresource::Main, opt_in).unwrap();
+    sim.delete(&ObjectKey::of(Resource::Pod, &first.metadata));
+    assert_eq!(running(&mut sim).remove(0).spec.unwrap().host_users, Some(false));
+
+    let mut sim = cluster(latest_level());
+    sim.run();
+    sim.apply(deployment);
+    assert_eq!(running(&mut sim).remove(0).spec.unwrap().host_users, Some(false));
 }

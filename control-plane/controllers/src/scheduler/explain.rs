@@ -4,6 +4,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use trellis_model::capabilities::Capability;
+
 use super::filter::{self, Reason};
 use super::node::NodeInfo;
 use super::pod::PodInfo;
@@ -15,6 +17,9 @@ impl fmt::Display for Reason {
             Reason::Unschedulable => f.write_str("node(s) were unschedulable"),
             Reason::Taint => f.write_str("node(s) had untolerated taint(s)"),
             Reason::Selector => f.write_str("node(s) didn't match Pod's node affinity/selector"),
+            Reason::Lacks(Capability::UserNamespaces) => {
+                f.write_str("node(s) didn't support user namespaces (hostUsers: false)")
+            }
             Reason::Lacks(capability) => write!(f, "node(s) must be upgraded to support {capability}"),
             Reason::Ports => f.write_str("node(s) didn't have free ports for the requested pod ports"),
             Reason::Volume(why) => f.write_str(why),

@@ -8,6 +8,7 @@ mod data_source;
 mod fields;
 mod level_4;
 mod level_5;
+mod level_6;
 mod lineage;
 
 use trellis_model::capabilities::{BEST_EFFORT_PROPAGATION, Capabilities, Capability};
@@ -41,7 +42,12 @@ pub fn adapt_grandfathered(store: &Store, object: &mut AnyObject) -> Option<Igno
     if !matches!(object.kind(), Resource::Pod | Resource::PersistentVolumeClaim) {
         return None;
     }
-    let all = [level_5::adapt(store, object), level_4::adapt(store, object), remove_refused_fields(store, object)];
+    let all = [
+        level_5::adapt(store, object),
+        level_6::adapt(store, object),
+        level_4::adapt(store, object),
+        remove_refused_fields(store, object),
+    ];
     all.into_iter().flatten().reduce(|first, next| IgnoredFields {
         warning: format!("{}. {}", first.warning, next.warning),
         workload: next.workload,
@@ -102,7 +108,10 @@ pub(super) fn is_template_copy(store: &Store, caller: &Caller, object: &AnyObjec
     let adapted = if predates_level_3 { fields::without_ignored(store, object, &|_| false) } else { None };
     let problems = adapted.as_ref().map_or(object, |(adapted, _)| adapted).validate_create();
     problems.iter().all(|problem| {
-        is_in_source(problem) || level_4::excuses(store, object, problem) || level_5::excuses(store, object, problem)
+        is_in_source(problem)
+            || level_4::excuses(store, object, problem)
+            || level_5::excuses(store, object, problem)
+            || level_6::excuses(store, object, problem)
     })
 }
 
@@ -146,6 +155,7 @@ impl Plugin for Grandfathered {
         level_4::record_opt_in(request, object);
         level_4::adapt_for_operator(request, object);
         level_5::record_opt_in(request, object);
+        level_6::record_opt_in(request, object);
         level_5::adapt_for_operator(request, object);
         let Some(old) = request.old else { return Ok(()) };
         if let AnyObject::Pod(pod) = object {
@@ -171,6 +181,7 @@ impl Plugin for Grandfathered {
         if is_edit {
             warnings.extend(level_4::warning_for(request.store, object));
             warnings.extend(level_5::warning_for(request.store, object));
+            warnings.extend(level_6::warning_for(request.store, object));
         }
         if is_edit && lineage::is_workload(object.kind()) && is_grandfathered(request.store, object) {
             let ignored = fields::without_ignored(request.store, object, &|class| class == original_class(object));

@@ -1,0 +1,80 @@
+//! Workloads from below feature level 6, when `hostUsers: false` had no effect. Their nodes, volumes or IDs may not work
+//! in a user namespace, so their Pods lose the field, and do not claim an isolation that they lack.
+
+use trellis_model::k8s_openapi::api::core::v1::PodSpec;
+use trellis_model::{AnyObject, FieldError};
+use trellis_store::Store;
+
+use super::{IgnoredFields, lineage, reference_to, template_spec};
+use crate::admission::Request;
+use crate::auth::Caller;
+use crate::names::LEVEL_6_SINCE;
+
+/// The annotation of such a workload whose `hostUsers` is in effect.
+const USER_NAMESPACE: &str = "trellis.dev/user-namespace";
+
+/// Makes a controller's new Pod behave as the workload's earlier ones did.
+pub(super) fn adapt(store: &Store, object: &mut AnyObject) -> Option<IgnoredFields> {
+    if !matches!(object, AnyObject::Pod(pod) if is_requested(pod.spec.as_ref())) {
+        return None;
+    }
+    let workload = reference_to(&exempt_owner(store, object)?);
+    let AnyObject::Pod(pod) = object else { return None };
+    let spec = pod.spec.as_mut()?;
+    spec.host_users = None;
+    let containers = spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten());
+    for context in containers.filter_map(|container| container.security_context.as_mut()) {
+        context.proc_mount = None;
+    }
+    Some(IgnoredFields { workload, warning: warning() })
+}
+
+/// Whether a problem of a controller's copy of a template goes away with `hostUsers`.
+pub(super) fn excuses(store: &Store, copy: &AnyObject, problem: &FieldError) -> bool {
+    let is_conflict =
+        [".hostNetwork", ".HostPID", ".HostIPC", ".volumeDevices"].iter().any(|name| problem.field.ends_with(name));
+    is_conflict && is_requested(template_spec(copy)) && exempt_owner(store, copy).is_some()
+}
+
+/// A client that sets the field now wants it to take effect.
+pub(super) fn record_opt_in(request: &Request<'_>, workload: &mut AnyObject) {
+    if matches!(request.caller, Caller::System(_)) || !is_ignored(request.store, workload) {
+        return;
+    }
+    if request.old.is_none_or(|old| has_opted_in(old) || !is_requested(template_spec(old))) {
+        let annotations = workload.meta_mut().annotations.get_or_insert_default();
+        annotations.entry(USER_NAMESPACE.to_owned()).or_insert_with(|| "true".to_owned());
+    }
+}
+
+pub(super) fn warning_for(store: &Store, workload: &AnyObject) -> Option<String> {
+    is_ignored(store, workload).then(warning)
+}
+
+fn warning() -> String {
+    format!(
+        "Ignoring hostUsers: false, as an earlier release did; to give new Pods a user namespace, annotate the \
+         workload with {USER_NAMESPACE}=true"
+    )
+}
+
+/// The outermost earlier owner, unless one has opted in.
+fn exempt_owner(store: &Store, object: &AnyObject) -> Option<AnyObject> {
+    let mut owners = lineage::owners_before(store, object, LEVEL_6_SINCE);
+    if owners.iter().any(has_opted_in) { None } else { owners.pop() }
+}
+
+fn is_ignored(store: &Store, workload: &AnyObject) -> bool {
+    is_requested(template_spec(workload))
+        && !has_opted_in(workload)
+        && lineage::is_before(store, workload, LEVEL_6_SINCE)
+}
+
+fn is_requested(spec: Option<&PodSpec>) -> bool {
+    spec.is_some_and(|spec| spec.host_users == Some(false))
+}
+
+fn has_opted_in(workload: &AnyObject) -> bool {
+    let annotation = workload.meta().annotations.as_ref().and_then(|all| all.get(USER_NAMESPACE));
+    annotation.is_some_and(|value| value == "true")
+}

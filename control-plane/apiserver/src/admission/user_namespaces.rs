@@ -1,0 +1,28 @@
+//! Refuses a Pod with `hostUsers: false` that names a node without user namespaces, because an older agent would run it
+//! as the node's root. The scheduler checks Pods that have no node yet.
+
+use trellis_model::capabilities::{Capabilities, Capability};
+use trellis_model::k8s_openapi::api::core::v1::Node;
+use trellis_model::{AnyObject, Resource};
+
+use super::{Plugin, Request, stored};
+use crate::error::ApiError;
+
+pub(super) struct UserNamespaces;
+
+impl Plugin for UserNamespaces {
+    fn validate(&self, request: &Request<'_>, object: &AnyObject, _: &mut Vec<String>) -> Result<(), ApiError> {
+        let (None, AnyObject::Pod(pod)) = (request.old, object) else { return Ok(()) };
+        let spec = pod.spec.as_ref().filter(|spec| spec.host_users == Some(false));
+        let Some(name) = spec.and_then(|spec| spec.node_name.as_deref()) else { return Ok(()) };
+        let node = stored::<Node>(request.store, "", name)?;
+        if node.is_some_and(|node| !Capabilities::of_node(&node).contains(Capability::UserNamespaces)) {
+            let why = format!(
+                "node {name} does not support user namespaces: hostUsers: false needs Trellis 0.6 and Linux 6.3, and \
+                 the node agent logs any other cause"
+            );
+            return Err(ApiError::forbidden(Resource::Pod, object.name(), why));
+        }
+        Ok(())
+    }
+}
