@@ -216,7 +216,7 @@ impl PortFault {
 
 impl Injector for PortFault {
     fn check_support(&self, lab: &dyn crate::backend::ChaosBackend) -> Result<()> {
-        lab.require_kernel(if self.effect == Effect::Reset { Feature::Reject } else { Feature::Shaping })
+        helper::require_kernel(lab, if self.effect == Effect::Reset { Feature::Reject } else { Feature::Shaping })
     }
 
     fn check_target(&self, cx: &Context<'_>) -> Result<()> {

@@ -26,7 +26,7 @@ const NAMESPACES: [&str; 6] = ["net", "mnt", "pid", "uts", "ipc", "cgroup"];
 const PROBE_DELAY: Duration = Duration::from_millis(1);
 
 /// A part of the kernel.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub enum Feature {
     /// All kinds of namespaces that a node has.

@@ -55,7 +55,7 @@ impl CallFault {
 
 impl Injector for CallFault {
     fn check_support(&self, lab: &dyn ChaosBackend) -> Result<()> {
-        lab.require_kernel(if self.is_dns() { Feature::Shaping } else { Feature::Nat })
+        super::helper::require_kernel(lab, if self.is_dns() { Feature::Shaping } else { Feature::Nat })
     }
 
     fn check_target(&self, cx: &Context<'_>) -> Result<()> {

@@ -15,12 +15,16 @@ mod server;
 pub(crate) mod volumes;
 
 use std::{
+    collections::BTreeSet,
     io::{BufRead, BufReader, Write},
     net::{Ipv4Addr, SocketAddr},
     os::unix::process::CommandExt,
     path::PathBuf,
     process::{Child, Command, Stdio},
-    sync::mpsc::{self, Receiver, RecvTimeoutError},
+    sync::{
+        LazyLock,
+        mpsc::{self, Receiver, RecvTimeoutError},
+    },
     thread,
     time::Duration,
 };
@@ -35,10 +39,12 @@ use super::job::Capture;
 use crate::{
     Error, Result,
     backend::{ChaosBackend, context::helpers::node::HelperPod},
+    clock::Shared,
     fault::{
         calls::CallerSpec,
         corruption::Corruption,
         intercept::Kind,
+        kernel::Feature,
         ports::{Effect, PodPorts},
         shaper::Protocol,
     },
@@ -127,6 +133,8 @@ pub(crate) enum Request {
     },
     /// Fails unless the node can intercept system calls.
     CheckTracing,
+    /// Fails unless the node's kernel has the feature.
+    CheckKernel(Feature),
     /// Fails unless the volumes are on the node's own disk.
     CheckVolumes(volumes::VolumePaths),
     /// Gives a Pod the fault unless it has it, and returns an [`intercept::State`]. A helper traces one Pod at a time.
@@ -265,6 +273,16 @@ impl Drop for Helper {
 /// Where this node has a directory for each Pod, named by its UID.
 fn pods_directory() -> PathBuf {
     HelperPod::current().map_or_else(|| AGENT_PODS_DIRECTORY.into(), |pod| pod.pods_directory)
+}
+
+/// Like [`ChaosBackend::require_kernel`], but the nodes of a user's cluster are asked, once for each feature.
+pub(crate) fn require_kernel(lab: &dyn ChaosBackend, feature: Feature) -> Result<()> {
+    static PRESENT: LazyLock<Shared<BTreeSet<Feature>>> = LazyLock::new(Shared::default);
+    if lab.remote().is_some() && !PRESENT.lock().contains(&feature) {
+        lab.topology().nodes.iter().try_for_each(|node| ask::<()>(lab, &node.name, &Request::CheckKernel(feature)))?;
+        PRESENT.lock().insert(feature);
+    }
+    lab.require_kernel(feature)
 }
 
 /// Sends one request to a helper of its own.

@@ -124,6 +124,7 @@ impl Server {
                 Value::Null
             }
             Request::CheckTracing => json!(intercept::check_support()?),
+            Request::CheckKernel(feature) => json!(feature.require()?),
             Request::CheckVolumes(volumes) => volumes.open().map(|_| Value::Null)?,
             Request::Intercept(spec) => json!(self.traced.ensure(spec)?),
             Request::ProbeInterception(kind) => json!(self.traced.probe(kind)?),
