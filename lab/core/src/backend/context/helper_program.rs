@@ -52,7 +52,9 @@ fn pack() -> io::Result<Vec<u8>> {
     // This is how ldd(1) works. A static program prints its version instead.
     let listing = Command::new(OWN_PROGRAM).arg("--version").env("LD_TRACE_LOADED_OBJECTS", "1").output()?;
     let libraries = parse_libraries(&String::from_utf8_lossy(&listing.stdout));
-    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
+    // A debug build would take longer to compress itself than to send itself.
+    let level = if cfg!(debug_assertions) { Compression::none() } else { Compression::fast() };
+    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), level));
     let mut append = |name: &str, bytes: &[u8]| {
         let mut header = tar::Header::new_gnu();
         header.set_size(bytes.len() as u64);

@@ -6,7 +6,13 @@
 use std::{
     env, fs,
     io::{self, BufRead, BufReader, Read, Write},
-    os::unix::process::{CommandExt, parent_id},
+    os::{
+        linux::net::SocketAddrExt,
+        unix::{
+            net::{SocketAddr, UnixDatagram},
+            process::{CommandExt, parent_id},
+        },
+    },
     process::{Child, ChildStdin, Command, ExitStatus, Stdio},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     thread,
@@ -15,7 +21,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{Access, node::HelperPod, program};
+use super::{Access, UPLOAD_LIMIT, node::HelperPod, program};
 use crate::{Error, Result, backend::chaos::CLIENT_SUBCOMMAND, wait};
 
 const TARGET_VARIABLE: &str = "TRELLIS_CHAOS_TUNNEL";
@@ -56,6 +62,7 @@ impl Target {
             return Ok(kubectl);
         }
         let pod = self.access.running_pod(&self.node)?;
+        let _turn = self.wait_for_turn(&pod)?;
         let mut attempt = self.attempt(&pod, arguments)?;
         if matches!(&attempt, Attempt::Failed { status, .. } if status.code() == Some(NOT_INSTALLED)) {
             self.access.upload(&self.node, &pod, &program::archive()?)?;
@@ -69,6 +76,12 @@ impl Target {
                 output: format!(": {}", stderr.trim().replace('\n', "; ")),
             }),
         }
+    }
+
+    /// Keeps the test's other tunnels from uploading the program at the same time. The socket is a lock without a file.
+    fn wait_for_turn(&self, pod: &str) -> Result<UnixDatagram> {
+        let bind = || UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(format!("{pod}-{}", self.access.token))?);
+        wait::until("another upload to the helper", UPLOAD_LIMIT, || bind().map_err(|error| error.to_string()))
     }
 
     fn attempt(&self, pod: &str, arguments: &[&str]) -> Result<Attempt> {

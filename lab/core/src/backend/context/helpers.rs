@@ -56,7 +56,7 @@ const MAIN_SCRIPT: &str = "while :; do
   if [ -d bin ]; then sh bin/run janitor </dev/null >janitor.log 2>&1; fi
   sleep 0.5
 done";
-/// Several tunnels may run it at once in a new Pod.
+/// The upload of a killed tunnel may still be running.
 const UPLOAD_SCRIPT: &str = r#"set -e
 trap 'rm -rf "new-$$"' EXIT
 mkdir "new-$$"
