@@ -93,7 +93,7 @@ install-manifest: ## Regenerate the package behind `cargo install trellis`, afte
 	@scripts/install-manifest >packaging/cargo/Cargo.toml
 
 ##@ Slow test suites
-.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-parity test-node-parity test-conformance test-vm test-arm64 test-image chaos fuzz
+.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-parity test-node-parity test-chaos-context test-conformance test-vm test-arm64 test-image chaos fuzz
 
 test-long: ## Run the long end-to-end scenarios, which make test leaves out
 	@scripts/need build
@@ -144,6 +144,12 @@ test-node-parity: ## Compare Pods with those of a real kubelet and containerd (S
 	@$(CARGO) build $(PROGRAM_PACKAGES) --bins
 	@$(ROOT) tests/node-parity/run $(TARGET)/debug $(if $(CACHE),--cache $(CACHE)) $(if $(SCENARIO),"$(SCENARIO)")
 	@$(if $(SCENARIO),,$(ROOT) tests/node-parity/layers/run $(TARGET)/debug)
+
+test-chaos-context: ## Run every fault of chaos --context against a real kubelet and a lab (CLUSTER=kubelet|lab, SCENARIO=word)
+	@scripts/need build
+	@scripts/need test-chaos-context
+	@$(CARGO) build --profile $(PROFILE) $(PROGRAM_PACKAGES) --bins
+	@for cluster in $(or $(CLUSTER),kubelet lab); do $(ROOT) tests/chaos-context/run $(BIN) $$cluster $(SCENARIO) || exit; done
 
 test-conformance: ## Run Kubernetes' conformance suite (E2E_TEST=, E2E_IMAGES=, FOCUS=; see docs/develop/testing.md)
 	@scripts/need build

@@ -73,6 +73,7 @@ const QUIET: &[&str] = &[
 ];
 
 const NO_FAULTS: &[&str] = &[
+    "chaos_context_touches_only_what_is_allowed_and_leaves_nothing",
     "addon_prometheus_has_every_target_up",
     "addon_log_collector_reads_var_log",
     "addon_sidecar_receives_redirected_traffic",

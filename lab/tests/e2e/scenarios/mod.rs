@@ -8,6 +8,7 @@ mod backup_locations;
 mod batch;
 mod by_hand;
 mod chaos;
+mod chaos_context;
 mod chaos_data;
 mod chaos_faults;
 mod chaos_network;
@@ -128,6 +129,7 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (chaos_reports::SCENARIOS, chaos_reports::LONG),
     (chaos_faults::SCENARIOS, chaos_faults::LONG),
     (chaos_network::SCENARIOS, chaos_network::LONG),
+    (chaos_context::SCENARIOS, &[]),
     (chaos_data::SCENARIOS, chaos_data::LONG),
     (node_timing::SCENARIOS, node_timing::LONG),
     (rejoin::SCENARIOS, rejoin::LONG),

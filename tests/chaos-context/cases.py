@@ -1,0 +1,239 @@
+"""The cases. After each, `run` checks that the cluster is as before."""
+import functools
+import re
+import signal
+
+import yaml
+
+from cluster import HERE, SECOND_IMAGE, apply, get, run, send, until_none, workload
+
+EXAMPLES = HERE / "../../examples"
+UNDO_SECONDS = 30
+# Each fault has a Deployment of its own name, so that all can be in effect at once. `@` stands for that name.
+VISIBLE = {
+    "freeze-pod": "pod = 'app=@'",
+    "partition-pod": "pod = 'app=@'",
+    "clock-jump": "pod = 'app=@'\noffset = '+10m'",
+    "disk-error": "pod = 'app=@'",
+    "disk-slow": "pod = 'app=@'\ndelay = '3s'",
+    "delay": "service = '@'\ndelay = '1s'",
+    "loss": "service = '@'\npercent = 100",
+    "bandwidth": "service = '@'\nrate = '8kbit'",
+    "reset": "service = '@'",
+    "http": "service = 'peer'\nfrom = 'app=@'\nstatus = 503",
+    "dns-failure": "from = 'app=@'\nnames = ['peer']\nanswer = 'nxdomain'",
+}
+PRESSURE = {
+    "cpu-pressure": "pod = 'app=reset'\nworkers = 1",
+    "memory-pressure": "node = 'n1'\nsize = '32Mi'",
+    "io-pressure": "pod = 'app=peer'\nworkers = 1",
+}
+REPLACING = {
+    "kill-pod": "pod = 'app=@'",
+    "restart-pod": "pod = 'app=@'",
+    "kill-container": "pod = 'app=@'",
+    "rolling-restart": "workload = 'deployment/@'",
+    "rollout": f"workload = 'deployment/@'\nimage = '{SECOND_IMAGE}'",
+}
+COMMAND = {
+    "command": "command = ['kubectl', 'create', 'configmap', 'broken']\nverify = ['kubectl', 'get', 'configmap', 'broken']\n"
+    "undo = ['kubectl', 'delete', 'configmap', 'broken', '--ignore-not-found']"
+}
+DRAIN = {"drain": "node = 'pod:app=peer'"}
+POWER = {"kill": "node = 'n2'"}
+HEADER = """shuffle = false
+settle = '500ms'
+[expect]
+max_outage = '3m'
+converge_within = '3m'
+[[check]]
+http = 'http://peer.default/'
+interval = '200ms'
+"""
+SOUND_STORE = """manifests = ['redis-fsync-always.yaml']
+[[data]]
+preset = 'redis'
+service = 'chaos-fsync-always'
+[[fault]]
+kind = 'kill-pod'
+pod = 'chaos-fsync-always-0'
+at = '2s'
+"""
+SHORT, ENDLESS = "duration = '4s'", "at = '0s'\nduration = '20m'"
+
+
+def deploy(cluster):
+    busy = ["freeze-pod", "clock-jump", "disk-error", "disk-slow", "http", "dns-failure"]
+    apply([item for name in ["peer", *VISIBLE, *REPLACING] for item in workload(name, name == "disk-error", name in busy)])
+    until_none("the application", 300, cluster.unhealthy)
+
+
+def tables(faults, timing):
+    return "".join(f"[[fault]]\nkind = '{kind}'\n{fields.replace('@', kind)}\n{timing}\n" for kind, fields in faults.items())
+
+
+def proven(client, kinds):
+    faults = client.report()["faults"]
+    assert sorted(fault["kind"] for fault in faults) == sorted(kinds), faults
+    for fault in faults:
+        assert [fault["effect"]["status"], fault["undone"]["status"]] == ["proven"] * 2, fault
+        assert fault.get("interceptedCalls") != 0, fault
+    return faults
+
+
+def proofs(faults, cluster, *flags):
+    with cluster.chaos("run", cluster.scenario(HEADER + tables(faults, SHORT)), *flags) as client:
+        client.finish(0)
+        proven(client, faults)
+
+
+def triggers(cluster):
+    events = ["{ event = 'log', pattern = '^tick$' }", "{ event = 'sync' }"]
+    text = "".join(tables({"freeze-pod": f"pod = 'app=@'\non = {event}"}, SHORT) for event in events)
+    with cluster.chaos("run", cluster.scenario(HEADER + text)) as client:
+        client.finish(0)
+        assert all(fault["trigger"]["hit"] for fault in proven(client, ["freeze-pod"] * 2))
+
+
+def containers_of(name):
+    return {status.get("containerID") for pod in get("pods", "-l", f"app={name}") for status in pod["status"].get("containerStatuses", [])}
+
+
+def faults_follow_replacements(cluster):
+    """Those of the target's container, and of the helper's Pod."""
+
+    def is_not_shifted():
+        return run("sh", "-c", "kubectl exec deployment/peer -- sh -c 'test `wget -qO- clock-jump/cgi-bin/page` -gt $((`date +%s` + 500))' || echo no")
+
+    with cluster.chaos("run", cluster.scenario(HEADER + tables({"clock-jump": VISIBLE["clock-jump"]}, ENDLESS))) as client:
+        client.wait_for("the fault", is_not_shifted)
+        before = containers_of("clock-jump")
+        run("sh", "-c", "kubectl exec deployment/clock-jump -- kill 1 || true")
+        client.wait_for("the fault in a new container", lambda: containers_of("clock-jump") & before or is_not_shifted())
+        run("kubectl", "delete", "pods", "--all", "-n", "trellis-chaos-system")
+        client.wait_for("the fault from a new helper", is_not_shifted)
+        send([client.process.pid], signal.SIGINT)
+        client.finish(2)
+
+
+def node_faults_end(disturb, cluster):
+    def missing():
+        changes = "\n".join(cluster.on_nodes("changes"))
+        signs = ["frozen", "traced", "isolation", "table netdev", "record", "chaos-cpu", "chaos-memory", "chaos-io"]
+        return [sign for sign in signs if sign not in changes] or set(VISIBLE) - cluster.unhealthy()
+
+    before = {name: containers_of(name) for name in VISIBLE}
+    with cluster.chaos("run", cluster.scenario(HEADER + tables(VISIBLE | PRESSURE, ENDLESS))) as client:
+        client.wait_for("every fault", missing)
+        disturb(cluster, client)
+        took = until_none("the faults to end", UNDO_SECONDS, lambda: cluster.on_nodes("changes") or cluster.unhealthy())
+    assert before == {name: containers_of(name) for name in VISIBLE}, "a container has restarted"
+    if client.stopped:
+        # The watchdog was killed too.
+        with cluster.chaos("clean") as cleaner:
+            cleaner.finish(0)
+    return f"the faults ended within {took:.0f} s"
+
+
+def kill_client(_, client):
+    client.process.kill()
+
+
+def kill_client_and_children(_, client):
+    client.suspend(with_children=True)
+    send([client.process.pid, *client.stopped], signal.SIGKILL)
+
+
+def kill_helpers(*roles):
+    def disturb(cluster, client):
+        # Otherwise it would apply the faults again.
+        client.suspend(with_children=False)
+        cluster.kill_helpers(*roles)
+
+    return disturb
+
+
+def delete_helpers(_, client):
+    client.suspend(with_children=False)
+    run("kubectl", "delete", "daemonsets,pods", "--all", "-n", "trellis-chaos-system", "--force", "--wait=false")
+
+
+def api_faults_end(faults, signs, cluster):
+    before, containers = cluster.objects(), {name: containers_of(name) for name in faults if name in REPLACING}
+
+    def missing():
+        added = "\n".join(cluster.objects() - before)
+        return [sign for sign in signs if not re.search(sign, added)] or [name for name, old in containers.items() if old == containers_of(name)]
+
+    with cluster.chaos("run", cluster.scenario(HEADER + tables(faults, ENDLESS))) as client:
+        client.wait_for("every fault", missing)
+    took = until_none("the faults to end", UNDO_SECONDS, lambda: re.findall("|".join(signs), "\n".join(cluster.objects() - before)))
+    return f"the faults ended within {took:.0f} s"
+
+
+def power_proofs(cluster):
+    proofs(POWER | {"rolling-restart": "nodes = ['n2']"}, cluster, "--power-command", cluster.power_command)
+
+
+def power_returns(cluster):
+    def is_on():
+        return run(cluster.power_command, "status", "n2").strip() == "on"
+
+    with cluster.chaos("run", cluster.scenario(HEADER + tables(POWER, ENDLESS)), "--power-command", cluster.power_command) as client:
+        client.wait_for("the power cut", is_on)
+    until_none("the power", UNDO_SECONDS, lambda: not is_on())
+
+
+def store(example, scenario, loses_writes, cluster):
+    objects = list(yaml.safe_load_all((EXAMPLES / f"chaos/{example}.yaml").read_text()))
+    # The cluster has fewer nodes than the store has replicas.
+    objects[-1]["spec"]["template"]["spec"].pop("affinity", None)
+    (cluster.home / f"{example}.yaml").write_text(yaml.safe_dump_all(objects))
+    with cluster.chaos("run", cluster.scenario(scenario), "--allow-writes") as client:
+        client.finish(int(loses_writes))
+        [data] = client.report()["data"]
+    assert data["acknowledged"] > 0 and (data["lost"] > 0) == loses_writes, data
+    return f"{data['lost']} of {data['acknowledged']} acknowledged writes were lost"
+
+
+def shop(weakness, deployment, cluster):
+    objects = [item for item in yaml.safe_load_all(run(EXAMPLES / "shop/weaken", weakness)) if item]
+    next(item for item in objects if item["kind"] == "Namespace")["metadata"]["labels"] = {"trellis.dev/chaos": "allowed"}
+    (cluster.home / "shop.yaml").write_text(yaml.safe_dump_all(objects))
+    with cluster.chaos("explore", "shop.yaml", "--budget", "30m", "--allow-writes") as client:
+        client.finish(1 if deployment else 0)
+    findings = set(re.findall(r"^Finding \d+: (.*) \(run-\d+\)$", client.log.read_text(), re.MULTILINE))
+    assert findings == ({f"{weakness} in Deployment shop/{deployment}"} if deployment else set()), findings
+
+
+def shop_verdicts():
+    """Those that the lab must reach."""
+    table = re.search("table='(.*?)'", (HERE / "../../scripts/test-shop").read_text(), re.DOTALL)[1]
+    return [line.split() for line in table.splitlines()] + [["none", None]]
+
+
+def case(function, *arguments):
+    return functools.partial(function, *arguments)
+
+
+CASES = {
+    "proofs-on-nodes": case(proofs, VISIBLE | PRESSURE),
+    "proofs-of-maintenance": case(proofs, REPLACING | COMMAND | DRAIN),
+    "triggers": triggers,
+    "faults-follow-replacements": faults_follow_replacements,
+    "killed-client": case(node_faults_end, kill_client),
+    "killed-client-and-watchdog": case(node_faults_end, kill_client_and_children),
+    "suspended-client": case(node_faults_end, lambda _, client: client.suspend(with_children=False)),
+    "lost-connection": case(node_faults_end, lambda _, client: client.suspend(with_children=True)),
+    "killed-helpers": case(node_faults_end, kill_helpers("chaos-client", "session", "janitor")),
+    "killed-helper-container": case(node_faults_end, kill_helpers("chaos-client", "session", "container")),
+    "deleted-helper-pod": case(node_faults_end, delete_helpers),
+    "killed-in-maintenance": case(api_faults_end, REPLACING | COMMAND, [SECOND_IMAGE, "/broken"]),
+    "killed-in-drain": case(api_faults_end, DRAIN, ["Node .* True"]),
+    "power-proofs": power_proofs,
+    "power-returns": power_returns,
+    "store-loses-writes": case(store, "redis-sentinel", (EXAMPLES / "chaos/redis-sentinel-pods.toml").read_text(), True),
+    "store-is-sound": case(store, "redis-fsync-always", SOUND_STORE, False),
+}
+# These take minutes each, and run only if a word selects them.
+SHOP = {f"shop-{weakness}": case(shop, weakness, deployment) for weakness, deployment in shop_verdicts()}
