@@ -49,6 +49,8 @@ impl Holder {
                 self.kubectl.create(decode::<Lease>(&lease)?)
             }
         };
+        // The conflict may be with this holder's own renewal.
+        let written = written.or_else(|error| self.renew().or(Err(error)));
         // After a lost race, the winner's name is the better error.
         written.or_else(|error| self.read_if_free().and(Err(error)))?;
         let ((stop, stopped), holder) = (mpsc::channel(), self.clone());
