@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use trellis_apiserver::auth::Caller;
-use trellis_apiserver::ops::WriteOptions;
+use trellis_apiserver::ops::{ApiError, WriteOptions};
 use trellis_model::backup::{RESTORE_PENDING, RESTORE_PLACEHOLDER, UNLOCATED};
 use trellis_model::storage::{self, DIRECTORY_ADOPTED};
 use trellis_model::volume_move;
@@ -117,7 +117,16 @@ impl VolumeOps {
             }
             Ok(())
         })
-        .await?;
+        .await
+        .map_err(|error| match error {
+            // The Pods already see contents that were installed in place, so this must not read as a plain refusal.
+            VolumeError::Refused(_) | VolumeError::Api(ApiError::Conflict { .. } | ApiError::Precondition(_))
+                if target == source =>
+            {
+                Refusal::Unconfirmed { claim: claim_name(&volumes[0]), cause: error.to_string() }.into()
+            }
+            other => other,
+        })?;
         if loss == Some(Loss::Directory) {
             for pod in pods_on_source() {
                 self.stop_pod(&pod, true, &WriteOptions::default()).await?;

@@ -102,6 +102,9 @@ pub enum Refusal {
     RestoreLevel { needed: u32, level: u32 },
     #[error("claim {claim} is being moved to node {to}; wait, or run `trellis volume move {claim} --cancel`")]
     Moving { claim: String, to: String },
+    /// A move that has already read the volume would bring the old data back.
+    #[error("claim {claim} may have the new data or the old, so repeat this command: after it was written, {cause}")]
+    Unconfirmed { claim: String, cause: String },
     #[error("{0} moves are in progress, which is the limit; wait for one to finish")]
     TooManyMoves(usize),
     #[error("claim {claim} is an ephemeral volume, which is deleted with Pod {pod}")]

@@ -69,6 +69,7 @@ impl Output {
     pub fn exit(&self) -> Exit {
         let outcome = match self.code {
             Some(0) => Outcome::Succeeded,
+            Some(4) if self.stderr.contains("may have the new data or the old") => Outcome::Unknown,
             Some(1..=4) => Outcome::Failed,
             _ => Outcome::Unknown,
         };

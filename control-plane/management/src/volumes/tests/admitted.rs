@@ -114,3 +114,28 @@ async fn a_restore_and_other_operations_exclude_each_other() {
     bed.volumes.cancel_restore(&cancel, &[]).await.unwrap();
     import(&bed, "").await.unwrap();
 }
+
+#[tokio::test]
+async fn an_import_that_another_operation_overtakes_says_that_it_has_written() {
+    for (is_move, cause) in [(true, "is being moved"), (false, "is being restored")] {
+        let bed = Bed::start().await;
+        let (parts, rest) = tokio::sync::mpsc::channel(1);
+        let (caller, first) = (admin(), ImportVolumeRequest { volume: "pv-data".into(), ..Default::default() });
+        let overtake = async {
+            // The second part fits only when the upload has begun.
+            for _ in 0..2 {
+                parts.send(bytes::Bytes::from_static(b"part")).await.unwrap();
+            }
+            match is_move {
+                true => drop(bed.start_move(move_to("n2")).await.unwrap()),
+                false => drop(restore(&bed, "monday").await.unwrap()),
+            }
+            drop(parts);
+        };
+        let rest = tokio_stream::wrappers::ReceiverStream::new(rest);
+        let (result, ()) = tokio::join!(bed.volumes.import(&caller, first, rest), overtake);
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains("may have the new data or the old") && error.contains(cause), "{error}");
+        assert_eq!(bed.disk(1).transfers, 1);
+    }
+}
