@@ -201,3 +201,18 @@ async fn stored_references_to_the_original_are_rewritten_removed_or_named() {
     );
     assert_eq!(cluster.copied(Resource::Endpoints, "db")["subsets"], json!([subsets[1]]));
 }
+
+#[tokio::test]
+async fn a_placeholder_that_binds_early_gets_the_original_reclaim_policy() {
+    let cluster = Cluster::for_copy();
+    cluster.claim("db", "uid-db");
+    let mut backup = Backup { copy_name: Some("copy".into()), ..cluster.backup(&["pv-uid-db"]) };
+    let volume = cluster.step(&backup, Step::CreateVolumes).await.unwrap().claims.remove(0).volume;
+    let policy = || cluster.get(VOLUME, &volume)["spec"]["persistentVolumeReclaimPolicy"].clone();
+    assert_eq!(policy(), "Retain");
+
+    cluster.put(VOLUME, &volume, json!({"status": {"phase": "Bound"}}));
+    cluster.replace(&mut backup).await;
+    assert_eq!(cluster.copied(CLAIM, "db")["spec"]["volumeName"], volume);
+    assert_eq!(policy(), "Delete");
+}
