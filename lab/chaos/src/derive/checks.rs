@@ -93,7 +93,9 @@ impl Chooser<'_> {
         }
         let routes = port.ingress_routes(self.graph).into_iter().take(MAX_PAGES);
         let mut found: Vec<Candidate> = routes.map(|route| self.tried(route)).collect();
-        let home = (0..HOME_ATTEMPTS).find_map(|_| self.prober.get(port.address, "/"));
+        let get_home = || self.prober.get(port.address, "/");
+        let working = (1..HOME_ATTEMPTS).find_map(|_| get_home().filter(|home| home.status < 500));
+        let home = working.or_else(get_home);
         if let Some(home) = &home {
             found.extend(self.crawl(port, home));
         }

@@ -39,7 +39,7 @@ use crate::{
 /// A Pod without a readiness probe is Ready before it listens.
 const START_LIMIT: Duration = Duration::from_secs(20);
 const RETRY_PERIOD: Duration = Duration::from_millis(500);
-const ATTEMPTS: u32 = 3;
+const ATTEMPTS: u32 = 5;
 
 /// An application that no scenario describes.
 #[derive(Clone, Debug, Default)]
@@ -259,14 +259,27 @@ impl Live<'_> {
 
 impl Prober for Live<'_> {
     fn get(&self, address: SocketAddr, path: &str) -> Option<Response> {
-        interrupt::check().ok().and_then(|()| self.inspector.get(address, path))
+        interrupt::check().ok()?;
+        let response = self.inspector.get(address, path);
+        if response.as_ref().is_none_or(|response| response.status >= 500) {
+            // Gives a starting server time before the next request.
+            thread::sleep(RETRY_PERIOD);
+        }
+        response
     }
 
-    /// A request must succeed twice in a row, because a form may accept the same values only once.
+    /// A request must succeed twice in a row, because a form may accept the same values only once. It has several
+    /// attempts, because leaving out a check for a slow moment would hide weaknesses. A data check retries by itself.
     fn error_of(&self, candidate: &Candidate) -> Option<String> {
         let mut result = self.attempt(candidate);
-        if candidate.table.contains_key("http") {
-            result = (1..ATTEMPTS).try_for_each(|_| self.attempt(candidate));
+        if candidate.key == "check" {
+            for _ in 0..ATTEMPTS {
+                result = self.attempt(candidate).and_then(|()| self.attempt(candidate));
+                if result.is_ok() || interrupt::received() {
+                    break;
+                }
+                thread::sleep(RETRY_PERIOD);
+            }
         }
         result.err().map(|error| match error {
             Error::Format { why, .. } => why,

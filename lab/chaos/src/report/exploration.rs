@@ -35,7 +35,7 @@ pub(crate) struct Exploration {
     /// The names of the checks. This and the next two are filled in only with `resilience`.
     pub checks: Vec<String>,
     pub findings: Vec<ExploredFinding>,
-    /// What the objects show without a fault.
+    /// What the objects show without a fault, and what only one run showed.
     pub risks: Vec<String>,
     pub not_covered: Vec<Omission>,
     pub never_tried: Vec<UntriedKind>,

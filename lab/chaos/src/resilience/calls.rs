@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Episode, Finding, HANG, Weakness};
+use super::{Episode, Finding, HANG, MIN_OCCURRENCES, Weakness};
 use crate::{
     diagnostics::events::Event, faults::CallerRecord, history::PodRecord, objects::PodState, scenario::Action,
 };
@@ -11,8 +11,11 @@ use crate::{
 const MAX_AMPLIFICATION: f64 = 8.0;
 /// Below this, a caller does not retry.
 const RETRY_AMPLIFICATION: f64 = 1.5;
-/// Fewer requests or probe timeouts may be an accident of a busy machine.
-const MIN_OCCURRENCES: u64 = 3;
+const TIMEOUT_WORDS: [&str; 3] = ["timeout", "timed out", "deadline"];
+
+fn says(event: &Event, words: &[&str]) -> bool {
+    words.iter().any(|word| event.message.to_lowercase().contains(word))
+}
 
 impl Episode<'_> {
     pub(super) fn bad_calls(&self) -> Vec<Finding> {
@@ -84,14 +87,16 @@ impl Episode<'_> {
         let (mut found, mut seen) = (Vec::new(), BTreeSet::new());
         for pod in self.other_pods().filter(|pod| pod.state_at(self.fault.start) == PodState::Ready) {
             let restarts = pod.restarts.iter().filter(|at| self.window.contains(at)).count();
-            let (weakness, what) = match self.failed_liveness(pod, restarts > 0) {
+            let failed_probe = self.failed_liveness(pod, restarts > 0);
+            let (weakness, what) = match failed_probe {
                 Some(event) => (Weakness::LivenessChecksDependency, format!("reported \"{}\"", event.message.trim())),
                 None if restarts > 0 => (Weakness::ExitsWithDependency, "exited".to_owned()),
                 None => continue,
             };
             if seen.insert(&pod.workload) {
                 let what = format!("While {target} was unavailable, Pod {} {what}; restarts: {restarts}.", pod.name);
-                found.push(self.finding(weakness, &pod.workload, what));
+                let needs_confirmation = failed_probe.is_some_and(|event| says(event, &TIMEOUT_WORDS));
+                found.push(Finding { needs_confirmation, ..self.finding(weakness, &pod.workload, what) });
             }
         }
         found
@@ -106,11 +111,10 @@ impl Episode<'_> {
         let mut failures =
             own.filter(|event| event.reason == "Unhealthy" && event.message.starts_with("Liveness probe failed"));
         failures.find(|event| {
-            let says = |words: &[&str]| words.iter().any(|word| event.message.to_lowercase().contains(word));
-            if says(&["timeout", "timed out", "deadline"]) {
+            if says(event, &TIMEOUT_WORDS) {
                 return was_restarted || event.count >= MIN_OCCURRENCES;
             }
-            !says(&["refused", "reset"])
+            !says(event, &["refused", "reset"])
         })
     }
 }

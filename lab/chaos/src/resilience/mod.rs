@@ -2,7 +2,9 @@
 //!
 //! A check may fail while its dependency is down, so an outage alone is no finding. Each rule asks how it failed.
 
+mod attempts;
 mod calls;
+mod doubts;
 mod restarts;
 #[cfg(test)]
 mod tests;
@@ -12,7 +14,7 @@ use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use serde::Serialize;
 
-pub(crate) use self::weakness::Weakness;
+pub(crate) use self::{attempts::Attempts, doubts::was_disturbed, weakness::Weakness};
 use crate::{
     Report,
     checks::{Outcome, Violation},
@@ -23,14 +25,15 @@ use crate::{
     impact::{self, Impact},
     objects::{self, PodState, Workload},
     outages::{Availability, recovery::Unrecovered},
-    scenario::{Action, Scenario, When},
+    scenario::{Action, Scenario},
     traffic::Sample,
 };
 
 pub(crate) const NAME: &str = "Resilience";
 /// A request hangs if it takes this long. It leaves a margin above the common timeout of 10 s.
 pub(crate) const HANG: Duration = Duration::from_secs(11);
-const MAX_STALL: Seconds = 3.0;
+/// Fewer requests or probe timeouts may be an accident of a busy machine.
+const MIN_OCCURRENCES: u64 = 3;
 const ERROR_WORDS: [&str; 6] = ["error", "exception", "fail", "refused", "timeout", "timed out"];
 const SAVE_DATA: &str = " Rolling this out replaces the Pods: first save any data in their memory or emptyDir volumes.";
 
@@ -48,6 +51,9 @@ pub(crate) struct Finding {
     /// The workloads whose checks hung, if that is the only evidence. Their own retries would explain it too.
     #[serde(skip)]
     pub inferred_from: BTreeSet<Workload>,
+    /// A second run must show it too.
+    #[serde(skip)]
+    pub needs_confirmation: bool,
 }
 
 /// One fault, and everything up to the next.
@@ -66,6 +72,7 @@ struct Episode<'a> {
 /// Adds the findings and their outcome to a report that is otherwise complete.
 pub(crate) fn judge(report: &mut Report, scenario: &Scenario, graph: &Graph, checks: &[Dependencies]) {
     let (mut findings, mut examined) = (Vec::new(), 0);
+    let mut doubts = Vec::new();
     for (index, fault) in report.faults.iter().enumerate() {
         let window = window(report, index);
         let overlaps =
@@ -73,19 +80,21 @@ pub(crate) fn judge(report: &mut Report, scenario: &Scenario, graph: &Graph, che
         let is_attributable = !overlaps && fault.nodes.is_empty() && fault.effect.holds();
         let Some(target) = fault.impacts.first().filter(|_| is_attributable) else { continue };
         let action = &scenario.faults[fault.entry].action;
-        findings.extend(Episode { report, graph, checks, index, fault, action, target, window }.findings());
-        examined += 1;
+        let episode = Episode { report, graph, checks, index, fault, action, target, window };
+        let found = episode.findings();
+        if let Some(doubt) = episode.doubt(scenario, &found) {
+            doubts.push((index, format!("cannot judge fault {}: {doubt}; the machine may be too busy", index + 1)));
+        } else {
+            findings.extend(found);
+            examined += 1;
+        }
+    }
+    for (fault, why) in &doubts {
+        withhold_outages(report, *fault, why);
     }
     let (accepted, findings): (Vec<_>, Vec<_>) =
         findings.into_iter().partition(|finding| scenario.accepted.contains(&finding.weakness));
-    // A stall does not explain why a caller stays broken.
-    let stall = |finding: &Finding| {
-        if finding.weakness.needs_restart() { 0.0 } else { longest_stall(report, scenario, finding.fault) }
-    };
-    let stalled = findings.iter().map(stall).reduce(f64::min);
-    if let Some(stall) = stalled.filter(|stall| *stall > MAX_STALL) {
-        let why =
-            format!("this machine is too busy: the test stalled for {stall:.0} s, and the application may have too");
+    if let Some((_, why)) = doubts.first().filter(|_| findings.is_empty()) {
         report.application.push(Outcome::not_run(NAME, why));
         return;
     }
@@ -97,19 +106,19 @@ pub(crate) fn judge(report: &mut Report, scenario: &Scenario, graph: &Graph, che
     let summary = format!("{examined} of {} faults examined; weaknesses: {}", report.faults.len(), findings.len());
     let mut outcome = Outcome::new(NAME, summary, findings.iter().map(violation).collect());
     outcome.notes = accepted.iter().map(|finding| format!("accepted: {}", finding.cause)).collect();
+    outcome.notes.extend(doubts.into_iter().map(|(_, why)| why));
     report.application.push(outcome);
     report.findings = findings;
 }
 
-/// The longest time, from a fault to the next, for which no request was recorded although one was due.
-fn longest_stall(report: &Report, scenario: &Scenario, fault: usize) -> Seconds {
-    let repeated = scenario.checks.iter().filter(|check| check.is_sent_by_nodes() && check.when == When::During);
-    let Some(interval) = repeated.map(|check| check.interval).min() else { return 0.0 };
-    let window = window(report, fault);
-    let starts = report.availability.iter().flat_map(|check| &check.samples).map(|sample| sample.start);
-    let mut starts = Vec::from_iter(starts.filter(|start| window.contains(start)));
-    starts.sort_by(f64::total_cmp);
-    starts.windows(2).map(|pair| pair[1] - pair[0] - interval.as_secs_f64()).fold(0.0, f64::max)
+/// A slow machine also lengthens outages. It excuses no other violation.
+fn withhold_outages(report: &mut Report, fault: usize, why: &str) {
+    let is_outage = |violation: &Violation| violation.fault == Some(fault) && violation.limit == Some("max_outage");
+    for outcome in &mut report.application {
+        if !outcome.violations.is_empty() && outcome.violations.iter().all(is_outage) {
+            *outcome = Outcome::not_run(&outcome.name, why);
+        }
+    }
 }
 
 fn window(report: &Report, fault: usize) -> Range<Seconds> {
@@ -151,6 +160,7 @@ impl Episode<'_> {
             fix,
             fault: self.index,
             inferred_from: BTreeSet::new(),
+            needs_confirmation: weakness.depends_on_timing(),
         }
     }
 

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::{
+    Verdict,
     diagnostics::events::Event,
     fault::calls::Counts,
     faults::{DependencyRecord, Proof},
@@ -117,13 +118,30 @@ impl Case {
         self
     }
 
-    #[track_caller]
-    fn finds(mut self, expected: &str) -> Vec<Finding> {
+    fn succeeds(mut self, check: usize, start: Seconds, latency: Seconds) -> Self {
+        self.report.availability[check].samples.push(Sample { check, start, latency, ..Sample::default() });
+        self
+    }
+
+    fn judged(mut self) -> Report {
         judge(&mut self.report, &self.scenario, &self.graph, &["front", "back"].map(|host| self.graph.of_host(host)));
-        let found = self.report.findings.iter().map(|one| format!("{} {}", one.weakness, one.workload.name));
+        self.report
+    }
+
+    #[track_caller]
+    fn finds(self, expected: &str) -> Vec<Finding> {
+        let report = self.judged();
+        let found = report.findings.iter().map(|one| format!("{} {}", one.weakness, one.workload.name));
         assert_eq!(Vec::from_iter(found).join(", "), expected);
-        assert_eq!(self.report.verdict() == crate::Verdict::Passed, expected.is_empty());
-        self.report.findings
+        assert_eq!(report.verdict() == Verdict::Passed, expected.is_empty());
+        report.findings
+    }
+
+    #[track_caller]
+    fn doubts(self, why: &str) {
+        let report = self.judged();
+        assert_eq!((report.verdict(), report.findings.len()), (Verdict::Incomplete, 0));
+        assert!(report.application[0].summary.contains(why), "{}", report.application[0].summary);
     }
 }
 
@@ -194,4 +212,51 @@ fn the_overview_prefers_a_measured_cause_to_an_inferred_one() {
     overview.add_findings("run-1", &Report { findings: vec![inferred, measured], ..Report::default() });
     assert_eq!(overview.findings.len(), 1);
     assert_eq!(json!(overview.findings[0])["workload"]["name"], "front");
+}
+
+#[test]
+fn a_slow_machine_gives_neither_a_cause_nor_a_pass() {
+    let checked = || case(&format!("{LOSS}\n[[check]]\nhttp = 'http://front.default/'"));
+    checked().succeeds(FRONT, 10.1, 0.0).finds("");
+    checked().succeeds(FRONT, 15.0, 0.0).doubts("stalled");
+    checked().fails(FRONT, 15.0, 11.0).doubts("stalled");
+
+    let hangs = |usual| case(LOSS).succeeds(FRONT, 1.0, usual).fails(FRONT, 11.0, 11.0);
+    hangs(0.01).succeeds(FRONT, 8.5, 1.2).doubts("before the fault");
+    hangs(1.0).succeeds(FRONT, 8.5, 1.2).finds("no-timeout middle");
+    hangs(0.01).fails(FRONT, 9.99, 11.0).finds("no-timeout middle");
+
+    case(RESET).stays_broken(FRONT).succeeds(BACK, 1.0, 0.0).succeeds(BACK, 80.0, 4.0).doubts("still slow");
+    case(RESTART).replaced(11.9, 13.0).fails(BACK, 12.0, 8.0).doubts("timed out");
+    let held = |case: &mut Case| {
+        case.report.faults[0].planned = 13.0;
+        case.report.faults[0].dependency.as_mut().unwrap().callers[0].affected = 10;
+    };
+    case(DELAY).calls(10, 0, 9).with(held).doubts("too late");
+}
+
+#[test]
+fn a_finding_that_depends_on_timing_needs_two_runs() {
+    for (runs, expected) in [
+        ("pass", Verdict::Passed),
+        ("busy pass", Verdict::Passed),
+        ("hang pass pass", Verdict::Passed),
+        ("hang hang", Verdict::Failed),
+        ("hang pass busy hang", Verdict::Failed),
+        ("stuck", Verdict::Failed),
+        ("busy busy busy hang", Verdict::Incomplete),
+        ("hang busy busy pass", Verdict::Incomplete),
+    ] {
+        let mut attempts = Attempts::default();
+        let mut reports = runs.split(' ').map(|run| match run {
+            "pass" => case(LOSS).judged(),
+            "busy" => case(LOSS).fails(FRONT, 9.5, 0.0).judged(),
+            "hang" => case(LOSS).fails(FRONT, 11.0, 11.0).judged(),
+            _ => case(RESET).stays_broken(FRONT).judged(),
+        });
+        let mut last = reports.next_back().unwrap();
+        assert!(reports.all(|mut report| !attempts.conclude(&mut report, &BTreeSet::new())), "{runs}");
+        assert!(attempts.conclude(&mut last, &BTreeSet::new()), "{runs}");
+        assert_eq!(last.verdict(), expected, "{runs}");
+    }
 }

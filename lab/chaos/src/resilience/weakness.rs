@@ -90,6 +90,22 @@ impl Weakness {
         }
     }
 
+    /// Whether a few seconds without CPU time can produce the same evidence.
+    pub fn depends_on_timing(self) -> bool {
+        matches!(
+            self,
+            Self::NoTimeout
+                | Self::UnboundedRetries
+                | Self::NonIdempotentRetry
+                | Self::ReadyTooEarly
+                | Self::AbruptShutdown
+        )
+    }
+
+    pub fn is_lasting(self) -> bool {
+        self.needs_restart() || self == Self::LostState
+    }
+
     /// Whether the workload stays broken until its processes restart.
     pub fn needs_restart(self) -> bool {
         matches!(self, Self::NoReconnect | Self::CachedAddress)

@@ -19,6 +19,7 @@ use super::{
 use crate::{
     Error, Options, Report, Result, Verdict,
     backend::ChaosBackend,
+    checks::Status,
     cluster::Client,
     dependencies::Graph,
     derive::{Derived, Subject},
@@ -28,7 +29,7 @@ use crate::{
         exploration::{Exploration, ExploredRun, Omission},
         printable,
     },
-    resilience,
+    resilience::{self, Attempts},
     runner::{self, Inspector},
     scenario::{Scenario, document::Document},
     series::{Venue, say},
@@ -68,9 +69,9 @@ impl Explore {
         venue.with_lab(options, |lab, options| {
             let plan = |inspector: &Inspector<'_>| self.plan(lab, inspector, base, subject, seed);
             runner::with_application(lab, base, options, plan, |(derived, list)| {
-                let (skipped, stuck) = Default::default();
-                Tour { settings: self, lab, options, derived: &derived, result: &mut result, skipped, stuck }
-                    .run(&list);
+                let (started, confirmed, skipped, stuck) = Default::default();
+                let (derived, result) = (&derived, &mut result);
+                Tour { settings: self, lab, options, derived, result, started, confirmed, skipped, stuck }.run(&list);
                 Ok(())
             })
         })?;
@@ -112,6 +113,10 @@ struct Tour<'a> {
     options: &'a Options,
     derived: &'a Derived,
     result: &'a mut Exploration,
+    /// The number of runs, including those that had to be repeated.
+    started: u64,
+    /// The causes of the findings so far.
+    confirmed: BTreeSet<String>,
     /// The workloads whose remaining schedules would show nothing new.
     skipped: BTreeMap<Workload, Skip>,
     /// The workloads that the last run left broken.
@@ -141,9 +146,10 @@ impl Tour<'_> {
                 _ if self.result.error.is_some() => self.omit(&item.name, "the search ended early"),
                 _ if !self.result.runs.is_empty() && start.elapsed() > self.settings.budget => {
                     self.omit(&item.name, "--budget was spent");
+                    self.result.error = Some("not all schedules fit into --budget; raise it".to_owned());
                 }
                 _ => {
-                    let finished = self.run_once(item).and_then(|()| self.repair(list));
+                    let finished = self.run_item(item).and_then(|()| self.repair(list));
                     self.result.error = finished.and_then(|()| interrupt::check()).err().map(|error| error.to_string());
                 }
             }
@@ -157,11 +163,7 @@ impl Tour<'_> {
         }
     }
 
-    fn run_once(&mut self, item: &Item) -> Result<()> {
-        let number = self.result.runs.len() + 1;
-        let (directory, seed) = (format!("run-{number}"), self.result.seed.wrapping_add(number as u64 - 1));
-        let options =
-            Options { seed: Some(seed), report: self.options.report.join(&directory), ..self.options.clone() };
+    fn schedule(&self, item: &Item) -> Result<Schedule> {
         let mut document = self.derived.scenario.document.clone();
         document.set("shuffle", false);
         document.0.entry("settle").or_insert_with(|| "1s".into());
@@ -170,15 +172,45 @@ impl Tour<'_> {
         // The application is deployed already. The document still names its files, for a later run.
         let scenario =
             Scenario { manifests: Vec::new(), images: Vec::new(), ..document.generated(self.lab.topology())? };
-        let schedule = Schedule { name: item.name.clone(), scenario };
-        say(&format!("schedule {number}: {}", item.name));
+        Ok(Schedule { name: item.name.clone(), scenario })
+    }
+
+    /// Returns the run's directory and its report.
+    fn run_once(&mut self, schedule: &Schedule) -> Result<(String, Report)> {
+        let seed = self.result.seed.wrapping_add(self.started);
+        self.started += 1;
+        let directory = format!("run-{}", self.started);
+        let options =
+            Options { seed: Some(seed), report: self.options.report.join(&directory), ..self.options.clone() };
+        say(&format!("schedule {}: {}", self.started, schedule.name));
         let report = runner::run(self.lab, &schedule.scenario, &options)?;
-        say(&format!("schedule {number}: {}", report.verdict().word()));
-        write_schedule(&options.report.join(SCHEDULE_FILE), &schedule, seed)?;
+        say(&format!("schedule {}: {}", self.started, report.verdict().word()));
+        write_schedule(&options.report.join(SCHEDULE_FILE), schedule, seed)?;
+        Ok((directory, report))
+    }
+
+    fn run_item(&mut self, item: &Item) -> Result<()> {
+        let schedule = self.schedule(item)?;
+        let mut attempts = Attempts::default();
+        let mut suspicions = Vec::new();
+        let (directory, report) = loop {
+            let (directory, mut report) = self.run_once(&schedule)?;
+            if attempts.conclude(&mut report, &self.confirmed) || interrupt::received() {
+                break (directory, report);
+            }
+            let undecided = report.outcomes().find(|outcome| outcome.status == Status::NotRun);
+            let why = report.error.as_deref().or(undecided.map(|outcome| outcome.summary.as_str()));
+            say(&format!("repeating the schedule: {}", why.unwrap_or("two runs must agree")));
+            suspicions.extend(report.findings.iter().map(|finding| (directory.clone(), finding.clone())));
+        };
+        self.confirmed.extend(report.findings.iter().map(|finding| finding.cause.clone()));
+        for (run, finding) in suspicions.iter().filter(|(_, finding)| !self.confirmed.contains(&finding.cause)) {
+            self.result.risks.push(format!("Seen in {run}, but not confirmed: {}", finding.what_broke));
+        }
         self.result.add_findings(&directory, &report);
         self.result.runs.push(ExploredRun::of(item.name.clone(), directory, &report));
         if report.verdict() == Verdict::Failed && self.result.failing_scenario.is_none() {
-            write_schedule(&self.settings.output, &schedule, seed)?;
+            write_schedule(&self.settings.output, &schedule, report.seed)?;
             self.result.failing_scenario = Some(self.settings.output.display().to_string());
             self.result.recording = report.recording.clone();
         }
@@ -191,7 +223,7 @@ impl Tour<'_> {
         self.stuck = stuck.map(|finding| finding.workload.clone()).collect();
         let dependencies = report.faults.iter().filter_map(|fault| fault.dependency.as_ref());
         let was_called = dependencies.flat_map(|dependency| &dependency.callers).any(resilience::is_real);
-        let had_effect = was_called || report.availability.iter().any(|check| check.failures > 0);
+        let had_effect = was_called || report.availability.iter().any(resilience::was_disturbed);
         if !self.stuck.is_empty() {
             self.skipped.insert(item.workload.clone(), Skip::CallersStayBroken);
         } else if report.verdict() == Verdict::Passed && item.strategy.needs_callers() && !had_effect {
