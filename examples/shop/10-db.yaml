@@ -19,6 +19,7 @@ spec:
       - name: redis
         image: redis:7.0
         imagePullPolicy: IfNotPresent
+        resources: {requests: {cpu: 100m}}
         args: [--dir, /data, --save, "", --appendonly, "yes", --appendfsync, always]
         readinessProbe: {tcpSocket: {port: 6379}, periodSeconds: 3}
         volumeMounts: [{name: data, mountPath: /data}]

@@ -29,6 +29,7 @@ spec:
       - name: payments
         image: python:3.11-slim
         imagePullPolicy: IfNotPresent
+        resources: {requests: {cpu: 100m}}
         command: [python3, /app/main.py]
         env:
         - {name: WEAKNESS, value: none}

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::{Episode, Finding, HANG, MIN_OCCURRENCES, Weakness};
 use crate::{
     diagnostics::events::Event, faults::CallerRecord, history::PodRecord, objects::PodState, scenario::Action,
+    traffic::Sample,
 };
 
 /// Up to this many attempts for one call count as bounded.
@@ -20,9 +21,10 @@ fn says(event: &Event, words: &[&str]) -> bool {
 impl Episode<'_> {
     pub(super) fn bad_calls(&self) -> Vec<Finding> {
         let target = &self.target.workload;
-        let is_hung = |latency: f64| latency >= HANG.as_secs_f64() - 0.1;
-        let hung =
-            Vec::from_iter(self.samples().filter(|(_, one)| one.overlaps(&self.fault.span()) && is_hung(one.latency)));
+        // What a request waits for after the fault may be the application's backlog.
+        let span = self.fault.span();
+        let is_hung = |one: &Sample| one.latency.min(span.end - one.start) >= HANG.as_secs_f64() - 0.1;
+        let hung = Vec::from_iter(self.samples().filter(|(_, one)| is_hung(one)));
         let hung = if hung.len() as u64 >= MIN_OCCURRENCES { &hung[..] } else { &[] };
         let affected: BTreeSet<_> =
             hung.iter().flat_map(|(_, sample)| self.checks[sample.check].direct.clone()).collect();

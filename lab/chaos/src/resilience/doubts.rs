@@ -17,6 +17,8 @@ const MAX_STALL: Seconds = 1.5;
 const LEAD_IN: Seconds = 1.0;
 /// A request is slow if it takes this much longer than three times the fastest of its check.
 const SLOW_MARGIN: Seconds = 0.75;
+/// Fewer may just have had to reconnect.
+const MIN_SLOW_REQUESTS: usize = 10;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Doubt {
@@ -56,7 +58,16 @@ impl Episode<'_> {
         if stall > MAX_STALL {
             return Some(Doubt::Stalled(stall));
         }
-        self.unhealthy_before().or_else(|| self.only_timeouts()).or_else(|| self.late_calls())
+        let unhealthy = self.unhealthy_before().or_else(|| self.slow_after());
+        unhealthy.or_else(|| self.only_timeouts()).or_else(|| self.late_calls())
+    }
+
+    /// Without spare CPU time, retries can keep an application overloaded after the fault.
+    fn slow_after(&self) -> Option<Doubt> {
+        let healed = if self.replaces_pods() { self.fault.converged? } else { self.fault.end? };
+        let after = healed + HANG.as_secs_f64()..self.window.end;
+        let (slow, _) = self.count_slow(|sample| sample.error.is_none() && after.contains(&sample.start));
+        (slow >= MIN_SLOW_REQUESTS).then_some(Doubt::SlowAfter)
     }
 
     /// How many of the selected requests were slow, and how many there are.

@@ -149,6 +149,7 @@ impl Case {
 fn failing_quickly_is_fine_and_hanging_is_not() {
     case(DELAY).calls(20, 0, 3).fails(FRONT, 11.0, 6.0).finds("");
     case(DELAY).calls(10, 0, 13).fails(FRONT, 11.0, 2.0).finds("no-timeout middle");
+    case(LOSS).fails(FRONT, 22.0, 11.0).finds("");
     case(LOSS).fails(FRONT, 11.0, 11.0).finds("no-timeout middle");
     case(DELAY).calls(10, 0, 13).with(|case| case.scenario.accepted = vec![Weakness::NoTimeout]).finds("");
 }
@@ -227,6 +228,7 @@ fn a_slow_machine_gives_neither_a_cause_nor_a_pass() {
     hangs(0.01).fails(FRONT, 9.99, 11.0).finds("no-timeout middle");
 
     case(RESET).stays_broken(FRONT).succeeds(BACK, 1.0, 0.0).succeeds(BACK, 80.0, 4.0).doubts("still slow");
+    (40..50).fold(hangs(0.01), |case, start| case.succeeds(FRONT, f64::from(start), 2.0)).doubts("still slow");
     case(RESTART).replaced(11.9, 13.0).fails(BACK, 12.0, 8.0).doubts("timed out");
     let held = |case: &mut Case| {
         case.report.faults[0].planned = 13.0;

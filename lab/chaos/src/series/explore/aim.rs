@@ -88,7 +88,8 @@ impl Aim<'_> {
         let drafts = match strategy {
             Strategy::ResetCalls => vec![self.on_calls(kind, if is_http { GLITCH } else { OUTAGE })?],
             Strategy::FailCalls => vec![http(OUTAGE)?.with("status", 503)],
-            Strategy::HangCalls if is_http => vec![http(OUTAGE)?.with("delay", "60s")],
+            // Without `abort`, all held requests would reach the server at once, which is a load test.
+            Strategy::HangCalls if is_http => vec![http(OUTAGE)?.with("delay", "60s").with("abort", true)],
             Strategy::HangCalls => vec![self.on_calls("loss", OUTAGE)?.with("percent", 100)],
             Strategy::AbortReplies => {
                 vec![http(GLITCH)?.with("method", "POST").with("abort", true).with("replies_only", true)]
