@@ -29,6 +29,10 @@ impl Attempts {
         self.count += 1;
         let verdict = report.verdict();
         let has_other_failure = report.outcomes().any(|one| one.status == Status::Failed && one.name != NAME);
+        if has_other_failure {
+            // The application may stay broken, so no second run can confirm these.
+            report.findings.retain(|one| !one.needs_confirmation || confirmed.contains(&one.cause));
+        }
         let is_certain = has_other_failure || report.findings.iter().any(|one| !one.needs_confirmation);
         let causes = BTreeSet::from_iter(report.findings.iter().map(|finding| finding.cause.clone()));
         let is_decided = match verdict {
