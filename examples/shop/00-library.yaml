@@ -11,6 +11,7 @@ data:
   library.py: |
     """Just enough HTTP and Redis. Plain sockets need a fraction of the CPU time of Python's http package."""
     import _thread, functools, itertools, os, signal, socket, time
+    import encodings.idna  # Otherwise the first DNS lookup loads it, when the Pod is Ready already.
 
     WEAKNESS = os.environ["WEAKNESS"]
     idle, serving = [], set()

@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// A Pod without a readiness probe is Ready before it listens.
-const START_LIMIT: Duration = Duration::from_secs(20);
+const START_LIMIT: Duration = Duration::from_secs(60);
 const RETRY_PERIOD: Duration = Duration::from_millis(500);
 const ATTEMPTS: u32 = 5;
 
