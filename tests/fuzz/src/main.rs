@@ -11,6 +11,8 @@
 extern crate self as k8s_openapi;
 extern crate self as oci_client;
 extern crate self as trellis_model;
+extern crate self as trellis_proto;
+extern crate self as trellis_sandbox;
 
 mod stand_ins;
 mod targets;

@@ -73,7 +73,14 @@ pub mod resource {
     }
 }
 
+pub mod page_cache {
+    pub fn write_back(file: &std::fs::File) -> std::io::Result<()> {
+        file.sync_data()
+    }
+}
+
 pub mod pki;
+pub mod store;
 
 /// Both `trellis_proto::api` and `k8s_openapi::api`.
 pub mod api {
