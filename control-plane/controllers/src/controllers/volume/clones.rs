@@ -1,4 +1,4 @@
-//! The claim controller's part in a [clone](crate::storage::clone): it places the volume, and protects the source.
+//! The claim controller's part in a [clone]: it places the volume, and protects the source.
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
