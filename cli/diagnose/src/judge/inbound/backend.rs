@@ -81,7 +81,7 @@ pub(crate) fn check_policies_without_controller<'a>(cx: Context<'a>, routes: &[R
         let mut rules = selecting.iter().flat_map(|policy| policy.ingress.iter().flatten());
         if rules.all(|rule| !rule.peers.is_empty() && rule.peers.iter().all(is_local)) {
             cx.warn(format!(
-                "NetworkPolicy {} admits nobody from outside namespace {namespace} to Service {service}. If the \
+                "NetworkPolicy {} allows no traffic from outside namespace {namespace} to Service {service}. If the \
                  controller runs in another, add an ingress rule with a namespaceSelector for it",
                 some_of(selecting.iter().map(|policy| &policy.name))
             ));

@@ -56,7 +56,7 @@ fn a_user_who_cannot_see_the_controller_is_warned_of_a_policy_for_one_namespace(
             site.facts.insert(List::new(kind, namespace), Err(Status::permission_denied("")));
         }
         site.says(ROOT, "- NetworkPolicies between the controller and Service web");
-        assert_eq!(site.why(ROOT).contains("Warning: NetworkPolicy p admits nobody from outside"), is_warned);
+        assert_eq!(site.why(ROOT).contains("Warning: NetworkPolicy p allows no traffic from outside"), is_warned);
     }
 }
 
