@@ -59,6 +59,15 @@ class BenchTables(unittest.TestCase):
         with self.assertRaisesRegex(tables.Refused, "no results for idle, in one table with dns"):
             tables.rewrite(PAGE.replace("dns", "dns idle"), *reports())
 
+    def test_a_skipped_group_keeps_its_table(self):
+        bench = reports()[0]
+        bench["missing"].append(MISSING)
+        with self.assertRaisesRegex(tables.Refused, "not measured"):
+            tables.rewrite(PAGE, bench)
+        self.assertEqual(tables.rewrite(PAGE, bench, skip=["scale-plain"]), tables.rewrite(PAGE, reports()[0]))
+        with self.assertRaisesRegex(tables.Refused, "no group scale"):
+            tables.rewrite(PAGE, bench, skip=["scale"])
+
     def test_joins_a_separate_run_of_kubernetes(self):
         ours, theirs = reports()[1], reports()[1]
         ours["run"]["options"].update(systems=["trellis"])
