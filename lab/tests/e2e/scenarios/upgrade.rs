@@ -78,8 +78,17 @@ pub const SCENARIOS: &[(Release, Scenario)] = &[
         Release::Level5,
         Scenario { name: "an_upgrade_from_level_5_keeps_data_and_can_be_rolled_back", body: stateful::rollback },
     ),
-    (Release::Level5, Scenario { name: "a_held_upgrade_is_rolled_back_and_finalized", body: installer::whole_cluster }),
-    (Release::Level5, Scenario { name: "a_held_upgrade_works_with_one_member", body: installer::one_member }),
+    (
+        Release::Level5,
+        Scenario { name: "a_held_upgrade_from_level_5_is_rolled_back_and_finalized", body: installer::whole_cluster },
+    ),
+    (Release::Level6, Scenario { name: "a_level_6_lab_opens_with_its_files", body: lab_files::open_with_their_data }),
+    (
+        Release::Level6,
+        Scenario { name: "an_upgrade_from_level_6_keeps_data_and_can_be_rolled_back", body: stateful::rollback },
+    ),
+    (Release::Level6, Scenario { name: "a_held_upgrade_is_rolled_back_and_finalized", body: installer::whole_cluster }),
+    (Release::Level6, Scenario { name: "a_held_upgrade_works_with_one_member", body: installer::one_member }),
 ];
 
 /// A release, by its feature level.
@@ -95,6 +104,8 @@ pub enum Release {
     Level4,
     /// Release 0.5.0.
     Level5,
+    /// Release 0.6.0.
+    Level6,
 }
 
 /// A release's programs, with the current ones in a subdirectory. Every node mounts this directory.
@@ -107,13 +118,14 @@ impl Release {
     /// Each release added a verb to `trellis cluster`.
     fn of(programs: &Path) -> Self {
         let has = |verb| run(Command::new(programs.join("trellis")).args(["cluster", verb, "--help"]), LIMIT).code == 0;
-        match (has("backup"), has("rotate"), has("upgrade"), has("backups")) {
-            (false, ..) => Self::Level1,
-            (true, false, ..) => Self::Level2,
-            (true, true, false, _) => Self::Level3,
-            (true, true, true, false) => Self::Level4,
-            (true, true, true, true) => Self::Level5,
-        }
+        let verbs = [
+            ("support-bundle", Self::Level6),
+            ("backups", Self::Level5),
+            ("upgrade", Self::Level4),
+            ("rotate", Self::Level3),
+            ("backup", Self::Level2),
+        ];
+        verbs.into_iter().find(|&(verb, _)| has(verb)).map_or(Self::Level1, |(_, release)| release)
     }
 
     pub fn programs(self) -> Result<MixedPrograms, String> {
