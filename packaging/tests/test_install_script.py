@@ -125,6 +125,8 @@ class InstallScript(unittest.TestCase):
             ("0.1.0", "0.5.0", 3, ["0.5.0 trellis node check-rollback --to-level 3"]),
             ("0.4.0", "0.5.0", 4, ["0.5.0 trellis node check-rollback"]),
             ("0.5.0", "0.6.0", 5, ["0.6.0 trellis node check-rollback"]),
+            ("0.5.0", "0.7.0", 5, ["0.7.0 trellis node check-rollback --to-level 5"]),
+            ("0.6.0", "0.7.0", 6, ["0.7.0 trellis node check-rollback"]),
             ("0.9.2", "0.10.0", 9, ["0.10.0 trellis node check-rollback"]),
             ("0.5.0", "0.5.1", 5, []),
         ]:
