@@ -27,8 +27,6 @@ help:
 ##@ Start here
 .PHONY: lab lab-down test test-one vagrant
 
-# Incremental compilation slows a first build down and doubles its size.
-lab: export CARGO_INCREMENTAL ?= 0
 lab: ## Build, start a five-node cluster on this machine and run the demo (NAME=lab)
 	@scripts/need build; missing=$$?; scripts/need lab && exit $$missing
 	@$(CARGO) build --profile $(PROFILE) $(PROGRAM_PACKAGES) --bins
@@ -37,7 +35,7 @@ lab: ## Build, start a five-node cluster on this machine and run the demo (NAME=
 
 lab-down: ## Remove that cluster (NAME=lab)
 	@test -x $(BIN)/trellis-lab || scripts/need build
-	@test -x $(BIN)/trellis-lab || $(CARGO) build --profile $(PROFILE) $(PROGRAM_PACKAGES) --bin trellis-lab
+	@test -x $(BIN)/trellis-lab || $(CARGO) build --profile $(PROFILE) -p trellis-lab
 	@$(BIN)/trellis-lab -n $(NAME) down
 
 test: ## Run the tests, including the end-to-end ones on a real lab
@@ -49,10 +47,10 @@ test-one: ## Run the tests of one crate whose name contains a word (CRATE=model 
 	@scripts/need build
 	@scripts/test one $(CRATE) $(TEST)
 
-vagrant: ## Build the box and a release as needed, and start a cluster of VMs (see docs/lab/vagrant.md)
+vagrant: ## Build the box and the programs, and start a cluster of VMs (PROFILE=release if they are emulated; see docs/lab/vagrant.md)
 	@scripts/need vagrant
 	@test -n "$$TRELLIS_BOX$$TRELLIS_BOX_URL" || test -e $(TARGET)/box/$(if $(filter x86_64,$(shell uname -m)),virtualbox,libvirt-arm64).box || $(MAKE) --no-print-directory box
-	@test -n "$$TRELLIS_DIST" || $(MAKE) --no-print-directory dist-static
+	@test -n "$$TRELLIS_DIST" || $(MAKE) --no-print-directory dist-static PROFILE=$(PROFILE)
 	@vagrant up
 
 ##@ Develop

@@ -1,3 +1,0 @@
-//! Only the manifest of this package matters.
-
-fn main() {}
