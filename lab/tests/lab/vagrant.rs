@@ -1,19 +1,21 @@
-//! `trellis-lab --vagrant` against stand-ins for vagrant, virsh and ssh, which keep each VM's state in files and log
-//! their calls. The VM tests in `packaging/vm` run the same commands on real VMs.
+//! `trellis-lab --vagrant` against stand-ins for vagrant, virsh, VBoxManage and ssh, which keep each VM's state in files
+//! and log their calls. The VM tests in `packaging/vm` run the same commands on real VMs.
 
 use std::{
     fs,
+    net::TcpListener,
     os::unix::fs::PermissionsExt,
     process::{Command, Stdio},
 };
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-/// A file `fail-VERB-VM` makes that call fail.
+/// A file `fail-VERB-VM` makes that call fail, and `ignore-VERB-VM` makes it do nothing.
 const VIRSH: &str = r#"verb=$3 vm=$4 snapshot=$4.snapshot-$5
 [ "$verb" != domstate ] || exec cat $vm.state
 echo "$verb $vm" >> calls
 [ ! -e fail-$verb-$vm ] || exit 1
+[ ! -e ignore-$verb-$vm ] || exit 0
 case $verb in
 start | resume) echo running > $vm.state ;;
 suspend) echo paused > $vm.state ;;
@@ -22,6 +24,28 @@ snapshot-create-as) cp $vm.disk $snapshot ;;
 snapshot-revert) cp $snapshot $vm.disk; echo paused > $vm.state ;;
 snapshot-info) test -e $snapshot ;;
 snapshot-delete) rm $snapshot ;;
+*) exit 2 ;;
+esac"#;
+
+/// `VM.transition` is a state that is reported once. After a power cut, the VM is locked for one more command.
+/// `startvm` fails although it works, as on some hosts.
+const VBOXMANAGE: &str = r#"vm=$2
+if [ $1 = showvminfo ]; then
+    echo "VMState=\"$(cat $vm.transition 2>/dev/null || cat $vm.state)\""
+    [ ! -e $vm.port ] || echo "Forwarding(0)=\"ssh,tcp,127.0.0.1,$(cat $vm.port),,22\""
+    exec rm -f $vm.transition
+fi
+[ ! -e $vm.transition ] || exit 1
+if rm $vm.locked 2>/dev/null; then exit 1; fi
+echo "$1 $vm" >> calls
+case "$1 $3" in
+startvm*) echo running > $vm.state; exit 1 ;;
+*poweroff) echo poweroff > $vm.state; echo stopping > $vm.transition; touch $vm.locked ;;
+*pause) echo paused > $vm.state ;;
+*resume) echo running > $vm.state ;;
+*take) cp $vm.disk $vm.snapshot-$4 ;;
+*restore) cp $vm.snapshot-$4 $vm.disk; echo saved > $vm.state ;;
+*showvminfo) test -e $vm.snapshot-$4 ;;
 *) exit 2 ;;
 esac"#;
 
@@ -50,10 +74,14 @@ struct Vms(tempfile::TempDir);
 
 impl Vms {
     fn new() -> Self {
+        Self::of_provider("libvirt")
+    }
+
+    fn of_provider(provider: &str) -> Self {
         let vms = Self(tempfile::tempdir().unwrap());
         let root = vms.0.path();
         vms.write("Vagrantfile", "");
-        for (name, body) in [("virsh", VIRSH), ("vagrant", VAGRANT), ("ssh", SSH)] {
+        for (name, body) in [("virsh", VIRSH), ("VBoxManage", VBOXMANAGE), ("vagrant", VAGRANT), ("ssh", SSH)] {
             // Copied by another process: a child of another test could inherit our descriptor, and exec would fail.
             vms.write(&format!("{name}.sh"), &format!("#!/bin/sh -e\ncd {}\n{body}\n", root.display()));
             let copied = Command::new("cp").arg(root.join(format!("{name}.sh"))).arg(root.join(name)).status();
@@ -61,8 +89,8 @@ impl Vms {
             fs::set_permissions(root.join(name), fs::Permissions::from_mode(0o755)).unwrap();
         }
         for node in NODES {
-            fs::create_dir_all(root.join(format!(".vagrant/machines/{node}/libvirt"))).unwrap();
-            vms.write(&format!(".vagrant/machines/{node}/libvirt/id"), node);
+            fs::create_dir_all(root.join(format!(".vagrant/machines/{node}/{provider}"))).unwrap();
+            vms.write(&format!(".vagrant/machines/{node}/{provider}/id"), node);
             vms.write(&format!("{node}.state"), "running\n");
             vms.write(&format!("{node}.disk"), "saved");
         }
@@ -127,6 +155,50 @@ fn all_vms_of_a_kill_or_wipe_are_suspended_before_the_first_loses_power() {
     vms.run("start n1 n3").unwrap();
     vms.run("wipe n2 n3").unwrap();
     vms.assert_phases(&[("suspend", 2), ("destroy", 2), ("vagrant-destroy", 2)]);
+}
+
+#[test]
+fn a_kill_that_cannot_be_done_is_an_error() {
+    assert!(Vms::of_provider("qemu").run("kill n1").unwrap_err().contains("uses the provider \"qemu\""));
+    let vms = Vms::new();
+    vms.write("fail-destroy-n1", "");
+    assert!(vms.run("kill n1").unwrap_err().contains("destroy n1 failed"));
+    vms.write("ignore-destroy-n2", "");
+    assert!(vms.run("kill n2").unwrap_err().contains("still on"));
+    fs::remove_file(vms.0.path().join(".vagrant/machines/n3/libvirt/id")).unwrap();
+    for command in ["kill n3", "kill n1 n3"] {
+        assert!(vms.run(command).unwrap_err().contains("n3 has no VM"));
+    }
+    assert_eq!(vms.each("state"), ["running"; 3]);
+    vms.run("wipe n2 n3").unwrap();
+}
+
+#[test]
+fn virtualbox_is_retried_and_its_transitional_states_are_waited_out() {
+    let vms = Vms::of_provider("virtualbox");
+    vms.run("snapshot save a").unwrap();
+    vms.write("n2.disk", "later");
+    vms.run("snapshot restore a").unwrap();
+    vms.assert_phases(&[("startvm", 3)]);
+    assert_eq!(vms.each("disk"), ["saved"; 3]);
+    vms.write("n1.transition", "starting");
+    vms.run("kill n1").unwrap();
+    assert_eq!(vms.each("state"), ["poweroff", "running", "running"]);
+}
+
+#[test]
+fn vagrant_starts_a_vm_whose_ssh_port_is_taken() {
+    let vms = Vms::of_provider("virtualbox");
+    vms.write("n2.state", "poweroff");
+    // Port 0 can always be bound.
+    vms.write("n2.port", "0");
+    vms.run("start n2").unwrap();
+    vms.assert_phases(&[("startvm", 1), ("vagrant-up", 0)]);
+    let other_vm = TcpListener::bind("127.0.0.1:0").unwrap();
+    vms.write("n2.state", "poweroff");
+    vms.write("n2.port", &other_vm.local_addr().unwrap().port().to_string());
+    vms.run("start n2").unwrap();
+    vms.assert_phases(&[("startvm", 0), ("vagrant-up", 1), ("vagrant-ssh-config", 1)]);
 }
 
 #[test]

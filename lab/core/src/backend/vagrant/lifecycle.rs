@@ -6,7 +6,7 @@
 
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
-use super::{BOOT_LIMIT, Vagrant, provider::Act};
+use super::{Vagrant, provider::Act};
 use crate::{
     Error, Result,
     backend::{Backend, Lifecycle, Power},
@@ -14,7 +14,6 @@ use crate::{
     lifecycle::{self, files, nodes_with, snapshot::Snapshot},
     progress::Progress,
     topology::Node,
-    wait,
 };
 
 /// The name under which the provider knows the snapshot.
@@ -51,8 +50,8 @@ impl Vagrant {
         let marker = self.restoring();
         let Ok(tag) = fs::read_to_string(&marker) else { return Ok(()) };
         let nodes = self.nodes();
-        in_parallel(&nodes, |node| self.kill(&node.name))?;
-        self.act_on(&nodes, Act::Revert(&tag)).map_err(|error| Error::Lacking {
+        let killed = in_parallel(&nodes, |node| self.kill(&node.name));
+        killed.and_then(|()| self.act_on(&nodes, Act::Revert(&tag))).map_err(|error| Error::Lacking {
             what: format!("cannot finish the restore: {error}"),
             how: format!("`{} start --all` tries again; to give up, delete {}", self.command(), marker.display()),
         })?;
@@ -74,7 +73,7 @@ impl Vagrant {
     /// A VM's clock stops while it is paused or saved.
     fn set_clocks(&self, nodes: &[&Node]) -> Result<()> {
         for node in nodes {
-            wait::until(&format!("a login on {}", node.name), BOOT_LIMIT, || self.logged_in(&node.name))?;
+            self.wait_for_login(&node.name)?;
         }
         in_parallel(nodes, |node| {
             let now = jiff::Timestamp::now().as_second();
@@ -131,10 +130,7 @@ impl Lifecycle for Vagrant {
 
     fn save_machines(&self, snapshot: &mut Snapshot, running: &[&Node]) -> Result<()> {
         for node in self.nodes() {
-            if self.machine(&node.name)?.is_none() {
-                let how = format!("`{} start {}` creates it", self.command(), node.name);
-                return Err(Error::Lacking { what: format!("node {} has no VM", node.name), how });
-            }
+            self.require_machine(&node.name)?;
         }
         self.refuse_to_save_open_files()?;
         let tag = tag(snapshot);

@@ -7,6 +7,7 @@
 mod chaos;
 mod lifecycle;
 mod mounts;
+mod power;
 mod provider;
 mod wires;
 
@@ -17,7 +18,8 @@ use std::{
     os::unix::process::ExitStatusExt,
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    time::Duration,
+    thread,
+    time::{Duration, Instant},
 };
 
 use self::provider::{Act, Provider};
@@ -40,6 +42,8 @@ const BOOT_LIMIT: Duration = Duration::from_secs(900);
 const SSH_LIMIT: Duration = Duration::from_secs(10);
 /// … at most this long, since one that stands still is asked as well.
 const SSH_LIMIT_PATIENT: Duration = Duration::from_secs(30);
+/// How often a failing login asks Vagrant whether the VM's address has changed, which takes seconds of CPU time.
+const SSH_REFRESH_PERIOD: Duration = Duration::from_secs(15);
 /// The folder's settings for ssh, below `.vagrant`.
 const SSH_CONFIG: &str = "trellis-ssh-config";
 /// The folder of contexts and archives, below `.vagrant`.
@@ -111,23 +115,6 @@ impl Vagrant {
         crate::cluster::contexts::add(&self.layout.contexts(), &self.context(), context)
     }
 
-    /// Provider and id; none when the machine was never made, or destroyed.
-    fn machine(&self, node: &str) -> Result<Option<(Provider, String)>> {
-        self.topology.node(node)?;
-        Ok(Provider::ALL.into_iter().find_map(|provider| {
-            let id = fs::read_to_string(self.id_file(node, provider)).ok().map(|id| id.trim().to_owned())?;
-            (!id.is_empty()).then_some((provider, id))
-        }))
-    }
-
-    fn act(&self, node: &str, act: Act<'_>) -> Result<String> {
-        let made = self.machine(node)?;
-        let (provider, id) = made.ok_or_else(|| off(node))?;
-        let argv = provider.command(act, &id);
-        let output = execute(Command::new(&argv[0]).args(&argv[1..]), &argv.join(" "))?;
-        if output.code == 0 { Ok(output.stdout) } else { Err(failed(&argv.join(" "), &output)) }
-    }
-
     fn vagrant(&self, args: &[&str]) -> Result<String> {
         let what = format!("vagrant {}", args.join(" "));
         let mut vagrant = Command::new("vagrant");
@@ -171,13 +158,14 @@ impl Vagrant {
         files::write_atomically(&self.ssh_config(), text.as_bytes())
     }
 
-    /// Are the settings those of this VM, and not of one that had its name before?
+    /// Whether the settings are newer than the VM, and than the key that Vagrant gave it.
     fn ssh_known(&self, node: &str) -> bool {
         let path = self.ssh_config();
         let host = format!("Host {node}");
         let told = fs::read_to_string(&path).is_ok_and(|text| text.lines().any(|line| line.trim() == host));
         let changed = |path: &Path| fs::metadata(path).and_then(|m| m.modified()).ok();
-        let made = Provider::ALL.into_iter().find_map(|provider| changed(&self.id_file(node, provider)));
+        let ids = Provider::ALL.map(|provider| self.id_file(node, provider));
+        let made = ids.iter().filter_map(|id| changed(id).max(changed(&id.with_file_name("private_key")))).max();
         told && made.is_some_and(|made| changed(&path).is_some_and(|learnt| made < learnt))
     }
 
@@ -197,14 +185,21 @@ impl Vagrant {
         ssh
     }
 
-    fn logged_in(&self, node: &str) -> Result<(), String> {
-        self.learn_ssh_if_unknown(node).map_err(|e| e.to_string())?;
-        let answer = self.ssh(node, "true").map_err(|e| e.to_string())?;
-        if answer.code == 0 {
-            return Ok(());
-        }
-        self.learn_ssh().map_err(|e| e.to_string())?;
-        Err(answer.stderr)
+    fn wait_for_login(&self, node: &str) -> Result<()> {
+        let mut refreshed = Instant::now();
+        wait::until(&format!("a login on {node}"), BOOT_LIMIT, || {
+            self.learn_ssh_if_unknown(node).map_err(|e| e.to_string())?;
+            let answer = self.ssh(node, "true").map_err(|e| e.to_string())?;
+            if answer.code == 0 {
+                return Ok(());
+            }
+            thread::sleep(power::RETRY_DELAY);
+            if refreshed.elapsed() >= trellis_proto::patience::stretched(SSH_REFRESH_PERIOD) {
+                refreshed = Instant::now();
+                self.learn_ssh().map_err(|e| e.to_string())?;
+            }
+            Err(answer.stderr)
+        })
     }
 
     fn as_root(&self, node: &str, script: &str) -> Result<String> {
@@ -225,7 +220,7 @@ impl Vagrant {
     /// Waits for a node that was off or stood still, and brings it to its side: neither `partition` nor `heal`
     /// reached it meanwhile.
     fn catch_up(&self, node: &str) -> Result<()> {
-        wait::until(&format!("a login on {node}"), BOOT_LIMIT, || self.logged_in(node))?;
+        self.wait_for_login(node)?;
         self.apply_wires()
     }
 }
@@ -321,19 +316,23 @@ impl Backend for Vagrant {
     fn start(&self, node: &str) -> Result<()> {
         self.refuse_during_restore()?;
         match self.machine(node)? {
-            None => drop(self.vagrant(&["up", node])?),
-            Some(_) if self.power(node)? == Power::Off => drop(self.act(node, Act::On)?),
-            Some(_) => return Ok(()),
+            Some(vm) if vm.power()? != Power::Off => return Ok(()),
+            Some(vm) if !vm.ssh_port_is_taken()? => drop(self.act(node, Act::On)?),
+            // Vagrant creates the VM, or gives it another port.
+            _ => {
+                let started = self.vagrant(&["up", node]);
+                started.and(self.learn_ssh())?;
+            }
         }
         self.catch_up(node)
     }
 
     fn kill(&self, node: &str) -> Result<()> {
-        if self.power(node)? == Power::Off { Ok(()) } else { self.act(node, Act::Cut).map(drop) }
+        self.cut_power(node)
     }
 
     fn shut_down(&self, node: &str, _: Duration) -> Result<()> {
-        match self.power(node)? {
+        match self.require_machine(node)?.power()? {
             Power::Off => return Ok(()),
             Power::Paused => self.resume(node)?,
             Power::On => {}
@@ -344,8 +343,14 @@ impl Backend for Vagrant {
     fn kill_all(&self, nodes: &[String]) -> Result<()> {
         let nodes = self.topology.select(nodes)?;
         if nodes.len() > 1 {
-            // It fails for a VM that is off or paused. The cut reports any other cause.
-            let _ = in_parallel(&nodes, |node| self.pause(&node.name));
+            let mut running = Vec::new();
+            for node in &nodes {
+                if self.require_machine(&node.name)?.power()? == Power::On {
+                    running.push(*node);
+                }
+            }
+            // A VM that cannot be paused must still lose power.
+            let _ = in_parallel(&running, |node| self.pause(&node.name));
         }
         in_parallel(&nodes, |node| self.kill(&node.name))
     }
@@ -371,6 +376,20 @@ impl Backend for Vagrant {
 
     fn wipe(&self, node: &str) -> Result<()> {
         self.vagrant(&["destroy", "--force", node]).map(drop)
+    }
+
+    /// Unlike a kill, this accepts a node that has no VM.
+    fn wipe_all(&self, nodes: &[String]) -> Result<()> {
+        let mut created = Vec::new();
+        for node in nodes {
+            if self.machine(node)?.is_some() {
+                created.push(node.clone());
+            }
+        }
+        if created.len() > 1 {
+            self.kill_all(&created)?;
+        }
+        nodes.iter().try_for_each(|node| self.wipe(node))
     }
 
     fn partition(&self, groups: &[Vec<String>]) -> Result<()> {
@@ -412,8 +431,7 @@ impl Backend for Vagrant {
     }
 
     fn power(&self, node: &str) -> Result<Power> {
-        let Some((provider, _)) = self.machine(node)? else { return Ok(Power::Off) };
-        Ok(provider.power(&self.act(node, Act::Ask)?))
+        self.machine(node)?.map_or(Ok(Power::Off), |vm| vm.power())
     }
 
     fn run(&self, node: &str, argv: &[&str], env: &BTreeMap<String, String>) -> Result<Output> {

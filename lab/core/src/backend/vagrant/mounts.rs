@@ -30,7 +30,7 @@ impl Vagrant {
     pub fn prepare(&self, flags: &[Mount]) -> Result<()> {
         let resolve = |mount: &Mount| mount.relative_to(Path::new("")).resolve();
         let mounts = flags.iter().map(resolve).collect::<Result<Vec<_>, _>>()?;
-        if self.topology.nodes.iter().any(|node| matches!(self.machine(&node.name), Ok(Some(_)))) {
+        if self.topology.nodes.iter().any(|node| !matches!(self.machine(&node.name), Ok(None))) {
             let Some(new) = mounts.iter().find(|mount| !self.topology.mounts.contains(mount)) else { return Ok(()) };
             return Err(Error::Lacking {
                 what: format!("the VMs exist and were created without --mount {new}"),

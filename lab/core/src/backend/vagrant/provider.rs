@@ -1,5 +1,7 @@
 //! What runs the VMs, and how power is asked of it.
 
+use std::net::SocketAddr;
+
 use super::super::Power;
 
 /// Who runs the VMs.
@@ -23,6 +25,18 @@ pub(super) enum Act<'a> {
     Delete(&'a str),
     /// Fails if the VM has no such snapshot.
     Find(&'a str),
+}
+
+impl Act<'_> {
+    /// The state that shows that the command took effect.
+    pub(super) fn goal(self) -> Option<Power> {
+        match self {
+            Self::On | Self::Resume => Some(Power::On),
+            Self::Cut => Some(Power::Off),
+            Self::Pause => Some(Power::Paused),
+            Self::Ask | Self::Save(_) | Self::Revert(_) | Self::Delete(_) | Self::Find(_) => None,
+        }
+    }
 }
 
 impl Provider {
@@ -62,19 +76,41 @@ impl Provider {
         words.iter().map(|w| (*w).to_owned()).collect()
     }
 
-    /// What [`Act::Ask`] prints, read.
-    pub(super) fn power(self, said: &str) -> Power {
-        let word = match self {
-            Self::Libvirt => said.trim(),
-            Self::VirtualBox => {
-                let line = said.lines().find_map(|l| l.strip_prefix("VMState="));
-                line.unwrap_or_default().trim_matches('"')
-            }
-        };
-        match word {
-            "running" => Power::On,
-            "paused" => Power::Paused,
-            _ => Power::Off,
+    /// `VBoxManage` fails while another session locks the VM, as one does for a moment after a power cut. libvirt waits.
+    pub(super) fn retries(self) -> u32 {
+        match self {
+            Self::Libvirt => 0,
+            Self::VirtualBox => 10,
         }
     }
+
+    /// The state's name in the output of [`Act::Ask`].
+    pub(super) fn state(self, printed: &str) -> &str {
+        match self {
+            Self::Libvirt => printed.trim(),
+            Self::VirtualBox => {
+                let line = printed.lines().find_map(|line| line.strip_prefix("VMState="));
+                line.unwrap_or_default().trim_matches('"')
+            }
+        }
+    }
+
+    /// `None` for a transitional or unknown state.
+    pub(super) fn power(self, printed: &str) -> Option<Power> {
+        match self.state(printed) {
+            "running" | "idle" => Some(Power::On),
+            // A crashed guest keeps its process, and needs a power cut before it can start.
+            "paused" | "pmsuspended" | "crashed" | "gurumeditation" => Some(Power::Paused),
+            "shut off" | "poweroff" | "saved" | "aborted" | "aborted-saved" | "teleported" => Some(Power::Off),
+            _ => None,
+        }
+    }
+}
+
+/// From a line such as `Forwarding(0)="ssh,tcp,127.0.0.1,2222,,22"`, which only VirtualBox prints for [`Act::Ask`].
+pub(super) fn forwarded_ssh_address(printed: &str) -> Option<SocketAddr> {
+    let mut rules = printed.lines().filter(|line| line.starts_with("Forwarding("));
+    let (_, rule) = rules.find_map(|line| line.split_once("=\"ssh,tcp,"))?;
+    let mut fields = rule.split(',');
+    Some(SocketAddr::new(fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
 }

@@ -75,6 +75,9 @@ fn settings_of_ssh_are_learnt_again_for_a_vm_that_was_made_anew() {
     assert!(!lab.ssh_known("n2"), "another VM");
     at(&id, 3_000);
     assert!(!lab.ssh_known("n1"), "made anew since");
+    at(&id, 1_000);
+    fs::write(id.with_file_name("private_key"), "").unwrap();
+    assert!(!lab.ssh_known("n1"), "its key was replaced since");
 }
 
 #[test]
@@ -100,11 +103,15 @@ fn a_partition_is_remembered_for_vms_that_are_off_until_it_is_healed() {
 
 #[test]
 fn what_providers_say_is_understood() {
-    assert_eq!(Provider::Libvirt.power("running\n\n"), Power::On);
-    assert_eq!(Provider::Libvirt.power("paused\n"), Power::Paused);
-    assert_eq!(Provider::Libvirt.power("shut off\n"), Power::Off);
-    assert_eq!(Provider::VirtualBox.power("name=\"n1\"\nVMState=\"paused\"\n"), Power::Paused);
-    assert_eq!(Provider::VirtualBox.power("VMState=\"poweroff\"\n"), Power::Off);
+    assert_eq!(Provider::Libvirt.power("running\n\n"), Some(Power::On));
+    assert_eq!(Provider::Libvirt.power("paused\n"), Some(Power::Paused));
+    assert_eq!(Provider::Libvirt.power("shut off\n"), Some(Power::Off));
+    assert_eq!(Provider::VirtualBox.power("name=\"n1\"\nVMState=\"paused\"\n"), Some(Power::Paused));
+    assert_eq!(Provider::VirtualBox.power("VMState=\"poweroff\"\n"), Some(Power::Off));
+    assert_eq!(Provider::VirtualBox.power("VMState=\"gurumeditation\"\n"), Some(Power::Paused));
+    assert_eq!(Provider::VirtualBox.power("VMState=\"stopping\"\n"), None);
+    assert_eq!(Provider::VirtualBox.power("name=\"<inaccessible>\"\n"), None);
+    assert_eq!(Provider::Libvirt.power("in shutdown\n"), None);
 }
 
 #[test]

@@ -1,0 +1,139 @@
+//! Finds a node's VM, and runs the provider's commands on it.
+
+use std::{
+    fs,
+    io::ErrorKind,
+    net::TcpListener,
+    process::Command,
+    thread,
+    time::{Duration, Instant},
+};
+
+use trellis_proto::patience::stretched;
+
+use super::{
+    Vagrant, execute, failed,
+    provider::{Act, Provider, forwarded_ssh_address},
+};
+use crate::{
+    Error, Result,
+    backend::{Backend, Power},
+};
+
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// How long a VM may be in a state such as `stopping`.
+const TRANSITION_LIMIT: Duration = Duration::from_secs(60);
+
+pub(super) struct Vm {
+    provider: Provider,
+    id: String,
+}
+
+impl Vm {
+    fn run_once(&self, act: Act<'_>) -> Result<String> {
+        let argv = self.provider.command(act, &self.id);
+        let what = argv.join(" ");
+        let output = execute(Command::new(&argv[0]).args(&argv[1..]), &what)?;
+        if output.code == 0 { Ok(output.stdout) } else { Err(failed(&what, &output)) }
+    }
+
+    fn run(&self, act: Act<'_>) -> Result<String> {
+        for _ in 0..self.provider.retries() {
+            match self.run_once(act) {
+                Err(Error::Command { .. }) => thread::sleep(RETRY_DELAY),
+                result => return result,
+            }
+            // A command can fail although it took effect, and would then fail every time.
+            if act.goal().is_some() && act.goal() == Some(self.power()?) {
+                return Ok(String::new());
+            }
+        }
+        self.run_once(act)
+    }
+
+    /// Waits out transitional states.
+    pub(super) fn power(&self) -> Result<Power> {
+        let (start, limit) = (Instant::now(), stretched(TRANSITION_LIMIT));
+        loop {
+            let printed = self.run(Act::Ask)?;
+            if let Some(power) = self.provider.power(&printed) {
+                return Ok(power);
+            }
+            if start.elapsed() >= limit {
+                return Err(Error::Deadline {
+                    what: format!("VM {} to be running, paused or off", self.id),
+                    seconds: limit.as_secs(),
+                    last: format!("state {:?}", self.provider.state(&printed)),
+                });
+            }
+            thread::sleep(RETRY_DELAY);
+        }
+    }
+
+    /// VirtualBox starts a VM even if it cannot forward the port, and logins then reach whatever has taken it.
+    pub(super) fn ssh_port_is_taken(&self) -> Result<bool> {
+        let Some(address) = forwarded_ssh_address(&self.run(Act::Ask)?) else { return Ok(false) };
+        Ok(TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse))
+    }
+}
+
+impl Vagrant {
+    /// `None` if the VM was never created, or was destroyed.
+    pub(super) fn machine(&self, node: &str) -> Result<Option<Vm>> {
+        self.topology.node(node)?;
+        let folder = self.state.join("machines").join(node);
+        let entries = match fs::read_dir(&folder) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            entries => entries.map_err(Error::io(folder.display().to_string()))?,
+        };
+        for entry in entries {
+            let entry = entry.map_err(Error::io(folder.display().to_string()))?;
+            let file = entry.path().join("id");
+            let id = match fs::read_to_string(&file) {
+                Ok(id) => id.trim().to_owned(),
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => continue,
+                Err(error) => return Err(Error::io(file.display().to_string())(error)),
+            };
+            if id.is_empty() {
+                continue;
+            }
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let Some(provider) = Provider::ALL.into_iter().find(|provider| provider.folder() == name) else {
+                return Err(Error::Lacking {
+                    what: format!("the VM of {node} uses the provider {name:?}"),
+                    how: "--vagrant supports only libvirt and virtualbox; see docs/lab/vagrant.md".to_owned(),
+                });
+            };
+            return Ok(Some(Vm { provider, id }));
+        }
+        Ok(None)
+    }
+
+    pub(super) fn require_machine(&self, node: &str) -> Result<Vm> {
+        self.machine(node)?.ok_or_else(|| Error::Lacking {
+            what: format!("node {node} has no VM in {}", self.state.display()),
+            how: format!("`{} start {node}` creates it", self.command()),
+        })
+    }
+
+    pub(super) fn act(&self, node: &str, act: Act<'_>) -> Result<String> {
+        self.require_machine(node)?.run(act)
+    }
+
+    /// Succeeds only if the provider reports the VM as off.
+    pub(super) fn cut_power(&self, node: &str) -> Result<()> {
+        let vm = self.require_machine(node)?;
+        if vm.power()? == Power::Off {
+            return Ok(());
+        }
+        let cut = vm.run(Act::Cut);
+        if vm.power()? == Power::Off {
+            return Ok(());
+        }
+        cut?;
+        Err(Error::Format {
+            what: format!("cannot kill {node}"),
+            why: format!("its VM is still on after `{}`", vm.provider.command(Act::Cut, &vm.id).join(" ")),
+        })
+    }
+}
