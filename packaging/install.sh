@@ -269,7 +269,8 @@ if [ -n "$rollback" ]; then
 fi
 
 for program in $daemons trellis; do
-    [ -x "$here/bin/$program" ] || fail "$here/bin/$program is missing: run this from an unpacked release"
+    [ -e "$here/bin/$program" ] || fail "$here/bin/$program is missing: run this from an unpacked release"
+    [ -x "$here/bin/$program" ] || fail "$here/bin/$program is not executable: run chmod +x $here/bin/*, on a file system without noexec"
 done
 "$here/bin/trellis" version --client >/dev/null 2>&1 ||
     fail "$here/bin/trellis does not run here ($(uname -m)): this release is for $(cat "$here/ARCH" 2>/dev/null || echo another machine); $("$here/bin/trellis" version --client 2>&1 | head -1)"

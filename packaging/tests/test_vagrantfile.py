@@ -14,7 +14,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 STAND_IN = Path(__file__).with_name("vagrant_stand_in.rb")
 # Reports what it would install, in place of the real script.
-INSTALL = '#!/bin/sh\ncd "$(dirname "$0")" && cat bin/trellis && ls\n'
+INSTALL = '#!/bin/sh\ncd "$(dirname "$0")" && test -x bin/trellis && cat bin/trellis && ls\n'
 
 
 @unittest.skipUnless(shutil.which("ruby"), "ruby is not installed")
@@ -33,8 +33,8 @@ class UnpackedRelease(unittest.TestCase):
         for name, text in files.items():
             (self.release / name).parent.mkdir(parents=True, exist_ok=True)
             (self.release / name).write_text(text)
-        (self.release / "install.sh").chmod(0o755)
         shutil.copy(ROOT / "Vagrantfile", self.release)
+        shutil.copytree(ROOT / "packaging/vagrant", self.release / "packaging/vagrant")
 
     def load(self, **variables):
         environment = {"PATH": os.environ["PATH"], "HOME": str(self.folder), **variables}
@@ -46,12 +46,12 @@ class UnpackedRelease(unittest.TestCase):
         self.assertEqual(result.returncode, 0, result.stderr)
         return json.loads(result.stdout)
 
-    def provision(self):
+    def provision(self, **variables):
         """Runs the upload and the install script with a folder in place of the VM's /tmp."""
-        configuration = self.configuration()
+        configuration = self.configuration(**variables)
         upload = configuration["upload"]
         shutil.copy(upload["source"], self.folder / Path(upload["destination"]).name)
-        script = configuration["install"].replace("/tmp/", f"{self.folder}/")
+        script = re.sub("(/var)?/tmp", str(self.folder), configuration["install"])
         return subprocess.run(["sh", "-c", script], check=True, capture_output=True, text=True).stdout.split()
 
     def test_the_vms_get_every_file_that_install_sh_reads(self):
@@ -96,6 +96,44 @@ class UnpackedRelease(unittest.TestCase):
             file.write_bytes(content)
             self.assertIn(cause, self.load(TRELLIS_TOPOLOGY=file).stderr)
 
+    def test_a_tarball_without_execute_bits_is_installed(self):
+        named = shutil.make_archive(self.folder / "named", "gztar", self.folder, self.release.name)
+        self.assertEqual(self.provision(TRELLIS_DIST=named)[0], "first")
+
+    def test_windows_line_ends_do_not_reach_the_vms(self):
+        expected = self.configuration()
+        for file in [self.release / "Vagrantfile", *self.release.glob("packaging/vagrant/*")]:
+            file.write_text(file.read_text(), newline="\r\n")
+        self.assertEqual(self.configuration(), expected)
+
+    def test_a_missing_box_is_refused_with_the_build_command(self):
+        self.assertIn("make-user-box target/box", self.load(NO_BOX="1").stderr)
+        (self.release / "ARCH").unlink()
+        self.assertIn("`make box` or `docker build --target vagrant -o target .`", self.load(NO_BOX="1").stderr)
+
+    def test_the_box_comes_from_target_unless_another_is_named(self):
+        self.assertEqual(self.configuration(NO_BOX="1", TRELLIS_BOX="other")["box_urls"], [])
+        self.assertEqual(self.configuration(NO_BOX="1", TRELLIS_BOX_URL="/other.box")["box_urls"], ["/other.box"])
+        box = self.release / "target/box" / ("libvirt.box" if platform.machine() == "x86_64" else "libvirt-arm64.box")
+        box.parent.mkdir(parents=True)
+        box.touch()
+        self.assertEqual(self.configuration(NO_BOX="1")["box_urls"], [str(box)])
+
+    def test_each_virtualbox_vm_has_its_own_ssh_port_on_loopback(self):
+        ports = []
+        for subnet in "192.168.56.0/24", "192.168.57.0/24":
+            ports += self.configuration(PROVIDER="virtualbox", TRELLIS_BOX="any", TRELLIS_SUBNET=subnet)["ssh_ports"]
+        self.assertEqual(len({port["host"] for port in ports}), 12)
+        self.assertEqual({port["host_ip"] for port in ports}, {"127.0.0.1"})
+
+    def test_a_shared_folder_may_have_a_drive_letter(self):
+        """On Linux these are relative paths."""
+        file = self.folder / "lab.yaml"
+        for host, mode in ("C:/code", ""), ("d:\\code", ":ro"), ("e", ""), ("f", ":ro"):
+            (self.folder / host).mkdir(parents=True)
+            file.write_text(json.dumps({"mounts": [f"{host}:/src{mode}"]}))
+            self.assertEqual(self.configuration(TRELLIS_TOPOLOGY=file)["folders"], [[str(self.folder / host), "/src"]])
+
     def test_libvirt_uses_the_system_connection(self):
         self.assertEqual(self.configuration()["qemu_use_session"], [False])
 
@@ -107,14 +145,15 @@ def node(name, ready="True", boot="this-boot"):
 
 @unittest.skipUnless(shutil.which("ruby"), "ruby is not installed")
 class Up(unittest.TestCase):
-    def up(self, started, answers, halted=(), topology="control_planes: 3", **variables):
-        case = json.dumps({"started": started, "halted": halted, "answers": answers})
-        with tempfile.TemporaryDirectory() as home:
-            file = Path(home, "lab.yaml")
-            file.write_text(topology)
-            environment = {"PATH": os.environ["PATH"], "HOME": home, "TRELLIS_TOPOLOGY": file, **variables}
-            command = ["ruby", STAND_IN.with_name("vagrant_up.rb"), shutil.copy(ROOT / "Vagrantfile", home), case]
-            result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
+    def up(self, started, answers, topology="control_planes: 3", patience="1", **nodes):
+        case = json.dumps({"started": started, "answers": answers, **nodes})
+        self.home = Path(tempfile.mkdtemp())
+        self.addCleanup(shutil.rmtree, self.home)
+        file = self.home / "lab.yaml"
+        file.write_text(topology)
+        environment = {"PATH": os.environ["PATH"], "HOME": self.home, "TRELLIS_TOPOLOGY": file, "TRELLIS_PATIENCE": patience}
+        command = ["ruby", STAND_IN.with_name("vagrant_up.rb"), shutil.copy(ROOT / "Vagrantfile", self.home), case]
+        result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
         return result.returncode, (result.stdout + result.stderr).splitlines()
 
     def test_it_reports_each_change_until_all_nodes_are_ready(self):
@@ -128,7 +167,7 @@ class Up(unittest.TestCase):
         self.assertEqual(self.up(["n2", "n1"], answers), (0, expected))
 
     def test_it_fails_with_the_nodes_that_never_become_ready(self):
-        code, lines = self.up(["n1", "n2"], [[node("n1")]], TRELLIS_PATIENCE="2")
+        code, lines = self.up(["n1", "n2"], [[node("n1")]], patience="2")
         self.assertEqual(code, 1)
         self.assertIn("Not Ready after 240 s: n2 (not registered).", lines[-1])
 
@@ -138,8 +177,30 @@ class Up(unittest.TestCase):
 
     def test_it_waits_only_for_the_workers_that_it_started(self):
         topology = "nodes: [{name: a, roles: [control-plane]}, {name: b}, {name: c}]"
-        self.assertEqual(self.up(["a", "b"], [[node("b")]], ["c"], topology), (0, ["Ready: b"]))
+        self.assertEqual(self.up(["a", "b"], [[node("b")]], topology, halted=["c"]), (0, ["Ready: b"]))
         self.assertEqual(self.up([], [None]), (0, []))
+
+    def enrol(self, name, **nodes):
+        """Returns the commands that ran on the VMs."""
+        self.assertEqual(self.up([name], [[node(name)]], **nodes), (0, [f"Ready: {name}"]))
+        return (self.home / "commands").read_text()
+
+    def test_a_member_that_is_being_set_up_is_not_contacted(self):
+        self.assertIn("cluster init", self.enrol("n1", new=["n1"], booting=["n2", "n3"]))
+        self.assertIn("join --token trellis.v1.from-n2", self.enrol("n3", new=["n3"], booting=["n1"], running=["n2"]))
+        code, lines = self.up(["n4"], [None], new=["n4"], booting=["n1"])
+        self.assertEqual((code, lines), (1, ["no control-plane node responds: run `vagrant up`"]))
+
+    def test_a_new_first_node_never_creates_a_second_cluster(self):
+        for unmarked in [], ["n2"]:
+            self.assertIn("cluster join", self.enrol("n1", new=["n1"], running=["n2"], unmarked=unmarked))
+        self.assertIn("its cluster is halted", self.up(["n1"], [None], new=["n1"], halted=["n2"])[1][0])
+
+    def test_an_interrupted_enrolment_is_finished(self):
+        self.assertNotIn("cluster init", self.enrol("n1", unmarked=["n1"]))
+        file = self.home / ".config/trellis/config.json"
+        self.assertEqual(len(json.loads(file.read_text())["contexts"]["vagrant"]["endpoints"]), 3)
+        self.assertEqual(file.stat().st_mode & 0o777, 0o600)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,10 @@
 # vagrant_stand_in.rb VAGRANTFILE: loads it without Vagrant, runs the checks that precede a boot, and prints as JSON what
-# it configures for libvirt.
+# it configures. PROVIDER defaults to libvirt, and the box counts as installed unless NO_BOX is set.
 require "json"
+
+PROVIDER = ENV.fetch("PROVIDER", "libvirt").to_sym
+# For a Vagrantfile that was copied without its library.
+$LOAD_PATH << File.expand_path("../vagrant", __dir__)
 
 module Vagrant
   class Machine; end
@@ -22,7 +26,7 @@ module Vagrant
     def initialize(calls) = @calls = calls
 
     def method_missing(name, *arguments, **options, &block)
-      return self if name == :provider && arguments != [:libvirt]
+      return self if name == :provider && arguments != [PROVIDER]
       @calls << Call.new(name, arguments, options, block)
       block&.call(self, self) unless name == :ruby
       self
@@ -38,12 +42,15 @@ load ARGV.shift
 return unless $PROGRAM_NAME == __FILE__
 
 ui = Class.new { def warn(_) = nil }.new
-machine = Struct.new(:provider_name, :id, :box, :ui).new(:libvirt, nil, nil, ui)
+machine = Struct.new(:name, :provider_name, :id, :box, :ui).new(:n1, PROVIDER, nil, (:installed unless ENV["NO_BOX"]), ui)
 Vagrant.calls_of(:ruby).first.block.call(nil, machine)
 provisioners = Vagrant.calls_of(:provision).map(&:options)
 puts JSON.generate(
   nodes: Vagrant.calls_of(:define).flat_map(&:arguments),
   upload: provisioners.find { |options| options[:source] },
   install: provisioners.find { |options| options[:name] == "install" }[:inline],
-  qemu_use_session: Vagrant.calls_of(:qemu_use_session=).flat_map(&:arguments)
+  box_urls: Vagrant.calls_of(:box_url=).flat_map(&:arguments).uniq,
+  ssh_ports: Vagrant.calls_of(:network).map(&:options).select { |options| options[:id] == "ssh" },
+  folders: Vagrant.calls_of(:synced_folder).reject { |call| call.options[:disabled] }.map(&:arguments).uniq,
+  qemu_use_session: Vagrant.calls_of(:qemu_use_session=).flat_map(&:arguments).uniq
 )

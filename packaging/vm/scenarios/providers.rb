@@ -10,6 +10,7 @@ ARGV.map(&:to_sym).each do |provider|
   if provider == :virtualbox
     asked.customizations.each { |_, words| facts[words[2].delete_prefix("--")] = words[3] }
     facts[:linked_clone] = asked.linked_clone
+    facts[:ports] = vm.networks.filter_map { |kind, o| "#{o[:host_ip]}:#{o[:host]}" if kind == :forwarded_port }.join(",")
   else
     facts.merge!(memory: asked.memory, cpus: asked.cpus, driver: asked.driver)
   end

@@ -40,8 +40,9 @@ fn ufw(_: &mut Cluster) -> Outcome {
     let lines = page.lines().filter_map(|line| line.strip_prefix("sudo ").filter(|line| line.starts_with("ufw ")));
     let rules: Vec<&str> = lines.map(|line| line.split('#').next().unwrap().trim()).collect();
     let (dns, others): (Vec<&str>, Vec<&str>) = rules.iter().partition(|rule| rule.ends_with("port 553"));
-    let vagrantfile = fs::read_to_string(repository().join("Vagrantfile")).unwrap().replace("#{pods}", "10.244.0.0/16");
-    assert!(dns.len() == 1 && rules.iter().all(|rule| vagrantfile.contains(rule)), "{rules:?}");
+    let provisioners = fs::read_to_string(repository().join("packaging/vagrant/provisioners.rb")).unwrap();
+    let provisioners = provisioners.replace("#{pods}", "10.244.0.0/16");
+    assert!(dns.len() == 1 && rules.iter().all(|rule| provisioners.contains(rule)), "{rules:?}");
 
     // Each node has its own /etc and its own tables.
     let cluster = Cluster::up_named("u", &["--control-planes", "1", "--workers", "1"], &[]).unwrap();

@@ -1,0 +1,53 @@
+require "ipaddr"
+
+module Trellis
+  Node = Struct.new(:name, :address, :roles, :labels, :memory, :cpus, :box) do
+    def member? = roles.include?("control-plane")
+    def worker? = roles.include?("worker")
+  end
+
+  # The nodes and their network, from the topology file or else the environment. trellis-lab derives the same.
+  module Topology
+    extend self
+
+    MAX_NODES = 200
+    FIRST_HOST = 11
+
+    # A field of the topology file, or nil.
+    def [](key)
+      @fields ||= ENV["TRELLIS_TOPOLOGY"] ? TopologyFile.new(ENV["TRELLIS_TOPOLOGY"]).read : {}
+      @fields[key]
+    end
+
+    def subnet = IPAddr.new(self["subnet"] || Trellis.setting("SUBNET", "192.168.56.0/24"))
+    def pod_cidr = self["pod_cidr"] || "10.244.0.0/16"
+    def members = nodes.select(&:member?)
+
+    def nodes
+      all = entries.each_with_index.map { |entry, index| node(entry, index) }
+      abort "the first node must have the role control-plane" unless all.first&.member?
+      all
+    end
+
+    private
+
+    def entries
+      control_planes = (self["control_planes"] || Trellis.setting("CONTROL_PLANES", 3)).to_i
+      workers = (self["workers"] || Trellis.setting("WORKERS", 3)).to_i
+      count = self["nodes"]&.size || control_planes + workers
+      abort "#{self["nodes"] ? "nodes" : "workers"}: #{count} nodes; the limit is #{MAX_NODES}" if count > MAX_NODES
+      self["nodes"] || (1..count).map do |number|
+        { "name" => "n#{number}", "roles" => number <= control_planes ? %w[control-plane worker] : %w[worker] }
+      end
+    end
+
+    def node(entry, index)
+      address = entry["address"] || IPAddr.new(subnet.to_i + FIRST_HOST + index, subnet.family).to_s
+      size = entry["memory"] || self["memory"] || Trellis.setting("MEMORY", 1024)
+      memory = TopologyFile.mebibytes(size) or abort "TRELLIS_MEMORY=#{size}: expected MiB, or a size such as 2Gi"
+      cpus = entry["cpus"] || self["cpus"] || Trellis.setting("CPUS", 1).to_i
+      box = entry["box"] || self["box"] || Box.default
+      Node.new(entry["name"], address, entry["roles"] || ["worker"], entry["labels"] || {}, memory, cpus, box)
+    end
+  end
+end
