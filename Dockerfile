@@ -18,7 +18,6 @@ RUN packaging/vm/make-user-box /box
 
 FROM tools AS release
 ARG PROFILE=release
-ARG TRELLIS_COMMIT
 ENV CARGO_TARGET_DIR=/cache/target
 COPY . .
 # Cargo compares modification times, and all clones share the cache. So it builds from a copy
