@@ -83,6 +83,7 @@ fn released_state_opens_during_a_key_rotation() {
 fn released_state_keeps_its_virtual_ips() {
     assert_keeps_virtual_ips(4, "4f58c8d9-1887-4dc0-8602-c3433f9f479b", 3, 1_798_588_377_930);
     assert_keeps_virtual_ips(5, "42297472-a5fe-4071-809f-583250682f03", 2, 1_798_714_267_646);
+    assert_keeps_virtual_ips(6, "4b3974e9-48a9-4930-8290-bc7e9794bfc1", 2, 1_798_857_667_565);
 }
 
 fn assert_keeps_virtual_ips(level: u32, uid: &str, subnet: u8, epoch: u64) {
@@ -97,7 +98,11 @@ fn assert_keeps_virtual_ips(level: u32, uid: &str, subnet: u8, epoch: u64) {
     assert!(cluster.restored().is_empty());
     assert!(cluster.is_complete() && cluster.shows_pod(uid));
     let addresses = cluster.services.virtual_ips().map(|(address, key, _)| format!("{key} {address}"));
-    assert_eq!(addresses.collect::<Vec<_>>(), ["default/kubernetes 172.30.0.199", "shop/web 172.30.0.200"]);
+    let mut expected = vec!["default/kubernetes 172.30.0.199", "shop/web 172.30.0.200"];
+    if level >= 6 {
+        expected.push("shop/web-admin 172.30.0.200");
+    }
+    assert_eq!(addresses.collect::<Vec<_>>(), expected);
     assert_eq!(store.load_epoch().unwrap(), epoch);
     assert_eq!(store.load_heard().unwrap().len(), 3);
 }

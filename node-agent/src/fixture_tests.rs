@@ -13,7 +13,7 @@ use trellis_test_support::files;
 use crate::{
     api::{kept::Kept, services::ServiceCache, tokens::Tokens},
     pod::{machine::Persisted, persist},
-    runtime::spec::env::RefKind,
+    runtime::{spec::env::RefKind, userns::ranges},
     volume::store::Store,
 };
 
@@ -25,6 +25,8 @@ const LEVEL_4_POD: &str = "4f58c8d9-1887-4dc0-8602-c3433f9f479b";
 const LEVEL_4_VOLUME: &str = "pvc-57555b8c-42cb-4633-83c4-d8a5edd57dea";
 const LEVEL_5_POD: &str = "42297472-a5fe-4071-809f-583250682f03";
 const LEVEL_5_VOLUME: &str = "pvc-21225fc0-ded1-49bb-bb1f-33d5179aeb94";
+const LEVEL_6_POD: &str = "4b3974e9-48a9-4930-8290-bc7e9794bfc1";
+const LEVEL_6_VOLUME: &str = "pvc-be338963-1299-405d-84f9-83363e5ade9d";
 
 /// A copy, because opening the image store writes to it.
 fn fixtures(level: u32) -> TempDir {
@@ -49,6 +51,7 @@ fn a_released_pod_checkpoint_opens() {
     assert_checkpoint_opens(&fixtures(3), LEVEL_3_POD);
     assert_checkpoint_opens(&fixtures(4), LEVEL_4_POD);
     assert_checkpoint_opens(&fixtures(5), LEVEL_5_POD);
+    assert_checkpoint_opens(&fixtures(6), LEVEL_6_POD);
 }
 
 fn assert_checkpoint_opens(dir: &TempDir, uid: &str) {
@@ -66,7 +69,7 @@ fn assert_checkpoint_opens(dir: &TempDir, uid: &str) {
 
 #[test]
 fn a_released_config_map_and_encrypted_secret_open() {
-    for dir in [1, 2, 3, 4, 5].map(fixtures) {
+    for dir in [1, 2, 3, 4, 5, 6].map(fixtures) {
         let cache = Kept::open(&dir.path().join("node-agent"), &dir.path().join("etc"));
         let settings: ConfigMap = cache.load(&(RefKind::ConfigMap, "shop".into(), "settings".into())).unwrap().unwrap();
         assert_eq!(settings.data.unwrap()["color"], "blue");
@@ -77,7 +80,7 @@ fn a_released_config_map_and_encrypted_secret_open() {
 
 #[test]
 fn a_released_image_store_opens() {
-    for dir in [1, 2, 3, 4, 5].map(fixtures) {
+    for dir in [1, 2, 3, 4, 5, 6].map(fixtures) {
         let store = ImageStore::open(&dir.path().join("node-agent/images"), Options::default()).unwrap();
         let image = store.get("trellis.local/fixture:1").unwrap().unwrap();
         assert!(image.imported);
@@ -88,14 +91,30 @@ fn a_released_image_store_opens() {
 
 #[test]
 fn a_released_spare_copy_of_a_private_image_needs_its_password() {
-    let (dir, name) = (fixtures(5), "10.96.181.107:5000/private:1");
+    assert_spare_copy_opens(5, "10.96.181.107:5000/private:1");
+    assert_spare_copy_opens(6, "10.96.200.51:5000/private:1");
+}
+
+fn assert_spare_copy_opens(level: u32, name: &str) {
+    let dir = fixtures(level);
     let store = ImageStore::open(&dir.path().join("node-agent/images"), Options::default()).unwrap();
     let image = store.get(name).unwrap().unwrap();
+    assert_eq!(store.spare_only().contains(&image.id), level >= 6);
     assert_eq!(fs::read_to_string(image.layers[0].join("greeting")).unwrap(), "from the private image\n");
     for (password, is_permitted) in [("s3same-open", true), ("wrong", false)] {
         let grant = sharing::grant(name, &Auth::Basic { user: "puller".into(), password: password.into() }).unwrap();
         assert_eq!(store.permits(&image.id, &[grant]), is_permitted);
     }
+}
+
+#[test]
+fn a_released_pod_keeps_its_id_range() {
+    let dir = tempfile::tempdir().unwrap();
+    let (pod, released) = (dir.path().join("pod"), files::fixture("level-6/id-range"));
+    fs::create_dir(&pod).unwrap();
+    fs::copy(&released, pod.join("id-range")).unwrap();
+    let range = ranges::allocate(&pod, dir.path()).unwrap();
+    assert_eq!(range.first().to_string(), fs::read_to_string(released).unwrap());
 }
 
 /// Leads to a socket that does not exist.
@@ -114,6 +133,7 @@ async fn released_tokens_and_services_are_used_without_a_control_plane() {
     assert_caches_open(fixtures(3), LEVEL_3_POD, "tcp://10.96.56.16:8080").await;
     assert_caches_open(fixtures(4), LEVEL_4_POD, "tcp://10.96.114.109:8080").await;
     assert_caches_open(fixtures(5), LEVEL_5_POD, "tcp://10.96.247.142:8080").await;
+    assert_caches_open(fixtures(6), LEVEL_6_POD, "tcp://10.96.76.181:8080").await;
 }
 
 async fn assert_caches_open(dir: TempDir, uid: &str, web_port: &str) {
@@ -136,6 +156,7 @@ fn a_released_volume_is_found_with_its_data() {
     assert_volume_opens(&fixtures(3), LEVEL_3_POD, LEVEL_3_VOLUME);
     assert_volume_opens(&fixtures(4), LEVEL_4_POD, LEVEL_4_VOLUME);
     assert_volume_opens(&fixtures(5), LEVEL_5_POD, LEVEL_5_VOLUME);
+    assert_volume_opens(&fixtures(6), LEVEL_6_POD, LEVEL_6_VOLUME);
 }
 
 fn assert_volume_opens(dir: &TempDir, uid: &str, name: &str) {

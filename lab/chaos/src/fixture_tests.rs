@@ -6,7 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::{Targeting, Verdict, checks::Status, data::history::History, series::EarlierRun, topology::Topology};
+use crate::{
+    Targeting, Verdict, checks::Status, data::history::History, remote::manifests::Record, series::EarlierRun,
+    topology::Topology,
+};
 
 fn report(level: u32) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../tests/fixtures/level-{level}/chaos"))
@@ -14,7 +17,7 @@ fn report(level: u32) -> PathBuf {
 
 #[test]
 fn a_released_report_can_be_replayed() {
-    for report in [3, 4, 5].map(report) {
+    for report in [3, 4, 5, 6].map(report) {
         let mut run = EarlierRun::load(&report).unwrap();
         assert_eq!((run.verdict(), run.lab_size()), (Verdict::Failed, (1, 0)));
         assert_eq!(run.options("replay".into()).unwrap().seed, Some(7));
@@ -24,6 +27,19 @@ fn a_released_report_can_be_replayed() {
             assert_eq!((scenario.faults.len(), scenario.data.len()), (1, 1));
         }
     }
+}
+
+#[test]
+fn a_released_run_on_a_context_can_be_replayed_and_cleaned_up() {
+    let report = report(6).join("context");
+    let mut run = EarlierRun::load(&report).unwrap();
+    run.relocate(&report).unwrap();
+    let scenario = run.scenario(&Topology::simple("fixtures", 1, 0).unwrap(), Targeting::ByNode).unwrap();
+    assert_eq!((run.verdict(), scenario.faults.len()), (Verdict::Passed, 2));
+
+    let released: serde_json::Value = serde_json::from_slice(&fs::read(report.join("created.json")).unwrap()).unwrap();
+    let record: Record = serde_json::from_value(released.clone()).unwrap();
+    assert_eq!(serde_json::to_value(&record).unwrap(), released);
 }
 
 #[test]
@@ -38,6 +54,11 @@ fn a_released_history_keeps_its_verdict() {
         (5, "queue", (Status::Passed, 86, 0)),
         (5, "registers", (Status::Passed, 85, 0)),
         (5, "deletes", (Status::Passed, 100, 0)),
+        (6, "values", (Status::Failed, 65, 27)),
+        (6, "transactions", (Status::Passed, 92, 0)),
+        (6, "queue", (Status::Passed, 83, 0)),
+        (6, "registers", (Status::Passed, 76, 0)),
+        (6, "deletes", (Status::Passed, 85, 0)),
     ] {
         let file = report(level).join(format!("logs/data-{name}.json"));
         let history: History = serde_json::from_slice(&fs::read(file).unwrap()).unwrap();

@@ -16,6 +16,7 @@ fn a_released_lab_opens() {
     assert_opens(3);
     assert_opens(4);
     assert_opens(5);
+    assert_opens(6);
 }
 
 #[test]

@@ -48,12 +48,17 @@ fn released_records_of_a_move_a_takeover_and_a_kubelet_directory_open() {
 
 #[test]
 fn a_released_trash_has_its_replaced_and_deleted_data() {
+    assert_trash_opens(5, 1_798_714_294_057, 1_798_714_294_349);
+    assert_trash_opens(6, 1_798_857_691_825, 1_798_857_692_130);
+}
+
+fn assert_trash_opens(level: u32, replaced_at_millis: u64, deleted_at_millis: u64) {
     use crate::store::TrashReason::{Deleted, Import};
-    let dir = fixtures(5);
+    let dir = fixtures(level);
     let mut entries = crate::store::Store::new(&dir.path().join("node-agent")).trash_entries().unwrap();
     entries.sort_by_key(|entry| entry.record.deleted_at_millis);
     let found = entries.iter().map(|entry| (entry.record.reason, entry.record.deleted_at_millis));
-    assert_eq!(Vec::from_iter(found), [(Import, 1_798_714_294_057), (Deleted, 1_798_714_294_349)]);
+    assert_eq!(Vec::from_iter(found), [(Import, replaced_at_millis), (Deleted, deleted_at_millis)]);
     for entry in entries {
         assert_eq!((&*entry.record.namespace, &*entry.record.claim), ("shop", "trashed"));
         assert_eq!(std::fs::read_to_string(entry.open().unwrap().root().join("note")).unwrap(), "from the Pod\n");

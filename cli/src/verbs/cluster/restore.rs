@@ -542,9 +542,13 @@ mod tests {
 
     #[tokio::test]
     async fn released_backups_restore_with_and_without_volumes() {
-        for (level, name, volumes) in
-            [(3, "cluster.backup", 0), (3, "volumes.backup", 1), (4, "volumes.backup", 1), (5, "volumes.backup", 1)]
-        {
+        for (level, name, volumes) in [
+            (3, "cluster.backup", 0),
+            (3, "volumes.backup", 1),
+            (4, "volumes.backup", 1),
+            (5, "volumes.backup", 1),
+            (6, "volumes.backup", 1),
+        ] {
             let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/fixtures/level-{level}"));
             let dir = tempfile::tempdir().unwrap();
             restore_in(dir.path(), &fs::read(fixtures.join(name)).unwrap(), &[]).await.unwrap();

@@ -6,7 +6,7 @@ use super::{
     janitor::{Monitor, SILENT_POLLS},
     *,
 };
-use crate::objects::fixtures;
+use crate::{faults::journal::Undo, objects::fixtures};
 
 /// Has the record of a rollout from image `a` to `b`, and logs the writes.
 struct Cluster {
@@ -73,4 +73,13 @@ fn an_object_that_was_changed_or_replaced_is_left_alone() {
     for cluster in [Cluster::with("first", "newer"), Cluster::with("second", "b")] {
         assert_eq!(cluster.writes_in(SILENT_POLLS + 1, &mut Monitor::default()), ["delete ConfigMap"]);
     }
+}
+
+/// See `tests/fixtures/README.md`.
+#[test]
+fn a_released_undo_step_opens() {
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/level-6/chaos/context/undo.json");
+    let undo: Undo = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
+    let Undo::Reverse(reversal) = undo else { panic!("not a reversal") };
+    assert_eq!(reversal.to_string(), "the rollback of Deployment default/chaos-front to trellis.local/demo/web:1");
 }
