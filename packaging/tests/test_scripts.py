@@ -1,4 +1,4 @@
-"""The prerequisite checks on hosts without apt, and the package behind `cargo install trellis`."""
+"""The prerequisite checks on hosts without apt, the test summary, and the package behind `cargo install trellis`."""
 
 import shutil
 import subprocess
@@ -38,6 +38,19 @@ class WithoutApt(unittest.TestCase):
     def test_continues_if_they_are_installed(self):
         result = need_build("dnf", "cc", "pkg-config")
         self.assertEqual((result.returncode, result.stderr), (0, ""))
+
+
+class Summary(unittest.TestCase):
+    def test_lists_the_twenty_slowest_tests_and_names_a_timed_failure(self):
+        lines = [f"test t{seconds} ... ok <{seconds}.250s>" for seconds in range(30)]
+        lines += ["test broken ... FAILED <100.000s>", "test result: FAILED. 30 passed; 1 failed; 0 ignored", "exit: 1"]
+        with tempfile.NamedTemporaryFile("w") as log:
+            print(*lines, sep="\n", file=log, flush=True)
+            result = subprocess.run([ROOT / "scripts/test-summary", log.name], capture_output=True, text=True)
+        slowest = [line.split()[2] for line in result.stdout.splitlines() if " s  " in line]
+        self.assertEqual(slowest, ["broken"] + [f"t{seconds}" for seconds in range(29, 10, -1)])
+        self.assertTrue(result.stdout.endswith("FAILED:  broken\n30 passed, 1 failed, 0 skipped\n"), result.stdout)
+        self.assertEqual(result.returncode, 1)
 
 
 class CargoInstall(unittest.TestCase):

@@ -3,6 +3,7 @@
 use std::{
     panic::{self, AssertUnwindSafe},
     process::ExitCode,
+    sync::atomic::{AtomicUsize, Ordering},
     time::Instant,
 };
 
@@ -57,13 +58,14 @@ pub fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
     let begin = Instant::now();
+    let progress = Progress { finished: AtomicUsize::new(0), total: chosen.len() };
     let passed = if upgrade {
         let upgrades = scenarios::UPGRADE.iter().filter(|(_, scenario)| is_chosen(&scenario));
-        upgrades.map(|(release, scenario)| run_upgrade(*release, scenario)).sum()
+        upgrades.map(|(release, scenario)| run_upgrade(*release, scenario, &progress)).sum()
     } else if let Some(jobs) = workers::jobs_for(chosen.len()) {
-        workers::run(&chosen, jobs)
+        workers::run(&chosen, jobs, &progress)
     } else {
-        run_on(Cluster::up(), &chosen)
+        run_on(Cluster::up(), &chosen, &progress)
     };
     eprintln!("all scenarios took {:.1} s", begin.elapsed().as_secs_f64());
     summary(passed, chosen.len() - passed, all.len() - chosen.len());
@@ -71,16 +73,32 @@ pub fn main() -> ExitCode {
 }
 
 /// Runs a scenario on a lab of its own that starts on a release.
-fn run_upgrade(release: Release, scenario: &Scenario) -> usize {
+fn run_upgrade(release: Release, scenario: &Scenario, progress: &Progress) -> usize {
     let programs = release.programs();
     let lab = programs.as_ref().map_err(String::clone).and_then(|programs| programs.lab());
-    run_on(lab, &[scenario])
+    run_on(lab, &[scenario], progress)
 }
 
 /// Runs scenarios on one lab and takes it down. Returns how many passed or were skipped.
-fn run_on(lab: Result<Cluster, String>, chosen: &[&Scenario]) -> usize {
+fn run_on(lab: Result<Cluster, String>, chosen: &[&Scenario], progress: &Progress) -> usize {
     let mut lab = Lab::new(lab);
-    chosen.iter().filter(|scenario| lab.run(scenario)).count()
+    chosen.iter().filter(|scenario| progress.track(scenario.name, || lab.run(scenario))).count()
+}
+
+/// Counts the scenarios that have ended, on all labs.
+pub struct Progress {
+    finished: AtomicUsize,
+    total: usize,
+}
+
+impl Progress {
+    pub fn track<T>(&self, scenario: &str, run: impl FnOnce() -> T) -> T {
+        let started = Instant::now();
+        let result = run();
+        let finished = self.finished.fetch_add(1, Ordering::Relaxed) + 1;
+        println!("  [{finished}/{}] {scenario} took {} s", self.total, started.elapsed().as_secs());
+        result
+    }
 }
 
 /// A lab that runs one scenario after another.
@@ -115,14 +133,14 @@ impl Lab {
         if let Some(Outcome::Skipped(why)) = &outcome {
             eprintln!("SKIPPED: e2e {}: {why}", scenario.name);
         }
-        println!("test {} ... {}", scenario.name, if outcome.is_some() { "ok" } else { "FAILED" });
         if let Self::Up(cluster) = self {
             if outcome.is_none() {
                 cluster.tell_what_is();
             }
             cluster.tidy();
-            eprintln!("  {} took {:.1} s", scenario.name, started.elapsed().as_secs_f64());
         }
+        let result = if outcome.is_some() { "ok" } else { "FAILED" };
+        println!("test {} ... {result} <{:.3}s>", scenario.name, started.elapsed().as_secs_f64());
         outcome.is_some()
     }
 }

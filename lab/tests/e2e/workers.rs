@@ -24,7 +24,7 @@ use trellis_proto::patience;
 use crate::{
     cluster::Cluster,
     groups::{self, Group},
-    harness::{Lab, Scenario},
+    harness::{Lab, Progress, Scenario},
     scenarios,
 };
 
@@ -44,7 +44,7 @@ pub fn jobs_for(scenarios: usize) -> Option<usize> {
 }
 
 /// Runs one group after another. Returns how many scenarios passed or were skipped.
-pub fn run(chosen: &[&Scenario], jobs: usize) -> usize {
+pub fn run(chosen: &[&Scenario], jobs: usize, progress: &Progress) -> usize {
     groups::check_names();
     let mut passed = 0;
     for group in Group::ALL {
@@ -53,7 +53,7 @@ pub fn run(chosen: &[&Scenario], jobs: usize) -> usize {
         let labs = group.labs(jobs).min(count.div_ceil(MIN_SCENARIOS_PER_LAB));
         let queue = Mutex::new(names);
         passed += thread::scope(|scope| {
-            let threads: Vec<_> = (0..labs).map(|_| scope.spawn(|| drain(&queue, group))).collect();
+            let threads: Vec<_> = (0..labs).map(|_| scope.spawn(|| drain(&queue, group, progress))).collect();
             threads.into_iter().map(|thread| thread.join().unwrap()).sum::<usize>()
         });
         eprintln!("group {group:?} ({count} scenarios, {labs} labs) took {:.1} s", started.elapsed().as_secs_f64());
@@ -61,12 +61,12 @@ pub fn run(chosen: &[&Scenario], jobs: usize) -> usize {
     passed
 }
 
-fn drain(queue: &Mutex<VecDeque<&str>>, group: Group) -> usize {
+fn drain(queue: &Mutex<VecDeque<&str>>, group: Group, progress: &Progress) -> usize {
     let next = || queue.lock().unwrap().pop_front();
     let mut worker = None;
     let mut passed = 0;
     while let Some(name) = next() {
-        match worker.get_or_insert_with(|| Worker::start(group)).run(name) {
+        match progress.track(name, || worker.get_or_insert_with(|| Worker::start(group)).run(name)) {
             Some(result) => passed += usize::from(result),
             None => {
                 worker = None;
