@@ -92,7 +92,7 @@ install-manifest: ## Regenerate the package behind `cargo install trellis`, afte
 	@scripts/install-manifest >packaging/cargo/Cargo.toml
 
 ##@ Slow test suites
-.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-parity test-node-parity test-chaos-context test-conformance test-vm test-arm64 test-image chaos fuzz
+.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-parity test-node-parity test-chaos-context test-conformance test-vm test-vm-smoke test-vm-chaos test-arm64 test-image chaos fuzz
 
 test-long: ## Run the long end-to-end scenarios, which make test leaves out
 	@scripts/need build
@@ -160,6 +160,11 @@ test-vm: dist-static next ## Test the static release on emulated VMs; takes over
 	@scripts/need vm
 	@scripts/deb $$(ls -td $(TARGET)/dist/trellis-*-x86_64-linux/ | head -1)
 	@$(ROOT) packaging/vm/test
+
+test-vm-smoke: ## Run Pods on three emulated VMs with cgroup v2 and WireGuard, with the programs of make vagrant
+	@scripts/need test-vm-smoke
+	@$(MAKE) --no-print-directory dist-static ARCH= PROFILE=dev
+	@$(ROOT) packaging/vm/three $(TARGET)/static/debug
 
 test-arm64: ## Build the static arm64 release and run Pods and a node kill on three emulated arm64 VMs
 	@scripts/need test-arm64
