@@ -461,7 +461,8 @@ async fn every_namespace_of_a_released_backup_restores() {
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures").join(file);
         let intact = trellis_proto::backup::Intact::check(std::fs::File::open(path).unwrap()).unwrap();
         let (contents, mut reader) = intact.unlock(b"fixture passphrase").unwrap();
-        let (mut snapshot, saved, cluster) = (Vec::new(), Store::default(), Cluster::empty());
+        let (mut snapshot, saved) = (Vec::new(), Store::default());
+        let cluster = Cluster::at_level(trellis_store::FEATURE_LEVEL);
         reader.copy_snapshot(&mut snapshot).unwrap();
         saved.replace(trellis_store::snapshot::read_from(&mut &snapshot[..], saved.history_limits()).unwrap());
         let keys = |store: &Store, kind: &str| -> Vec<_> {
