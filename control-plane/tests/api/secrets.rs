@@ -26,7 +26,7 @@ fn found(dir: &Path, needle: &str) -> Vec<String> {
     let mut all = Vec::new();
     files(dir, &mut all);
     assert!(!all.is_empty());
-    let holds = |text: &[u8]| text.windows(needle.len()).any(|w| w == needle.as_bytes());
+    let holds = |text: &[u8]| memchr::memmem::find(text, needle.as_bytes()).is_some();
     all.into_iter().filter(|(_, bytes)| holds(bytes)).map(|(name, _)| name).collect()
 }
 

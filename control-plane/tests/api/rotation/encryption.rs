@@ -33,7 +33,7 @@ fn contains(dir: &Path, needle: &[u8]) -> bool {
         }
         let bytes = std::fs::read(path).unwrap_or_default();
         // A segment is mostly zeros, and these tests write less than this.
-        bytes[..bytes.len().min(1 << 20)].windows(needle.len()).any(|window| window == needle)
+        memchr::memmem::find(&bytes[..bytes.len().min(1 << 20)], needle).is_some()
     })
 }
 
