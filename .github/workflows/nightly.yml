@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test, test-long, test-underlay, test-upgrade, test-operations, test-verdicts, test-shop, test-parity, test-vm-smoke, test-vm-chaos, test-arm64, chaos]
+        target: [check, test, test-long, test-underlay, test-upgrade, test-operations, test-verdicts, test-shop, test-parity, test-vm-smoke, test-vm-chaos, test-arm64, chaos]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -48,13 +48,3 @@ jobs:
             target/operations
             target/shop
             target/verdicts
-
-  fuzz-targets:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v4
-        with:
-          persist-credentials: false
-      - run: scripts/need build
-      - run: scripts/fuzz --check
