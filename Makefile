@@ -166,6 +166,12 @@ test-vm-smoke: ## Run Pods on three emulated VMs with cgroup v2 and WireGuard, w
 	@$(MAKE) --no-print-directory dist-static ARCH= PROFILE=dev
 	@$(ROOT) packaging/vm/three $(TARGET)/static/debug
 
+test-vm-chaos: ## Run vagrant up and chaos kill-nodes on four emulated VMs, with the users' box and a static release
+	@scripts/need vm
+	@test -e $(TARGET)/box/libvirt.box || $(MAKE) --no-print-directory box ARCH=
+	@$(MAKE) --no-print-directory dist-static ARCH= PROFILE=release
+	@$(ROOT) packaging/vm/test --again box
+
 test-arm64: ## Build the static arm64 release and run Pods and a node kill on three emulated arm64 VMs
 	@scripts/need test-arm64
 	@$(MAKE) --no-print-directory dist-static ARCH=arm64
