@@ -62,7 +62,9 @@ module Trellis
     def libvirt_emulated(provider)
       provider.driver = "qemu"
       provider.cpu_mode = "custom"
-      provider.cpu_model = "Nehalem"
+      # x86-64-v2 on an AMD model. On Intel's, Linux isolates its page tables, which flushes QEMU's TLB in each system call.
+      provider.cpu_model = "qemu64"
+      %w[popcnt ssse3 sse4.1 sse4.2].each { |name| provider.cpu_feature name: name, policy: "require" }
       provider.video_type = "none"
       provider.emulator_path = ENV["TRELLIS_EMULATOR"] if ENV["TRELLIS_EMULATOR"]
     end
