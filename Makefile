@@ -158,6 +158,7 @@ test-conformance: ## Run Kubernetes' conformance suite (E2E_TEST=, E2E_IMAGES=, 
 
 test-vm: dist-static next ## Test the static release on emulated VMs; takes over an hour and can be resumed (see docs/develop/testing.md)
 	@scripts/need vm
+	@test -e $(TARGET)/box/libvirt.box || $(MAKE) --no-print-directory box ARCH=
 	@scripts/deb $$(ls -td $(TARGET)/dist/trellis-*-x86_64-linux/ | head -1)
 	@$(ROOT) packaging/vm/test
 
