@@ -41,6 +41,7 @@ echo "$1 $vm" >> calls
 case "$1 $3" in
 startvm*) echo running > $vm.state; exit 1 ;;
 *poweroff) echo poweroff > $vm.state; echo stopping > $vm.transition; touch $vm.locked ;;
+discardstate*) echo poweroff > $vm.state ;;
 *pause) echo paused > $vm.state ;;
 *resume) echo running > $vm.state ;;
 *take) cp $vm.disk $vm.snapshot-$4 ;;
@@ -49,7 +50,7 @@ startvm*) echo running > $vm.state; exit 1 ;;
 *) exit 2 ;;
 esac"#;
 
-/// Like the real one, it fails while another is running.
+/// Like the real one, it fails while another is running. It needs UTF-8, as for a path that is not ASCII.
 const VAGRANT: &str = r#"echo "vagrant-$1 all" >> calls
 mkdir vagrant-running
 trap 'rmdir vagrant-running' EXIT
@@ -58,7 +59,7 @@ for vm in n1 n2 n3; do
     case $1 in
     up) echo running > $vm.state ;;
     halt) echo shut off > $vm.state ;;
-    ssh-config) echo "Host $vm" ;;
+    ssh-config) [ "$LC_ALL" = C.UTF-8 ]; echo "Host $vm" ;;
     esac
 done"#;
 
@@ -171,6 +172,35 @@ fn a_kill_that_cannot_be_done_is_an_error() {
     }
     assert_eq!(vms.each("state"), ["running"; 3]);
     vms.run("wipe n2 n3").unwrap();
+}
+
+#[test]
+fn a_kill_leaves_no_vm_paused_or_suspended() {
+    let vms = Vms::new();
+    vms.write("fail-destroy-n2", "");
+    vms.run("kill n1 n2").unwrap_err();
+    assert_eq!(vms.each("state"), ["shut off", "running", "running"]);
+    let vms = Vms::of_provider("virtualbox");
+    vms.write("n1.state", "saved");
+    vms.run("kill n1").unwrap();
+    assert_eq!(vms.each("state"), ["poweroff", "running", "running"]);
+}
+
+#[test]
+fn a_later_command_does_not_revert_vms_that_ran_after_a_failed_restore() {
+    for (failure, is_refused) in [("fail-destroy-n3", false), ("fail-snapshot-revert-n3", true)] {
+        let vms = Vms::new();
+        vms.run("snapshot save a").unwrap();
+        vms.write(failure, "");
+        vms.run("snapshot restore a").unwrap_err();
+        fs::remove_file(vms.0.path().join(failure)).unwrap();
+        for node in NODES {
+            vms.write(&format!("{node}.state"), "running");
+            vms.write(&format!("{node}.disk"), "later");
+        }
+        assert_eq!(vms.run("snapshot save rescue").is_err(), is_refused, "{failure}");
+        assert_eq!(vms.each("disk"), ["later"; 3], "{failure}");
+    }
 }
 
 #[test]

@@ -49,6 +49,18 @@ impl Vagrant {
     fn finish_restore(&self) -> Result<()> {
         let marker = self.restoring();
         let Ok(tag) = fs::read_to_string(&marker) else { return Ok(()) };
+        // A VM that runs may have been written to since the restore failed.
+        let running: Vec<&str> = nodes_with(self, Power::On)?.iter().map(|node| node.name.as_str()).collect();
+        if !running.is_empty() {
+            let (lab, names) = (self.command(), running.join(" "));
+            return Err(Error::Lacking {
+                what: format!("a restore has not finished, and would discard the state of the running VMs {names}"),
+                how: format!(
+                    "`{lab} kill {names}` and `{lab} start --all` finish it; to give up, delete {}",
+                    marker.display()
+                ),
+            });
+        }
         let nodes = self.nodes();
         let killed = in_parallel(&nodes, |node| self.kill(&node.name));
         killed.and_then(|()| self.act_on(&nodes, Act::Revert(&tag))).map_err(|error| Error::Lacking {
@@ -63,7 +75,7 @@ impl Vagrant {
     }
 
     /// Unlike [`Backend::resume`], this waits for no VM before it resumes the next.
-    fn resume_all(&self, nodes: &[&Node]) -> Result<()> {
+    pub(super) fn resume_all(&self, nodes: &[&Node]) -> Result<()> {
         in_parallel(nodes, |node| match self.power(&node.name)? {
             Power::Paused => self.act(&node.name, Act::Resume).map(drop),
             Power::On | Power::Off => Ok(()),
@@ -156,6 +168,10 @@ impl Lifecycle for Vagrant {
             }
         }
         progress.now("restoring the VMs");
+        in_parallel(&self.nodes(), |node| self.kill(&node.name)).map_err(|error| Error::Lacking {
+            what: format!("cannot restore snapshot {}: {error}", snapshot.name()),
+            how: format!("no VM was reverted; `{} start --all` starts those that lost power", self.command()),
+        })?;
         files::write_atomically(&self.restoring(), tag.as_bytes())?;
         self.finish_restore()?;
         // The certificate may have been renewed since, or the CA replaced.

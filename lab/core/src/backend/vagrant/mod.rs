@@ -257,8 +257,8 @@ fn topology_with(var: impl Fn(&str) -> Option<String>, given: Options) -> Result
 }
 
 fn execute(command: &mut Command, what: &str) -> Result<Output> {
-    // What they say is read: in English, as it is written here.
-    let output = match command.env("LC_ALL", "C").stdin(Stdio::null()).output() {
+    // The output is parsed, so it must be English. Without UTF-8, Vagrant fails on a path that is not ASCII.
+    let output = match command.env("LC_ALL", "C.UTF-8").env_remove("LANGUAGE").stdin(Stdio::null()).output() {
         Ok(output) => output,
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
             return Err(Error::Lacking {
@@ -342,8 +342,8 @@ impl Backend for Vagrant {
 
     fn kill_all(&self, nodes: &[String]) -> Result<()> {
         let nodes = self.topology.select(nodes)?;
+        let mut running = Vec::new();
         if nodes.len() > 1 {
-            let mut running = Vec::new();
             for node in &nodes {
                 if self.require_machine(&node.name)?.power()? == Power::On {
                     running.push(*node);
@@ -352,7 +352,10 @@ impl Backend for Vagrant {
             // A VM that cannot be paused must still lose power.
             let _ = in_parallel(&running, |node| self.pause(&node.name));
         }
-        in_parallel(&nodes, |node| self.kill(&node.name))
+        in_parallel(&nodes, |node| self.kill(&node.name)).or_else(|error| {
+            self.resume_all(&running)?;
+            Err(error)
+        })
     }
 
     fn pause_all(&self, nodes: &[String]) -> Result<()> {

@@ -70,6 +70,16 @@ impl Vm {
         }
     }
 
+    /// A VM that VirtualBox has suspended is off, but would resume with its unsynced writes.
+    fn discard_saved_memory(&self) -> Result<()> {
+        if !matches!(self.provider.state(&self.run(Act::Ask)?), "saved" | "aborted-saved") {
+            return Ok(());
+        }
+        let what = format!("VBoxManage discardstate {}", self.id);
+        let output = execute(Command::new("VBoxManage").args(["discardstate", &self.id]), &what)?;
+        if output.code == 0 { Ok(()) } else { Err(failed(&what, &output)) }
+    }
+
     /// VirtualBox starts a VM even if it cannot forward the port, and logins then reach whatever has taken it.
     pub(super) fn ssh_port_is_taken(&self) -> Result<bool> {
         let Some(address) = forwarded_ssh_address(&self.run(Act::Ask)?) else { return Ok(false) };
@@ -124,7 +134,7 @@ impl Vagrant {
     pub(super) fn cut_power(&self, node: &str) -> Result<()> {
         let vm = self.require_machine(node)?;
         if vm.power()? == Power::Off {
-            return Ok(());
+            return vm.discard_saved_memory();
         }
         let cut = vm.run(Act::Cut);
         if vm.power()? == Power::Off {
