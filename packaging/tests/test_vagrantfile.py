@@ -117,7 +117,13 @@ class UnpackedRelease(unittest.TestCase):
         box = self.release / "target/box" / ("libvirt.box" if platform.machine() == "x86_64" else "libvirt-arm64.box")
         box.parent.mkdir(parents=True)
         box.touch()
+        self.assertIn("missing or empty", self.load(NO_BOX="1").stderr)
+        box.write_text("box")
         self.assertEqual(self.configuration(NO_BOX="1")["box_urls"], [str(box)])
+
+    def test_a_box_path_that_vagrant_cannot_parse_is_refused(self):
+        self.release = self.release.rename(self.folder / "release [1]")
+        self.assertIn("path with brackets", self.load(NO_BOX="1").stderr)
 
     def test_each_virtualbox_vm_has_its_own_ssh_port_on_loopback(self):
         ports = []

@@ -44,9 +44,12 @@ module Trellis
         raise Refused, "there is no box for #{machine.provider_name}: use --provider with one of #{Providers::NAMES.join(", ")}"
       end
       file = Box.local_file(machine.provider_name)
-      return if File.file?(file)
-      build = Release.unpacked? ? "`sudo packaging/vm/make-user-box target/box` on Linux" : "`make box` or `#{CONTAINER_BUILD}`"
-      raise Refused, "#{file} is missing: build it with #{build}, or name another box with TRELLIS_BOX_URL"
+      if file.match?(/[\[\]]/)
+        raise Refused, "Vagrant cannot add a box from a path with brackets: rename the folder of #{file}"
+      end
+      return if File.size?(file)
+      build = Release.unpacked? ? "`chmod -R +x scripts packaging/vm && sudo packaging/vm/make-user-box target/box` on Linux" : "`make box` or `#{CONTAINER_BUILD}`"
+      raise Refused, "#{file} is missing or empty: build it with #{build}, or name another box with TRELLIS_BOX_URL"
     end
 
     def check_release(machine, box)
