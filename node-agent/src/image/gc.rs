@@ -83,7 +83,7 @@ pub fn in_use(store: &ImageStore, data: &Path) -> BTreeSet<String> {
 }
 
 /// Is this image what `imageID` in status names?
-fn is(image: &Image, image_id: &str) -> bool {
+pub(crate) fn is(image: &Image, image_id: &str) -> bool {
     let digest = image_id.rsplit('@').next().unwrap_or(image_id);
     let manifests = image.earlier_manifests.iter().chain([&image.manifest_digest]);
     manifests.chain([&image.id]).any(|known| !known.is_empty() && digest == known)

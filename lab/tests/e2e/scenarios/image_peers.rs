@@ -15,10 +15,13 @@ use crate::{
     web_server::{Answer, Request, WebServer},
 };
 
-pub const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "nodes_copy_images_from_each_other_and_private_ones_stay_private", body: copies }];
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario { name: "nodes_copy_images_from_each_other_and_private_ones_stay_private", body: copies },
+    Scenario { name: "rebooted_pods_start_without_their_registry_unless_it_refused", body: power_cuts },
+];
 
 const REPLACES: &str = "trellis.dev/replaces";
+const UNREACHABLE: &str = "Connection refused";
 const IMPORTED: &str = "trellis.local/imported:1";
 
 fn copies(_: &mut Cluster) -> Outcome {
@@ -28,6 +31,42 @@ fn copies(_: &mut Cluster) -> Outcome {
     lab.api.set_setting("spare-images", Some("false")).unwrap();
     imports(&lab);
     private_image(&lab);
+    Outcome::Passed
+}
+
+fn power_cuts(_: &mut Cluster) -> Outcome {
+    let lab = OwnLab::up("cuts", &format!("control_planes = 1\nworkers = 1\ninsecure_registries = [{REGISTRY:?}]\n"));
+    let server = registry(&lab, None);
+    lab.api.apply(&pull_secret("login", REGISTRY, USER, PASSWORD)).unwrap();
+    let spec_of = |name: &str| spec(&format!("{REGISTRY}/{name}:latest"), "Always", Some("login"));
+    for name in ["valid", "revoked"] {
+        let mut spec = spec_of(name);
+        spec["containers"][0]["command"] = json!(["sh", "-c", "until test -e /crash; do sleep 0.1; done"]);
+        start_pod(&lab, "default", name, "n2", spec);
+        lab.in_pod(name, "true");
+    }
+    let power_cut = || {
+        lab.lab.kill("n2").unwrap();
+        lab.start("n2");
+        assert_eq!(lab.in_pod("valid", "cat /secret"), "genuine");
+    };
+    let wait_failed =
+        |pod: &str, error| wait_for(&lab, &format!("get pod {pod} -o jsonpath={{..state.waiting}}"), error);
+    drop(server);
+    let server = registry(&lab, Some("revoked"));
+    power_cut();
+    wait_failed("revoked", "refused user");
+
+    drop(server);
+    start_pod(&lab, "default", "new", "n2", spec_of("valid"));
+    lab.trellis(&["exec", "valid", "--", "sh", "-c", ": >/crash"]);
+    wait_failed("valid", UNREACHABLE);
+    power_cut();
+    wait_for(&lab, "events --for=pod/valid", "RegistrySkipped");
+    for pod in ["revoked", "new"] {
+        wait_failed(pod, UNREACHABLE);
+        assert_ne!(lab.trellis(&["exec", pod, "--", "cat", "/secret"]).code, 0);
+    }
     Outcome::Passed
 }
 
@@ -106,17 +145,17 @@ fn imports(lab: &OwnLab) {
     assert_eq!(lab.trellis(&["image", "prune", "--imported"]).ok().matches(IMPORTED).count(), 3);
 }
 
-/// Serves one image under every name, to one user.
-fn registry(lab: &OwnLab) -> WebServer {
+/// Serves one image under every name except `revoked`, to one user.
+fn registry(lab: &OwnLab, revoked: Option<&'static str>) -> WebServer {
     let archive = Builder::new("private:1").file("secret", "genuine").write(lab.folder());
     let layout = lab.folder().join("layout");
-    fs::create_dir(&layout).unwrap();
+    fs::create_dir_all(&layout).unwrap();
     run(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(&layout), LIMIT).ok();
     let index: Value = serde_json::from_slice(&fs::read(layout.join("index.json")).unwrap()).unwrap();
     let manifest = index["manifests"][0]["digest"].as_str().unwrap().to_owned();
     let login = format!("Basic {}", STANDARD.encode(format!("{USER}:{PASSWORD}")));
     WebServer::start(lab, "n1", REGISTRY, move |request: &Request| {
-        if request.authorization != login {
+        if request.authorization != login || revoked.is_some_and(|name| request.path.contains(name)) {
             let mut refusal = Answer::new(401, "application/json", "{}");
             refusal.headers.push(("WWW-Authenticate", "Basic realm=\"test\"".to_owned()));
             return refusal;
@@ -128,7 +167,7 @@ fn registry(lab: &OwnLab) -> WebServer {
 }
 
 fn private_image(lab: &OwnLab) {
-    let (registry, image) = (registry(lab), format!("{REGISTRY}/private:1"));
+    let (registry, image) = (registry(lab, None), format!("{REGISTRY}/private:1"));
     lab.apply("secret.json", &pull_secret("login", REGISTRY, USER, PASSWORD).to_string());
     for (name, policy) in [("pinned", "IfNotPresent"), ("always", "Always")] {
         deploy(lab, name, spec(&image, policy, Some("login")));

@@ -1,12 +1,17 @@
 //! Getting an image for a Pod: from this node, from another one, or from its registry.
 //!
 //! A copy of a tag may be out of date. A replacement, and any Pod that would start from a spare copy, therefore *checks*
-//! it with the registry first, and goes without that answer only if it does not come promptly.
-use super::{Step, container::pull_secrets};
+//! it with the registry first, and goes without that answer only if it does not come promptly. After a reboot, a Pod
+//! with the policy `Always` does the same with the image that it had.
+use super::{
+    Step,
+    container::pull_secrets,
+    last_pull::{LastPull, Outcome},
+};
 use crate::{
     evidence::pull::Attempt,
     image::{self, access::Access},
-    pod::metrics::Operation,
+    pod::{machine::Persisted, metrics::Operation, persist},
 };
 use std::{
     fs,
@@ -20,9 +25,11 @@ use trellis_proto::patience::stretched;
 
 /// How long a check waits for the registry's answer. It does not limit a download.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+/// The same after a reboot, when the network may still be coming up.
+const REBOOT_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// For this long, a Pod's further containers do not wait again for a registry that was silent.
 const SILENCE: Duration = Duration::from_secs(5);
-/// After this, a replacement is a Pod like any other.
+/// After this, a replacement that has started is a Pod like any other.
 const FAILOVER_SECONDS: i64 = 300;
 
 /// A Pod's need for one image.
@@ -54,7 +61,10 @@ impl Request<'_> {
         if may_check || self.attempt.policy == PullPolicy::Always || self.usable(&access)?.is_none() {
             access = Access::new(&full_name, self.step.namespace(), &pull_secrets(self.step).await)?;
         }
-        let (image, source) = self.find(&full_name, &access, may_check).await?;
+        let (image, source) = match self.attempt.policy {
+            PullPolicy::Always => self.find_always(&full_name, &access, may_check).await?,
+            _ => self.find(&full_name, &access, may_check).await?,
+        };
         self.remember(&image, &access, may_check).await;
         let from = match source {
             Source::ThisNode => return Ok((image, format!("Container image \"{name}\" already present on machine"))),
@@ -71,7 +81,7 @@ impl Request<'_> {
         let (store, name) = (&self.step.ctx.images, self.attempt.name);
         Ok(match self.attempt.policy {
             PullPolicy::Never => false,
-            PullPolicy::Always => self.is_failover(),
+            PullPolicy::Always => self.is_failover() && self.last_pull().outcome() != Some(Outcome::Refused),
             PullPolicy::IfNotPresent if name.contains('@') => false,
             PullPolicy::IfNotPresent => match store.get(name)? {
                 Some(image) if image.imported || self.marker("checked", &image.id).exists() => false,
@@ -79,6 +89,58 @@ impl Request<'_> {
                 None => self.is_failover(),
             },
         })
+    }
+
+    async fn find_always(&mut self, full_name: &str, access: &Access, may_check: bool) -> Result<Found, ImageError> {
+        let found = match self.unconfirmed_image() {
+            Some(image) => {
+                (self.attempt.was_present, self.attempt.credentials) = (true, access.auths.len());
+                self.note_pulling();
+                let timeout = if may_check { CHECK_TIMEOUT } else { REBOOT_CHECK_TIMEOUT };
+                self.check(full_name, access, None, Some(image), timeout).await
+            }
+            None => self.find(full_name, access, may_check).await,
+        };
+        match &found {
+            Ok((image, _)) => self.last_pull().record(Outcome::Image(image.id.clone())).await,
+            Err(ImageError::Refused { .. }) => self.last_pull().record(Outcome::Refused).await,
+            Err(_) => {}
+        }
+        found
+    }
+
+    /// The image that the Pod had last, unless the registry has refused it, or has served it since the node booted.
+    fn unconfirmed_image(&self) -> Option<Arc<Image>> {
+        let (store, last_pull) = (&self.step.ctx.images, self.last_pull());
+        if last_pull.is_confirmed() {
+            return None;
+        }
+        match last_pull.outcome() {
+            Some(Outcome::Refused) => None,
+            Some(Outcome::Image(id)) => store.take(&id).ok()?,
+            // Release 0.6.0 recorded no outcome.
+            None => {
+                let image = store.take(self.attempt.name).ok()??;
+                let state: Persisted = persist::read_json(&self.step.dir.state())?;
+                let has_used = state.image_ids().any(|id| image::gc::is(&image, id));
+                has_used.then_some(image)
+            }
+        }
+    }
+
+    fn last_pull(&self) -> LastPull {
+        let memory_dir = crate::volume::memory_dir(&self.step.ctx.run_dir, self.step.uid());
+        LastPull::new(self.step.dir.path(), &memory_dir, self.attempt.name)
+    }
+
+    fn confirm(&self) {
+        if self.attempt.policy == PullPolicy::Always {
+            self.last_pull().confirm();
+        }
+    }
+
+    fn note_pulling(&self) {
+        self.step.note(false, "Pulling", format!("Pulling image \"{}\"", self.attempt.name), self.container);
     }
 
     async fn find(&mut self, full_name: &str, access: &Access, may_check: bool) -> Result<Found, ImageError> {
@@ -113,10 +175,10 @@ impl Request<'_> {
             return Ok((image, Source::ThisNode));
         }
         if policy != PullPolicy::Never {
-            self.step.note(false, "Pulling", format!("Pulling image \"{}\"", self.attempt.name), self.container);
+            self.note_pulling();
         }
         if checks {
-            return self.check(full_name, access, location, own).await;
+            return self.check(full_name, access, location, own, CHECK_TIMEOUT).await;
         }
         match self.fetch(access, policy, location, own).await? {
             (_, Source::ThisNode | Source::Peer(_)) if is_always => {
@@ -134,16 +196,19 @@ impl Request<'_> {
         access: &Access,
         location: Option<Location>,
         own: Option<Arc<Image>>,
+        timeout: Duration,
     ) -> Result<Found, ImageError> {
         let is_always = self.attempt.policy == PullPolicy::Always;
-        let why = match self.resolve(full_name, access).await {
-            Some(Ok(resolved)) => return self.fetch_resolved(&resolved, access, location).await,
+        let why = match self.resolve(full_name, access, timeout).await {
+            Some(Ok(resolved)) => {
+                return self.fetch_resolved(&resolved, access, location).await.inspect(|_| self.confirm());
+            }
             // With IfNotPresent, any other Pod would start despite a refusal.
             Some(Err(error)) if is_always && error.registry_failure() != Some(RegistryFailure::Other) => {
                 return Err(error);
             }
             Some(Err(error)) => error.to_string(),
-            None => format!("the registry did not answer within {}ms", stretched(CHECK_TIMEOUT).as_millis()),
+            None => format!("the registry did not answer within {}ms", stretched(timeout).as_millis()),
         };
         let latest = location.as_ref().map(|location| location.image.id.clone());
         let (image, source) = self.fetch(access, PullPolicy::Always, location, own).await?;
@@ -159,14 +224,19 @@ impl Request<'_> {
     }
 
     /// `None` if the registry is silent.
-    async fn resolve(&self, full_name: &str, access: &Access) -> Option<Result<Resolved, ImageError>> {
+    async fn resolve(
+        &self,
+        full_name: &str,
+        access: &Access,
+        timeout: Duration,
+    ) -> Option<Result<Resolved, ImageError>> {
         let silent = self.marker("silent", full_name.split('/').next().unwrap_or_default());
         let noticed = fs::metadata(&silent).and_then(|file| file.modified());
         if noticed.is_ok_and(|time| time.elapsed().is_ok_and(|age| age < stretched(SILENCE))) {
             return None;
         }
         let answer = image::resolve(&self.step.ctx.images, self.attempt.name, access.auths.clone());
-        tokio::time::timeout(stretched(CHECK_TIMEOUT), answer).await.inspect_err(|_| mark(&silent)).ok()
+        tokio::time::timeout(stretched(timeout), answer).await.inspect_err(|_| mark(&silent)).ok()
     }
 
     async fn fetch_resolved(
@@ -249,7 +319,7 @@ impl Request<'_> {
         if policy != PullPolicy::Never {
             self.step.ctx.registry.metrics.record_operation(Operation::PullImage, began, image.is_err());
         }
-        Ok((image?, Source::Registry))
+        Ok((image.inspect(|_| self.confirm())?, Source::Registry))
     }
 
     /// This node's image, if the Pod may use it.
@@ -287,7 +357,10 @@ impl Request<'_> {
             .creation_timestamp
             .as_ref()
             .map(|created| jiff::Timestamp::now().as_second() - created.0.as_second());
-        trellis_model::node_loss::replaces(metadata).is_some() && age.is_some_and(|age| age < FAILOVER_SECONDS)
+        // It may have waited for a node throughout a long power cut.
+        let is_pending = self.step.pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Pending"));
+        let is_new = is_pending || age.is_some_and(|age| age < FAILOVER_SECONDS);
+        is_new && trellis_model::node_loss::replaces(metadata).is_some()
     }
 }
 

@@ -10,6 +10,7 @@ pub mod foreign;
 pub(crate) mod hooks;
 pub mod image_volumes;
 mod images;
+mod last_pull;
 pub(crate) mod late_volumes;
 mod nfs;
 pub mod probe;
