@@ -181,7 +181,7 @@ test-arm64: ## Build the static arm64 release and run Pods and a node kill on th
 test-image: ## Run labs and a chaos test in a loaded image (IMAGE=, REDIS=archive, ENGINE=podman; see docs/develop/releasing.md)
 	@packaging/tests/image
 
-chaos: ## Inject 100 node kills and 30 partitions in a lab of its own, for 15 minutes (SEED=1, PROFILE=optimized); writes target/chaos
+chaos: ## Kill, partition and reboot nodes 150 times in a lab of its own, for 20 minutes (SEED=1, PROFILE=optimized); writes target/chaos
 	@scripts/need build
 	@scripts/need lab
 	@$(CARGO) build --profile $(PROFILE) $(PROGRAM_PACKAGES) --bins

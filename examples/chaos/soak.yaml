@@ -18,6 +18,11 @@ spec:
       labels: {app: chaos-web}
     spec:
       terminationGracePeriodSeconds: 5
+      # Kills follow these Pods, and one of the pinned Pod's node would count as a slow replacement.
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: NotIn, values: [n5]}]}]
       topologySpreadConstraints:
       - maxSkew: 1
         topologyKey: kubernetes.io/hostname
@@ -44,3 +49,30 @@ spec:
         # Keeps serving until every node has removed the endpoint.
         lifecycle:
           preStop: {exec: {command: [sleep, "1"]}}
+---
+# One replica that can run only on n5.
+apiVersion: v1
+kind: Service
+metadata: {name: chaos-pinned}
+spec:
+  selector: {app: chaos-pinned}
+  ports: [{port: 80, targetPort: 8080}]
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: chaos-pinned}
+spec:
+  replicas: 1
+  selector:
+    matchLabels: {app: chaos-pinned}
+  template:
+    metadata:
+      labels: {app: chaos-pinned}
+    spec:
+      nodeSelector: {kubernetes.io/hostname: n5}
+      containers:
+      - name: web
+        image: trellis.local/demo/web:1
+        readinessProbe:
+          httpGet: {path: /, port: 8080}
+          periodSeconds: 1

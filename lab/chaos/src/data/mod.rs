@@ -237,7 +237,7 @@ impl<'a> DataChecks<'a> {
             label: fault.label.clone(),
             start: fault.start,
             end: fault.end.unwrap_or(self.test.clock.now()),
-            stopped_nodes: if matches!(fault.kind, "kill" | "wipe" | "pause") {
+            stopped_nodes: if matches!(fault.kind, "kill" | "shutdown" | "wipe" | "pause") {
                 fault.nodes.clone()
             } else {
                 Vec::new()

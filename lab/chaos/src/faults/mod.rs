@@ -120,6 +120,7 @@ pub(crate) fn injector(fault: &Fault, targets: Targets) -> Box<dyn Injector> {
     let nodes = targets.nodes();
     match &fault.action {
         Action::Kill => Box::new(node::PowerCut::new(nodes)),
+        Action::Shutdown => Box::new(node::PowerCut::after_shutdown(nodes)),
         Action::Wipe => Box::new(node::Wipe::new(nodes)),
         Action::Pause => Box::new(node::Pause::new(nodes)),
         Action::Crash { daemon } => Box::new(node::Crash::new(nodes, daemon)),

@@ -33,6 +33,7 @@ const WIPE_MARKER: &str = "/var/lib/trellis/chaos-wipe-marker";
 const SILENCE: Duration = Duration::from_millis(100);
 /// A daemon that an earlier fault crashed may still be waiting for its restart.
 const DAEMON_LIMIT: Duration = Duration::from_secs(30);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(30);
 
 /// Removes the files that these faults leave on a node.
 pub(super) fn heal(lab: &dyn ChaosBackend, node: &str) -> Result<()> {
@@ -86,11 +87,16 @@ fn observe_daemons(lab: &dyn ChaosBackend, node: &str, evidence: String) -> Resu
 pub(super) struct PowerCut {
     nodes: Vec<String>,
     witnesses: Vec<Witness>,
+    is_clean: bool,
 }
 
 impl PowerCut {
     pub fn new(nodes: Vec<String>) -> Self {
-        Self { nodes, witnesses: Vec::new() }
+        Self { nodes, witnesses: Vec::new(), is_clean: false }
+    }
+
+    pub fn after_shutdown(nodes: Vec<String>) -> Self {
+        Self { is_clean: true, ..Self::new(nodes) }
     }
 }
 
@@ -106,7 +112,7 @@ impl Injector for PowerCut {
     }
 
     fn inject(&mut self, cx: &Context<'_>) -> Result<()> {
-        cx.lab.kill_all(&self.nodes)
+        if self.is_clean { cx.lab.shut_down_all(&self.nodes, SHUTDOWN_GRACE) } else { cx.lab.kill_all(&self.nodes) }
     }
 
     fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation> {

@@ -81,7 +81,8 @@ impl FaultRecord {
 
     /// Whether the impaired nodes are entirely out of the cluster's reach.
     pub fn removes_nodes(&self) -> bool {
-        matches!(self.kind, "kill" | "wipe" | "pause" | "partition" | "rolling-restart") && !self.impaired.is_empty()
+        matches!(self.kind, "kill" | "shutdown" | "wipe" | "pause" | "partition" | "rolling-restart")
+            && !self.impaired.is_empty()
     }
 }
 

@@ -41,6 +41,7 @@ pub(super) fn obstacle(fault: &Fault, settings: &Settings) -> Option<&'static st
         Action::Corrupt { .. } => Some("the damage would outlast the test"),
         Action::Rollout(change) => (!change.rollback).then_some("without `rollback` it would outlast the test"),
         Action::Pause
+        | Action::Shutdown
         | Action::Wipe
         | Action::Crash { .. }
         | Action::DiskFull

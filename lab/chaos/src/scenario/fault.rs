@@ -125,6 +125,7 @@ impl Fault {
 #[serde(rename_all = "kebab-case")]
 enum Kind {
     Kill,
+    Shutdown,
     Pause,
     Wipe,
     Crash,
@@ -337,6 +338,7 @@ impl Source<'_> {
         let delay = || self.delay(table.delay.as_ref().ok_or_else(|| missing("delay"))?);
         Ok(match table.kind {
             Kind::Kill => Action::Kill,
+            Kind::Shutdown => Action::Shutdown,
             Kind::Pause => Action::Pause,
             Kind::Wipe => Action::Wipe,
             Kind::DiskFull => Action::DiskFull,

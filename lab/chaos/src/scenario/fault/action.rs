@@ -20,6 +20,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Kill,
+    Shutdown,
     Pause,
     Wipe,
     Crash {
@@ -83,6 +84,7 @@ impl Action {
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Kill => "kill",
+            Self::Shutdown => "shutdown",
             Self::Pause => "pause",
             Self::Wipe => "wipe",
             Self::Crash { .. } => "crash",
@@ -132,7 +134,7 @@ impl Action {
     }
 
     pub fn cuts_power(&self) -> bool {
-        matches!(self, Self::Kill | Self::Wipe | Self::RestartNodes)
+        matches!(self, Self::Kill | Self::Shutdown | Self::Wipe | Self::RestartNodes)
     }
 
     /// Whether it has no undo, because it is the cluster that repairs it.
