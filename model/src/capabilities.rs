@@ -92,6 +92,8 @@ pub enum Capability {
     UserNamespaces,
     /// Resizes a Pod that has `spec.resources`. Checked like [`Capability::Resize`].
     PodLevelResize,
+    /// See [`crate::evacuation::must_withdraw_stop`]. No Pod requires it.
+    StopWithdrawal,
 }
 
 impl Capability {
@@ -122,6 +124,7 @@ impl Capability {
         Self::NfsVolumes,
         Self::UserNamespaces,
         Self::PodLevelResize,
+        Self::StopWithdrawal,
     ];
 
     /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
@@ -151,6 +154,7 @@ impl Capability {
             Self::VolumeTrash => "VolumeTrash",
             Self::RecursiveReadOnlyMounts => "RecursiveReadOnlyMounts",
             Self::ImageSharing => "ImageSharing",
+            Self::StopWithdrawal => "StopWithdrawal",
             Self::NodeMonitorGracePeriod => "NodeMonitorGracePeriod",
         }
     }
@@ -160,7 +164,7 @@ impl Capability {
         match self {
             Self::Resize | Self::Fencing | Self::VolumeTransfer | Self::NodeMonitorGracePeriod => false,
             Self::VolumePaths | Self::SizeLimitedVolumes | Self::NodePathVolumes | Self::VolumeTrash => false,
-            Self::ImageSharing | Self::PodLevelResize => false,
+            Self::ImageSharing | Self::PodLevelResize | Self::StopWithdrawal => false,
             Self::PersistentVolumes => {
                 spec.volumes.iter().flatten().any(|v| v.persistent_volume_claim.is_some() || v.ephemeral.is_some())
             }

@@ -1,8 +1,9 @@
 //! A live node that asks for its Pods to be moved. It says so with the reason of `Ready=False`.
 
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::conditions;
+use crate::{conditions, workload};
 
 /// Why a node's Pods should run elsewhere.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,4 +41,17 @@ impl Evacuation {
 /// Whether the node has announced its shutdown, and is neither off nor back yet.
 pub fn is_shutting_down(node: &Node) -> bool {
     matches!(Evacuation::of(node), Some(Evacuation::ShutdownPending | Evacuation::ShuttingDown))
+}
+
+/// Whether a shutdown has reported the Pod as stopped. It reports all containers in one write, after the last has exited.
+pub fn is_stopped(pod: &Pod) -> bool {
+    let containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+    let mut reasons = containers.filter_map(|container| container.state.as_ref()?.waiting.as_ref()?.reason.as_ref());
+    reasons.any(|reason| reason == STOPPED_BY_SHUTDOWN)
+}
+
+/// Whether a node with the capability `StopWithdrawal` starts this Pod again only after it has withdrawn the report of
+/// [`is_stopped`] by a conditional write. Such a report is never stale, so the Pod can be removed.
+pub fn must_withdraw_stop(pod: &ObjectMeta) -> bool {
+    workload::has_stable_identity(pod) || pod.owner_references.iter().flatten().any(|owner| owner.kind == "Job")
 }

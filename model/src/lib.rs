@@ -27,6 +27,7 @@ pub mod ephemeral;
 pub mod evacuation;
 pub mod field;
 pub mod hash;
+pub mod host_data;
 pub mod images;
 pub mod jsonpath;
 mod kinds;

@@ -15,6 +15,12 @@ pub const CONDITION: &str = "trellis.dev/NodeLost";
 pub const REPLACED: &str = "Replaced";
 /// The condition's reason while the Pod's controller waits for it.
 pub const WAITING: &str = "WaitingForNode";
+/// The condition's reason, with the status `Unknown`, on a dead node while failover is paused.
+pub const PAUSED: &str = "FailoverPaused";
+/// The annotation of a Node whose Pods stay because failover is paused. Its value explains why.
+pub const FAILOVER_PAUSED: &str = "node.trellis.dev/failover-paused";
+/// The reason of `Ready=False` for a Pod that was ready when its agent fell silent on a live machine.
+pub const AGENT_SILENT: &str = "NodeAgentSilent";
 /// The Pod's `status.reason`, until its node agent reports again.
 pub const NODE_LOST: &str = "NodeLost";
 /// The annotation of a replacement Pod, with the name of the original.
@@ -32,7 +38,7 @@ pub fn condition(pod: &Pod) -> Option<&PodCondition> {
     conditions::find(pod.status.as_ref()?.conditions.as_ref(), CONDITION).filter(|c| c.status == "True")
 }
 
-/// Whether the Pod is marked as lost. It then gets no traffic, whatever its Ready condition says.
+/// Whether the Pod is marked as lost. It then counts as unready, whatever its Ready condition says.
 pub fn is_lost(pod: &Pod) -> bool {
     condition(pod).is_some()
 }
@@ -40,6 +46,11 @@ pub fn is_lost(pod: &Pod) -> bool {
 /// Whether the Pod is lost and counts neither as a replica nor against a quota.
 pub fn is_replaced(pod: &Pod) -> bool {
     condition(pod).is_some_and(|c| c.reason.as_deref() == Some(REPLACED))
+}
+
+/// The Node's [`FAILOVER_PAUSED`].
+pub fn failover_pause(node: &ObjectMeta) -> Option<&str> {
+    node.annotations.as_ref()?.get(FAILOVER_PAUSED).map(String::as_str)
 }
 
 /// The name of the lost Pod that this one was created for.

@@ -123,10 +123,11 @@ async fn terminate_all(what: &Ending) -> (Ended, Option<anyhow::Error>) {
         for pod in group {
             let (grace, cgroup_root) = (what.grace, what.cgroup_root.clone());
             let (uid, metadata, announcement) = (pod.uid.clone(), pod.metadata().clone(), announcement.clone());
+            let dir = PodDir::new(&what.data_dir, &uid);
             terminating.spawn(async move {
                 let killed = pod.terminate(grace, cgroup_root).await;
                 if let Some(announcement) = announcement.filter(|_| killed.is_ok()) {
-                    announcement.report_stopped(&metadata).await;
+                    announcement.report_stopped(&metadata, dir).await;
                 }
                 (uid, killed)
             });

@@ -133,8 +133,8 @@ pub fn columns(pod: &Value, now: Timestamp) -> PodColumns {
         }
     }
     let over = matches!(text(&status["phase"]), "Succeeded" | "Failed");
-    if !over && condition(pod, node_loss::CONDITION).is_some_and(|c| c["status"] == "True") {
-        reason = node_loss::NODE_LOST.to_owned();
+    if let Some(loss) = condition(pod, node_loss::CONDITION).filter(|c| !over && c["status"] != "False") {
+        reason = if loss["status"] == "True" { node_loss::NODE_LOST } else { node_loss::PAUSED }.to_owned();
         tally.ready = 0;
     }
     if pod["metadata"]["deletionTimestamp"].is_string() {

@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{ContainerState, ContainerStateWaiting, Node, Pod, PodCondition, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use tokio::time::{Instant, sleep, timeout};
-use trellis_model::evacuation::{Evacuation, STOPPED_BY_SHUTDOWN};
+use trellis_model::evacuation::{Evacuation, STOPPED_BY_SHUTDOWN, must_withdraw_stop};
 use trellis_model::{conditions, node_loss};
 use trellis_proto::api::{FencedPod, FencedPodState};
 use trellis_proto::client::Connection;
@@ -15,7 +15,7 @@ use trellis_proto::heartbeat::{Heartbeat, LeaseStatus, Urgency};
 use trellis_proto::patience::stretched;
 
 use crate::api::{self, ApiError};
-use crate::pod::status::time;
+use crate::pod::{persist::PodDir, status::time, stop_report};
 use crate::runtime::shim::Shim;
 
 /// Outlasts a leader election.
@@ -90,20 +90,23 @@ impl Announcement {
     }
 
     /// Frees a replacement that must not run beside the Pod, and leaves no stale readiness for the next boot.
-    pub(super) async fn report_stopped(&self, pod: &ObjectMeta) {
+    pub(super) async fn report_stopped(&self, pod: &ObjectMeta, dir: PodDir) {
         let (Some(namespace), Some(name)) = (&pod.namespace, &pod.name) else { return };
         let key = api::key("Pod", namespace, name);
         let report = async {
+            if must_withdraw_stop(pod) {
+                tokio::task::spawn_blocking(move || stop_report::record(&dir)).await??;
+            }
             loop {
                 let mut current = match api::get::<Pod>(&self.conn, &key).await {
                     Ok(current) if current.metadata.uid == pod.uid => current,
                     Ok(_) | Err(ApiError::NotFound(_)) => return Ok(()),
-                    Err(error) => return Err(error),
+                    Err(error) => return Err(error.into()),
                 };
                 set_stopped(current.status.get_or_insert_default());
                 match api::update(&self.conn, &key, &current, "status").await {
                     Err(ApiError::Conflict(_)) => {}
-                    done => return done.map(drop),
+                    done => return anyhow::Ok(done.map(drop)?),
                 }
             }
         };

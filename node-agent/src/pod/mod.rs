@@ -22,6 +22,7 @@ pub(crate) mod reserve;
 pub(crate) mod shutdown;
 pub mod status;
 pub mod steps;
+pub(crate) mod stop_report;
 mod termination_message;
 pub(crate) mod terminations;
 pub(crate) mod transfers;

@@ -9,9 +9,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use trellis_apiserver::ops::ownership::without_managed_fields;
 use trellis_model::apply::LAST_APPLIED;
 use trellis_model::capabilities::Capabilities;
-use trellis_model::evacuation::Evacuation;
+use trellis_model::evacuation::{self, Evacuation};
 use trellis_model::resources::is_finished;
-use trellis_model::{AnyObject, Typed as _, conditions, node_loss, pod_resources, storage, workload};
+use trellis_model::{AnyObject, Typed as _, conditions, host_data, node_loss, pod_resources, storage, workload};
 
 use super::templates::Templates;
 use crate::Cached;
@@ -49,6 +49,14 @@ pub struct PodSummary {
     pub replaced: bool,
     /// False from when it is marked as lost until its agent writes its status again.
     pub reported: bool,
+    /// It is marked with [`node_loss::PAUSED`].
+    pub failover_paused: bool,
+    /// Its agent last reported it as ready, and its node has not been dead since. Also if it is `lost`.
+    pub serving: bool,
+    /// See [`evacuation::is_stopped`].
+    pub stopped_by_shutdown: bool,
+    /// It has [`host_data::volumes`].
+    pub has_host_data: bool,
     /// See [`workload::awaits_stop`]. Also while a live node stops a Pod that was evicted from its failed disk.
     pub awaits_stop: bool,
     /// The address of an unfinished Pod; a finished Pod's may already belong to another. One that endpoint validation
@@ -124,6 +132,11 @@ impl PodSummary {
             lost,
             replaced: node_loss::is_replaced(&pod),
             reported: status.and_then(|s| s.reason.as_deref()) != Some(node_loss::NODE_LOST),
+            failover_paused: !lost && condition(node_loss::CONDITION).is_some(),
+            serving: condition("Ready")
+                .is_some_and(|c| c.status == "True" || c.reason.as_deref() == Some(node_loss::AGENT_SILENT)),
+            stopped_by_shutdown: evacuation::is_stopped(&pod),
+            has_host_data: spec.is_some_and(|spec| host_data::volumes(spec).next().is_some()),
             awaits_stop: workload::awaits_stop(&pod) || leaves_failed_disk,
             ip: routable_ip(&pod),
             max_restarts: containers.iter().map(|c| c.restart_count).max().unwrap_or(0),

@@ -33,7 +33,7 @@ use tokio::{
     task::{AbortHandle, JoinSet},
 };
 use trellis_image::Image;
-use trellis_model::node_loss::is_replaced;
+use trellis_model::node_loss::{is_replaced, replaces};
 use trellis_model::resources::Amounts;
 
 pub use super::clock::Clock;
@@ -46,6 +46,9 @@ const REJECTION_DELAY: Duration = Duration::from_secs(3);
 /// Edits in quick succession cause one restart, and their author can read the Pod back before it turns unready, as
 /// clients of the slower kubelet expect.
 const IMAGE_CHANGE_DELAY: Duration = Duration::from_secs(2);
+/// Trellis itself deletes a replacement when the original returns, so no `preStop` hook should be needed for every node
+/// to withdraw its endpoint first.
+const HANDBACK_DELAY: Duration = Duration::from_secs(2);
 
 /// One Pod.
 pub struct Worker {
@@ -251,7 +254,7 @@ impl Worker {
         self.object.send_replace(self.pod.clone());
         self.publish();
         if let Some(grace) = self.deletion() {
-            self.feed(Event::Delete { grace });
+            self.delete(grace);
         } else if old.spec != self.pod.spec {
             self.feed(Event::Updated(PodPlan::from_pod(&self.pod)));
         } else if gates_changed {
@@ -267,6 +270,22 @@ impl Worker {
         }
         // The object may say less than was told, or what was true before that.
         self.report();
+    }
+
+    fn delete(&mut self, grace: Duration) {
+        // A StatefulSet's replacement has the name of its original, which never returns.
+        let has_original =
+            replaces(&self.pod.metadata).is_some_and(|name| Some(name) != self.pod.metadata.name.as_deref());
+        let conditions = self.pod.status.as_ref().and_then(|status| status.conditions.as_ref());
+        let is_serving = trellis_model::conditions::is_true(conditions, "Ready") && !self.machine.is_ending();
+        if !has_original || !is_serving || grace.is_zero() {
+            return self.feed(Event::Delete { grace });
+        }
+        let tx = self.tx.clone();
+        self.tasks.spawn(async move {
+            tokio::time::sleep(trellis_proto::patience::stretched(HANDBACK_DELAY)).await;
+            drop(tx.send(Message::Event(Event::Delete { grace })).await);
+        });
     }
 
     /// The grace period, if the object is marked for deletion. A Pod that had finished by then keeps its logs for as

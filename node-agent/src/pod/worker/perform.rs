@@ -6,6 +6,7 @@ use super::{
         machine::{Phase, State},
         metrics::Operation,
         steps::{self, hooks::Instance, probe, runtime_class::Handler, volumes},
+        stop_report,
     },
     Message, Worker,
 };
@@ -170,6 +171,9 @@ impl Worker {
             Box::pin(async move {
                 let decided = object.wait_for(|pod| !is_replaced(pod) || pod.metadata.deletion_timestamp.is_some());
                 drop(tokio::time::timeout(stretched(REPLACED_POD_DELAY), decided).await);
+                if let Err(error) = stop_report::withdraw(&s).await {
+                    return Event::SandboxFailed { message: error.to_string() };
+                }
                 let mut handler = Handler::Default;
                 if !has_run {
                     match steps::runtime_class::handler(&s.ctx.conn, &s.pod, was_refused).await {
