@@ -15,6 +15,7 @@
 mod agents;
 mod chaos;
 mod clients;
+mod failover;
 mod fixtures;
 
 use std::any::{Any, TypeId};
@@ -73,6 +74,8 @@ pub struct Sim {
     pub stuck: fn(&Pod) -> bool,
     /// The nodes that do not renew their leases; `None`: the test calls [`Sim::signal`] itself.
     dead_nodes: Option<BTreeSet<String>>,
+    /// Selects the controllers by name.
+    runs: fn(&str) -> bool,
     leaders: u64,
     pod_ips: u32,
 }
@@ -97,6 +100,10 @@ impl Sim {
 
     /// Like [`Sim::new`], at an older feature level.
     pub fn at_level(level: u32) -> Self {
+        Self::with_controllers(level, |_| true)
+    }
+
+    fn with_controllers(level: u32, runs: fn(&str) -> bool) -> Self {
         let backend = Arc::new(InMemory::new());
         let pod_ranges = vec![PodRange::new("10.244.0.0/16".parse().unwrap(), 24).unwrap()];
         let mut sim = Self {
@@ -112,6 +119,7 @@ impl Sim {
             allow_refusals: false,
             stuck: |_| false,
             dead_nodes: None,
+            runs,
             leaders: 0,
             pod_ips: 0,
         };
@@ -140,7 +148,9 @@ impl Sim {
         self.pending.clear();
         self.leaders += 1;
         let store = self.backend.store();
-        self.engine = Engine::new(crate::leader::all_controllers(&self.config), 1, 6 + self.leaders);
+        let mut controllers = crate::leader::all_controllers(&self.config);
+        controllers.retain(|controller| (self.runs)(controller.name()));
+        self.engine = Engine::new(controllers, 1, 6 + self.leaders);
         let mut metadata = MetadataCache::default();
         for kind in Resource::ALL.into_iter().chain(crate::reconcile::load::custom_kinds(store)) {
             for version in stored(store, kind) {
@@ -247,14 +257,19 @@ impl Sim {
 
     /// The cache learns what is new.
     pub fn deliver(&mut self) -> bool {
+        let has_news = self.deliver_unchecked();
+        if has_news {
+            self.engine.cache().assert_counts_match_a_scan();
+        }
+        has_news
+    }
+
+    fn deliver_unchecked(&mut self) -> bool {
         let batch = self.watcher.poll().unwrap();
         for event in &batch.events {
             self.engine.on_event(event, &self.now).unwrap();
         }
         self.engine.on_revision(batch.revision);
-        if !batch.events.is_empty() {
-            self.engine.cache().assert_counts_match_a_scan();
-        }
         !batch.events.is_empty()
     }
 

@@ -1,0 +1,164 @@
+//! Plays a history against the controllers. The clock jumps from one deadline to the next.
+
+use std::any::TypeId;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use trellis_model::capabilities::{Capabilities, Capability};
+
+use super::checks::Observer;
+use super::history::{App, Fault, History};
+use super::machine::Machine;
+use crate::nodes::health::Signals;
+use crate::nodes::leases::lease_ttl;
+use crate::nodes::{GossipView, NodeInput};
+use crate::reconcile::Written;
+use crate::simulation::{Sim, latest_level, node};
+
+/// Parts of the names of the controllers that take part in a failover.
+const CONTROLLERS: [&str; 9] = [
+    "node",
+    "lost",
+    "replicaset",
+    "deployment",
+    "statefulset",
+    "job",
+    "endpoint-slice",
+    "persistentvolume",
+    "scheduler",
+];
+/// Outlasts the backoff of a flapping node.
+const AFTERMATH: Duration = Duration::from_secs(150);
+
+pub(super) struct Run<'a> {
+    pub history: &'a History,
+    pub sim: Sim,
+    pub machines: Vec<Machine>,
+    pub at: Duration,
+    origin: Instant,
+}
+
+impl<'a> Run<'a> {
+    pub fn play(history: &'a History, settings: &[(&str, &str)]) -> Observer {
+        let (mut run, mut observer) = (Self::deploy(history, settings), Observer::default());
+        let edges = || history.incidents.iter().flat_map(|incident| [incident.during.start, incident.during.end]);
+        let end = edges().max().unwrap() + AFTERMATH;
+        while run.at < end {
+            run.administer();
+            run.step(&mut observer);
+            let engine = &run.sim.engine;
+            let timers = [engine.next_deadline(&run.sim.now), engine.input_deadline(TypeId::of::<NodeInput>())];
+            let timers = timers.into_iter().flatten().map(|at| at - run.origin);
+            let deadlines = timers.chain(edges()).chain(run.machines.iter().flat_map(Machine::deadlines));
+            let next = deadlines.filter(|at| *at > run.at).fold(end, Duration::min);
+            observer.watch(&run, next - run.at);
+            run.sim.pass(next - run.at);
+            run.at = next;
+        }
+        observer.finish(&run);
+        observer
+    }
+
+    fn deploy(history: &'a History, settings: &[(&str, &str)]) -> Self {
+        let mut sim = Sim::with_controllers(latest_level(), |name| CONTROLLERS.iter().any(|part| name.contains(part)));
+        settings.iter().for_each(|(name, value)| sim.set(name, value));
+        sim.read_inputs();
+        let mut run = Self { history, origin: sim.now.mono, sim, machines: Vec::new(), at: Duration::ZERO };
+        let all = Capabilities::supported();
+        let capabilities = if history.old_agents { all.without(Capability::StopWithdrawal) } else { all };
+        for (joining, is_spread) in [(0..1, false), (1..history.nodes, true)] {
+            for machine in joining.map(Machine::new) {
+                let mut node = node(&machine.name, "4", "8Gi");
+                node.status.as_mut().unwrap().declared_features = Some(capabilities.names());
+                node.spec.get_or_insert_default().pod_cidrs = Some(vec![format!("10.244.{}.0/24", machine.index)]);
+                run.sim.create(node);
+                run.machines.push(machine);
+            }
+            let apps = history.apps.iter().filter(|app| (**app >= App::Replicated) == is_spread);
+            for manifest in apps.flat_map(|app| app.manifests(history.nodes).into_iter().rev()) {
+                run.sim.apply(manifest);
+                run.settle();
+            }
+        }
+        run.step(&mut Observer::default());
+        for pod in run.machines.iter_mut().flat_map(|machine| machine.pods.values_mut()) {
+            pod.ready_at = Some(Duration::ZERO);
+        }
+        run
+    }
+
+    fn administer(&mut self) {
+        for incident in &self.history.incidents {
+            let starts = incident.during.start == self.at;
+            if incident.fault == Fault::LeaderChange && starts {
+                self.sim.restart_leader();
+            } else if incident.fault == Fault::Drain && (starts || incident.during.end == self.at) {
+                let is_drained = self.history.has(Fault::Drain, incident.node, self.at);
+                self.machines[incident.node].drain(&mut self.sim, is_drained);
+            }
+        }
+    }
+
+    /// Lets controllers and agents take turns until neither has anything to do.
+    fn step(&mut self, observer: &mut Observer) {
+        self.suffer();
+        for _ in 0..100 {
+            self.settle();
+            observer.check_deletions(self);
+            self.machines.iter_mut().for_each(|machine| machine.act(&mut self.sim, self.history, self.at));
+            if !self.suffer() && !self.sim.deliver_unchecked() {
+                return;
+            }
+        }
+        panic!("never comes to rest at {:?}", self.at);
+    }
+
+    fn suffer(&mut self) -> bool {
+        let changes = self.machines.iter_mut().map(|machine| machine.suffer(self.history, self.at));
+        let has_changed = changes.filter(|has_changed| *has_changed).count() > 0;
+        if has_changed {
+            self.signal();
+        }
+        has_changed
+    }
+
+    /// A live agent's lease is renewed far ahead, which saves a step for each heartbeat.
+    fn signal(&mut self) {
+        let (mut signals, mut dead) = (Signals::default(), Vec::new());
+        for machine in &self.machines {
+            let renewed = machine.silent_since.unwrap_or(Duration::from_secs(86_400));
+            if renewed >= self.at {
+                signals.renewed.insert(machine.name.clone(), self.origin + renewed);
+            }
+            dead.push((machine.name.clone(), !machine.is_reachable && self.at >= renewed + lease_ttl()));
+        }
+        signals.gossip = Some(Arc::new(GossipView { dead: dead.into_iter().collect(), healthy: true }));
+        self.sim.signal(signals);
+    }
+
+    /// [`Sim::settle`] without its checks, and without storing Events.
+    fn settle(&mut self) {
+        let wants_signal =
+            |sim: &Sim| sim.engine.input_deadline(TypeId::of::<NodeInput>()).is_some_and(|at| at <= sim.now.mono);
+        for _ in 0..1000 {
+            self.sim.deliver_unchecked();
+            if wants_signal(&self.sim) {
+                self.signal();
+            }
+            let sim = &mut self.sim;
+            let planned = sim.engine.poll(&sim.now);
+            if planned.is_empty() && !sim.engine.is_behind() && !wants_signal(sim) {
+                return;
+            }
+            for transaction in planned {
+                if transaction.controller == "event-recorder" {
+                    sim.engine.on_done(transaction.id, Written::Done(sim.engine.cache().revision()), &sim.now);
+                } else {
+                    sim.pending.push(transaction);
+                    sim.commit_pending(0);
+                }
+            }
+        }
+        panic!("the controllers never come to rest at {:?}", self.at);
+    }
+}
