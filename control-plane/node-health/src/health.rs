@@ -27,6 +27,7 @@ use trellis_proto::patience::stretched;
 
 use super::gossip::{GossipView, Liveness};
 use super::leases::{Observation, lease_ttl, overdue_after};
+use super::pause::{Absence, Census, KUBERNETES_GRACE_PERIOD, MassFailure, Pause};
 
 /// An agent that fails over to another member may miss its lease by one connection timeout
 /// (0.5 + 0.5 s); only a silence longer than that makes a node NotReady that gossip sees alive.
@@ -113,10 +114,8 @@ pub struct HealthMonitor {
     tracks: BTreeMap<Arc<str>, HealthRecord>,
     signals: Known,
     lost: usize,
-    /// After more than half were lost: until then they may return before anybody is evicted.
-    held_until: Option<Instant>,
-    /// More than half are lost or have missed a renewal.
-    most_overdue: bool,
+    absences: BTreeMap<Arc<str>, Absence>,
+    mass_failure: MassFailure,
     gossip_trusted: bool,
     /// The view has every node that renewed its lease lately: one that it lacks is not only new to our netd.
     gossip_complete: bool,
@@ -171,6 +170,7 @@ impl HealthMonitor {
         self.signals.renewed.remove(node);
         self.signals.heard.remove(node);
         self.node_grace_periods.remove(node);
+        self.absences.remove(node);
     }
 
     /// What is held of `node`.
@@ -178,10 +178,34 @@ impl HealthMonitor {
         self.tracks.get(node).copied()
     }
 
-    /// More than half of the nodes are lost (or overdue), or were a moment ago: nothing is
-    /// evicted, since it is more likely us.
+    /// Whether there is a [`HealthMonitor::pause`].
     pub fn suspended(&self) -> bool {
-        self.most_overdue || self.held_until.is_some()
+        self.pause().is_some()
+    }
+
+    /// Why failover is paused, as of the last assessment.
+    pub fn pause(&self) -> Option<Pause> {
+        self.mass_failure.pause
+    }
+
+    /// How much sooner than Kubernetes this monitor notices a failure.
+    pub fn lead(&self) -> Duration {
+        KUBERNETES_GRACE_PERIOD.saturating_sub(self.grace_period)
+    }
+
+    /// `None` for a Ready node. An excused node stays so until then. Returns whether an assessment is needed.
+    pub fn set_absence(&mut self, node: &Arc<str>, absence: Option<Absence>, now: Instant) -> bool {
+        match absence {
+            None => self.absences.remove(node).is_some(),
+            Some(absence) => {
+                !self.is_excused(node, now) && self.absences.insert(node.clone(), absence) != Some(absence)
+            }
+        }
+    }
+
+    /// Whether the node's absence is planned or old.
+    pub fn is_excused(&self, node: &str, now: Instant) -> bool {
+        self.absences.get(node).and_then(|absence| absence.excused_from).is_some_and(|from| from <= now)
     }
 
     /// Comes with each [`HealthMonitor::set_signals`] of a running leader.
@@ -211,7 +235,7 @@ impl HealthMonitor {
         self.gossip_trusted = self.trust_gossip(now);
         self.gossip_complete = self.knows_the_living(now);
         let mut changed = Vec::new();
-        let (mut lost, mut expired, mut awaited) = (0, 0, 0);
+        let (mut census, mut awaited) = (Census::default(), 0);
         let mut granted_lease_ended = false;
         let names: Vec<Arc<str>> = self.tracks.keys().cloned().collect();
         for node in names {
@@ -224,33 +248,31 @@ impl HealthMonitor {
             let Some(track) = self.tracks.get_mut(&node) else { continue };
             track.absent_since = (gossip == Liveness::Absent).then(|| track.absent_since.unwrap_or(now));
             let next = step(*track, gossip, age, now);
+            if next != track.health {
+                *track = HealthRecord { health: next, since: now, ..*track };
+                changed.push(node.clone());
+            }
+            if self.is_excused(&node, now) {
+                continue;
+            }
             // Who is not heard yet may be turning from the dead leader to another member, which
             // takes more than one renewal. If many are lost, their leases end together.
             let heard = self.signals.heard.contains(&node);
             let overdue = age >= overdue_after() && heard;
             let down = matches!(next, NodeHealth::Dead | NodeHealth::Silent);
-            expired += usize::from(down);
-            lost += usize::from(down || overdue);
-            awaited += usize::from(!heard && !down);
+            let failed = down || self.absences.get(&node).is_some_and(|absence| absence.is_self_reported);
+            census.nodes += 1;
+            census.failed += usize::from(failed);
+            census.suspected += usize::from(failed || overdue);
+            awaited += usize::from(!heard && !failed);
             granted_lease_ended |= !heard && down && age != Duration::MAX;
-            if next != track.health {
-                *track = HealthRecord { health: next, since: now, ..*track };
-                changed.push(node);
-            }
         }
         // The former leader's lease ends before the others', whose nodes may have been cut off with it.
         if granted_lease_ended {
-            lost += awaited;
+            census.suspected += awaited;
         }
-        self.lost = lost;
-        // Agents also miss renewals when the member that they talk to dies. That pauses eviction only until they are
-        // heard again: the hold would delay the failover of that member's own node.
-        self.most_overdue = lost * 2 > self.tracks.len();
-        self.held_until = match self.held_until {
-            _ if expired * 2 > self.tracks.len() => Some(now + stretched(RETURN_HOLD)),
-            Some(until) if lost > 0 && now < until => Some(until),
-            _ => None,
-        };
+        self.lost = census.suspected;
+        self.mass_failure.update(census, self.lead(), now);
         changed
     }
 
@@ -271,7 +293,9 @@ impl HealthMonitor {
         });
         let silent = self.tracks.values().filter(|track| track.health == NodeHealth::Silent);
         let absent = silent.map(HealthRecord::dead_if_absent).filter(|at| *at > now);
-        steps.chain(absent).chain(self.held_until.filter(|until| *until > now)).min()
+        let excuses = self.absences.values().filter_map(|absence| absence.excused_from);
+        let pauses = excuses.chain(self.mass_failure.deadlines()).filter(|at| *at > now);
+        steps.chain(absent).chain(pauses).min()
     }
 
     fn age(&self, node: &str, now: Instant) -> Duration {

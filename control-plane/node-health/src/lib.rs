@@ -6,7 +6,7 @@
 //! - [`registry`]: the table behind a lock, shared between the API's hooks and the controllers.
 //! - [`reach`]: whom each netd finds no route to, kept in the same table.
 //! - [`gossip`]: the last membership view of the local netd; [`subscriber`] feeds it.
-//! - [`health`]: the pure table that combines gossip and lease.
+//! - [`health`]: the pure table that combines gossip and lease; [`pause`]: when too many nodes have failed.
 //! - [`handover`]: when a leader that cannot see gossip should give leadership away;
 //!   [`presence`] tells all members who can.
 #![forbid(unsafe_code)]
@@ -17,6 +17,7 @@ pub mod handover;
 pub mod health;
 pub mod leases;
 pub mod listener;
+pub mod pause;
 pub mod presence;
 pub mod reach;
 pub mod registry;

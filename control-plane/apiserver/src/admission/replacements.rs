@@ -1,5 +1,5 @@
-//! Reserves the annotation of a replacement Pod for the ReplicaSet controller. Such a Pod may start without its registry's
-//! answer, which would let any Pod get around the pull policy `Always`.
+//! Reserves the annotation of a replacement Pod for the ReplicaSet and StatefulSet controllers. Such a Pod may start
+//! without its registry's answer, which would let any Pod get around the pull policy `Always`.
 
 use trellis_model::AnyObject;
 use trellis_model::node_loss::{self, REPLACES};
@@ -20,7 +20,9 @@ impl Plugin for Replacements {
             None => {
                 let owner = pod.metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true));
                 matches!(request.caller, Caller::System(_))
-                    && owner.is_some_and(|owner| matches!(&*owner.kind, "ReplicaSet" | "ReplicationController"))
+                    && owner.is_some_and(|owner| {
+                        matches!(&*owner.kind, "ReplicaSet" | "ReplicationController" | "StatefulSet")
+                    })
             }
         };
         if let Some(annotations) = pod.metadata.annotations.as_mut().filter(|_| !is_genuine) {

@@ -1,6 +1,6 @@
 //! Publishes a dead node's [`LostPods`], so that netd, which does not watch other nodes' Pods, can reset connections.
 //!
-//! A Pod is given up once it is replaced, finished or removed.
+//! A Pod is given up once another does its work, or it is finished or removed.
 
 #[cfg(test)]
 mod tests;
@@ -14,6 +14,7 @@ use trellis_model::Resource;
 use trellis_model::lost_pods::{FEATURE_LEVEL, LostPods};
 use trellis_model::settings::{RESET_LOST_CONNECTIONS, Settings};
 
+use crate::controllers::node::situation::Subject;
 use crate::reconcile::builtin::{is_dead, node_of};
 use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, PodSummary, Priority, Watch};
 
@@ -24,6 +25,8 @@ const MAX_HOST_PORTS: usize = 1024;
 pub(super) struct LostConnectionsController {
     /// `None` until the settings have been read.
     enabled: Option<bool>,
+    /// The dead nodes with a replaced Pod that is not given up yet.
+    undecided: BTreeSet<ObjectKey>,
 }
 
 impl Controller for LostConnectionsController {
@@ -53,6 +56,11 @@ impl Controller for LostConnectionsController {
         {
             cx.enqueue(ObjectKey::new(Resource::Node, "", node));
         }
+        if let Some(pod) = change.after::<PodSummary>().filter(|_| !self.undecided.is_empty())
+            && pod.controller().is_some_and(|owner| cx.cache.pod_counts(pod.namespace(), &owner.uid).replaced > 0)
+        {
+            self.undecided.iter().for_each(|node| cx.enqueue(node.clone()));
+        }
     }
 
     fn input(&mut self, input: &dyn Any, cx: &mut Context<'_>) {
@@ -64,9 +72,14 @@ impl Controller for LostConnectionsController {
     }
 
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
+        self.undecided.remove(key);
         let (Some(enabled), Some(node)) = (self.enabled, cx.cache.by_key::<Node>(key)) else { return Plan::default() };
         let published = LostPods::of(&node.object.metadata);
-        let wanted = (enabled && is_dead(&node.object)).then(|| lost_pods(node.name(), published.as_ref(), cx.cache));
+        let wanted = (enabled && is_dead(&node.object)).then(|| lost_pods(node, published.as_ref(), cx.cache));
+        let is_undecided = |pod: &Item<PodSummary>| pod.object.replaced && !is_given_up(pod, node, cx.cache);
+        if wanted.is_some() && cx.cache.pods_on(node.name()).any(|pod| is_undecided(pod)) {
+            self.undecided.insert(key.clone());
+        }
         if wanted == published {
             return Plan::default();
         }
@@ -76,13 +89,17 @@ impl Controller for LostConnectionsController {
     }
 }
 
-fn lost_pods(node: &str, published: Option<&LostPods>, cache: &Cache) -> LostPods {
+fn is_given_up(pod: &Item<PodSummary>, node: &Item<Node>, cache: &Cache) -> bool {
+    Subject { pod, cache }.untimed_decision(&node.object).is_some_and(|decision| decision.resets_connections)
+}
+
+fn lost_pods(node: &Item<Node>, published: Option<&LostPods>, cache: &Cache) -> LostPods {
     let mut lost = LostPods::default();
     // Only the annotation remembers the ports of Pods that have been removed.
     lost.host_ports.extend(published.iter().flat_map(|published| &published.host_ports));
-    for pod in cache.pods_on(node).filter(|pod| !pod.object.is_finished()) {
+    for pod in cache.pods_on(node.name()).filter(|pod| !pod.object.is_finished()) {
         let ports = host_ports(pod, cache);
-        if !pod.object.replaced {
+        if !is_given_up(pod, node, cache) {
             lost.awaited.extend(pod.object.ip);
             lost.awaited_host_ports.extend(&ports);
         }

@@ -121,7 +121,7 @@ pub(super) fn unbound(pod: &PodInfo) -> PodInfo {
     info
 }
 
-fn replacement(pod: &PodInfo, cache: &Cache) -> PodInfo {
+pub(super) fn replacement(pod: &PodInfo, cache: &Cache) -> PodInfo {
     let mut info = unbound(pod);
     info.volumes = Requirements::of(cache, &info.item);
     info

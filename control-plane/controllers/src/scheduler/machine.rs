@@ -8,6 +8,7 @@ mod budget;
 mod choice;
 mod preemption;
 mod spares;
+mod vacancies;
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -18,6 +19,7 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use self::budget::ConditionBudget;
+pub(crate) use self::vacancies::Vacancies;
 use super::explain::explain;
 use super::filter;
 use super::images::NodeImages;

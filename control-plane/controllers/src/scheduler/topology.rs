@@ -19,7 +19,7 @@ use super::pod::PodInfo;
 use super::rules::{Labels, Rules, Spread, Term};
 
 /// The label whose domains are single nodes.
-pub(super) const HOSTNAME: &str = "kubernetes.io/hostname";
+pub(crate) const HOSTNAME: &str = "kubernetes.io/hostname";
 
 /// Which topology keys' rules are evaluated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -12,13 +12,15 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use trellis_model::evacuation::is_shutting_down;
 use trellis_model::settings::{NODE_MONITOR_GRACE_PERIOD, NODE_NOT_READY_GRACE, Settings};
-use trellis_model::taints::NO_EXECUTE;
+use trellis_model::taints::{NO_EXECUTE, is_node_loss};
 use trellis_model::{Resource, node_loss};
 use trellis_store::Store;
 
+use super::absences::{self, Absences};
 use super::cidr::{CidrAllocator, NEXT, PodRange};
 use super::flapping::Flapping;
-use super::{COMPONENT, Input, Timing, evict, lost_pods, prior_health, reach, ready_status};
+use super::situation::loss_taint;
+use super::{COMPONENT, FAILOVER_LEVEL, Input, Timing, evict, lost_pods, prior_health, reach};
 use crate::nodes::reach::Reports;
 use crate::nodes::{HealthMonitor, NodeHealth, NodeInput, join_delay};
 use crate::reconcile::builtin::node_of;
@@ -56,8 +58,7 @@ pub struct NodeController {
     ranges: Option<Vec<PodRange>>,
     /// When this leader first saw each NoExecute taint, by node, then key and value.
     taints_seen: HashMap<Arc<str>, BTreeMap<(String, String), Instant>>,
-    not_ready_since: HashMap<Arc<str>, Instant>,
-    most_not_ready: bool,
+    absences: Absences,
     reach: Reports,
     settings: Settings,
     flapping: Flapping,
@@ -95,7 +96,7 @@ impl Controller for NodeController {
         if change.is::<Node>() {
             let (old, new) = (change.before::<Node>(), change.after::<Node>());
             match new {
-                Some(node) => self.node_changed(&change.key.name, node, old.is_none_or(|o| o.uid() != node.uid()), cx),
+                Some(node) => self.node_changed(&change.key.name, node, old.filter(|o| o.uid() == node.uid()), cx),
                 None => self.node_deleted(&change.key.name, cx),
             }
         } else if change.is::<PodSummary>() {
@@ -136,15 +137,10 @@ impl Controller for NodeController {
                 cx.request_input::<NodeInput>(at);
             }
         }
-        let most = self.not_ready_since.len() * 2 > cx.cache.count::<Node>();
-        if std::mem::replace(&mut self.most_not_ready, most) != most {
-            if !most {
-                // The others are probably recovering too: restart their grace period.
-                self.not_ready_since.values_mut().for_each(|since| *since = cx.now.mono);
-            }
+        if self.absences.update(cx.cache.count::<Node>(), self.monitor.lead(), cx.now.mono) {
             enqueue_all(cx);
         }
-        None
+        self.absences.next_update(self.monitor.lead())
     }
 
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
@@ -158,29 +154,23 @@ impl NodeController {
         self.monitor.track(node).map_or(NodeHealth::Healthy, |record| record.health)
     }
 
-    /// Whether Pods stay on a lost or NotReady node because most nodes are. On live machines they keep running, as
-    /// when every netd fails after an update, and no other node would take them.
-    /// The Pods of a node that shuts down will stop for certain, so they move if any node is left.
-    fn eviction_suspended(&self, node: &Item<Node>, cx: &Context<'_>) -> bool {
-        let has_nowhere_to_go = if is_shutting_down(&node.object) {
-            self.not_ready_since.len() >= cx.cache.count::<Node>()
-        } else {
-            self.most_not_ready && self.health(node.name()) != NodeHealth::Dead
-        };
-        self.monitor.suspended() || has_nowhere_to_go
-    }
-
     fn request_assessment(&mut self, cx: &mut Context<'_>) {
         self.assessment_due = true;
         cx.request_input::<NodeInput>(cx.now.mono);
     }
 
-    fn node_changed(&mut self, name: &Arc<str>, node: &Item<Node>, created: bool, cx: &mut Context<'_>) {
+    fn node_changed(
+        &mut self,
+        name: &Arc<str>,
+        node: &Item<Node>,
+        old: Option<&Arc<Item<Node>>>,
+        cx: &mut Context<'_>,
+    ) {
         let now = cx.now.mono;
         if self.monitor.set_node_grace_period(name, node_loss::monitor_grace_period(&node.object.metadata)) {
             self.request_assessment(cx);
         }
-        if created {
+        if old.is_none() {
             self.monitor.add(name, prior_health(&node.object), now);
             let delay = join_delay(cx.cache.count::<Node>());
             // A node that is lost already counts towards pausing evictions.
@@ -201,16 +191,22 @@ impl NodeController {
             tracing::error!(node = %name, %other, ?cidrs, "two nodes have overlapping pod CIDRs: delete one of them");
         }
         let before = self.taints_seen.remove(name).unwrap_or_default();
+        // To Kubernetes a silent node and a dead one are the same, so a toleration runs on from one to the other.
+        let is_unheard = |node: &Item<Node>| prior_health(&node.object) != NodeHealth::Healthy;
+        let former_loss = old.filter(|old| is_unheard(old) && is_unheard(node)).and_then(|old| loss_taint(&old.object));
+        let first_seen = |taint: &Taint| {
+            let continued = former_loss.filter(|_| is_node_loss(taint)).unwrap_or(taint);
+            before.get(&taint_id(continued)).copied().unwrap_or(now)
+        };
         let taints = spec.and_then(|s| s.taints.as_ref()).into_iter().flatten().filter(|t| t.effect == NO_EXECUTE);
-        let seen: BTreeMap<_, _> =
-            taints.map(|t| (taint_id(t), before.get(&taint_id(t)).copied().unwrap_or(now))).collect();
+        let seen: BTreeMap<_, _> = taints.map(|taint| (taint_id(taint), first_seen(taint))).collect();
         if !seen.is_empty() {
             self.taints_seen.insert(name.clone(), seen);
         }
-        if ready_status(&node.object) == Some("True") {
-            self.not_ready_since.remove(name);
-        } else {
-            self.not_ready_since.entry(name.clone()).or_insert(now);
+        let absence = absences::of_node(&node.object, cx.now);
+        self.absences.set(name, Some(&node.object), now);
+        if self.monitor.set_absence(name, absence, now) {
+            cx.request_input::<NodeInput>(now + join_delay(cx.cache.count::<Node>()));
         }
         cx.enqueue(eviction_key(name));
     }
@@ -223,8 +219,12 @@ impl NodeController {
         if let Some(uid) = marked {
             self.marked_at.entry(uid.to_owned()).or_insert(cx.now.mono);
         }
-        if let Some(node) = change.after::<PodSummary>().and_then(|pod| node_of(pod))
-            && (marked.is_some() || self.taints_seen.contains_key(node) || self.health(node) >= NodeHealth::Silent)
+        if let Some(pod) = change.after::<PodSummary>()
+            && let Some(node) = node_of(pod)
+            && (marked.is_some()
+                || pod.object.failover_paused
+                || self.taints_seen.contains_key(node)
+                || self.health(node) >= NodeHealth::Silent)
         {
             cx.enqueue(eviction_key(node));
         }
@@ -236,7 +236,7 @@ impl NodeController {
         self.request_assessment(cx);
         self.cidrs.release(name, cx.now.mono);
         self.taints_seen.remove(name);
-        self.not_ready_since.remove(name);
+        self.absences.set(name, None, cx.now.mono);
         self.without_cidr.remove(name);
         // Nodes without a CIDR can have this one's after its quarantine.
         cx.cache.all::<Node>().filter(|node| !has_cidrs(&node.object)).for_each(|node| cx.enqueue(node.key()));
@@ -256,7 +256,7 @@ impl NodeController {
     }
 
     fn assess(&mut self, cx: &mut Context<'_>) {
-        let was_suspended = self.monitor.suspended();
+        let former_pause = self.monitor.pause();
         for name in self.monitor.assess(cx.now.mono) {
             tracing::info!(node = %name, health = ?self.health(&name), "node health changed");
             let is_planned = cx.cache.get::<Node>("", &name).is_some_and(|node| is_shutting_down(&node.object));
@@ -275,9 +275,9 @@ impl NodeController {
             cx.enqueue(node_key(&name));
             cx.enqueue(eviction_key(&name));
         }
-        if was_suspended != self.monitor.suspended() {
-            if !was_suspended {
-                tracing::warn!("more than half of the nodes are unreachable; pausing evictions");
+        if former_pause != self.monitor.pause() {
+            if former_pause.is_none() {
+                tracing::warn!("more than half of the nodes are unreachable or not Ready; pausing failover");
             }
             enqueue_all(cx);
         }
@@ -293,17 +293,19 @@ impl NodeController {
             let created = |n: &Node| n.metadata.creation_timestamp.as_ref().map_or(i64::MAX, |t| t.0.as_second());
             cache.all::<Node>().map(|n| (n.name().to_owned(), created(&n.object))).collect()
         });
+        let pause = self.absences.pause(node, &self.monitor, now.mono);
         let input = Input {
             node,
             health,
-            not_ready_for: self.not_ready_since.get(name).map(|since| now.mono.saturating_duration_since(*since)),
-            suspended: self.eviction_suspended(node, cx),
+            not_ready_for: self.absences.since(name).map(|since| now.mono.saturating_duration_since(since)),
+            suspended: pause.is_some(),
             pod_cidrs: &cidrs,
             reach: &reach,
         };
         let timing = Timing {
             not_ready_grace: self.settings.get(&NODE_NOT_READY_GRACE),
             held_until: self.flapping.held_until(name, &self.settings, now.mono),
+            pause: pause.and_then(absences::explain).filter(|_| cache.feature_level() >= FAILOVER_LEVEL),
         };
         let mut plan = super::plan_with(&input, timing, now);
         if let Some(above) = self.cidrs.given(name).filter(|_| needs_cidr) {
@@ -331,14 +333,18 @@ impl NodeController {
     fn plan_evictions(&self, node: &Item<Node>, cx: &Context<'_>) -> Plan {
         let pods: Vec<_> = cx.cache.pods_on(node.name()).cloned().collect();
         let seen = self.taints_seen.get(node.name());
-        let first_seen = |taint: &Taint| seen.and_then(|s| s.get(&taint_id(taint)).copied()).unwrap_or(cx.now.mono);
+        let first_seen = |taint: &Taint| {
+            let since = seen.and_then(|s| s.get(&taint_id(taint)).copied()).unwrap_or(cx.now.mono);
+            if is_node_loss(taint) { self.absences.lost_since(node.name(), since) } else { since }
+        };
         let health = self.health(node.name());
-        let suspended = self.eviction_suspended(node, cx);
+        let suspended = self.absences.pause(node, &self.monitor, cx.now.mono).is_some();
         let planner = lost_pods::Planner {
             input: &evict::Input { node, health, suspended, pods: &pods, first_seen: &first_seen },
             cache: cx.cache,
             settings: &self.settings,
             held_until: self.flapping.held_until(node.name(), &self.settings, cx.now.mono),
+            kubernetes_taints_at: self.absences.kubernetes_taints_at(node.name(), self.monitor.lead()),
             marked_at: &|pod| self.marked_at.get(pod.uid()).copied(),
             now: cx.now,
         };

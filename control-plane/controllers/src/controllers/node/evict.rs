@@ -15,10 +15,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Node, Taint, Toleration};
+use k8s_openapi::api::core::v1::{Node, Taint};
 use trellis_model::Resource;
 use trellis_model::taints::{self, Eviction};
 
+use super::decision::Action;
 use super::ready_status;
 use crate::controllers::pods;
 use crate::nodes::NodeHealth;
@@ -46,70 +47,89 @@ pub struct Input<'a> {
 
 /// Plans the evictions that are due, and says when the next one is.
 pub fn plan(input: &Input<'_>, now: &Now) -> Plan {
-    plan_keeping(input, &|_| false, now)
-}
-
-/// Like [`plan`]. Pods for which `keep` holds stay listed on a dead node, as StatefulSet Pods do.
-pub(super) fn plan_keeping(input: &Input<'_>, keep: &dyn Fn(&Item<PodSummary>) -> bool, now: &Now) -> Plan {
-    let mut plan = Plan::default();
-    let silence = |t: &Taint| t.key == taints::UNREACHABLE || t.key == taints::NOT_READY;
-    let spec = input.node.object.spec.as_ref();
-    let active: Vec<&Taint> = spec
-        .and_then(|s| s.taints.as_ref())
-        .into_iter()
-        .flatten()
-        .filter(|t| t.effect == taints::NO_EXECUTE && !(input.suspended && silence(t)))
-        .collect();
-    let dead = input.health == NodeHealth::Dead && !input.suspended;
-    let out_of_service = ready_status(&input.node.object) != Some("True")
-        && spec.and_then(|s| s.taints.as_ref()).into_iter().flatten().any(|t| t.key == taints::OUT_OF_SERVICE);
-    if active.is_empty() && !dead && !out_of_service {
-        return plan;
-    }
+    let (evictor, mut plan) = (Evictor::new(input, now), Plan::default());
     for pod in input.pods {
         if plan.writes.len() == BURST {
             plan.requeue(now.mono);
             break;
         }
-        let kept = !pod.object.is_finished() && keep(pod);
-        if kept && dead && pod.deleting() {
-            plan.requeue(now.mono + RECHECK_KEPT);
-        }
-        let force = out_of_service || (dead && !kept && !pod.object.awaits_stop);
-        if force && pod.deleting() {
-            // Somebody wants it gone already, and nobody is left to confirm it.
-            plan.writes.extend(pods::remove(pod, now));
-            continue;
-        }
-        if pod.object.is_finished() {
-            continue;
-        }
-        match due(pod, &active, input.first_seen, now) {
-            None => {}
-            Some(at) if at > now.mono => plan.requeue(at),
-            Some(_) if force => evict(pod, Deletion::Forced, now, &mut plan),
-            Some(_) if kept => evict(pod, Deletion::Confirmed, now, &mut plan),
-            Some(_) => evict(pod, Deletion::Graceful, now, &mut plan),
-        }
+        evictor.plan(pod, Action::Evict, &|| false, &mut plan);
     }
     plan
 }
 
-fn due(
+pub(super) struct Evictor<'a> {
+    input: &'a Input<'a>,
+    now: &'a Now,
+    taints: Vec<&'a Taint>,
+    is_dead: bool,
+    is_out_of_service: bool,
+}
+
+impl<'a> Evictor<'a> {
+    pub fn new(input: &'a Input<'a>, now: &'a Now) -> Self {
+        let node = &input.node.object;
+        let all = || node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+        let evicts = |t: &&Taint| t.effect == taints::NO_EXECUTE && !(input.suspended && taints::is_node_loss(t));
+        Self {
+            input,
+            now,
+            taints: all().filter(evicts).collect(),
+            is_dead: input.health == NodeHealth::Dead && !input.suspended,
+            is_out_of_service: ready_status(node) != Some("True") && all().any(|t| t.key == taints::OUT_OF_SERVICE),
+        }
+    }
+
+    /// The taints of a lost node evict only if `action` says so. A Pod that `stays_listed` does so on a dead node too.
+    pub fn plan(&self, pod: &Item<PodSummary>, action: Action, stays_listed: &dyn Fn() -> bool, plan: &mut Plan) {
+        if self.taints.is_empty() && !self.is_dead && !self.is_out_of_service {
+            return;
+        }
+        let now = self.now;
+        let kept = !pod.object.is_finished() && stays_listed();
+        if kept && self.is_dead && pod.deleting() {
+            plan.requeue(now.mono + RECHECK_KEPT);
+        }
+        let has_stopped = self.is_out_of_service || action == Action::Remove;
+        let force = has_stopped || (self.is_dead && !kept && !pod.object.awaits_stop);
+        if force && pod.deleting() {
+            // Somebody wants it gone already, and nobody is left to confirm it.
+            return plan.writes.extend(pods::remove(pod, now));
+        }
+        if pod.object.is_finished() {
+            return;
+        }
+        let is_given_up = matches!(action, Action::Evict | Action::Remove);
+        let active = self.taints.iter().filter(|taint| is_given_up || !taints::is_node_loss(taint));
+        match active.filter_map(|taint| due(pod, taint, self.input.first_seen, now)).min() {
+            None => {}
+            Some(at) if at > now.mono => plan.requeue(at),
+            Some(_) if force => evict(pod, Deletion::Forced, now, plan),
+            Some(_) if kept => evict(pod, Deletion::Confirmed, now, plan),
+            Some(_) => evict(pod, Deletion::Graceful, now, plan),
+        }
+    }
+}
+
+/// When the Pod's toleration of the taint ends.
+pub(super) fn due(
     pod: &Item<PodSummary>,
-    active: &[&Taint],
+    taint: &Taint,
     first_seen: &dyn Fn(&Taint) -> Instant,
     now: &Now,
 ) -> Option<Instant> {
-    let none: Vec<Toleration> = Vec::new();
-    let tolerations = pod.object.spec().and_then(|s| s.tolerations.as_ref()).unwrap_or(&none);
     let came = pod.object.bound_since.as_ref().and_then(|t| now.mono.checked_sub(now.since(t)));
-    let since = |t: &Taint| came.map_or(first_seen(t), |came| came.max(first_seen(t)));
-    let one = |t: &&Taint| match taints::eviction(std::slice::from_ref(*t), tolerations) {
+    let since = came.map_or(first_seen(taint), |came| came.max(first_seen(taint)));
+    Some(since + toleration(pod, taint)?)
+}
+
+/// `None` if it has no limit.
+pub(super) fn toleration(pod: &Item<PodSummary>, taint: &Taint) -> Option<Duration> {
+    let tolerations = pod.object.spec().and_then(|spec| spec.tolerations.as_deref());
+    match taints::eviction(std::slice::from_ref(taint), tolerations.unwrap_or_default()) {
         Eviction::Stay => None,
-        Eviction::AfterSeconds(s) => Some(since(t) + Duration::from_secs(s.min(u64::from(u32::MAX)))),
-    };
-    active.iter().filter_map(one).min()
+        Eviction::AfterSeconds(seconds) => Some(Duration::from_secs(seconds.min(u64::from(u32::MAX)))),
+    }
 }
 
 #[derive(Clone, Copy)]

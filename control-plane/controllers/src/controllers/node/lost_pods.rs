@@ -1,7 +1,7 @@
-//! The Pods of a lost node: marking them, fencing them, and releasing them when the node returns.
+//! Carries out what [`decide`] says about the Pods of a troubled node, and fences them.
 //!
 //! ```text
-//! running ── node lost ──> marked ── its agent reports, and the node is healthy ──> running
+//! running ── node lost ──> marked ── its agent reports, and the node is healthy ──> running (see `release`)
 //!                            ├── tolerationSeconds ──> evicted (see `evict`)
 //!                            └── fence-after and the margin ──> removed
 //! ```
@@ -9,32 +9,37 @@
 //! Marking adds the [`CONDITION`], which agents preserve, and overwrites Ready and `status.reason`, which they restore.
 //! A marked Pod without that reason has therefore been reported by its agent since.
 //!
-//! On a node that is being evacuated and holds its lease, marking only adds the condition: the Pod's status is current.
+//! On a node that holds its lease, marking only adds the condition: the Pod's status is current.
 //!
 //! Fencing is safe because an agent extends a Pod's deadline only from the start of a linearizable read that shows the
 //! Pod unmarked. Every such read started before the mark, so the deadline is over `fence-after` after the mark.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::batch::v1::{Job, JobSpec};
-use k8s_openapi::api::core::v1::{PodCondition, ReplicationController, Taint};
+use k8s_openapi::api::core::v1::{PodCondition, Taint};
 use trellis_model::capabilities::{Capabilities, Capability};
-use trellis_model::evacuation::{Evacuation, is_shutting_down};
-use trellis_model::node_loss::{self, CONDITION, NODE_LOST, REPLACED, WAITING};
-use trellis_model::settings::{FENCE_MARGIN, NODE_FAILOVER_DELAY, Settings};
-use trellis_model::taints::{self, Eviction};
+use trellis_model::evacuation::{Evacuation, is_shutting_down, must_withdraw_stop};
+use trellis_model::node_loss::{self, AGENT_SILENT, CONDITION, NODE_LOST, PAUSED, REPLACED, WAITING};
+use trellis_model::settings::{FENCE_MARGIN, NODE_FAILOVER_DELAY, NODE_NOT_READY_GRACE, Settings};
 use trellis_model::{Resource, conditions};
 use trellis_proto::patience::stretched;
 
-use super::evacuation::is_stopped;
-use super::{COMPONENT, evict, ready_status};
+use super::decision::{Action, Cause, Elapsed, Successor, Workload, decide};
+use super::evict::toleration;
+use super::situation::{self, Subject};
+use super::{COMPONENT, FAILOVER_LEVEL, evict};
 use crate::controllers::{pods, volume};
 use crate::nodes::NodeHealth;
-use crate::reconcile::{Cache, EventRecord, Item, Now, Plan, PodSummary, Write};
+use crate::reconcile::{Cache, EventRecord, Item, Now, Plan, PodSummary, pod_deletion};
+use crate::scheduler::machine::Vacancies;
 
 /// How often a decision is revisited that depends on other objects, or on the second of a timestamp.
-const RECHECK: Duration = Duration::from_secs(1);
+pub(super) const RECHECK: Duration = Duration::from_secs(1);
+/// How often a Pod without a successor looks for one.
+const RECHECK_SUCCESSOR: Duration = Duration::from_secs(5);
+/// Kubernetes' default. With a shorter one, a Pod agrees to leave its host data behind.
+const DEFAULT_TOLERATION: Duration = Duration::from_secs(300);
 
 /// Plans for one node.
 pub struct Planner<'a> {
@@ -46,46 +51,65 @@ pub struct Planner<'a> {
     pub settings: &'a Settings,
     /// When the node's backoff ends, if it is flapping.
     pub held_until: Option<Instant>,
+    /// When Kubernetes would taint the node; `None` while it would evict nothing.
+    pub kubernetes_taints_at: Option<Instant>,
     /// When this leader first saw a Pod's current mark.
     pub marked_at: &'a dyn Fn(&Item<PodSummary>) -> Option<Instant>,
     /// The current time.
     pub now: &'a Now,
 }
 
-impl Planner<'_> {
+impl<'a> Planner<'a> {
     /// Evicts the Pods that are due, and updates the marks of the others.
     pub fn plan(&self) -> Plan {
-        let mut plan = evict::plan_keeping(self.input, &|pod| self.stays_listed(pod), self.now);
-        let evicted: std::collections::BTreeSet<_> = plan.writes.iter().map(Write::key).collect();
-        for pod in self.input.pods.iter().filter(|pod| !evicted.contains(&pod.key())) {
+        let mut plan = Plan::default();
+        let evictor = evict::Evictor::new(self.input, self.now);
+        let (mut vacancies, mut returning) = (Vacancies::new(self.cache, self.now.mono), Vec::new());
+        // Those that are leaving already have the first claim on other nodes' room.
+        let (leaving, staying): (Vec<_>, Vec<_>) = self.input.pods.iter().partition(|pod| pod.deleting());
+        for pod in leaving.into_iter().chain(staying) {
             if plan.writes.len() >= evict::BURST {
                 plan.requeue(self.now.mono);
                 break;
             }
-            if self.is_back() {
-                self.release(pod, &mut plan);
-            } else if !self.input.suspended
-                && (!pod.object.is_finished() || pod.object.awaits_stop)
-                && !self.fence(pod, &mut plan)
-                && !self.evict_from_failed_disk(pod, &mut plan)
-            {
-                self.mark(pod, &mut plan);
+            let action = self.action(pod, &mut vacancies, &mut plan);
+            let writes = plan.writes.len();
+            evictor.plan(pod, action, &|| self.subject(pod).stays_listed(self.input.node), &mut plan);
+            if plan.writes.len() > writes {
+                continue;
+            }
+            if self.is_back() || (action != Action::Replace && self.is_mark_outdated(pod)) {
+                self.release(pod, &mut returning, &mut plan);
+            } else if (pod.object.is_finished() && !pod.object.awaits_stop) || self.fence(pod, &mut plan) {
+                continue;
+            } else if action == Action::Stop && !pod.deleting() {
+                self.stop(pod, &mut plan);
+            } else {
+                self.mark(pod, action, &mut plan);
             }
         }
         self.approve_shutdown(&mut plan);
         plan
     }
 
-    pub(super) fn evacuation(&self) -> Option<Evacuation> {
-        Evacuation::of(&self.input.node.object)
+    pub(super) fn subject(&self, pod: &'a Item<PodSummary>) -> Subject<'a> {
+        Subject { pod, cache: self.cache }
+    }
+
+    pub(super) fn cause(&self) -> Option<Cause> {
+        match situation::cause(&self.input.node.object)? {
+            // The condition outlasts the loss by one transaction.
+            Cause::Dead if !self.lease_expired() => None,
+            Cause::ShutdownPending if self.lease_expired() => Some(Cause::ShuttingDown),
+            cause => Some(cause),
+        }
     }
 
     pub(super) fn loss_taint(&self) -> Option<&Taint> {
-        let taints = self.input.node.object.spec.as_ref()?.taints.as_ref()?;
-        taints.iter().find(|taint| taints::is_node_loss(taint))
+        situation::loss_taint(&self.input.node.object)
     }
 
-    pub(super) fn lease_expired(&self) -> bool {
+    fn lease_expired(&self) -> bool {
         matches!(self.input.health, NodeHealth::Silent | NodeHealth::Dead)
     }
 
@@ -93,101 +117,135 @@ impl Planner<'_> {
         !self.lease_expired() && self.loss_taint().is_none() && !is_shutting_down(&self.input.node.object)
     }
 
-    /// Whether removing the Pod could start a successor that must not overlap with it, or strand its volume.
-    fn stays_listed(&self, pod: &Item<PodSummary>) -> bool {
-        // A terminating Namespace starts no successor, and deletes a workload only after its Pods.
-        if self.cache.active_namespace(pod.namespace()).is_none() {
-            return false;
-        }
-        // Longhorn detaches a dead node's volumes only for Pods that it sees terminating.
-        if volume::holds_attachment(pod, self.input.node, self.cache) {
-            return true;
-        }
-        // Whatever created a Pod without a controller may create it again as soon as its name is free.
-        pod.controller().is_none() || self.is_recreated(pod) || self.is_awaited_by_job(pod)
+    /// Whether the mark says only that the Pod's state is unknown, although its agent is heard again.
+    fn is_mark_outdated(&self, pod: &Item<PodSummary>) -> bool {
+        let is_marked = (pod.object.lost && !pod.object.replaced) || pod.object.failover_paused;
+        is_marked && pod.object.reported && !self.lease_expired() && !is_shutting_down(&self.input.node.object)
     }
 
-    /// Whether the Pod belongs to a Deployment whose versions must not overlap.
-    pub(super) fn is_recreated(&self, pod: &Item<PodSummary>) -> bool {
-        let set = self.owner::<ReplicaSet>(pod);
-        let owner = set.and_then(|set| set.controller()).filter(|owner| owner.kind == Resource::Deployment.name());
-        let deployment = owner.and_then(|owner| self.cache.get::<Deployment>(pod.namespace(), &owner.name));
-        let strategy = deployment.filter(|d| !d.deleting()).and_then(|d| d.object.spec.as_ref()?.strategy.as_ref());
-        strategy.is_some_and(|strategy| strategy.type_.as_deref() == Some("Recreate"))
-    }
-
-    /// Whether the Pod's Job replaces it only after it has stopped.
-    fn is_awaited_by_job(&self, pod: &Item<PodSummary>) -> bool {
-        let job = self.owner::<Job>(pod).filter(|job| !job.deleting());
-        let spec = job.and_then(|job| job.object.spec.as_ref());
-        spec.is_some_and(|spec| spec.pod_replacement_policy.as_deref() == Some("Failed") && !ignores_disruptions(spec))
-    }
-
-    fn owner<T: trellis_model::Typed>(&self, pod: &Item<PodSummary>) -> Option<&Item<T>> {
-        let owner = pod.controller()?;
-        let found = self.cache.get::<T>(pod.namespace(), &owner.name)?;
-        (found.uid() == owner.uid).then_some(&**found)
-    }
-
-    /// The number of ready Pods of the Pod's ReplicaSet or ReplicationController; `None` if it has neither.
-    fn ready_replicas(&self, pod: &Item<PodSummary>) -> Option<i32> {
-        let of_set = self.owner::<ReplicaSet>(pod).map(|set| set.object.status.as_ref().and_then(|s| s.ready_replicas));
-        let of_controller = || {
-            let controller = self.owner::<ReplicationController>(pod)?;
-            Some(controller.object.status.as_ref().and_then(|s| s.ready_replicas))
+    fn action(&self, pod: &'a Arc<Item<PodSummary>>, vacancies: &mut Vacancies<'_>, plan: &mut Plan) -> Action {
+        let (Some(cause), Some(taint), false) = (self.cause(), self.loss_taint(), self.input.suspended) else {
+            return Action::Wait;
         };
-        of_set.or_else(of_controller).map(Option::unwrap_or_default)
-    }
-
-    /// A Pod that tolerates the loss without a time limit has opted out.
-    pub(super) fn is_replaceable(&self, pod: &Item<PodSummary>, taint: &Taint) -> bool {
-        let stays = toleration(pod, taint) == Eviction::Stay && !pod.deleting();
-        !stays && self.ready_replicas(pod).is_some()
-    }
-
-    /// Whether a replacement should run now.
-    fn should_replace(&self, pod: &Item<PodSummary>, taint: &Taint, plan: &mut Plan) -> bool {
-        if pod.object.awaits_stop || !self.is_replaceable(pod, taint) || self.must_stop_first(pod) {
-            return false;
+        // A failed disk keeps a stopped Pod listed long after its replacement has found room.
+        let deadline = pod.object.metadata.deletion_timestamp.as_ref();
+        if pod.object.is_finished() && deadline.is_none_or(|deadline| self.now.since(deadline) > RECHECK_SUCCESSOR) {
+            return Action::Wait;
         }
-        is_shutting_down(&self.input.node.object)
-            || self.is_due((self.input.first_seen)(taint) + self.settings.get(&NODE_FAILOVER_DELAY), plan)
+        let subject = self.subject(pod);
+        let keeps_data = subject.has_host_data() && toleration(pod, taint).is_none_or(|t| t >= DEFAULT_TOLERATION);
+        let workload = match subject.workload() {
+            Workload::Other if !keeps_data && self.is_known_stopped(pod) => Workload::Stopped,
+            workload => workload,
+        };
+        let elapsed = match self.elapsed(pod, cause, taint, plan) {
+            _ if workload == Workload::Stopped && pod.deleting() => Elapsed::Toleration,
+            elapsed if !subject.has_host_data() || pod.deleting() || pod.object.replaced => elapsed,
+            Elapsed::Toleration if keeps_data && !self.has_kubernetes_evicted(plan) => Elapsed::Nothing,
+            // It is marked before it is evicted, so that its successor is created as a replacement.
+            Elapsed::Toleration if cause == Cause::Dead && is_replica(workload) => Elapsed::FailoverDelay,
+            Elapsed::Toleration => Elapsed::Toleration,
+            _ => Elapsed::Nothing,
+        };
+        let action = |successor| decide(cause, workload, successor, elapsed).action;
+        if action(Successor::Impossible) == action(Successor::Complete) {
+            return action(Successor::Impossible);
+        }
+        plan.requeue(self.now.mono + RECHECK_SUCCESSOR);
+        if pod.object.replaced {
+            action(subject.successor())
+        } else if subject.is_rescheduled() && vacancies.reserve(pod) {
+            action(Successor::Possible)
+        } else {
+            action(Successor::Impossible)
+        }
     }
 
-    pub(super) fn is_due(&self, at: Instant, plan: &mut Plan) -> bool {
+    fn elapsed(&self, pod: &Item<PodSummary>, cause: Cause, taint: &Taint, plan: &mut Plan) -> Elapsed {
+        let eviction = evict::due(pod, taint, self.input.first_seen, self.now);
+        let failover = (self.input.first_seen)(taint) + self.settings.get(&NODE_FAILOVER_DELAY);
+        // A Pod that tolerates the loss without a time limit has opted out.
+        if eviction.is_none() && !pod.deleting() {
+            Elapsed::Nothing
+        } else if eviction.is_some_and(|at| self.is_due(at, plan)) {
+            Elapsed::Toleration
+        } else if cause == Cause::FailedDisk && self.is_due(failover + self.settings.get(&NODE_NOT_READY_GRACE), plan) {
+            Elapsed::DiskGrace
+        } else if is_shutting_down(&self.input.node.object) || self.is_due(failover, plan) {
+            Elapsed::FailoverDelay
+        } else {
+            Elapsed::Nothing
+        }
+    }
+
+    fn has_kubernetes_evicted(&self, plan: &mut Plan) -> bool {
+        self.kubernetes_taints_at.is_some_and(|at| self.is_due(at + DEFAULT_TOLERATION, plan))
+    }
+
+    fn is_known_stopped(&self, pod: &Item<PodSummary>) -> bool {
+        pod.object.stopped_by_shutdown
+            && must_withdraw_stop(&pod.object.metadata)
+            && self.node_supports(Capability::StopWithdrawal)
+            // Below this level, the node may boot an older agent.
+            && self.cache.feature_level() >= FAILOVER_LEVEL
+            && !volume::holds_attachment(pod, self.input.node, self.cache)
+    }
+
+    fn node_supports(&self, capability: Capability) -> bool {
+        Capabilities::of_node(&self.input.node.object).contains(capability)
+    }
+
+    fn is_due(&self, at: Instant, plan: &mut Plan) -> bool {
         if at > self.now.mono {
             plan.requeue(at);
         }
         at <= self.now.mono
     }
 
-    fn mark(&self, pod: &Item<PodSummary>, plan: &mut Plan) {
-        // The taint outlasts the loss by one transaction.
-        let taint = self.loss_taint().filter(|taint| taint.key == taints::NOT_READY || self.lease_expired());
-        let dead = taint.is_some_and(|taint| taint.key == taints::UNREACHABLE);
-        let was_replaced = pod.object.replaced;
-        let replaced = was_replaced || taint.is_some_and(|taint| self.should_replace(pod, taint, plan));
-        let shuts_down = is_shutting_down(&self.input.node.object);
-        let fencing = self.fence_after(pod).is_some() && (self.lease_expired() || (shuts_down && is_stopped(pod)));
-        let has_shut_down = shuts_down && self.lease_expired();
-        if !(dead || fencing || replaced || has_shut_down) {
-            return;
+    /// The reason that the Pod's [`CONDITION`] should have.
+    fn wanted_mark(&self, pod: &'a Item<PodSummary>, action: Action) -> Option<&'static str> {
+        let (cause, node) = (self.cause(), &self.input.node.object);
+        // A Pod that stays listed after its eviction must not hold up a rollout.
+        let is_given_up = action == Action::Evict && matches!(cause, Some(Cause::Dead | Cause::NotReady));
+        let is_unknown = self.lease_expired() && self.loss_taint().is_some() && cause != Some(Cause::FailedDisk);
+        let is_unconfirmed = self.lease_expired() || (is_shutting_down(node) && pod.object.stopped_by_shutdown);
+        if pod.object.replaced || action == Action::Replace || (is_given_up && is_replica(self.subject(pod).workload()))
+        {
+            Some(REPLACED)
+        } else if pod.object.lost {
+            Some(WAITING)
+        } else if self.input.suspended {
+            (cause == Some(Cause::Dead) && node_loss::failover_pause(&node.metadata).is_some()).then_some(PAUSED)
+        } else {
+            (is_unknown || (is_unconfirmed && self.fence_after(pod).is_some())).then_some(WAITING)
         }
-        let is_marked = pod.object.lost && replaced == was_replaced;
-        if is_marked && !(self.lease_expired() && pod.object.reported) {
+    }
+
+    fn mark(&self, pod: &'a Item<PodSummary>, action: Action, plan: &mut Plan) {
+        let Some(reason) = self.wanted_mark(pod, action) else { return };
+        let is_marked = match reason {
+            REPLACED => pod.object.replaced,
+            PAUSED => pod.object.failover_paused,
+            _ => pod.object.lost,
+        };
+        let may_serve = self.input.health != NodeHealth::Dead && !is_shutting_down(&self.input.node.object);
+        let is_stale = self.lease_expired() && (pod.object.reported || (pod.object.serving && !may_serve));
+        if is_marked && !is_stale {
             return;
         }
         let mut marked = pod.object.decode();
         // An agent repeats its status only if the condition differs from the one that it has answered.
-        if is_marked && node_loss::condition(&marked).is_some_and(|old| old.last_probe_time == Some(self.now.time())) {
+        if is_marked && pods::condition(&marked, CONDITION).is_some_and(|c| c.last_probe_time == Some(self.now.time()))
+        {
             plan.requeue(self.now.mono + RECHECK);
             return;
         }
         let node = self.input.node.name();
-        let message = match self.evacuation() {
-            None => format!("Node {node} is lost, and the Pod may still be running there"),
-            Some(Evacuation::DiskFailure) => format!("The disk of node {node} has failed"),
-            Some(_) => format!("Node {node} is shutting down"),
+        let message = match (self.cause(), node_loss::failover_pause(&self.input.node.object.metadata)) {
+            (_, Some(why)) if reason == PAUSED => format!("Node {node} is lost, and failover is paused: {why}"),
+            (Some(Cause::FailedDisk), _) => format!("The disk of node {node} has failed"),
+            (Some(Cause::ShutdownPending | Cause::ShuttingDown), _) => format!("Node {node} is shutting down"),
+            _ => format!("Node {node} is lost, and the Pod may still be running there"),
         };
         let condition = |type_: &str, status: &str, reason: &str| PodCondition {
             type_: type_.to_owned(),
@@ -198,21 +256,31 @@ impl Planner<'_> {
             ..PodCondition::default()
         };
         let status = marked.status.get_or_insert_default();
-        if self.evacuation().is_none() || self.lease_expired() {
+        if self.lease_expired() {
+            let why = if pod.object.serving && may_serve { AGENT_SILENT } else { NODE_LOST };
             status.reason = Some(NODE_LOST.to_owned());
             status.message = Some(message.clone());
-            conditions::set(&mut status.conditions, condition("Ready", "False", NODE_LOST), self.now.time());
+            conditions::set(&mut status.conditions, condition("Ready", "False", why), self.now.time());
         }
-        let reason = if replaced { REPLACED } else { WAITING };
-        conditions::set(&mut status.conditions, condition(CONDITION, "True", reason), self.now.time());
+        // Only "True" starts the fencing clock.
+        let is_lost = if reason == PAUSED { "Unknown" } else { "True" };
+        conditions::set(&mut status.conditions, condition(CONDITION, is_lost, reason), self.now.time());
         plan.writes.push(pod.update(marked));
         plan.events.extend((!pod.object.lost).then(|| event(pod, NODE_LOST, message).warning()));
     }
 
+    fn stop(&self, pod: &Item<PodSummary>, plan: &mut Plan) {
+        let message = format!("Evicting the Pod: the disk of node {} has failed", self.input.node.name());
+        // This reason makes its ReplicaSet wait until it has stopped.
+        let reason = Evacuation::DiskFailure.reason();
+        let deletion = pod_deletion::delete_once_stopped(pod, self.now);
+        plan.writes.extend(deletion.map(|write| pods::as_disruption(write, reason, &message, self.now)));
+        plan.events.push(event(pod, reason, message).warning());
+    }
+
     /// The Pod's `fence-after`, if its node enforces it.
     fn fence_after(&self, pod: &Item<PodSummary>) -> Option<Duration> {
-        node_loss::fence_after(&pod.object.metadata)
-            .filter(|_| Capabilities::of_node(&self.input.node.object).contains(Capability::Fencing))
+        node_loss::fence_after(&pod.object.metadata).filter(|_| self.node_supports(Capability::Fencing))
     }
 
     /// Removes a Pod that its node has killed by now. Returns whether that is due.
@@ -221,7 +289,7 @@ impl Planner<'_> {
         let movable = pod.deleting() || pod.controller().is_some_and(|owner| owner.kind != Resource::DaemonSet.name());
         let (Some(after), Some(marked_at)) = (self.fence_after(pod), (self.marked_at)(pod)) else { return false };
         let due = marked_at + after + stretched(self.settings.get(&FENCE_MARGIN));
-        if !movable || !self.is_due(due, plan) {
+        if self.input.suspended || !movable || !self.is_due(due, plan) {
             return false;
         }
         if let Some(write) = pods::remove(pod, self.now) {
@@ -232,52 +300,10 @@ impl Planner<'_> {
         }
         true
     }
-
-    fn release(&self, pod: &Item<PodSummary>, plan: &mut Plan) {
-        if !pod.object.lost || !pod.object.reported {
-            return;
-        }
-        if pod.object.replaced && pod.object.metadata.deletion_timestamp.is_none() {
-            if self.is_superseded(pod) {
-                return plan.writes.extend(pods::delete(pod, self.now));
-            }
-            let usable =
-                self.input.health == NodeHealth::Healthy && ready_status(&self.input.node.object) == Some("True");
-            // An unreliable replica is better than none.
-            let held = self.held_until.is_some() && self.ready_replicas(pod).is_some_and(|ready| ready > 0);
-            if (!usable || held) && !pod.object.is_finished() {
-                return self.hold(pod, plan);
-            }
-        }
-        let mut released = pod.object.decode();
-        released.status.iter_mut().flat_map(|s| &mut s.conditions).for_each(|all| all.retain(|c| c.type_ != CONDITION));
-        plan.writes.push(pod.update(released));
-        plan.events.push(event(pod, "NodeReturned", format!("Node {} is back", self.input.node.name())));
-    }
-
-    /// Keeps a replaced Pod marked, for no longer than it would stay on a lost node.
-    fn hold(&self, pod: &Item<PodSummary>, plan: &mut Plan) {
-        plan.requeue(self.now.mono + RECHECK);
-        let lost = Taint { key: taints::UNREACHABLE.into(), effect: taints::NO_EXECUTE.into(), ..Taint::default() };
-        if let (Eviction::AfterSeconds(seconds), Some(at)) = (toleration(pod, &lost), (self.marked_at)(pod))
-            && self.now.mono.saturating_duration_since(at).as_secs() >= seconds
-        {
-            plan.writes.extend(pods::delete(pod, self.now));
-        }
-    }
 }
 
-/// This rule is how a Job asks to be retried after a node's loss, although a failure policy forces `podReplacementPolicy: Failed`.
-fn ignores_disruptions(job: &JobSpec) -> bool {
-    let rules = job.pod_failure_policy.iter().flat_map(|policy| &policy.rules);
-    let mut ignored = rules.filter(|rule| rule.action == "Ignore").flat_map(|rule| &rule.on_pod_conditions).flatten();
-    ignored
-        .any(|pattern| pattern.type_ == "DisruptionTarget" && matches!(pattern.status.as_deref(), None | Some("True")))
-}
-
-fn toleration(pod: &Item<PodSummary>, taint: &Taint) -> Eviction {
-    let tolerations = pod.object.spec().and_then(|spec| spec.tolerations.as_deref());
-    taints::eviction(std::slice::from_ref(taint), tolerations.unwrap_or_default())
+fn is_replica(workload: Workload) -> bool {
+    matches!(workload, Workload::Replica | Workload::Exclusive)
 }
 
 pub(super) fn event(pod: &Item<PodSummary>, reason: &'static str, message: String) -> EventRecord {

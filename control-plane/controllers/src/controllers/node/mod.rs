@@ -8,21 +8,20 @@
 //! Dead       Unknown           Unknown if was True  unreachable:NoSchedule and :NoExecute
 //! ```
 //!
-//! A NoExecute taint makes the node lost: `lost_pods` marks its Pods, and [`evict`] deletes them later.
+//! A NoExecute taint makes the node lost: `decision` says what happens to its Pods, and `lost_pods` does it. A node that
+//! shuts down or has a failed disk gets `not-ready:NoExecute` at once.
 //!
-//! A node that shuts down or has a failed disk gets `not-ready:NoExecute` at once; see `evacuation`.
-//!
-//! While more than half of the nodes are lost no NoExecute taint is added, and those of lost
-//! nodes are taken away: nothing is evicted, since it is more likely us. While more than half are not
-//! Ready, whoever says so, the same holds for all that are not dead.
+//! While failover is paused after a mass failure, a node gets an annotation instead of that taint; see `absences`.
 //!
 //! The agent owns the Ready condition. When it is overruled, what it said stands in an
 //! annotation, and is restored once its lease lives again.
 //!
 //! Cost of a plan: O(conditions + taints).
 
+mod absences;
 pub mod cidr;
 mod controller;
+pub(crate) mod decision;
 mod evacuation;
 pub mod evict;
 #[cfg(test)]
@@ -30,6 +29,8 @@ mod failover_tests;
 mod flapping;
 mod lost_pods;
 pub mod reach;
+mod release;
+pub(crate) mod situation;
 pub mod taints;
 #[cfg(test)]
 mod tests;
@@ -40,7 +41,7 @@ pub use controller::{NodeController, PodRanges};
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use trellis_model::Typed as _;
 use trellis_model::evacuation::{Evacuation, is_shutting_down};
-use trellis_model::{AnyObject, Resource, conditions};
+use trellis_model::{AnyObject, Resource, conditions, node_loss};
 
 use crate::nodes::NodeHealth;
 pub use crate::reconcile::builtin::{is_dead, ready_status};
@@ -54,8 +55,12 @@ pub const AGENT_READY: &str = "node.trellis.dev/agent-ready";
 
 pub(crate) const READY: &str = "Ready";
 pub(crate) const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
+/// From this feature level a pause is written into Nodes and Pods, and a Pod that a shutdown stopped can be removed.
+const FAILOVER_LEVEL: u32 = 7;
 const COMPONENT: &str = "node-controller";
 const DEAD_REASON: &str = "NodeStatusUnknown";
+/// With [`DEAD_REASON`], the only record that the shutdown was announced.
+const SHUT_DOWN_MESSAGE: &str = "The node has shut down.";
 const SILENT_REASON: &str = "AgentLeaseExpired";
 const RESTORED_REASON: &str = "AgentLeaseRenewed";
 const CUT_REASON: &str = "GossipUnreachable";
@@ -84,11 +89,13 @@ struct Timing {
     not_ready_grace: Duration,
     /// When its backoff ends, if it is flapping.
     held_until: Option<Instant>,
+    /// Why failover is paused for it, if that is to be published.
+    pause: Option<&'static str>,
 }
 
 /// Plans the one update that makes the Node say what is held of it, with the default settings.
 pub fn plan(input: &Input<'_>, now: &Now) -> Plan {
-    plan_with(input, Timing { not_ready_grace: NOT_READY_GRACE, held_until: None }, now)
+    plan_with(input, Timing { not_ready_grace: NOT_READY_GRACE, held_until: None, pause: None }, now)
 }
 
 fn plan_with(input: &Input<'_>, timing: Timing, now: &Now) -> Plan {
@@ -100,6 +107,7 @@ fn plan_with(input: &Input<'_>, timing: Timing, now: &Now) -> Plan {
     network_condition(&mut node, input, now);
     let wanted = taints::wanted(&node, input, timing);
     taints::apply(&mut node, wanted, now);
+    publish_pause(&mut node, input, timing);
     if let Some(age) = input.not_ready_for
         && age < timing.not_ready_grace
     {
@@ -131,6 +139,21 @@ pub fn prior_health(node: &Node) -> NodeHealth {
     }
 }
 
+/// Annotates a node that would be tainted as lost but for the pause.
+fn publish_pause(node: &mut Node, input: &Input<'_>, timing: Timing) {
+    let is_withheld = || {
+        let unpaused = taints::wanted(node, &Input { suspended: false, ..input.clone() }, timing);
+        !is_shutting_down(node) && unpaused.iter().any(|(_, effect)| *effect == trellis_model::taints::NO_EXECUTE)
+    };
+    let pause = timing.pause.filter(|_| is_withheld());
+    let annotations = node.metadata.annotations.get_or_insert_default();
+    match pause {
+        Some(why) => annotations.insert(node_loss::FAILOVER_PAUSED.to_owned(), why.to_owned()),
+        None => annotations.remove(node_loss::FAILOVER_PAUSED),
+    };
+    node.metadata.annotations.take_if(|annotations| annotations.is_empty());
+}
+
 fn assign_cidrs(node: &mut Node, cidrs: &[String]) {
     let spec = node.spec.get_or_insert_default();
     let has = spec.pod_cidrs.as_ref().is_some_and(|c| !c.is_empty());
@@ -149,7 +172,7 @@ fn ready_condition(node: &mut Node, health: NodeHealth, now: &Now) {
     let ours = reason == DEAD_REASON || reason == SILENT_REASON;
     let overrule = match health {
         NodeHealth::Dead if reason == DEAD_REASON && is_dead(node) => return,
-        NodeHealth::Dead if is_shutting_down(node) => Some(("Unknown", DEAD_REASON, "The node has shut down.")),
+        NodeHealth::Dead if is_shutting_down(node) => Some(("Unknown", DEAD_REASON, SHUT_DOWN_MESSAGE)),
         NodeHealth::Dead => {
             Some(("Unknown", DEAD_REASON, "The agent's lease expired and gossip declares the node dead."))
         }

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Service, ServicePort};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use trellis_model::evacuation::{Evacuation, is_shutting_down};
 use trellis_model::service::is_headless;
 
 use super::selection;
-use crate::controllers::pods;
-use crate::reconcile::builtin::{is_dead, node_of};
+use crate::controllers::node::decision::Traffic;
+use crate::controllers::node::situation::Subject;
+use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Cache, Item, PodSummary};
 
 pub(super) const IPV4: &str = "IPv4";
@@ -32,27 +32,34 @@ pub(super) fn add(groups: &mut Vec<Group>, address_type: &'static str, ports: Ve
     }
 }
 
-/// The endpoints of a Service with a selector. Pods on a lost node are left out, even with
-/// `publishNotReadyAddresses`. Those that leave a live node are terminating.
+/// The endpoints of a Service with a selector. Pods on a dead node are left out, even with
+/// `publishNotReadyAddresses`. Those on another troubled node are terminating, unless they are the last resort.
 pub(super) fn of_service(service: &Item<Service>, cache: &Cache) -> Vec<Group> {
     let Some(spec) = &service.object.spec else {
         return Vec::new();
     };
+    let placed = selection::pods_of(service, cache).into_iter().filter_map(|pod| {
+        let (ip, host) = (pod.object.ip?, cache.get::<Node>("", node_of(pod)?)?);
+        let traffic = Subject { pod, cache }.untimed_decision(&host.object).map(|decision| decision.traffic);
+        // After a reboot, the address of a Pod that has not been reported again may be another's.
+        let is_unknown = !pod.object.serving && (pod.object.lost || !pod.object.reported);
+        (traffic != Some(Traffic::None) && !is_unknown).then_some((pod, ip, host, traffic))
+    });
+    let placed: Vec<_> = placed.collect();
+    let has_healthy =
+        placed.iter().any(|(pod, .., traffic)| traffic.is_none() && pod.object.serving && !pod.deleting());
     let mut groups = Vec::new();
-    for pod in selection::pods_of(service, cache) {
-        let (Some(ip), Some(node)) = (pod.object.ip, node_of(pod)) else {
-            continue;
-        };
-        let Some(host) = cache.get::<Node>("", node).filter(|host| !is_dead(&host.object)) else {
-            continue;
-        };
-        let serving = pods::is_reported_ready(&pod.object);
-        if pod.object.lost && !(serving && Evacuation::of(&host.object).is_some()) {
-            continue;
-        }
-        let terminating = pod.deleting() || pod.object.lost || is_shutting_down(&host.object);
-        let ready = spec.publish_not_ready_addresses == Some(true) || (serving && !terminating);
+    for (pod, ip, host, traffic) in placed {
+        let serving = pod.object.serving;
         let in_subdomain = pod.object.spec().is_some_and(|s| s.subdomain.as_deref() == Some(service.name()));
+        // No other Pod answers to its DNS name.
+        let is_named = in_subdomain && pod.object.hostname.is_some() && is_headless(spec) && !pod.object.lost;
+        let is_withdrawn = match traffic {
+            Some(Traffic::LastResort) => has_healthy && !is_named,
+            other => other.is_some(),
+        };
+        let terminating = pod.deleting() || is_withdrawn;
+        let ready = spec.publish_not_ready_addresses == Some(true) || (serving && !terminating);
         let endpoint = Endpoint {
             addresses: vec![ip.to_string()],
             conditions: Some(EndpointConditions {
@@ -61,7 +68,7 @@ pub(super) fn of_service(service: &Item<Service>, cache: &Cache) -> Vec<Group> {
                 terminating: Some(terminating),
             }),
             hostname: pod.object.hostname.clone().filter(|_| in_subdomain),
-            node_name: Some(node.to_owned()),
+            node_name: Some(host.name().to_owned()),
             zone: zone(host).map(str::to_owned),
             target_ref: Some(ObjectReference {
                 kind: Some("Pod".into()),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::{Event, Node, PersistentVolumeClaim, Pod, Taint};
 use serde_json::{Value, json};
-use trellis_model::{Resource, Typed, merge};
+use trellis_model::{Resource, Typed, merge, node_loss};
 
 use super::*;
 use crate::reconcile::ObjectKey;
@@ -271,7 +271,8 @@ fn a_pod_on_a_lost_node_is_replaced_only_once_it_is_known_to_have_stopped() {
         },
     ];
     for release in releases {
-        let mut sim = running(json!({"replicas": 1}));
+        let template = json!({"metadata": {"annotations": {node_loss::REPLACES: "forged"}}});
+        let mut sim = running(json!({"replicas": 1, "template": template}));
         let (before, node) = (uids::<Pod>(&sim), sim.pods().remove(0).spec.unwrap().node_name.unwrap());
         sim.kill_node(&node);
         sim.run();
@@ -289,6 +290,10 @@ fn a_pod_on_a_lost_node_is_replaced_only_once_it_is_known_to_have_stopped() {
         sim.run();
         assert_ne!(uids::<Pod>(&sim), before);
         assert_eq!(status(&sim).ready_replicas, Some(1));
+        assert_eq!(node_loss::replaces(&sim.pods()[0].metadata), Some("db-0"));
+        set_image(&mut sim, "v2");
+        sim.converge();
+        assert_eq!(node_loss::replaces(&sim.pods()[0].metadata), None);
     }
 }
 

@@ -37,6 +37,16 @@ fn expose(sim: &mut Sim) {
     sim.run();
 }
 
+/// Binds the claim `data` to a volume with this source.
+fn claim(sim: &mut Sim, mode: &str, mut source: Value) {
+    merge::rfc7386(&mut source, &json!({"accessModes": [mode], "capacity": {"storage": "1Gi"}}));
+    sim.apply(json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "data"}, "spec": source}));
+    sim.apply(json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
+        "metadata": {"namespace": "default", "name": "data"},
+        "spec": {"accessModes": [mode], "storageClassName": "", "resources": {"requests": {"storage": "1Gi"}}}}));
+    sim.run();
+}
+
 /// How many endpoints are ready, and how many are serving.
 fn endpoints(sim: &Sim) -> (usize, usize) {
     let of_pods = sim.list::<EndpointSlice>().into_iter().flat_map(|s| s.endpoints).filter(|e| e.target_ref.is_some());
@@ -53,7 +63,7 @@ fn the_last_replica_serves_until_its_replacement_is_ready_and_does_not_return() 
     let (node, original) = (first_node(&sim), sim.pods().remove(0));
     announce(&mut sim, &node, Some(ShutdownPending));
     sim.restart_leader();
-    assert_eq!((next_state(&mut sim, &node), sim.pods().len(), endpoints(&sim)), (Some(ShutdownPending), 2, (0, 1)));
+    assert_eq!((next_state(&mut sim, &node), sim.pods().len(), endpoints(&sim)), (Some(ShutdownPending), 2, (1, 1)));
     sim.run();
     assert_eq!((next_state(&mut sim, &node), endpoints(&sim)), (Some(ShuttingDown), (1, 2)));
     report_stopped(&mut sim, &original);
@@ -111,12 +121,7 @@ fn an_exclusive_pod_is_replaced_when_it_has_stopped() {
         (with_claim(), "ReadWriteMany", 2),
     ] {
         let mut sim = cluster();
-        sim.apply(json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "data"},
-            "spec": {"accessModes": [mode], "capacity": {"storage": "1Gi"}, "hostPath": {"path": "/data"}}}));
-        sim.apply(json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
-            "metadata": {"namespace": "default", "name": "data"},
-            "spec": {"accessModes": [mode], "storageClassName": "", "resources": {"requests": {"storage": "1Gi"}}}}));
-        sim.run();
+        claim(&mut sim, mode, json!({"nfs": {"server": "nas", "path": "/data"}}));
         run(&mut sim, "Deployment", 1, patch);
         let (node, original) = (first_node(&sim), sim.pods().remove(0));
         announce(&mut sim, &node, Some(ShutdownPending));
@@ -196,4 +201,56 @@ fn an_exclusive_pod_leaves_a_failed_disk_only_once_it_has_stopped() {
         let replacements = sim.pods().iter().filter(|pod| pod.metadata.uid != original.metadata.uid).count();
         assert_eq!(replacements, 1, "{node_dies}: {:?}", statuses(&sim));
     }
+}
+
+#[test]
+fn host_data_waits_as_under_kubernetes_unless_its_toleration_is_short() {
+    let short = json!([{"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 20}]);
+    let direct = json!({"name": "v", "hostPath": {"path": "/data"}});
+    let claimed = json!({"name": "v", "persistentVolumeClaim": {"claimName": "data"}});
+    for (volume, tolerations, seconds) in
+        [(&direct, Value::Null, 350), (&claimed, Value::Null, 350), (&direct, short, 20)]
+    {
+        let mut sim = cluster();
+        claim(&mut sim, "ReadWriteOnce", json!({"hostPath": {"path": "/data"}}));
+        let container = json!({"name": "c", "image": "v1", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+        let spec = json!({"containers": [container], "volumes": [volume], "tolerations": tolerations});
+        run(&mut sim, "Deployment", 1, pod_spec(spec));
+        let node = first_node(&sim);
+        kill(&mut sim, &node);
+        wait(&mut sim, seconds - 4);
+        assert_eq!(statuses(&sim), ["NodeLost"], "{volume}");
+        wait(&mut sim, 5);
+        assert_eq!(statuses(&sim), ["Running"], "{volume}");
+        assert!(node_loss::replaces(&sim.pods()[0].metadata).is_some(), "it may start without its registry");
+    }
+}
+
+#[test]
+fn a_failed_disk_stops_only_the_pods_that_have_room_elsewhere() {
+    let mut sim = Sim::with_nodes(1);
+    let mut patch =
+        pod_spec(json!({"containers": [{"name": "c", "image": "v1", "resources": {"requests": {"cpu": "2"}}}]}));
+    patch["strategy"] = json!({"type": "Recreate"});
+    run(&mut sim, "Deployment", 2, patch);
+    sim.create(crate::simulation::node("small", "3", "8Gi"));
+    announce(&mut sim, "n0", Some(DiskFailure));
+    [45, 10, 400].into_iter().for_each(|seconds| wait(&mut sim, seconds));
+    assert_eq!(sim.per_node(), [("n0".to_owned(), 1), ("small".to_owned(), 1)].into());
+}
+
+#[test]
+fn a_pause_shows_in_the_pods_status_and_does_not_count_towards_fencing() {
+    let mut sim = cluster();
+    run(&mut sim, "StatefulSet", 3, fenced());
+    sim.kill_node("n1");
+    kill(&mut sim, "n2");
+    wait(&mut sim, 45);
+    assert_eq!(statuses(&sim), ["FailoverPaused", "FailoverPaused", "Running"]);
+    assert!(node_loss::failover_pause(&sim.get_node("n1").metadata).is_some());
+    wait(&mut sim, 15);
+    assert_eq!(statuses(&sim), ["NodeLost", "NodeLost", "Running"]);
+    assert_eq!(node_loss::failover_pause(&sim.get_node("n1").metadata), None);
+    wait(&mut sim, 10);
+    assert_eq!(statuses(&sim), ["Running"; 3]);
 }

@@ -1,0 +1,198 @@
+//! Reads the arguments of [`decide`] from the cache.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::batch::v1::{Job, JobSpec};
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, ReplicationController, Taint};
+use trellis_model::evacuation::{Evacuation, is_shutting_down};
+use trellis_model::{Resource, Typed, host_data, node_loss, taints};
+
+use super::decision::{Cause, Decision, Elapsed, Successor, Workload, decide};
+use super::{is_dead, ready_status};
+use crate::controllers::{pods, volume};
+use crate::reconcile::builtin::node_of;
+use crate::reconcile::{Cache, Item, Phase, PodSummary};
+use crate::storage::volume_of;
+
+pub(super) fn loss_taint(node: &Node) -> Option<&Taint> {
+    node.spec.as_ref()?.taints.as_ref()?.iter().find(|taint| taints::is_node_loss(taint))
+}
+
+pub(crate) fn cause(node: &Node) -> Option<Cause> {
+    match Evacuation::of(node) {
+        Some(Evacuation::DiskFailure) => Some(Cause::FailedDisk),
+        Some(Evacuation::ShutdownPending) => Some(Cause::ShutdownPending),
+        Some(_) => Some(Cause::ShuttingDown),
+        None if ready_status(node) == Some("True") => None,
+        None if is_dead(node) => Some(Cause::Dead),
+        None => {
+            let is_overdue = loss_taint(node).is_some() || node_loss::failover_pause(&node.metadata).is_some();
+            is_overdue.then_some(Cause::NotReady)
+        }
+    }
+}
+
+/// A Pod, and the cache with its owners, claims and siblings.
+#[derive(Clone, Copy)]
+pub(crate) struct Subject<'a> {
+    pub pod: &'a Item<PodSummary>,
+    pub cache: &'a Cache,
+}
+
+impl<'a> Subject<'a> {
+    /// The decision on traffic and connections, which no timer changes; `None` for an untroubled Pod.
+    pub fn untimed_decision(self, node: &Node) -> Option<Decision> {
+        // A mark can precede the grace period, and outlast the trouble.
+        let cause = cause(node).or(self.pod.object.lost.then_some(Cause::NotReady))?;
+        let has_successor = self.pod.object.replaced && cause == Cause::Dead;
+        let successor = if has_successor { self.successor() } else { Successor::Impossible };
+        Some(decide(cause, self.workload(), successor, Elapsed::Nothing))
+    }
+
+    /// Never [`Workload::Stopped`], which depends on the node.
+    pub(super) fn workload(self) -> Workload {
+        if self.replica_spec().is_none() {
+            Workload::Other
+        } else if self.pod.object.awaits_stop {
+            Workload::Fenced
+        } else if self.is_exclusive() && !self.pod.object.stopped_by_shutdown {
+            Workload::Exclusive
+        } else {
+            Workload::Replica
+        }
+    }
+
+    /// For a Pod whose replacement has been requested.
+    pub(super) fn successor(self) -> Successor {
+        let (Some(owner), Some(spec)) = (self.pod.controller(), self.replica_spec()) else {
+            return Successor::Complete;
+        };
+        match self.cache.pod_counts(self.pod.namespace(), &owner.uid).ready {
+            ready if ready >= spec.replicas => Successor::Complete,
+            1.. => Successor::Ready,
+            _ => self.siblings().iter().map(|sibling| progress(sibling)).max().unwrap_or(Successor::Impossible),
+        }
+    }
+
+    /// The active Pods of the same owner, except on nodes that are dead or shut down.
+    pub(super) fn siblings(self) -> Vec<Arc<Item<PodSummary>>> {
+        let Some(owner) = self.pod.controller() else { return Vec::new() };
+        let mut replicas = self.cache.owned_by::<PodSummary>(&owner.uid);
+        replicas.retain(|replica| {
+            let node = node_of(replica).and_then(|name| self.cache.get::<Node>("", name));
+            let is_leaving = node.is_some_and(|node| is_shutting_down(&node.object) || is_dead(&node.object));
+            replica.namespace() == self.pod.namespace() && pods::active(replica) && !is_leaving
+        });
+        replicas
+    }
+
+    /// Whether a controller would create it again, and leave the choice of its node to the scheduler.
+    pub(super) fn is_rescheduled(self) -> bool {
+        let of_set = || self.owner::<ReplicaSet>()?.object.spec.as_ref()?.template.as_ref();
+        let of_controller = || self.owner::<ReplicationController>()?.object.spec.as_ref()?.template.as_ref();
+        let of_stateful_set = || Some(&self.owner::<StatefulSet>()?.object.spec.as_ref()?.template);
+        let of_job = || Some(&self.owner::<Job>()?.object.spec.as_ref()?.template);
+        let template = of_set().or_else(of_controller).or_else(of_stateful_set).or_else(of_job);
+        let node_name = template.and_then(|template| template.spec.as_ref()?.node_name.as_deref());
+        self.pod.controller().is_some() && node_name.is_none_or(str::is_empty)
+    }
+
+    pub(super) fn is_exclusive(self) -> bool {
+        let has_one_writer = |claim: Option<&Arc<Item<PersistentVolumeClaim>>>| {
+            let modes = claim.and_then(|claim| claim.object.spec.as_ref()?.access_modes.as_ref());
+            !modes.into_iter().flatten().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany")
+        };
+        self.is_recreated() || self.claims().any(has_one_writer)
+    }
+
+    /// Whether it would find an empty directory on another node.
+    pub(super) fn has_host_data(self) -> bool {
+        let mut volumes = self.claims().filter_map(|claim| volume_of(self.cache, claim?));
+        self.pod.object.has_host_data || volumes.any(|volume| host_data::is_unpinned(&volume.object))
+    }
+
+    /// Whether removing the Pod could start a successor that must not overlap with it, or strand its volume.
+    pub(super) fn stays_listed(self, node: &Item<Node>) -> bool {
+        // A terminating Namespace starts no successor, and deletes a workload only after its Pods.
+        if self.cache.active_namespace(self.pod.namespace()).is_none() {
+            return false;
+        }
+        // Longhorn detaches a dead node's volumes only for Pods that it sees terminating.
+        if volume::holds_attachment(self.pod, node, self.cache) {
+            return true;
+        }
+        // Whatever created a Pod without a controller may create it again as soon as its name is free.
+        self.pod.controller().is_none() || self.is_recreated() || self.is_awaited_by_job()
+    }
+
+    /// Of the Pod's ReplicaSet or ReplicationController; `None` if it has neither.
+    pub(super) fn replica_spec(self) -> Option<ReplicaSpec> {
+        let of_set = || self.owner::<ReplicaSet>()?.object.spec.as_ref().map(|s| (s.replicas, s.min_ready_seconds));
+        let of_controller =
+            || self.owner::<ReplicationController>()?.object.spec.as_ref().map(|s| (s.replicas, s.min_ready_seconds));
+        let (replicas, min_ready_seconds) = of_set().or_else(of_controller)?;
+        Some(ReplicaSpec { replicas: replicas.unwrap_or(1), min_ready_seconds: min_ready_seconds.unwrap_or(0) })
+    }
+
+    pub(super) fn is_in_rollout(self) -> bool {
+        let status = self.deployment().and_then(|deployment| deployment.status.as_ref());
+        status.is_some_and(|status| status.updated_replicas < status.replicas)
+    }
+
+    fn is_recreated(self) -> bool {
+        let strategy = self.deployment().and_then(|deployment| deployment.spec.as_ref()?.strategy.as_ref());
+        strategy.is_some_and(|strategy| strategy.type_.as_deref() == Some("Recreate"))
+    }
+
+    /// Whether the Pod's Job replaces it only after it has stopped.
+    fn is_awaited_by_job(self) -> bool {
+        let spec = self.owner::<Job>().filter(|job| !job.deleting()).and_then(|job| job.object.spec.as_ref());
+        spec.is_some_and(|spec| spec.pod_replacement_policy.as_deref() == Some("Failed") && !ignores_disruptions(spec))
+    }
+
+    fn deployment(self) -> Option<&'a Deployment> {
+        let owner = self.owner::<ReplicaSet>()?.controller().filter(|o| o.kind == Resource::Deployment.name())?;
+        let deployment = self.cache.get::<Deployment>(self.pod.namespace(), &owner.name)?;
+        (!deployment.deleting()).then_some(&deployment.object)
+    }
+
+    /// Those that outlive the Pod; `None` for one that does not exist.
+    fn claims(self) -> impl Iterator<Item = Option<&'a Arc<Item<PersistentVolumeClaim>>>> {
+        let lasting = self.pod.object.claims.iter().filter(|claim| !claim.ephemeral);
+        lasting.map(move |claim| self.cache.get(self.pod.namespace(), &claim.name))
+    }
+
+    fn owner<T: Typed>(self) -> Option<&'a Item<T>> {
+        let owner = self.pod.controller()?;
+        let found = self.cache.get::<T>(self.pod.namespace(), &owner.name)?;
+        (found.uid() == owner.uid).then_some(&**found)
+    }
+}
+
+pub(super) struct ReplicaSpec {
+    pub replicas: i32,
+    pub min_ready_seconds: i32,
+}
+
+/// How far one replica is from serving.
+pub(super) fn progress(replica: &Item<PodSummary>) -> Successor {
+    let is_refused = || pods::condition(&replica.object.decode(), "PodScheduled").is_some_and(|c| c.status == "False");
+    if replica.object.ready {
+        Successor::Ready
+    } else if replica.object.phase == Phase::Running {
+        Successor::Running
+    } else if node_of(replica).is_none() && is_refused() {
+        Successor::Impossible
+    } else {
+        Successor::Possible
+    }
+}
+
+/// This rule is how a Job asks to be retried after a node's loss, although a failure policy forces `podReplacementPolicy: Failed`.
+fn ignores_disruptions(job: &JobSpec) -> bool {
+    let rules = job.pod_failure_policy.iter().flat_map(|policy| &policy.rules);
+    let mut ignored = rules.filter(|rule| rule.action == "Ignore").flat_map(|rule| &rule.on_pod_conditions).flatten();
+    ignored
+        .any(|pattern| pattern.type_ == "DisruptionTarget" && matches!(pattern.status.as_deref(), None | Some("True")))
+}
