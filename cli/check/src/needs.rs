@@ -49,6 +49,7 @@ pub(crate) fn of(object: &Object, inventory: &Inventory<'_>) -> Vec<Finding> {
         let path = typed.kind().info().pod_spec_path;
         nodes(object, spec, &path.join("."), inventory, &mut out);
         placement::of_pod(spec, &path.join("."), inventory, &mut out);
+        out.extend(placement::host_data(typed.kind(), spec, &path.join(".")));
         refusals::of_pod(object, spec, path, inventory, &mut out);
         classes(spec, &path.join("."), inventory, &mut out);
         sysctls(spec, &path.join("."), inventory, &mut out);

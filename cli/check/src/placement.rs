@@ -1,8 +1,8 @@
 //! Constraints besides node affinity that keep a Pod from getting a node.
 
 use trellis_model::k8s_openapi::api::core::v1::{Node, NodeSelector, PodSpec};
-use trellis_model::node_affinity;
 use trellis_model::warnings::rules::{self as shared, Finding};
+use trellis_model::{Resource, host_data, node_affinity};
 
 use crate::inventory::Inventory;
 use crate::needs::{AUTOMATIC_LABELS, custom_label};
@@ -23,6 +23,20 @@ pub(crate) fn of_pod(spec: &PodSpec, path: &str, inventory: &Inventory<'_>, out:
     if spec.os.is_none() && spec.node_selector.iter().flatten().any(selects_windows) {
         out.push(shared::WINDOWS.at(format!("{path}.nodeSelector"), "Trellis has only Linux nodes"));
     }
+}
+
+/// A workload that can move away from its data.
+pub(crate) fn host_data(kind: Resource, spec: &PodSpec, path: &str) -> Option<Finding> {
+    let affinity = spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref());
+    let is_tied = spec.node_name.is_some()
+        || spec.node_selector.as_ref().is_some_and(|selector| selector.contains_key("kubernetes.io/hostname"))
+        || affinity.is_some_and(|affinity| affinity.required_during_scheduling_ignored_during_execution.is_some());
+    if is_tied || kind == Resource::DaemonSet || kind == Resource::Pod {
+        return None;
+    }
+    let name = &host_data::volumes(spec).next()?.name;
+    let why = format!("the hostPath volume {name} stays on its node, so the Pod fails over late and without that data");
+    Some(rules::HOST_DATA.at(format!("{path}.volumes"), why))
 }
 
 fn node_name(field: &str, name: &str, inventory: &Inventory<'_>) -> Option<Finding> {

@@ -40,5 +40,6 @@ rules! {
     INGRESS_CONTROLLER = "ingress-controller", Step, "install an ingress controller, such as Traefik";
     DNS_SERVER = "dns-server", Step, "name its Service kube-dns, and install it with `helm install --take-ownership`";
     MONITORING = "monitoring", Step, "add the values of examples/monitoring/kube-prometheus-stack-values.yaml";
+    HOST_DATA = "host-data", Note, "copy the data to a claim, or tie the Pod to its node with a nodeSelector";
     UNVERIFIED = "unverified", Note, "";
 }

@@ -4,6 +4,7 @@
 mod advice;
 mod devices;
 mod edits;
+mod failover;
 mod gateway;
 mod inbound;
 mod intent;

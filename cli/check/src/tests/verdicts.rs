@@ -122,6 +122,11 @@ fn each_need_and_each_refusal_has_its_rule() {
         (deployment("", "ports: 80"), CannotRun, "invalid"),
         (deployment("", "").replace("apps/v1", "extensions/v1beta1"), CannotRun, "unserved-kind"),
         (deployment("", "").replace("apiVersion: apps/v1,", ""), CannotRun, "invalid"),
+        (
+            deployment("volumes: [{name: v, hostPath: {path: /srv}}]", "volumeMounts: [{name: v, mountPath: /v}]"),
+            Unchanged,
+            "host-data",
+        ),
         (with_volume("nfs: {server: nas, path: /media}"), NeedsStep, "nfs"),
         (with_volume("csi: {driver: smb.csi.k8s.io}"), NeedsStep, "csi-driver"),
         (with_volume("persistentVolumeClaim: {claimName: other}"), Unchanged, "unverified"),

@@ -1,13 +1,42 @@
-//! Warns of a healthy workload whose replacement Pods would have to wait for a registry.
+//! Warns of a healthy workload that would take a node's failure badly.
 
 use std::collections::BTreeSet;
 
-use trellis_model::images;
 use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
+use trellis_model::{AnyObject, images, node_affinity, taints};
 
-use super::pod_info;
+use super::{node, pod_info};
 use crate::context::Context;
-use crate::object::{Named, Parts, text};
+use crate::object::{Named, Parts, items, template, text};
+
+/// Warns if all replicas of a Deployment are on one node, although another could run them.
+pub(super) fn stacked(cx: Context<'_>, workload: &AnyObject, pods: &[&Pod]) -> Option<String> {
+    let spec = template(workload).filter(|_| matches!(workload, AnyObject::Deployment(_)))?.spec.as_ref()?;
+    let replicas: Vec<_> = pods.iter().filter(|pod| pod_info::is_ready(pod)).collect();
+    let [first, _, ..] = replicas[..] else { return None };
+    let host = text(&first.spec().node_name);
+    let is_tied = spec.node_name.is_some()
+        || spec.affinity.as_ref().is_some_and(|affinity| affinity.pod_affinity.is_some())
+        || trellis_model::storage::claims_of(first).next().is_some()
+        || trellis_model::host_data::volumes(spec).next().is_some();
+    if is_tied || cx.is_dependency || replicas.iter().any(|pod| text(&pod.spec().node_name) != host) {
+        return None;
+    }
+    let could_run = |other: &&Node| {
+        let is_tolerated = |taint| items(&spec.tolerations).any(|toleration| taints::tolerates(toleration, taint));
+        other.name() != host
+            && node::is_ready(other)
+            && items(&other.spec().taints).all(is_tolerated)
+            && node_affinity::matches(spec, other.name(), &other.metadata.labels.clone().unwrap_or_default())
+    };
+    cx.everywhere::<Node>().unwrap_or_default().iter().any(could_run).then(|| {
+        let command = cx.command(&format!("rollout restart deployment/{}", workload.name()));
+        format!(
+            "all {} replicas are on node {host}, and would fail together; to spread them, run {command}",
+            replicas.len()
+        )
+    })
+}
 
 /// One warning for each image of the Ready Pods that no second node has.
 pub(super) fn warnings(cx: Context<'_>, pods: &[&Pod]) -> Vec<String> {

@@ -1,9 +1,9 @@
 //! Why a Node is not Ready or takes no Pods.
 
 use jiff::Timestamp;
-use trellis_model::conditions;
 use trellis_model::evacuation::{Evacuation, is_shutting_down};
 use trellis_model::k8s_openapi::api::core::v1::{Node, NodeCondition};
+use trellis_model::{conditions, node_loss};
 
 use super::certificates;
 use crate::object::{Named, Parts, items, text};
@@ -63,6 +63,9 @@ pub(super) fn examine(node: &Node, now: Timestamp) -> Report {
             let cause = format!("node {name} is lost: it is down or cut off from the control plane");
             findings.push(Finding::new(Reason::NodeLost, cause, fix).with(ready.map(said)));
         }
+    }
+    if let (Some(finding), Some(why)) = (findings.first_mut(), node_loss::failover_pause(&node.metadata)) {
+        finding.cause += &format!(". Failover is paused: {why}");
     }
     for problem in items(&node.status().conditions).filter(|condition| condition.status == "True") {
         let fix = match problem.type_.as_str() {

@@ -99,6 +99,7 @@ pub(super) fn examine<'a>(cx: Context<'a>, workload: &'a AnyObject) -> Report {
     let symptom = format!("{} of {wanted} Pods are Ready", pods.iter().filter(|pod| pod_info::is_ready(pod)).count());
     let is_replaceable = findings.is_empty() && !matches!(workload, AnyObject::DaemonSet(_));
     let mut warnings = if is_replaceable { failover::warnings(cx, &pods) } else { Vec::new() };
+    warnings.extend(is_replaceable.then(|| failover::stacked(cx, workload, &pods)).flatten());
     warnings.extend(cni::warnings(cx, &pods));
     Report { warnings, ..Report::about(workload.kind(), workload.meta(), symptom, findings) }
 }

@@ -1,17 +1,21 @@
 //! `cluster status --check`: the cluster's health as an exit code.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::Value;
 use trellis_diagnose::certificates::{self, ControlPlane};
 use trellis_model::k8s_openapi::api::core::v1::Node;
+use trellis_model::node_loss;
 use trellis_proto::api::StatusReply;
 
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::session::{Query, Session};
 use crate::verbs::net::policies::typed;
+
+const NODES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fails with every problem of the control plane, the nodes and their certificates.
 pub async fn run(session: &Session, status: &StatusReply) -> Result<(), CliError> {
@@ -24,6 +28,23 @@ pub async fn run(session: &Session, status: &StatusReply) -> Result<(), CliError
         return Ok(());
     }
     Err(CliError::Local(format!("the cluster is unhealthy:\n  {}", problems.join("\n  "))))
+}
+
+/// The nodes whose Pods are not failed over, and why.
+pub(super) struct FailoverPause {
+    pub nodes: Vec<String>,
+    pub reason: String,
+}
+
+/// `None` also if the Nodes cannot be read: the status must be shown without quorum, and without that permission.
+pub(super) async fn failover_pause(session: &Session) -> Option<FailoverPause> {
+    let query = Query::default();
+    let listed = tokio::time::timeout(NODES_TIMEOUT, session.list(Kind::NODE, &query)).await.ok()?.ok()?.0;
+    let nodes: Vec<Node> = listed.iter().filter_map(|node| typed(node).ok()).collect();
+    let paused =
+        nodes.iter().filter_map(|node| Some((node.metadata.name.clone()?, node_loss::failover_pause(&node.metadata)?)));
+    let (nodes, reasons): (Vec<_>, Vec<_>) = paused.unzip();
+    Some(FailoverPause { nodes, reason: reasons.first()?.escape_debug().to_string() })
 }
 
 /// What is wrong with the members of the control plane.

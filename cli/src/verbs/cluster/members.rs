@@ -151,6 +151,9 @@ pub async fn status(global: &Global, args: &Status) -> Result<(), CliError> {
     let r = ask(&session).await?;
     tell(&r.note);
     let rotations = super::rotate::Summary::get(session.conn()?).await;
+    let pause = if r.leader_id == 0 { None } else { super::check::failover_pause(&session).await };
+    let pause_line =
+        pause.as_ref().map(|pause| format!("Failover:  paused for {}: {}\n", pause.nodes.join(", "), pause.reason));
     // A member that predates feature levels reports 0.
     let feature_level = r.feature_level.max(1);
     let (release, commit) = trellis_proto::version::split(&r.version);
@@ -159,6 +162,7 @@ pub async fn status(global: &Global, args: &Status) -> Result<(), CliError> {
             "leaderId": r.leader_id,
             "revision": r.revision, "lastLogIndex": r.last_log_index, "appliedLogIndex": r.applied_log_index,
             "featureLevel": feature_level, "keyRotation": rotations.to_json(),
+            "failoverPause": pause.as_ref().map(|pause| json!({"nodes": pause.nodes, "reason": pause.reason})),
             "members": r.members.iter().map(value).collect::<Vec<_>>()})
     };
     let leader = r.members.iter().find(|m| m.id == r.leader_id).map_or("none", |m| m.name.as_str());
@@ -166,13 +170,14 @@ pub async fn status(global: &Global, args: &Status) -> Result<(), CliError> {
         Some(Format::Json) => output::json_text(&all()),
         Some(Format::Yaml) => yaml::write(&all()),
         _ => format!(
-            "Cluster:   {}\nVersion:   {} (feature level {feature_level})\nLeader:    {leader} (term {})\nRevision:  {}\nLog:       {} applied of {}\n{}\n{}",
+            "Cluster:   {}\nVersion:   {} (feature level {feature_level})\nLeader:    {leader} (term {})\nRevision:  {}\nLog:       {} applied of {}\n{}{}\n{}",
             r.cluster_name,
             r.version,
             r.term,
             r.revision,
             r.applied_log_index,
             r.last_log_index,
+            pause_line.unwrap_or_default(),
             rotations.to_lines(),
             members_table(&r.members)
         ),
