@@ -59,6 +59,7 @@ mod outside;
 mod overload;
 mod policy;
 mod ports;
+mod power_off;
 mod pressure;
 mod private_registry;
 mod reachability;
@@ -140,6 +141,7 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (&[], rotation::LONG),
     (&[], virtual_ips::LONG),
     (evacuation::SCENARIOS, evacuation::LONG),
+    (power_off::SCENARIOS, &[]),
     (&[], cni::LONG),
     (&[], coredns::LONG),
     (&[], from_k3s::LONG),

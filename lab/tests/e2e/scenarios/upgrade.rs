@@ -24,6 +24,7 @@ use trellis_lab::{
     workload::web,
 };
 
+use super::power_off;
 use crate::{
     cluster::{Cluster, EXE, LIMIT, Pod, Ran, run},
     harness::{Outcome, Scenario},
@@ -89,6 +90,7 @@ pub const SCENARIOS: &[(Release, Scenario)] = &[
     ),
     (Release::Level6, Scenario { name: "a_held_upgrade_is_rolled_back_and_finalized", body: installer::whole_cluster }),
     (Release::Level6, Scenario { name: "a_held_upgrade_works_with_one_member", body: installer::one_member }),
+    (Release::Level6, Scenario { name: "a_powered_off_level_6_agent_runs_no_pod_twice", body: old_agent_powers_off }),
 ];
 
 /// A release, by its feature level.
@@ -206,6 +208,13 @@ fn new_leader(cluster: &mut Cluster) -> Outcome {
     let address = upgrade.create_service();
     upgrade.service_works_everywhere(&address);
     Outcome::Passed
+}
+
+fn old_agent_powers_off(cluster: &mut Cluster) -> Outcome {
+    let mut upgrade = Upgrade::begin(cluster);
+    MEMBERS.into_iter().for_each(|node| upgrade.node(node));
+    upgrade.wait_for_feature_level();
+    power_off::run(cluster, power_off::Agent::Level6)
 }
 
 struct Upgrade<'a> {

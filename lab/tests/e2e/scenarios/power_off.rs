@@ -1,0 +1,102 @@
+//! A node is powered off cleanly, and returns without access to the API. No StatefulSet or Job Pod may run twice.
+
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+use trellis_lab::{backend::Backend, wait, workload::web};
+use trellis_proto::patience::stretched;
+
+use crate::{
+    cluster::{Cluster, LIMIT},
+    harness::{Outcome, Scenario},
+};
+
+pub const SCENARIOS: &[Scenario] = &[Scenario {
+    name: "pods_leave_a_powered_off_node_and_never_run_twice",
+    body: |cluster| run(cluster, Agent::Current),
+}];
+
+const NODE: &str = "n4";
+/// Each workload's name, kind and restart policy.
+const EXCLUSIVE: [(&str, &str, &str); 3] =
+    [("db", "StatefulSet", "Always"), ("retried", "Job", "OnFailure"), ("once", "Job", "Never")];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Agent {
+    Current,
+    /// It restarts a Job's Pod without the API, so its Pods must not move.
+    Level6,
+}
+
+fn deploy(cluster: &Cluster, (name, kind, restart_policy): (&str, &str, &str)) {
+    let host = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [NODE]}]});
+    let tolerations = ["unreachable", "not-ready"].map(|taint| {
+        let key = format!("node.kubernetes.io/{taint}");
+        json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 2})
+    });
+    let template = json!({"metadata": {"labels": {"app": name}}, "spec": {
+        "restartPolicy": restart_policy, "terminationGracePeriodSeconds": 1, "tolerations": tolerations,
+        "affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": host}]}},
+        "containers": [{"name": "c", "image": web::IMAGE, "command": ["sh", "-c", "sleep 9000; exit", format!("workload={name}")]}]}});
+    let (version, spec) = match kind {
+        "Job" => ("batch/v1", json!({"podReplacementPolicy": "Failed", "template": template})),
+        _ => ("apps/v1", json!({"selector": {"matchLabels": {"app": name}}, "template": template})),
+    };
+    cluster.api.apply(&json!({"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec})).unwrap();
+    assert_eq!(cluster.wait_ready("default", &format!("app={name}"), 1)[0].node, NODE);
+}
+
+/// The nodes that have a process of the workload, whatever the API says.
+fn hosts(cluster: &Cluster, name: &str) -> Vec<String> {
+    let search = format!("grep -qsz '^workload={name}$' /proc/[0-9]*/cmdline");
+    let runs = |node: &String| cluster.lab.run(node, &["sh", "-c", &search], &Default::default()).unwrap().code == 0;
+    cluster.alive().into_iter().filter(runs).collect()
+}
+
+/// Waits until `holds` has been true for `seconds`, and fails if a workload runs twice meanwhile.
+fn watch(cluster: &Cluster, what: &str, seconds: u64, holds: impl Fn() -> bool) {
+    let mut since = Instant::now();
+    let is_done = || {
+        for (name, ..) in EXCLUSIVE {
+            let nodes = hosts(cluster, name);
+            assert!(nodes.len() <= 1, "{name} runs on {nodes:?}");
+        }
+        if !holds() {
+            since = Instant::now();
+        }
+        since.elapsed() >= stretched(Duration::from_secs(seconds))
+    };
+    wait::until_true(what, LIMIT * 2, is_done).unwrap();
+}
+
+pub(super) fn run(cluster: &Cluster, agent: Agent) -> Outcome {
+    cluster.import_web_image();
+    EXCLUSIVE.into_iter().for_each(|workload| deploy(cluster, workload));
+    // It shows when the agent has given up waiting for the API.
+    let witness =
+        json!({"name": "c", "image": web::IMAGE, "command": ["sh", "-c", "sleep 9000; exit", "workload=witness"]});
+    let spec = json!({"nodeName": NODE, "terminationGracePeriodSeconds": 1, "containers": [witness]});
+    cluster
+        .api
+        .apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "witness"}, "spec": spec}))
+        .unwrap();
+    let witness_runs = || hosts(cluster, "witness") == [NODE];
+    wait::until_true("the witness", LIMIT, witness_runs).unwrap();
+    let running = || EXCLUSIVE.iter().filter(|(name, ..)| !hosts(cluster, name).is_empty()).count();
+
+    cluster.lab.shut_down(NODE, LIMIT).unwrap();
+    match agent {
+        Agent::Current => watch(cluster, "the Pods to move", 1, || running() == EXCLUSIVE.len()),
+        Agent::Level6 => watch(cluster, "the Pods to wait for their node", 25, || running() == 0),
+    }
+    cluster.lab.partition(&[vec![NODE.to_owned()]]).unwrap();
+    cluster.start(NODE);
+    watch(cluster, "the node to start Pods without the API", 2, witness_runs);
+    assert!(!cluster.api.ready_nodes().unwrap().iter().any(|node| node == NODE));
+    cluster.lab.heal().unwrap();
+    watch(cluster, "the node to rejoin", 2, || {
+        let is_ready = cluster.api.ready_nodes().is_ok_and(|nodes| nodes.iter().any(|node| node == NODE));
+        is_ready && running() == EXCLUSIVE.len()
+    });
+    Outcome::Passed
+}
