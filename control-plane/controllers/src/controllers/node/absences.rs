@@ -24,6 +24,8 @@ struct Clocks {
     disk: Option<Instant>,
     /// `None` while the reason is a failed disk, which Kubernetes does not notice.
     other: Option<Instant>,
+    /// An earlier leader tainted the node, and `other` has run since this one took over.
+    is_inherited: bool,
 }
 
 #[derive(Debug, Default)]
@@ -58,9 +60,10 @@ impl Absences {
             self.clocks.remove(name);
             return;
         };
-        let clocks = self.clocks.entry(name.into()).or_insert(Clocks { not_ready: now, disk: None, other: None });
+        let new = Clocks { not_ready: now, disk: None, other: None, is_inherited: loss_taint(node).is_some() };
+        let clocks = self.clocks.entry(name.into()).or_insert(new);
         if Evacuation::of(node) == Some(Evacuation::DiskFailure) {
-            (clocks.disk, clocks.other) = (clocks.disk.or(Some(now)), None);
+            *clocks = Clocks { disk: clocks.disk.or(Some(now)), other: None, is_inherited: false, ..*clocks };
         } else {
             clocks.other.get_or_insert(now);
         }
@@ -95,8 +98,9 @@ impl Absences {
     }
 
     pub fn kubernetes_taints_at(&self, node: &str, lead: Duration) -> Option<Instant> {
-        let since = self.clocks.get(node)?.other.filter(|_| !self.is_disruption_lasting)?;
-        Some(since + lead).max(self.recovered_at)
+        let clocks = self.clocks.get(node).filter(|_| !self.is_disruption_lasting)?;
+        let lead = if clocks.is_inherited { Duration::ZERO } else { lead };
+        Some(clocks.other? + lead).max(self.recovered_at)
     }
 
     /// A pause that Kubernetes would not notice leaves a taint in place, so that no toleration starts again.

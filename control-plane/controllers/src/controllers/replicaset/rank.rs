@@ -4,6 +4,8 @@ use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use trellis_model::node_loss;
+
 use crate::controllers::pods;
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Item, Now, Phase, PodSummary};
@@ -17,7 +19,7 @@ struct Rank<'a> {
     phase: u8,
     /// Of one on a lost node the last word is that it was.
     ready: bool,
-    /// It replaces a Pod that has returned.
+    /// It replaces a Pod that has returned, or is a replacement on a more crowded node than such a Pod.
     redundant: bool,
     cost: i32,
     /// Pods of the same Deployment on the same node.
@@ -45,10 +47,14 @@ pub fn victims<'a>(
         }
     }
     let redundant = super::replacement::redundant(active);
-    let mut ranked: Vec<(Rank<'_>, &'a Arc<Item<PodSummary>>)> = active
-        .iter()
-        .map(|p| (Rank { redundant: redundant.contains(p.name()), ..rank(p, &per_node, lost, now) }, *p))
-        .collect();
+    let mut ranked: Vec<_> = active.iter().map(|p| (rank(p, &per_node, lost, now), *p)).collect();
+    let crowding =
+        ranked.iter().filter(|(rank, _)| redundant.contains(rank.name)).map(|(rank, _)| rank.neighbours).max();
+    for (rank, pod) in &mut ranked {
+        let is_replacement = node_loss::replaces(&pod.object.metadata).is_some();
+        let is_more_crowded = crowding.is_some_and(|crowding| rank.neighbours > crowding);
+        rank.redundant = redundant.contains(rank.name) || (is_replacement && is_more_crowded);
+    }
     ranked.sort_by(|a, b| compare(&a.0, &b.0));
     ranked.into_iter().take(count).map(|(_, p)| p).collect()
 }
