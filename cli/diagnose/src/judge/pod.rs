@@ -172,6 +172,14 @@ fn findings<'a>(cx: Context<'a>, pod: &'a Pod) -> Vec<Finding> {
         let volumes = claim::examine_all(cx, pod);
         return if volumes.is_empty() { node::examine(node, cx.now()).into_causes() } else { volumes };
     }
+    if trellis_model::node_loss::is_replaced(pod) && !is_ready(pod) && !pod.is_deleted() && phase != "Failed" {
+        let cause = format!("it was replaced while node {node_name} was away, and is starting there again");
+        return vec![Finding::new(
+            Reason::Starting,
+            cause,
+            "wait: it takes over from its replacement once it is Ready",
+        )];
+    }
     let is_waiting = phase == "Pending" || waiting_reason(pod).is_some();
     if !node_name.is_empty()
         && (is_waiting || pod.is_deleted())

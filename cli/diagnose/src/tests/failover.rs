@@ -1,4 +1,4 @@
-use trellis_model::node_loss::FAILOVER_PAUSED;
+use trellis_model::node_loss::{CONDITION, FAILOVER_PAUSED, REPLACED};
 
 use super::*;
 
@@ -33,4 +33,11 @@ fn replicas_on_one_node_get_a_warning_if_another_could_run_them() {
         let warnings = judge(&case.facts, &case.subject).0.unwrap().warnings.concat();
         assert_eq!(warnings.contains("rollout restart deployment/web"), warns, "{second} {other_node}: {warnings}");
     }
+}
+
+#[test]
+fn a_reboot_is_not_blamed_on_the_original_that_returns() {
+    let mut pod = crashed(json!({}));
+    pod["status"]["conditions"] = json!([{"type": CONDITION, "status": "True", "reason": REPLACED}]);
+    assert_says(&Case::of_pod(pod, &[]).first(), "was replaced while node n1 was away");
 }
