@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use self::{log::Client, process::Clients};
+use self::{log::Client, process::Clients, servers::Placement};
 use crate::{Aim, Bench, Error, Figure, Result, backend::Backend, failover, network, run_command, services, workload};
 
 const PYTHON: &str = "/usr/bin/python3";
@@ -77,8 +77,10 @@ impl Setup<'_> {
     /// Starts new servers and clients. Returns the node that is to go down, once the clients are connected to its Pod.
     fn connect(&self, bench: &Bench<'_>, round: usize, kinds: &[Client]) -> Result<(String, Clients)> {
         servers::remove(bench.api)?;
-        let node = if round.is_multiple_of(2) { failover::leader_of(bench.api)? } else { self.worker.to_owned() };
-        let victim = servers::deploy(bench.api, &node, self.client_node)?;
+        let (leader, worker) = (failover::leader_of(bench.api)?, self.worker.to_owned());
+        let (node, other) = if round.is_multiple_of(2) { (leader, worker) } else { (worker, leader) };
+        let placement = if kinds == IN_REBOOTS { Placement::Only(&other) } else { Placement::Avoid(self.client_node) };
+        let victim = servers::deploy(bench.api, &node, placement)?;
         let mut clients = Clients::start(self.client_pod, self.service, victim, kinds)?;
         clients.record(LIMIT, |log| kinds.iter().all(|kind| log.was_connected(*kind, Instant::now())))?;
         clients.record(SETTLE, |_| false)?;
@@ -127,6 +129,9 @@ impl Setup<'_> {
             let begin = Instant::now();
             let stopped = bench.lab.shut_down(&node, LIMIT);
             stopped.and(failover::revive(bench, &node))?;
+            servers::wait_for_replica(bench.api, &node)?;
+            // Any Pod's answer counts now, and the restarted one may have its former address.
+            clients.log.victim = Ipv4Addr::UNSPECIFIED;
             let back = Instant::now();
             await_recovery(&mut clients, &IN_REBOOTS, back)?;
             for (kind, results) in &mut results {

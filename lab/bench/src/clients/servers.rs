@@ -31,14 +31,27 @@ pub(super) fn create_service(api: &Api) -> Result<Ipv4Addr> {
     services::cluster_ip(&api.get("Service", NAMESPACE, NAME)?.unwrap_or_default())
 }
 
-/// Starts one replica on `victim` and none on `client_node`, and returns the address of that replica.
-pub(super) fn deploy(api: &Api, victim: &str, client_node: &str) -> Result<Ipv4Addr> {
-    api.apply(&deployment(victim, client_node))?;
+/// Where the replica runs whose node stays up.
+#[derive(Clone, Copy)]
+pub(super) enum Placement<'a> {
+    /// Each replica needs a node of its own, other than this one.
+    Avoid(&'a str),
+    /// The replacement must share this node, so the replica has to move back afterwards.
+    Only(&'a str),
+}
+
+/// Starts one replica on `victim`, and returns its address.
+pub(super) fn deploy(api: &Api, victim: &str, placement: Placement<'_>) -> Result<Ipv4Addr> {
+    api.apply(&deployment(victim, placement))?;
+    wait_for_replica(api, victim)
+}
+
+pub(super) fn wait_for_replica(api: &Api, victim: &str) -> Result<Ipv4Addr> {
     wait::until(&format!("two Ready servers, one of them on {victim}"), LIMIT, || {
-        let mut pods = api.list("Pod", NAMESPACE, SELECTOR).map_err(|error| error.to_string())?;
-        pods.retain(|pod| condition(pod, "Ready") == Some("True"));
-        if pods.len() != REPLICAS {
-            return Err(format!("{} are Ready", pods.len()));
+        let pods = api.list("Pod", NAMESPACE, SELECTOR).map_err(|error| error.to_string())?;
+        let ready = pods.iter().filter(|pod| condition(pod, "Ready") == Some("True")).count();
+        if (ready, pods.len()) != (REPLICAS, REPLICAS) {
+            return Err(format!("{ready} of {} are Ready", pods.len()));
         }
         let pod = pods.iter().find(|pod| pod["spec"]["nodeName"] == victim);
         let address = pod.and_then(|pod| pod["status"]["podIP"].as_str()?.parse().ok());
@@ -52,7 +65,7 @@ pub(super) fn remove(api: &Api) -> Result<()> {
     wait::until_true("the removal of the servers", LIMIT, are_gone)
 }
 
-fn deployment(victim: &str, client_node: &str) -> Value {
+fn deployment(victim: &str, placement: Placement<'_>) -> Value {
     let (mut volumes, mut mounts) = (Vec::new(), Vec::new());
     for name in HOST_DIRECTORIES {
         let path = Path::new("/").join(name);
@@ -77,15 +90,19 @@ fn deployment(victim: &str, client_node: &str) -> Value {
         json!({"matchExpressions": [expression]})
     };
     let selector = json!({"matchLabels": {"app": NAME}});
-    let affinity = json!({
-        "nodeAffinity": {
-            "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [node("NotIn", client_node)]},
-            "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": node("In", victim)}],
-        },
-        "podAntiAffinity": {
-            "requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": HOSTNAME, "labelSelector": selector}],
-        },
-    });
+    let affinity = match placement {
+        Placement::Avoid(other) => json!({
+            "nodeAffinity": {
+                "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [node("NotIn", other)]},
+                "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": node("In", victim)}],
+            },
+            "podAntiAffinity": {
+                "requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": HOSTNAME, "labelSelector": selector}],
+            },
+        }),
+        Placement::Only(other) => json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {
+            "nodeSelectorTerms": [node("In", victim), node("In", other)]}}}),
+    };
     json!({
         "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": NAME, "namespace": NAMESPACE},
         "spec": {"replicas": REPLICAS, "selector": selector, "template": {
