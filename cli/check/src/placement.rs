@@ -35,7 +35,8 @@ pub(crate) fn host_data(kind: Resource, spec: &PodSpec, path: &str) -> Option<Fi
         return None;
     }
     let name = &host_data::volumes(spec).next()?.name;
-    let why = format!("the hostPath volume {name} stays on its node, so the Pod fails over late and without that data");
+    let why =
+        format!("the hostPath volume {name} stays on its node, so a Pod that fails over starts without that data");
     Some(rules::HOST_DATA.at(format!("{path}.volumes"), why))
 }
 

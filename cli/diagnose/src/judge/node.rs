@@ -13,6 +13,11 @@ pub(super) fn is_ready(node: &Node) -> bool {
     conditions::is_true(node.status().conditions.as_ref(), "Ready")
 }
 
+/// Whether Pods stay on it, and may look Ready, although it has failed.
+pub(super) fn strands_pods(node: &Node) -> bool {
+    Evacuation::of(node) == Some(Evacuation::DiskFailure) || node_loss::failover_pause(&node.metadata).is_some()
+}
+
 pub(super) fn examine(node: &Node, now: Timestamp) -> Report {
     let name = node.name();
     let ready = conditions::find(node.status().conditions.as_ref(), "Ready");

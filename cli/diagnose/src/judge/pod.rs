@@ -164,9 +164,9 @@ fn findings<'a>(cx: Context<'a>, pod: &'a Pod) -> Vec<Finding> {
     if phase == "Failed" && pod.status().reason.is_some() {
         return vec![devices::rejected(pod).unwrap_or_else(|| eviction::examine(pod))];
     }
-    if (!is_ready(pod) || trellis_model::node_loss::is_lost(pod))
-        && phase != "Failed"
+    if phase != "Failed"
         && let Some(node) = cx.get::<Node>(node_name).object().filter(|node| !node::is_ready(node))
+        && (!is_ready(pod) || trellis_model::node_loss::is_lost(pod) || node::strands_pods(node))
     {
         // Deleting the Node does not help a Pod whose data is there.
         let volumes = claim::examine_all(cx, pod);

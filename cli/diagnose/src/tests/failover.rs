@@ -3,10 +3,11 @@ use trellis_model::node_loss::{CONDITION, FAILOVER_PAUSED, REPLACED};
 use super::*;
 
 #[test]
-fn a_pod_on_a_dead_node_names_the_pause() {
+fn a_pod_that_looks_ready_on_a_failed_node_names_the_pause() {
     let node = json!({"metadata": {"annotations": {FAILOVER_PAUSED: "too few nodes are Ready"}}});
     let mut pod = pod(json!({}), json!({"running": {}}));
     pod["spec"]["nodeName"] = "n2".into();
+    pod["status"]["conditions"] = json!([{"type": "Ready", "status": "True"}]);
     let finding = Case::of_pod(pod, &[object(Resource::Node, "n2", node)]).first();
     assert_says(&finding, "Failover is paused: too few nodes are Ready");
 }

@@ -64,6 +64,7 @@ pub struct NodeController {
     flapping: Flapping,
     /// When this leader first saw each lost Pod marked, by UID.
     marked_at: HashMap<String, Instant>,
+    vacated_at: Option<Instant>,
 }
 
 impl Controller for NodeController {
@@ -216,6 +217,12 @@ impl NodeController {
         if let Some(old) = change.before::<PodSummary>().filter(|old| Some(old.uid()) != marked) {
             self.marked_at.remove(old.uid());
         }
+        let former_node = change.before::<PodSummary>().and_then(|pod| node_of(pod));
+        if change.after::<PodSummary>().is_none_or(|pod| pod.object.is_finished())
+            && former_node.is_some_and(|node| self.absences.since(node).is_some())
+        {
+            self.vacated_at = Some(cx.now.mono);
+        }
         if let Some(uid) = marked {
             self.marked_at.entry(uid.to_owned()).or_insert(cx.now.mono);
         }
@@ -345,6 +352,7 @@ impl NodeController {
             settings: &self.settings,
             held_until: self.flapping.held_until(node.name(), &self.settings, cx.now.mono),
             kubernetes_taints_at: self.absences.kubernetes_taints_at(node.name(), self.monitor.lead()),
+            vacated_at: self.vacated_at,
             marked_at: &|pod| self.marked_at.get(pod.uid()).copied(),
             now: cx.now,
         };

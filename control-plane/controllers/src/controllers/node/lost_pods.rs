@@ -53,6 +53,8 @@ pub struct Planner<'a> {
     pub held_until: Option<Instant>,
     /// When Kubernetes would taint the node; `None` while it would evict nothing.
     pub kubernetes_taints_at: Option<Instant>,
+    /// When a Pod last left a node that is not Ready. Its successor takes a moment to claim its room.
+    pub vacated_at: Option<Instant>,
     /// When this leader first saw a Pod's current mark.
     pub marked_at: &'a dyn Fn(&Item<PodSummary>) -> Option<Instant>,
     /// The current time.
@@ -127,10 +129,10 @@ impl<'a> Planner<'a> {
         let (Some(cause), Some(taint), false) = (self.cause(), self.loss_taint(), self.input.suspended) else {
             return Action::Wait;
         };
-        // A failed disk keeps a stopped Pod listed long after its replacement has found room.
-        let deadline = pod.object.metadata.deletion_timestamp.as_ref();
-        if pod.object.is_finished() && deadline.is_none_or(|deadline| self.now.since(deadline) > RECHECK_SUCCESSOR) {
-            return Action::Wait;
+        if pod.object.is_finished() {
+            // Its agent cannot remove its files and so never deletes it, but a StatefulSet needs its name.
+            let is_stuck = cause == Cause::FailedDisk && pod.deleting() && !pod.object.awaits_stop;
+            return if is_stuck { Action::Remove } else { Action::Wait };
         }
         let subject = self.subject(pod);
         let keeps_data = subject.has_host_data() && toleration(pod, taint).is_none_or(|t| t >= DEFAULT_TOLERATION);
@@ -142,19 +144,23 @@ impl<'a> Planner<'a> {
             _ if workload == Workload::Stopped && pod.deleting() => Elapsed::Toleration,
             elapsed if !subject.has_host_data() || pod.deleting() || pod.object.replaced => elapsed,
             Elapsed::Toleration if keeps_data && !self.has_kubernetes_evicted(plan) => Elapsed::Nothing,
-            // It is marked before it is evicted, so that its successor is created as a replacement.
-            Elapsed::Toleration if cause == Cause::Dead && is_replica(workload) => Elapsed::FailoverDelay,
             Elapsed::Toleration => Elapsed::Toleration,
             _ => Elapsed::Nothing,
         };
+        // Also a Pod that is due for eviction is replaced first: only a replacement starts without its registry.
+        let at_first = decide(cause, workload, Successor::Impossible, elapsed.min(Elapsed::FailoverDelay)).action;
+        if at_first == Action::Replace && !pod.object.replaced {
+            return at_first;
+        }
         let action = |successor| decide(cause, workload, successor, elapsed).action;
         if action(Successor::Impossible) == action(Successor::Complete) {
             return action(Successor::Impossible);
         }
         plan.requeue(self.now.mono + RECHECK_SUCCESSOR);
+        let is_settled = self.vacated_at.is_none_or(|at| self.is_due(at + stretched(RECHECK), plan));
         if pod.object.replaced {
             action(subject.successor())
-        } else if subject.is_rescheduled() && vacancies.reserve(pod) {
+        } else if is_settled && subject.is_rescheduled() && vacancies.reserve(pod) {
             action(Successor::Possible)
         } else {
             action(Successor::Impossible)
@@ -205,12 +211,9 @@ impl<'a> Planner<'a> {
     /// The reason that the Pod's [`CONDITION`] should have.
     fn wanted_mark(&self, pod: &'a Item<PodSummary>, action: Action) -> Option<&'static str> {
         let (cause, node) = (self.cause(), &self.input.node.object);
-        // A Pod that stays listed after its eviction must not hold up a rollout.
-        let is_given_up = action == Action::Evict && matches!(cause, Some(Cause::Dead | Cause::NotReady));
         let is_unknown = self.lease_expired() && self.loss_taint().is_some() && cause != Some(Cause::FailedDisk);
         let is_unconfirmed = self.lease_expired() || (is_shutting_down(node) && pod.object.stopped_by_shutdown);
-        if pod.object.replaced || action == Action::Replace || (is_given_up && is_replica(self.subject(pod).workload()))
-        {
+        if pod.object.replaced || action == Action::Replace {
             Some(REPLACED)
         } else if pod.object.lost {
             Some(WAITING)
@@ -300,10 +303,6 @@ impl<'a> Planner<'a> {
         }
         true
     }
-}
-
-fn is_replica(workload: Workload) -> bool {
-    matches!(workload, Workload::Replica | Workload::Exclusive)
 }
 
 pub(super) fn event(pod: &Item<PodSummary>, reason: &'static str, message: String) -> EventRecord {

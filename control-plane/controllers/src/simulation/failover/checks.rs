@@ -45,6 +45,8 @@ pub(super) struct Observer {
     /// With the time of the first occurrence.
     pub violations: BTreeMap<(Violation, App), Duration>,
     pub downtime: BTreeMap<App, Downtime>,
+    /// A reboot ends at a fixed time, so a longer wait for replacements makes it shorter.
+    pub shutdown_waits: Duration,
     /// The workloads of each node before the first fault.
     homes: BTreeSet<(App, usize)>,
     /// UIDs, so that each deletion and reset is judged when it happens.
@@ -129,6 +131,9 @@ impl Observer {
     /// The present state lasts for `span`.
     pub fn watch(&mut self, run: &Run<'_>, span: Duration) {
         let history = run.history;
+        if run.machines.iter().any(|machine| machine.shutdown_by.is_some()) {
+            self.shutdown_waits += span;
+        }
         let edges = history.incidents.iter().flat_map(|incident| [incident.during.start, incident.during.end]);
         let quiet = run.at + span - edges.filter(|edge| *edge <= run.at).max().unwrap_or_default();
         let troubled = (0..history.nodes).filter(|node| run.is_troubled(*node)).count();
@@ -155,6 +160,8 @@ impl Observer {
             if !run.is_available(app) {
                 let is_quick = matches!(app, App::Single | App::Replicated | App::Recreate | App::Fenced);
                 let has_stopped = !history.old_agents && pods.iter().any(|pod| pod.object.stopped_by_shutdown);
+                let has_stopped =
+                    has_stopped || pods.iter().any(|pod| pod.object.is_finished() && app == App::Stateful);
                 let can_move = is_quick || (has_stopped && matches!(app, App::Stateful | App::Job));
                 self.require(!(can_move && kubernetes_evicts && quiet > RECOVERY), Violation::NotRecovered, app, run);
                 downtime.total += span;

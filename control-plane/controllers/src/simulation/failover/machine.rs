@@ -45,7 +45,7 @@ pub(super) struct Machine {
     pub silent_since: Option<Duration>,
     is_off: bool,
     booted: Duration,
-    shutdown_by: Option<Duration>,
+    pub shutdown_by: Option<Duration>,
 }
 
 impl Machine {
@@ -111,9 +111,14 @@ impl Machine {
             self.announce(sim, evacuation);
         }
         self.pods.retain(|uid, _| bound.iter().any(|pod| pod.uid() == uid && !pod.deleting()));
-        for pod in bound.iter().filter(|pod| !pod.object.is_finished()) {
+        for pod in bound.iter().filter(|pod| !pod.object.is_finished() || (pod.deleting() && !has_failed_disk)) {
             if pod.deleting() {
-                sim.agent(&pod.key());
+                // It deletes a Pod only after it has removed the Pod's files.
+                if has_failed_disk {
+                    sim.report(&pod.key(), "Failed", |_| {})
+                } else {
+                    sim.agent(&pod.key())
+                }
                 continue;
             }
             let local = self.pods.entry(pod.uid().to_owned()).or_insert_with(|| {

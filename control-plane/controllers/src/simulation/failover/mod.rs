@@ -35,7 +35,8 @@ fn is_sound(seed: u64) -> bool {
         let failover = FAILOVER + history.start_delay + if *app == App::Fenced { FENCE } else { Duration::ZERO };
         // Within its allowance, a workload passes whatever the replay would show.
         let Some(excess) = downtime.comparable.checked_sub(failover * history.faults) else { continue };
-        let waiting = kubernetes.get_or_insert_with(|| Run::play(&history, &KUBERNETES)).downtime[app].total;
+        let replay = kubernetes.get_or_insert_with(|| Run::play(&history, &KUBERNETES));
+        let waiting = replay.downtime[app].total + replay.shutdown_waits;
         if excess > waiting {
             trellis.violations.insert((Violation::WorseThanWaiting, *app), downtime.comparable - waiting);
         }

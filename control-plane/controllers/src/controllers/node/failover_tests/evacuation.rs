@@ -194,7 +194,7 @@ fn an_exclusive_pod_leaves_a_failed_disk_only_once_it_has_stopped() {
         if node_dies {
             kill(&mut sim, &node);
         } else {
-            // The agent cannot remove the Pod's files, so the Pod stays listed.
+            // The agent cannot remove the Pod's files, so it does not delete the Pod.
             sim.report(&ObjectKey::of(Resource::Pod, &original.metadata), "Failed", |_| {});
         }
         next_state(&mut sim, &node);
@@ -253,4 +253,18 @@ fn a_pause_shows_in_the_pods_status_and_does_not_count_towards_fencing() {
     assert_eq!(node_loss::failover_pause(&sim.get_node("n1").metadata), None);
     wait(&mut sim, 10);
     assert_eq!(statuses(&sim), ["Running"; 3]);
+}
+
+#[test]
+fn a_stateful_pod_that_has_stopped_on_a_failed_disk_frees_its_name() {
+    let mut sim = cluster();
+    run(&mut sim, "StatefulSet", 1, json!({}));
+    let node = first_node(&sim);
+    announce(&mut sim, &node, Some(DiskFailure));
+    sim.pass(Duration::from_secs(301));
+    sim.settle();
+    assert_eq!(statuses(&sim), ["Terminating"]);
+    sim.report(&ObjectKey::new(Resource::Pod, "default", "web-0"), "Failed", |_| {});
+    next_state(&mut sim, &node);
+    assert_ne!(first_node(&sim), node);
 }
