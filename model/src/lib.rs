@@ -26,6 +26,7 @@ pub mod duration;
 pub mod ephemeral;
 pub mod evacuation;
 pub mod field;
+pub mod forwarding;
 pub mod hash;
 pub mod host_data;
 pub mod images;

@@ -37,6 +37,7 @@ pub const ALL: &[&dyn Definition] = &[
     &FENCE_MARGIN,
     &RESET_LOST_CONNECTIONS,
     &POD_NETWORK,
+    &ADJUST_HOST_NETWORK,
     &BUILTIN_LOAD_BALANCER,
     &LOAD_BALANCER_POOL,
     &API_ADDRESS,
@@ -132,6 +133,14 @@ pub const RESET_LOST_CONNECTIONS: Setting<bool> = Setting {
     name: "reset-lost-connections",
     default: "true",
     help: "Whether TCP connections to a dead node's replaced or removed Pods are reset; in Kubernetes they hang",
+    parse: |text| text.parse().map_err(|_| "must be true or false".to_owned()),
+};
+
+/// Whether netd may change what other software on a node has configured.
+pub const ADJUST_HOST_NETWORK: Setting<bool> = Setting {
+    name: "adjust-host-network",
+    default: "true",
+    help: "Whether nodes exempt Pod traffic from Docker's and Tailscale's rules, and keep forwarding on for their interface",
     parse: |text| text.parse().map_err(|_| "must be true or false".to_owned()),
 };
 

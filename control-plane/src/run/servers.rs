@@ -40,6 +40,8 @@ use trellis_proto::api::metrics_server::MetricsServer;
 use trellis_proto::api::namespace_restore_operations_server::NamespaceRestoreOperationsServer;
 use trellis_proto::api::namespace_restores_server::NamespaceRestoresServer;
 use trellis_proto::api::nodes_server::NodesServer;
+use trellis_proto::api::path_reports_server::PathReportsServer;
+use trellis_proto::api::paths_server::PathsServer;
 use trellis_proto::api::pods_server::PodsServer;
 use trellis_proto::api::probes_server::ProbesServer;
 use trellis_proto::api::recovery_server::RecoveryServer;
@@ -383,6 +385,8 @@ fn api_routes(
         .add_service(InterceptedService::new(cluster_settings, require_identity))
         .add_service(InterceptedService::new(pods, require_identity))
         .add_service(InterceptedService::new(FlowsServer::new(network.clone()), require_identity))
+        .add_service(InterceptedService::new(PathsServer::new(network.clone()), require_identity))
+        .add_service(InterceptedService::new(PathReportsServer::new(network.clone()), require_identity))
         .add_service(InterceptedService::new(ProbesServer::new(network.clone()), require_identity))
         .add_service(InterceptedService::new(VirtualIpsServer::new(network.clone()), require_identity))
         .add_service(InterceptedService::new(TunnelsServer::new(network), require_identity))

@@ -17,6 +17,7 @@ use std::{
 };
 use tonic::transport::{Channel, Endpoint};
 use trellis_proto::api::{FlowReport, FlowReportRequest, node_flows_client::NodeFlowsClient};
+use trellis_proto::api::{TestPathsReply, TestPathsRequest, paths_client::PathsClient};
 use trellis_proto::netd::{
     AttachReply, AttachRequest, DetachRequest, StatusReply, StatusRequest, pod_network_client::PodNetworkClient,
 };
@@ -113,6 +114,10 @@ impl Netd {
             }
             Err(status) => Err(self.failed(&status)),
         }
+    }
+
+    pub(crate) async fn test_paths(&self, request: TestPathsRequest) -> Result<TestPathsReply, NetdError> {
+        Ok(PathsClient::new(self.channel.clone()).test(request).await.map_err(|e| self.failed(&e))?.into_inner())
     }
 
     fn failed(&self, status: &tonic::Status) -> NetdError {

@@ -1,8 +1,9 @@
-//! Passes a member's request for flows on to netd, which has no gRPC port of its own.
+//! Passes a member's requests for flows and path tests on to netd, which has no gRPC port of its own.
 
 use tonic::{Request, Response, Status};
 use trellis_proto::api::node_flows_server::NodeFlows;
-use trellis_proto::api::{FlowReport, FlowReportRequest};
+use trellis_proto::api::paths_server::Paths;
+use trellis_proto::api::{FlowReport, FlowReportRequest, TestPathsReply, TestPathsRequest};
 
 use super::service::Service;
 
@@ -13,5 +14,13 @@ impl NodeFlows for Service {
             Ok(report) => Ok(Response::new(report)),
             Err(error) => Err(Status::failed_precondition(error.to_string())),
         }
+    }
+}
+
+#[tonic::async_trait]
+impl Paths for Service {
+    async fn test(&self, request: Request<TestPathsRequest>) -> Result<Response<TestPathsReply>, Status> {
+        let reply = self.ctx.netd.test_paths(request.into_inner()).await;
+        reply.map(Response::new).map_err(|error| Status::failed_precondition(error.to_string()))
     }
 }

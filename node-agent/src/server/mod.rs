@@ -37,6 +37,7 @@ use trellis_proto::{
         node_restores_server::NodeRestoresServer,
         node_trash_server::NodeTrashServer,
         node_volumes_server::NodeVolumesServer,
+        paths_server::PathsServer,
         pods_server::{Pods, PodsServer},
         probes_server::ProbesServer,
         support_server::SupportServer,
@@ -86,6 +87,7 @@ pub(crate) async fn start(monitor: Monitor, config: &NodeConfig, metrics_address
         let transfers = crate::transfer::Service::new(crate::pod::transfers::context(&ctx));
         let routes = Routes::new(PodsServer::with_interceptor(service.clone(), members_only))
             .add_service(MetricsServer::with_interceptor(usage.clone(), members_only))
+            .add_service(PathsServer::with_interceptor(service.clone(), members_only))
             .add_service(NodeFlowsServer::with_interceptor(service.clone(), members_only))
             .add_service(ProbesServer::with_interceptor(service.clone(), members_only))
             .add_service(NodeVolumesServer::with_interceptor(transfers.clone(), members_only))

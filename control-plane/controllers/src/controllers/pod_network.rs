@@ -5,14 +5,17 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Namespace;
 use trellis_model::Resource;
+use trellis_model::forwarding::{FEATURE_LEVEL, FEATURES_ANNOTATION, Features};
 use trellis_model::node_loss::MONITOR_GRACE_PERIOD;
-use trellis_model::settings::{NODE_MONITOR_GRACE_PERIOD, POD_NETWORK, Settings};
+use trellis_model::settings::{
+    ADJUST_HOST_NETWORK, NODE_MONITOR_GRACE_PERIOD, POD_NETWORK, RESET_LOST_CONNECTIONS, Settings,
+};
 use trellis_model::tunnel::{MODE_ANNOTATION, MODE_NAMESPACE, Mode};
 
 use super::node::PodRanges;
 use crate::reconcile::{Change, Context, Controller, ObjectKey, Plan, Priority, Watch, Write};
 
-/// Lists the Pod ranges under WireGuard, so that netd can drop packets for the parts that no known node has.
+/// Lists the Pod ranges, which netd confines to WireGuard and exempts from other software's rules.
 const POD_CIDRS_ANNOTATION: &str = "trellis.dev/pod-cidrs";
 
 /// See the module.
@@ -21,6 +24,7 @@ pub struct PodNetworkController {
     /// `None` until the settings are read, and for as long as this one was never set.
     mode: Option<Mode>,
     grace_period: Duration,
+    features: Features,
     settings_read: bool,
     /// The value of [`POD_CIDRS_ANNOTATION`]; `None` until the ranges are read.
     pod_cidrs: Option<String>,
@@ -43,6 +47,10 @@ impl Controller for PodNetworkController {
         Priority::High
     }
 
+    fn feature_level_changed(&mut self, cx: &mut Context<'_>) {
+        cx.enqueue(key());
+    }
+
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
         if change.key == key() {
             cx.enqueue(key());
@@ -61,8 +69,11 @@ impl Controller for PodNetworkController {
         let Some(settings) = input.downcast_ref::<Settings>() else { return };
         let mode = settings.text(POD_NETWORK.name).map(|_| settings.get(&POD_NETWORK));
         let grace_period = settings.get(&NODE_MONITOR_GRACE_PERIOD);
-        if !self.settings_read || self.mode != mode || self.grace_period != grace_period {
-            (self.mode, self.grace_period, self.settings_read) = (mode, grace_period, true);
+        let mut features = Features::default();
+        features.adjust_host_network = settings.get(&ADJUST_HOST_NETWORK);
+        features.reset_lost_connections = settings.get(&RESET_LOST_CONNECTIONS);
+        if !self.settings_read || self.features != features || self.mode != mode || self.grace_period != grace_period {
+            (self.mode, self.grace_period, self.features, self.settings_read) = (mode, grace_period, features, true);
             cx.enqueue(key());
         }
     }
@@ -79,7 +90,11 @@ impl Controller for PodNetworkController {
         if let Some(mode) = wanted {
             annotations.insert(MODE_ANNOTATION.into(), mode.to_string());
         }
-        if wanted != Some(Mode::Wireguard) {
+        let has_features = cx.cache.feature_level() >= FEATURE_LEVEL;
+        if has_features {
+            annotations.insert(FEATURES_ANNOTATION.into(), serde_json::json!(self.features).to_string());
+        }
+        if wanted != Some(Mode::Wireguard) && !has_features {
             annotations.remove(POD_CIDRS_ANNOTATION);
         } else if let Some(pod_cidrs) = &self.pod_cidrs {
             annotations.insert(POD_CIDRS_ANNOTATION.into(), pod_cidrs.clone());

@@ -21,6 +21,7 @@ const SELF_AUTHORIZING: &[&str] = &[
     "Evictions/",
     "Pods/",
     "Probes/",
+    "Paths/",
     "Flows/",
     "Metrics/",
     "Volumes/",

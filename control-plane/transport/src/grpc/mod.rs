@@ -14,6 +14,7 @@ pub mod metrics;
 pub mod network;
 pub mod nodes;
 pub mod oversize;
+mod paths;
 pub mod pods;
 mod proxy;
 #[cfg(test)]

@@ -25,8 +25,8 @@ use crate::limits::{Limits, forbidden};
 /// All of these services.
 #[derive(Debug, Clone)]
 pub struct NetworkService {
-    agents: Agents,
-    limits: Limits,
+    pub(super) agents: Agents,
+    pub(super) limits: Limits,
 }
 
 impl NetworkService {

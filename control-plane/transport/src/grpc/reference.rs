@@ -31,6 +31,7 @@ const FOR_CLIENTS: &[(&str, &str)] = &[
         "[Restoring or copying one Namespace](../storage/restore-namespace.md), and checking the result",
     ),
     ("NamespaceRestores", "[Restoring one Namespace](../storage/restore-namespace.md)"),
+    ("Paths", "[Testing the paths between nodes](../network/broken-paths.md)"),
     ("Pods", "Streams that a member proxies to the Pod's node agent"),
     ("Probes", "A test connection from a Pod's network namespace"),
     ("Recovery", "[Backups and revocation](../storage/recovery.md)"),

@@ -44,6 +44,8 @@ impl LabelsView<'_> {
 struct AnnotationsView<'a> {
     #[serde(rename = "trellis.dev/tunnel", borrow, skip_serializing_if = "Option::is_none")]
     tunnel: Option<&'a RawValue>,
+    #[serde(rename = "trellis.dev/forwarding", borrow, skip_serializing_if = "Option::is_none")]
+    forwarding: Option<&'a RawValue>,
     #[serde(rename = "trellis.dev/node-monitor-grace-period", borrow, skip_serializing_if = "Option::is_none")]
     grace_period: Option<&'a RawValue>,
     #[serde(rename = "node.trellis.dev/lost-pods", borrow, skip_serializing_if = "Option::is_none")]

@@ -95,6 +95,7 @@ impl Controller for NodeController {
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
         if change.is::<Node>() {
+            super::forwarding::observe(change, cx);
             let (old, new) = (change.before::<Node>(), change.after::<Node>());
             match new {
                 Some(node) => self.node_changed(&change.key.name, node, old.filter(|o| o.uid() == node.uid()), cx),
@@ -307,7 +308,7 @@ impl NodeController {
             not_ready_for: self.absences.since(name).map(|since| now.mono.saturating_duration_since(since)),
             suspended: pause.is_some(),
             pod_cidrs: &cidrs,
-            reach: &reach,
+            reach: &super::forwarding::refine(reach, node, cache),
         };
         let timing = Timing {
             not_ready_grace: self.settings.get(&NODE_NOT_READY_GRACE),

@@ -27,6 +27,7 @@ pub mod evict;
 #[cfg(test)]
 mod failover_tests;
 mod flapping;
+mod forwarding;
 mod lost_pods;
 pub mod reach;
 mod release;

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use trellis_model::conditions;
+use trellis_model::forwarding::PROBES_FAILED;
 
 use super::NETWORK_UNAVAILABLE;
 use crate::nodes::reach::{Reach, Reports};
@@ -37,6 +38,8 @@ pub enum Finding {
     SomeUnrouted(String),
     /// It is on the smaller side.
     CutOff(String),
+    /// It has its routes, but its Pods' packets are dropped.
+    ProbesFail(String),
 }
 
 /// Orders nodes by age: their creation in seconds since 1970.
@@ -98,6 +101,7 @@ fn message(node: &str, own: &Reach, missing: &[&String]) -> String {
 pub(super) fn condition<'a>(node: &Node, finding: &'a Finding) -> Option<(&'static str, &'static str, &'a str)> {
     match finding {
         Finding::CutOff(message) => Some(("True", NO_ROUTE, message)),
+        Finding::ProbesFail(message) => Some(("True", PROBES_FAILED, message)),
         Finding::SomeUnrouted(message) => Some(("False", SOME_UNROUTED, message)),
         Finding::Routed if current(node).is_some_and(is_ours) => {
             Some(("False", ROUTED, "The node has routes to the Pods of all nodes."))
@@ -117,14 +121,19 @@ pub(super) fn news(before: &Node, after: &Node) -> Option<(bool, &'static str, S
     match new.reason.as_deref() {
         // Kubernetes' route controller calls it so.
         Some(NO_ROUTE | SOME_UNROUTED) => Some((true, "FailedToCreateRoute", message)),
+        Some(PROBES_FAILED) => Some((true, PROBES_FAILED, message)),
         Some(ROUTED) => Some((false, ROUTED, message)),
         _ => None,
     }
 }
 
-/// Whether the Node's condition says that it is on the smaller side.
+/// Whether the Node's condition says that it is on the smaller side, or that its probes fail.
 pub(crate) fn is_cut_off(node: &Node) -> bool {
-    current(node).is_some_and(|condition| condition.status == "True" && condition.reason.as_deref() == Some(NO_ROUTE))
+    current(node).is_some_and(|condition| condition.status == "True" && is_ours(condition))
+}
+
+pub(super) fn has_failed_probes(node: &Node) -> bool {
+    current(node).is_some_and(|condition| condition.reason.as_deref() == Some(PROBES_FAILED))
 }
 
 fn current(node: &Node) -> Option<&NodeCondition> {
@@ -132,7 +141,7 @@ fn current(node: &Node) -> Option<&NodeCondition> {
 }
 
 fn is_ours(condition: &NodeCondition) -> bool {
-    matches!(condition.reason.as_deref(), Some(NO_ROUTE | SOME_UNROUTED | ROUTED))
+    matches!(condition.reason.as_deref(), Some(NO_ROUTE | SOME_UNROUTED | ROUTED | PROBES_FAILED))
 }
 
 #[cfg(test)]

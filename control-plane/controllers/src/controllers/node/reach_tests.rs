@@ -20,7 +20,7 @@ fn judged(nodes: &str, of: &[(&str, &str)]) -> (String, String) {
         match find(&node.to_string(), &reports(of), || ages.clone()) {
             Finding::CutOff(_) => cut.push(node),
             Finding::SomeUnrouted(_) => some.push(node),
-            Finding::Routed | Finding::Unknown => {}
+            Finding::Routed | Finding::Unknown | Finding::ProbesFail(_) => {}
         }
     }
     (cut, some)
@@ -61,4 +61,25 @@ fn the_message_names_the_peers_and_says_what_to_do() {
     let all = Reports::from([(Arc::from("n00"), Arc::new(Reach { network: "10.0.0.0/24".into(), unrouted }))]);
     let Finding::SomeUnrouted(text) = find("n00", &all, || many) else { panic!() };
     assert!(text.contains("n08 (10.1.1.1), 11 more"), "{text}");
+}
+
+#[test]
+fn failing_probes_take_only_a_minority_out_of_use() {
+    let mut sim = crate::simulation::Sim::with_nodes(3).with_live_nodes();
+    let names: Vec<String> = sim.list::<Node>().into_iter().filter_map(|node| node.metadata.name).collect();
+    for (states, expected) in [
+        (["Blocked", "Working", "Working"], [true, false, false]),
+        (["Blocked", "Isolated", "Working"], [false; 3]),
+        (["Working", "Isolated", "Working"], [false, true, false]),
+        (["Working"; 3], [false; 3]),
+    ] {
+        for (name, state) in names.iter().zip(states) {
+            let annotation = (trellis_model::forwarding::NODE_ANNOTATION.to_owned(), state.to_owned());
+            sim.update("", name, |node: &mut Node| {
+                node.metadata.annotations.get_or_insert_default().extend([annotation])
+            });
+        }
+        sim.run();
+        assert_eq!(sim.list::<Node>().iter().map(is_cut_off).collect::<Vec<_>>(), expected, "{states:?}");
+    }
 }
