@@ -116,18 +116,25 @@ impl Announcer {
     /// Type, Pod address, uid, tag. The tag also covers the sender's address.
     fn seal(&self, kind: u8, uid: &str, pod: Ipv4Addr) -> Vec<u8> {
         let body = [&[kind][..], &pod.octets()[..], uid.as_bytes()].concat();
+        [&body[..], self.sign(self.address, &body).as_ref()].concat()
+    }
+
+    /// `body` must start with its type, because probes share the key.
+    pub(crate) fn sign(&self, address: Ipv4Addr, body: &[u8]) -> hmac::Tag {
         let keys = self.keys.read().unwrap_or_else(PoisonError::into_inner);
-        let tag = hmac::sign(&keys[0], &[&self.address.octets()[..], &body[..]].concat());
-        [&body[..], tag.as_ref()].concat()
+        hmac::sign(&keys[0], &[&address.octets()[..], body].concat())
+    }
+
+    pub(crate) fn verify(&self, address: Ipv4Addr, body: &[u8], tag: &[u8]) -> bool {
+        let signed = [&address.octets()[..], body].concat();
+        let keys = self.keys.read().unwrap_or_else(PoisonError::into_inner);
+        keys.iter().any(|key| hmac::verify(key, &signed, tag).is_ok())
     }
 
     fn open<'a>(&self, kind: u8, sender: Ipv4Addr, datagram: &'a [u8]) -> Option<(&'a str, Ipv4Addr)> {
         let (body, tag) = datagram.split_last_chunk::<TAG_BYTES>()?;
         let (pod, uid) = body.strip_prefix(&[kind])?.split_first_chunk::<4>()?;
-        let signed = [&sender.octets()[..], body].concat();
-        let keys = self.keys.read().unwrap_or_else(PoisonError::into_inner);
-        keys.iter().find(|key| hmac::verify(key, &signed, tag).is_ok())?;
-        Some((std::str::from_utf8(uid).ok()?, Ipv4Addr::from(*pod)))
+        self.verify(sender, body, tag).then_some((std::str::from_utf8(uid).ok()?, Ipv4Addr::from(*pod)))
     }
 }
 

@@ -14,6 +14,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use trellis_gossip::{Liveness, View};
+use trellis_model::forwarding::Forwarding;
 use trellis_model::lost_pods::LostPods;
 use trellis_model::policy::{NamedPort, NamespaceView, Namespaces, PodView, Policy, PolicyError, Protocol};
 use trellis_model::virtual_ip::EXCLUDE_LABEL;
@@ -111,6 +112,8 @@ pub struct NodeRecord {
     /// Not saved, because it counts only while the control plane answers.
     #[serde(skip)]
     pub(crate) lost: Option<Box<LostPods>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) forwarding: Option<Forwarding>,
 }
 
 /// A container port that is published on the Pod's node.
@@ -550,6 +553,7 @@ fn node_record(node: &Node) -> NodeRecord {
         shutting_down: trellis_model::evacuation::is_shutting_down(node),
         excluded: node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_LABEL)),
         ignore_gossip: trellis_model::node_loss::monitor_grace_period(&node.metadata).map(|period| !period.is_zero()),
+        forwarding: Forwarding::of(&node.metadata),
         lost: LostPods::of(&node.metadata).map(Box::new),
     }
 }

@@ -26,6 +26,7 @@ use crate::gossip_port::{self, GossipPort};
 use crate::keys::{GossipKeys, KeyChange, KeyUpdater};
 use crate::member::Member;
 use crate::monitoring::Monitor;
+use crate::paths::{self, Prober};
 use crate::relay::Relay;
 use crate::store::Store;
 use crate::virtual_ips::{Reporter, Speaker};
@@ -71,6 +72,9 @@ const STOP_LIMIT: Duration = Duration::from_secs(5);
 enum Command {
     /// Remove the Pod network from the kernel; stop the daemon first
     Withdraw,
+    /// Print the chains of other firewalls that drop a packet, as JSON, for `trellis node check`
+    #[command(hide = true)]
+    Firewall(crate::host::obstacles::Query),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -106,6 +110,10 @@ pub fn main(version: &'static str) -> anyhow::Result<()> {
     match arguments.log_format {
         LogFormat::Text => log.init(),
         LogFormat::Json => log.json().init(),
+    }
+    if let Some(Command::Firewall(query)) = &arguments.command {
+        println!("{}", serde_json::to_string(&query.run()?)?);
+        return Ok(());
     }
     if let Some(Command::Withdraw) = arguments.command {
         let done = withdraw(&Store::open(&arguments.data_dir)?)?;
@@ -155,7 +163,9 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
     };
     let gossip_thread = RuntimeThread::start("gossip", DEFAULT_STACK_BYTES).await?;
     let running = start_engine(&arguments, &node)?;
-    let speaker = Speaker::start(running.outputs.virtual_ips.clone()).await?;
+    let held = arguments.run_dir.join("netd/virtual-ips.json");
+    let speaker = Speaker::resume(running.outputs.virtual_ips.clone(), &held).await?;
+    let mut may_restart = false;
     let done = tokio::select! {
         done = serve_node(&arguments, node.clone(), &key, &running, speaker.reporter(), gossip_thread.handle()) => done,
         () = address::changed(&arguments.config_dir, &node) => {
@@ -164,10 +174,15 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
         }
         () = &mut stop => {
             stopping();
+            may_restart = true;
             Ok(())
         }
     };
-    speaker.hand_over().await;
+    if may_restart {
+        speaker.pause(&held).await
+    } else {
+        speaker.hand_over().await
+    }
     running.stop().await;
     done
 }
@@ -185,7 +200,9 @@ struct Running {
     store: Store,
     events: mpsc::Sender<Event>,
     outputs: engine::Outputs,
+    paths: paths::Channels,
     thread: std::thread::JoinHandle<()>,
+    dns: std::thread::JoinHandle<()>,
     /// Tells the gossip member to end; closed when it has.
     ending: watch::Sender<bool>,
     release_gossip_port: Arc<Notify>,
@@ -194,13 +211,13 @@ struct Running {
 impl Running {
     /// Engine and gossip end what they do and keep what they know, so that the next instance begins there.
     async fn stop(self) {
-        let Self { events, thread, ending, .. } = self;
+        let Self { events, thread, dns, ending, .. } = self;
         let end = async move {
             ending.send_replace(true);
             // Not sent: it has ended already.
             let _ = events.send(Event::Stop).await;
             ending.closed().await;
-            tokio::task::spawn_blocking(move || thread.join()).await
+            tokio::task::spawn_blocking(move || thread.join().and(dns.join())).await
         };
         match tokio::time::timeout(STOP_LIMIT, end).await {
             Ok(Ok(Ok(()))) => {}
@@ -228,11 +245,13 @@ fn start_engine(arguments: &Arguments, node: &NodeConfig) -> anyhow::Result<Runn
     let (engine, outputs) = Engine::start(config, store.clone())?;
     drift::watch(&events)?;
     let resolvers = dns::Resolvers::of_node();
-    dns::start(outputs.zone.clone(), resolvers, outputs.flows.lookups(), outputs.pod_cidr.clone())
-        .context("cannot start the DNS server")?;
+    let paths = engine.path_channels();
+    let dns =
+        dns::spawn(outputs.zone.clone(), resolvers, outputs.flows.lookups(), outputs.pod_cidr.clone(), paths.clone())
+            .context("cannot start the DNS server")?;
     let thread = std::thread::Builder::new().name("engine".into()).spawn(move || engine.run(queue))?;
     let ending = watch::Sender::new(false);
-    Ok(Running { advertise, store, events, outputs, thread, ending, release_gossip_port: Arc::default() })
+    Ok(Running { advertise, store, events, outputs, paths, thread, dns, ending, release_gossip_port: Arc::default() })
 }
 
 fn stop_signal() -> anyhow::Result<impl Future<Output = ()>> {
@@ -270,12 +289,15 @@ async fn serve_node(
     let announcer = Announcer::new(keys.primary.as_bytes(), running.advertise, events.clone());
     announcer.set_keys(keys);
     let relay = Relay::new(outputs, events.clone());
-    let pod_network = tokio::spawn(serve::pod_network(
+    let prober = Prober::new(running.paths.clone(), announcer.clone());
+    gossip_thread.spawn(prober.clone().run());
+    let pod_network = tokio::spawn(serve::pod_network_with(
         pod_network,
         events.clone(),
         announcer.clone(),
         relay.clone(),
         outputs.flows.clone(),
+        Some(prober),
     ));
     tokio::spawn(outputs.flows.clone().run());
     tokio::spawn(services::serve_health_checks(outputs.health_checks.clone()));
@@ -295,7 +317,7 @@ async fn serve_node(
     tokio::spawn(pass_views(view.clone(), events.clone()));
     tokio::spawn(tick(events.clone()));
     let release_gossip_port = Arc::clone(&running.release_gossip_port);
-    let clients = ApiClients { relay, keys: updater, holders, release_gossip_port };
+    let clients = ApiClients { relay, keys: updater, holders, paths: running.paths.clone(), release_gossip_port };
     tokio::spawn(follow_api(config_dir.clone(), node, outputs.clone(), view, events.clone(), clients));
     notify(READY);
     tokio::spawn(tell_alive(events.clone()));
@@ -408,6 +430,7 @@ struct ApiClients {
     relay: Relay,
     keys: KeyUpdater,
     holders: Reporter,
+    paths: paths::Channels,
     release_gossip_port: Arc<Notify>,
 }
 
@@ -418,7 +441,7 @@ async fn follow_api(
     outputs: engine::Outputs,
     mut view: watch::Receiver<Arc<View>>,
     events: mpsc::Sender<Event>,
-    ApiClients { relay, keys, holders, release_gossip_port }: ApiClients,
+    ApiClients { relay, keys, holders, paths, release_gossip_port }: ApiClients,
 ) {
     let pki = config_dir.join("pki");
     let credentials = wait_for("netd's certificate", || Credentials::load(&pki, "netd")).await;
@@ -432,6 +455,7 @@ async fn follow_api(
     tokio::spawn(renew::keep_valid(reports.clone(), credentials, pki, node.node_name.clone()));
     tokio::spawn(api::publish_tunnel(reports.clone(), node.node_name.clone(), outputs.tunnel));
     tokio::spawn(gossip_port::release_when_claimed(reports.clone(), outputs.gossip_port_claimed, release_gossip_port));
+    tokio::spawn(paths.report(reports.clone(), node.node_name.clone()));
     tokio::spawn(holders.run(reports.clone(), node.node_name.clone()));
     tokio::spawn(relay.run(node.node_name.clone(), reports.clone(), watches.clone()));
     let mut known_dead = BTreeSet::new();

@@ -13,6 +13,7 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 use trellis_gossip::View;
 use trellis_proto::api::node_flows_server::NodeFlowsServer;
+use trellis_proto::api::paths_server::PathsServer;
 use trellis_proto::netd::heartbeat_relay_server::HeartbeatRelayServer;
 use trellis_proto::netd::membership_server::{Membership, MembershipServer};
 use trellis_proto::netd::pod_network_server::{PodNetwork, PodNetworkServer};
@@ -25,6 +26,7 @@ use crate::announce::Announcer;
 use crate::doorkeeper::Doorkeeper;
 use crate::engine::{EngineError, Event};
 use crate::flows::Recorder;
+use crate::paths::Prober;
 use crate::relay::Relay;
 
 /// Views followed at once: control plane, agent, and people who look.
@@ -45,8 +47,21 @@ pub async fn pod_network(
     relay: Relay,
     flows: Recorder,
 ) -> io::Result<()> {
+    pod_network_with(listener, events, announcer, relay, flows, None).await
+}
+
+/// Also serves Paths.
+pub(crate) async fn pod_network_with(
+    listener: UnixListener,
+    events: mpsc::Sender<Event>,
+    announcer: Announcer,
+    relay: Relay,
+    flows: Recorder,
+    prober: Option<Prober>,
+) -> io::Result<()> {
     let service = PodNetworkServer::new(PodNetworkService { events, announcer });
     tonic::transport::Server::builder()
+        .add_optional_service(prober.map(PathsServer::new))
         .add_service(service)
         .add_service(HeartbeatRelayServer::new(relay))
         .add_service(NodeFlowsServer::new(flows))

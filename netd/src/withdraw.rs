@@ -1,5 +1,5 @@
 //! Taking the pod network out of the kernel again, when a machine leaves its cluster: the tables,
-//! our routes, the host sides of veth pairs, the gateway's address, the short path. The daemon must
+//! our rules and routes, the host sides of veth pairs, the gateway's address, the short path. The daemon must
 //! not run.
 //!
 //! Left as it is: `net.ipv4.ip_forward`, which others may have come to rely on.
@@ -8,11 +8,11 @@ use ipnetwork::Ipv4Network;
 use trellis_model::tunnel::Device;
 
 use crate::kernel::KernelError;
-use crate::kernel::rtnl::{Link, LinkAddress, ROUTE_PROTOCOL, Route, Rtnl};
+use crate::kernel::rtnl::{LinkAddress, ROUTE_PROTOCOL, Route, Rtnl};
 use crate::kernel::short;
 use crate::links::is_host_interface;
 use crate::store::Store;
-use crate::{gossip_port, lost, masquerade, policy, services, tunnel, virtual_ips};
+use crate::{gossip_port, host, lost, masquerade, paths, policy, services, tunnel, virtual_ips};
 
 /// What was taken out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,11 +34,12 @@ pub struct Withdrawn {
 pub fn withdraw(store: &Store) -> Result<Withdrawn, KernelError> {
     let mut done = Withdrawn::default();
     let mut rtnl = Rtnl::open()?;
+    host::withdraw(&mut rtnl)?;
     for route in ours(rtnl.routes()?) {
         rtnl.delete_route(&route)?;
         done.routes += 1;
     }
-    for link in own_links(rtnl.links()?) {
+    for link in rtnl.links()?.into_iter().filter(|link| is_own_link(&link.name)) {
         rtnl.delete_link(&link.name)?;
         done.links += 1;
     }
@@ -74,7 +75,6 @@ fn ours(routes: Vec<Route>) -> impl Iterator<Item = Route> {
     routes.into_iter().filter(|route| route.protocol == ROUTE_PROTOCOL)
 }
 
-fn own_links(links: Vec<Link>) -> impl Iterator<Item = Link> {
-    let is_tunnel = |name: &str| Device::ALL.iter().any(|device| device.interface() == name);
-    links.into_iter().filter(move |link| is_host_interface(&link.name) || is_tunnel(&link.name))
+pub(crate) fn is_own_link(name: &str) -> bool {
+    is_host_interface(name) || name == paths::INTERFACE || Device::ALL.iter().any(|device| device.interface() == name)
 }

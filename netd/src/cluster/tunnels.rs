@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use ipnetwork::Ipv4Network;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
+use trellis_model::forwarding::{FEATURES_ANNOTATION, Features};
 use trellis_model::node_loss::MONITOR_GRACE_PERIOD;
 use trellis_model::tunnel::{MODE_NAMESPACE, Mode, NodeTunnel};
 
 use super::Cluster;
 
-/// Under WireGuard, the control plane lists the cluster's Pod ranges here, separated by commas.
+/// The control plane lists the cluster's Pod ranges here, separated by commas.
 const POD_CIDRS_ANNOTATION: &str = "trellis.dev/pod-cidrs";
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -24,6 +25,8 @@ pub(super) struct Tunnels {
     /// `node-monitor-grace-period` is set, so only the control plane declares a node dead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     ignore_gossip: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    features: Option<Features>,
 }
 
 impl Cluster {
@@ -32,9 +35,14 @@ impl Cluster {
         self.tunnels.mode
     }
 
-    /// The ranges from which nodes get their Pod CIDRs; empty until the cluster has used WireGuard.
+    /// The ranges from which nodes get their Pod CIDRs; below feature level 7, empty without WireGuard.
     pub(crate) fn pod_network(&self) -> &[Ipv4Network] {
         &self.tunnels.pod_network
+    }
+
+    /// `None` while the cluster can be rolled back to a netd that has none of them.
+    pub(crate) fn features(&self) -> Option<Features> {
+        self.tunnels.features
     }
 
     /// What a Node has published.
@@ -74,6 +82,11 @@ impl Cluster {
             let ranges: Vec<_> = ranges.filter(|range| range.ip() == range.network()).collect();
             changed |= self.tunnels.pod_network != ranges;
             self.tunnels.pod_network = ranges;
+        }
+        if let Some(json) = metadata.annotations.as_ref().and_then(|all| all.get(FEATURES_ANNOTATION))
+            && let Ok(features) = serde_json::from_str(json)
+        {
+            changed |= self.tunnels.features.replace(features) != Some(features);
         }
         self.tunnels.mode_changed |= changed;
         self.changes += u64::from(changed);

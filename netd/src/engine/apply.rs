@@ -113,6 +113,10 @@ impl Engine {
         self.tunnel.sync(inputs!(self), &mut host, &mut self.rtnl, resync)?;
         repairs += self.masquerade.sync(inputs!(self), &self.tunnel, &mut self.conntrack, resync);
         repairs += self.pods.sync(&mut host, resync)?;
+        self.paths.sync_link(inputs!(self), &mut host, &mut self.rtnl);
+        if resync {
+            self.adjuster.sync(inputs!(self), &host, &mut self.rtnl);
+        }
         let (ipam, failed) = (&self.pods.ipam, &mut self.pods.failed);
         repairs += self.routes.sync(inputs!(self), &host, &self.tunnel, &mut self.rtnl, |destination, error| {
             if let Some((uid, _)) = ipam.iter().flat_map(Ipam::in_use).find(|(_, ip)| destination == (*ip).into()) {
@@ -124,6 +128,10 @@ impl Engine {
 
     /// Runs apart from the kernel pass, so that endpoint churn lists no links and flushes no flows.
     fn sync_services(&mut self) {
+        if let Some(avoided) = self.paths.sync(inputs!(self), &self.tunnel) {
+            (self.services.avoided, self.services.topology_dirty) = (avoided.cidrs.clone(), true);
+            (self.virtual_ips.avoided, self.virtual_ips.dirty) = (avoided, true);
+        }
         let changed = self.cluster.services.take_changed();
         let listed = super::has_listed(&self.listed, &Kind::OPTIONAL);
         let repairs = self.services.sync(inputs!(self), &changed, listed, &mut self.conntrack);

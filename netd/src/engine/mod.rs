@@ -37,12 +37,14 @@ use self::checkpoint::CheckpointWriter;
 use crate::cluster::{Cluster, Incoming, Kind, ObjectError};
 use crate::dns::SharedZone;
 use crate::flows::Recorder;
+use crate::host::Adjuster;
 use crate::ipam::Ipam;
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
 use crate::kernel::rtnl::Rtnl;
 use crate::lost::Resetter;
 use crate::masquerade::Masquerader;
+use crate::paths::{self, Paths};
 use crate::pods::{PendingAttach, Pods};
 use crate::policy::Enforcer;
 use crate::routes::Routes;
@@ -84,6 +86,8 @@ pub struct Engine {
     masquerade: Masquerader,
     services: Proxy,
     lost: Resetter,
+    adjuster: Adjuster,
+    paths: Paths,
     virtual_ips: virtual_ips::Planner,
     zone: SharedZone,
     flows: Recorder,
@@ -130,6 +134,7 @@ impl Engine {
         // Before the DNS server starts, so that it never denies a name that it knew before the restart.
         let zone = SharedZone::default();
         zone.sync(&cluster.services, cluster.services.keys());
+        let paths = Paths::default();
         let engine = Self {
             cluster,
             listed: BTreeSet::new(),
@@ -145,6 +150,8 @@ impl Engine {
             masquerade: Masquerader::open()?,
             services: Proxy::open()?,
             lost: Resetter::open()?,
+            adjuster: Adjuster::open(paths.channels.events.clone())?,
+            paths,
             virtual_ips: virtual_ips::Planner::default(),
             zone,
             flows: Recorder::open()?,
@@ -205,6 +212,10 @@ impl Engine {
             self.checkpoint.flush(&self.cluster);
             self.pods.flush();
         }
+    }
+
+    pub(crate) fn path_channels(&self) -> paths::Channels {
+        self.paths.channels.clone()
     }
 
     fn is_synced(&self) -> bool {
@@ -280,7 +291,7 @@ impl Engine {
         ];
         let foreign = self.policy.nft.generation().ok().map(|all| own.into_iter().fold(all, u32::wrapping_sub));
         if std::mem::replace(&mut self.foreign_generation, foreign) != foreign || foreign.is_none() {
-            (self.resync, self.services.verify, self.lost.verify) = (true, true, true);
+            (self.resync, self.services.verify, self.lost.verify, self.adjuster.verify) = (true, true, true, true);
             self.nftables_drift.send_replace(());
         }
     }
@@ -336,7 +347,9 @@ impl Engine {
                 // `kube-system` says whether gossip counts.
                 self.liveness_changed();
                 // After a reboot, an outdated mode could send unencrypted packets.
-                self.checkpoint.urgent |= self.cluster.take_mode_changed();
+                if self.cluster.take_mode_changed() {
+                    (self.checkpoint.urgent, self.resync) = (true, true);
+                }
                 self.checkpoint.policy_changed = true;
             }
             Kind::NetworkPolicy => (self.policy.dirty, self.checkpoint.policy_changed) = (true, true),
@@ -356,7 +369,7 @@ impl Engine {
     /// Whether a node counts as alive depends on gossip, on its Node, and on whether the API is reachable.
     fn liveness_changed(&mut self) {
         (self.routes.dirty, self.services.topology_dirty, self.virtual_ips.dirty) = (true, true, true);
-        self.lost.dirty = true;
+        (self.lost.dirty, self.paths.dirty) = (true, true);
     }
 
     fn status(&self) -> Status {

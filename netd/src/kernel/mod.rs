@@ -8,6 +8,7 @@ mod attributes;
 pub mod conntrack;
 pub mod events;
 pub(crate) mod packet;
+pub(crate) mod routing;
 pub mod rtnl;
 mod rtnl_read;
 pub mod short;

@@ -34,6 +34,12 @@ impl PacketSocket {
         Ok(send(self.fd.as_raw_fd(), frame, MsgFlags::empty()).map(drop)?)
     }
 
+    /// The start of the next frame, whomever it was meant for. Cancel safe.
+    pub(crate) async fn receive_any<'a>(&self, buffer: &'a mut [u8]) -> io::Result<&'a [u8]> {
+        let length = self.fd.async_io(Interest::READABLE, |fd| Ok(nix::unistd::read(fd, buffer)?)).await?;
+        Ok(&buffer[..length])
+    }
+
     /// The next frame. It is empty if it was meant for another host or VLAN. Cancel safe.
     pub(crate) async fn receive<'a>(&self, buffer: &'a mut [u8]) -> io::Result<&'a [u8]> {
         let read = |fd: &OwnedFd| Ok(recvfrom::<LinkAddr>(fd.as_raw_fd(), buffer)?);

@@ -45,7 +45,7 @@ impl Probe {
     }
 }
 
-fn checksum(bytes: &[u8]) -> u16 {
+pub(crate) fn checksum(bytes: &[u8]) -> u16 {
     let words = bytes.as_chunks::<2>().0.iter().map(|word| u16::from_be_bytes(*word));
     !words.fold(0_u16, |sum, word| {
         let (sum, carry) = sum.overflowing_add(word);

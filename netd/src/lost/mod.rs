@@ -11,6 +11,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 pub(crate) use table::open_table;
@@ -35,12 +36,22 @@ pub(crate) struct Resetter {
     written: Vec<Loss>,
     retry_at: Option<Instant>,
     outages: Outages,
+    /// The last gossip epoch of each node.
+    epochs: BTreeMap<String, u64>,
 }
 
 impl Resetter {
     pub(crate) fn open() -> Result<Self, KernelError> {
         let (table, outages) = (open_table()?, Outages::default());
-        Ok(Self { dirty: true, verify: true, table, written: Vec::new(), retry_at: None, outages })
+        Ok(Self {
+            dirty: true,
+            verify: true,
+            table,
+            written: Vec::new(),
+            retry_at: None,
+            outages,
+            epochs: BTreeMap::new(),
+        })
     }
 
     /// Updates the table. Returns whether it was written, in which case the fast path must forget its flows.
@@ -54,6 +65,7 @@ impl Resetter {
         }
         self.dirty = false;
         self.outages.observe(inputs, now);
+        self.observe_restarts(inputs, now);
         let wanted = self.outages.losses();
         if !self.verify && wanted == self.written {
             return false;
@@ -72,6 +84,17 @@ impl Resetter {
                 }
                 self.verify = true;
                 false
+            }
+        }
+    }
+
+    fn observe_restarts(&mut self, inputs: &Inputs<'_>, now: Instant) {
+        let is_enabled = inputs.cluster.features().is_some_and(|features| features.reset_lost_connections);
+        self.epochs.retain(|name, _| inputs.cluster.nodes.contains_key(name));
+        for (name, node) in inputs.cluster.nodes.iter().filter(|(name, _)| **name != inputs.config.node_name) {
+            let Some(epoch) = inputs.view.member(name).map(|member| member.identity.epoch) else { continue };
+            if self.epochs.insert(name.clone(), epoch).is_some_and(|old| old < epoch) && is_enabled {
+                self.outages.on_restart(name, node, now);
             }
         }
     }
@@ -100,8 +123,11 @@ impl Resetter {
             return;
         }
         let warn = |error: KernelError| tracing::warn!(%error, "some idle connections to lost Pods may stay open");
-        let tracked =
-            if self.written.is_empty() { Vec::new() } else { conntrack.list().map_err(warn).unwrap_or_default() };
+        let tracked = if self.outages.needs_connections() {
+            conntrack.list().map_err(warn).unwrap_or_default()
+        } else {
+            Vec::new()
+        };
         let connections: Vec<_> = tracked.into_iter().filter_map(|tracked| tracked.tcp).collect();
         let probes = self.outages.take_probes(&connections, now);
         if probes.is_empty() {

@@ -6,6 +6,7 @@
 //!                         no control plane v  │
 //!                                       Unconfirmed
 //!   Lost, Unconfirmed ── gossip or the control plane hears the node ──> Returned ──> forgotten
+//!   its gossip epoch rises, as after a quick reboot ──> Restarted ──> forgotten
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +29,7 @@ const DELETED_FOR: Duration = Duration::from_secs(30);
 const MAX_CONNECTIONS: usize = 65_536;
 
 /// Where the Pods of one lost node were reached.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Loss {
     pub(super) cidrs: Vec<Ipv4Network>,
     pub(super) awaited: BTreeSet<Ipv4Addr>,
@@ -67,6 +68,8 @@ enum Phase {
     Unconfirmed,
     Deleted,
     Returned,
+    /// Nothing is reset from here. A probed socket sends, and the node resets what it no longer knows.
+    Restarted,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,6 +98,10 @@ impl Outage {
         matches!(self.phase, Phase::Lost | Phase::Deleted)
     }
 
+    fn needs_connections(&self) -> bool {
+        self.resets() || (self.phase == Phase::Restarted && self.round == 0)
+    }
+
     fn is_due(&self, now: Instant) -> bool {
         let next = ROUNDS.get(self.round).map(|seconds| self.since + Duration::from_secs(*seconds));
         self.phase != Phase::Unconfirmed && next.is_some_and(|at| at <= now)
@@ -112,6 +119,10 @@ impl Outage {
 
     fn probe(&mut self, probes: &mut Vec<Probe>) {
         let probe = |end: TcpEnd, segment| Probe { from: end.peer, to: end.own, segment };
+        if self.phase == Phase::Restarted {
+            return probes
+                .extend(self.connections.keys().map(|connection| probe(connection.survivor, Segment::SynAck)));
+        }
         let returned = self.phase == Phase::Returned;
         for (connection, reset) in &mut self.connections {
             let given_up = self.loss.is_given_up(connection.lost.own);
@@ -151,7 +162,7 @@ impl Outages {
                 }
                 (Some(outage), None) => {
                     let phase = if is_back { Phase::Returned } else { Phase::Unconfirmed };
-                    if outage.phase != phase {
+                    if outage.phase != phase && outage.phase != Phase::Restarted {
                         outage.enter(phase, now);
                     }
                 }
@@ -175,13 +186,26 @@ impl Outages {
         });
     }
 
+    /// A node that was lost has its probes already.
+    pub(super) fn on_restart(&mut self, name: &str, node: &NodeRecord, now: Instant) {
+        if self.0.get(name).is_none_or(|outage| matches!(outage.phase, Phase::Restarted)) {
+            let loss = Loss { cidrs: node.pod_cidrs.clone(), ..Loss::default() };
+            let outage = Outage { loss, phase: Phase::Restarted, since: now, round: 0, connections: BTreeMap::new() };
+            self.0.insert(name.into(), outage);
+        }
+    }
+
+    pub(super) fn needs_connections(&self) -> bool {
+        self.0.values().any(Outage::needs_connections)
+    }
+
     /// Forgets the outages that are over, and returns whether there were any.
     pub(super) fn expire(&mut self, now: Instant) -> bool {
         let before = self.0.len();
         self.0.retain(|_, outage| match outage.phase {
             Phase::Lost | Phase::Unconfirmed => true,
             Phase::Deleted => now < outage.since + DELETED_FOR,
-            Phase::Returned => outage.round < ROUNDS.len(),
+            Phase::Returned | Phase::Restarted => outage.round < ROUNDS.len(),
         });
         self.0.len() < before
     }
@@ -199,10 +223,10 @@ impl Outages {
     pub(super) fn take_probes(&mut self, tracked: &[TcpEnds], now: Instant) -> Vec<Probe> {
         let mut probes = Vec::new();
         for outage in self.0.values_mut().filter(|outage| outage.is_due(now)) {
-            outage.round += 1;
-            if outage.resets() {
+            if outage.needs_connections() {
                 outage.remember(tracked);
             }
+            outage.round += 1;
             outage.probe(&mut probes);
         }
         probes

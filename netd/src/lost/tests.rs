@@ -128,6 +128,15 @@ fn survivors_are_probed_first_and_lost_pods_when_they_return() {
 }
 
 #[test]
+fn a_restart_probes_the_survivors_and_resets_nothing() {
+    let mut world = World { gossip: Liveness::Alive, ..World::new() };
+    world.outages.on_restart("n2", &world.cluster.nodes["n2"], world.now);
+    let tracked = [through_service("10.244.1.2:1", GIVEN_UP), through_service("10.244.1.2:2", "10.244.3.5:80")];
+    assert_eq!(world.probes(&tracked), [(Segment::SynAck, format!("{SERVICE} > 10.244.1.2:1"))]);
+    assert!(!world.resets(GIVEN_UP));
+}
+
+#[test]
 fn deleting_a_lost_node_gives_up_all_its_pods_until_its_cidr_may_be_reused() {
     for reused in [false, true] {
         let mut world = World::new();

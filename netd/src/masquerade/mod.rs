@@ -5,6 +5,7 @@
 //!   set cluster { ipv4_addr, interval }             every Node's pod CIDRs and address
 //!   chain postrouting { type nat hook postrouting;
 //!     ip saddr <own pod CIDR> ip daddr != @cluster masquerade
+//!     ip saddr <its last address> ip daddr != <own pod CIDR> masquerade      probes of the node ports' path
 //!   }
 //! }
 //! ```
@@ -81,8 +82,10 @@ impl Masquerade {
             Expr::NotMember(vec![Field::Destination], CLUSTER.into()),
             Expr::Masquerade,
         ];
+        let from_probe = Expr::In(Field::Source, self.pods.broadcast().into());
+        let probes = vec![Expr::Ipv4, from_probe, Expr::NotIn(Field::Destination, self.pods), Expr::Masquerade];
         let hook = Some(Hook { number: 4, priority: 100, nat: true });
-        let chain = Chain { name: POSTROUTING.into(), hook, rules: vec![rule] };
+        let chain = Chain { name: POSTROUTING.into(), hook, rules: vec![rule, probes] };
         let (set, elements) = self.cluster.to_set(CLUSTER);
         Update { reset: true, add_sets: vec![set], write_chains: vec![chain], add: elements, ..Update::default() }
     }

@@ -139,6 +139,11 @@ fn desired(
     if let Some(ipam) = inputs.ipam {
         // Packets to unallocated addresses must not leave by a default route.
         routes.insert(ipam.cidr(), Hop::Nowhere);
+        for address in
+            [ipam.cidr().network(), ipam.cidr().broadcast()].into_iter().filter(|_| inputs.cluster.features().is_some())
+        {
+            routes.insert(address.into(), Hop::Interface(crate::paths::INTERFACE.into()));
+        }
         routes.extend(ipam.in_use().map(|(uid, address)| (address.into(), Hop::Interface(host_interface(uid)))));
     }
     (DesiredRoutes { routes, source }, pathless)

@@ -76,6 +76,8 @@ pub(super) struct Topology {
     pub(super) peers: BTreeSet<Ipv4Addr>,
     /// The nodes that gossip reports dead, and whether the control plane still hears from their agent.
     pub(super) dead: BTreeMap<String, bool>,
+    /// The pod CIDRs that probes do not reach.
+    pub(super) avoided: Vec<Ipv4Network>,
 }
 
 impl Topology {
@@ -103,11 +105,12 @@ impl Topology {
 
     /// Only the endpoints with the lowest value get traffic, and those with `None` never do.
     fn preference(&self, endpoint: &EndpointRecord) -> Option<u8> {
+        let demotion = if self.avoided.iter().any(|cidr| cidr.contains(endpoint.address)) { 3 } else { 0 };
         match endpoint.node.as_ref().and_then(|node| self.dead.get(node)) {
-            None if endpoint.ready => Some(0),
-            None if endpoint.serving && endpoint.terminating => Some(1),
+            None if endpoint.ready => Some(demotion),
+            None if endpoint.serving && endpoint.terminating => Some(demotion + 1),
             // Probably only its netd is restarting. Trying is better than rejecting.
-            Some(true) if endpoint.ready => Some(2),
+            Some(true) if endpoint.ready => Some(demotion + 2),
             _ => None,
         }
     }

@@ -48,6 +48,7 @@ pub(crate) struct Proxy {
     /// Another program may have modified the table.
     pub(crate) verify: bool,
     pub(crate) table: Table,
+    pub(crate) avoided: Vec<ipnetwork::Ipv4Network>,
     kernel: Kernel,
     planner: Planner,
     topology: Option<Topology>,
@@ -71,6 +72,7 @@ impl Proxy {
             topology_dirty: true,
             pods_dirty: true,
             verify: false,
+            avoided: Vec::new(),
             table: super::open_table()?,
             kernel: Kernel::Unknown,
             planner: Planner::default(),
@@ -190,7 +192,7 @@ impl Proxy {
         let dead = dead.filter(|member| inputs.cluster.follows_gossip(&member.identity.name));
         let is_heard = |name: &String| inputs.api_is_fresh && inputs.cluster.nodes.get(name).is_some_and(|n| n.heard);
         let dead = dead.map(|member| (member.identity.name.clone(), is_heard(&member.identity.name))).collect();
-        Topology { name, pod_cidr: ipam.cidr(), gateway, addresses, peers, dead }
+        Topology { name, pod_cidr: ipam.cidr(), gateway, addresses, peers, dead, avoided: self.avoided.clone() }
     }
 
     /// Costs O(local Pods).

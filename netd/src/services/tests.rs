@@ -70,6 +70,7 @@ fn exactly_the_virtual_ips_that_no_node_has_are_closed() {
         addresses: BTreeSet::new(),
         peers: BTreeSet::from([Ipv4Addr::new(192, 0, 2, 13)]),
         dead: BTreeMap::new(),
+        avoided: Vec::new(),
     };
     let ranges: Vec<_> = frontends::virtual_ip_ranges(&catalog, &topology).iter().map(ToString::to_string).collect();
     assert_eq!(ranges, ["192.0.2.7/32", "192.0.2.8/30", "192.0.2.12/32", "192.0.2.14/32"]);
@@ -84,6 +85,7 @@ fn an_external_ip_is_not_served_while_it_is_a_virtual_ip() {
         addresses: BTreeSet::new(),
         peers: BTreeSet::new(),
         dead: BTreeMap::new(),
+        avoided: Vec::new(),
     };
     let mut catalog = Catalog::default();
     let spec = json!({"clusterIP": "10.96.0.9", "externalIPs": ["192.0.2.7", "192.0.2.8"], "ports": [{"port": 443}]});
@@ -127,12 +129,15 @@ fn endpoints_are_preferred_by_readiness_and_by_the_liveness_of_their_node() {
         addresses: BTreeSet::new(),
         peers: BTreeSet::new(),
         dead: BTreeMap::from([("dead".into(), false), ("restarting".into(), true)]),
+        avoided: [3, 4].map(|n| (*endpoint(n).ip()).into()).into(),
     };
     // Node, ready, serving, terminating; from the most to the least preferred.
     let states = [
         ("n2", true, true, false),
         ("n2", false, true, true),
         ("restarting", true, true, false),
+        ("avoided", true, true, false),
+        ("avoided", false, true, true),
         ("dead", true, true, false),
         ("n2", false, false, true),
         ("n2", false, false, false),
@@ -146,9 +151,9 @@ fn endpoints_are_preferred_by_readiness_and_by_the_liveness_of_their_node() {
         .collect();
     let mut catalog = Catalog::default();
     set_service(&mut catalog, KEY, "10.96.0.9");
-    for first in 0..4 {
+    for first in 0..6 {
         set_slice(&mut catalog, "web", &endpoints[usize::from(first)..]);
-        let expected = if first < 3 { Action::Forward(vec![endpoint(first)]) } else { Action::Reject };
+        let expected = if first < 5 { Action::Forward(vec![endpoint(first)]) } else { Action::Reject };
         assert_eq!(frontends::of_service(KEY, &catalog, &topology)[0].target.any, Some(expected));
     }
 }

@@ -12,6 +12,7 @@ use super::election::Priority;
 use super::handover::{self, Handover};
 use crate::engine::{Host, Inputs};
 use crate::kernel::rtnl::Mac;
+use crate::paths::Avoided;
 use crate::services::{EndpointRecord, ServiceRecord};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +40,7 @@ pub struct Candidacies(pub(super) BTreeMap<Ipv4Addr, Candidacy>);
 pub(crate) struct Planner {
     /// Services, Nodes, their liveness or the interfaces may have changed.
     pub(crate) dirty: bool,
+    pub(crate) avoided: Avoided,
     has_rules: bool,
     subnets: Vec<(Ipv4Network, Interface)>,
     handover: Handover,
@@ -74,7 +76,7 @@ impl Planner {
         for (address, key, service) in inputs.cluster.services.virtual_ips() {
             let is_a_node = inputs.cluster.nodes.values().any(|node| node.address == Some(address));
             let interface = self.interface_for(address).filter(|_| !is_a_node);
-            let priority = if has_rules { priority(inputs, key, service) } else { Priority::Ineligible };
+            let priority = if has_rules { priority(inputs, &self.avoided, key, service) } else { Priority::Ineligible };
             let candidacy =
                 all.0.entry(address).or_insert(Candidacy { services: BTreeMap::new(), interface, priority });
             candidacy.priority = candidacy.priority.min(priority);
@@ -107,7 +109,7 @@ impl Planner {
     }
 }
 
-fn priority(inputs: &Inputs<'_>, key: &str, service: &ServiceRecord) -> Priority {
+fn priority(inputs: &Inputs<'_>, avoided: &Avoided, key: &str, service: &ServiceRecord) -> Priority {
     let (name, is_api) = (&inputs.config.node_name, key == API_SERVICE);
     let Some(node) = inputs.cluster.nodes.get(name) else { return Priority::Ineligible };
     let endpoints = || {
@@ -115,15 +117,18 @@ fn priority(inputs: &Inputs<'_>, key: &str, service: &ServiceRecord) -> Priority
         all.filter(|endpoint| endpoint.ready || (endpoint.serving && endpoint.terminating))
     };
     let is_local = |endpoint: &EndpointRecord| endpoint.node.as_ref() == Some(name);
-    let is_dead = |endpoint: &EndpointRecord| {
+    let is_unreachable = |endpoint: &EndpointRecord| {
         let member = endpoint.node.as_ref().and_then(|node| inputs.view.member(node));
         member.is_some_and(|member| member.liveness == Liveness::Dead)
+            || avoided.cidrs.iter().any(|cidr| cidr.contains(endpoint.address))
     };
     let has_local = endpoints().any(is_local);
     let has_ready_local = endpoints().any(|endpoint| endpoint.ready && is_local(endpoint));
+    // The node's own member is reached without forwarding.
+    let cannot_forward = avoided.is_cut_off && !(is_api && has_ready_local);
     if ((node.excluded || node.quarantined) && !is_api) || (service.external_local && !has_local) {
         Priority::Ineligible
-    } else if endpoints().next().is_some() && endpoints().all(is_dead) {
+    } else if cannot_forward || (endpoints().next().is_some() && endpoints().all(is_unreachable)) {
         Priority::CutOff
     } else if !(inputs.api_is_fresh && inputs.synced) {
         Priority::Disconnected

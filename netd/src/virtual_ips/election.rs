@@ -25,6 +25,10 @@ pub(super) const SILENCE_TICKS: u32 = 15;
 const SPREAD_TICKS: u64 = 4;
 /// How long an ineligible holder waits for a successor.
 pub(super) const HANDOVER_TICKS: u32 = 14;
+/// How long the others wait for a holder whose netd restarts.
+const RESTART_TICKS: u32 = 100;
+/// How long the next netd may then take to catch up with the control plane.
+const RESUME_TICKS: u32 = 200;
 /// Gratuitous ARP is sent at these ticks after a takeover or a conflict, and then periodically.
 const ANNOUNCE_AT: [u32; 3] = [4, 20, 60];
 const ANNOUNCE_TICKS: u32 = 600;
@@ -34,7 +38,7 @@ const ANNOUNCE_TICKS: u32 = 600;
 pub(super) enum Priority {
     /// It must not hold the address, or netd is stopping.
     Ineligible = 0,
-    /// Gossip reports the nodes of all endpoints dead.
+    /// It cannot forward, or reaches none of the endpoints.
     CutOff = 40,
     /// It cannot reach the control plane, so its endpoints may be outdated.
     Disconnected = 80,
@@ -117,12 +121,32 @@ pub(super) struct Election {
     address: Ipv4Addr,
     own: Rank,
     state: State,
+    /// After how many silent ticks the address is vacant.
+    silence_limit: u32,
+    /// The priority from before a restart, and for how many more ticks it holds.
+    resumed: Option<(Priority, u32)>,
 }
 
 impl Election {
     pub(super) fn new(address: Ipv4Addr, node: Mac) -> Self {
         let own = Rank { priority: Priority::Ineligible, weight: weight(node, address) };
-        Self { address, own, state: State::Standby { holder: None, silent: 0, better: 0 } }
+        Self {
+            address,
+            own,
+            state: State::Standby { holder: None, silent: 0, better: 0 },
+            silence_limit: SILENCE_TICKS,
+            resumed: None,
+        }
+    }
+
+    /// The previous netd held the address. This one continues unless it hears another holder first.
+    pub(super) fn resume(&mut self, priority: Priority) {
+        (self.silence_limit, self.resumed) = (2 * ADVERTISE_TICKS, Some((priority, RESUME_TICKS)));
+    }
+
+    /// Follows the advertisement of a holder whose netd is about to restart.
+    pub(super) fn await_restart(&mut self) {
+        self.silence_limit = RESTART_TICKS;
     }
 
     pub(super) fn is_holder(&self) -> bool {
@@ -130,7 +154,8 @@ impl Election {
     }
 
     pub(super) fn set_priority(&mut self, priority: Priority) {
-        self.own.priority = priority;
+        self.resumed.take_if(|_| priority > Priority::Disconnected);
+        self.own.priority = self.resumed.map_or(priority, |(before, _)| before.max(priority));
     }
 
     pub(super) fn on_advertisement(&mut self, sender: Mac, priority: Priority) {
@@ -139,6 +164,7 @@ impl Election {
         if heard.weight == self.own.weight {
             return;
         }
+        (self.silence_limit, self.resumed) = (SILENCE_TICKS, None);
         match &mut self.state {
             State::Holder { .. } if heard > self.own => self.state = State::Yielding { to: heard },
             State::Holder { undisputed, .. } => *undisputed = 0,
@@ -153,13 +179,14 @@ impl Election {
     }
 
     pub(super) fn on_tick(&mut self) -> Output {
+        self.resumed = self.resumed.and_then(|(priority, ticks)| Some((priority, ticks.checked_sub(1)?)));
         let (priority, delay) = (self.own.priority, self.delay_ticks());
         match &mut self.state {
             State::Standby { holder, silent, better } => {
                 *silent = silent.saturating_add(1);
                 let worse = holder.filter(|holder| holder.priority < priority);
                 *better = if worse.is_some() { *better + 1 } else { 0 };
-                let is_vacant = *silent > SILENCE_TICKS + delay && priority != Priority::Ineligible;
+                let is_vacant = *silent > self.silence_limit + delay && priority != Priority::Ineligible;
                 if is_vacant || worse.is_some_and(|holder| *better > holder.priority.grace_ticks() + delay) {
                     self.state = State::Holder { undisputed: 0, ineligible: 0 };
                     return self.on_tick();

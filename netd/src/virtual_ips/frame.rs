@@ -1,7 +1,8 @@
 //! ARP (RFC 826, and the announcements of RFC 5227), and the holders' advertisements. Pure.
 //!
 //! An advertisement is `TRV1`, a count, and for each address its four bytes and a priority. It is not authenticated:
-//! whoever can send one can also take the address by ARP.
+//! whoever can send one can also take the address by ARP. A further byte, which earlier releases ignore, says that the
+//! sender's netd is about to restart.
 
 use std::net::Ipv4Addr;
 
@@ -19,6 +20,7 @@ const BROADCAST: Mac = [0xff; 6];
 const REQUEST: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 1];
 const REPLY: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 2];
 const MAGIC: [u8; 4] = *b"TRV1";
+const RESTARTING: u8 = 1;
 const ENTRY_BYTES: usize = 5;
 const MAX_ENTRIES: usize = 200;
 
@@ -50,13 +52,18 @@ pub(super) fn announcements(own: Mac, address: Ipv4Addr) -> [Vec<u8>; 2] {
         .map(|(kind, target)| build(BROADCAST, own, ARP, &[&kind, &own, &ip, &target, &ip]))
 }
 
-pub(super) fn advertisements(own: Mac, held: &[(Ipv4Addr, Priority)]) -> impl Iterator<Item = Vec<u8>> {
+pub(super) fn advertisements(
+    own: Mac,
+    held: &[(Ipv4Addr, Priority)],
+    restarting: bool,
+) -> impl Iterator<Item = Vec<u8>> {
     held.chunks(MAX_ENTRIES).map(move |chunk| {
         let mut entries = vec![chunk.len() as u8];
         for (address, priority) in chunk {
             entries.extend(address.octets());
             entries.push(*priority as u8);
         }
+        entries.extend(restarting.then_some(RESTARTING));
         build(BROADCAST, own, ADVERTISEMENT, &[&MAGIC, &entries])
     })
 }
@@ -67,6 +74,11 @@ pub(super) fn parse_advertisement(frame: &[u8]) -> Option<(Mac, Vec<(Ipv4Addr, P
     let (entries, _) = entries.get(..usize::from(*count) * ENTRY_BYTES)?.as_chunks::<ENTRY_BYTES>();
     let held = entries.iter().map(|&[address @ .., priority]| (Ipv4Addr::from(address), Priority::from_wire(priority)));
     Some((sender, held.collect()))
+}
+
+/// For an advertisement with so many entries.
+pub(super) fn is_restarting(frame: &[u8], entries: usize) -> bool {
+    split(frame).is_some_and(|(_, payload)| payload.get(MAGIC.len() + 1 + entries * ENTRY_BYTES) == Some(&RESTARTING))
 }
 
 #[cfg(test)]
@@ -91,9 +103,12 @@ mod tests {
     #[test]
     fn many_addresses_are_split_over_frames() {
         let held: Vec<_> = (0..401).map(|n| (Ipv4Addr::from_bits(n), Priority::Draining)).collect();
-        let frames: Vec<_> = advertisements(OWN, &held).collect();
+        let frames: Vec<_> = advertisements(OWN, &held, false).collect();
         let parsed = frames.iter().filter_map(|frame| parse_advertisement(frame)).flat_map(|(_, held)| held);
         assert_eq!(parsed.collect::<Vec<_>>(), held);
+        for restarting in [false, true] {
+            assert!(advertisements(OWN, &held[..2], restarting).all(|frame| is_restarting(&frame, 2) == restarting));
+        }
         assert!(frames[0].len() <= MAX_BYTES);
         assert!((0..frames[0].len()).all(|length| parse_advertisement(&frames[0][..length]).is_none()));
     }

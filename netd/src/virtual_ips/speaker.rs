@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
@@ -31,13 +32,30 @@ struct Shared {
     candidacies: watch::Receiver<Candidacies>,
     held: watch::Sender<BTreeSet<Ipv4Addr>>,
     stopping: watch::Sender<bool>,
+    restarting: watch::Sender<bool>,
+    /// What the previous netd held, with which priority. An address is removed when its election starts.
+    inherited: watch::Sender<BTreeMap<Ipv4Addr, u8>>,
 }
 
 impl Speaker {
     /// Opens no socket until the cluster has a virtual IP.
     pub async fn start(candidacies: watch::Receiver<Candidacies>) -> io::Result<Self> {
+        Self::start_with(candidacies, BTreeMap::new()).await
+    }
+
+    /// Continues where [`Self::pause`] left off.
+    pub(crate) async fn resume(candidacies: watch::Receiver<Candidacies>, file: &Path) -> io::Result<Self> {
+        let saved = std::fs::read(file).and_then(|bytes| std::fs::remove_file(file).map(|()| bytes));
+        Self::start_with(candidacies, serde_json::from_slice(&saved.unwrap_or_default()).unwrap_or_default()).await
+    }
+
+    async fn start_with(
+        candidacies: watch::Receiver<Candidacies>,
+        inherited: BTreeMap<Ipv4Addr, u8>,
+    ) -> io::Result<Self> {
         let thread = RuntimeThread::start("virtual-ips", DEFAULT_STACK_BYTES).await?;
-        let shared = Shared { candidacies, held: watch::Sender::default(), stopping: watch::Sender::default() };
+        let (held, stopping, restarting) = Default::default();
+        let shared = Shared { candidacies, held, stopping, restarting, inherited: watch::Sender::new(inherited) };
         thread.handle().spawn(follow_interfaces(shared.clone()));
         Ok(Self { shared, _thread: thread })
     }
@@ -45,6 +63,20 @@ impl Speaker {
     /// Tells the control plane what this speaker holds.
     pub fn reporter(&self) -> Reporter {
         Reporter { candidacies: self.shared.candidacies.clone(), held: self.shared.held.subscribe() }
+    }
+
+    /// Asks the other nodes to wait for the next netd, because the kernel keeps serving the open connections. `file` must
+    /// not outlive a boot. A machine that shuts down hands its addresses over instead.
+    pub(crate) async fn pause(&self, file: &Path) {
+        let (held, candidacies) = (self.shared.held.borrow().clone(), self.shared.candidacies.borrow().clone());
+        let priorities: BTreeMap<_, _> =
+            held.iter().filter_map(|address| Some((address, candidacies.0.get(address)?.priority as u8))).collect();
+        let is_leaving = priorities.values().any(|priority| *priority == Priority::ShuttingDown as u8);
+        if held.is_empty() || is_leaving || std::fs::write(file, serde_json::json!(priorities).to_string()).is_err() {
+            return self.hand_over().await;
+        }
+        self.shared.restarting.send_replace(true);
+        tokio::time::sleep(stretched(TICK * ADVERTISE_TICKS * 3).min(MAX_HANDOVER)).await;
     }
 
     /// Returns once other nodes have taken the addresses, or have had the time to.
@@ -69,7 +101,7 @@ async fn follow_interfaces(mut shared: Shared) {
         }
         if shared.candidacies.changed().await.is_err() {
             // Without the engine, the Service rules no longer follow the endpoints.
-            shared.stopping.send_replace(true);
+            shared.stopping.send_replace(!*shared.restarting.borrow());
             return;
         }
     }
@@ -140,9 +172,13 @@ impl Lan {
     fn on_advertisement(&mut self, received: &[u8]) {
         let Some((sender, held)) = frame::parse_advertisement(received) else { return };
         self.detect_pause();
+        let is_restarting = frame::is_restarting(received, held.len());
         for (address, priority) in held {
             if let Some(election) = self.elections.get_mut(&address) {
                 election.on_advertisement(sender, priority);
+                if is_restarting {
+                    election.await_restart();
+                }
             }
         }
     }
@@ -171,7 +207,10 @@ impl Lan {
                 announced.extend(frame::announcements(self.interface.mac, *address));
             }
         }
-        send(&self.advertisements, frame::advertisements(self.interface.mac, &advertised));
+        send(
+            &self.advertisements,
+            frame::advertisements(self.interface.mac, &advertised, *self.shared.restarting.borrow()),
+        );
         send(&self.arp, announced);
         let held = self.elections.iter().filter(|(_, election)| election.is_holder());
         self.publish(held.map(|(address, _)| *address).collect());
@@ -183,8 +222,15 @@ impl Lan {
         let here = Some(self.interface);
         self.elections.retain(|address, _| candidacies.0.get(address).is_some_and(|known| known.interface == here));
         for (address, candidacy) in candidacies.0.iter().filter(|(_, candidacy)| candidacy.interface == here) {
-            let election =
-                self.elections.entry(*address).or_insert_with(|| Election::new(*address, self.interface.mac));
+            let election = self.elections.entry(*address).or_insert_with(|| {
+                let mut election = Election::new(*address, self.interface.mac);
+                self.shared.inherited.send_modify(|inherited| {
+                    if let Some(priority) = inherited.remove(address) {
+                        election.resume(Priority::from_wire(priority));
+                    }
+                });
+                election
+            });
             election.set_priority(if stopping { Priority::Ineligible } else { candidacy.priority.min(highest) });
         }
     }

@@ -4,6 +4,7 @@
 mod drift;
 mod masquerade;
 mod node;
+mod other_software;
 mod process;
 mod restarts;
 mod services;

@@ -11,11 +11,13 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
 
-use crate::services::fixture::nft_in;
+use crate::other_software::{kube_system, shell};
+use crate::services::fixture::{edited, nft_in};
 use crate::support::{NODES, Netns, cannot_run, eventually, namespace_object, node_object, pod_object};
 use tonic::transport::{Channel, Endpoint};
 use trellis_netd::cluster::{Cluster, Kind};
 use trellis_netd::store::Store;
+use trellis_proto::api::{PathResult, TestPathsRequest, paths_client::PathsClient};
 use trellis_proto::netd::membership_client::MembershipClient;
 use trellis_proto::netd::pod_network_client::PodNetworkClient;
 use trellis_proto::netd::{AttachRequest, DetachRequest, Liveness, MembershipView, StatusRequest, WatchRequest};
@@ -102,9 +104,11 @@ fn two() -> [Daemon; 2] {
             "members": members, "roles": ["control-plane", "worker"]});
         std::fs::write(etc.join("node.json"), node.to_string()).unwrap();
         let mut cluster = Cluster::default();
-        let nodes: Vec<_> = NODES.iter().map(|(n, ip, cidr)| node_object(n, ip, cidr)).collect();
+        let probing =
+            |json: &mut serde_json::Value| json["metadata"]["annotations"]["trellis.dev/forwarding"] = "Working".into();
+        let nodes = NODES.map(|(n, ip, cidr)| edited(node_object(n, ip, cidr), probing));
         cluster.reset(Kind::Node, 5, &nodes);
-        cluster.reset(Kind::Namespace, 5, &[namespace_object("default")]);
+        cluster.reset(Kind::Namespace, 5, &[namespace_object("default"), kube_system(true)]);
         cluster.reset(Kind::NetworkPolicy, 5, &[]);
         cluster.reset(Kind::Pod, 5, &[pod_object(&format!("pod-of-{name}"), "default", json!({}), None)]);
         Store::open(&daemon.folder.path().join("data")).unwrap().save_cluster(&cluster).unwrap();
@@ -244,7 +248,7 @@ fn two_daemons_without_a_control_plane() {
         PodNetworkClient::new(channel).detach(request).await.unwrap();
     });
     let links = daemons[0].netns.rtnl(|rtnl| rtnl.links().unwrap());
-    assert!(!links.iter().any(|link| link.name.starts_with("trl")));
+    assert!(!links.iter().any(|link| trellis_netd::links::is_host_interface(&link.name)));
 }
 
 #[test]
@@ -281,4 +285,31 @@ fn gossip_shares_its_port_behind_a_firewall() {
     eventually("the table is repaired", limit, || has_table(&sharing));
     assert!(sharing.stop(Signal::SIGTERM).success());
     assert!(!has_table(&sharing) && !has_table(&plain));
+}
+
+#[test]
+fn probes_name_the_chain_the_route_and_the_packet_size() {
+    if cannot_run("probes_name_the_chain_the_route_and_the_packet_size") {
+        return;
+    }
+    let [n1, n2] = two();
+    let test = |daemon: &Daemon| {
+        runtime().block_on(async {
+            let mut client = PathsClient::new(dial(&daemon.run_dir().join("netd/attach.sock")).await);
+            client.test(TestPathsRequest::default()).await.ok()?.into_inner().peers.pop()
+        })
+    };
+    let expect = |daemon: &Daemon, what: &str, holds: &dyn Fn(PathResult) -> bool| {
+        eventually(what, Duration::from_secs(30), || test(daemon).is_some_and(holds));
+    };
+    expect(&n1, "a working path", &|path| path.largest_packet == 1500 && path.masqueraded && path.obstacles.is_empty());
+    let firewall = "table inet wall {
+        chain zone { ip saddr 10.244.0.0/16 accept; reject; }
+        chain base { type filter hook forward priority 9; ip length > 1400 drop; ct state established accept; jump zone; }
+    }";
+    nft_in(&n2.netns, firewall);
+    expect(&n1, "a narrow path for Pods only", &|path| path.largest_packet == 1400 && !path.masqueraded);
+    shell(&n2.netns, "ip route add 10.244.1.0/24 dev lo table 7; ip rule add lookup 7");
+    let named = ["`inet wall base` drops them by a rule in zone", "table 7 sends the packets for 10.244.1.0 to lo"];
+    expect(&n2, "both obstacles", &|path| named.iter().all(|text| path.obstacles.concat().contains(text)));
 }

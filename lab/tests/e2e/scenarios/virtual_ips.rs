@@ -15,6 +15,7 @@ use crate::{
 pub const LONG: &[Scenario] = &[
     Scenario { name: "virtual_ips_give_two_services_port_443", body: two_services_on_one_port },
     Scenario { name: "virtual_ips_have_one_holder_after_a_partition_and_need_no_quorum", body: one_holder },
+    Scenario { name: "virtual_ips_survive_a_restart_of_netd_and_avoid_a_broken_path", body: restart_and_broken_path },
     Scenario { name: "virtual_ips_keep_kubectl_working_while_each_member_is_killed", body: api_address },
     Scenario { name: "virtual_ips_pass_a_chaos_test_from_outside", body: chaos_from_outside },
 ];
@@ -123,7 +124,7 @@ fn two_services_on_one_port(_: &mut Cluster) -> Outcome {
 }
 
 fn one_holder(_: &mut Cluster) -> Outcome {
-    let (lab, client) = with_pool("holder");
+    let (mut lab, client) = with_pool("holder");
     deploy(&lab, "shop", 3, json!({}));
     lab.wait_ready("default", "app=shop", 3);
     wait_served(&client, FIRST, "shop");
@@ -137,8 +138,9 @@ fn one_holder(_: &mut Cluster) -> Outcome {
     wait_printed(&lab, &["describe", "service", "shop"], &format!("held by {first}"));
     wait_served(&client, FIRST, "shop");
 
-    lab.lab.signal_daemon(&first, "netd", nix::libc::SIGTERM).unwrap();
-    until("a handover", || if wait_holders(&lab, 1)[0] == first { Err(first.clone()) } else { Ok(()) });
+    lab.lab.stop_daemon(&first, "netd").unwrap();
+    until("a handover", || if holder(&lab, "shop") == first { Err(first.clone()) } else { Ok(()) });
+    lab.run(&format!("daemon start {first} netd")).ok();
     lab.wait_all_nodes_ready();
 
     // The address goes to the only member, and must then leave it without a control plane.
@@ -146,6 +148,36 @@ fn one_holder(_: &mut Cluster) -> Outcome {
     wait_printed(&lab, &["describe", "service", "shop"], "held by n1");
     lab.lab.kill("n1").unwrap();
     wait_served(&client, FIRST, "shop");
+    Outcome::Passed
+}
+
+fn restart_and_broken_path(_: &mut Cluster) -> Outcome {
+    let (mut lab, client) = with_pool("paths");
+    deploy(&lab, "shop", 3, json!({}));
+    lab.wait_ready("default", "app=shop", 3);
+    wait_served(&client, FIRST, "shop");
+    let first = holder(&lab, "shop");
+    let observe = |lab: &OwnLab| lab.trellis(&["get", "service", "shop", "-o", "jsonpath={.status}"]).ok();
+    // The inode of the UDP socket on port 553.
+    let dns_socket = |lab: &OwnLab| lab.on_node(&first, "set -- $(grep :0229 /proc/net/udp); echo ${10?}");
+    let before = (observe(&lab), dns_socket(&lab));
+    lab.run(&format!("daemon restart {first} netd")).ok();
+    wait_printed(&lab, &["why", &format!("node/{first}")], "its Pods reach the Pod network");
+    assert_eq!(wait_holders(&lab, 1), [first.as_str()]);
+    assert_eq!((observe(&lab), dns_socket(&lab)), before);
+
+    lab.on_node(
+        &first,
+        "nft 'add table ip wall; add chain ip wall c { type filter hook forward priority 0; policy drop; }'",
+    );
+    wait_printed(&lab, &["why", "service/shop"], "`ip wall c`");
+    wait_printed(&lab, &["describe", "node", &first], "PodTrafficDropped");
+    // A third of the requests would go to the blocked node's Pod.
+    wait_served(&client, FIRST, "shop");
+    assert!((0..30).all(|_| get(&client, FIRST, 443).is_ok()));
+    lab.on_node(&first, "nft delete table ip wall");
+    wait_printed(&lab, &["get", "events"], "PathRestored");
+    wait_printed(&lab, &["why", &format!("node/{first}")], "its Pods reach the Pod network");
     Outcome::Passed
 }
 

@@ -56,7 +56,7 @@ impl Batch {
         Self { table, messages: Vec::new() }
     }
 
-    fn push(&mut self, kind: Message, flags: u16, attributes: impl FnOnce(&mut Writer)) {
+    pub(super) fn push(&mut self, kind: Message, flags: u16, attributes: impl FnOnce(&mut Writer)) {
         self.messages.push(message(self.table, kind, flags, attributes));
     }
 

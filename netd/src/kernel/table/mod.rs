@@ -5,6 +5,7 @@
 
 mod batch;
 mod expr;
+pub(crate) mod foreign;
 mod read;
 mod set;
 mod userdata;

@@ -21,6 +21,10 @@ pub(super) fn of_tag(tag: &str) -> Vec<u8> {
     record(RULE_TAG, tag.as_bytes())
 }
 
+pub(super) fn of_comment(text: &str) -> Vec<u8> {
+    record(RULE_COMMENT, &[text.as_bytes(), &[0]].concat())
+}
+
 pub(super) fn tag(data: &[u8]) -> Option<&str> {
     match data {
         [RULE_TAG, _, tag @ ..] => std::str::from_utf8(tag).ok(),

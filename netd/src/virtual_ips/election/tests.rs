@@ -74,6 +74,26 @@ fn the_address_leaves_a_dead_node_and_does_not_return() {
 }
 
 #[test]
+fn a_restarted_holder_resumes_unless_it_is_late() {
+    for (absence, resumes) in [(RESTART_TICKS - 15, true), (RESTART_TICKS + 15, false)] {
+        let mut lan = Lan::settled();
+        let first = lan.holder();
+        lan.nodes.iter_mut().for_each(Election::await_restart);
+        lan.nodes[first] = Election::new(ADDRESS, mac(first));
+        lan.run(absence);
+        lan.nodes[first].resume(Priority::Ready);
+        for tick in 0..2 * RESUME_TICKS {
+            lan.nodes[first].set_priority(if tick < 150 { Priority::Disconnected } else { Priority::Ready });
+            lan.run(1);
+            assert!(lan.holders().iter().all(|holder| (*holder == first) == resumes));
+        }
+        lan.sides[lan.holder()] = 1;
+        lan.run(FAILOVER_TICKS);
+        assert_eq!(lan.holders().len(), 2, "the next failover is as fast as ever");
+    }
+}
+
+#[test]
 fn a_handover_leaves_no_gap() {
     for priority in [Priority::Ineligible, Priority::Draining] {
         let mut lan = Lan::settled();

@@ -1,0 +1,185 @@
+//! Other programs' chains: what they do with a packet, and netd's commented rules in iptables' `FORWARD`.
+
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use nix::libc::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP};
+
+use super::batch::{Batch, Message, NLM_F_REQUEST, POLICY_ACCEPT};
+use super::{Expr, Family, Table, Verdict, ct_state, userdata};
+use crate::kernel::KernelError;
+use crate::kernel::attributes::{Reader, Writer};
+use crate::kernel::socket::frame;
+
+/// The most chains that one packet is followed through.
+const MAX_JUMPS: u32 = 256;
+
+#[derive(Clone, Debug)]
+pub(crate) struct ForeignChain {
+    pub family: Family,
+    pub table: String,
+    pub name: String,
+    /// `enum nf_inet_hooks`, for a base chain.
+    pub hook: Option<u32>,
+    pub drops_by_default: bool,
+}
+
+/// The first packet of a connection.
+pub(crate) struct Packet<'a> {
+    pub source: Ipv4Addr,
+    pub destination: SocketAddrV4,
+    pub protocol: u8,
+    pub input: &'a str,
+    pub output: &'a str,
+}
+
+/// `NFTA_RULE_*`: handle 3, expressions 4, user data 7.
+pub(crate) struct ForeignRule(Vec<u8>);
+
+impl ForeignRule {
+    fn expressions(&self) -> impl Iterator<Item = (&str, Reader<'_>)> {
+        let list = Reader(&self.0).nested(4).into_iter().flatten().map(|(_, bytes)| Reader(bytes));
+        list.map(|item| (item.string(1).unwrap_or_default(), item.nested(2).unwrap_or(Reader(&[]))))
+    }
+
+    /// `iptables-restore` turns a comment into a match.
+    pub(crate) fn comment(&self) -> Option<&str> {
+        let as_match = self.expressions().find(|(name, data)| *name == "match" && data.string(1) == Some("comment"));
+        let bytes = match as_match {
+            Some((_, data)) => data.get(3)?,
+            None => Reader(&self.0).get(7)?.get(2..)?,
+        };
+        std::ffi::CStr::from_bytes_until_nul(bytes).ok()?.to_str().ok()
+    }
+
+    /// `None` if the rule does not match, or has an expression that is not known here, such as a set.
+    fn verdict(&self, packet: &Packet<'_>) -> Option<Verdict> {
+        let mut register = Vec::new();
+        for (name, data) in self.expressions() {
+            let value = |kind| data.nested(kind)?.get(1);
+            match (name, data.string(1)) {
+                ("counter" | "log", _) | ("match", Some("comment")) => {}
+                ("reject", _) | ("target", Some("REJECT")) => return Some(Verdict::Drop),
+                ("immediate", _) => return Verdict::decode(data.nested(2)?),
+                ("bitwise", _) => {
+                    let operands = register.iter().zip(value(4)?).zip(value(5)?);
+                    register = operands.map(|((byte, mask), xor)| (byte & mask) ^ xor).collect::<Vec<u8>>();
+                }
+                ("cmp", _) => {
+                    let order = register.get(..value(3)?.len())?.cmp(value(3)?);
+                    let results =
+                        [order.is_eq(), order.is_ne(), order.is_lt(), order.is_le(), order.is_gt(), order.is_ge()];
+                    results.get(data.number(2)? as usize).filter(|holds| **holds)?;
+                }
+                _ => register = packet.load(name, data)?,
+            }
+        }
+        None
+    }
+}
+
+impl Packet<'_> {
+    /// The numbers are named in [`super::expr`].
+    fn load(&self, expression: &str, data: Reader<'_>) -> Option<Vec<u8>> {
+        let padded = |name: &str| [name.as_bytes(), &[0; 16]].concat();
+        Some(match (expression, data.number(2)?, data.number(3)) {
+            ("payload", 1, Some(9)) | ("meta", 16, None) => vec![self.protocol],
+            ("payload", 1, Some(12)) => [self.source.octets(), self.destination.ip().octets()].concat(),
+            ("payload", 1, Some(16)) => self.destination.ip().octets().into(),
+            ("payload", 2, Some(2)) => self.destination.port().to_be_bytes().into(),
+            ("meta", 4, None) => nix::net::if_::if_nametoindex(self.input).ok()?.to_ne_bytes().into(),
+            ("meta", 5, None) => nix::net::if_::if_nametoindex(self.output).ok()?.to_ne_bytes().into(),
+            ("meta", 6, None) => padded(self.input),
+            ("meta", 7, None) => padded(self.output),
+            ("meta", 15, None) => vec![Family::Ip as u8],
+            ("ct", 0, None) => ct_state::NEW.to_ne_bytes().into(),
+            _ => return None,
+        })
+    }
+}
+
+/// Reads every table, but can change only `ip filter`.
+pub(crate) struct Firewall(Table);
+
+impl Firewall {
+    pub(crate) fn open() -> Result<Self, KernelError> {
+        Table::open(Family::Ip, "filter").map(Self)
+    }
+
+    fn dump(&mut self, kind: Message, family: Family, filter: &[&str]) -> Result<Vec<Vec<u8>>, KernelError> {
+        let mut request = Writer(vec![family as u8, 0, 0, 0]);
+        (1..).zip(filter).for_each(|(attribute, name)| request.string(attribute, name));
+        let mut request = frame((10 << 8) | kind as u16, NLM_F_REQUEST | NLM_F_DUMP as u16, &request.0);
+        let replies = self.0.socket.request(&mut request, true).map_err(|error| self.0.refused("list", error))?;
+        Ok(replies.iter().filter_map(|reply| Some(reply.payload.get(4..)?.to_vec())).collect())
+    }
+
+    /// Those that can see IPv4 packets.
+    pub(crate) fn chains(&mut self) -> Result<Vec<ForeignChain>, KernelError> {
+        let mut chains = Vec::new();
+        for family in [Family::Ip, Family::Inet] {
+            for reply in self.dump(Message::GetChain, family, &[])? {
+                let chain = Reader(&reply);
+                let [table, name] = [1, 3].map(|kind| chain.string(kind).unwrap_or_default().to_owned());
+                let hook = chain.nested(4).and_then(|hook| hook.number(1));
+                let drops_by_default = chain.number(5).is_some_and(|policy| policy != POLICY_ACCEPT);
+                chains.push(ForeignChain { family, table, name, hook, drops_by_default });
+            }
+        }
+        chains.retain(|chain| !chain.table.starts_with("trellis"));
+        Ok(chains)
+    }
+
+    pub(crate) fn rules(&mut self, chain: &ForeignChain) -> Result<Vec<ForeignRule>, KernelError> {
+        let replies = self.dump(Message::GetRule, chain.family, &[&chain.table, &chain.name])?;
+        Ok(replies.into_iter().map(ForeignRule).collect())
+    }
+
+    /// Whether a rule accepts the packet, and that rule's chain. `None` leaves it to the policy of `base`.
+    pub(crate) fn follow(
+        &mut self,
+        base: &ForeignChain,
+        packet: &Packet<'_>,
+    ) -> Result<Option<(bool, String)>, KernelError> {
+        let (mut stack, mut jumps) = (vec![(base.name.clone(), self.rules(base)?.into_iter())], 0);
+        while let Some((chain, mut rules)) = stack.pop().filter(|_| jumps < MAX_JUMPS) {
+            let name = match rules.find_map(|rule| rule.verdict(packet)) {
+                None | Some(Verdict::Return) => continue,
+                Some(Verdict::Goto(name)) => name,
+                Some(Verdict::Jump(name)) => {
+                    stack.push((chain, rules));
+                    name
+                }
+                Some(verdict) => return Ok(Some((verdict == Verdict::Accept, chain))),
+            };
+            jumps += 1;
+            stack.push((name.clone(), self.rules(&ForeignChain { name, ..base.clone() })?.into_iter()));
+        }
+        Ok(None)
+    }
+
+    /// In one transaction, deletes `old` from a chain and appends `new`, each with its comment.
+    pub(crate) fn replace(
+        &mut self,
+        chain: &str,
+        old: &[&ForeignRule],
+        new: &[(String, Expr)],
+    ) -> Result<(), KernelError> {
+        let mut batch = Batch::new(self.0.id);
+        for handle in old.iter().filter_map(|rule| Reader(&rule.0).get(3)) {
+            batch.push(Message::DeleteRule, 0, |out| {
+                out.string(2, chain);
+                out.bytes(3, handle);
+            });
+        }
+        for (comment, accepted) in new {
+            batch.push(Message::NewRule, (NLM_F_CREATE | NLM_F_APPEND) as u16, |out| {
+                out.string(2, chain);
+                out.nested(4, |list| {
+                    [accepted, &Expr::Verdict(Verdict::Accept)].iter().for_each(|expr| expr.encode(list))
+                });
+                out.bytes(7, &userdata::of_comment(comment));
+            });
+        }
+        self.0.transact("update", batch)
+    }
+}
