@@ -2,6 +2,8 @@
 
 use tonic::Status;
 use trellis_model::k8s_openapi::api::core::v1::Pod;
+use trellis_proto::api::paths_client::PathsClient;
+use trellis_proto::api::{TestPathsReply, TestPathsRequest};
 use trellis_proto::client::Connection;
 use trellis_proto::evidence::inspections_client::InspectionsClient;
 use trellis_proto::evidence::refusals_client::RefusalsClient;
@@ -55,5 +57,22 @@ impl Question for Refusals {
         let request = RefusalsRequest { namespace: self.namespace.clone(), local: false };
         let reply = conn.call(|chan| async { RefusalsClient::new(chan).list(request.clone()).await }).await?;
         Ok(reply.into_inner())
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct TestPaths {
+    pub node: String,
+    /// Empty to let the node choose.
+    pub peer: String,
+}
+
+impl Question for TestPaths {
+    type Answer = TestPathsReply;
+    const TOPIC: &'static str = "the nodes' firewalls, routes and packet sizes";
+
+    async fn fetch(&self, conn: &Connection) -> Result<TestPathsReply, Status> {
+        let request = TestPathsRequest { node: self.node.clone(), peer: self.peer.clone() };
+        Ok(conn.call(|chan| async { PathsClient::new(chan).test(request.clone()).await }).await?.into_inner())
     }
 }

@@ -37,6 +37,7 @@ mod logins;
 mod mounts;
 mod names;
 mod node;
+mod paths;
 mod placement;
 mod pod;
 pub(crate) mod pod_info;

@@ -86,6 +86,9 @@ pub(super) fn examine(node: &Node, now: Timestamp) -> Report {
                 "stop the Pod that leaks processes or threads, or raise kernel.pid_max on the node. Until then it \
                  starts only critical Pods"
             }
+            "NetworkUnavailable" if text(&problem.reason) == trellis_model::forwarding::PROBES_FAILED => {
+                "repair its Pod traffic; the condition then ends by itself. Until then it takes no new Pods"
+            }
             "NetworkUnavailable" => "`trellis net tunnels` shows which node lacks its tunnel, and why",
             _ => continue,
         };

@@ -1,13 +1,15 @@
 //! Pairs of Ready nodes whose Pods cannot reach each other.
 //!
-//! Heartbeats and gossip use the nodes' own addresses, so they miss a network that drops only Pod traffic. A Pod
-//! therefore connects to a port of the other node's Pod gateway that netd's rules always refuse. The refusal needs the
+//! Heartbeats and gossip use the nodes' own addresses, so they miss a network that drops only Pod traffic.
+//! netd's probes find that; see [`paths`]. On a node that cannot probe, a Pod
+//! connects to a port of the other node's Pod gateway that netd's rules always refuse. The refusal needs the
 //! path in both directions, but no Pod at the other end, and no ingress policy applies to it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnetwork::Ipv4Network;
+use trellis_model::forwarding::PROBES_FAILED;
 use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
 use trellis_model::k8s_openapi::api::networking::v1::NetworkPolicy;
 use trellis_model::policy::{PodView, Policy};
@@ -15,12 +17,12 @@ use trellis_model::{AnyObject, conditions};
 use trellis_proto::api::ProbeOutcome;
 use trellis_proto::ports::DNS_SERVER;
 
-use super::{node, service};
+use super::{node, paths, service};
 use crate::context::Context;
 use crate::gather::pods::Connects;
 use crate::net::mesh::Proxy;
 use crate::object::{Named, Parts, template, template_labels, text};
-use crate::report::{Finding, Reason};
+use crate::report::{Finding, Reason, distinct};
 use crate::text::some_of;
 
 const MAX_PEERS: usize = 16;
@@ -31,7 +33,8 @@ const MAX_SOURCES: usize = 4;
 fn usable_nodes(cx: Context<'_>) -> Vec<&Node> {
     let mut nodes = cx.everywhere::<Node>().unwrap_or_default();
     nodes.retain(|node| {
-        node::is_ready(node) && !conditions::is_true(node.status().conditions.as_ref(), "NetworkUnavailable")
+        let unavailable = conditions::find(node.status().conditions.as_ref(), "NetworkUnavailable");
+        node::is_ready(node) && unavailable.is_none_or(|it| it.status != "True" || text(&it.reason) == PROBES_FAILED)
     });
     nodes
 }
@@ -83,30 +86,39 @@ fn examine_paths(cx: Context<'_>, pod: &Pod, own: &Node, nodes: &[&Node], findin
             own.name(),
             names(&unreached)
         );
-        let fix = "over a VPN or a network that drops Pod addresses, run `trellis cluster settings set pod-network=vxlan`. \
-                   If `trellis net tunnels` shows a tunnel already, allow its UDP port between these nodes, also on a hub \
-                   that routes between them";
         let tested = format!("Pod {}/{} got no answer from their Pod gateways", pod.namespace(), pod.name());
         let working = (!reached.is_empty()).then(|| format!("it reaches the Pod network of {}", names(&reached)));
-        findings.push(Finding::new(Reason::PodNetworkBroken, cause, fix).with([tested]).with(working));
-    }
-    if nodes.len() > MAX_PEERS + 1 {
-        cx.skipped(format!("the Pod traffic from a node to more than {MAX_PEERS} others"));
+        findings.push(Finding::new(Reason::PodNetworkBroken, cause, paths::UNDERLAY_FIX).with([tested]).with(working));
     }
     !results.is_empty()
 }
 
+fn note_untested(cx: Context<'_>, nodes: &[&Node]) {
+    if nodes.len() > MAX_PEERS + 1 {
+        cx.skipped(format!("the Pod traffic from a node to more than {MAX_PEERS} others"));
+    }
+}
+
 pub(super) fn of_node<'a>(cx: Context<'a>, own: &'a Node) -> Vec<Finding> {
     let (nodes, mut findings) = (usable_nodes(cx), Vec::new());
-    if nodes.len() < 2 || nodes.iter().all(|node| node.name() != own.name()) {
+    if nodes.iter().all(|node| node.name() != own.name()) {
         return findings;
     }
     if cx.is_survey() && nodes.len() > MAX_PEERS + 1 {
         cx.skipped("the Pod traffic between nodes, in a cluster of this size; name a node to test its paths");
         return findings;
     }
-    let pods = cx.everywhere::<Pod>().unwrap_or_default();
-    if prober(cx, &pods, own.name()).is_some_and(|pod| examine_paths(cx, pod, own, &nodes, &mut findings)) {
+    note_untested(cx, &nodes);
+    let probed = paths::examine(cx, own);
+    if nodes.len() < 2 {
+        return probed.unwrap_or_default();
+    }
+    let is_tested = probed.is_some() || {
+        let pods = cx.everywhere::<Pod>().unwrap_or_default();
+        prober(cx, &pods, own.name()).is_some_and(|pod| examine_paths(cx, pod, own, &nodes, &mut findings))
+    };
+    findings.extend(probed.unwrap_or_default());
+    if is_tested {
         cx.checked("its Pods reach the Pod network of other nodes");
     } else if !cx.is_survey() {
         cx.skipped(
@@ -125,14 +137,21 @@ pub(super) fn of_application<'a>(cx: Context<'a>, object: &'a AnyObject) -> Vec<
         _ => template(object).and_then(|template| cx.selected_by(template_labels(template))),
     };
     let (pods, mut findings) = (pods.unwrap_or_default(), Vec::new());
-    let used: BTreeSet<&str> = pods.iter().map(|pod| text(&pod.spec().node_name)).collect();
+    let used: BTreeSet<&str> = pods
+        .iter()
+        .filter(|pod| pod.spec().host_network != Some(true))
+        .map(|pod| text(&pod.spec().node_name))
+        .collect();
     let nodes = if used.is_empty() { Vec::new() } else { usable_nodes(cx) };
     for own in nodes.iter().filter(|node| used.contains(node.name())).take(MAX_SOURCES) {
-        if let Some(pod) = prober(cx, &pods, own.name()) {
+        note_untested(cx, &nodes);
+        if let Some(probed) = paths::examine(cx, own) {
+            findings.extend(probed);
+        } else if let Some(pod) = prober(cx, &pods, own.name()) {
             examine_paths(cx, pod, own, &nodes, &mut findings);
         } else if nodes.len() > 1 && pods.iter().any(|pod| Proxy::of(pod).is_some()) {
             cx.skipped("the Pod traffic between nodes: a sidecar proxy would intercept the test; ask about a node");
         }
     }
-    findings
+    distinct(findings)
 }
