@@ -297,7 +297,7 @@ else
     echo "Looking at this machine:"
     # A node whose DNS is broken must still be able to upgrade.
     # shellcheck disable=SC2086
-    if ! "$here/bin/trellis" node check --skip-dns $roles; then
+    if ! TRELLIS_INSTALLING=true "$here/bin/trellis" node check --skip-dns $roles; then
         [ -n "$force" ] || fail "nothing was changed (--force goes on nevertheless)"
     fi
 fi
@@ -346,6 +346,20 @@ each_file() {
     for file in $unit_files; do "$1" "$rendered/$file" "$units/$file" 644; done
     for file in $config_files; do "$1" "$here/systemd/${file%%:*}" "$config/${file#*:}" 644; done
     [ -z "$rollback" ] || each_command "$1"
+}
+
+# SELinux labels all of lib/ as libraries, and a service that runs one stays in init_t, which cannot reach registries.
+# Moving to libexec/ would not help: Debian's policy has no rule for it below /usr/local.
+label_programs() {
+    selinuxenabled 2>/dev/null || return 0
+    chcon -t bin_t "$lib"/trellis-* "$lib"/*.sh* || fail "cannot label the programs in $lib for SELinux; nothing was changed"
+    if ! command -v semanage >/dev/null; then
+        warn "semanage is missing, so repeat this installation after SELinux relabels $lib"
+    elif ! matchpathcon "$lib/trellis-netd" | grep -q :bin_t; then
+        # Policies look /usr/local/lib up as /usr/lib.
+        semanage fcontext -a -t bin_t '/.*/lib/trellis/(trellis-[^/]*|install\.sh)' ||
+            warn "repeat this installation after SELinux relabels $lib"
+    fi
 }
 
 clean_up() {
@@ -511,6 +525,7 @@ trap clean_up EXIT
 trap 'exit 1' HUP INT TERM
 for file in $unit_files; do sed "s|@LIBDIR@|$lib|g" "$here/systemd/$file" >"$rendered/$file"; done
 each_file stage
+label_programs
 [ -z "$hold" ] || request_hold
 [ -z "$is_downgrade" ] || stop_for_downgrade
 chmod 755 "$lib"

@@ -6,7 +6,6 @@ use std::fs;
 use std::path::Path;
 
 use trellis_proto::node_config::Role;
-use trellis_sandbox::mountinfo::MountTable;
 
 use super::ports;
 
@@ -20,14 +19,17 @@ pub struct Facts {
     /// Of [`FEATURES`], those that the kernel has, built in, loaded or as a module.
     pub features: BTreeSet<String>,
     /// The controllers of cgroup v2, where its root has any.
+    #[deprecated = "no longer looked up; see `trials`"]
     pub v2_controllers: BTreeSet<String>,
     /// The controllers of cgroup v1.
+    #[deprecated = "no longer looked up; see `trials`"]
     pub v1_controllers: BTreeSet<String>,
     /// Does something keep the clock right? `None`: nobody says.
     pub clock_kept: Option<bool>,
     /// MiB of memory.
     pub memory_mib: u64,
     /// MiB free where the data goes.
+    #[deprecated = "no longer looked up; see `trials`"]
     pub disk_mib: u64,
     /// Ports that are taken, in words.
     pub ports_taken: Vec<String>,
@@ -53,28 +55,28 @@ pub struct Line {
     pub text: String,
 }
 
+impl Line {
+    pub(super) fn new(grade: Grade, text: impl Into<String>) -> Self {
+        Self { grade, text: text.into() }
+    }
+}
+
 /// (the feature's name, its module, another sign that it is there)
 const FEATURES: &[(&str, &str, &str)] = &[
-    ("overlay file systems", "overlay", "/sys/module/overlay"),
     ("nftables", "nf_tables", "/sys/module/nf_tables"),
     ("connection tracking", "nf_conntrack", "/proc/sys/net/netfilter/nf_conntrack_max"),
-    ("veth pairs", "veth", "/sys/module/veth"),
 ];
 /// The oldest that Trellis was written for: cgroup.kill, idmapped mounts, the socket calls it makes.
 const KERNEL_MIN: (u32, u32) = (5, 14);
 const NAMESPACES: &[&str] = &["net", "mnt", "pid", "uts", "ipc", "cgroup"];
-const CONTROLLERS: &[&str] = &["cpu", "memory", "pids"];
 /// A control plane of its own takes 100 MiB, agent and netd 60 together; the rest is for Pods.
 const MEMORY_MIN_MIB: u64 = 400;
-/// Images, logs and the Raft log.
-const DISK_MIN_MIB: u64 = 1024;
 
 impl Facts {
-    /// Looks. `data` is where the data will lie, or a folder above it.
+    /// Needs no privileges. [`super::trials`] tests the data directory.
     #[must_use]
-    pub fn of_this_machine(roles: &[Role], data: &Path) -> Self {
+    pub fn of_this_machine(roles: &[Role], _data: &Path) -> Self {
         let kernel = rustix::system::uname().release().to_string_lossy().into_owned();
-        let (v1_controllers, v2_controllers) = controllers();
         Self {
             namespaces: NAMESPACES
                 .iter()
@@ -82,19 +84,16 @@ impl Facts {
                 .map(|n| (*n).to_owned())
                 .collect(),
             features: features(&kernel),
-            v1_controllers,
-            v2_controllers,
             clock_kept: clock_kept(),
             memory_mib: memory_mib(),
-            disk_mib: disk_mib(data),
             ports_taken: ports::taken(roles),
             kernel,
+            ..Self::default()
         }
     }
 }
 
 fn features(kernel: &str) -> BTreeSet<String> {
-    let filesystems = fs::read_to_string("/proc/filesystems").unwrap_or_default();
     let modules = ["/lib/modules", "/usr/lib/modules"]
         .iter()
         .flat_map(|dir| ["modules.dep", "modules.builtin"].map(|f| Path::new(dir).join(kernel).join(f)))
@@ -102,9 +101,7 @@ fn features(kernel: &str) -> BTreeSet<String> {
         .collect::<String>();
     let has = |module: &str, sign: &str| {
         let dashed = module.replace('_', "-");
-        Path::new(sign).exists()
-            || filesystems.split_whitespace().any(|w| w == module)
-            || [module, &dashed].iter().any(|m| modules.contains(&format!("/{m}.ko")))
+        Path::new(sign).exists() || [module, &dashed].iter().any(|m| modules.contains(&format!("/{m}.ko")))
     };
     let there = FEATURES.iter().filter(|(_, module, sign)| has(module, sign) || built_in(module));
     there.map(|(name, ..)| (*name).to_owned()).collect()
@@ -112,33 +109,12 @@ fn features(kernel: &str) -> BTreeSet<String> {
 
 /// A kernel without modules says in its configuration what it has.
 fn built_in(module: &str) -> bool {
-    let option = match module {
-        "overlay" => "CONFIG_OVERLAY_FS=y",
-        "nf_tables" => "CONFIG_NF_TABLES=y",
-        "nf_conntrack" => "CONFIG_NF_CONNTRACK=y",
-        _ => "CONFIG_VETH=y",
-    };
+    let option = format!("CONFIG_{}=y", module.to_uppercase());
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let text = fs::read_to_string(format!("/boot/config-{release}")).unwrap_or_default();
     text.lines().any(|l| l == option)
         // Without modules and without a word about itself: what is missing will be told when it is used.
         || (!Path::new("/proc/modules").exists() && text.is_empty())
-}
-
-fn controllers() -> (BTreeSet<String>, BTreeSet<String>) {
-    let words = |text: &str| text.split([' ', ',', '\n']).filter(|w| !w.is_empty()).map(str::to_owned).collect();
-    let (mut v1, mut v2) = (BTreeSet::new(), BTreeSet::new());
-    for mount in MountTable::own().unwrap_or_default().mounts() {
-        match mount.fs_type.as_str() {
-            "cgroup2" => {
-                let text = fs::read_to_string(mount.mount_point.join("cgroup.controllers")).unwrap_or_default();
-                v2.append(&mut words(&text));
-            }
-            "cgroup" => v1.append(&mut words(&mount.super_options)),
-            _ => {}
-        }
-    }
-    (v1, v2)
 }
 
 fn clock_kept() -> Option<bool> {
@@ -155,11 +131,6 @@ fn memory_mib() -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let line = text.lines().find_map(|l| l.strip_prefix("MemTotal:")).unwrap_or_default();
     line.split_whitespace().next().and_then(|n| n.parse::<u64>().ok()).unwrap_or(0) / 1024
-}
-
-fn disk_mib(data: &Path) -> u64 {
-    let existing = data.ancestors().find(|p| p.exists()).unwrap_or(Path::new("/"));
-    rustix::fs::statvfs(existing).map_or(0, |s| s.f_bavail * s.f_frsize / (1 << 20))
 }
 
 /// What it means.
@@ -187,15 +158,6 @@ pub fn judge(facts: &Facts) -> Vec<Line> {
             );
         }
     }
-    let (v1, v2) = (missing(CONTROLLERS, &facts.v1_controllers), missing(CONTROLLERS, &facts.v2_controllers));
-    if v2.is_empty() {
-        say(Grade::Ok, "cgroup v2 with cpu, memory and pids".to_owned());
-    } else if v1.is_empty() {
-        say(Grade::Ok, "cgroup v1 with cpu, memory and pids".to_owned());
-    } else {
-        let how = "boot with systemd.unified_cgroup_hierarchy=1 and cgroup_enable=memory";
-        say(Grade::Fail, format!("cgroups: no hierarchy has all of cpu, memory and pids: {how}"));
-    }
     for text in &facts.ports_taken {
         say(Grade::Fail, format!("{text}: stop that process or move it to another port"));
     }
@@ -214,7 +176,6 @@ pub fn judge(facts: &Facts) -> Vec<Line> {
         enough(facts.memory_mib, MEMORY_MIN_MIB),
         format!("{} MiB of memory (at least {MEMORY_MIN_MIB})", facts.memory_mib),
     );
-    say(enough(facts.disk_mib, DISK_MIN_MIB), format!("{} MiB of disk free (at least {DISK_MIN_MIB})", facts.disk_mib));
     lines
 }
 
@@ -241,12 +202,10 @@ mod tests {
             kernel: "6.1.0-56-cloud-amd64".into(),
             namespaces: set(NAMESPACES),
             features: FEATURES.iter().map(|(n, ..)| (*n).to_owned()).collect(),
-            v2_controllers: set(CONTROLLERS),
-            v1_controllers: BTreeSet::new(),
             clock_kept: Some(true),
             memory_mib: 2048,
-            disk_mib: 20_000,
             ports_taken: vec![],
+            ..Facts::default()
         }
     }
 
@@ -262,17 +221,13 @@ mod tests {
             ("kernel", Facts { kernel: "6.18.44-x".into(), ..good() }, Grade::Ok),
             ("namespaces", Facts { namespaces: BTreeSet::new(), ..good() }, Grade::Fail),
             ("nftables", Facts { features: BTreeSet::new(), ..good() }, Grade::Fail),
-            ("cgroups", Facts { v2_controllers: BTreeSet::new(), ..good() }, Grade::Fail),
             ("port", Facts { ports_taken: vec!["port 6443/tcp is taken".into()], ..good() }, Grade::Fail),
             ("clock", Facts { clock_kept: None, ..good() }, Grade::Warn),
             ("memory", Facts { memory_mib: 100, ..good() }, Grade::Warn),
-            ("disk", Facts { disk_mib: 100, ..good() }, Grade::Warn),
         ] {
             assert_eq!(worst(&facts), grade, "{what}");
             let told = judge(&facts).into_iter().find(|l| l.grade == grade && l.text.contains(what));
             assert!(told.is_some(), "{what}");
         }
-        let v1 = Facts { v1_controllers: good().v2_controllers, v2_controllers: BTreeSet::new(), ..good() };
-        assert_eq!(worst(&v1), Grade::Ok);
     }
 }

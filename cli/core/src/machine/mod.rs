@@ -3,10 +3,19 @@
 
 pub mod durable;
 pub mod facts;
+pub mod firewall;
+mod forwarding;
 pub mod lab_node;
 pub mod owners;
 pub mod pod_dns;
 pub mod ports;
 pub mod services;
 pub mod subnet;
+pub mod trials;
 pub mod ufw;
+
+/// Runs `work` on its own thread and runtime, so the caller may be inside another runtime or none.
+fn block_on<T: Send>(work: impl AsyncFnOnce() -> T + Send) -> std::io::Result<T> {
+    let run = || Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work()));
+    std::thread::scope(|scope| scope.spawn(run).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}

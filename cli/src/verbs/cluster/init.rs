@@ -10,6 +10,7 @@ use trellis_proto::identity::Identity;
 use trellis_proto::node_config::{MemberAddress, NodeConfig, VERSION};
 use trellis_proto::pki::{self, CertificateAuthority, Key, base64};
 
+use super::preflight::Preflight;
 use super::{Machine, api_address, context::Place, peer_address, ports_free, roles, start, write};
 use crate::duration;
 use crate::error::CliError;
@@ -25,6 +26,8 @@ pub struct Args {
     name: String,
     #[command(flatten)]
     machine: Machine,
+    #[command(flatten)]
+    preflight: Preflight,
     /// CIDR range of Pod IPs
     #[arg(long, default_value = "10.244.0.0/16")]
     pod_cidr: IpNetwork,
@@ -64,7 +67,7 @@ pub fn run(global: &Global, args: &Args) -> Result<(), CliError> {
             owners::settle(&m.config_dir)?;
             start(m)?;
             eprintln!("This machine is already node {node:?} of cluster {:?}; nothing was changed.", args.name);
-            return Ok(());
+            return args.preflight.check_firewall(&m.config_dir, None);
         }
         return Err(CliError::Local(format!(
             "{} says that this machine is node {:?} of cluster {:?}; run `trellis node reset` before creating another cluster",
@@ -95,6 +98,7 @@ pub fn run(global: &Global, args: &Args) -> Result<(), CliError> {
         insecure_registries: m.insecure_registries.clone(),
     };
     ports_free(&m.config_dir, &config.roles)?;
+    args.preflight.check_machine(&m.config_dir, &config.roles)?;
     let ca = CertificateAuthority::create(&args.name).map_err(CliError::local)?;
     secrets(args, &ca, &node, worker)?;
     let lifetime = pki::lifetime_of(&Identity::admin(), Duration::from_secs(args.certificate_lifetime));
@@ -103,6 +107,8 @@ pub fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     config.store(&m.config_dir).map_err(CliError::local)?;
     owners::settle(&m.config_dir)?;
     output::print(&format!("cluster {:?} initialised on node {node:?}\n", args.name))?;
+    let pods = if let IpNetwork::V4(pods) = args.pod_cidr { Some(pods) } else { None };
+    let firewall = args.preflight.check_firewall(&m.config_dir, pods);
     let daemons = if worker {
         "trellis-netd, trellis-control-plane and trellis-node-agent"
     } else {
@@ -117,7 +123,7 @@ pub fn run(global: &Global, args: &Args) -> Result<(), CliError> {
         path.display(),
         if start(m)? { format!("{daemons} are starting. Next:") } else { format!("Start {daemons} here, then:") }
     );
-    Ok(())
+    firewall
 }
 
 fn check(args: &Args) -> Result<(), CliError> {

@@ -15,6 +15,7 @@ use trellis_proto::node_config::{MemberAddress, NodeConfig, VERSION};
 use trellis_proto::pki::{self, Key};
 use trellis_proto::tls::ClientTls;
 
+use super::preflight::Preflight;
 use super::{Machine, api_address, peer_address, ports_free, roles, start, write};
 use crate::error::CliError;
 use crate::machine::{durable, owners, subnet};
@@ -38,6 +39,8 @@ pub struct Args {
     server: Vec<String>,
     #[command(flatten)]
     machine: Machine,
+    #[command(flatten)]
+    preflight: Preflight,
     /// Also join the control plane
     #[arg(long)]
     control_plane: bool,
@@ -65,7 +68,7 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
             owners::settle(&m.config_dir)?;
             start(m)?;
             eprintln!("This machine is already node {node:?} of cluster {:?}; nothing was changed.", c.cluster_name);
-            return Ok(());
+            return args.preflight.check_firewall(&m.config_dir, None);
         }
         return Err(CliError::Local(format!(
             "{} says that this machine is node {:?} of cluster {:?}; run `trellis node reset` before joining again",
@@ -75,7 +78,9 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
         )));
     }
     let hash = ca_hash(&args.token)?;
-    ports_free(&m.config_dir, &roles(args.control_plane, !args.no_worker))?;
+    let roles = roles(args.control_plane, !args.no_worker);
+    ports_free(&m.config_dir, &roles)?;
+    args.preflight.check_machine(&m.config_dir, &roles)?;
     let tls = ClientTls::pinned(hash).map_err(CliError::local)?;
     let pending = pending(args, &node)?;
     let conn = Connection::new(args.server.iter().map(|s| endpoint(s)).collect(), tls);
@@ -103,12 +108,13 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
         (false, _) => "trellis-netd and trellis-node-agent",
     };
     owners::settle(&m.config_dir)?;
+    let firewall = args.preflight.check_firewall(&m.config_dir, None);
     if start(m)? {
         eprintln!("{daemons} are starting; they wait for each other.");
     } else {
         eprintln!("Start {daemons} here; they wait for each other.");
     }
-    Ok(())
+    firewall
 }
 
 /// The certificates were signed a moment ago: what this machine's clock says else is its error. It is told here,

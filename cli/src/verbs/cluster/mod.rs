@@ -13,6 +13,7 @@ mod left_out;
 mod location;
 pub(super) mod members;
 pub(super) mod missing_images;
+mod preflight;
 pub mod prompt;
 mod rebuild;
 mod recover;

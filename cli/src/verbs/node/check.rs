@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use ipnetwork::Ipv4Network;
 use trellis_proto::netd::StatusReply;
@@ -9,10 +10,11 @@ use trellis_proto::node_config::{NodeConfig, Role};
 
 use crate::error::CliError;
 use crate::machine::facts::{Facts, Grade, Line, judge};
-use crate::machine::ufw::Ufw;
-use crate::machine::{pod_dns, ports};
+use crate::machine::firewall::{Firewall, published_pod_range};
+use crate::machine::{pod_dns, trials};
 use crate::output;
 
+const API_TIMEOUT: Duration = Duration::from_secs(1);
 /// That of `cluster init`.
 const DEFAULT_POD_CIDR: Ipv4Network = match Ipv4Network::new_checked(Ipv4Addr::new(10, 244, 0, 0), 16) {
     Some(network) => network,
@@ -37,6 +39,15 @@ pub struct Args {
     /// Do not test cluster DNS from this node's Pods
     #[arg(long)]
     skip_dns: bool,
+    /// CIDR range of Pod IPs [default: the cluster's, or 10.244.0.0/16]
+    #[arg(long, value_name = "CIDR")]
+    pod_cidr: Option<Ipv4Network>,
+    /// First run the firewall commands that the check would print
+    #[arg(long)]
+    open_firewall: bool,
+    /// For install.sh: a firewall or a full disk must not prevent an installation or an upgrade
+    #[arg(long, hide = true, env = "TRELLIS_INSTALLING")]
+    installing: bool,
 }
 
 /// Prints a line for each thing looked at; fails when a node cannot run here.
@@ -55,8 +66,25 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
     }
     let mut lines = judge(&facts);
     let status = pod_dns::netd_status(&args.run_dir).await;
-    let pods = pod_range(status.as_ref());
-    lines.extend(firewall(known.as_ref().map_or(&roles, |node| &node.roles), pods));
+    let roles = known.as_ref().map_or(&roles, |node| &node.roles);
+    let range = args.pod_cidr.or_else(|| published_pod_range(&args.config_dir, API_TIMEOUT));
+    let pods = range.unwrap_or_else(|| pod_range(status.as_ref()));
+    let address = known.as_ref().map(|node| node.advertise_address);
+    let firewall = Firewall::new(roles, pods, address).with_netd(status.is_some());
+    if args.open_firewall {
+        if known.is_some() && range.is_none() {
+            return Err(CliError::Usage("cannot read the cluster's Pod range; use sudo, or pass --pod-cidr".into()));
+        }
+        firewall.open()?;
+    }
+    let worst = if args.installing { Grade::Warn } else { Grade::Fail };
+    let at_most = |worst: Grade, line: Line| Line { grade: line.grade.min(worst), ..line };
+    let is_worker = roles.contains(&Role::Worker);
+    if is_worker {
+        lines.extend(trials::containers(&args.data_dir));
+    }
+    lines.push(at_most(if is_worker { worst } else { Grade::Warn }, trials::disk(&args.data_dir)));
+    lines.extend(firewall.check().into_iter().map(|line| at_most(worst, line)));
     if !args.skip_dns && known.as_ref().is_some_and(|node| node.roles.contains(&Role::Worker)) {
         lines.push(match &status {
             Some(status) => pod_dns::check(status, pods),
@@ -83,19 +111,8 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
     }
 }
 
-/// The range to name in firewall rules. A node knows only its own part of a range that is not the default.
+/// The range if the cluster does not answer. A node knows only its own part of a range that is not the default.
 fn pod_range(status: Option<&StatusReply>) -> Ipv4Network {
     let own = status.and_then(|status| status.pod_cidr.parse::<Ipv4Network>().ok());
     own.filter(|own| !own.is_subnet_of(DEFAULT_POD_CIDR)).unwrap_or(DEFAULT_POD_CIDR)
-}
-
-/// Only warnings, because rules in ufw's other files may allow the traffic.
-fn firewall(roles: &[Role], pods: Ipv4Network) -> Vec<Line> {
-    let Some(ufw) = Ufw::of_this_machine() else { return Vec::new() };
-    let missing = ufw.missing(&ports::needed(roles), pods);
-    if missing.is_empty() {
-        return vec![Line { grade: Grade::Ok, text: "ufw allows the node's ports, Pod traffic and DNS".to_owned() }];
-    }
-    let texts = missing.into_iter().map(|rule| format!("ufw has no rule for {}: run `{}`", rule.traffic, rule.command));
-    texts.map(|text| Line { grade: Grade::Warn, text }).collect()
 }

@@ -14,6 +14,7 @@ use crate::{
 pub const SCENARIOS: &[Scenario] = &[
     Scenario { name: "hosts_with_the_documented_ufw_rules_work_and_node_check_names_a_missing_one", body: ufw },
     Scenario { name: "hosts_nss_modules_stay_out_of_static_programs", body: nss },
+    Scenario { name: "hosts_that_cannot_run_pods_fail_the_check_with_a_remedy", body: unfit },
 ];
 
 fn shell(cluster: &Cluster, node: &str, script: &str) -> Ran {
@@ -77,9 +78,8 @@ fn ufw(_: &mut Cluster) -> Outcome {
     let broken = node_check(&cluster, "n2", "FAIL  cluster DNS");
     assert!(broken.code == 1 && broken.stdout.contains(&format!("(with ufw: `sudo {}`)", dns[0])), "{broken:?}");
 
-    for node in ["n1", "n2"] {
-        shell(&cluster, node, dns[0]).ok();
-    }
+    shell(&cluster, "n1", "trellis node check --open-firewall --skip-dns").ok();
+    shell(&cluster, "n2", dns[0]).ok();
     let healthy = node_check(&cluster, "n2", "ok    cluster DNS answers");
     assert!(healthy.stdout.contains("ok    ufw allows"), "{healthy:?}");
     let other_node = cluster.lab.topology().node("n2").unwrap().address.to_string();
@@ -97,6 +97,36 @@ fn ufw(_: &mut Cluster) -> Outcome {
     let is_tunneled = |node| shell(&cluster, node, "cat /proc/net/route").ok().contains("trellis-vxlan");
     wait::until_true("routes through the tunnel", LIMIT, || ["n1", "n2"].into_iter().all(is_tunneled)).unwrap();
     reaches_the_server();
+    Outcome::Passed
+}
+
+/// Each case is a machine of its own, in new namespaces inside n1.
+fn unfit(cluster: &mut Cluster) -> Outcome {
+    let drops = |hook| {
+        format!("nft 'add table inet t; add chain inet t c {{ type filter hook {hook} priority 0; policy drop; }}'")
+    };
+    let (forward, input) = (drops("forward"), drops("input"));
+    let init =
+        "trellis cluster init --advertise-address 10.9.9.9 --pod-cidr 10.7.0.0/16 --context-out /etc/trellis/admin";
+    let overlay = "mkdir l u w; mount -t overlay -o lowerdir=l,upperdir=u,workdir=w none $PWD";
+    let check = "trellis node check";
+    let cases = [
+        (format!("{check}; echo left: $(ls -A; ip -o link show type veth; ip route)."), 0, "left: ."),
+        (format!("{forward}; nft add rule inet t c ip saddr 10.244.0.0/16 accept; {check}"), 1, "chain \"inet t c\""),
+        (format!("{forward}; TRELLIS_INSTALLING=true {check}"), 0, "warn  forwarding"),
+        (format!("{forward}; {init}; {check} --pod-cidr 10.7.0.0/16"), 1, "Warning: forwarding"),
+        (format!("{forward}; {init} --open-firewall; {check} --pod-cidr 10.7.0.0/16"), 0, "ok    forwards"),
+        (format!("{input}; {check} --open-firewall; nft list ruleset"), 0, "udp dport 7946 accept"),
+        (format!("{overlay}; {init}"), 1, "cannot mount a container's overlay"),
+        (format!("fallocate -l 19M full; {check}"), 1, "evicts Pods below 2048Ki"),
+        (format!("fallocate -l 19M full; TRELLIS_EVICTION_HARD='nodefs.available<1%' {check}"), 0, "MiB of disk free"),
+    ];
+    for (case, code, expected) in cases {
+        let empty =
+            "for d in /etc /run /var/lib; do mount -t tmpfs -o size=20m none $d/trellis; done; cd /var/lib/trellis";
+        let ran = shell(cluster, "n1", &format!("unshare -mn sh -e 2>&1 <<'END'\n{empty}\n{case}\nEND"));
+        assert!(ran.code == code && ran.stdout.contains(expected), "{case}: {ran:?}");
+    }
     Outcome::Passed
 }
 

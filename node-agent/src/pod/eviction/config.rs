@@ -1,125 +1,12 @@
 //! Eviction thresholds and reservations, in the syntax of the kubelet's flags.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trellis_model::quantity::Quantity;
+use trellis_thresholds::{Amount, BySignal, list, thresholds};
+pub use trellis_thresholds::{ConfigError, Signal};
 
 const MIB: u64 = 1 << 20;
 const MAX_DURATION_SECONDS: u64 = 24 * 60 * 60;
-
-/// A resource whose shortage evicts Pods. Memory is relieved first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Signal {
-    Memory,
-    Pids,
-    DiskBytes,
-    DiskInodes,
-}
-
-impl Signal {
-    pub(crate) const ALL: [Self; 4] = [Self::Memory, Self::Pids, Self::DiskBytes, Self::DiskInodes];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Memory => "memory.available",
-            Self::Pids => "pid.available",
-            Self::DiskBytes => "nodefs.available",
-            Self::DiskInodes => "nodefs.inodesFree",
-        }
-    }
-
-    pub(super) fn resource(self) -> &'static str {
-        match self {
-            Self::Memory => "memory",
-            Self::Pids => "pids",
-            Self::DiskBytes => "ephemeral-storage",
-            Self::DiskInodes => "inodes",
-        }
-    }
-
-    pub(super) fn is_disk(self) -> bool {
-        matches!(self, Self::DiskBytes | Self::DiskInodes)
-    }
-
-    /// An amount of this resource, for messages.
-    pub(super) fn format(self, amount: u64) -> String {
-        match self {
-            Self::Pids | Self::DiskInodes => amount.to_string(),
-            _ if amount >= 10 * MIB => format!("{}Mi", amount / MIB),
-            _ if amount > 0 => format!("{}Ki", amount.div_ceil(1024)),
-            _ => "0".to_owned(),
-        }
-    }
-
-    /// The kubelet has none for PIDs, and no cap for the disk.
-    fn default_threshold(self, capacity: u64) -> u64 {
-        match self {
-            Self::Memory => 100 * MIB,
-            Self::Pids => capacity / 10,
-            // A tenth of a large disk still holds many images.
-            Self::DiskBytes => (capacity / 10).min(10 << 30),
-            Self::DiskInodes => capacity / 20,
-        }
-    }
-
-    fn parse(text: &str) -> Result<Self, ConfigError> {
-        let known = Self::ALL.into_iter().find(|signal| signal.name() == text);
-        known.ok_or_else(|| ConfigError::UnknownSignal(text.to_owned()))
-    }
-}
-
-/// Why an eviction flag is invalid.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-#[allow(missing_docs)]
-pub enum ConfigError {
-    #[error("{0:?} must have the form NAME{1}VALUE")]
-    Syntax(String, char),
-    #[error("unknown signal {0:?}; use memory.available, nodefs.available, nodefs.inodesFree or pid.available")]
-    UnknownSignal(String),
-    #[error("cannot reserve {0:?}; use memory or pid")]
-    UnknownResource(String),
-    #[error("{0} is given twice")]
-    Duplicate(String),
-    #[error("{0:?} must be a quantity that is not negative, such as 500Mi, or a percentage from 0% to 100%")]
-    Amount(String),
-    #[error("{0:?} {1}")]
-    Duration(String, String),
-    #[error("the soft threshold for {0} needs an entry in --eviction-soft-grace-period")]
-    NoGracePeriod(&'static str),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Amount {
-    Absolute(u64),
-    Percent(f64),
-}
-
-impl Amount {
-    fn parse(text: &str) -> Result<Self, ConfigError> {
-        let invalid = || ConfigError::Amount(text.to_owned());
-        let Some(number) = text.strip_suffix('%') else {
-            let quantity = Quantity::parse(text).map_err(|_| invalid())?;
-            return u64::try_from(quantity.value()).map(Self::Absolute).map_err(|_| invalid());
-        };
-        match number.parse::<f64>() {
-            // As for the kubelet, both ends mean "off".
-            Ok(100.0) => Ok(Self::Absolute(0)),
-            Ok(percent) if (0.0..100.0).contains(&percent) => Ok(Self::Percent(percent)),
-            _ => Err(invalid()),
-        }
-    }
-
-    fn of(self, capacity: u64) -> u64 {
-        match self {
-            Self::Absolute(amount) => amount,
-            Self::Percent(percent) => (capacity as f64 * percent / 100.0) as u64,
-        }
-    }
-}
-
-type BySignal<T> = BTreeMap<Signal, T>;
 
 /// When Pods are evicted, and what is withheld from them. These are flags of the agent.
 #[derive(Clone, Debug, clap::Args)]
@@ -201,27 +88,6 @@ impl EvictionConfig {
         };
         default.min(capacity / 2)
     }
-}
-
-/// Parses `NAME<separator>VALUE,...`.
-fn list<T>(
-    text: &str,
-    separator: char,
-    name: fn(&str) -> Result<Signal, ConfigError>,
-    value: fn(&str) -> Result<T, ConfigError>,
-) -> Result<BySignal<T>, ConfigError> {
-    let mut parsed = BTreeMap::new();
-    for item in text.split(',').map(str::trim).filter(|item| !item.is_empty()) {
-        let (left, right) = item.split_once(separator).ok_or_else(|| ConfigError::Syntax(item.into(), separator))?;
-        if parsed.insert(name(left.trim())?, value(right.trim())?).is_some() {
-            return Err(ConfigError::Duplicate(left.to_owned()));
-        }
-    }
-    Ok(parsed)
-}
-
-fn thresholds(text: &str) -> Result<BySignal<Amount>, ConfigError> {
-    list(text, '<', Signal::parse, Amount::parse)
 }
 
 fn minimum_reclaims(text: &str) -> Result<BySignal<Amount>, ConfigError> {

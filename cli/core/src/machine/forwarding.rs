@@ -1,0 +1,138 @@
+//! Sends packets through this machine's forward hook, between two temporary network namespaces.
+//!
+//! The machine gets two veth pairs with a host route each. They vanish with the namespaces, even after SIGKILL.
+
+use std::net::{Ipv4Addr, UdpSocket};
+use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
+
+use futures::TryStreamExt as _;
+use nix::sched::{CloneFlags, unshare};
+use rtnetlink::packet_route::link::{InfoData, InfoVeth};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteScope};
+use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use trellis_proto::patience::stretched;
+use trellis_sandbox::{SandboxError, netns};
+
+/// Stands for another machine. It is reserved for documentation (RFC 5737).
+pub(super) const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 254);
+/// A link without ARP sends to its own address, so both ends have the same.
+const MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
+const ATTEMPTS: usize = 5;
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(40);
+/// How long to wait for a concurrent check, which has the links' names.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ProbeError {
+    #[error("cannot create a veth pair: {0}")]
+    Veth(io::Error),
+    #[error("another check is running")]
+    Busy,
+    #[error("another route or a routing rule, such as a VPN's, takes the packets for {0}")]
+    Diverted(Ipv4Addr),
+    #[error(transparent)]
+    Netlink(#[from] rtnetlink::Error),
+    #[error(transparent)]
+    Namespace(#[from] SandboxError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// Whether the machine forwards new connections both from and to `pod`, an address that nothing uses.
+pub(super) fn probe(pod: Ipv4Addr) -> Result<bool, ProbeError> {
+    super::block_on(async || {
+        let (connection, host, _) = rtnetlink::new_connection()?;
+        tokio::spawn(connection);
+        let (pod, outside) = (Peer::new(pod)?, Peer::new(OUTSIDE)?);
+        let mut links = Vec::new();
+        let result = async {
+            for (peer, name) in [(&pod, "tcheck0"), (&outside, "tcheck1")] {
+                let index = peer.add_veth(&host, name).await?;
+                links.push(index);
+                fs::write(format!("/proc/sys/net/ipv4/conf/{name}/forwarding"), "1")?;
+                peer.add_routes(&host, index).await?;
+            }
+            Ok(pod.reaches(&outside)? && outside.reaches(&pod)?)
+        }
+        .await;
+        // The kernel removes a namespace's links only some time later.
+        for index in links.into_iter().rev() {
+            host.link().del(index).execute().await?;
+        }
+        result
+    })?
+}
+
+struct Peer {
+    address: Ipv4Addr,
+    namespace: OwnedFd,
+    netlink: Handle,
+}
+
+impl Peer {
+    fn new(address: Ipv4Addr) -> Result<Self, ProbeError> {
+        let runtime = tokio::runtime::Handle::current();
+        netns::inside(netns::current()?.as_fd(), || {
+            unshare(CloneFlags::CLONE_NEWNET).map_err(io::Error::from)?;
+            let _context = runtime.enter();
+            let (connection, netlink, _) = rtnetlink::new_connection()?;
+            runtime.spawn(connection);
+            Ok(Self { address, namespace: netns::current()?, netlink })
+        })?
+    }
+
+    /// Returns the index of the machine's end.
+    async fn add_veth(&self, host: &Handle, name: &str) -> Result<u32, ProbeError> {
+        let far_end = LinkUnspec::new_with_name("eth0").address(MAC.into()).setns_by_fd(self.namespace.as_raw_fd());
+        let pair = LinkVeth::new(name, "eth0").set_info_data(InfoData::Veth(InfoVeth::Peer(far_end.build())));
+        let pair = pair.address(MAC.into()).build();
+        let deadline = Instant::now() + stretched(BUSY_TIMEOUT);
+        while let Err(error) = host.link().add(pair.clone()).execute().await {
+            let rtnetlink::Error::NetlinkError(refusal) = error else { return Err(error.into()) };
+            match refusal.to_io() {
+                error if error.kind() != io::ErrorKind::AlreadyExists => return Err(ProbeError::Veth(error)),
+                _ if Instant::now() > deadline => return Err(ProbeError::Busy),
+                _ => thread::sleep(ATTEMPT_TIMEOUT),
+            }
+        }
+        set_up(host, name).await
+    }
+
+    async fn add_routes(&self, host: &Handle, host_index: u32) -> Result<(), ProbeError> {
+        let through = |index| RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index).scope(RouteScope::Link);
+        let index = set_up(&self.netlink, "eth0").await?;
+        self.netlink.address().add(index, self.address.into(), 32).execute().await?;
+        self.netlink.route().add(through(index).build()).execute().await?;
+
+        let route = through(host_index).destination_prefix(self.address, 32).build();
+        let is_added = host.route().add(route).execute().await.is_ok();
+        // No packet may leave the machine.
+        let query = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(self.address, 32).build();
+        match host.route().get(query).execute().try_next().await {
+            Ok(Some(chosen)) if is_added && chosen.attributes.contains(&RouteAttribute::Oif(host_index)) => Ok(()),
+            _ => Err(ProbeError::Diverted(self.address)),
+        }
+    }
+
+    /// New sockets make it a new connection, not a reply.
+    fn reaches(&self, other: &Self) -> Result<bool, ProbeError> {
+        let bind = |peer: &Self| netns::inside(peer.namespace.as_fd(), || UdpSocket::bind((peer.address, 0)));
+        let (sender, receiver) = (bind(self)??, bind(other)??);
+        receiver.set_read_timeout(Some(stretched(ATTEMPT_TIMEOUT)))?;
+        for _ in 0..ATTEMPTS {
+            sender.send_to(b"trellis node check", receiver.local_addr()?)?;
+            if receiver.recv(&mut [0; 32]).is_ok() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+async fn set_up(netlink: &Handle, name: &str) -> Result<u32, ProbeError> {
+    netlink.link().set(LinkUnspec::new_with_name(name).arp(false).up().build()).execute().await?;
+    let link = netlink.link().get().match_name(name.to_owned()).execute().try_next().await?;
+    Ok(link.ok_or(io::Error::from(io::ErrorKind::NotFound))?.header.index)
+}
