@@ -12,7 +12,7 @@
 //! | image | an overlay mounted at `<pod dir>/volumes/<name>` |
 //! | an image's `VOLUME` | `<pod dir>/containers/<id>/volumes`; see [`declared`] |
 //! | configMap, downwardAPI | `<pod dir>/volumes/<name>` |
-//! | secret, projected | `<run dir>/agent/volumes/<uid>/<name>`: memory on a usual machine |
+//! | secret, projected | a tmpfs at `<run dir>/agent/volumes/<uid>/<name>` |
 //!
 //! [`transfer`] exports, imports, moves and restores the data of persistent volumes.
 #![forbid(unsafe_code)]

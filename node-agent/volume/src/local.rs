@@ -62,6 +62,13 @@ pub fn empty_dir(dir: &Path, volume: &str, source: &EmptyDirVolumeSource, access
     made.map_err(|source| VolumeError::Io { volume: volume.to_owned(), path: dir.to_owned(), source })
 }
 
+/// Mounts the tmpfs of a secret or projected volume. A directory that an earlier release has filled stays, because
+/// containers have it mounted.
+pub fn secret_directory(dir: &Path, access: Access) -> io::Result<()> {
+    let is_filled = fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
+    if is_filled { Ok(()) } else { tmpfs(dir, &EmptyDirVolumeSource::default(), access) }
+}
+
 fn tmpfs(dir: &Path, source: &EmptyDirVolumeSource, access: Access) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     if is_mount_point(dir)? {

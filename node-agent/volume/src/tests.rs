@@ -211,6 +211,11 @@ fn empty_dirs_on_disk_and_in_memory_come_and_go() {
             local::empty_dir(&volumes.join("mem"), "mem", &memory, open).unwrap();
             assert_eq!(mode("mem"), 0o750);
             assert!(volumes.join("mem/x").exists(), "kept over the agent's restart");
+            fs::create_dir_all(volumes.join("old-secret/..data")).unwrap();
+            for (name, is_mounted) in [("secret", true), ("old-secret", false)] {
+                local::secret_directory(&volumes.join(name), open).unwrap();
+                assert_eq!(local::is_mount_point(&volumes.join(name)).unwrap(), is_mounted, "{name}");
+            }
         }
         Err(error) => eprintln!("SKIPPED: emptyDir in memory: {error}"),
     }

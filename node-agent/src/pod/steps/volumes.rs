@@ -270,7 +270,8 @@ impl<'a> Writer<'a> {
         let path = self.places.of(v);
         let failed = |source| VolumeError::Io { volume: v.name.clone(), path: path.clone(), source };
         let access = Access::of(v, &self.step.pod, behavior(self.step));
-        local::directory(&path, access).map_err(failed)?;
+        let create = if path.starts_with(&self.places.memory) { local::secret_directory } else { local::directory };
+        create(&path, access).map_err(failed)?;
         atomic::write(&path, &content, access.group, &mounts::nested_in(&self.step.pod, &v.name)).map_err(failed)?;
         Ok(true)
     }
