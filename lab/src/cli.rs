@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches};
 
-use crate::{args, autocomplete, backend::INVOKED_AS, commands, flags};
+use crate::{args, autocomplete, backend::INVOKED_AS, commands, flags, sudo};
 
 /// As clap's.
 const USAGE: u8 = 2;
@@ -12,6 +12,11 @@ const USAGE: u8 = 2;
 /// Runs the program with the arguments of this process.
 pub fn main(version: &'static str) -> ExitCode {
     trellis_proto::version::set(version);
+    if std::env::args_os().nth(1).is_some_and(|first| first == sudo::INHERIT) {
+        let Err(error) = sudo::inherit_environment();
+        eprintln!("trellis-lab: cannot pass the environment variables through sudo: {error}; run trellis-lab as root");
+        return ExitCode::from(USAGE);
+    }
     if trellis_completion::answer(args::Args::command, autocomplete::values) {
         return ExitCode::SUCCESS;
     }

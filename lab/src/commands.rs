@@ -68,11 +68,21 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
     // A hardened machine's mask would shut a lab's folders to the daemons that are not root, and to who asks the API.
     umask(Mode::from_bits_truncate(0o022));
     let name = args.name.as_deref().unwrap_or(DEFAULT_NAME);
+    let warn_about_host = |added_nodes| {
+        if let Ok(lab) = Layout::of(name).load() {
+            warn_about_capacity(lab.topology.nodes.len() + added_nodes);
+        }
+    };
+    match &args.command {
+        Command::Lifecycle(lifecycle_command::Command::Add(_)) => warn_about_host(1),
+        Command::Start { .. } | Command::Status { .. } => warn_about_host(0),
+        _ => {}
+    }
     let done = match &args.command {
         // First, while this process has one thread only.
         Command::NodeSpawn { spec } => spawn::node_main(spec),
         Command::UnderlaySpawn { spec } => spawn::underlay_main(spec),
-        Command::UnderlayHold { .. } => spawn::hold_main(),
+        Command::UnderlayHold { spec } => spawn::hold_underlay(spec),
         Command::NodeInit { spec } => init::main(spec),
         Command::Peer { spec, command } => peer::main(spec, command),
         // These have run already, without root.
@@ -80,7 +90,11 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::ChaosClient { faults: false } => chaos::client::main(),
         Command::ChaosClient { faults: true } => chaos::serve_faults(),
         Command::Chaos(command) if command.is_fresh() => return command.run(None),
-        Command::Chaos(command) => return command.run(Some(&open(name)?)),
+        Command::Chaos(command) => {
+            let verdict = command.run(Some(&open(name)?));
+            warn_about_host(0);
+            return verdict;
+        }
         Command::Relay => relay::main(open(name)?),
         Command::DelayLine { node, millis } => delay_line::main(&open(name)?, node, Duration::from_millis(*millis)),
         Command::DevicePlugin { count } => crate::device_plugin::main(*count),
@@ -185,7 +199,14 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         }
         Command::Daemon { action, node, daemon } => control_daemon(&open(name)?, action, node, daemon),
     };
+    if done.is_err() && matches!(args.command, Command::Up(_) | Command::Demo { .. } | Command::Lifecycle(_)) {
+        warn_about_host(0);
+    }
     done.map(|()| ExitCode::SUCCESS)
+}
+
+fn warn_about_capacity(nodes: usize) {
+    trellis_lab_core::capacity::warnings(nodes).iter().for_each(|warning| eprintln!("Warning: {warning}"));
 }
 
 pub(crate) fn open(name: &str) -> Result<Namespaces> {
@@ -250,6 +271,7 @@ fn up(name: Option<String>, options: &Up) -> Result<()> {
     if outbound == Outbound::Egress {
         egress::check(&topology)?;
     }
+    warn_about_capacity(topology.nodes.len());
     let progress = Progress::new();
     let lab = Namespaces::new(topology, bin_dir, exe)?.with_outbound(outbound);
     kernel::require_essentials(!options.bare)?;

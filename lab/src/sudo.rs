@@ -1,6 +1,8 @@
 //! Re-running `trellis-lab` as root, so that an ordinary user needs no alias.
 
-use std::{os::unix::process::CommandExt, process::Command};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::{CommandExt, parent_id};
+use std::{convert::Infallible, ffi::OsStr, fs, io, process::Command};
 
 use crate::{Error, backend::INVOKED_AS, outside::relay::PROXY_VARIABLES};
 
@@ -8,27 +10,50 @@ use crate::{Error, backend::INVOKED_AS, outside::relay::PROXY_VARIABLES};
 const PRESERVED: [&str; 7] =
     ["HOME", "NO_PROXY", "no_proxy", "SSL_CERT_FILE", "SSL_CERT_DIR", "RUST_LOG", "RUST_BACKTRACE"];
 
+/// The first argument under a sudo that may ignore `--preserve-env`, as sudo-rs does. The values are not arguments,
+/// because they can be credentials.
+pub(crate) const INHERIT: &str = "--inherit-sudo-environment";
+
 /// Replaces this process with the same command under sudo. Returns only if that fails.
 pub fn reexec(exe: &std::path::Path) -> Error {
     let mut args = std::env::args_os();
     let invoked_as = args.next().unwrap_or_default();
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    let uses_s3 = std::env::args_os().any(|arg| arg.to_string_lossy().contains("s3://"));
-    let names = names.filter(|name| is_preserved(name) || (uses_s3 && name.starts_with("AWS_")));
-    let preserved: Vec<String> = names.chain([INVOKED_AS.to_owned()]).collect();
-    let error = Command::new("sudo")
-        .arg(format!("--preserve-env={}", preserved.join(",")))
-        .arg("--")
-        .arg(exe)
-        .args(args)
-        .env(INVOKED_AS, invoked_as)
-        .exec();
+    let preserved: Vec<String> = names.filter(|name| is_preserved(name)).chain([INVOKED_AS.to_owned()]).collect();
+    let version = Command::new("sudo").arg("--version").env("LC_ALL", "C").output();
+    let mut sudo = Command::new("sudo");
+    if version.is_ok_and(|version| version.stdout.starts_with(b"Sudo version")) {
+        sudo.arg(format!("--preserve-env={}", preserved.join(","))).arg("--").arg(exe);
+    } else {
+        sudo.arg("--").arg(exe).arg(INHERIT);
+    }
+    let error = sudo.args(args).env(INVOKED_AS, invoked_as).exec();
     Error::Lacking {
         what: format!("the lab needs root to create namespaces, and sudo cannot be run ({error})"),
         how: "run trellis-lab as root".to_owned(),
     }
 }
 
+/// Runs this command again without [`INHERIT`], and with the variables that its parent, sudo, was started with. Returns
+/// only if that fails.
+pub(crate) fn inherit_environment() -> io::Result<Infallible> {
+    let environment = fs::read(format!("/proc/{}/environ", parent_id()))?;
+    let variables = environment.split(|byte| *byte == 0).filter_map(|entry| {
+        let mut parts = entry.splitn(2, |byte| *byte == b'=').map(OsStr::from_bytes);
+        Some((parts.next()?.to_str().filter(|name| is_preserved(name))?, parts.next()?))
+    });
+    let variables: Vec<_> = variables.collect();
+    // Without its settings, the command could act on another lab.
+    if !variables.iter().any(|(name, _)| *name == INVOKED_AS) {
+        return Err(io::Error::other("the parent process does not have them"));
+    }
+    Err(Command::new(std::env::current_exe()?).args(std::env::args_os().skip(2)).envs(variables).exec())
+}
+
 fn is_preserved(name: &str) -> bool {
-    name.starts_with("TRELLIS_") || PRESERVED.contains(&name) || PROXY_VARIABLES.contains(&name)
+    let uses_s3 = || std::env::args_os().any(|arg| arg.to_string_lossy().contains("s3://"));
+    (name.starts_with("AWS_") && uses_s3())
+        || name.starts_with("TRELLIS_")
+        || PRESERVED.contains(&name)
+        || PROXY_VARIABLES.contains(&name)
 }

@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backend;
+pub mod capacity;
 pub mod cgroup;
 pub mod cluster;
 pub mod connections;

@@ -65,3 +65,28 @@ fn vms_refuse_host_ports() {
     let error = String::from_utf8(output.stderr).unwrap();
     assert!(!output.status.success() && error.contains("cannot reach this machine's loopback"), "{error}");
 }
+
+#[test]
+fn a_lab_starts_beside_odd_mounts_warns_of_a_small_disk_and_ends_on_sigterm() {
+    let script = r#"mount -t tmpfs none /srv && cd /srv && mkdir share home "$TRELLIS_LAB_DIR" || exit
+        mount -t tmpfs -o size=200m none "$TRELLIS_LAB_DIR"; mount --bind /etc home
+        # Nothing serves it, so every access waits.
+        test ! -e /dev/fuse || { exec 7<>/dev/fuse; mount -icn -t fuse.sshfs -o fd=7,rootmode=40000,user_id=0,group_id=0 nas share; }
+        "$LAB" up --bare --no-disks --control-planes 1 --workers 1 7>&-
+        "$LAB" exec n1 -- ls /srv/home/passwd; "$LAB" pause n2
+        own() { grep -slE "/trellis-lab-$TRELLIS_LAB/" /proc/[0-9]*/cgroup | cut -d/ -f3; }
+        kill $(own)
+        for _ in $(seq 150); do [ "$("$LAB" status 2>&1 | grep -c ' off ')" = 2 ] && echo ended && break; sleep 0.2; done
+        "$LAB" down"#;
+    let Some(output) = run_unshared("guest", &["--mount"], script) else { return };
+    for expected in ["this lab may need 1536 MiB", "\n/srv/home/passwd\n", "\nended\n"] {
+        assert!(output.contains(expected), "{expected}: {output}");
+    }
+}
+
+#[test]
+fn settings_survive_a_sudo_that_drops_the_environment() {
+    let script = r#"TRELLIS_LAB_INVOKED_AS=lab sh -c 'env -i "$LAB" --inherit-sudo-environment status; true'"#;
+    let Some(output) = run_unshared("sudo", &["--mount"], script) else { return };
+    assert!(output.contains(&format!("lab \"h{}-4\" not found", std::process::id())), "{output}");
+}

@@ -224,6 +224,17 @@ impl Namespaces {
         Ok(Plug { index, address, prefix, group: self.wires()?.group_of(index) })
     }
 
+    fn connect(&self, underlay: &Underlay, node: &str, init: Process) -> Result<()> {
+        underlay.plug(init.pid, self.plug(node)?)?;
+        crate::router::connect_node(&self.topology, node, init.pid)?;
+        if self.outbound == Outbound::Egress {
+            egress::connect_node(&self.topology, init.pid)?;
+        }
+        // Now, not before: whoever is interrupted in between leaves a node that is off, not one without a network.
+        init.store(&self.layout.node(node).path("init.pid"))?;
+        self.delay_again(node)
+    }
+
     fn spec(&self, node: &str) -> Result<NodeSpec> {
         Ok(NodeSpec {
             name: node.to_owned(),
@@ -288,14 +299,14 @@ impl Backend for Namespaces {
         let _ = fs::remove_file(layout.path("lab").join(CONTROL_SOCKET));
         let underlay = self.underlay()?;
         let init = spawn::spawn(&self.lab_exe, &self.spec(node)?)?;
-        underlay.plug(init.pid, self.plug(node)?)?;
-        crate::router::connect_node(&self.topology, node, init.pid)?;
-        if self.outbound == Outbound::Egress {
-            egress::connect_node(&self.topology, init.pid)?;
-        }
-        // Now, not before: whoever is interrupted in between leaves a node that is off, not one without a network.
-        init.store(&layout.path("init.pid"))?;
-        self.delay_again(node)?;
+        let ended = || Error::Command {
+            what: format!("the init of node {node}"),
+            status: "ended".to_owned(),
+            output: spawn::tail_of(&layout.log("init")),
+        };
+        // An init that fails takes its network namespace with it, and its log has the cause.
+        let has_ended = || wait::until_true("the end of the init", Duration::from_secs(1), || !init.alive()).is_ok();
+        self.connect(&underlay, node, init).map_err(|error| if has_ended() { ended() } else { error })?;
         let socket = layout.path("lab").join(CONTROL_SOCKET);
         let booted = wait::until(&format!("the start of node {node}"), BOOT_LIMIT, || {
             if !init.alive() {
@@ -315,11 +326,7 @@ impl Backend for Namespaces {
             // A node that is on is taken to have its network.
             return sites::connect_node(self, node, init.pid).inspect_err(|_| drop(self.cut_power(node)));
         }
-        Err(Error::Command {
-            what: format!("the init of node {node}"),
-            status: "ended".to_owned(),
-            output: spawn::tail_of(&layout.log("init")),
-        })
+        Err(ended())
     }
 
     fn kill(&self, node: &str) -> Result<()> {

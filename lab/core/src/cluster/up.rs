@@ -29,6 +29,8 @@ const NODE_API_SOCKET: &str = "/run/trellis/api.sock";
 const API_LIMIT: Duration = Duration::from_secs(60);
 /// The aim is ten seconds for everything; this is where hope ends.
 const READY_LIMIT: Duration = Duration::from_secs(120);
+/// Unlike the flag, earlier releases ignore it.
+const SKIP_CHECKS: &str = "TRELLIS_SKIP_CHECKS";
 /// Environment of the lab's caller that daemons get too.
 const PASSED_ON: &[&str] = &[
     "RUST_LOG",
@@ -235,7 +237,12 @@ fn trellis(backend: &dyn Backend, node: &Node, args: &[String]) -> Result<()> {
         .chain(args.iter().map(String::as_str))
         .chain(["--config-dir", "/etc/trellis"])
         .collect();
-    let env = BTreeMap::from([("TRELLIS_CONFIG".to_owned(), NODE_CONTEXT.to_owned())]);
+    let mut env = BTreeMap::from([("TRELLIS_CONFIG".to_owned(), NODE_CONTEXT.to_owned())]);
+    // The nodes share a kernel, so one worker's checks stand for all.
+    let first_worker = backend.topology().nodes.iter().find(|node| node.roles.contains(&Role::Worker));
+    let is_checked = first_worker.is_some_and(|worker| worker.name == node.name);
+    let skip = if is_checked { std::env::var(SKIP_CHECKS).ok() } else { Some("1".to_owned()) };
+    env.extend(skip.map(|value| (SKIP_CHECKS.to_owned(), value)));
     let output = backend.run(&node.name, &argv, &env)?;
     // Not the arguments: a token is among them.
     succeeded(&format!("trellis {} {} on {}", args[0], args[1], node.name), &output)

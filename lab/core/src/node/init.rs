@@ -30,13 +30,16 @@ use tokio::{
 use super::{
     CONTROL_SOCKET, NODE_PATH, NodeSpec,
     control::{DaemonSpec, LINE_LIMIT_BYTES, Reply, Request},
-    rootfs, spawn,
+    rootfs,
+    socket_store::SocketStore,
+    spawn,
     supervisor::Supervisor,
 };
 use crate::{Error, Result};
 
 /// Who connects speaks at once; a stuck one must not hold the init.
 const REQUEST_LIMIT: Duration = Duration::from_secs(2);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 /// `LimitNOFILE` of the node agent's systemd unit.
 const OPEN_FILES: u64 = 1_048_576;
 /// Where daemons' logs lie on the node.
@@ -65,15 +68,18 @@ fn raise_open_files() -> std::io::Result<()> {
 
 async fn serve() -> Result<()> {
     let mut children = signal(SignalKind::child()).map_err(Error::io("watch for SIGCHLD"))?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(Error::io("watch for SIGTERM"))?;
     let socket = Path::new("/run/lab").join(CONTROL_SOCKET);
     let _ = fs::remove_file(&socket);
     let listener = UnixListener::bind(&socket).map_err(Error::io(socket.display().to_string()))?;
     let mut supervisor = Supervisor::default();
+    let mut store = SocketStore::bind().map_err(Error::io("listen for netd's sockets"))?;
     loop {
         reap(&mut supervisor);
         let now = Instant::now();
+        store.receive();
         for daemon in supervisor.take_due(now) {
-            match run(&daemon) {
+            match run(&daemon, (daemon.name == "netd").then_some(&store)) {
                 Ok(pid) => supervisor.spawned(&daemon.name, pid, now),
                 Err(e) => supervisor.failed(&daemon.name, e.to_string(), now),
             }
@@ -81,6 +87,11 @@ async fn serve() -> Result<()> {
         let wake = supervisor.next_due().unwrap_or(now + Duration::from_secs(60));
         tokio::select! {
             _ = children.recv() => {}
+            _ = terminate.recv() => {
+                // The host shuts down, and has sent SIGTERM to every process. The kernel kills those that outlive this one.
+                tokio::time::sleep(SHUTDOWN_GRACE).await;
+                return Ok(());
+            }
             () = tokio::time::sleep_until(wake.into()) => {}
             accepted = listener.accept() => {
                 if let Ok((stream, _)) = accepted {
@@ -132,18 +143,17 @@ fn send(pid: i32, signal: Signal) -> Reply {
     }
 }
 
-fn run(daemon: &DaemonSpec) -> Result<i32> {
+fn run(daemon: &DaemonSpec, store: Option<&SocketStore>) -> Result<i32> {
     let Some((program, args)) = daemon.argv.split_first() else {
         return Err(Error::Format { what: format!("daemon {}", daemon.name), why: "no program".to_owned() });
     };
     let log = spawn::append(&Path::new(LOGS).join(format!("{}.log", daemon.name)))?;
     let errors = log.try_clone().map_err(Error::io("share a log"))?;
-    let mut command = Command::new(program);
+    let mut command = store.and_then(|store| store.wrapper(program)).unwrap_or_else(|| Command::new(program));
     if let Some(user) = daemon.user {
         command.uid(user).gid(user);
     }
-    // Not waited for here: `reap` does it for every child.
-    let child = command
+    command
         .args(args)
         .env_clear()
         .env("PATH", NODE_PATH)
@@ -153,9 +163,12 @@ fn run(daemon: &DaemonSpec) -> Result<i32> {
         .stdout(log)
         .stderr(errors)
         .current_dir("/")
-        .process_group(0)
-        .spawn()
-        .map_err(Error::io(format!("start {program}")))?;
+        .process_group(0);
+    if let Some(store) = store {
+        store.attach(&mut command).map_err(Error::io("pass netd its sockets"))?;
+    }
+    // Not waited for here: `reap` does it for every child.
+    let child = command.spawn().map_err(Error::io(format!("start {program}")))?;
     Ok(child.id().cast_signed())
 }
 

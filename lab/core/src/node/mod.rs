@@ -16,6 +16,7 @@ pub mod init;
 pub mod limits;
 pub mod rootfs;
 mod shared;
+mod socket_store;
 pub mod spawn;
 mod supervisor;
 

@@ -4,9 +4,13 @@
 //! bind mounts, because an overlay cannot hold the upper layers of containers.
 
 use std::{
+    collections::BTreeSet,
+    ffi::{OsStr, OsString},
     fs,
-    os::unix::fs::symlink,
+    os::unix::{ffi::OsStrExt, fs::symlink},
     path::{Path, PathBuf},
+    process::{Command, Stdio},
+    time::{Duration, Instant},
 };
 
 use nix::{
@@ -14,9 +18,10 @@ use nix::{
     sys::stat::{Mode, SFlag, makedev, mknod, umask},
     unistd::{chdir, pivot_root},
 };
+use trellis_proto::patience::stretched;
 use trellis_sandbox::mountinfo::{self, MountTable};
 
-use super::{NODE_BIN, NodeSpec, identity, shared};
+use super::{NODE_BIN, NODE_PATH, NodeSpec, identity, shared};
 use crate::{Error, Result, backend::disk, cgroup, layout::NodeLayout, topology::mount::real_path};
 
 /// In the node's directory: one upper layer for each file system of the host that the node can write to.
@@ -52,6 +57,11 @@ const NOT_SHARED: &[&str] = &[
     "rpc_pipefs",
     "efivarfs",
 ];
+/// File systems that depend on no server.
+const LOCAL: &[&str] = &["ext4", "xfs", "btrfs", "zfs", "vfat", "squashfs", "overlay"];
+const SHARE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Tells a node's init which of the host's mounts to show, one on each line.
+pub(super) const DISKS_VARIABLE: &str = "TRELLIS_LAB_HOST_DISKS";
 /// Places that a node has of its own.
 const OWN_PLACES: &[&str] =
     &["/proc", "/sys", "/dev", "/run", "/tmp", "/mnt", "/media", "/boot", "/var/lib/trellis", "/var/lib/kubelet"];
@@ -83,7 +93,6 @@ const DEVICES: &[(&str, u64, u64)] = &[
 pub fn enter(spec: &NodeSpec) -> Result<()> {
     let node = NodeLayout { root: spec.root.clone() };
     let hierarchies = cgroup::hierarchies()?;
-    let host_mounts = MountTable::own().map_err(Error::io(mountinfo::OWN_PATH))?;
     rustix::system::sethostname(spec.name.as_bytes()).map_err(|e| Error::io("set the host name")(e.into()))?;
 
     let flags = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
@@ -100,13 +109,21 @@ pub fn enter(spec: &NodeSpec) -> Result<()> {
     umask(Mode::empty());
     make_dir(&root, 0o755)?;
     let layers = mount_root(&node, &identity_layer, &root)?;
-    for disk in &shared_disks(&host_mounts, &spec.labs) {
+    let disks = std::env::var_os(DISKS_VARIABLE).unwrap_or_default();
+    let disks = disks.as_bytes().split(|byte| *byte == b'\n').map(|line| Path::new(OsStr::from_bytes(line)));
+    for disk in disks.filter(|disk| disk.is_absolute()) {
         let target = below(&root, disk);
+        // The mount point may be in a file system that the node does not see, as an automounted home's is.
+        if let Err(error) = make_dir_all(&target) {
+            eprintln!("the node will not see {disk:?}: {error}");
+            continue;
+        }
         if carries_folders(disk) || new_mount_points.iter().any(|path| path.starts_with(disk)) {
             let lower = disk.to_string_lossy();
             overlay(&lower, &layers.join(format!("root{}", lower.replace('/', "-"))), &target)?;
+        } else if let Err(error) = bind(disk, &target) {
+            eprintln!("the node will not see {disk:?}: {error}");
         } else {
-            bind(disk, &target)?;
             read_only(&target)?;
         }
     }
@@ -164,19 +181,39 @@ fn carries_folders(disk: &Path) -> bool {
     FOLDERS.iter().map(|(_, place)| *place).chain([NODE_BIN]).any(|place| Path::new(place).starts_with(disk))
 }
 
-/// Mounts of real disks below the root (a separate /usr, say): an overlay does not see them.
-fn shared_disks(table: &MountTable, labs: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for mount in table.mounts() {
-        let (point, kind) = (mount.mount_point, mount.fs_type.as_str());
-        let own = OWN_PLACES.iter().chain(ENGINES).chain(CONTAINER_LOGS).any(|p| point.starts_with(p))
-            || point.starts_with(labs);
-        let is_dir = fs::metadata(&point).is_ok_and(|m| m.is_dir());
-        if point != Path::new("/") && !found.contains(&point) && !NOT_SHARED.contains(&kind) && !own && is_dir {
-            found.push(point);
-        }
+/// The host's mounts below the root, such as a separate /usr, which an overlay does not see. The result is the value of
+/// [`DISKS_VARIABLE`].
+pub(super) fn responsive_disks(labs: &Path) -> Result<OsString> {
+    let table = MountTable::own().map_err(Error::io(mountinfo::OWN_PATH))?;
+    let mut mounts: Vec<_> = table.mounts().filter(|mount| !NOT_SHARED.contains(&mount.fs_type.as_str())).collect();
+    let own = || OWN_PLACES.iter().chain(ENGINES).chain(CONTAINER_LOGS).map(Path::new).chain([labs]);
+    mounts.retain(|mount| mount.mount_point != Path::new("/") && !own().any(|own| mount.mount_point.starts_with(own)));
+    let shares = mounts.iter().filter(|mount| !LOCAL.contains(&mount.fs_type.as_str()));
+    let silent = unresponsive(shares.map(|mount| mount.mount_point.as_path()));
+    // Sorted, so that parents come first.
+    let mut disks: BTreeSet<&Path> = mounts.iter().map(|mount| mount.mount_point.as_path()).collect();
+    disks.retain(|disk| !silent.iter().any(|share| disk.starts_with(share)) && disk.is_dir());
+    disks.retain(|disk| !disk.as_os_str().as_bytes().contains(&b'\n'));
+    Ok(disks.into_iter().map(Path::as_os_str).collect::<Vec<_>>().join(OsStr::new("\n")))
+}
+
+/// Asks each file system from another process, because a call to a dead server may never return.
+fn unresponsive<'a>(shares: impl Iterator<Item = &'a Path>) -> Vec<&'a Path> {
+    let ask = |share| {
+        let mut stat = Command::new("stat");
+        stat.arg("-f").arg(share).env("PATH", NODE_PATH).stdout(Stdio::null()).spawn().ok()
+    };
+    let mut waiting: Vec<_> = shares.filter_map(|share| Some((share, ask(share)?))).collect();
+    let deadline = Instant::now() + stretched(SHARE_TIMEOUT);
+    while !waiting.is_empty() && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(5));
+        waiting.retain_mut(|(_, stat)| matches!(stat.try_wait(), Ok(None)));
     }
-    found
+    for (share, stat) in &mut waiting {
+        eprintln!("the node will not see {share:?}, which does not respond");
+        let _ = stat.kill();
+    }
+    waiting.into_iter().map(|(share, _)| share).collect()
 }
 
 fn bind_folders(spec: &NodeSpec, node: &NodeLayout, root: &Path) -> Result<()> {

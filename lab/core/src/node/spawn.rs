@@ -4,15 +4,19 @@
 //! namespace begins with the next child. It prints that child's number and ends.
 
 use std::{
+    ffi::OsString,
     fs::{self, File},
     io::Read,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
-use nix::sched::{CloneFlags, unshare};
+use nix::{
+    sched::{CloneFlags, unshare},
+    sys::signal::{SigSet, Signal},
+};
 
-use super::NodeSpec;
+use super::{NodeSpec, rootfs};
 use crate::{Error, Result, cgroup, layout::NodeLayout, process::Process};
 
 /// Starts a node's init in fresh namespaces. `lab_exe` is this program. The caller notes who it is when the node is
@@ -74,6 +78,8 @@ pub fn node_main(spec_path: &Path) -> Result<()> {
     let bytes = fs::read(spec_path).map_err(Error::io(spec_path.display().to_string()))?;
     let spec: NodeSpec = serde_json::from_slice(&bytes)
         .map_err(|e| Error::Format { what: spec_path.display().to_string(), why: e.to_string() })?;
+    // Outside the lab's cgroups, because a process that waits for a share may be unkillable.
+    let disks = rootfs::responsive_disks(&spec.labs)?;
     cgroup::enter(&spec.cgroups)?;
     let all = CloneFlags::CLONE_NEWNET
         | CloneFlags::CLONE_NEWNS
@@ -83,7 +89,7 @@ pub fn node_main(spec_path: &Path) -> Result<()> {
         | CloneFlags::CLONE_NEWCGROUP;
     unshare(all).map_err(Error::errno(format!("unshare the namespaces of node {}", spec.name)))?;
     leave_v2_root(&spec)?;
-    start_child("node-init", spec_path)
+    start_child("node-init", spec_path, Some((rootfs::DISKS_VARIABLE, disks)))
 }
 
 /// In a real v2 hierarchy the node's own cgroup must hand controllers down to its Pods, and may
@@ -102,22 +108,25 @@ fn leave_v2_root(spec: &NodeSpec) -> Result<()> {
     Ok(())
 }
 
-/// The body of `underlay-spawn`.
-pub fn underlay_main(path: &Path) -> Result<()> {
+fn underlay_cgroups(path: &Path) -> Result<Vec<cgroup::CgroupDir>> {
     let bytes = fs::read(path).map_err(Error::io(path.display().to_string()))?;
-    let cgroups: Vec<cgroup::CgroupDir> = serde_json::from_slice(&bytes)
-        .map_err(|e| Error::Format { what: path.display().to_string(), why: e.to_string() })?;
-    cgroup::enter(&cgroups)?;
-    unshare(CloneFlags::CLONE_NEWNET).map_err(Error::errno("unshare the underlay's network namespace"))?;
-    start_child("underlay-hold", path)
+    serde_json::from_slice(&bytes).map_err(|e| Error::Format { what: path.display().to_string(), why: e.to_string() })
 }
 
-fn start_child(role: &str, path: &Path) -> Result<()> {
+/// The body of `underlay-spawn`.
+pub fn underlay_main(path: &Path) -> Result<()> {
+    cgroup::enter(&underlay_cgroups(path)?)?;
+    unshare(CloneFlags::CLONE_NEWNET).map_err(Error::errno("unshare the underlay's network namespace"))?;
+    start_child("underlay-hold", path, None)
+}
+
+fn start_child(role: &str, path: &Path, variable: Option<(&str, OsString)>) -> Result<()> {
     nix::unistd::setsid().map_err(Error::errno("begin a session"))?;
     let exe: PathBuf = std::env::current_exe().map_err(Error::io("find this program"))?;
     let child = Command::new(exe)
         .arg(role)
         .arg(path)
+        .envs(variable)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .spawn()
@@ -127,7 +136,17 @@ fn start_child(role: &str, path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The body of `underlay-hold`: stays until it is killed, holding the namespace.
+/// The body of `underlay-hold`. On SIGTERM it resumes the paused nodes, which would delay the host's shutdown.
+pub fn hold_underlay(path: &Path) -> Result<()> {
+    let mut lab = underlay_cgroups(path)?;
+    lab.retain_mut(|switch| switch.path.pop());
+    let terminate = SigSet::from(Signal::SIGTERM);
+    terminate.thread_block().and_then(|()| terminate.wait()).map_err(Error::errno("wait for SIGTERM"))?;
+    cgroup::thaw_all(&lab);
+    Ok(())
+}
+
+/// Stays until it is killed, holding the namespace.
 pub fn hold_main() -> ! {
     loop {
         std::thread::park();
