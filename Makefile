@@ -92,7 +92,7 @@ install-manifest: ## Regenerate the package behind `cargo install trellis`, afte
 	@scripts/install-manifest >packaging/cargo/Cargo.toml
 
 ##@ Slow test suites
-.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-parity test-node-parity test-chaos-context test-conformance test-vm test-vm-smoke test-vm-chaos test-arm64 test-image chaos fuzz
+.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-parity test-node-parity test-chaos-context test-conformance test-vm test-vm-smoke test-vm-hosts test-vm-chaos test-arm64 test-image chaos fuzz
 
 test-long: ## Run the long end-to-end scenarios, which make test leaves out
 	@scripts/need build
@@ -166,6 +166,11 @@ test-vm-smoke: ## Run Pods on three emulated VMs with cgroup v2 and WireGuard, w
 	@scripts/need test-vm-smoke
 	@$(MAKE) --no-print-directory dist-static ARCH= PROFILE=dev
 	@$(ROOT) packaging/vm/three $(TARGET)/static/debug
+
+test-vm-hosts: ## Install on two emulated Debian 13 VMs with Docker, NetworkManager, AppArmor and firewalld
+	@scripts/need test-vm-smoke
+	@$(MAKE) --no-print-directory dist-static ARCH= PROFILE=dev
+	@$(ROOT) packaging/vm/hosts $$(ls -td $(TARGET)/dist/trellis-*-x86_64-linux/ | head -1)
 
 test-vm-chaos: ## Run vagrant up and chaos kill-nodes on four emulated VMs, with the users' box and a static release
 	@scripts/need vm
