@@ -207,7 +207,8 @@ impl<'a> Firewall<'a> {
                     format!("firewall-cmd --permanent{ports}"),
                     format!("firewall-cmd --permanent --zone=trusted --add-source={pods}"),
                     "firewall-cmd --permanent --new-policy=trellis".to_owned(),
-                    format!("{policy} --add-ingress-zone=ANY --add-egress-zone=ANY"),
+                    format!("{policy} --add-ingress-zone=ANY"),
+                    format!("{policy} --add-egress-zone=ANY"),
                     format!("{policy} --add-rich-rule='rule family=ipv4 destination address={pods} accept'"),
                     "firewall-cmd --reload".to_owned(),
                 ]
