@@ -102,7 +102,7 @@ pub(crate) fn describe(own: Ipv4Addr, peer: Ipv4Addr, peer_node: Option<Ipv4Addr
                 None if owner == "docker" => "Docker's policy; the setting adjust-host-network exempts Pods".into(),
                 None => "its policy".into(),
             };
-            found.insert(format!("the firewall chain `{chain}` drops them by {by}"));
+            found.insert(format!("the firewall chain `{chain}` drops the packets by {by}"));
         }
     }
     Ok(found.into_iter().collect())

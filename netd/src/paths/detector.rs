@@ -32,8 +32,8 @@ const ISOLATE_AFTER: u32 = 4;
 struct State {
     unanswered: u32,
     is_broken: bool,
-    /// Stays set, because the path recovers later than its cause.
-    was_excused: bool,
+    /// The path recovers later than its cause.
+    excused_until: u64,
     last_sent: u64,
     answered_since: Option<u64>,
 }
@@ -101,7 +101,9 @@ impl Detector {
         let mut also_suspect = Vec::new();
         for (path, state) in &mut self.paths {
             state.answered_since.take_if(|_| state.unanswered >= RELAPSE_AFTER);
-            state.was_excused |= plan.peers.get(&path.to).is_some_and(|peer| peer.is_excused);
+            if plan.peers.get(&path.to).is_some_and(|peer| peer.is_excused || !peer.is_alive) {
+                state.excused_until = self.ticks + RESTORE_TICKS + 2;
+            }
             if path.masqueraded && state.unanswered == 1 && state.last_sent + 1 == self.ticks {
                 also_suspect.push(Path::plain(path.to));
             }
@@ -140,7 +142,7 @@ impl Detector {
 
     pub(super) fn verdict(&self, peers: &Peers) -> Verdict {
         let broken = || self.paths.iter().filter(|(_, state)| state.is_broken).map(|(path, _)| *path);
-        let lost = broken().filter(|path| counts(*path, peers) && !self.paths[path].was_excused).count();
+        let lost = broken().filter(|path| counts(*path, peers) && self.paths[path].excused_until < self.ticks).count();
         let all = || peers.keys().filter(|to| counts(Path::plain(**to), peers)).count();
         let forwarding = if broken().any(|path| path.to == self.own) {
             Forwarding::Blocked

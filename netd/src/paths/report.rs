@@ -12,7 +12,7 @@ use super::Channels;
 
 /// Between two calls.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Within this time, an Event is not repeated, and at most [`MAX_EVENTS`] are recorded.
+/// Within this time, the last Event is not repeated, and at most [`MAX_EVENTS`] are recorded.
 const EVENT_WINDOW: Duration = Duration::from_secs(60);
 const MAX_EVENTS: usize = 16;
 
@@ -39,7 +39,7 @@ impl NodeEvents {
         event.message.truncate(event.message.floor_char_boundary(1024));
         self.0.send_modify(|Queue { unsent, recent }| {
             recent.retain(|(at, _)| at.elapsed() < EVENT_WINDOW);
-            if recent.iter().all(|(_, message)| *message != event.message) {
+            if recent.last().is_none_or(|(_, message)| *message != event.message) {
                 tracing::info!(reason = event.reason, "{}", event.message);
                 recent.push((Instant::now(), event.message.clone()));
                 unsent.extend((recent.len() <= MAX_EVENTS && unsent.len() < MAX_EVENTS).then_some(event));

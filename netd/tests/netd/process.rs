@@ -310,6 +310,7 @@ fn probes_name_the_chain_the_route_and_the_packet_size() {
     nft_in(&n2.netns, firewall);
     expect(&n1, "a narrow path for Pods only", &|path| path.largest_packet == 1400 && !path.masqueraded);
     shell(&n2.netns, "ip route add 10.244.1.0/24 dev lo table 7; ip rule add lookup 7");
-    let named = ["`inet wall base` drops them by a rule in zone", "table 7 sends the packets for 10.244.1.0 to lo"];
+    let named =
+        ["`inet wall base` drops the packets by a rule in zone", "table 7 sends the packets for 10.244.1.0 to lo"];
     expect(&n2, "both obstacles", &|path| named.iter().all(|text| path.obstacles.concat().contains(text)));
 }

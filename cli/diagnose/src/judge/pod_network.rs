@@ -22,7 +22,7 @@ use crate::context::Context;
 use crate::gather::pods::Connects;
 use crate::net::mesh::Proxy;
 use crate::object::{Named, Parts, template, template_labels, text};
-use crate::report::{Finding, Reason, distinct};
+use crate::report::{Finding, Reason};
 use crate::text::some_of;
 
 const MAX_PEERS: usize = 16;
@@ -153,5 +153,8 @@ pub(super) fn of_application<'a>(cx: Context<'a>, object: &'a AnyObject) -> Vec<
             cx.skipped("the Pod traffic between nodes: a sidecar proxy would intercept the test; ask about a node");
         }
     }
-    distinct(findings)
+    // Both ends of a path report the same fault.
+    let mut fixes = BTreeSet::new();
+    findings.retain(|finding| fixes.insert(finding.fix.clone()));
+    findings
 }

@@ -56,6 +56,17 @@ fn each_fault_is_found_in_time_and_forgotten_after_ten_good_seconds() {
 }
 
 #[test]
+fn blocked_peers_do_not_isolate_a_node_until_they_could_have_recovered() {
+    let mut node = Node::among(3);
+    for (is_excused, ticks, expected) in
+        [(true, 30, Forwarding::Working), (false, 11, Forwarding::Working), (false, 3, Forwarding::Isolated)]
+    {
+        node.1.peers.values_mut().for_each(|peer| peer.is_excused = is_excused);
+        assert_eq!(node.run(ticks, |path, _| path.to == address(0)), (expected, 2));
+    }
+}
+
+#[test]
 fn loss_a_stall_and_dead_peers_break_nothing() {
     let (mut node, mut random) = (Node::among(5), StdRng::seed_from_u64(1));
     for _ in 0..10_000 {
