@@ -25,14 +25,13 @@ use super::{
     clock::Seconds,
     objects,
 };
+pub(crate) use crate::objects::CANARY_NAMESPACE as NAMESPACE;
 use crate::{
     Result,
     cluster::{Client, decode},
     workload::web,
 };
 
-/// Holds everything that the cluster checks create. It is deleted before and after a test.
-pub(crate) const NAMESPACE: &str = "trellis-chaos";
 const FORBIDDEN: &str = "forbidden";
 const ALLOWED: &str = "allowed";
 const REPLICAS: usize = 2;

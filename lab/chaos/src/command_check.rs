@@ -3,7 +3,6 @@
 use std::{process::Stdio, time::Duration};
 
 use nix::{sys::signal, unistd::Pid};
-use serde::Serialize;
 use tokio::{
     io::{AsyncRead, AsyncReadExt},
     process::Command,
@@ -11,22 +10,13 @@ use tokio::{
 };
 
 use super::clock::Seconds;
+use crate::record::CommandRun;
 
 /// The end of each stream is kept.
 const MAX_OUTPUT_BYTES: usize = 4096;
 const MAX_ERROR_CHARACTERS: usize = 200;
 /// Of one check, the report shows this many different failures, and the last run.
 const MAX_FAILURES: usize = 10;
-
-/// One run of a command.
-#[derive(Clone, Debug, Default, Serialize)]
-pub(crate) struct CommandRun {
-    pub check: String,
-    pub at: Seconds,
-    pub error: Option<String>,
-    pub stdout: String,
-    pub stderr: String,
-}
 
 /// The runs that the report shows, in order.
 #[derive(Clone, Debug, Default)]

@@ -94,3 +94,13 @@ fn lab_kubeconfig(lab: &dyn ChaosBackend) -> Result<Vec<u8>> {
 fn absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }
+
+/// `trellis` for a lab, and `kubectl` for a context.
+pub(crate) fn cli(lab: &dyn ChaosBackend, args: &[&str]) -> Command {
+    let mut command = match lab.kubectl() {
+        Some(kubectl) => kubectl.command(),
+        None => command(lab, &[lab.cli().display().to_string()], Path::new(".")),
+    };
+    command.args(args);
+    command
+}

@@ -5,35 +5,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use serde::Serialize;
 use trellis_model::k8s_openapi::api::core::v1::{HostPathVolumeSource, PersistentVolume, Pod, Volume};
 
 use crate::{
     backend::{ChaosBackend, Durability},
     objects::{self, Workload},
+    record::OffDiskPath,
 };
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct OffDiskPath {
-    pub workload: Workload,
-    pub path: PathBuf,
-    pub durability: Durability,
-}
-
-impl OffDiskPath {
-    pub fn note(&self) -> String {
-        let consequence = match self.durability {
-            Durability::Erased => "A reboot erases it, even what was synced",
-            Durability::Shared => {
-                "It is in a shared folder of the host: power cuts and wipes do not affect it, so an application \
-                 that never calls fsync would pass"
-            }
-            _ => "Unsynced writes there survive a kill, so an application that never calls fsync would pass",
-        };
-        format!("The hostPath {:?} of {} is not on the node's disk. {consequence}.", self.path, self.workload)
-    }
-}
 
 pub(crate) fn find<'a>(
     lab: &dyn ChaosBackend,

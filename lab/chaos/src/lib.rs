@@ -10,52 +10,46 @@
 
 mod application;
 mod canary;
-mod causes;
 mod checks;
-pub mod client;
-mod clock;
 mod command_check;
 mod console;
 mod data;
-mod dependencies;
 pub mod derive;
 mod diagnostics;
 mod faults;
 #[cfg(test)]
 mod fixture_tests;
-mod history;
 mod host;
 mod host_paths;
-mod impact;
 mod ingress;
 mod interrupt;
 pub mod judge;
 mod members;
 mod mesh;
-mod objects;
 mod observer;
-mod outages;
-mod plan;
-mod recording;
 pub mod remote;
-mod report;
-mod resilience;
+mod report_directory;
 mod runner;
-pub mod scenario;
 pub mod series;
 mod timing;
 mod traffic;
 
+pub use trellis_chaos_node::client;
+use trellis_chaos_node::{clock, driver, helper, job, payload, relay, reversal};
+pub use trellis_chaos_scenario::scenario;
+use trellis_chaos_scenario::{objects, plan};
+use trellis_chaos_verdict::{
+    addresses, causes, dependencies, history, impact, outages, record, recording, report, resilience,
+};
 use trellis_lab_core::{
-    Error, Result, backend, cgroup, cluster, fault, flood, http, layout, lifecycle, netns, node, process, progress,
-    topology, wait, workload,
+    Error, Result, backend, cluster, fault, flood, http, layout, lifecycle, progress, topology, wait, workload,
 };
 
 pub use data::generated::GeneratedHistory;
-pub use faults::helper::roles::HelperRole;
-pub use faults::helper::serve as serve_faults;
+pub use helper::roles::HelperRole;
+pub use helper::serve as serve_faults;
+pub use record::Timing;
 pub use recording::Targeting;
 pub use report::{Report, Verdict};
 pub use runner::restore_timing;
 pub use runner::{Options, run};
-pub use timing::Timing;

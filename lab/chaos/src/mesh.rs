@@ -6,10 +6,9 @@ use trellis_diagnose::net::mesh::Proxy;
 use trellis_model::{k8s_openapi::api::core::v1::Pod, policy};
 
 use crate::{
-    data::is_client,
     dependencies::Dependencies,
     fault::shaper::{Port, Protocol},
-    objects::{Objects, Workload, node_of},
+    objects::{Objects, Workload, is_client, node_of},
     scenario::Probe,
 };
 

@@ -21,7 +21,7 @@ use trellis_proto::{file, patience::stretched};
 
 use super::scenario::Scenario;
 use crate::{
-    Error, Result,
+    Error, Result, Timing,
     backend::ChaosBackend,
     cluster::Client,
     objects::{Metadata, items},
@@ -46,17 +46,6 @@ const KUBERNETES: [(&str, Duration); 5] = [
 /// The leader reads the settings every five seconds, and may have to be elected first.
 const EFFECT_LIMIT: Duration = Duration::from_secs(60);
 const SAVED_VERSION: u32 = 1;
-
-/// The value of `--timing`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub enum Timing {
-    /// Trellis' own failure detection, which takes about two seconds
-    #[default]
-    Trellis,
-    /// As slow as the defaults of Kubernetes
-    Kubernetes,
-}
 
 /// Settings by name; `None` stands for the default.
 type Values = BTreeMap<String, Option<String>>;
@@ -94,45 +83,42 @@ impl Reaction {
     }
 }
 
-impl Timing {
-    /// The scenario with its default deadlines lengthened by the time that the cluster takes longer to react.
-    pub(crate) fn lengthen(self, scenario: &Scenario) -> Scenario {
-        let mut scenario = scenario.clone();
-        if self == Self::Kubernetes {
-            Reaction::KUBERNETES.lengthen(&mut scenario);
-        }
-        scenario
+/// The scenario with its default deadlines lengthened by the time that the cluster takes longer to react.
+pub(crate) fn lengthen(timing: Timing, scenario: &Scenario) -> Scenario {
+    let mut scenario = scenario.clone();
+    if timing == Timing::Kubernetes {
+        Reaction::KUBERNETES.lengthen(&mut scenario);
     }
+    scenario
+}
 
-    /// Configures the lab, before the application is deployed.
-    pub(crate) fn apply(self, lab: &dyn ChaosBackend) -> Result<()> {
-        self.restore(lab)?;
-        if self == Self::Trellis || lab.remote().is_some() {
-            return Ok(());
-        }
-        let api = Client::open(lab)?;
-        let current = api.lab_api()?.settings()?;
-        require_support(&current, &api.list::<Node>("", "")?)?;
-        let wanted = to_apply(api.lab_api()?.status()?.feature_level);
-        let previous = current.into_iter().filter(|(name, _)| wanted.contains_key(name)).collect();
-        let path = saved_path(lab);
-        file::write_compact(&path, &Saved { version: SAVED_VERSION, previous })
-            .map_err(|error| unusable(lab, &error))?;
-        change(&api, &wanted)
+/// Configures the lab, before the application is deployed.
+pub(crate) fn apply(timing: Timing, lab: &dyn ChaosBackend) -> Result<()> {
+    restore(lab)?;
+    if timing == Timing::Trellis || lab.remote().is_some() {
+        return Ok(());
     }
+    let api = Client::open(lab)?;
+    let current = api.lab_api()?.settings()?;
+    require_support(&current, &api.list::<Node>("", "")?)?;
+    let wanted = to_apply(api.lab_api()?.status()?.feature_level);
+    let previous = current.into_iter().filter(|(name, _)| wanted.contains_key(name)).collect();
+    let path = saved_path(lab);
+    file::write_compact(&path, &Saved { version: SAVED_VERSION, previous }).map_err(|error| unusable(lab, &error))?;
+    change(&api, &wanted)
+}
 
-    /// Gives the lab its own timing back, also after a failed [`Timing::apply`] or a test that was killed.
-    pub(crate) fn restore(self, lab: &dyn ChaosBackend) -> Result<()> {
-        let path = saved_path(lab);
-        let Some(saved) = file::read::<Saved>(&path, SAVED_VERSION).map_err(|error| unusable(lab, &error))? else {
-            return Ok(());
-        };
-        let api = Client::open(lab)?;
-        change(&api, &to_restore(saved.previous, &api.lab_api()?.settings()?))?;
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(Error::io(path.display().to_string())(error)),
-            _ => Ok(()),
-        }
+/// Gives the lab its own timing back, also after a failed [`apply`] or a test that was killed.
+pub(crate) fn restore(lab: &dyn ChaosBackend) -> Result<()> {
+    let path = saved_path(lab);
+    let Some(saved) = file::read::<Saved>(&path, SAVED_VERSION).map_err(|error| unusable(lab, &error))? else {
+        return Ok(());
+    };
+    let api = Client::open(lab)?;
+    change(&api, &to_restore(saved.previous, &api.lab_api()?.settings()?))?;
+    match fs::remove_file(&path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(Error::io(path.display().to_string())(error)),
+        _ => Ok(()),
     }
 }
 
@@ -229,8 +215,8 @@ mod tests {
             );
             let topology = Topology::simple("lab", 1, 2).unwrap();
             let short = Scenario::parse(&text, Path::new("a.toml"), &topology).unwrap();
-            assert_eq!(Timing::Trellis.lengthen(&short).converge_within, short.converge_within);
-            let long = Timing::Kubernetes.lengthen(&short);
+            assert_eq!(lengthen(Timing::Trellis, &short).converge_within, short.converge_within);
+            let long = lengthen(Timing::Kubernetes, &short);
             let outage = |index: usize| long.checks[index].max_outage - short.checks[index].max_outage;
             [outage(0), outage(1), long.converge_within - short.converge_within].map(|time| time.as_secs())
         };

@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeMap,
     net::Ipv4Addr,
-    ops::Range,
     process::Stdio,
     time::{Duration, Instant},
 };
@@ -28,7 +27,7 @@ use super::{
     outages::recovery::Latest,
     scenario::{Check, Origin, Probe, Scenario, When},
 };
-use crate::{Error, Result, backend::ChaosBackend};
+use crate::{Error, Result, backend::ChaosBackend, record::Sample};
 
 /// A client exits when its stdin closes. The ssh process of a dead VM does not, and is killed after this.
 const EXIT_LIMIT: Duration = Duration::from_secs(5);
@@ -37,25 +36,6 @@ const START_LIMIT: Duration = Duration::from_secs(30);
 const NO_SECOND_REQUEST: Duration = Duration::from_secs(24 * 3600);
 
 const OUTSIDE: &str = "the outside client";
-
-/// One request or command.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Sample {
-    pub check: usize,
-    /// The sender's index in the topology; `None` for a command or the outside client.
-    pub node: Option<usize>,
-    pub start: Seconds,
-    pub latency: Seconds,
-    pub error: Option<String>,
-    /// The application answered the request, other than to say that it is unavailable.
-    pub wrong_answer: bool,
-}
-
-impl Sample {
-    pub fn overlaps(&self, time: &Range<Seconds>) -> bool {
-        self.start + self.latency >= time.start && self.start < time.end
-    }
-}
 
 #[derive(Default)]
 pub(crate) struct Recorded {

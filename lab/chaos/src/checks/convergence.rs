@@ -12,7 +12,7 @@ use trellis_proto::{api::StatusReply, node_config::Role};
 use super::{Outcome, Violation};
 use crate::{
     clock::Seconds,
-    data, history,
+    history,
     objects::{self, Metadata, Objects, PodState, Replicas, Workload, has_taint, text},
     observer::ControlPlane,
     topology::Topology,
@@ -82,7 +82,7 @@ pub(crate) fn workload_problems(all: &Objects) -> Vec<(Workload, String)> {
     let mut problems = Vec::new();
     let of_kind = |kind| all.0.values().filter(move |object| object.kind() == kind);
     for object in [Resource::Deployment, Resource::StatefulSet, Resource::DaemonSet].into_iter().flat_map(of_kind) {
-        if data::is_client(object.meta()) {
+        if objects::is_client(object.meta()) {
             continue;
         }
         let workload = Workload::named(object);

@@ -6,7 +6,6 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use serde::Serialize;
 use serde_json::{Value, json};
 use todc_utils::{
     linearizability::{
@@ -30,43 +29,12 @@ use crate::{
     clock::{Clock, Seconds, Shared},
     cluster::api::key,
     members::{Member, once},
+    record::{Entry, Operation},
 };
 
 pub(crate) const NAME: &str = "Reads and conditional writes linearizable";
 const PERIOD: Duration = Duration::from_millis(150);
 const OPERATIONS_PER_REGISTER: usize = 100;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum Operation {
-    /// `None`: the object was not found, or had no readable value.
-    Read(Option<u64>),
-    Swapped {
-        from: u64,
-        to: u64,
-    },
-    Conflict {
-        from: u64,
-    },
-    /// A swap without an answer. It may take effect at any later time, or never.
-    Unknown {
-        from: u64,
-        to: u64,
-    },
-    /// Added after all answered operations. The unknown swaps that are ordered after it never took effect.
-    End,
-}
-
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct Entry {
-    register: usize,
-    member: String,
-    operation: Operation,
-    at: Seconds,
-    /// Positions in the order of all calls and returns.
-    called: u64,
-    returned: Option<u64>,
-}
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Log {

@@ -2,7 +2,7 @@
 
 pub(crate) mod acknowledged_writes;
 pub(crate) mod activity;
-pub(crate) mod addresses;
+
 pub(crate) mod api_clients;
 pub(crate) mod convergence;
 pub(crate) mod identity;

@@ -16,9 +16,8 @@ use super::{
     keys::Keys,
     link::Link,
     queue,
-    relay::Failure,
 };
-use crate::scenario::Model;
+use crate::{relay::Failure, scenario::Model};
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Obstacle {

@@ -14,10 +14,7 @@ use super::{
     difference::Difference,
     history::{Completion, History, Kind, Operation, Phase, Read, Rules},
     link::Link,
-    lists,
-    payload::Payload,
-    queue, registers,
-    relay::{Action, Answer, Failure, Order, Output, Reply},
+    lists, queue, registers,
     replicas::{self, Pods},
     secrets::Redactor,
     transaction::{Generator, Step},
@@ -26,6 +23,8 @@ use crate::{
     clock::{Clock, Shared},
     mesh,
     observer::Observed,
+    payload::Payload,
+    relay::{Action, Answer, Failure, Order, Output, Reply},
     scenario::{DataCheck, Model},
 };
 

@@ -10,9 +10,11 @@ use super::{
     clients::{Clients, Stage},
     history::{FinalRead, Phase},
     link::Link,
-    relay::Failure,
 };
-use crate::scenario::{DataClient, Model};
+use crate::{
+    relay::Failure,
+    scenario::{DataClient, Model},
+};
 
 const ROUND_DELAY: Duration = Duration::from_millis(500);
 /// Between rounds while only their number is lacking.

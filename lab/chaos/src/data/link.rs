@@ -1,4 +1,4 @@
-//! This machine's end of the way to a node's client Pods. It keeps the node's [relay](super::relay) running.
+//! This machine's end of the way to a node's client Pods. It keeps the node's [relay](crate::relay) running.
 
 use std::{collections::HashMap, io, process::Stdio, time::Duration};
 
@@ -10,8 +10,11 @@ use tokio::{
     time::timeout,
 };
 
-use super::relay::{Answer, Config, Event, Failure, Order, QUEUED_ORDERS};
-use crate::{clock::Shared, members::RETRY_DELAY};
+use crate::{
+    clock::Shared,
+    members::RETRY_DELAY,
+    relay::{Answer, Config, Event, Failure, Order, QUEUED_ORDERS},
+};
 
 /// A relay exits when its stdin closes. The ssh process of a dead VM does not, and is killed after this.
 const EXIT_LIMIT: Duration = Duration::from_secs(2);

@@ -3,9 +3,9 @@
 use super::{
     clients::{Client, Clients},
     history::Operation,
-    relay::{Action, Answer, Order, Output},
     transaction::{self, Step},
 };
+use crate::relay::{Action, Answer, Order, Output};
 
 /// Runs and records one transaction. `configure` adjusts its order.
 pub(super) async fn transact(

@@ -11,19 +11,19 @@
 
 mod baseline;
 mod clients;
-mod driver;
+
 mod final_read;
 pub(crate) mod generated;
 mod keys;
 mod link;
 mod lists;
-mod payload;
+
 mod pods;
 mod presets;
 mod program;
 mod queue;
 mod registers;
-pub(crate) mod relay;
+
 mod replicas;
 mod secrets;
 mod turns;
@@ -41,10 +41,9 @@ pub(crate) use trellis_lab_history::{history, transaction};
 use trellis_model::k8s_openapi::api::networking::v1::NetworkPolicy;
 use trellis_proto::node_config::Role;
 
-pub(crate) use self::presets::preset_of_image;
+pub(crate) use self::presets::listens_on;
 use self::{
     clients::Clients,
-    driver::Driver,
     history::{Completion, FaultSpan, FinalRead, Kind},
     link::Link,
     program::Program,
@@ -52,11 +51,10 @@ use self::{
 };
 pub(crate) use self::{
     clients::{Stage, Surroundings},
-    pods::{CLIENT_LABEL, is_client, remove_all},
+    pods::remove_all,
 };
 use super::{
     clock::Seconds,
-    faults::FaultRecord,
     report::data::DataResult,
     scenario::{DataCheck, DataClient, EnvValue},
 };
@@ -64,6 +62,9 @@ use crate::{
     Error, Result,
     backend::{ChaosBackend, context::guard::Allowed},
     cluster::Client,
+    driver::Driver,
+    record::FaultRecord,
+    relay,
 };
 
 struct Running {

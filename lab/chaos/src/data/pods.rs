@@ -23,7 +23,6 @@ use trellis_model::{
 
 use super::{
     program::{Program, quote},
-    relay::{MAX_OUTPUT_BYTES, PORT},
     secrets::Lookup,
 };
 use crate::{
@@ -31,13 +30,12 @@ use crate::{
     backend::context::guard,
     cluster::{Client, decode},
     history::obstacle,
-    objects::{self, Metadata, items, text},
+    objects::{self, CLIENT_LABEL, Metadata, is_client, items, text},
+    relay::{MAX_OUTPUT_BYTES, PORT},
     scenario::{DataCheck, EnvValue},
     workload::web,
 };
 
-/// On every object of a data check. The value is the check's token.
-pub(crate) const CLIENT_LABEL: &str = "trellis.dev/chaos-client";
 /// Holds busybox, the script and the commands' output. It is in memory, so that a full disk does not affect it.
 const TOOLS: &str = "/trellis-chaos";
 const NOBODY: u32 = 65534;
@@ -213,11 +211,6 @@ pub(super) fn policies(check: &DataCheck, token: &str, existing: &[NetworkPolicy
     let policy =
         |(index, spec)| NetworkPolicy { metadata: metadata(check, token, &format!("-{index}")), spec: Some(spec) };
     specs.into_iter().enumerate().map(policy).collect()
-}
-
-/// Whether the object belongs to a data check, and so not to the application.
-pub(crate) fn is_client(object: &ObjectMeta) -> bool {
-    object.labels.as_ref().is_some_and(|labels| labels.contains_key(CLIENT_LABEL))
 }
 
 /// Deletes the objects of all data checks, also those of a test that was killed.

@@ -12,12 +12,12 @@ use trellis_model::k8s_openapi::{
 };
 
 use super::{
-    driver::{Driver, Server},
     program::{Program, quote},
     secrets::Lookup,
 };
 use crate::{
     Error, Result,
+    driver::{Driver, Server},
     objects::{self, items, text},
     scenario::{DataCheck, Preset, PresetKind},
     workload::web,
@@ -129,25 +129,8 @@ fn conventions(kind: PresetKind) -> Conventions {
     }
 }
 
-/// The database that an image's name suggests.
-pub(crate) fn preset_of_image(image: &str) -> Option<PresetKind> {
-    const NAMES: [(PresetKind, &[&str]); 7] = [
-        (PresetKind::Postgres, &["postgres", "postgis", "spilo", "patroni", "timescale", "pgvector"]),
-        (PresetKind::Redis, &["redis", "valkey", "keydb"]),
-        (PresetKind::Mongodb, &["mongo"]),
-        (PresetKind::Mysql, &["mysql", "mariadb", "percona"]),
-        (PresetKind::Nats, &["nats"]),
-        (PresetKind::Rabbitmq, &["rabbitmq"]),
-        (PresetKind::Etcd, &["etcd"]),
-    ];
-    let name = image.rsplit('/').next()?.split([':', '@']).next().filter(|name| !name.contains("exporter"))?;
-    NAMES.into_iter().find(|(_, words)| words.iter().any(|word| name.contains(word))).map(|(kind, _)| kind)
-}
-
-impl PresetKind {
-    pub(crate) fn listens_on(self, port: u16) -> bool {
-        conventions(self).ports.contains(&port)
-    }
+pub(crate) fn listens_on(kind: PresetKind, port: u16) -> bool {
+    conventions(kind).ports.contains(&port)
 }
 
 pub(super) fn program(check: &DataCheck, preset: &Preset, lookup: &impl Lookup) -> Result<Program> {

@@ -2,8 +2,10 @@
 
 use trellis_model::k8s_openapi::api::core::v1::{EnvFromSource, EnvVar, LocalObjectReference, SecretEnvSource};
 
-use super::driver::Driver;
-use crate::scenario::{Commands, DataCheck, Process};
+use crate::{
+    driver::Driver,
+    scenario::{Commands, DataCheck, Process},
+};
 
 #[derive(Debug, Default)]
 pub(super) struct Program {

@@ -5,9 +5,11 @@ use std::time::Instant;
 use super::{
     clients::{Client, Clients},
     history::Kind,
-    relay::{Action, Answer, Failure, Order, Output},
 };
-use crate::scenario::DataClient;
+use crate::{
+    relay::{Action, Answer, Failure, Order, Output},
+    scenario::DataClient,
+};
 
 /// A queue can lose only what it holds, so the clients let it fill up to about this many messages.
 const BACKLOG: usize = 2_000;

@@ -3,6 +3,8 @@
 use super::{
     clients::{Client, Clients},
     history::{Kind, Phase},
+};
+use crate::{
     payload::Payload,
     relay::{Action, Answer, Failure, Order, Output},
 };

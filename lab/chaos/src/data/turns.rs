@@ -8,9 +8,8 @@ use super::{
     lists,
     queue::{self, Mode},
     registers,
-    relay::Failure,
 };
-use crate::scenario::Model;
+use crate::{relay::Failure, scenario::Model};
 
 /// How often a register's client writes although only others can read, which finds a primary that only checks reads.
 const BLIND_WRITE_CHANCE: f64 = 0.1;

@@ -13,10 +13,12 @@ use super::{
     clients::{Clients, RETRY_DELAY, Stage},
     final_read,
     history::MAX_OPERATIONS,
-    relay::Failure,
     turns::{self, Turns},
 };
-use crate::scenario::{DataClient, Model, Rate};
+use crate::{
+    relay::Failure,
+    scenario::{DataClient, Model, Rate},
+};
 
 /// The default rate lasts for this many operations, so that a test of hours still fits the history.
 const OPERATIONS_AT_DEFAULT_RATE: usize = 100_000;

@@ -17,7 +17,7 @@ use crate::{
     dependencies::Graph,
     impact,
     objects::{self, Metadata, PodState, Workload},
-    scenario::PresetKind,
+    scenario::{PresetKind, preset_of_image},
 };
 
 /// Parts of the names of Services that lead to a database's read-only replicas.
@@ -78,7 +78,7 @@ impl Port {
             workload: Workload::of(pod),
             service: service.to_owned(),
             address,
-            database: images.find_map(|image| data::preset_of_image(image).filter(|kind| kind.listens_on(target))),
+            database: images.find_map(|image| preset_of_image(image).filter(|kind| data::listens_on(*kind, target))),
             has_claim: impact::has_claim(pod),
             spec: spec.clone(),
             target,

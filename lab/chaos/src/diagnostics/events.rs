@@ -2,31 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use serde::Serialize;
 use trellis_model::k8s_openapi::api::core::v1;
 
 use super::Origin;
 use crate::{
-    clock::Seconds,
     history::History,
     objects::{Workload, text},
+    record::Event,
 };
 
 /// Beyond this, the latest Normal Events are dropped first.
 const MAX_EVENTS: usize = 2000;
 const MAX_MESSAGE_CHARACTERS: usize = 1024;
-
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct Event {
-    /// Its last occurrence. Most Events have whole seconds only.
-    pub at: Seconds,
-    pub warning: bool,
-    /// Such as `Pod default/db-0`.
-    pub object: String,
-    pub reason: String,
-    pub message: String,
-    pub count: u64,
-}
 
 pub(crate) fn select(
     all: &[v1::Event],
@@ -115,7 +102,7 @@ mod tests {
             &history,
             Origin("2026-01-01T00:00:10Z".parse().unwrap()),
         );
-        let found: Vec<(Seconds, &str)> = found.iter().map(|event| (event.at, event.object.as_str())).collect();
+        let found: Vec<(f64, &str)> = found.iter().map(|event| (event.at, event.object.as_str())).collect();
         assert_eq!(found, [(2.0, "Node n1"), (3.0, "ReplicaSet default/web-abc"), (4.0, "Pod default/a")]);
     }
 }

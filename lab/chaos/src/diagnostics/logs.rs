@@ -7,17 +7,17 @@ use std::{
 
 use futures::{StreamExt, stream};
 use jiff::Timestamp;
-use serde::Serialize;
 use tokio::{runtime::Handle, task::JoinHandle, time::timeout};
 use trellis_proto::{api::LogsRequest, patience::stretched};
 
 use super::Origin;
 use crate::{
     Result,
-    clock::{Seconds, Shared},
+    clock::Shared,
     cluster::LogReader,
     objects::{self, Metadata, Objects, Workload},
     observer::Observed,
+    record::ContainerLog,
 };
 
 /// Containers of deleted Pods make room for new ones, oldest first.
@@ -49,21 +49,6 @@ impl Limits {
             }
         }
     }
-}
-
-/// One container's log, across its restarts.
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct ContainerLog {
-    pub namespace: String,
-    pub pod: String,
-    pub container: String,
-    pub node: String,
-    /// Whether the Pod was gone at the end of the test.
-    pub deleted: bool,
-    /// In the report's directory.
-    pub file: String,
-    #[serde(skip)]
-    pub lines: Vec<(Seconds, String)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,11 +1,13 @@
 //! A jump of a VM's wall clock.
 
-use super::{
-    Context, FaultRecord, Injector, Observation,
+use super::{Context, Injector, Observation, shares_kernel};
+use crate::{
+    Error, Result,
+    backend::ChaosBackend,
+    clock::Seconds,
     helper::{self, Helper, Request},
-    shares_kernel,
+    record::FaultRecord,
 };
-use crate::{Error, Result, backend::ChaosBackend, clock::Seconds};
 
 /// A node's clock at one moment.
 struct Reading {

@@ -9,13 +9,14 @@ use std::{
 use trellis_proto::patience::stretched;
 
 use super::{
-    Context, FaultRecord, Injector, Lapse, Observation, Progress, Reason,
-    job::Job,
+    Context, Injector, Observation,
     journal::{Entry, Undo},
 };
 use crate::{
     Error, Result, host,
+    job::{Job, Progress},
     plan::Targets,
+    record::{FaultRecord, Lapse, Reason},
     scenario::{Argv, FaultCommands},
 };
 

@@ -4,15 +4,17 @@
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 
 use super::{
-    Context, FaultRecord, Injector, Observation, Progress,
-    helper::Request,
+    Context, Injector, Observation,
     pod::{Victims, check_volumes, containers, current, observe_restart, volumes},
 };
 use crate::{
     Result,
     fault::corruption::{Corruption, Damage},
+    helper::Request,
+    job::Progress,
     objects::{self, PodState, items},
     plan::{PodTarget, Targets},
+    record::FaultRecord,
 };
 
 pub(super) struct Corrupt {

@@ -8,8 +8,8 @@ use trellis_model::{
     k8s_openapi::api::core::v1::{Node, Pod},
 };
 
-use super::{Context, FaultRecord, Injector, Observation};
-use crate::{Error, Result, backend::ChaosBackend, objects};
+use super::{Context, Injector, Observation};
+use crate::{Error, Result, backend::ChaosBackend, objects, record::FaultRecord};
 
 pub(super) struct DeviceFailure {
     /// The device of each node.

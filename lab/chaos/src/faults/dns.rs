@@ -7,13 +7,12 @@ use std::{
 
 use trellis_model::k8s_openapi::api::core::v1::Service;
 
-use super::{
-    Context, Injector, Lapse, Observation, Reason,
-    helper::{Helper, Request},
-};
+use super::{Context, Injector, Observation};
 use crate::{
     Error, Result,
+    helper::{Helper, Request},
     objects::{self, Objects},
+    record::{Lapse, Reason},
 };
 
 pub(crate) fn server(objects: &Objects) -> Result<Ipv4Addr> {
@@ -108,7 +107,7 @@ impl Injector for DnsFailure {
         let server = Self::server(cx)?;
         Observation::of_each(&self.nodes, |node| {
             cx.observe_on(node, || {
-                let answered: bool = super::helper::ask(cx.lab, node, &Request::QueryDns { server })?;
+                let answered: bool = crate::helper::ask(cx.lab, node, &Request::QueryDns { server })?;
                 let outcome = if answered { "was answered" } else { "timed out" };
                 Ok(Observation::seen_if(answered, format!("a query on {node} {outcome}")))
             })

@@ -2,8 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Context, FaultRecord, Injector, Lapse, Observation, Reason};
-use crate::{Result, backend::ChaosBackend};
+use super::{Context, Injector, Observation};
+use crate::{
+    Result,
+    backend::ChaosBackend,
+    record::{FaultRecord, Lapse, Reason},
+};
 
 pub(super) struct Flapping {
     inner: Box<dyn Injector>,

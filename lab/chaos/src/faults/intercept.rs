@@ -10,13 +10,8 @@ use std::{
 use serde::de::DeserializeOwned;
 
 use super::{
-    Context, FaultRecord, Injector, Lapse, Observation, Reason,
+    Context, Injector, Observation,
     clock::observe_shift,
-    helper::{
-        self, Helper, Request,
-        intercept::{Probed, Removal, Spec, State},
-        volumes::VolumePaths,
-    },
     pod::{check_volumes, volumes},
     site::{LOOK_PERIOD, successor},
 };
@@ -28,7 +23,13 @@ use crate::{
         state::WHOLE,
         volume::FilePattern,
     },
+    helper::{
+        self, Helper, Request,
+        intercept::{Probed, Removal, Spec, State},
+        volumes::VolumePaths,
+    },
     plan::{PodTarget, Targets},
+    record::{FaultRecord, Lapse, Reason},
 };
 
 /// The helpers that trace Pods, by node and Pod. A process can have only one tracer, so overlapping faults share it.

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use trellis_proto::patience::stretched;
 
-use super::{job, reversal::Reversal, rollout::ContainerImage};
-use crate::{Error, Result, backend::ChaosBackend, cluster::Api, flood::Account, host, wait};
+use super::rollout::ContainerImage;
+use crate::{Error, Result, backend::ChaosBackend, cluster::Api, flood::Account, host, job, reversal::Reversal, wait};
 
 const DIRECTORY: &str = "chaos-undo";
 const LIMIT: Duration = Duration::from_secs(60);
@@ -34,7 +34,7 @@ impl Undo {
         match self {
             // The control plane may be electing a leader.
             Self::Uncordon { node } => wait::until(&format!("the uncordoning of {node}"), limit, || {
-                job::run(job::cli(lab, &["uncordon", node]), limit).map(drop).map_err(|error| error.to_string())
+                job::run(host::cli(lab, &["uncordon", node]), limit).map(drop).map_err(|error| error.to_string())
             }),
             Self::DeleteFloodAccount => {
                 let api = Api::open(&lab.lab_layout().contexts())?;
@@ -117,4 +117,20 @@ pub(super) fn heal(lab: &dyn ChaosBackend) -> Result<()> {
         let _ = fs::remove_file(file);
     }
     healed
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    /// See `tests/fixtures/README.md`.
+    #[test]
+    fn a_released_undo_step_opens() {
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/level-6/chaos/context/undo.json");
+        let undo: Undo = serde_json::from_slice(&fs::read(file).unwrap()).unwrap();
+        let Undo::Reverse(reversal) = undo else { panic!("not a reversal") };
+        assert_eq!(reversal.to_string(), "the rollback of Deployment default/chaos-front to trellis.local/demo/web:1");
+    }
 }

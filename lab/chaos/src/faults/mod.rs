@@ -11,10 +11,9 @@ mod corrupt;
 mod device;
 mod dns;
 mod flap;
-mod gaps;
-pub(crate) mod helper;
+
 mod intercept;
-pub(crate) mod job;
+
 mod journal;
 mod network;
 mod node;
@@ -24,9 +23,9 @@ mod partial;
 mod pod;
 mod ports;
 mod pressure;
-mod record;
+
 mod restart;
-mod reversal;
+
 mod rollout;
 mod site;
 pub(crate) mod trigger;
@@ -34,13 +33,10 @@ pub(crate) mod trigger;
 use std::collections::BTreeMap;
 
 pub(crate) use self::{
-    calls::{CallerRecord, Callers, CheckImpact, DependencyRecord, targets::Calls},
+    calls::{Callers, targets::Calls},
     dns::server as dns_server,
-    gaps::{Gap, Lapse, Reason},
     intercept::Tracers,
     ports::service_backends,
-    record::{FaultRecord, Proof, TriggerRecord},
-    reversal::finish_abandoned,
     rollout::rolls_out,
     site::successor,
 };
@@ -54,6 +50,9 @@ use crate::{
     Result,
     backend::{ChaosBackend, Power},
     cluster::{Client, up},
+    helper,
+    job::Progress,
+    record::{FaultRecord, Lapse},
 };
 
 /// One occurrence of a fault. The runner calls the methods in the order in which they are declared.
@@ -162,12 +161,6 @@ fn partition(layout: Layout, groups: Vec<Vec<String>>) -> Box<dyn Injector> {
         Layout::Partial(shape) => Box::new(partial::PartialPartition { shape, groups }),
         Layout::Split | Layout::OneWay => Box::new(network::Partition { groups, one_way: layout == Layout::OneWay }),
     }
-}
-
-pub(crate) enum Progress {
-    Done,
-    /// What the injection is waiting for.
-    Waiting(String),
 }
 
 /// What one look at the lab showed. The text is the evidence, or what was seen instead.

@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use trellis_proto::patience::stretched;
 
-use super::{
-    Context, FaultRecord, Injector, Observation, Overlap,
-    helper::{self, Request, echo::Echoes},
-};
+use super::{Context, Injector, Observation, Overlap};
 use crate::{
     Result,
     backend::ChaosBackend,
     fault::state::WHOLE,
+    helper::{self, Request, echo::Echoes},
+    record::FaultRecord,
     scenario::{Action, Layout},
     topology::Topology,
 };

@@ -5,15 +5,13 @@ use std::{collections::BTreeMap, time::Duration};
 use nix::sys::signal::Signal;
 use trellis_proto::patience::stretched;
 
-use super::{
-    Context, FaultRecord, Injector, Observation,
-    helper::{self, Helper, Request},
-    shell,
-};
+use super::{Context, Injector, Observation, shell};
 use crate::{
     Error, Result,
     backend::{ChaosBackend, Power},
     cluster::up,
+    helper::{self, Helper, Request},
+    record::FaultRecord,
     wait,
 };
 

@@ -9,19 +9,20 @@ use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
 use trellis_proto::patience::stretched;
 
 use super::{
-    Context, FaultRecord, Injector, Lapse, Observation, Progress,
-    job::{self, Job},
+    Context, Injector, Observation,
     journal::{Entry, Undo},
     node::PowerCut,
-    reversal::{self, Change, Reversal},
     shell,
 };
 use crate::{
     Error, Result,
     cluster::up::daemons_of,
-    data::{self, CLIENT_LABEL},
-    objects::{self, Metadata, Objects, PodState, Workload},
+    host,
+    job::{self, Job, Progress},
+    objects::{self, CLIENT_LABEL, Metadata, Objects, PodState, Workload},
     plan::PodTarget,
+    record::{FaultRecord, Lapse},
+    reversal::{self, Change, Reversal},
 };
 
 const ROLLOUT_REQUEST_LIMIT: Duration = Duration::from_secs(30);
@@ -32,7 +33,7 @@ fn is_cordoned(all: &Objects, node: &str) -> bool {
 
 /// The UIDs of the Pods that a drain must evict.
 fn evictable(all: &Objects, node: &str) -> Vec<String> {
-    let stays = |pod: &Pod| Workload::of(pod).kind == "DaemonSet" || data::is_client(&pod.metadata);
+    let stays = |pod: &Pod| Workload::of(pod).kind == "DaemonSet" || objects::is_client(&pod.metadata);
     let pods = all.pods().filter(|pod| objects::node_of(pod) == node && !stays(pod));
     pods.map(|pod| pod.uid().to_owned()).collect()
 }
@@ -93,7 +94,7 @@ impl Injector for Drain {
         }
         let spare_clients = format!("--pod-selector=!{CLIENT_LABEL}");
         let args = ["drain", "--force", "--ignore-daemonsets", "--delete-emptydir-data", &spare_clients];
-        let mut command = job::cli(cx.lab, &args);
+        let mut command = host::cli(cx.lab, &args);
         command.args(&self.nodes);
         self.job = Some(Job::start(command)?);
         Ok(())
@@ -268,7 +269,7 @@ impl Injector for RestartWorkload {
         let Workload { kind, namespace, name } = &self.workload;
         let args =
             ["rollout", "restart", &format!("{}/{name}", kind.to_lowercase()), &format!("--namespace={namespace}")];
-        job::run(job::cli(cx.lab, &args), stretched(ROLLOUT_REQUEST_LIMIT)).map(drop)
+        job::run(host::cli(cx.lab, &args), stretched(ROLLOUT_REQUEST_LIMIT)).map(drop)
     }
 
     fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation> {

@@ -5,13 +5,14 @@ use std::{net::Ipv4Addr, time::Duration};
 use trellis_proto::{patience::stretched, ports};
 
 use super::{
-    Context, FaultRecord, Injector, Observation,
+    Context, Injector, Observation,
     journal::{Entry, Undo},
 };
 use crate::{
     Result,
     cluster::contexts,
     flood::{Account, Flood, Tally},
+    record::FaultRecord,
 };
 
 const SCRAPE_LIMIT: Duration = Duration::from_secs(5);

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::{
-    Context, FaultRecord, Injector, Observation,
+    Context, Injector, Observation,
     network::{FEW_PROBES, Path, no_path},
 };
-use crate::{Result, backend::ChaosBackend, scenario::PartitionShape};
+use crate::{Result, backend::ChaosBackend, record::FaultRecord, scenario::PartitionShape};
 
 pub(super) struct PartialPartition {
     pub shape: PartitionShape,

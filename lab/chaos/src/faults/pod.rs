@@ -4,15 +4,16 @@ use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_proto::patience::stretched;
 
 use super::{
-    Context, FaultRecord, Injector, Lapse, Observation,
-    helper::{self, Helper, Request, containers::Containers, echo::Echoes, volumes::VolumePaths},
+    Context, Injector, Observation,
     network::{ANSWER_TIME, FEW_PROBES},
     site::{Hold, Site},
 };
 use crate::{
     Error, Result,
+    helper::{self, Helper, Request, containers::Containers, echo::Echoes, volumes::VolumePaths},
     objects::{self, PodState, text},
     plan::PodTarget,
+    record::{FaultRecord, Lapse},
 };
 
 /// The Pods of a fault, and a helper for each. A helper undoes its part when it is dropped.

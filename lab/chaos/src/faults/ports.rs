@@ -11,9 +11,8 @@ use trellis_model::k8s_openapi::api::{
 };
 
 use super::{
-    Context, DependencyRecord, FaultRecord, Injector, Lapse, Observation, Proof, Reason,
+    Context, Injector, Observation,
     calls::{Calls, Tally},
-    helper::{self, Helper, Request},
     site::{LOOK_PERIOD, successor},
 };
 use crate::{
@@ -23,9 +22,11 @@ use crate::{
         ports::{Effect, PodPorts},
         shaper::{Port, Protocol},
     },
+    helper::{self, Helper, Request},
     mesh,
     objects::{self, Metadata, Objects, Workload, items, text},
     plan::PodTarget,
+    record::{DependencyRecord, FaultRecord, Lapse, Proof, Reason},
     scenario::{Fault, PortName, PortScope, ServiceName},
 };
 

@@ -6,18 +6,18 @@
 use std::{fs, thread, time::Duration};
 
 use super::{
-    Context, FaultRecord, Injector, Lapse, Observation,
-    helper::{
-        self, Request,
-        load::{self, Usage},
-    },
-    shares_kernel,
+    Context, Injector, Observation, shares_kernel,
     site::{Hold, Site},
 };
 use crate::{
     Error, Result,
     backend::ChaosBackend,
+    helper::{
+        self, Request,
+        load::{self, Usage},
+    },
     plan::Targets,
+    record::{FaultRecord, Lapse},
     scenario::{Fault, Load},
 };
 

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 
-use super::{Context, FaultRecord, Injector, Observation, Progress, pod::current};
-use crate::{Result, plan::PodTarget};
+use super::{Context, Injector, Observation, pod::current};
+use crate::{Result, job::Progress, plan::PodTarget, record::FaultRecord};
 
 const DEFAULT_GRACE_SECONDS: u64 = 30;
 

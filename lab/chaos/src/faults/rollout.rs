@@ -10,17 +10,20 @@ use trellis_model::{
 use trellis_proto::patience::stretched;
 
 use super::{
-    Context, FaultRecord, Injector, Observation, Progress, job,
+    Context, Injector, Observation,
     journal::{Entry, Undo},
-    reversal::{self, Change, Reversal},
 };
 use crate::{
     Error, Result,
     backend::ChaosBackend,
     checks::convergence,
     cluster::{Client, Kubectl},
+    host,
+    job::{self, Progress},
     objects::{self, Metadata, Objects, PodState, Replicas, Workload, text},
     plan::PodTarget,
+    record::FaultRecord,
+    reversal::{self, Change, Reversal},
     scenario::ImageChange,
 };
 
@@ -53,7 +56,7 @@ impl ContainerImage {
     }
 
     fn set(&self, lab: &dyn ChaosBackend) -> Result<()> {
-        let command = job::cli(lab, &self.set_arguments().each_ref().map(String::as_str));
+        let command = host::cli(lab, &self.set_arguments().each_ref().map(String::as_str));
         job::run(command, stretched(REQUEST_LIMIT)).map(drop)
     }
 

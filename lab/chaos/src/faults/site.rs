@@ -8,18 +8,17 @@ use std::{
 use serde::de::DeserializeOwned;
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 
-use super::{
-    Context, Lapse, Reason,
+use super::Context;
+use crate::{
+    Result,
     helper::{
         Helper, Request,
         containers::Containers,
         load::{Spec, Usage},
     },
-};
-use crate::{
-    Result,
     objects::{Objects, PodState},
     plan::PodTarget,
+    record::{Lapse, Reason},
     scenario::Load,
 };
 

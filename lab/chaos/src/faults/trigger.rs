@@ -6,16 +6,16 @@ use jiff::Timestamp;
 
 use super::{
     Context, Injector,
-    helper::{
-        Helper, Request,
-        logs::{Match, Query},
-    },
     intercept::Intercept,
     site::{LOOK_PERIOD, successor},
 };
 use crate::{
     Result,
     fault::intercept::Interception,
+    helper::{
+        Helper, Request,
+        logs::{Match, Query},
+    },
     plan::{PodTarget, Targets},
     scenario::Event,
 };

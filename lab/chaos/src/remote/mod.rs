@@ -28,7 +28,8 @@ use crate::{
     data,
     derive::Subject,
     faults,
-    objects::Metadata,
+    objects::{self, Metadata},
+    reversal,
     scenario::{Action, Scenario, Target},
     series::say,
     wait,
@@ -70,7 +71,7 @@ pub(crate) fn admit(lab: &dyn ChaosBackend, scenario: &Scenario) -> Result<()> {
         if !scenario.images.is_empty() {
             say("`images` are not imported with --context; the nodes must have them, or pull them");
         }
-        faults::heal_all(context).and(faults::finish_abandoned(context))
+        faults::heal_all(context).and(reversal::finish_abandoned(context))
     })
 }
 
@@ -146,12 +147,12 @@ pub fn watch_over(context: &KubeContext) -> Result<()> {
 }
 
 fn remove_objects(context: &KubeContext) -> Result<()> {
-    let undone = faults::finish_abandoned(context);
+    let undone = reversal::finish_abandoned(context);
     let api = Client::open(context)?;
     data::remove_all(&api)?;
     Application::remove_recorded(context)?;
     wait::until("the removal of the data clients", stretched(REMOVAL_LIMIT), || {
-        let pods = api.list::<Pod>("", data::CLIENT_LABEL).map_err(|error| error.to_string())?;
+        let pods = api.list::<Pod>("", objects::CLIENT_LABEL).map_err(|error| error.to_string())?;
         pods.first().map_or(Ok(()), |pod| Err(format!("Pod {}/{}", pod.namespace(), pod.name())))
     })?;
     undone

@@ -10,7 +10,7 @@ use crate::{
     Error, Result,
     application::Application,
     backend::{ChaosBackend, chaos_lock},
-    faults::{self, helper},
+    faults, helper,
     http::Response,
     objects::{self, Objects},
     remote::{self, Visible},

@@ -4,20 +4,19 @@ use std::{collections::BTreeSet, ops::RangeInclusive};
 
 use super::Runner;
 use crate::{
-    Error,
+    Error, addresses,
     causes::{self, Symptom},
     checks::{
-        Outcome, acknowledged_writes, activity, addresses, convergence, identity, linearizability, member_state,
-        policy, watches,
+        Outcome, acknowledged_writes, activity, convergence, identity, linearizability, member_state, policy, watches,
     },
     clock::Seconds,
     diagnostics::{Origin, events, unready},
-    faults::FaultRecord,
     history::History,
     impact::Impact,
     mesh,
     objects::PodState,
     outages::{self, Availability, recovery::Unrecovered, senders::Senders},
+    record::FaultRecord,
     recording::Recording,
     report::{
         Figures, Report,

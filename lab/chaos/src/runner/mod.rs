@@ -33,21 +33,22 @@ use super::{
     console::Console,
     data::{DataChecks, Surroundings},
     diagnostics::logs::PodLogs,
-    faults::{self, FaultRecord},
-    interrupt,
+    faults, interrupt,
     members::{self, Member},
     observer::{self, Observed},
     outages::recovery::Unrecovered,
     remote::{self, Visible},
-    report::{Logs, Report, ReportDirectory, printable},
+    report::{Report, printable},
     scenario::Scenario,
-    timing::Timing,
     traffic::Traffic,
 };
 use crate::{
     Error, Result,
     backend::{ChaosBackend, chaos_lock},
     cluster::Client,
+    record::{FaultRecord, Timing},
+    report_directory::{Logs, ReportDirectory},
+    timing,
 };
 
 const POLL_PERIOD: Duration = Duration::from_millis(50);
@@ -117,7 +118,7 @@ pub(crate) fn run_planned(
     let _lock = chaos_lock(lab)?;
     let adapt = |scenario: &Scenario| match lab.remote() {
         Some(context) => remote::adapt(context, scenario),
-        None => Ok(options.timing.lengthen(scenario)),
+        None => Ok(timing::lengthen(options.timing, scenario)),
     };
     let scenario = &adapt(scenario)?;
     let directory = ReportDirectory::create(&options.report)?;
@@ -157,7 +158,7 @@ pub(crate) fn run_planned(
 /// Gives the lab its own timing back after a test that was killed. A test that is running keeps its timing.
 pub fn restore_timing(lab: &dyn ChaosBackend) -> Result<()> {
     match chaos_lock(lab) {
-        Ok(_lock) => Timing::Kubernetes.restore(lab),
+        Ok(_lock) => timing::restore(lab),
         Err(Error::Lacking { .. }) => Ok(()),
         Err(error) => Err(error),
     }

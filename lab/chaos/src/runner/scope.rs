@@ -11,10 +11,9 @@ use super::Runner;
 use crate::{
     Result,
     dependencies::{Dependencies, Graph},
-    faults,
-    host_paths::{self, OffDiskPath},
-    ingress,
+    faults, host_paths, ingress,
     objects::{Objects, Workload},
+    record::OffDiskPath,
     scenario::{Fault, Probe, document},
 };
 

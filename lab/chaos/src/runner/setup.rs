@@ -16,6 +16,7 @@ use crate::{
     faults, host, objects,
     report::printable,
     scenario::{Action, When},
+    timing,
 };
 
 impl Runner<'_> {
@@ -33,7 +34,7 @@ impl Runner<'_> {
         if scenario.faults.iter().any(|fault| fault.action == Action::DiskFull) {
             self.add_disks()?;
         }
-        self.timing.apply(lab)?;
+        timing::apply(self.timing, lab)?;
         self.wait_for_nodes()?;
         self.progress.now("deploying");
         self.delete_namespace()?;
@@ -114,7 +115,7 @@ impl Runner<'_> {
         if let Err(error) = removed {
             self.progress.done(&format!("cannot remove the test's objects: {error}"));
         }
-        if let Err(error) = self.timing.restore(self.lab) {
+        if let Err(error) = timing::restore(self.lab) {
             self.progress.done(&format!("cannot restore the lab's timing: {error}"));
         }
         self.progress.finish();

@@ -3,12 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::Runner;
-use crate::{
-    checks::convergence,
-    faults::job::{self, Job},
-    objects::Workload,
-    report::printable,
-};
+use crate::{checks::convergence, host, job::Job, objects::Workload, report::printable};
 
 /// A shorter wait prints nothing.
 const FIRST_AFTER: Duration = Duration::from_secs(5);
@@ -80,11 +75,11 @@ impl Runner<'_> {
         let command = match unready.as_slice() {
             // Examining everything probes healthy Pods too, which must not disturb a running test.
             [] | [_, _, ..] if self.faults.is_empty() && (!unready.is_empty() || self.data.stages().is_empty()) => {
-                job::cli(self.lab, &["why", "-A"])
+                host::cli(self.lab, &["why", "-A"])
             }
             [] => return None,
             [(Workload { kind, namespace, name }, _), ..] => {
-                job::cli(self.lab, &["why", "-n", namespace, &format!("{}/{name}", kind.to_lowercase())])
+                host::cli(self.lab, &["why", "-n", namespace, &format!("{}/{name}", kind.to_lowercase())])
             }
         };
         Job::start(command).ok()

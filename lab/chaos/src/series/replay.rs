@@ -11,7 +11,7 @@ use serde::Deserialize;
 use crate::{
     Error, Options, Result, Timing, Verdict,
     recording::{Recording, Targeting},
-    report::JSON,
+    report_directory::JSON,
     scenario::Scenario,
     topology::Topology,
 };

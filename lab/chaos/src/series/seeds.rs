@@ -5,7 +5,8 @@ use std::io::Write;
 use super::Venue;
 use crate::{
     Options, Result, Verdict, interrupt,
-    report::{ReportDirectory, SeedResult, printable},
+    report::{SeedResult, printable},
+    report_directory::ReportDirectory,
     scenario::Scenario,
 };
 

@@ -12,7 +12,8 @@ use crate::{
     checks::Status,
     interrupt,
     recording::{Failure, Targeting},
-    report::{printable, write_file},
+    report::printable,
+    report_directory::write_file,
     scenario::document::Document,
 };
 

@@ -14,7 +14,7 @@ use crate::{
     layout::Layout,
     lifecycle::snapshot::{self, Snapshot},
     progress::Progress,
-    report::ReportDirectory,
+    report_directory::ReportDirectory,
     scenario::Scenario,
     topology::{self, Topology},
 };

@@ -2,19 +2,14 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
-use super::{
-    CallerRecord,
-    targets::{Calls, Destinations},
-};
+use super::targets::{Calls, Destinations};
 use crate::{
     Result,
     fault::calls::{CallerSpec, CallerState, Counts, Origin, Rule, Watch},
-    faults::{
-        Context, FaultRecord, Lapse, Reason,
-        helper::{Helper, Request},
-        site::LOOK_PERIOD,
-    },
+    faults::{Context, site::LOOK_PERIOD},
+    helper::{Helper, Request},
     objects::Workload,
+    record::{CallerRecord, FaultRecord, Lapse, Reason},
     scenario::{Action, Fault},
 };
 

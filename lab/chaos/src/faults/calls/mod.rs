@@ -1,15 +1,12 @@
 //! HTTP and DNS faults, which act inside the callers' Pods.
 
 mod callers;
-mod record;
+
 pub(super) mod targets;
 
-pub(crate) use self::{
-    callers::Callers,
-    record::{CallerRecord, CheckImpact, DependencyRecord},
-};
+pub(crate) use self::callers::Callers;
 pub(super) use self::{callers::Tally, targets::Calls};
-use super::{Context, FaultRecord, Injector, Lapse, Observation, Proof, ports::service_backends};
+use super::{Context, Injector, Observation, ports::service_backends};
 use crate::{
     Result,
     backend::ChaosBackend,
@@ -17,6 +14,7 @@ use crate::{
         calls::{Counts, Rule},
         kernel::Feature,
     },
+    record::{DependencyRecord, FaultRecord, Lapse, Proof},
     scenario::{Action, Fault},
 };
 
@@ -55,7 +53,7 @@ impl CallFault {
 
 impl Injector for CallFault {
     fn check_support(&self, lab: &dyn ChaosBackend) -> Result<()> {
-        super::helper::require_kernel(lab, if self.is_dns() { Feature::Shaping } else { Feature::Nat })
+        crate::helper::require_kernel(lab, if self.is_dns() { Feature::Shaping } else { Feature::Nat })
     }
 
     fn check_target(&self, cx: &Context<'_>) -> Result<()> {

@@ -8,8 +8,7 @@ use super::{Batch, Phase, Runner, failure};
 use crate::{
     Error, Result,
     clock::Seconds,
-    faults::{self, job},
-    host,
+    faults, host, job,
     observer::leader_of,
     plan::{Answers, Selector, Step, Targets, View},
     remote,

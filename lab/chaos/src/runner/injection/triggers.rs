@@ -9,10 +9,11 @@ use crate::{
     Result,
     clock::Seconds,
     faults::{
-        Injector, TriggerRecord, successor,
+        Injector, successor,
         trigger::{Occurrence, Watcher, watcher},
     },
     plan::{PodTarget, Step, Targets},
+    record::TriggerRecord,
     report::printable,
     scenario::{Event, Trigger},
 };

@@ -26,10 +26,10 @@ use super::{EarlierRun, Shrink, Venue, say, shrink};
 use crate::{
     Options, Report, Result, Verdict, interrupt,
     report::{
-        ReportDirectory,
         exploration::{Exploration, ExploredRun},
-        printable, write_file,
+        printable,
     },
+    report_directory::{ReportDirectory, write_file},
     runner::{self, Deployed},
     scenario::Scenario,
 };

@@ -1,0 +1,217 @@
+//! `trellis-lab chaos-client`, the process that sends a node's share of the requests.
+//!
+//! It reads one line of [`Config`] from stdin, writes one [`Event`] per line to stdout, and exits when stdin closes.
+//! It also relays what the test's own Pods on its node report, because its pipe is not subject to network faults.
+
+mod connection;
+mod dns;
+mod grpc;
+mod pool;
+#[cfg(test)]
+mod protocol_tests;
+mod request;
+mod websocket;
+
+use std::{
+    collections::BTreeSet,
+    io::{self, Write},
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use serde::{Deserialize, Serialize};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, BufReader},
+    net::{TcpListener, TcpStream},
+    sync::{Semaphore, oneshot},
+    time::{MissedTickBehavior, interval_at, timeout},
+};
+
+use self::{dns::Resolver, pool::Pool};
+use super::{clock::Shared, scenario::Request};
+use crate::{Error, Result, backend::context::helpers::node::HelperPod, relay};
+
+/// The test's Pods report to this port of their node.
+pub const REPORT_PORT: u16 = 7947;
+const MAX_REPORT_BYTES: u64 = 256;
+const MAX_REPORTERS: usize = 64;
+/// NTP slews each of the two clocks by up to 500 ppm.
+const MAX_CLOCK_DRIFT: f64 = 0.001;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Config {
+    /// The ClusterIP of the cluster's DNS server.
+    pub dns: Option<Ipv4Addr>,
+    /// Where to listen for the test's Pods.
+    pub listen: Option<SocketAddr>,
+    pub streams: Vec<Stream>,
+}
+
+/// One check's requests from one node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Stream {
+    pub check: usize,
+    pub request: Request,
+    /// Used instead of the cluster's DNS, which an outside client cannot ask.
+    #[serde(default)]
+    pub address: Option<Ipv4Addr>,
+    /// Staggers the nodes.
+    pub offset: Duration,
+    pub interval: Duration,
+    pub timeout: Duration,
+    /// How long a kept-alive connection stays open after its request timed out.
+    #[serde(default)]
+    pub hang_limit: Duration,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Event {
+    Request(Finished),
+    Pod(String),
+}
+
+/// The result of a request or command.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Finished {
+    pub check: usize,
+    pub latency: Duration,
+    pub error: Option<String>,
+    pub wrong_answer: bool,
+    /// The age of the sender's oldest request of this check that is still in flight.
+    pub oldest_pending: Duration,
+    /// The kept-alive connections that were found closed since the sender's last result.
+    pub reconnections: usize,
+    /// Since the client's start. Only a client in a helper Pod sets it, because the API server may hold up its lines.
+    pub finished_at: Option<Duration>,
+}
+
+/// Estimates how much later than the fastest one each result of a client arrives. It needs no synchronized clocks.
+#[derive(Default)]
+pub struct Transit {
+    /// The latest result's time on this machine's clock and on the client's.
+    latest: Option<(Instant, Duration)>,
+}
+
+impl Transit {
+    pub fn delay(&mut self, finished: &Finished, arrival: Instant) -> Duration {
+        let Some(remote) = finished.finished_at else { return Duration::ZERO };
+        let local = self.latest.map_or(arrival, |(local, before)| {
+            let elapsed = remote.saturating_sub(before).min(arrival - local);
+            arrival.min(local + elapsed.mul_f64(1.0 + MAX_CLOCK_DRIFT))
+        });
+        self.latest = Some((local, remote));
+        arrival - local
+    }
+}
+
+/// Runs the client until stdin closes.
+pub fn main() -> Result<()> {
+    let mut line = String::new();
+    io::stdin().read_line(&mut line).map_err(Error::io("read the client's configuration"))?;
+    if let Ok(config) = serde_json::from_str(&line) {
+        return relay::main(config);
+    }
+    let config: Config = serde_json::from_str(&line)
+        .map_err(|error| Error::Format { what: "the client's configuration".to_owned(), why: error.to_string() })?;
+    let (close, closed) = oneshot::channel::<()>();
+    std::thread::spawn(move || {
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+        drop(close);
+    });
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(Error::io("start a runtime"))?.block_on(async {
+        if let Some(address) = config.listen {
+            let listener = TcpListener::bind(address).await.map_err(Error::io(format!("listen on {address}")))?;
+            tokio::spawn(accept_reporters(listener));
+        }
+        let epoch = HelperPod::current().map(|_| Instant::now());
+        for stream in config.streams {
+            tokio::spawn(send_requests(stream, config.dns, epoch));
+        }
+        let _ = closed.await;
+        Ok(())
+    })
+}
+
+fn emit(event: &Event) {
+    if let Ok(line) = serde_json::to_string(event) {
+        // If the reader is gone, stdin closes too.
+        let _ = writeln!(io::stdout(), "{line}");
+    }
+}
+
+/// Starts a request at every tick, whether or not the earlier ones have finished.
+async fn send_requests(stream: Stream, dns: Option<Ipv4Addr>, epoch: Option<Instant>) {
+    let mut ticks = interval_at((Instant::now() + stream.offset).into(), stream.interval);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let resolver = match stream.address {
+        Some(address) => Resolver::fixed(address),
+        None => Resolver::new(dns.map(|address| (address, 53).into()), &stream.request),
+    };
+    let shared = Arc::new((resolver, Pool::new(stream.hang_limit), stream));
+    let pending = Shared::<BTreeSet<Instant>>::default();
+    loop {
+        ticks.tick().await;
+        let (shared, pending) = (Arc::clone(&shared), pending.clone());
+        tokio::spawn(async move {
+            let (resolver, pool, stream) = &*shared;
+            let start = Instant::now();
+            pending.lock().insert(start);
+            let failure = request::send(&stream.request, resolver, pool, stream.timeout).await.err();
+            let mut pending = pending.lock();
+            pending.remove(&start);
+            emit(&Event::Request(Finished {
+                check: stream.check,
+                latency: start.elapsed(),
+                error: failure.as_ref().map(ToString::to_string),
+                wrong_answer: failure.is_some_and(|failure| failure.is_wrong_answer()),
+                oldest_pending: pending.first().map_or(Duration::ZERO, Instant::elapsed),
+                reconnections: pool.take_closed_count(),
+                finished_at: epoch.as_ref().map(Instant::elapsed),
+            }));
+        });
+    }
+}
+
+async fn accept_reporters(listener: TcpListener) {
+    let slots = Arc::new(Semaphore::new(MAX_REPORTERS));
+    while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
+        if let Ok((connection, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                relay(connection).await;
+                drop(slot);
+            });
+        }
+    }
+}
+
+async fn relay(connection: TcpStream) {
+    let mut reader = BufReader::new(connection);
+    loop {
+        let mut line = String::new();
+        // A Pod whose interface is removed never closes its connection.
+        let read = timeout(Duration::from_secs(60), (&mut reader).take(MAX_REPORT_BYTES).read_line(&mut line)).await;
+        if !matches!(read, Ok(Ok(_))) || !line.ends_with('\n') {
+            return;
+        }
+        emit(&Event::Pod(line.trim_end().to_owned()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn results_that_arrive_in_a_burst_keep_their_times() {
+        let (start, mut transit) = (Instant::now(), Transit::default());
+        let mut delay = |(sent, arrived): (Option<u64>, u64)| {
+            let finished = Finished { finished_at: sent.map(Duration::from_secs), ..Finished::default() };
+            transit.delay(&finished, start + Duration::from_secs(arrived)).as_secs_f64().round()
+        };
+        let results = [(Some(0), 2), (Some(2), 2), (Some(3), 9), (Some(7), 9), (Some(10), 10), (None, 20)];
+        assert_eq!(results.map(&mut delay), [0.0, 0.0, 6.0, 2.0, 0.0, 0.0]);
+    }
+}

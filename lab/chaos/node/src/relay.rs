@@ -1,0 +1,223 @@
+//! The node's end of the way to the client Pods: `trellis-lab chaos-client` with a [`Config`] as its first line.
+//!
+//! It reads an [`Order`] per line from stdin, has a [driver](super::driver) perform it through the Pod, and writes the
+//! [`Event`] to stdout. Neither its pipe nor a Pod's connection to its own node is subject to partitions or
+//! NetworkPolicies.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    io::{self, Write},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+use tokio::{net::TcpListener, sync::mpsc, time::timeout};
+use trellis_lab_core::connections::{Destination, Trace};
+pub use trellis_lab_history::failure::{Failure, MAX_OUTPUT_BYTES};
+
+use super::{
+    driver::{Driver, Pipe, Pod, Session},
+    payload::Payload,
+    transaction::Step,
+};
+use crate::{Error, Result};
+
+/// The client Pods connect to this port of their node.
+pub const PORT: u16 = 7948;
+/// More than all clients of a node, each of which has one order at a time.
+pub const QUEUED_ORDERS: usize = 2048;
+const GREETING_LIMIT: Duration = Duration::from_secs(2);
+const KEEP_ALIVE_PERIOD: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Config {
+    pub relay: SocketAddr,
+    /// By the check's token. A Pod sends its token first, which keeps out the Pods of earlier tests.
+    pub drivers: BTreeMap<String, Driver>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Order {
+    pub token: String,
+    pub client: u32,
+    pub action: Action,
+    /// Only if the check has several keys, and the action concerns one of them.
+    pub key: Option<u32>,
+    /// The size to which the relay enlarges the values. It verifies and shortens those that are read.
+    pub value_size: Option<usize>,
+    pub timeout: Duration,
+    /// Use a new connection, and report where the Pod connects to meanwhile.
+    pub trace: bool,
+}
+
+/// Users' clients receive this JSON.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "op", rename_all = "lowercase")]
+pub enum Action {
+    Setup,
+    Write {
+        value: Payload,
+    },
+    Read,
+    Delete {
+        value: Payload,
+    },
+    #[serde(rename = "cas")]
+    CompareAndSet {
+        expected: Payload,
+        value: Payload,
+    },
+    Txn {
+        steps: Vec<Step>,
+    },
+    Receive,
+    /// Of the message that this client has just received.
+    Ack,
+    /// Closes the connection or kills the client program, as when a consumer crashes. No driver sees it.
+    Abandon,
+}
+
+impl Action {
+    pub fn enlarge(&mut self, size: usize) {
+        match self {
+            Self::Write { value } | Self::Delete { value } => value.enlarge(size),
+            Self::CompareAndSet { expected, value } => {
+                expected.enlarge(size);
+                value.enlarge(size);
+            }
+            Self::Setup | Self::Read | Self::Txn { .. } | Self::Receive | Self::Ack | Self::Abandon => {}
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Output {
+    /// Of a read or a receive.
+    pub values: Vec<String>,
+    /// A transaction, with the results of its reads.
+    pub steps: Vec<Step>,
+    /// For each key, a number for the server that has it. Only the setup of a driver that knows returns them.
+    pub shards: Vec<usize>,
+}
+
+impl Output {
+    pub fn of(values: impl IntoIterator<Item: Into<String>>) -> Self {
+        Self { values: values.into_iter().map(Into::into).collect(), ..Self::default() }
+    }
+}
+
+pub type Reply = Result<Output, Failure>;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Event {
+    Listening,
+    /// A client has one order at a time.
+    Reply {
+        token: String,
+        client: u32,
+        answer: Answer,
+    },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Answer {
+    pub reply: Reply,
+    /// Empty if the order was not traced.
+    pub destinations: BTreeSet<Destination>,
+    /// Whether the operation was the first of its connection or client process.
+    pub starts_session: bool,
+}
+
+impl Answer {
+    pub fn of(reply: Reply) -> Self {
+        Self { reply, destinations: BTreeSet::new(), starts_session: false }
+    }
+}
+
+impl From<Failure> for Answer {
+    fn from(failure: Failure) -> Self {
+        Self::of(Err(failure))
+    }
+}
+
+/// By token.
+type Pods = HashMap<String, Arc<Pod>>;
+
+/// Runs the relay until stdin closes.
+pub fn main(config: Config) -> Result<()> {
+    let (sender, mut orders) = mpsc::channel::<Order>(QUEUED_ORDERS);
+    std::thread::spawn(move || {
+        let lines = io::stdin().lines().map_while(io::Result::ok);
+        for order in lines.filter_map(|line| serde_json::from_str(&line).ok()) {
+            if sender.blocking_send(order).is_err() {
+                return;
+            }
+        }
+    });
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(Error::io("start a runtime"))?.block_on(async {
+        let listener = TcpListener::bind(config.relay).await;
+        let listener = listener.map_err(Error::io(format!("listen on {}", config.relay)))?;
+        let pods: Pods = config.drivers.keys().map(|token| (token.clone(), Arc::default())).collect();
+        tokio::spawn(accept(listener, pods.clone()));
+        emit(&Event::Listening);
+        let mut clients = HashMap::new();
+        while let Some(order) = orders.recv().await {
+            let (Some(pod), Some(driver)) = (pods.get(&order.token), config.drivers.get(&order.token)) else {
+                continue;
+            };
+            let client = clients.entry((order.token.clone(), order.client)).or_insert_with(|| {
+                let (sender, orders) = mpsc::channel(1);
+                tokio::spawn(serve(Arc::clone(pod), driver.clone(), orders));
+                sender
+            });
+            let _ = client.send(order).await;
+        }
+        Ok(())
+    })
+}
+
+fn emit(event: &Event) {
+    if let Ok(line) = serde_json::to_string(event) {
+        // If the reader is gone, stdin closes too.
+        let _ = writeln!(io::stdout(), "{line}");
+    }
+}
+
+async fn accept(listener: TcpListener, pods: Pods) {
+    loop {
+        let Ok((connection, peer)) = listener.accept().await else {
+            tokio::time::sleep(GREETING_LIMIT).await;
+            continue;
+        };
+        let mut pipe = Pipe::new(connection);
+        if let Ok(Ok(token)) = timeout(GREETING_LIMIT, pipe.line()).await
+            && let Some(pod) = pods.get(&token)
+        {
+            pod.offer(pipe, peer.ip());
+        }
+    }
+}
+
+/// Performs the orders of one client.
+async fn serve(pod: Arc<Pod>, driver: Driver, mut orders: mpsc::Receiver<Order>) {
+    let mut session = Session::new(Arc::clone(&pod), driver);
+    loop {
+        let Ok(order) = timeout(KEEP_ALIVE_PERIOD, orders.recv()).await else {
+            session.keep_alive().await;
+            continue;
+        };
+        let Some(order) = order else { return };
+        let trace = order.trace.then(Trace::start);
+        let connections = session.connections;
+        let reply = session.execute(&order).await;
+        let destinations = match (trace, pod.address()) {
+            (Some(Ok(trace)), Some(address)) => trace.finish(address).unwrap_or_default(),
+            _ => BTreeSet::new(),
+        };
+        let answer = Answer { reply, destinations, starts_session: session.connections != connections };
+        emit(&Event::Reply { token: order.token, client: order.client, answer });
+    }
+}

@@ -1,0 +1,169 @@
+//! The presets, and the fields that only some of them have.
+
+use std::{fmt, num::NonZeroU8};
+
+use serde::{Deserialize, Serialize};
+
+use super::{DataTable, Model, span, value};
+use crate::{
+    Result,
+    scenario::{Isolation, source::Source},
+};
+
+const MAX_REPLICAS: u32 = 5;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PresetKind {
+    #[serde(alias = "postgresql")]
+    Postgres,
+    Redis,
+    Etcd,
+    #[serde(alias = "mariadb")]
+    Mysql,
+    Mongodb,
+    Nats,
+    #[serde(alias = "amqp")]
+    Rabbitmq,
+}
+
+impl PresetKind {
+    /// The first is the default.
+    pub(super) fn models(self) -> &'static [Model] {
+        match self {
+            Self::Postgres | Self::Mysql => &[Model::Set, Model::Register, Model::ListAppend],
+            Self::Redis => &[Model::Set, Model::Register, Model::Queue],
+            Self::Etcd | Self::Mongodb => &[Model::Set, Model::Register],
+            Self::Nats | Self::Rabbitmq => &[Model::Queue],
+        }
+    }
+}
+
+impl fmt::Display for PresetKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct PresetOptions {
+    /// The name under which Sentinel monitors the primary.
+    pub master: Option<String>,
+    pub transaction_isolation: SqlIsolation,
+    pub write_concern: WriteConcern,
+    pub read_concern: Option<ReadConcern>,
+    pub replicas: Option<u32>,
+    pub queue_type: QueueType,
+}
+
+/// The level that a client asks for, by the database's name for it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SqlIsolation {
+    ReadUncommitted,
+    ReadCommitted,
+    RepeatableRead,
+    #[default]
+    Serializable,
+}
+
+impl SqlIsolation {
+    pub fn keywords(self) -> &'static str {
+        match self {
+            Self::ReadUncommitted => "READ UNCOMMITTED",
+            Self::ReadCommitted => "READ COMMITTED",
+            Self::RepeatableRead => "REPEATABLE READ",
+            Self::Serializable => "SERIALIZABLE",
+        }
+    }
+
+    fn for_claim(claim: Isolation) -> Self {
+        match claim {
+            Isolation::ReadUncommitted => Self::ReadUncommitted,
+            Isolation::ReadCommitted => Self::ReadCommitted,
+            Isolation::SnapshotIsolation | Isolation::StrongSessionSnapshotIsolation | Isolation::RepeatableRead => {
+                Self::RepeatableRead
+            }
+            Isolation::Serializable | Isolation::StrongSessionSerializable | Isolation::StrictSerializable => {
+                Self::Serializable
+            }
+        }
+    }
+}
+
+/// MongoDB's `w`. With 0, nothing would be acknowledged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", expecting = "write_concern must be \"majority\" or a number from 1 to 255")]
+pub enum WriteConcern {
+    #[default]
+    Majority,
+    #[serde(untagged)]
+    Members(NonZeroU8),
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ReadConcern {
+    Local,
+    Majority,
+    Linearizable,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum QueueType {
+    #[default]
+    Quorum,
+    Classic,
+}
+
+impl Source<'_> {
+    /// Refuses the fields of other presets, and all of them if the table has none.
+    pub(super) fn preset_options(&self, table: &DataTable) -> Result<PresetOptions> {
+        use PresetKind::{Mongodb, Mysql, Nats, Postgres, Rabbitmq, Redis};
+        for (name, at, presets) in [
+            ("master", span(&table.master), &[Redis][..]),
+            ("transaction_isolation", span(&table.transaction_isolation), &[Postgres, Mysql]),
+            ("write_concern", span(&table.write_concern), &[Mongodb]),
+            ("read_concern", span(&table.read_concern), &[Mongodb]),
+            ("replicas", span(&table.replicas), &[Nats, Rabbitmq]),
+            ("queue_type", span(&table.queue_type), &[Rabbitmq]),
+        ] {
+            if let Some(at) = at.filter(|_| table.preset.is_none_or(|kind| !presets.contains(&kind))) {
+                return Err(self.error(at, format!("`{name}` applies only to the {} preset", alternatives(presets))));
+            }
+        }
+        let queue_type = value(&table.queue_type).unwrap_or_default();
+        if let Some(at) = span(&table.replicas).filter(|_| queue_type == QueueType::Classic) {
+            return Err(self.error(at, "`replicas` does not apply to a classic queue"));
+        }
+        let claim = value(&table.isolation).unwrap_or_default();
+        Ok(PresetOptions {
+            master: value(&table.master),
+            transaction_isolation: value(&table.transaction_isolation).unwrap_or(SqlIsolation::for_claim(claim)),
+            write_concern: value(&table.write_concern).unwrap_or_default(),
+            read_concern: value(&table.read_concern),
+            replicas: self.count_up_to("replicas", &table.replicas, MAX_REPLICAS)?,
+            queue_type,
+        })
+    }
+}
+
+pub(super) fn alternatives(names: &[impl ToString]) -> String {
+    names.iter().map(ToString::to_string).collect::<Vec<_>>().join(" or ")
+}
+
+/// The database that an image's name suggests.
+pub fn preset_of_image(image: &str) -> Option<PresetKind> {
+    const NAMES: [(PresetKind, &[&str]); 7] = [
+        (PresetKind::Postgres, &["postgres", "postgis", "spilo", "patroni", "timescale", "pgvector"]),
+        (PresetKind::Redis, &["redis", "valkey", "keydb"]),
+        (PresetKind::Mongodb, &["mongo"]),
+        (PresetKind::Mysql, &["mysql", "mariadb", "percona"]),
+        (PresetKind::Nats, &["nats"]),
+        (PresetKind::Rabbitmq, &["rabbitmq"]),
+        (PresetKind::Etcd, &["etcd"]),
+    ];
+    let name = image.rsplit('/').next()?.split([':', '@']).next().filter(|name| !name.contains("exporter"))?;
+    NAMES.into_iter().find(|(_, words)| words.iter().any(|word| name.contains(word))).map(|(kind, _)| kind)
+}

@@ -1,0 +1,173 @@
+//! The fields of HTTP and DNS faults, and `from`.
+
+use std::fmt;
+
+use serde::Deserialize;
+use toml::Spanned;
+
+use super::{
+    Action, FaultTable,
+    fields::{self, Invalid},
+    span, value,
+};
+use crate::{
+    Result,
+    fault::{
+        calls::{DnsAnswer, DnsFault, Failure, HttpFault},
+        state::WHOLE,
+    },
+    objects::Workload,
+    scenario::{Target, source::Source},
+};
+
+const MAX_ITEMS: usize = 32;
+const MAX_TEXT_BYTES: usize = 1024;
+
+/// Stands for all matching Pods, also those that start later.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Caller {
+    Workload(Workload),
+    /// `selector` is a name, or `KEY=VALUE` labels.
+    Pods {
+        namespace: String,
+        selector: String,
+    },
+}
+
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Workload(workload) => workload.fmt(f),
+            Self::Pods { namespace, selector } => write!(f, "{namespace}/{selector}"),
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "expected a string or a list of strings")]
+pub(super) enum Strings {
+    One(String),
+    Many(Vec<String>),
+}
+
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "grpc_status must be a number or a name")]
+pub(super) enum GrpcStatus {
+    Number(i64),
+    Name(String),
+}
+
+impl GrpcStatus {
+    fn code(&self) -> Option<u8> {
+        (1..=16_u8).find(|code| match self {
+            Self::Number(number) => *number == i64::from(*code),
+            Self::Name(name) => {
+                format!("{:?}", tonic::Code::from(i32::from(*code))).eq_ignore_ascii_case(&name.replace(['_', '-'], ""))
+            }
+        })
+    }
+}
+
+impl Source<'_> {
+    pub(super) fn callers(&self, table: &FaultTable) -> Result<Vec<Caller>> {
+        self.strings(table.from.as_ref(), caller)
+    }
+
+    pub(super) fn http_action(&self, spanned: &Spanned<FaultTable>) -> Result<Action> {
+        let table = spanned.get_ref();
+        if table.service.is_none() {
+            return Err(self.error(spanned.span(), "this fault needs `service`"));
+        }
+        let fault = HttpFault {
+            path: table.path.as_ref().map(|text| self.field(text, path)).transpose()?,
+            method: table.method.as_ref().map(|text| self.field(text, method)).transpose()?,
+            share: table.percent.as_ref().map_or(Ok(WHOLE), |percent| self.share(percent))?,
+            delay: table.delay.as_ref().map(|delay| self.delay(delay)).transpose()?,
+            failure: self.http_failure(spanned)?,
+            replies_only: value(&table.replies_only).unwrap_or(false),
+        };
+        if fault.delay.is_none() && fault.failure.is_none() {
+            return Err(
+                self.error(spanned.span(), "this fault needs `status`, `grpc_status`, `delay` or `abort = true`")
+            );
+        }
+        Ok(Action::Http { fault, scope: self.port_scope(spanned)? })
+    }
+
+    fn http_failure(&self, spanned: &Spanned<FaultTable>) -> Result<Option<Failure>> {
+        let table = spanned.get_ref();
+        match (&table.status, &table.grpc_status, value(&table.abort).unwrap_or(false)) {
+            (None, None, abort) => Ok(abort.then_some(Failure::Abort)),
+            (Some(status), None, false) => match u16::try_from(*status.get_ref()) {
+                Ok(status @ 200..600) => Ok(Some(Failure::Status(status))),
+                _ => Err(self.error(status.span(), "status must be from 200 to 599")),
+            },
+            (None, Some(status), false) => {
+                match status.get_ref().code() {
+                    Some(code) => Ok(Some(Failure::GrpcStatus(code))),
+                    None => Err(self
+                        .error(status.span(), "grpc_status must be from 1 to 16, or a name such as \"unavailable\"")),
+                }
+            }
+            _ => Err(self.error(spanned.span(), "this fault takes only one of `status`, `grpc_status` and `abort`")),
+        }
+    }
+
+    pub(super) fn dns_action(&self, table: &FaultTable) -> Result<Action> {
+        if table.from.is_none() && table.names.is_none() && table.answer.is_none() {
+            return match span(&table.required) {
+                Some(span) => Err(self.error(span, "`required` needs `from`, `names` or `answer`")),
+                None => Ok(Action::DnsFailure),
+            };
+        }
+        let names = self.strings(table.names.as_ref(), dns_name)?;
+        Ok(Action::Dns(DnsFault { names, answer: value(&table.answer).unwrap_or(DnsAnswer::Timeout) }))
+    }
+
+    fn strings<T>(&self, field: Option<&Spanned<Strings>>, parse: fn(&str) -> Result<T, Invalid>) -> Result<Vec<T>> {
+        let Some(field) = field else { return Ok(Vec::new()) };
+        let texts = match field.get_ref() {
+            Strings::One(text) => std::slice::from_ref(text),
+            Strings::Many(texts) => texts.as_slice(),
+        };
+        if !(1..=MAX_ITEMS).contains(&texts.len()) {
+            return Err(self.error(field.span(), format!("the list must have from 1 to {MAX_ITEMS} items")));
+        }
+        texts.iter().map(|text| parse(text).map_err(|invalid| self.error(field.span(), invalid.to_string()))).collect()
+    }
+}
+
+fn caller(text: &str) -> Result<Caller, Invalid> {
+    if let Ok(workload) = fields::workload(text) {
+        return Ok(Caller::Workload(workload));
+    }
+    let target = Target::try_from(format!("pod:{}", text.strip_prefix("pod:").unwrap_or(text)));
+    let Ok(Target::Pod { namespace, selector }) = target else { return Err(Invalid::Caller) };
+    let names_other_kind = selector.contains('/') && !selector.contains('=');
+    if names_other_kind || text.len() > MAX_TEXT_BYTES {
+        return Err(Invalid::Caller);
+    }
+    Ok(Caller::Pods { namespace, selector })
+}
+
+fn path(text: &str) -> Result<String, Invalid> {
+    let is_allowed = |c: char| c.is_ascii_graphic() && !matches!(c, '?' | '#');
+    let is_valid = text.starts_with(['/', '*']) && text.len() <= MAX_TEXT_BYTES && text.chars().all(is_allowed);
+    if is_valid { Ok(text.to_owned()) } else { Err(Invalid::Path) }
+}
+
+fn method(text: &str) -> Result<String, Invalid> {
+    let is_valid = (3..=20).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphabetic());
+    if is_valid { Ok(text.to_ascii_uppercase()) } else { Err(Invalid::Method) }
+}
+
+fn dns_name(text: &str) -> Result<String, Invalid> {
+    let name = text.strip_suffix('.').unwrap_or(text);
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '*');
+    let is_label = |label: &str| (1..=63).contains(&label.len()) && label.chars().all(is_allowed);
+    if name.len() <= 253 && name.split('.').all(is_label) {
+        Ok(name.to_ascii_lowercase())
+    } else {
+        Err(Invalid::DnsName)
+    }
+}

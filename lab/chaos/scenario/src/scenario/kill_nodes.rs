@@ -1,0 +1,94 @@
+//! `chaos kill-nodes`, as the scenario that it stands for.
+
+use std::time::Duration;
+
+use toml::{Table, Value};
+
+use super::{
+    DEFAULT_CONVERGENCE, DEFAULT_DURATION, MAX_FAULTS, Request, Scenario,
+    document::{Document, duration_value},
+    or_default,
+};
+use crate::{Error, Result, topology::Topology};
+
+const NAME: &str = "kill-nodes";
+
+/// The options of `chaos kill-nodes`. `None` selects the default.
+#[derive(Clone, Debug, Default)]
+pub struct KillNodes {
+    /// One check each.
+    pub requests: Vec<Request>,
+    /// Further `[[check]]` tables.
+    pub checks: Vec<Table>,
+    /// One `[[data]]` table each.
+    pub data: Vec<Table>,
+    /// The number of kills.
+    pub rounds: Option<u32>,
+    /// How long a node stays off.
+    pub down: Option<Duration>,
+    /// How long requests may fail after one kill.
+    pub max_outage: Option<Duration>,
+    /// The time between two requests.
+    pub interval: Option<Duration>,
+    /// The deadline of a request.
+    pub timeout: Option<Duration>,
+    /// The deadline for convergence.
+    pub converge_within: Option<Duration>,
+}
+
+impl KillNodes {
+    /// The equivalent scenario.
+    pub fn scenario(self, topology: &Topology) -> Result<Scenario> {
+        let invalid = |why: String| Error::Format { what: NAME.to_owned(), why };
+        if topology.nodes.len() < 2 {
+            return Err(invalid("the lab has only one node, so no other could send requests".to_owned()));
+        }
+        // The user wrote no file whose lines an error could name.
+        let mut scenario = self.document(topology).scenario(NAME, topology).map_err(|error| match error {
+            Error::Format { why, .. } => invalid(why),
+            other => other,
+        })?;
+        scenario.faults.iter_mut().for_each(|fault| NAME.clone_into(&mut fault.origin));
+        Ok(scenario)
+    }
+
+    /// The checks then only have to work again once the cluster has converged.
+    pub fn allow_outages(&mut self) {
+        self.max_outage =
+            Some(or_default(self.down, DEFAULT_DURATION) + or_default(self.converge_within, DEFAULT_CONVERGENCE));
+    }
+
+    fn document(self, topology: &Topology) -> Document {
+        let rounds = self.rounds.unwrap_or(u32::try_from(topology.nodes.len()).unwrap_or(MAX_FAULTS));
+        let down = or_default(self.down, DEFAULT_DURATION);
+        let mut checks = Vec::new();
+        let requested = self.requests.iter().map(|url| Table::from_iter([("http".to_owned(), url.to_string().into())]));
+        for table in requested.chain(self.checks) {
+            let mut check = durations(&[("interval", self.interval), ("timeout", self.timeout)]);
+            check.extend(table);
+            if !checks.contains(&check) {
+                checks.push(check);
+            }
+        }
+        let mut fault = durations(&[("duration", Some(down))]);
+        fault.insert("kind".to_owned(), "kill".into());
+        fault.insert("node".to_owned(), "any".into());
+        fault.insert("count".to_owned(), Value::Integer(rounds.into()));
+
+        let mut document = Document::default();
+        document.set("description", format!("Kills one node at a time, for {down:?} each."));
+        document.set("fault", vec![fault]);
+        document
+            .set("expect", durations(&[("max_outage", self.max_outage), ("converge_within", self.converge_within)]));
+        for (key, tables) in [("check", checks), ("data", self.data)] {
+            if !tables.is_empty() {
+                document.set(key, tables);
+            }
+        }
+        document
+    }
+}
+
+fn durations(given: &[(&str, Option<Duration>)]) -> Table {
+    given.iter().filter_map(|(key, duration)| Some(((*key).to_owned(), duration_value((*duration)?)))).collect()
+}

@@ -1,0 +1,120 @@
+//! A validated chaos test: what to deploy, what to check, which faults to inject and what to expect.
+
+mod check;
+mod data;
+pub mod document;
+mod fault;
+mod file;
+mod kill_nodes;
+pub mod request;
+mod source;
+#[cfg(test)]
+mod tests;
+mod values;
+
+use std::{path::PathBuf, time::Duration};
+
+use trellis_lab_history::guarantee;
+use trellis_proto::patience::stretched;
+
+pub use self::data::parse_data_check;
+pub use self::data::url::data_table;
+pub use self::data::{
+    Commands, DataCheck, DataClient, EnvValue, MAX_DATA_CHECKS, Model, Preset, Process, Rate,
+    preset::{PresetKind, PresetOptions, QueueType, ReadConcern, SqlIsolation, preset_of_image},
+};
+pub use self::{
+    check::{Check, Origin, Probe, When},
+    fault::{
+        Action, Caller, Event, Fault, FaultCommands, ImageChange, Layout, Load, PartitionShape, PortName, PortScope,
+        ServiceName, Timing, Trigger, log_regex,
+    },
+    guarantee::{Consistency, Delivery, Isolation, MessageOrder},
+    request::Http,
+    values::{Argv, DurationRange, Target, TargetCommand},
+};
+pub use self::{
+    kill_nodes::KillNodes,
+    request::{AddressError, Request},
+    values::parse_duration,
+};
+
+pub const MAX_CHECKS: usize = 16;
+const MAX_FAULTS: u32 = 10_000;
+/// Every request is kept in memory until the report is written.
+const MAX_FAULT_TIME: Duration = Duration::from_secs(6 * 3600);
+
+const DEFAULT_DURATION: Duration = Duration::from_secs(10);
+const DEFAULT_INTERVAL: Duration = Duration::from_millis(50);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
+const DEFAULT_MAX_OUTAGE: Duration = Duration::from_secs(5);
+const DEFAULT_CONVERGENCE: Duration = Duration::from_secs(90);
+const DEFAULT_SETTLE: Duration = Duration::from_secs(2);
+
+/// One chaos test.
+#[derive(Clone, Debug)]
+pub struct Scenario {
+    pub name: String,
+    pub description: String,
+    pub seed: Option<u64>,
+    pub manifests: Vec<PathBuf>,
+    pub images: Vec<PathBuf>,
+    pub checks: Vec<Check>,
+    pub data: Vec<DataCheck>,
+    pub faults: Vec<Fault>,
+    /// How long the cluster must stay converged before the next random fault, and at the end.
+    pub settle: Duration,
+    pub converge_within: Duration,
+    pub replacement_p99: Option<Duration>,
+    pub cluster_checks: bool,
+    /// Whether the common weaknesses of services fail the test, except the `accepted` ones.
+    pub resilience: bool,
+    pub accepted: Vec<crate::weakness::Weakness>,
+    /// Whether the faults without `at` run in a seeded order, instead of the listed one.
+    pub shuffle: bool,
+    /// What it was read from, with an absolute `directory`.
+    pub document: document::Document,
+}
+
+impl Scenario {
+    /// Leaves out every cluster check except convergence.
+    pub fn disable_cluster_checks(&mut self) {
+        self.cluster_checks = false;
+        self.document.expect("cluster_checks", false);
+    }
+
+    /// Checks the syntax of the manifests, which a test reads only when it applies them.
+    pub fn check_manifests(&self) -> crate::Result<()> {
+        for path in &self.manifests {
+            let refuse = |why: String| crate::Error::Format { what: path.display().to_string(), why };
+            let documents = trellis_model::yaml::Reader::default().documents(&trellis_lab_core::text_file::read(path)?);
+            if documents.is_empty() {
+                return Err(refuse("it has no object".to_owned()));
+            }
+            documents
+                .into_iter()
+                .try_for_each(|document| document.map(drop).map_err(|error| refuse(error.to_string())))?;
+        }
+        Ok(())
+    }
+
+    fn validate_size(&self) -> Result<(), String> {
+        let count: u64 = self.faults.iter().map(|fault| u64::from(fault.count())).sum();
+        if self.checks.len() > MAX_CHECKS {
+            return Err(format!("{} checks; the limit is {MAX_CHECKS}", self.checks.len()));
+        }
+        if count > u64::from(MAX_FAULTS) {
+            return Err(format!("{count} faults; the limit is {MAX_FAULTS}"));
+        }
+        let time: Duration = self.faults.iter().map(|fault| (fault.duration.max + self.settle) * fault.count()).sum();
+        if time > MAX_FAULT_TIME {
+            return Err(format!("the faults take {:.1} hours; the limit is 6", time.as_secs_f64() / 3600.0));
+        }
+        Ok(())
+    }
+}
+
+/// Defaults scale with `TRELLIS_PATIENCE`; what the user wrote does not.
+fn or_default(given: Option<Duration>, default: Duration) -> Duration {
+    given.unwrap_or_else(|| stretched(default))
+}

@@ -1,0 +1,160 @@
+//! Writes the report's files.
+
+use std::{
+    fs,
+    io::{self, BufWriter, Write},
+    os::unix::fs::lchown,
+    path::{Path, PathBuf},
+};
+
+use crate::{
+    Error, Result,
+    backend::ChaosBackend,
+    cluster::up::daemons_of,
+    report::{
+        Report, SeedResult, Verdict,
+        exploration::Exploration,
+        files::{excused, json, requests, writes},
+        html::{self, GENERATOR},
+        junit, printable,
+    },
+};
+
+const PAGE: &str = "index.html";
+pub(crate) const JSON: &str = "report.json";
+const JUNIT: &str = "junit.xml";
+const POD_LOGS: &str = "logs/pods";
+
+/// Where each daemon's log ended when the test started.
+pub(crate) struct Logs(Vec<(String, String, u64)>);
+
+impl Logs {
+    pub fn mark(lab: &dyn ChaosBackend) -> Self {
+        let mut positions = Vec::new();
+        for node in lab.topology().nodes.iter().filter(|_| lab.remote().is_none()) {
+            for daemon in daemons_of(node) {
+                let position = lab.log_position(&node.name, &daemon.name);
+                positions.push((node.name.clone(), daemon.name, position));
+            }
+        }
+        Self(positions)
+    }
+}
+
+pub(crate) struct ReportDirectory(PathBuf);
+
+impl ReportDirectory {
+    /// Creates the directory, and removes an earlier verdict so that it cannot be taken for this test's.
+    pub fn create(path: &Path) -> Result<Self> {
+        let what = format!("report directory {}", path.display());
+        if fs::read(path.join(PAGE)).is_ok_and(|page| !String::from_utf8_lossy(&page).contains(GENERATOR)) {
+            return Err(Error::Format { what, why: format!("its {PAGE} is not a chaos report; choose another one") });
+        }
+        let logs = path.join(POD_LOGS);
+        let missing: Vec<&Path> = logs.ancestors().take_while(|p| !p.as_os_str().is_empty() && !p.exists()).collect();
+        fs::create_dir_all(&logs).map_err(Error::io(what.clone()))?;
+        missing.into_iter().for_each(give_to_caller);
+        for file in [PAGE, JSON, JUNIT] {
+            remove(&path.join(file)).map_err(Error::io(what.clone()))?;
+        }
+        // Pods have other names in each run, so their logs would pile up.
+        let is_own = ["logs", POD_LOGS].iter().all(|directory| !path.join(directory).is_symlink());
+        for entry in fs::read_dir(&logs).map_err(Error::io(what.clone()))?.flatten() {
+            if is_own && is_pod_log(&entry.file_name().to_string_lossy()) {
+                remove(&entry.path()).map_err(Error::io(what.clone()))?;
+            }
+        }
+        Ok(Self(path.to_owned()))
+    }
+
+    pub fn write_seeds(&self, scenario: &str, verdict: Verdict, tally: &str, results: &[SeedResult]) -> Result<()> {
+        self.file(PAGE, html::render_seeds(scenario, verdict, tally, results))
+    }
+
+    pub fn write_exploration(&self, exploration: &Exploration) -> Result<()> {
+        self.file(PAGE, exploration.html())?;
+        self.file(JSON, exploration.json())?;
+        self.file(JUNIT, exploration.junit())
+    }
+
+    /// The files that need no lab.
+    pub fn write_results(&self, report: &Report) -> Result<()> {
+        self.file(PAGE, html::render(report))?;
+        self.file(JSON, json(report))?;
+        self.file(JUNIT, junit::render(report))?;
+        stream_file(&self.0.join("logs/writes.csv"), |file| writes(report, file))
+    }
+
+    pub fn write(&self, report: &Report, logs: &Logs, lab: &dyn ChaosBackend) -> Result<()> {
+        self.write_results(report)?;
+        self.file("logs/requests.csv", requests(report))?;
+        self.file("logs/excused.csv", excused(report))?;
+        for log in &report.pod_logs {
+            let lines = log.lines.iter().map(|(at, line)| format!("{at:.3} {}\n", printable(line)));
+            self.file(&log.file, lines.collect::<String>())?;
+        }
+        let operations = report.operations.iter().filter_map(|entry| serde_json::to_string(entry).ok());
+        self.file("logs/operations.jsonl", operations.map(|line| line + "\n").collect::<String>())?;
+        for (path, history) in report.data.iter().filter_map(|data| data.history.as_ref()) {
+            stream_file(&self.0.join(path), |file| Ok(serde_json::to_writer(file, history.as_ref())?))?;
+        }
+        for (node, daemon, position) in &logs.0 {
+            let log = lab.log_since(node, daemon, *position);
+            let log = log.unwrap_or_else(|error| format!("cannot read the log: {error}\n").into_bytes());
+            self.file(&format!("logs/{node}-{daemon}.log"), log)?;
+        }
+        Ok(())
+    }
+
+    fn file(&self, name: &str, content: impl AsRef<[u8]>) -> Result<()> {
+        write_file(&self.0.join(name), content)
+    }
+}
+
+/// Replaces a file, which then belongs to the user who ran the command.
+pub(crate) fn write_file(path: &Path, content: impl AsRef<[u8]>) -> Result<()> {
+    stream_file(path, |file| file.write_all(content.as_ref()))
+}
+
+/// For content that is too large to hold in memory a second time.
+pub(crate) fn stream_file(path: &Path, write: impl FnOnce(&mut BufWriter<fs::File>) -> io::Result<()>) -> Result<()> {
+    // This runs as root, and must not write through a link.
+    let created = remove(path).and_then(|()| fs::File::create_new(path));
+    let written = created.map(BufWriter::new).and_then(|mut file| write(&mut file).and_then(|()| file.flush()));
+    written.map_err(Error::io(path.display().to_string()))?;
+    give_to_caller(path);
+    Ok(())
+}
+
+/// `NAMESPACE_POD_CONTAINER_UID.log`.
+fn is_pod_log(name: &str) -> bool {
+    let parts: Vec<&str> = name.strip_suffix(".log").unwrap_or_default().split('_').collect();
+    matches!(parts[..], [_, _, _, uid] if uid.len() == 8 && uid.chars().all(|c| c.is_ascii_hexdigit()))
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    fs::remove_file(path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Under sudo, the report belongs to the user who ran the command.
+fn give_to_caller(path: &Path) {
+    let id = |name| std::env::var(name).ok()?.parse().ok();
+    let _ = lchown(path, id("SUDO_UID"), id("SUDO_GID"));
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn an_earlier_report_is_replaced_and_another_page_is_not() {
+        let directory = tempfile::tempdir().unwrap();
+        let page = directory.path().join("index.html");
+        fs::write(&page, html::render(&Report::default())).unwrap();
+        assert!(ReportDirectory::create(directory.path()).is_ok() && !page.exists());
+        fs::write(&page, "<h1>My site</h1>").unwrap();
+        assert!(ReportDirectory::create(directory.path()).is_err() && page.exists());
+    }
+}

@@ -1,0 +1,28 @@
+//! Judges what a chaos test recorded, and renders the report. It uses no runtime, lab, file or clock.
+//!
+//! ```text
+//! record, history -> outages, impact, causes, resilience -> report
+//! ```
+#![forbid(unsafe_code)]
+#![allow(missing_docs, reason = "its items are public only for the other chaos crates")]
+
+pub mod addresses;
+pub mod causes;
+pub mod dependencies;
+pub mod history;
+pub mod impact;
+pub mod outages;
+pub mod record;
+pub mod recording;
+pub mod report;
+pub mod resilience;
+
+#[cfg(test)]
+use trellis_chaos_scenario::plan;
+use trellis_chaos_scenario::{Counts, Durability, Topology, objects, scenario, weakness};
+use trellis_lab_history::{Seconds, outcome};
+
+use self::{
+    record::Timing,
+    report::{Report, Verdict},
+};

@@ -1,0 +1,124 @@
+//! What callers did while their dependency failed or did not answer.
+
+use std::collections::BTreeSet;
+
+use super::{Episode, Finding, HANG, MIN_OCCURRENCES, Weakness};
+use crate::{
+    history::PodRecord,
+    objects::PodState,
+    record::{CallerRecord, Event, Sample},
+    scenario::Action,
+};
+
+/// Up to this many attempts for one call count as bounded.
+const MAX_AMPLIFICATION: f64 = 8.0;
+/// Below this, a caller does not retry.
+const RETRY_AMPLIFICATION: f64 = 1.5;
+const TIMEOUT_WORDS: [&str; 3] = ["timeout", "timed out", "deadline"];
+
+fn says(event: &Event, words: &[&str]) -> bool {
+    words.iter().any(|word| event.message.to_lowercase().contains(word))
+}
+
+impl Episode<'_> {
+    pub(super) fn bad_calls(&self) -> Vec<Finding> {
+        let target = &self.target.workload;
+        // What a request waits for after the fault may be the application's backlog.
+        let span = self.fault.span();
+        let is_hung = |one: &Sample| one.latency.min(span.end - one.start) >= HANG.as_secs_f64() - 0.1;
+        let hung = Vec::from_iter(self.samples().filter(|(_, one)| is_hung(one)));
+        let hung = if hung.len() as u64 >= MIN_OCCURRENCES { &hung[..] } else { &[] };
+        let affected: BTreeSet<_> =
+            hung.iter().flat_map(|(_, sample)| self.checks[sample.check].direct.clone()).collect();
+        let mut found = Vec::new();
+        for (workload, caller) in self.measured_callers() {
+            let Some((weakness, what)) = self.judge_caller(caller, !hung.is_empty()) else { continue };
+            let mut finding = self.finding(weakness, workload, what);
+            // The retries of its own callers also raise its amplification, by changing the mix of its requests.
+            let is_certain = caller.sent_per_received > Some(MAX_AMPLIFICATION) || affected.contains(workload);
+            if weakness == Weakness::UnboundedRetries && !is_certain {
+                finding.inferred_from.clone_from(&affected);
+            }
+            found.push(finding);
+        }
+        let (Some((check, _)), true, Some(_)) = (hung.first(), found.is_empty(), &self.fault.dependency) else {
+            return found;
+        };
+        let (weakness, state) = if self.fails_at_once() {
+            (Weakness::UnboundedRetries, "refused every call at once")
+        } else {
+            (Weakness::NoTimeout, "did not answer")
+        };
+        let what = format!("While {target} {state}, {check} hung for {} s.", HANG.as_secs());
+        let blamed = self.blame(affected.clone()).into_iter();
+        blamed
+            .map(|caller| Finding { inferred_from: affected.clone(), ..self.finding(weakness, &caller, what.clone()) })
+            .collect()
+    }
+
+    fn fails_at_once(&self) -> bool {
+        self.fault.kind == "reset" || matches!(self.action, Action::Http { fault, .. } if fault.delay.is_none())
+    }
+
+    fn judge_caller(&self, caller: &CallerRecord, checks_hung: bool) -> Option<(Weakness, String)> {
+        let Action::Http { fault, .. } = self.action else { return None };
+        let (target, CallerRecord { sent, repeated, longest_wait, .. }) = (&self.target.workload, caller);
+        let factor = caller.amplification().unwrap_or(1.0);
+        let retries = factor >= RETRY_AMPLIFICATION;
+        if fault.replies_only {
+            // The checks repeat their own requests, so equal requests alone do not show a retry.
+            let what = format!(
+                "When the replies of {target} were lost, it got {repeated} writes again that it had already carried \
+                 out, without an Idempotency-Key header."
+            );
+            return (retries && *repeated >= MIN_OCCURRENCES).then_some((Weakness::NonIdempotentRetry, what));
+        }
+        if *longest_wait >= HANG.as_secs_f64() {
+            let what =
+                format!("While {target} did not answer, a call to it was still waiting after {longest_wait:.0} s.");
+            return Some((Weakness::NoTimeout, what));
+        }
+        let is_storm = factor > MAX_AMPLIFICATION && caller.usual_sent_per_received.is_some();
+        let what = format!(
+            "While {target} failed, it got {sent} requests: {factor:.0} times as many per incoming request as usual."
+        );
+        (is_storm || (retries && checks_hung && self.fails_at_once())).then_some((Weakness::UnboundedRetries, what))
+    }
+
+    /// One failure of a liveness probe is enough, because the fault may be shorter than the probe's threshold.
+    pub(super) fn restarted_callers(&self) -> Vec<Finding> {
+        let target = &self.target.workload;
+        let (mut found, mut seen) = (Vec::new(), BTreeSet::new());
+        for pod in self.other_pods().filter(|pod| pod.state_at(self.fault.start) == PodState::Ready) {
+            let restarts = pod.restarts.iter().filter(|at| self.window.contains(at)).count();
+            let failed_probe = self.failed_liveness(pod, restarts > 0);
+            let (weakness, what) = match failed_probe {
+                Some(event) => (Weakness::LivenessChecksDependency, format!("reported \"{}\"", event.message.trim())),
+                None if restarts > 0 => (Weakness::ExitsWithDependency, "exited".to_owned()),
+                None => continue,
+            };
+            if seen.insert(&pod.workload) {
+                let what = format!("While {target} was unavailable, Pod {} {what}; restarts: {restarts}.", pod.name);
+                let needs_confirmation = failed_probe.is_some_and(|event| says(event, &TIMEOUT_WORDS));
+                found.push(Finding { needs_confirmation, ..self.finding(weakness, &pod.workload, what) });
+            }
+        }
+        found
+    }
+
+    /// An Event has no field for the kind of probe or of failure.
+    fn failed_liveness(&self, pod: &PodRecord, was_restarted: bool) -> Option<&Event> {
+        let object = format!("Pod {}/{}", pod.workload.namespace, pod.name);
+        // Its time is rounded down to a second.
+        let own =
+            self.report.events.iter().filter(|event| event.object == object && self.window.contains(&(event.at + 1.0)));
+        let mut failures =
+            own.filter(|event| event.reason == "Unhealthy" && event.message.starts_with("Liveness probe failed"));
+        failures.find(|event| {
+            if says(event, &TIMEOUT_WORDS) {
+                return was_restarted || event.count >= MIN_OCCURRENCES;
+            }
+            !says(event, &["refused", "reset"])
+        })
+    }
+}

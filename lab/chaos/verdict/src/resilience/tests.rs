@@ -1,0 +1,263 @@
+#![allow(clippy::unwrap_used)]
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::*;
+use crate::{
+    Counts, Topology, Verdict,
+    history::History,
+    objects::{Objects, fixtures},
+    record::{DependencyRecord, Event, Proof},
+};
+
+const RESET: &str = "kind = 'reset'\nservice = 'back'";
+const LOSS: &str = "kind = 'loss'\nservice = 'back'\npercent = 100";
+const STATUS: &str = "kind = 'http'\nservice = 'back'\nstatus = 503";
+const DELAY: &str = "kind = 'http'\nservice = 'back'\ndelay = '60s'";
+const LOST_REPLY: &str = "kind = 'http'\nservice = 'back'\nabort = true\nreplies_only = true";
+const RESTART: &str = "kind = 'rolling-restart'\nworkload = 'deployment/back'";
+const FRONT: usize = 0;
+const BACK: usize = 1;
+
+/// `front` calls `middle`, which calls `back`. The fault hits `back` from 10 s to 23 s.
+struct Case {
+    scenario: Scenario,
+    graph: Graph,
+    report: Report,
+}
+
+fn workload(name: &str, next: &str) -> [Value; 2] {
+    let mut pod = fixtures::pod(name, "n1");
+    pod["metadata"]["labels"]["app"] = name.into();
+    pod["metadata"]["ownerReferences"][0]["name"] = format!("{name}-abc").into();
+    pod["spec"]["containers"][0]["args"] = json!([next]);
+    let service = json!({"apiVersion": "v1", "kind": "Service", "spec": {"selector": {"app": name}, "clusterIP": "None"},
+        "metadata": {"name": name, "namespace": "default", "uid": format!("service-{name}")}});
+    [pod, service]
+}
+
+fn case(fault: &str) -> Case {
+    let text = format!("[expect]\nresilience = true\n[[fault]]\n{fault}");
+    let scenario = Scenario::parse(&text, "test".as_ref(), &Topology::simple("lab", 1, 1).unwrap()).unwrap();
+    let graph =
+        Graph(Objects::with([workload("front", "middle"), workload("middle", "back"), workload("back", "")].concat()));
+    let mut record = FaultRecord {
+        kind: scenario.faults[0].action.kind(),
+        pods: vec!["default/back".to_owned()],
+        start: 10.0,
+        end: Some(23.0),
+        converged: Some(24.0),
+        effect: Proof::Proven(String::new()),
+        dependency: (fault != RESTART).then(DependencyRecord::default),
+        ..FaultRecord::default()
+    };
+    impact::assess_fault(&graph.0, &mut record);
+    let mut history = History::default();
+    history.replace(graph.0.clone(), 0.0);
+    let report = Report {
+        duration: 90.0,
+        faults: vec![record],
+        workloads: graph.user_workloads(),
+        pods: history.pods.into_values().collect(),
+        availability: vec![Availability::default(); 2],
+        ..Report::default()
+    };
+    Case { scenario, graph, report }
+}
+
+impl Case {
+    fn fails(mut self, check: usize, start: Seconds, latency: Seconds) -> Self {
+        let sample = Sample { check, start, latency, error: Some("failed".to_owned()), ..Sample::default() };
+        self.report.availability[check].samples.extend(vec![sample; 5]);
+        self
+    }
+
+    fn stays_broken(mut self, check: usize) -> Self {
+        let failing = Unrecovered::Failing { sender: String::new(), at: 89.0, error: String::new() };
+        self.report.availability[check].unrecovered = Some(failing);
+        self.fails(check, 89.0, 0.0)
+    }
+
+    /// `middle` usually sends 10 requests in that time.
+    fn calls(mut self, sent: u64, repeated: u64, wait_seconds: u64) -> Self {
+        let usual = Counts { sent: 10, received: 10, ..Counts::default() };
+        let during = Counts { sent, repeated, longest_wait: Duration::from_secs(wait_seconds), ..usual };
+        let caller = CallerRecord::new(Some(Workload::new("Deployment", "default", "middle")), during, usual);
+        self.report.faults[0].dependency.as_mut().unwrap().callers.push(caller);
+        self
+    }
+
+    fn liveness(mut self, error: &str) -> Self {
+        let (object, message) = ("Pod default/middle".to_owned(), format!("Liveness probe failed: {error}"));
+        self.report.events.push(Event {
+            at: 15.0,
+            warning: true,
+            object,
+            reason: "Unhealthy".into(),
+            message,
+            count: 1,
+        });
+        self
+    }
+
+    /// The old Pod of `back` is deleted at 12 s.
+    fn replaced(mut self, ready: Seconds, gone: Seconds) -> Self {
+        let old = &mut self.report.pods[0];
+        let new = PodRecord { states: vec![(ready, PodState::Ready)], ..old.clone() };
+        old.states.extend([(12.0, PodState::Terminating), (gone, PodState::Gone)]);
+        old.grace_period = Some(30.0);
+        self.report.pods.push(new);
+        self
+    }
+
+    fn with(mut self, change: impl FnOnce(&mut Self)) -> Self {
+        change(&mut self);
+        self
+    }
+
+    fn succeeds(mut self, check: usize, start: Seconds, latency: Seconds) -> Self {
+        self.report.availability[check].samples.push(Sample { check, start, latency, ..Sample::default() });
+        self
+    }
+
+    fn judged(mut self) -> Report {
+        judge(&mut self.report, &self.scenario, &self.graph, &["front", "back"].map(|host| self.graph.of_host(host)));
+        self.report
+    }
+
+    #[track_caller]
+    fn finds(self, expected: &str) -> Vec<Finding> {
+        let report = self.judged();
+        let found = report.findings.iter().map(|one| format!("{} {}", one.weakness, one.workload.name));
+        assert_eq!(Vec::from_iter(found).join(", "), expected);
+        assert_eq!(report.verdict() == Verdict::Passed, expected.is_empty());
+        report.findings
+    }
+
+    #[track_caller]
+    fn doubts(self, why: &str) {
+        let report = self.judged();
+        assert_eq!((report.verdict(), report.findings.len()), (Verdict::Incomplete, 0));
+        assert!(report.application[0].summary.contains(why), "{}", report.application[0].summary);
+    }
+}
+
+#[test]
+fn failing_quickly_is_fine_and_hanging_is_not() {
+    case(DELAY).calls(20, 0, 3).fails(FRONT, 11.0, 6.0).finds("");
+    case(DELAY).calls(10, 0, 13).fails(FRONT, 11.0, 2.0).finds("no-timeout middle");
+    case(LOSS).fails(FRONT, 22.0, 11.0).finds("");
+    case(LOSS).fails(FRONT, 11.0, 11.0).finds("no-timeout middle");
+    case(DELAY).calls(10, 0, 13).with(|case| case.scenario.accepted = vec![Weakness::NoTimeout]).finds("");
+}
+
+#[test]
+fn retries_must_be_few_and_safe() {
+    case(STATUS).calls(50, 0, 0).finds("");
+    case(STATUS).calls(200, 0, 0).finds("unbounded-retries middle");
+    case(STATUS).calls(50, 0, 0).fails(FRONT, 11.0, 11.0).finds("unbounded-retries middle");
+    case(LOST_REPLY).calls(20, 0, 0).finds("");
+    case(LOST_REPLY).calls(10, 9, 0).finds("");
+    case(LOST_REPLY).calls(20, 10, 0).finds("non-idempotent-retry middle");
+}
+
+#[test]
+fn the_direct_caller_is_blamed_if_it_does_not_recover() {
+    case(RESET).fails(FRONT, 11.0, 0.0).finds("");
+    case(RESET).stays_broken(FRONT).finds("no-reconnect middle");
+    case(RESTART).stays_broken(FRONT).finds("cached-address middle");
+    case(RESET).stays_broken(FRONT).stays_broken(BACK).finds("");
+}
+
+#[test]
+fn a_crash_and_a_slow_probe_are_not_blamed_on_the_probe() {
+    case(RESET).liveness("statuscode: 503").finds("liveness-checks-dependency middle");
+    case(RESET).liveness("deadline exceeded").finds("");
+    let crashed = case(RESET).with(|case| case.report.pods[2].restarts.push(16.0));
+    crashed.liveness("connection refused").finds("exits-with-dependency middle");
+}
+
+#[test]
+fn a_restart_may_lose_requests_only_while_no_pod_is_ready() {
+    let without_probe = || case(RESTART).with(|case| case.report.faults[0].impacts[0].has_readiness_probe = false);
+    without_probe().replaced(11.9, 13.0).fails(BACK, 12.0, 0.0).finds("no-readiness-probe back");
+    without_probe().replaced(15.0, 13.0).fails(BACK, 14.0, 0.0).finds("");
+    without_probe().replaced(15.0, 13.0).fails(BACK, 17.0, 0.0).finds("no-readiness-probe back");
+    case(RESTART).replaced(11.9, 13.0).fails(BACK, 12.0, 0.0).finds("abrupt-shutdown back");
+    case(RESTART).replaced(11.9, 13.0).fails(BACK, 16.0, 0.0).finds("ready-too-early back");
+    let slow = || case(RESTART).replaced(11.9, 42.0);
+    slow().finds("");
+    slow().with(|case| case.report.pods[0].killed_container = Some("main".into())).finds("sigterm-ignored back");
+}
+
+#[test]
+fn a_fix_says_when_its_rollout_would_delete_data() {
+    let add_volume = |case: &mut Case| {
+        let mut pod = case.graph.0.0["middle"].to_value();
+        pod["spec"]["volumes"] = json!([{"name": "data", "emptyDir": {}}]);
+        case.graph.0.extend([fixtures::any(&pod)]);
+    };
+    let findings = case(DELAY).calls(10, 0, 13).with(add_volume).finds("no-timeout middle");
+    assert!(findings[0].fix.ends_with(SAVE_DATA));
+}
+
+#[test]
+fn the_overview_prefers_a_measured_cause_to_an_inferred_one() {
+    let inferred = case(DELAY).calls(20, 0, 3).fails(FRONT, 11.0, 11.0).finds("no-timeout middle").remove(0);
+    let workload = Workload::new("Deployment", "default", "front");
+    let measured = Finding { workload, cause: String::new(), inferred_from: BTreeSet::new(), ..inferred.clone() };
+    let mut overview = crate::report::exploration::Exploration::default();
+    overview.add_findings("run-1", &Report { findings: vec![inferred, measured], ..Report::default() });
+    assert_eq!(overview.findings.len(), 1);
+    assert_eq!(json!(overview.findings[0])["workload"]["name"], "front");
+}
+
+#[test]
+fn a_slow_machine_gives_neither_a_cause_nor_a_pass() {
+    let checked = || case(&format!("{LOSS}\n[[check]]\nhttp = 'http://front.default/'"));
+    checked().succeeds(FRONT, 10.1, 0.0).finds("");
+    checked().succeeds(FRONT, 15.0, 0.0).doubts("stalled");
+    checked().fails(FRONT, 15.0, 11.0).doubts("stalled");
+
+    let hangs = |usual| case(LOSS).succeeds(FRONT, 1.0, usual).fails(FRONT, 11.0, 11.0);
+    hangs(0.01).succeeds(FRONT, 8.5, 1.2).doubts("before the fault");
+    hangs(1.0).succeeds(FRONT, 8.5, 1.2).finds("no-timeout middle");
+    hangs(0.01).fails(FRONT, 9.99, 11.0).finds("no-timeout middle");
+
+    case(RESET).stays_broken(FRONT).succeeds(BACK, 1.0, 0.0).succeeds(BACK, 80.0, 4.0).doubts("still slow");
+    (40..50).fold(hangs(0.01), |case, start| case.succeeds(FRONT, f64::from(start), 2.0)).doubts("still slow");
+    case(RESTART).replaced(11.9, 13.0).fails(BACK, 12.0, 8.0).doubts("timed out");
+    let held = |case: &mut Case| {
+        case.report.faults[0].planned = 13.0;
+        case.report.faults[0].dependency.as_mut().unwrap().callers[0].affected = 10;
+    };
+    case(DELAY).calls(10, 0, 9).with(held).doubts("too late");
+}
+
+#[test]
+fn a_finding_that_depends_on_timing_needs_two_runs() {
+    for (runs, expected) in [
+        ("pass", Verdict::Passed),
+        ("busy pass", Verdict::Passed),
+        ("hang pass pass", Verdict::Passed),
+        ("hang hang", Verdict::Failed),
+        ("hang pass busy hang", Verdict::Failed),
+        ("stuck", Verdict::Failed),
+        ("busy busy busy hang", Verdict::Incomplete),
+        ("hang busy busy pass", Verdict::Incomplete),
+    ] {
+        let mut attempts = Attempts::default();
+        let mut reports = runs.split(' ').map(|run| match run {
+            "pass" => case(LOSS).judged(),
+            "busy" => case(LOSS).fails(FRONT, 9.5, 0.0).judged(),
+            "hang" => case(LOSS).fails(FRONT, 11.0, 11.0).judged(),
+            _ => case(RESET).stays_broken(FRONT).judged(),
+        });
+        let mut last = reports.next_back().unwrap();
+        assert!(reports.all(|mut report| !attempts.conclude(&mut report, &BTreeSet::new())), "{runs}");
+        assert!(attempts.conclude(&mut last, &BTreeSet::new()), "{runs}");
+        assert_eq!(last.verdict(), expected, "{runs}");
+    }
+}
