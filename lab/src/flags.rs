@@ -30,6 +30,11 @@ pub const RULES: &[Rule] = &[
     Rule::refuse("chaos kill-nodes, chaos run, chaos explore", "--timing", ONLY_LABS).when("--context"),
     Rule::refuse("chaos explore, chaos init", "--image", ONLY_LABS).when("--context"),
     Rule::refuse("chaos run", "--check", "use --dry-run with --context").when("--context"),
+    Rule::refuse("chaos kill-nodes, chaos run, chaos replay, chaos shrink", "--dry-run", "it needs --context")
+        .unless("--context"),
+    Rule::refuse("chaos explore", "--fresh --from-snapshot", "a dry run reads the lab as it is").when("--dry-run"),
+    Rule::warn("chaos run, chaos replay, chaos shrink", "--allow-writes", "in a lab, a scenario may always write")
+        .unless("--context"),
     Rule::warn("list", "--name", "every lab is listed; `status` shows one").unless("--vagrant"),
     Rule::refuse("down", "--name", "--all removes every lab; leave it out to remove only this one")
         .when("--all")

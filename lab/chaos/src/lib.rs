@@ -13,6 +13,7 @@ mod canary;
 mod checks;
 mod command_check;
 mod console;
+mod credentials;
 mod data;
 pub mod derive;
 mod diagnostics;
@@ -42,9 +43,10 @@ use trellis_chaos_verdict::{
     addresses, causes, dependencies, history, impact, outages, record, recording, report, resilience,
 };
 use trellis_lab_core::{
-    Error, Result, backend, cluster, fault, flood, http, layout, lifecycle, progress, topology, wait, workload,
+    Error, Result, backend, cluster, fault, flood, layout, lifecycle, progress, topology, wait, workload,
 };
 
+pub use credentials::set_headers;
 pub use data::generated::GeneratedHistory;
 pub use helper::roles::HelperRole;
 pub use helper::serve as serve_faults;

@@ -27,7 +27,7 @@ use super::{
     outages::recovery::Latest,
     scenario::{Check, Origin, Probe, Scenario, When},
 };
-use crate::{Error, Result, backend::ChaosBackend, record::Sample};
+use crate::{Error, Result, backend::ChaosBackend, credentials, record::Sample};
 
 /// A client exits when its stdin closes. The ssh process of a dead VM does not, and is killed after this.
 const EXIT_LIMIT: Duration = Duration::from_secs(5);
@@ -214,7 +214,7 @@ impl<'a> Traffic<'a> {
         let stream = |(check, spec): (usize, &Check)| match &spec.probe {
             Probe::Request(request) => Some(Stream {
                 check,
-                request: request.clone(),
+                request: credentials::add_to(request),
                 address: self.addresses.get(&check).copied(),
                 offset: spec.interval.mul_f64(node.unwrap_or(0) as f64),
                 interval: spec.round(nodes.len()),
@@ -248,7 +248,7 @@ impl<'a> Traffic<'a> {
                 let (offset, interval) = (Duration::ZERO, NO_SECOND_REQUEST);
                 let stream = Stream {
                     check: index,
-                    request: request.clone(),
+                    request: credentials::add_to(request),
                     address: self.addresses.get(&index).copied(),
                     offset,
                     interval,

@@ -6,22 +6,25 @@ use trellis_model::yaml::encoding;
 
 use crate::{Error, Result};
 
-const MAX_BYTES: u64 = 1 << 20;
-
 /// Accepts the encodings of manifests. A file with only comments is an error, as a failed redirection leaves one.
 pub fn read(path: &Path) -> Result<String> {
+    let text = read_up_to(path, 1)?;
+    if !text.lines().any(has_content) {
+        return Err(Error::Format { what: path.display().to_string(), why: "the file is empty".to_owned() });
+    }
+    Ok(text)
+}
+
+/// Like [`read`], with another limit than 1 MiB. The file may be empty.
+pub fn read_up_to(path: &Path, mebibytes: u64) -> Result<String> {
     let invalid = |why: String| Error::Format { what: path.display().to_string(), why };
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(MAX_BYTES + 1).read_to_end(&mut bytes));
-    if read.map_err(Error::io(path.display().to_string()))? as u64 > MAX_BYTES {
-        return Err(invalid("the file exceeds the limit of 1 MiB".to_owned()));
+    let (mut bytes, limit) = (Vec::new(), mebibytes << 20);
+    let read = File::open(path).and_then(|file| file.take(limit + 1).read_to_end(&mut bytes));
+    if read.map_err(Error::io(path.display().to_string()))? as u64 > limit {
+        return Err(invalid(format!("the file exceeds the limit of {mebibytes} MiB")));
     }
     let text = encoding::decode(bytes).map_err(|error| invalid(error.to_string()))?;
-    let text = text.trim_start_matches('\u{feff}');
-    if !text.lines().any(has_content) {
-        return Err(invalid("the file is empty".to_owned()));
-    }
-    Ok(text.to_owned())
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
 /// Comments and YAML's document markers do not count.

@@ -1,6 +1,6 @@
 //! `--context` and `chaos clean`: chaos tests on a cluster that the user already has.
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{io::Write, path::PathBuf, process::ExitCode};
 
 use clap::{Args, builder::NonEmptyStringValueParser};
 
@@ -25,12 +25,16 @@ pub struct Cluster {
     /// Kill nodes by running `PROGRAM off|on|status NODE`; see examples/chaos/power
     #[arg(long, value_name = "PROGRAM", requires = "context", help_heading = HEADING)]
     power_command: Option<PathBuf>,
-    /// Let data checks write to databases, and derived checks submit forms
-    #[arg(long, requires = "context", help_heading = HEADING)]
-    allow_writes: bool,
-    /// Print what would be done and the permissions that it needs, and change nothing
-    #[arg(long, requires = "context", help_heading = HEADING)]
-    dry_run: bool,
+    /// Send the links and forms that pages offer, whatever they do. With --context, every write needs it
+    #[arg(long)]
+    pub(super) allow_writes: bool,
+    /// Add this header to every check's requests, as for a login; reports do not show it (repeatable)
+    // Not parsed by clap, which would repeat the value in its error.
+    #[arg(long, value_name = "NAME: VALUE", env = "TRELLIS_CHAOS_HEADER", hide_env_values = true)]
+    header: Vec<String>,
+    /// Print the requests and, with --context, the faults and permissions; change nothing
+    #[arg(long)]
+    pub(super) dry_run: bool,
 }
 
 impl Cluster {
@@ -40,6 +44,7 @@ impl Cluster {
         lab: Option<&dyn Lifecycle>,
         test: impl FnOnce(Place<'_>) -> Result<ExitCode>,
     ) -> Result<ExitCode> {
+        crate::chaos::set_headers(&self.header)?;
         let Some(name) = &self.context else { return test(lab.map_or(Place::FreshLabs, Place::Lab)) };
         let mut settings = Settings::default();
         settings.helper_image.clone_from(&self.helper_image);
@@ -90,6 +95,15 @@ impl<'a> Place<'a> {
             remote::restrict(context, &mut subject)?;
         }
         Ok(subject)
+    }
+
+    /// The dry run of an application without a scenario.
+    pub fn preview(self, subject: &Subject) -> Result<()> {
+        if let Self::DryRun(context) = self {
+            return remote::dry_run_derived(context, subject, &mut std::io::stdout());
+        }
+        let requests = subject.preview(self.backend()?)?.join("\n  ");
+        writeln!(std::io::stdout(), "Would check:\n  {requests}").map_err(Error::io("print the plan"))
     }
 
     /// In a dry run, this prints the scenario's plan instead.

@@ -7,7 +7,7 @@ use clap::Args;
 use super::{Cluster, Place};
 use crate::{
     Error, Result,
-    chaos::{Options, Timing, derive::Subject, remote, scenario::Request, series},
+    chaos::{Options, Timing, derive::Subject, scenario::Request, series},
 };
 
 #[derive(Args, Debug)]
@@ -22,23 +22,42 @@ pub struct Application {
     /// An image archive to import before the manifests are applied (repeatable)
     #[arg(long, value_name = "ARCHIVE", requires = "files")]
     image: Vec<PathBuf>,
-    /// Submit no forms, and write no test data to databases
+    /// Also repeat the requests of a visit that Chrome or Firefox saved as a HAR file (up to 64 MiB)
+    #[arg(long, value_name = "FILE")]
+    har: Option<PathBuf>,
+    /// Send the recorded requests for this host to this Service, as in localhost:3000=web (repeatable)
+    #[arg(long, value_name = "HOST=SERVICE", requires = "har", value_parser = host_and_service)]
+    har_host: Vec<(String, String)>,
+    /// Send no writes, and replace no existing Pod whose containers can hold files
     #[arg(long)]
     read_only: bool,
 }
 
+fn host_and_service(text: &str) -> Result<(String, String), &'static str> {
+    let (host, service) = text.split_once('=').ok_or("expected HOST[:PORT]=SERVICE[:PORT]")?;
+    Ok((host.to_owned(), service.to_owned()))
+}
+
 impl Application {
     pub(super) fn has_flags(&self) -> bool {
-        self.namespace.is_some() || !self.url.is_empty() || !self.image.is_empty() || self.read_only
+        self.namespace.is_some()
+            || !self.url.is_empty()
+            || !self.image.is_empty()
+            || self.read_only
+            || self.har.is_some()
     }
 
-    pub(super) fn subject(&self, manifests: &[PathBuf]) -> Subject {
+    pub(super) fn subject(&self, manifests: &[PathBuf], cluster: &Cluster) -> Subject {
         Subject {
             namespace: self.namespace.clone(),
             manifests: manifests.to_vec(),
             images: self.image.clone(),
             requests: self.url.clone(),
             read_only: self.read_only,
+            allow_writes: cluster.allow_writes,
+            prints_only: false,
+            har: self.har.clone(),
+            har_hosts: self.har_host.clone(),
         }
     }
 }
@@ -56,10 +75,11 @@ pub struct Init {
 
 impl Init {
     pub(super) fn run(&self, place: Place<'_>) -> Result<ExitCode> {
-        let (lab, subject) = (place.backend()?, place.restrict(self.application.subject(&self.files))?);
-        if let Place::DryRun(context) = place {
-            remote::dry_run_derived(context, &subject, &mut std::io::stdout())?;
-            println!("`chaos init` only prints these faults.");
+        let subject = Subject { prints_only: true, ..self.application.subject(&self.files, &self.cluster) };
+        let (lab, subject) = (place.backend()?, place.restrict(subject)?);
+        if self.cluster.dry_run {
+            place.preview(&subject)?;
+            println!("`chaos init` injects no fault.");
             return Ok(ExitCode::SUCCESS);
         }
         let text = series::Explore::new(Duration::ZERO, PathBuf::new()).describe(lab, &subject, &without_report())?;

@@ -7,7 +7,6 @@ use crate::{
     chaos::{
         Verdict,
         derive::is_manifest,
-        remote,
         scenario::{Scenario, parse_duration},
         series,
     },
@@ -71,8 +70,11 @@ impl Explore {
         match self.files.iter().find(|file| !is_manifest(file)) {
             Some(file) if self.files.len() > 1 || self.application.has_flags() => refuse(
                 file.display().to_string(),
-                "a scenario cannot be combined with other files, --namespace, --url, --image or --read-only",
+                "a scenario cannot be combined with other files, --namespace, --url, --har, --image or --read-only",
             ),
+            Some(_) if self.common.cluster.dry_run && !matches!(place, Place::DryRun(_)) => {
+                refuse("--dry-run".to_owned(), "with a scenario, it needs --context")
+            }
             Some(file) => {
                 let mut scenario = Scenario::load_without_faults(file, venue.topology())?;
                 let options = self.common.options(place, &mut scenario, self.keep);
@@ -82,10 +84,9 @@ impl Explore {
                 refuse("--fresh".to_owned(), "a new lab is empty; name the manifests to deploy")
             }
             None => {
-                let subject = place.restrict(self.application.subject(&self.files))?;
-                if let Place::DryRun(context) = place {
-                    return remote::dry_run_derived(context, &subject, &mut std::io::stdout())
-                        .map(|()| Verdict::Passed);
+                let subject = place.restrict(self.application.subject(&self.files, &self.common.cluster))?;
+                if self.common.cluster.dry_run {
+                    return place.preview(&subject).map(|()| Verdict::Passed);
                 }
                 search.run_derived(&venue, &subject, &self.common.run_options(place, self.keep), &mut std::io::stdout())
             }

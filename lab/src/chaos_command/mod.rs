@@ -293,6 +293,7 @@ impl Chaos {
                         namespace: namespace.clone(),
                         requests: url.clone(),
                         read_only: *read_only,
+                        allow_writes: common.cluster.allow_writes,
                         ..Subject::default()
                     })?;
                     if let Place::DryRun(context) = place {

@@ -1,6 +1,6 @@
 //! Chooses the checks that work on the healthy application.
 
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::collections::BTreeSet;
 
 use super::{
     Candidate,
@@ -8,14 +8,16 @@ use super::{
     ports::Port,
 };
 use crate::{
+    client::Fetched,
+    credentials,
     dependencies::Graph,
-    http::Response,
     objects::Workload,
     scenario::{MAX_CHECKS, MAX_DATA_CHECKS},
 };
 
 /// Of each kind, on one port.
 const MAX_PAGES: usize = 3;
+const MAX_REDIRECTS: usize = 5;
 const MAX_PORTS: usize = 64;
 /// A server may accept connections long before its workers have started.
 const HOME_ATTEMPTS: usize = 5;
@@ -23,7 +25,7 @@ const FAILS: &str = "it fails without a fault";
 
 /// The running application.
 pub(super) trait Prober {
-    fn get(&self, address: SocketAddr, path: &str) -> Option<Response>;
+    fn get(&self, port: &Port, path: &str) -> Option<Fetched>;
     /// Why the check fails.
     fn error_of(&self, candidate: &Candidate) -> Option<String>;
 }
@@ -45,10 +47,21 @@ pub(super) fn unreached(ports: &[Port], candidates: &[Candidate]) -> BTreeSet<Wo
     closed.map(|own| own[0].workload.clone()).collect()
 }
 
+/// What may be sent.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Permission {
+    /// GETs of `/` and its redirects, of the paths of probes and Ingresses, and of what the user named.
+    Reads,
+    /// Also the writes of a HAR file, and data checks, which have tables or keys of their own.
+    KnownWrites,
+    /// Also the links and forms of pages. Nothing tells what those do.
+    Discovered,
+}
+
 pub(super) struct Chooser<'a> {
     pub graph: &'a Graph,
     pub prober: &'a dyn Prober,
-    pub read_only: bool,
+    pub permission: Permission,
 }
 
 impl Chooser<'_> {
@@ -84,9 +97,9 @@ impl Chooser<'_> {
         Candidate { omitted: error.map(|error| format!("{FAILS}: {error}")), ..candidate }
     }
 
-    fn tried_write(&self, candidate: Candidate) -> Candidate {
-        if self.read_only {
-            candidate.omit("--read-only forbids writes, as does --context without --allow-writes")
+    pub fn tried_with(&self, needed: Permission, candidate: Candidate) -> Candidate {
+        if self.permission < needed {
+            candidate.omit("it may change data, so it needs --allow-writes")
         } else {
             self.tried(candidate)
         }
@@ -97,7 +110,7 @@ impl Chooser<'_> {
         let data = port.database.filter(|_| !port.is_read_only()).map(|preset| port.data(preset));
         let data = data.map(|data| {
             if port.has_claim {
-                self.tried_write(data)
+                self.tried_with(Permission::KnownWrites, data)
             } else {
                 data.omit("it has no claim, so a restart loses its data")
             }
@@ -112,11 +125,11 @@ impl Chooser<'_> {
         }
         let routes = port.ingress_routes(self.graph).into_iter().take(MAX_PAGES);
         let mut found: Vec<Candidate> = routes.map(|route| self.tried(route)).collect();
-        let get_home = || self.prober.get(port.address, "/");
+        let get_home = || self.prober.get(port, "/");
         let working = (1..HOME_ATTEMPTS).find_map(|_| get_home().filter(|home| home.status < 500));
         let home = working.or_else(get_home);
         if let Some(home) = &home {
-            found.extend(self.crawl(port, home));
+            found.extend(self.of_home(port, home.clone()));
         }
         found.extend(port.probe().map(|probe| self.tried(probe)));
         if !found.iter().any(Candidate::is_used) {
@@ -130,38 +143,52 @@ impl Chooser<'_> {
         found
     }
 
+    fn of_home(&self, port: &Port, mut response: Fetched) -> Vec<Candidate> {
+        let mut path = "/".to_owned();
+        for _ in 0..MAX_REDIRECTS {
+            let location = response.location.as_deref().filter(|_| (300..400).contains(&response.status));
+            let Some(next) = location.and_then(|location| port.redirection(&path, location)) else { break };
+            let Some(answer) = self.prober.get(port, &next).filter(|answer| answer.status < 400) else { break };
+            (path, response) = (next, answer);
+        }
+        let mut found = Vec::new();
+        if !(400..500).contains(&response.status) {
+            found.push(self.tried(port.http(&path, "The home page").logged_in(response.status)));
+        }
+        found.extend(self.crawl(port, &path, &response.body));
+        // A page may repeat a credential in a link or a form.
+        let secrets = credentials::secrets(&[]);
+        found.retain(|one| {
+            !one.table
+                .values()
+                .filter_map(toml::Value::as_str)
+                .any(|text| secrets.iter().any(|secret| text.contains(secret)))
+        });
+        found
+    }
+
     /// Probes rarely use an application's dependencies. Its pages and forms do.
-    fn crawl(&self, port: &Port, home: &Response) -> Vec<Candidate> {
+    fn crawl(&self, port: &Port, home: &str, body: &str) -> Vec<Candidate> {
         let fetch = |path: &str| {
-            let response = self.prober.get(port.address, path).filter(|response| response.status == 200);
+            if self.permission < Permission::Discovered {
+                return Some(Page::default());
+            }
+            let response = self.prober.get(port, path).filter(|response| response.status == 200);
             response.map(|response| Page::parse(path, &response.body))
         };
-        let Page { mut links, mut posts } = Page::parse("/", &home.body);
+        let Page { mut links, mut posts } = Page::parse(home, body);
         let api = fetch("/openapi.json").unwrap_or_default();
         links.extend(api.links);
         posts.extend(api.posts);
-
-        let (mut linked, mut seen) = (Vec::new(), BTreeSet::from(["/".to_owned()]));
+        let (mut linked, mut seen) = (Vec::new(), BTreeSet::from(["/".to_owned(), pages::route(home)]));
         let unseen = links.iter().filter(|link| seen.insert(pages::route(link)));
         for (link, page) in unseen.filter_map(|link| Some((link, fetch(link)?))).take(MAX_PAGES) {
             posts.extend(page.posts);
-            linked.push(self.tried(port.http(link, "A linked page")));
-        }
-        let mut found = Vec::new();
-        if !(400..500).contains(&home.status) {
-            found.push(self.tried(port.http("/", "The home page")));
+            linked.push(port.http(link, "A linked page").logged_in(200));
         }
         seen.clear();
-        posts.sort_by_key(|post| !post.is_additive);
-        for post in posts.into_iter().filter(|post| seen.insert(pages::route(&post.path))).take(MAX_PAGES) {
-            let form = port.http(&post.path, "A form").with("body", post.body);
-            found.push(if post.is_additive {
-                self.tried_write(form)
-            } else {
-                form.omit("it may change or delete data")
-            });
-        }
-        found.extend(linked);
-        found
+        let posts = posts.into_iter().filter(|post| seen.insert(pages::route(&post.path))).take(MAX_PAGES);
+        let forms = posts.map(|post| port.http(&post.path, "A form").with("body", post.body));
+        forms.chain(linked).map(|candidate| self.tried_with(Permission::Discovered, candidate)).collect()
     }
 }

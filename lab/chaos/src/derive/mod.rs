@@ -3,13 +3,14 @@
 mod checks;
 mod pages;
 mod ports;
+pub(crate) mod preview;
 #[cfg(test)]
 mod tests;
+mod visit;
 
 use std::{
     collections::BTreeSet,
     fs,
-    net::SocketAddr,
     path::{Path, PathBuf},
     thread,
     time::{Duration, Instant},
@@ -18,19 +19,24 @@ use std::{
 use toml::{Table, Value};
 use trellis_proto::patience::stretched;
 
-use self::checks::{Chooser, Prober};
+use self::{
+    checks::{Chooser, Permission, Prober},
+    ports::Port,
+};
 use crate::{
     Error, Options, Result,
     backend::ChaosBackend,
+    client::Fetched,
+    credentials,
     dependencies::{Graph, belongs_to_test},
-    http::Response,
     interrupt,
-    objects::{self, PodState, Workload},
+    objects::{self, Objects, PodState, Workload},
     report::printable,
     runner::{self, Inspector},
     scenario::{
         KillNodes, Request, Scenario,
         document::{Document, duration_value},
+        har, manifest,
     },
     series::say,
     topology::Topology,
@@ -52,8 +58,16 @@ pub struct Subject {
     pub images: Vec<PathBuf>,
     /// Checks in addition to the derived ones.
     pub requests: Vec<Request>,
-    /// Whether to leave out the checks that write.
+    /// Whether to leave out the checks that write, and the faults that delete a container's files.
     pub read_only: bool,
+    /// Whether to send the links and forms that pages offer, also to an application that existed before.
+    pub allow_writes: bool,
+    /// Whether the checks are only printed. Every write to an existing application then needs `allow_writes`.
+    pub prints_only: bool,
+    /// A browser's recording, whose requests become checks.
+    pub har: Option<PathBuf>,
+    /// The `SERVICE[:PORT]` for a `HOST[:PORT]` of the recording.
+    pub har_hosts: Vec<(String, String)>,
 }
 
 /// A `[[check]]` or `[[data]]` table.
@@ -85,6 +99,11 @@ impl Candidate {
         self
     }
 
+    /// A redirect to the login page must not count as a success.
+    fn logged_in(self, status: u16) -> Self {
+        if credentials::are_set() && status < 300 { self.with("status", i64::from(status)) } else { self }
+    }
+
     fn omit(self, why: &str) -> Self {
         Self { omitted: Some(why.to_owned()), ..self }
     }
@@ -94,7 +113,8 @@ impl Candidate {
     }
 
     pub fn name(&self) -> String {
-        let target = ["http", "grpc", "tcp", "service"].into_iter().find_map(|key| self.table.get(key)?.as_str());
+        let target =
+            ["name", "http", "grpc", "tcp", "service"].into_iter().find_map(|key| self.table.get(key)?.as_str());
         let prefix = match self.key {
             "data" => "the data of ",
             _ if self.table.contains_key("body") => "POST ",
@@ -107,6 +127,7 @@ impl Candidate {
 impl Subject {
     /// A scenario that only deploys.
     pub(crate) fn deployment(&self, topology: &Topology) -> Result<Scenario> {
+        self.har.as_deref().map(har::read).transpose()?;
         let stem = self.manifests.first().and_then(|path| path.file_stem()?.to_str());
         let mut document = Document::default();
         document.set("name", self.namespace.as_deref().or(stem).unwrap_or("application"));
@@ -126,17 +147,14 @@ impl Subject {
         &self,
         deployment: &Scenario,
         inspector: &Inspector<'_>,
-        topology: &Topology,
+        lab: &dyn ChaosBackend,
     ) -> Result<Derived> {
-        let what = self.namespace.as_ref().map_or("the manifests".to_owned(), |name| format!("namespace {name:?}"));
-        let workloads = self.workloads(deployment, inspector)?;
-        if workloads.is_empty() {
-            return Err(Error::Format { what, why: "no running Pod was found; see `trellis get pods -A`".to_owned() });
-        }
+        let topology = lab.topology();
+        let workloads = self.workloads(deployment, &inspector.objects, &inspector.older)?;
         let prober = Live { inspector, topology, started_by: Instant::now() + stretched(START_LIMIT) };
         let graph = Graph(inspector.objects.clone());
         let ports = ports::all(&graph, |workload| workloads.contains(workload));
-        prober.wait_for(ports.iter().map(ports::Port::tcp));
+        prober.wait_for(ports.iter().map(Port::tcp));
         if let Some(port) = checks::not_started(&ports, &prober) {
             let why = format!(
                 "it is Ready, but {} still refuses connections after {} s; if it starts slowly, give it a readiness probe, \
@@ -146,22 +164,21 @@ impl Subject {
             );
             return Err(Error::Format { what: port.workload.to_string(), why });
         }
-        let mut given = Vec::new();
-        for request in &self.requests {
-            let candidate = Candidate::check("From --url".to_owned()).with("http", request.to_string());
-            if let Some(error) = prober.error_of(&candidate) {
-                return Err(Error::Format { what: format!("--url {request}"), why: printable(&error) });
+        let permission = self.permission(lab, &workloads, &graph, &inspector.older);
+        let candidates = self.candidates(&Chooser { graph: &graph, prober: &prober, permission }, &ports)?;
+        for candidate in candidates.iter().filter(|one| one.is_used() && one.table.contains_key("status")) {
+            if let Some(error) = prober.attempt(candidate).err().and_then(|_| prober.error_of(candidate)) {
+                let why = format!("it worked at first, but no longer ({error}); did another request log out?");
+                return Err(Error::Format { what: printable(&candidate.name()), why: printable(&why) });
             }
-            given.push(candidate);
         }
-        let candidates = Chooser { graph: &graph, prober: &prober, read_only: self.read_only }.choose(given, &ports);
         interrupt::check()?;
         if !candidates.iter().any(Candidate::is_used) {
             let failure = candidates.iter().find_map(|first| Some((first.name(), first.omitted.as_ref()?)));
             let why = failure.map_or("no Service with a TCP port leads to its Pods".to_owned(), |(name, why)| {
                 format!("no check works; {name}: {why}")
             });
-            return Err(Error::Format { what, why: printable(&why) });
+            return Err(self.error(&why));
         }
         let mut document = deployment.document.clone();
         for key in ["check", "data"] {
@@ -172,36 +189,80 @@ impl Subject {
         Ok(Derived { scenario: document.generated(topology)?, candidates, workloads, unreached })
     }
 
-    fn workloads(&self, deployment: &Scenario, inspector: &Inspector<'_>) -> Result<BTreeSet<Workload>> {
+    fn error(&self, why: &str) -> Error {
+        let what = self.namespace.as_ref().map_or("the manifests".to_owned(), |name| format!("namespace {name:?}"));
+        Error::Format { what, why: printable(why) }
+    }
+
+    fn permission(
+        &self,
+        lab: &dyn ChaosBackend,
+        workloads: &BTreeSet<Workload>,
+        graph: &Graph,
+        older: &Objects,
+    ) -> Permission {
+        // A new front end may use an old database.
+        let reachable = graph.closure(workloads.clone());
+        let existed = older
+            .pods()
+            .map(Workload::of)
+            .chain(older.0.values().map(Workload::named))
+            .any(|one| reachable.contains(&one));
+        let is_lab = lab.remote().is_none();
+        if self.read_only {
+            Permission::Reads
+        } else if self.allow_writes || (is_lab && !existed && !self.manifests.is_empty()) {
+            Permission::Discovered
+        } else if is_lab && !self.prints_only {
+            Permission::KnownWrites
+        } else {
+            Permission::Reads
+        }
+    }
+
+    fn candidates(&self, chooser: &Chooser<'_>, ports: &[Port]) -> Result<Vec<Candidate>> {
+        let mut given = Vec::new();
+        for request in &self.requests {
+            let candidate = Candidate::check("From --url".to_owned()).with("http", request.to_string());
+            if let Some(error) = chooser.prober.error_of(&candidate) {
+                return Err(Error::Format { what: format!("--url {request}"), why: printable(&error) });
+            }
+            given.push(candidate);
+        }
+        if let Some(file) = &self.har {
+            given.extend(visit::checks(file, &self.har_hosts, chooser, ports)?);
+        }
+        Ok(chooser.choose(given, ports))
+    }
+
+    pub(crate) fn workloads(
+        &self,
+        deployment: &Scenario,
+        all: &Objects,
+        older: &Objects,
+    ) -> Result<BTreeSet<Workload>> {
         let mut described = BTreeSet::new();
         for path in &deployment.manifests {
-            let text = trellis_lab_core::text_file::read(path)?;
-            for document in trellis_model::yaml::Reader::default().documents(&text).into_iter().flatten() {
-                // It may be of a kind that Trellis does not serve.
-                let field = |path| document.value.pointer(path).and_then(|value| value.as_str()).unwrap_or_default();
-                let mut workload = Workload::new(field("/kind"), field("/metadata/namespace"), field("/metadata/name"));
-                if workload.namespace.is_empty() {
-                    "default".clone_into(&mut workload.namespace);
-                }
-                described.insert(workload);
-            }
+            described.extend(manifest::read(path)?.iter().map(manifest::name_of));
         }
-        let older: BTreeSet<Workload> = inspector.older.pods().map(Workload::of).collect();
+        let older: BTreeSet<Workload> = older.pods().map(Workload::of).collect();
         let is_included = |workload: &Workload| match &self.namespace {
             Some(namespace) => workload.namespace == *namespace,
             None => described.contains(workload) || !older.contains(workload),
         };
-        let pods =
-            inspector.objects.pods().filter(|pod| PodState::of(pod) < PodState::Terminating && !belongs_to_test(pod));
-        Ok(pods.map(Workload::of).filter(is_included).collect())
+        let pods = all.pods().filter(|pod| PodState::of(pod) < PodState::Terminating && !belongs_to_test(pod));
+        let workloads = BTreeSet::from_iter(pods.map(Workload::of).filter(is_included));
+        if workloads.is_empty() {
+            return Err(self.error("no running Pod was found; see `trellis get pods -A`"));
+        }
+        Ok(workloads)
     }
 
     /// Adds the derived checks to `test`.
     pub fn add_checks(&self, lab: &dyn ChaosBackend, options: &Options, test: &mut KillNodes) -> Result<()> {
         let deployment = self.deployment(lab.topology())?;
         let inspect = |inspector: &Inspector<'_>| {
-            let Derived { scenario, candidates, workloads, .. } =
-                self.derive(&deployment, inspector, lab.topology())?;
+            let Derived { scenario, candidates, workloads, .. } = self.derive(&deployment, inspector, lab)?;
             test.checks.extend(scenario.document.tables("check").cloned());
             if test.data.is_empty() {
                 test.data.extend(scenario.document.tables("data").cloned());
@@ -228,7 +289,9 @@ fn files(path: &Path) -> Result<Vec<PathBuf>> {
         return Ok(vec![path.to_owned()]);
     }
     let entries = fs::read_dir(path).map_err(Error::io(what.clone()))?.flatten().map(|entry| entry.path());
-    let found: BTreeSet<PathBuf> = entries.filter(|path| path.is_file() && is_manifest(path)).collect();
+    let mut found: BTreeSet<PathBuf> = entries.filter(|path| path.is_file() && is_manifest(path)).collect();
+    // A rendered chart has files with only comments.
+    found.retain(|path| !manifest::read(path).is_ok_and(|objects| objects.is_empty()));
     if found.is_empty() {
         return Err(Error::Format { what, why: "the directory has no .yaml, .yml or .json file".to_owned() });
     }
@@ -238,7 +301,8 @@ fn files(path: &Path) -> Result<Vec<PathBuf>> {
 /// Tells manifests, and directories of them, from a scenario file.
 #[must_use]
 pub fn is_manifest(path: &Path) -> bool {
-    path.is_dir() || path.extension().is_some_and(|end| end == "yaml" || end == "yml" || end == "json")
+    path.is_dir()
+        || path.extension().is_some_and(|end| ["yaml", "yml", "json"].iter().any(|own| end.eq_ignore_ascii_case(own)))
 }
 
 struct Live<'a> {
@@ -271,9 +335,10 @@ impl Live<'_> {
 }
 
 impl Prober for Live<'_> {
-    fn get(&self, address: SocketAddr, path: &str) -> Option<Response> {
+    fn get(&self, port: &Port, path: &str) -> Option<Fetched> {
         interrupt::check().ok()?;
-        let response = self.inspector.get(address, path);
+        let request = Request::http(&format!("http://{}{path}", port.authority())).ok()?;
+        let response = self.inspector.fetch(port.address, &request);
         if response.as_ref().is_none_or(|response| response.status >= 500) {
             // Gives a starting server time before the next request.
             thread::sleep(RETRY_PERIOD);

@@ -3,29 +3,18 @@
 use std::{collections::BTreeMap, sync::LazyLock};
 
 use regex::Regex;
+use serde_json::Value;
 
 const MAX_LINKS: usize = 8;
 const MAX_FIELDS: usize = 32;
 const MAX_PATH_BYTES: usize = 200;
-/// A request that mentions one of these is never sent, even as a GET.
-const HARMFUL: &[&str] = &[
-    "admin", "cancel", "clean", "clear", "crash", "del", "destroy", "disable", "drop", "edit", "empty", "erase",
-    "exit", "flush", "init", "kill", "logout", "panic", "purge", "quit", "remove", "reset", "restart", "restore",
-    "save", "seed", "shutdown", "stop", "trash", "truncate", "update", "wipe",
-];
-/// A POST is sent only if it mentions one of these.
-const ADDITIVE: &[&str] = &[
-    "add", "book", "buy", "cart", "checkout", "comment", "create", "message", "new", "order", "pay", "purchase", "vote",
-];
 
 static TAG: LazyLock<Regex> =
     LazyLock::new(|| pattern(r"(?i)<(/?form|a|input|button|textarea|select|option)\b([^>]*)>([^<]*)"));
-static DECORATION: LazyLock<Regex> = LazyLock::new(|| pattern(r"(?i)</?(b|i|em|strong|span|div|img|svg|path)\b[^>]*>"));
 static ATTRIBUTE: LazyLock<Regex> = LazyLock::new(|| pattern(r#"([\w-]+)\s*=\s*("[^"]*"|'[^']*'|[^\s"']+)"#));
 static QUOTED_PATH: LazyLock<Regex> = LazyLock::new(|| pattern(r#""(?:GET |POST )?(/[^"]*)""#));
 static FETCHED_PATH: LazyLock<Regex> =
     LazyLock::new(|| pattern(r#"(?:fetch|\.get|getJSON)\(\s*["']([^"']+)["']\s*[,)]"#));
-static WORD: LazyLock<Regex> = LazyLock::new(|| pattern("[A-Z]?[a-z]+|[A-Z]+"));
 
 fn pattern(text: &str) -> Regex {
     Regex::new(text).expect("the pattern is a valid constant")
@@ -41,8 +30,6 @@ pub(super) struct Page {
 pub(super) struct Post {
     pub path: String,
     pub body: String,
-    /// Whether its wording says that it adds data, and not that it removes or changes any.
-    pub is_additive: bool,
 }
 
 struct Tag<'a> {
@@ -75,16 +62,18 @@ impl Page {
         let mut page = Self::default();
         if body.trim_start().starts_with(['{', '[']) {
             QUOTED_PATH.captures_iter(body).for_each(|found| page.add_link(path, &found[1]));
-            let additive = page.links.iter().filter(|link| sounds_additive(link));
-            page.posts =
-                additive.map(|path| Post { path: path.clone(), body: "{}".into(), is_additive: true }).collect();
+            let document: Value = serde_json::from_str(body).unwrap_or_default();
+            let accepts_post = |link: &&String| {
+                document["paths"][link.as_str()]["post"].is_object() || body.contains(&format!("\"POST {link}\""))
+            };
+            let posts = page.links.iter().filter(accepts_post);
+            page.posts = posts.map(|path| Post { path: path.clone(), body: "{}".into() }).collect();
             return page;
         }
         FETCHED_PATH.captures_iter(body).for_each(|found| page.add_link(path, &found[1]));
-        let plain = DECORATION.replace_all(body, " ");
-        let tags = tags(&plain);
+        let tags = tags(body);
         for (index, tag) in tags.iter().enumerate() {
-            if tag.name == "a" && !sounds_harmful(tag.text) {
+            if tag.name == "a" {
                 page.add_link(path, tag.get("href"));
             } else if tag.name == "form" && tag.get("method").eq_ignore_ascii_case("post") {
                 page.posts.extend(submit(path, tag, &tags[index + 1..]));
@@ -98,7 +87,7 @@ impl Page {
         let extension = route(&link).rsplit('/').next().and_then(|file| Some(file.rsplit_once('.')?.1.to_owned()));
         let is_page = extension.is_none_or(|extension| ["html", "php", "jsp", "aspx"].contains(&extension.as_str()));
         let is_new = self.links.iter().all(|other| route(other) != route(&link));
-        if is_page && is_new && self.links.len() < MAX_LINKS && !sounds_harmful(&link) {
+        if is_page && is_new && self.links.len() < MAX_LINKS {
             self.links.push(link);
         }
     }
@@ -111,22 +100,10 @@ pub(super) fn route(path: &str) -> String {
     general.collect::<Vec<_>>().join("/")
 }
 
-fn words(text: &str) -> impl Iterator<Item = String> {
-    WORD.find_iter(text).map(|word| word.as_str().to_lowercase())
-}
-
-fn sounds_harmful(text: &str) -> bool {
-    words(text).any(|word| HARMFUL.iter().any(|start| word.starts_with(start)))
-}
-
-fn sounds_additive(text: &str) -> bool {
-    words(text).any(|word| ADDITIVE.contains(&word.trim_end_matches('s')))
-}
-
-/// `None` for another server, and for unusual characters: on a VM, the path becomes part of a shell command.
-fn resolve(base: &str, reference: &str) -> Option<String> {
+/// `None` for another server, and for unusual characters.
+pub(super) fn resolve(base: &str, reference: &str) -> Option<String> {
     let reference = reference.split('#').next().unwrap_or_default().trim_start_matches("./");
-    let is_plain = reference.chars().all(|c| c.is_ascii_alphanumeric() || "/-_.~?=&+,".contains(c));
+    let is_plain = reference.chars().all(|c| c.is_ascii_alphanumeric() || "/-_.~?=&+,%".contains(c));
     if !is_plain || reference.starts_with("//") || reference.contains("..") || reference.len() > MAX_PATH_BYTES {
         return None;
     }
@@ -162,12 +139,8 @@ fn submit(base: &str, form: &Tag<'_>, following: &[Tag<'_>]) -> Option<Post> {
             fields.entry(tag.get("name")).or_insert(value);
         }
     }
-    let label = button.map(|button| [button.text, button.get("name"), button.get("value")].join(" "));
-    let wording = format!("{path} {}", label.unwrap_or_default());
-    let is_harmful = sounds_harmful(&wording) || fields.values().any(|value| sounds_harmful(value));
-    let is_additive = sounds_additive(&wording) && !is_harmful && !fields.contains_key("_method");
     let pairs: Vec<String> = fields.iter().map(|(name, value)| format!("{}={}", encode(name), encode(value))).collect();
-    Some(Post { path, body: pairs.join("&"), is_additive })
+    Some(Post { path, body: pairs.join("&") })
 }
 
 fn encode(text: &str) -> String {

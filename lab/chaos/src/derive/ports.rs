@@ -11,13 +11,13 @@ use trellis_model::k8s_openapi::{
     apimachinery::pkg::util::intstr::IntOrString,
 };
 
-use super::Candidate;
+use super::{Candidate, pages};
 use crate::{
     data,
     dependencies::Graph,
     impact,
     objects::{self, Metadata, PodState, Workload},
-    scenario::{PresetKind, preset_of_image},
+    scenario::{PresetKind, Request, preset_of_image},
 };
 
 /// Parts of the names of Services that lead to a database's read-only replicas.
@@ -96,7 +96,7 @@ impl Port {
         self.containers.iter().all(|one| one.readiness_probe.is_none() && one.startup_probe.is_none())
     }
 
-    fn authority(&self) -> String {
+    pub fn authority(&self) -> String {
         format!("{}.{}:{}", self.service, self.workload.namespace, self.address.port())
     }
 
@@ -104,6 +104,17 @@ impl Port {
         let authority = self.authority();
         let url = format!("http://{}{path}", authority.strip_suffix(":80").unwrap_or(&authority));
         Candidate::check(format!("{reason} of {}", self.workload)).with("http", url)
+    }
+
+    /// The path of a `Location` on the same server, which may know only its container's port.
+    pub fn redirection(&self, from: &str, location: &str) -> Option<String> {
+        let Ok(url) = Request::http(location) else { return pages::resolve(from, location) };
+        let is_same = url.host == format!("{}.{}", self.service, self.workload.namespace);
+        url.http.filter(|_| is_same && (url.port == 80 || self.has_number(url.port))).map(|http| http.path)
+    }
+
+    pub fn has_number(&self, port: u16) -> bool {
+        [self.address.port(), self.target].contains(&port) || self.spec.node_port == Some(port.into())
     }
 
     pub fn tcp(&self) -> Candidate {

@@ -3,19 +3,22 @@
 use serde_json::{Value as Json, json};
 
 use super::{pages::Page, *};
-use crate::objects::Objects;
 
 /// Serves its pages on port 80, and fails every check whose name contains "broken" or "closed".
 struct Site(&'static [(&'static str, &'static str)]);
 
 impl Prober for Site {
-    fn get(&self, address: SocketAddr, path: &str) -> Option<Response> {
+    fn get(&self, port: &Port, path: &str) -> Option<Fetched> {
+        assert!(!path.contains("forbidden"), "{path}");
         let page = self.0.iter().find(|(own, _)| *own == path);
         let (status, body) = page.map_or((404, ""), |(_, body)| (200, body));
-        (address.port() == 80).then(|| Response { status, body: body.to_owned() })
+        let location = body.strip_prefix("-> ").map(str::to_owned);
+        let status = if location.is_some() { 302 } else { status };
+        (port.address.port() == 80).then(|| Fetched { status, location, body: body.to_owned() })
     }
 
     fn error_of(&self, candidate: &Candidate) -> Option<String> {
+        assert!(!candidate.name().contains("forbidden"), "{candidate:?}");
         let errors = [("broken", "HTTP status 500"), ("closed", "Connection refused")];
         errors.iter().find(|(word, _)| candidate.name().contains(word)).map(|(_, error)| (*error).to_owned())
     }
@@ -40,9 +43,10 @@ fn service(name: &str, app: &str, port: u16, target: impl Into<Json>) -> Json {
 }
 
 /// The names of the candidates. Those that are left out start with `#`.
-fn choose(objects: &[Json], site: &Site, read_only: bool) -> Vec<String> {
+fn choose(objects: &[Json], site: &Site, unasked: bool) -> Vec<String> {
     let graph = Graph(Objects::with(objects.to_vec()));
-    let chosen = Chooser { graph: &graph, prober: site, read_only }.choose(Vec::new(), &ports::all(&graph, |_| true));
+    let permission = if unasked { Permission::KnownWrites } else { Permission::Discovered };
+    let chosen = Chooser { graph: &graph, prober: site, permission }.choose(Vec::new(), &ports::all(&graph, |_| true));
     for candidate in &chosen {
         let mut document = Document::default();
         document.set(candidate.key, vec![candidate.table.clone()]);
@@ -68,7 +72,6 @@ fn a_web_server_is_checked_through_its_routes_pages_forms_and_probe() {
         "# http://web.shop/broken",
     ];
     assert_eq!(choose(&objects, &site, false), expected);
-    assert!(choose(&objects, &site, true).contains(&"# POST http://web.shop/cart".to_owned()));
 }
 
 #[test]
@@ -92,7 +95,8 @@ fn a_workload_is_unreached_if_none_of_its_ports_connects() {
     let services = services.map(|(name, app, port)| service(name, app, port, port));
     let graph = Graph(Objects::with(services.into_iter().chain(["front", "back"].map(|name| pod(name, &json!({}))))));
     let ports = ports::all(&graph, |_| true);
-    let chosen = Chooser { graph: &graph, prober: &Site(&[]), read_only: false }.choose(Vec::new(), &ports);
+    let chosen =
+        Chooser { graph: &graph, prober: &Site(&[]), permission: Permission::Reads }.choose(Vec::new(), &ports);
     assert_eq!(checks::unreached(&ports, &chosen), [Workload::new("Pod", "shop", "front")].into());
 }
 
@@ -128,26 +132,78 @@ fn every_workload_gets_a_check_before_the_limit_is_reached() {
 }
 
 #[test]
-fn links_to_other_servers_and_harmful_ones_are_not_followed() {
-    let html = r#"<a href="//other/">a</a><a href="http://other/">b</a><a href="/deleteAll">c</a><a href="/x/1">Remove</a>
+fn links_to_other_servers_are_not_followed() {
+    let html = r#"<a href="//other/">a</a><a href="http://other/">b</a>
         <a href="/a'b">d</a><a href="logo.png">e</a><a href="list?a=1&amp;b=2#top">f</a>"#;
     assert_eq!(Page::parse("/shop/index.html", html).links, ["/shop/list?a=1&b=2"]);
-    assert_eq!(Page::parse("/", r#"{"paths": {"/items": {}, "/items/{id}": {}, "/reset": {}}}"#).links, ["/items"]);
+    assert_eq!(Page::parse("/", r#"{"paths": {"/items": {}, "/items/{id}": {}}}"#).links, ["/items"]);
 }
 
 #[test]
-fn only_a_form_that_adds_data_is_submitted() {
+fn a_form_is_filled_in_unless_it_asks_for_a_password() {
     for (action, fields, expected) in [
         ("/", "<button name=vote value='a b'>A</button><button name=vote value=reset>", Some("vote=a%20b")),
         ("/orders", "<input name=n type=number><select name=s><option>L</option></select>", Some("n=1&s=L")),
-        ("/cart/empty", "", None),
-        ("/cart", "<button><b>Clear</b></button>", None),
-        ("/orders/1", "<input type=hidden name=_method value=put>", None),
-        ("/address", "<input name=street>", None),
         ("/users/new", "<input name=p type=password>", None),
     ] {
         let page = Page::parse("/", &format!("<form method=post action={action}>{fields}</form>"));
-        let sent = page.posts.iter().find(|post| post.is_additive);
+        let sent = page.posts.first();
         assert_eq!(sent.map(|post| post.body.as_str()), expected, "{action} {fields}");
     }
+}
+
+#[test]
+fn only_the_home_page_and_its_redirects_are_sent_unasked() {
+    let objects = [pod("web", &json!({})), service("web", "web", 80, 8080)];
+    const PAGE: &str = "<a href=/forbidden>Notes</a><form method=post action=/forbidden/add></form>";
+    let site = Site(&[("/", "-> /en"), ("/en", "-> http://web.shop:8080/en/"), ("/en/", PAGE)]);
+    let expected = ["http://web.shop/en/", "# POST http://web.shop/forbidden/add", "# http://web.shop/forbidden"];
+    assert_eq!(choose(&objects, &site, true), expected);
+    for site in [Site(&[("/", "-> http://login.example/forbidden")]), Site(&[("/", "-> /")])] {
+        assert_eq!(choose(&objects, &site, true), ["http://web.shop/"]);
+    }
+}
+
+#[test]
+fn a_recording_reaches_only_the_application_and_its_credentials_are_not_printed() {
+    let entry = |method, url, media_type| {
+        let headers = json!([{"name": "Cookie", "value": "id=secret-cookie"}, {"name": "If-Match", "value": "1"}]);
+        json!({"request": {"method": method, "url": url, "headers": headers},
+            "response": {"status": 304, "content": {"mimeType": media_type}}})
+    };
+    let entries = [
+        entry("GET", "https://login.example/forbidden", "text/html"),
+        entry("GET", "http://localhost:3000/notes/1?key=secret-query", "text/html"),
+        entry("GET", "http://localhost:3000/notes/2", "text/html"),
+        entry("GET", "http://localhost:3000/main.js", "text/javascript"),
+        entry("PUT", "http://localhost:3000/forbidden", ""),
+    ];
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, json!({"log": {"entries": entries}}).to_string()).unwrap();
+    let pods = [pod("web", &json!({"args": ["http://api"]})), pod("api", &json!({}))];
+    let graph = Graph(Objects::with([pods, ["web", "api"].map(|name| service(name, name, 80, 80))].concat()));
+    let chooser = Chooser { graph: &graph, prober: &Site(&[]), permission: Permission::Reads };
+    let found = visit::checks(file.path(), &[], &chooser, &ports::all(&graph, |_| true)).unwrap();
+    let used = Vec::from_iter(found.iter().filter(|one| one.is_used()).map(Candidate::name));
+    assert_eq!((used.concat().as_str(), found.len()), ("GET http://web.shop/notes/1 (entry 1)", 3));
+    assert!(!format!("{found:?}").contains("secret"));
+
+    let mut document = Document::default();
+    document.set("check", vec![found[0].table.clone()]);
+    let checks = document.generated(&Topology::simple("lab", 1, 1).unwrap()).unwrap().checks;
+    assert!(!format!("{checks:?}").contains("if-match"));
+    let line = credentials::redact("key secret-query, id secret-coo", &credentials::secrets(&checks));
+    assert_eq!(line, "key [redacted], id [redacted]");
+}
+
+#[test]
+fn a_rendered_chart_may_have_large_and_empty_files_and_lists() {
+    let directory = tempfile::tempdir().unwrap();
+    let items = [pod("web", &json!({"args": ["x".repeat(1 << 20)]})), service("web", "web", 80, 80)];
+    fs::write(directory.path().join("all.JSON"), json!({"kind": "List", "items": items}).to_string()).unwrap();
+    fs::write(directory.path().join("disabled.yaml"), "---\n# Source: chart\n").unwrap();
+    let subject = Subject { manifests: vec![directory.path().into()], ..Subject::default() };
+    let deployment = subject.deployment(&Topology::simple("lab", 1, 1).unwrap()).unwrap();
+    let graph = Graph(preview::with_manifests(&Objects::default(), &deployment).unwrap());
+    assert_eq!(ports::all(&graph, |_| true)[0].authority(), "web.shop:80");
 }

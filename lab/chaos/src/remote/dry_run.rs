@@ -43,9 +43,8 @@ pub fn dry_run(
     needed.add_objects(context.api(), "get", &manifests.existing)?;
     let mut checks = checks(&adapt(context, scenario)?);
     if let Some(subject) = subject {
-        checks.push("requests to the application's Services, which are found at the start".to_owned());
-        if !subject.read_only {
-            checks.push("writes through its forms, and to its databases from a Pod on each allowed Node".to_owned());
+        checks.extend(subject.preview(context)?);
+        if subject.allow_writes && !subject.read_only {
             namespaces.iter().for_each(|namespace| needed.add_data_checks(namespace));
         }
     }
@@ -98,7 +97,10 @@ fn checks(scenario: &Scenario) -> Vec<String> {
     let mut lines = vec![format!("that the workloads converge within {:?}", scenario.converge_within)];
     for check in &scenario.checks {
         let probe = match &check.probe {
-            Probe::Request(request) => request.to_string(),
+            Probe::Request(request) => {
+                let method = request.http.as_ref().and_then(|http| http.method.as_ref());
+                method.map_or_else(|| request.to_string(), |method| format!("{method} {request}"))
+            }
             Probe::Command { argv, .. } => format!("`{}` on this machine", argv.join(" ")),
         };
         lines.push(format!("{probe}, which may fail for {:?}", check.max_outage));

@@ -27,6 +27,7 @@ use crate::{
     },
     cluster::Kubectl,
     objects::{items, text},
+    scenario::manifest,
     series::say,
 };
 
@@ -141,10 +142,8 @@ impl Manifests {
         let mut objects = Vec::new();
         for path in paths {
             let invalid = |why: String| Error::Format { what: path.display().to_string(), why };
-            let text = trellis_lab_core::text_file::read(path)?;
-            for document in trellis_model::yaml::Reader::default().documents(&text) {
-                let document = document.map_err(|error| invalid(error.to_string()))?;
-                flatten(document.value, &mut objects).map_err(|error| invalid(error.to_string()))?;
+            for object in manifest::read(path)? {
+                flatten(object, &mut objects).map_err(|error| invalid(error.to_string()))?;
             }
         }
         // A scenario's names do not depend on the context's namespace.

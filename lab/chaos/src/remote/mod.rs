@@ -98,7 +98,7 @@ fn review(context: &KubeContext, scenario: &Scenario) -> Result<(Allowed, Manife
 
 /// Refuses a Namespace without the label, and derives no check that writes unless that is allowed.
 pub fn restrict(context: &KubeContext, subject: &mut Subject) -> Result<()> {
-    subject.read_only |= !context.settings().allow_writes;
+    subject.allow_writes = context.settings().allow_writes;
     let Some(namespace) = &subject.namespace else { return Ok(()) };
     let (allowed, _) = review(context, &subject.deployment(context.topology())?)?;
     allowed.require_namespace(namespace)

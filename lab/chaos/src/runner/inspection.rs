@@ -10,11 +10,12 @@ use crate::{
     Error, Result,
     application::Application,
     backend::{ChaosBackend, chaos_lock},
-    faults, helper,
-    http::Response,
+    client::Fetched,
+    cluster::Client,
+    credentials, faults, helper,
     objects::{self, Objects},
     remote::{self, Visible},
-    scenario::Scenario,
+    scenario::{Request, Scenario},
     traffic::Traffic,
 };
 
@@ -66,24 +67,20 @@ impl<'a> Inspector<'a> {
         let older = runner.observed.lock().history.objects.clone();
         application.deploy()?;
         runner.wait_until_healthy()?;
-        let mut objects = Objects::default();
-        for kind in objects::KINDS.into_iter().chain([Resource::ConfigMap, Resource::Ingress]) {
-            objects.extend(runner.api.list_any(kind, "", "")?);
-        }
-        let visible = Visible::of(lab);
-        objects.0.retain(|_, object| visible.includes(object));
+        let objects = list_objects(lab, &runner.api)?;
         runner.progress.finish();
         Ok(Self { runner, options, objects, older })
     }
 
-    /// A GET from the first node.
-    pub fn get(&self, address: SocketAddr, path: &str) -> Option<Response> {
+    /// Sends the request from the first node.
+    pub fn fetch(&self, address: SocketAddr, request: &Request) -> Option<Fetched> {
         let lab = self.runner.lab;
-        let (node, limit) = (&lab.topology().nodes[0].name, stretched(PAGE_LIMIT));
-        if lab.remote().is_some() {
-            return helper::ask(lab, node, &helper::Request::Get { address, path: path.to_owned(), limit }).ok();
-        }
-        lab.http_get(node, address, path, limit).ok()
+        let fetch = helper::Request::Fetch {
+            address,
+            request: credentials::add_to(request).into(),
+            limit: stretched(PAGE_LIMIT),
+        };
+        helper::ask(lab, &lab.topology().nodes[0].name, &fetch).ok()?
     }
 
     /// Runs the scenario's only `[[check]]` or `[[data]]` once.
@@ -109,4 +106,15 @@ impl<'a> Inspector<'a> {
         }
         Ok(())
     }
+}
+
+/// What checks are derived from.
+pub(crate) fn list_objects(lab: &dyn ChaosBackend, api: &Client) -> Result<Objects> {
+    let mut objects = Objects::default();
+    for kind in objects::KINDS.into_iter().chain([Resource::ConfigMap, Resource::Ingress]) {
+        objects.extend(api.list_any(kind, "", "")?);
+    }
+    let visible = Visible::of(lab);
+    objects.0.retain(|_, object| visible.includes(object));
+    Ok(objects)
 }

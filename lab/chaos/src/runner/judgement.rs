@@ -10,6 +10,7 @@ use crate::{
         Outcome, acknowledged_writes, activity, convergence, identity, linearizability, member_state, policy, watches,
     },
     clock::Seconds,
+    credentials,
     diagnostics::{Origin, events, unready},
     history::History,
     impact::Impact,
@@ -213,6 +214,10 @@ impl Runner<'_> {
         let origin = Origin::of(&self.clock);
         if let Some(logs) = self.pod_logs.take() {
             report.pod_logs = logs.finish(self.runtime.handle(), origin);
+            let secrets = credentials::secrets(&self.scenario.checks);
+            for (_, line) in report.pod_logs.iter_mut().flat_map(|log| &mut log.lines) {
+                *line = credentials::redact(line, &secrets);
+            }
         }
         let problems = convergence::workload_problems(&self.observed.lock().history.objects);
         let workloads: Vec<_> = problems.into_iter().map(|(workload, _)| workload).collect();

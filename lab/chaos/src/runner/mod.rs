@@ -23,7 +23,7 @@ use std::{
 use tokio::runtime::Runtime;
 
 pub(crate) use self::{
-    inspection::{Inspector, with_application},
+    inspection::{Inspector, list_objects, with_application},
     scope::Deployed,
 };
 use super::{

@@ -64,7 +64,7 @@ impl Graph {
         self.0.pods().filter(|pod| !belongs_to_test(pod))
     }
 
-    fn closure(&self, direct: BTreeSet<Workload>) -> Dependencies {
+    pub fn closure(&self, direct: BTreeSet<Workload>) -> Dependencies {
         let mut pending: Vec<Workload> = direct.iter().cloned().collect();
         let mut found = Dependencies { direct, indirect: BTreeSet::new() };
         while let Some(workload) = pending.pop() {

@@ -28,6 +28,8 @@ use tokio::{
     time::{MissedTickBehavior, interval_at, timeout},
 };
 
+pub use self::request::Fetched;
+pub(crate) use self::request::fetch;
 use self::{dns::Resolver, pool::Pool};
 use super::{clock::Shared, scenario::Request};
 use crate::{Error, Result, backend::context::helpers::node::HelperPod, relay};

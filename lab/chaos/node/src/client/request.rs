@@ -1,9 +1,10 @@
 //! One request of a check. It is never retried.
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use http_body_util::Full;
 use hyper::{body::Bytes, client::conn::http1, header};
+use serde::{Deserialize, Serialize};
 use tokio::{
     net::TcpStream,
     time::{Instant, timeout_at},
@@ -117,9 +118,32 @@ pub(super) async fn exchange(
     }
 }
 
+/// An HTTP response of any status.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Fetched {
+    pub status: u16,
+    pub location: Option<String>,
+    pub body: String,
+}
+
+/// Sends an HTTP check's request to `address`. `None` if no response arrives.
+pub(crate) fn fetch(address: SocketAddr, request: &Request, limit: Duration) -> Option<Fetched> {
+    let exchange = async {
+        let (http, stream) = (request.http.as_ref()?, TcpStream::connect(address).await.ok()?);
+        let Ok(Connection::Http(mut sender)) = Connection::open(stream, request, http).await else { return None };
+        let response = sender.send_request(build(&request.authority(), http).ok()?).await.ok()?;
+        let location = response.headers().get(header::LOCATION).and_then(|value| value.to_str().ok());
+        let (status, location) = (response.status().as_u16(), location.map(str::to_owned));
+        Some(Fetched { status, location, body: client::text(response).await.ok()? })
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+    runtime.block_on(async { timeout_at(Instant::now() + limit, exchange).await.ok()? })
+}
+
 fn build(authority: &str, http: &Http) -> Result<hyper::Request<Full<Bytes>>, hyper::http::Error> {
     let method = http.method.as_deref().unwrap_or("GET");
-    let mut request = client::build(method, authority, &http.path);
+    let target = format!("{}{}", http.path, http.recorded_query.as_deref().unwrap_or_default());
+    let mut request = client::build(method, authority, &target);
     if let Some(body) = &http.body {
         let is_json = body.trim_start().starts_with(['{', '[']);
         let content_type = if is_json { "application/json" } else { "application/x-www-form-urlencoded" };

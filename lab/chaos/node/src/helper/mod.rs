@@ -70,10 +70,10 @@ pub enum Request {
         count: u32,
         wait: Duration,
     },
-    /// Returns the [`crate::http::Response`].
-    Get {
+    /// Returns the [`crate::client::Fetched`], or `None`.
+    Fetch {
         address: SocketAddr,
-        path: String,
+        request: Box<crate::scenario::Request>,
         limit: Duration,
     },
     /// Freezes containers until the helper exits, and returns the number of frozen processes.

@@ -65,7 +65,7 @@ impl Server {
             Request::Boot => json!(boot()?),
             Request::Heal => json!(pending::undo_everything()?),
             Request::Echo { to, count, wait } => json!(echo::send(to, count, wait)?),
-            Request::Get { address, path, limit } => json!(crate::http::get(address, &path, limit)?),
+            Request::Fetch { address, request, limit } => json!(crate::client::fetch(address, &request, limit)),
             Request::Freeze(containers) => {
                 self.pending.remember(&Undo::Thaw(containers.clone()))?;
                 containers.freeze()?;

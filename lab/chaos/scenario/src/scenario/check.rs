@@ -18,6 +18,7 @@ use toml::Spanned;
 use super::{
     DEFAULT_INTERVAL, DEFAULT_MAX_OUTAGE, DEFAULT_TIMEOUT, Http, Request,
     file::ExpectTable,
+    har,
     request::{Protocol, Trust},
     source::{Source, Time, time_or},
 };
@@ -111,6 +112,7 @@ pub(super) struct CheckTable {
     status: Option<Spanned<u16>>,
     contains: Option<Spanned<String>>,
     keep_alive: Option<Spanned<bool>>,
+    har: Option<Spanned<Recorded>>,
     tcp: Option<Spanned<String>>,
     command: Option<Spanned<Vec<String>>>,
     #[serde(default)]
@@ -123,6 +125,13 @@ pub(super) struct CheckTable {
     max_outage: Option<Spanned<Time>>,
     min_success: Option<Spanned<f64>>,
     latency_p99: Option<Spanned<Time>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Recorded {
+    file: Spanned<PathBuf>,
+    entry: usize,
 }
 
 impl Source<'_> {
@@ -222,6 +231,7 @@ impl Source<'_> {
         let any = (protocol.is_some(), "http, grpc or websocket");
         for (field, span, (applies, kinds)) in [
             ("method", table.method.as_ref().map(Spanned::span), http),
+            ("har", table.har.as_ref().map(Spanned::span), http),
             ("status", table.status.as_ref().map(Spanned::span), http),
             ("body", table.body.as_ref().map(Spanned::span), with_body),
             ("contains", table.contains.as_ref().map(Spanned::span), with_body),
@@ -301,6 +311,20 @@ impl Source<'_> {
         http.body = table.body.clone().map(Spanned::into_inner);
         http.status = table.status.clone().map(Spanned::into_inner);
         http.contains = table.contains.clone().map(Spanned::into_inner);
+        if let Some(recorded) = &table.har {
+            let Recorded { file, entry } = recorded.get_ref();
+            let entries = har::read(&self.file(file)?)?;
+            // After a new recording, the index may be that of another host's request.
+            let is_same =
+                |found: &&har::Entry| found.url().is_some_and(|url| http.path.split('?').next() == Some(url.path()));
+            let Some(found) = entries.get(*entry).filter(is_same) else {
+                return Err(self.error(recorded.span(), format!("the file has no entry {entry} with this path")));
+            };
+            if found.body().is_some_and(|body| body.len() > MAX_BODY_BYTES) {
+                return Err(self.error(recorded.span(), "the body exceeds the limit of 64 KiB"));
+            }
+            found.fill_in(http);
+        }
         Ok(())
     }
 }

@@ -5,7 +5,9 @@ mod data;
 pub mod document;
 mod fault;
 mod file;
+pub mod har;
 mod kill_nodes;
+pub mod manifest;
 pub mod request;
 mod source;
 #[cfg(test)]
@@ -86,14 +88,12 @@ impl Scenario {
     /// Checks the syntax of the manifests, which a test reads only when it applies them.
     pub fn check_manifests(&self) -> crate::Result<()> {
         for path in &self.manifests {
-            let refuse = |why: String| crate::Error::Format { what: path.display().to_string(), why };
-            let documents = trellis_model::yaml::Reader::default().documents(&trellis_lab_core::text_file::read(path)?);
-            if documents.is_empty() {
-                return Err(refuse("it has no object".to_owned()));
+            if manifest::read(path)?.is_empty() {
+                return Err(crate::Error::Format {
+                    what: path.display().to_string(),
+                    why: "it has no object".to_owned(),
+                });
             }
-            documents
-                .into_iter()
-                .try_for_each(|document| document.map(drop).map_err(|error| refuse(error.to_string())))?;
         }
         Ok(())
     }

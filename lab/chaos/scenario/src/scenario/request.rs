@@ -28,6 +28,8 @@ pub struct Http {
     pub status: Option<u16>,
     pub contains: Option<String>,
     pub keep_alive: bool,
+    /// Set for a request from a HAR file. It follows the path, and is never printed.
+    pub recorded_query: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -58,11 +58,12 @@ pub(super) struct Surroundings<'a> {
     pub older: &'a Objects,
     pub topology: &'a Topology,
     pub seed: u64,
+    pub read_only: bool,
 }
 
 impl Checklist {
     pub fn plan(derived: &Derived, surroundings: &Surroundings<'_>, settings: &Explore) -> Self {
-        let (Surroundings { graph, older, topology, seed }, scenario) = (surroundings, &derived.scenario);
+        let (Surroundings { graph, older, topology, seed, read_only }, scenario) = (surroundings, &derived.scenario);
         let (mut list, mut rng) = (Self::default(), StdRng::seed_from_u64(*seed));
         let mut components = Component::all(&graph.0, &derived.workloads, &BTreeSet::new());
         components.shuffle(&mut rng);
@@ -77,6 +78,8 @@ impl Checklist {
             let shares_volume = !settings.destructive && component.shares_volume_with_replacement(&graph.0);
             let risk = if shares_volume && !component.is_recreated(&graph.0) {
                 Some("the old and the new Pod would write to one volume")
+            } else if is_protected && *read_only && component.has_writable_files(&graph.0) {
+                Some("--read-only keeps the files in its containers")
             } else {
                 (is_protected && component.has_volatile_data(&graph.0))
                     .then_some("its data would be deleted with the Pods")

@@ -168,6 +168,17 @@ impl Component {
         self.has_only_empty_dirs || objects::ready_pods(all, &self.workload).any(impact::is_database_without_volume)
     }
 
+    /// Whether its Pods can hold any file that their replacements would lack.
+    pub fn has_writable_files(&self, all: &Objects) -> bool {
+        let is_sealed = |container: &Container| {
+            container.security_context.as_ref().is_some_and(|own| own.read_only_root_filesystem == Some(true))
+        };
+        objects::ready_pods(all, &self.workload).any(|pod| {
+            !objects::containers(objects::pod_spec(pod)).all(is_sealed)
+                || objects::volumes(pod).any(|volume| volume.empty_dir.is_some() || volume.ephemeral.is_some())
+        })
+    }
+
     /// Whether the replacement of a deleted Pod may start while that still writes to their volume.
     pub fn shares_volume_with_replacement(&self, all: &Objects) -> bool {
         matches!(self.workload.kind.as_str(), "Deployment" | "ReplicaSet")

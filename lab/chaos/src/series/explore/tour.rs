@@ -21,6 +21,7 @@ use crate::{
     backend::ChaosBackend,
     checks::Status,
     cluster::Client,
+    credentials,
     dependencies::Graph,
     derive::{Derived, Subject},
     interrupt,
@@ -92,13 +93,15 @@ impl Explore {
     ) -> Result<(Derived, Checklist)> {
         let (graph, topology) = (Graph(inspector.objects.clone()), lab.topology());
         let derived = match subject {
-            Some(subject) => subject.derive(base, inspector, topology)?,
+            Some(subject) => subject.derive(base, inspector, lab)?,
             None => {
                 let workloads = graph.neighbors(&checklist::covered(base, &graph));
                 Derived { scenario: base.clone(), candidates: Vec::new(), workloads, unreached: BTreeSet::new() }
             }
         };
-        let list = Checklist::plan(&derived, &Surroundings { graph, older: &inspector.older, topology, seed }, self);
+        let read_only = subject.is_some_and(|subject| subject.read_only);
+        let surroundings = Surroundings { graph, older: &inspector.older, topology, seed, read_only };
+        let list = Checklist::plan(&derived, &surroundings, self);
         if list.items.is_empty() {
             let reasons: String =
                 list.omissions.iter().flat_map(|one| ["; ", &one.schedule, ": ", &one.reason]).collect();
@@ -285,6 +288,9 @@ pub(super) fn scenario_text(derived: &Derived, list: &Checklist) -> String {
         comment("`trellis-lab chaos run FILE` injects the faults below. `chaos explore FILE` chooses them again.");
     text.extend(list.omissions.iter().map(|one| comment(&format!("Not covered: {} ({})", one.schedule, one.reason))));
     text.extend(list.notes.iter().map(|note| comment(note)));
+    if credentials::are_set() {
+        text += &comment("Run it with the same --header, whose value is not stored here.");
+    }
     text += &head.to_toml();
     text += "\n[expect]\nresilience = true # allows outages, but no hangs, retry storms or other weaknesses\ncluster_checks = false\n";
     for candidate in &derived.candidates {

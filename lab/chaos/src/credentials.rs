@@ -1,0 +1,113 @@
+//! The headers of `--header`. They belong to the process and not to a scenario, so that no file can get them.
+
+use std::{cmp::Reverse, collections::BTreeMap, sync::OnceLock};
+
+use hyper::header::{self, HeaderName, HeaderValue};
+
+use crate::{
+    Error, Result,
+    scenario::{Check, Probe, Request},
+};
+
+const MAX_HEADERS: usize = 32;
+const MAX_HEADER_BYTES: usize = 16 << 10;
+/// A shorter word also occurs by chance.
+const MIN_SECRET_BYTES: usize = 8;
+const PUBLIC_HEADERS: [&str; 6] = ["accept", "accept-language", "content-type", "host", "origin", "user-agent"];
+
+static HEADERS: OnceLock<BTreeMap<String, String>> = OnceLock::new();
+
+/// Adds these `NAME: VALUE` headers to the requests of every check. Only the first call has an effect.
+pub fn set_headers(lines: &[String]) -> Result<()> {
+    let headers = parse(lines).map_err(|why| Error::Format { what: "--header".to_owned(), why: why.to_owned() })?;
+    HEADERS.get_or_init(|| headers);
+    Ok(())
+}
+
+/// No error quotes the input.
+fn parse(lines: &[String]) -> Result<BTreeMap<String, String>, &'static str> {
+    if lines.len() > MAX_HEADERS || lines.iter().any(|line| line.len() > MAX_HEADER_BYTES) {
+        return Err("the limit is 32 headers of 16 KiB each");
+    }
+    let mut headers = BTreeMap::new();
+    for line in lines {
+        let (name, value) = line.split_once(':').ok_or("expected NAME: VALUE")?;
+        let (Ok(name), Ok(_)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) else {
+            return Err("the name or the value has an invalid character");
+        };
+        if [header::CONNECTION, header::CONTENT_LENGTH, header::TRANSFER_ENCODING].contains(&name) {
+            return Err("the test sets Connection, Content-Length and Transfer-Encoding itself");
+        }
+        if headers.insert(name.to_string(), value.trim().to_owned()).is_some() {
+            return Err("a name is repeated; put all cookies in one header, separated by semicolons");
+        }
+    }
+    Ok(headers)
+}
+
+fn headers() -> impl Iterator<Item = (&'static String, &'static String)> {
+    HEADERS.get().into_iter().flatten()
+}
+
+pub(crate) fn are_set() -> bool {
+    headers().next().is_some()
+}
+
+/// They replace the request's own headers, such as an expired cookie of a recording.
+pub(crate) fn add_to(request: &Request) -> Request {
+    let mut request = request.clone();
+    if let Some(http) = &mut request.http {
+        for (name, value) in headers() {
+            http.headers.retain(|own, _| !own.eq_ignore_ascii_case(name));
+            http.headers.insert(name.clone(), value.clone());
+        }
+    }
+    request
+}
+
+/// What an application may repeat of the credentials in its logs or pages, longest first.
+pub(crate) fn secrets(checks: &[Check]) -> Vec<&str> {
+    let mut texts: Vec<&String> = Vec::new();
+    let mut all_headers: Vec<(&String, &String)> = headers().collect();
+    for check in checks {
+        if let Probe::Request(Request { http: Some(http), .. }) = &check.probe
+            && let Some(query) = &http.recorded_query
+        {
+            texts.extend(http.body.iter().chain([query]));
+            all_headers.extend(&http.headers);
+        }
+    }
+    all_headers.retain(|(name, _)| !PUBLIC_HEADERS.contains(&name.as_str()));
+    texts.extend(all_headers.into_iter().map(|(_, value)| value));
+    let words = texts.iter().flat_map(|text| text.split([' ', ';', ',', '=', '&', '?', '"']).chain([text.as_str()]));
+    let mut secrets = Vec::from_iter(words.filter(|word| word.len() >= MIN_SECRET_BYTES));
+    secrets.sort_by_key(|word| (Reverse(word.len()), *word));
+    secrets.dedup();
+    secrets
+}
+
+/// Also hides the start of a secret at the end of a line, which may have been cut short.
+pub(crate) fn redact(line: &str, secrets: &[&str]) -> String {
+    let mut line = line.to_owned();
+    for secret in secrets {
+        let start = &secret[..secret.floor_char_boundary(MIN_SECRET_BYTES)];
+        line = line.replace(secret, "[redacted]");
+        if let Some((at, _)) = line.match_indices(start).find(|(at, _)| secret.starts_with(&line[*at..])) {
+            line.replace_range(at.., "[redacted]");
+        }
+    }
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_header_cannot_add_another_or_change_the_framing() {
+        assert_eq!(parse(&["Cookie: a=b:c ".into()]), Ok([("cookie".into(), "a=b:c".into())].into()));
+        for line in ["token", ": a", "A: b\r\nC: d", "Content-Length: 1", &"A:".repeat(MAX_HEADER_BYTES)] {
+            assert!(parse(&[line.to_owned()]).is_err(), "{line}");
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! `--dry-run`: the requests that a test would send, found without sending any.
+
+use serde_json::{Value, json};
+use trellis_model::{AnyObject, Resource};
+
+use super::{
+    Candidate, Subject,
+    checks::{Chooser, Permission, Prober},
+    ports::{self, Port},
+};
+use crate::{
+    Result,
+    backend::ChaosBackend,
+    client::Fetched,
+    cluster::Client,
+    dependencies::Graph,
+    objects::{Objects, Workload},
+    report::printable,
+    runner,
+    scenario::{Scenario, manifest},
+};
+
+/// An application in which every request succeeds.
+struct Assumed;
+
+impl Prober for Assumed {
+    fn get(&self, _: &Port, _: &str) -> Option<Fetched> {
+        Some(Fetched { status: 200, ..Fetched::default() })
+    }
+
+    fn error_of(&self, _: &Candidate) -> Option<String> {
+        None
+    }
+}
+
+impl Subject {
+    /// One line for each request that the test may send.
+    pub fn preview(&self, lab: &dyn ChaosBackend) -> Result<Vec<String>> {
+        let deployment = self.deployment(lab.topology())?;
+        let older = runner::list_objects(lab, &Client::open(lab)?)?;
+        let graph = Graph(with_manifests(&older, &deployment)?);
+        let workloads = self.workloads(&deployment, &graph.0, &older)?;
+        let ports = ports::all(&graph, |workload| workloads.contains(workload));
+        let permission = self.permission(lab, &workloads, &graph, &older);
+        let mut lines = Vec::from_iter(ports.iter().map(|port| format!("a connection to {}", port.authority())));
+        for candidate in self.candidates(&Chooser { graph: &graph, prober: &Assumed, permission }, &ports)? {
+            let unused = candidate.omitted.as_ref().map(|why| format!("; not a check: {why}")).unwrap_or_default();
+            lines.push(printable(&format!("{}: {}{unused}", candidate.name(), candidate.reason)));
+        }
+        lines.push("the redirects of each home page, within its Service".to_owned());
+        if permission == Permission::Discovered {
+            lines.push("/openapi.json, and links and forms that it or the pages offer, whatever they do".to_owned());
+        }
+        Ok(lines)
+    }
+}
+
+/// Adds the new objects of the scenario's manifests, and one Ready Pod for each new workload.
+pub(crate) fn with_manifests(older: &Objects, scenario: &Scenario) -> Result<Objects> {
+    let mut all = older.clone();
+    let decode = |kind: &str, object: &Value| {
+        AnyObject::decode(Resource::from_resource_name(kind)?, object.to_string().as_bytes()).ok()
+    };
+    for path in &scenario.manifests {
+        for mut object in manifest::read(path)? {
+            let workload = manifest::name_of(&object);
+            let Workload { kind, namespace, name } = &workload;
+            if name.is_empty() || older.workload(&workload).is_some() {
+                continue;
+            }
+            object["metadata"]["namespace"] = json!(namespace);
+            object["metadata"]["uid"] = json!(workload.to_string());
+            if kind == "Service"
+                && let Some(Value::Object(spec)) = object.get_mut("spec")
+            {
+                spec.entry("clusterIP").or_insert(json!("0.0.0.0"));
+            }
+            all.extend(decode(kind, &object).filter(|_| kind != "Pod"));
+            let Some(template) = object.pointer(if kind == "Pod" { "" } else { "/spec/template" }) else { continue };
+            let pod = json!({
+                "metadata": {
+                    "name": name, "namespace": namespace, "uid": format!("Pod of {workload}"),
+                    "labels": template["metadata"]["labels"],
+                    "ownerReferences": [{"kind": kind, "name": name, "controller": true}],
+                },
+                "spec": template["spec"],
+                "status": {"podIP": "192.0.2.1", "conditions": [{"type": "Ready", "status": "True"}]},
+            });
+            all.extend(decode("Pod", &pod));
+        }
+    }
+    Ok(all)
+}
