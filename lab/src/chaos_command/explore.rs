@@ -29,6 +29,9 @@ pub struct Explore {
     /// have no volumes
     #[arg(long)]
     destructive: bool,
+    /// Pass although this workload, or this CALLER:CALLEE pair, was not tested (repeatable)
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    accept_untested: Vec<String>,
     /// Search on after a failure, until the budget is spent
     #[arg(long)]
     keep_going: bool,
@@ -63,6 +66,7 @@ impl Explore {
         let mut search = series::Explore::new(self.budget, output);
         search.destructive = self.destructive;
         search.shrink = !self.no_shrink;
+        search.accept_untested.clone_from(&self.accept_untested);
         search.seeds = self.seeds;
         search.keep_going = self.keep_going;
         search.rollout_image.clone_from(&self.rollout_image);

@@ -10,7 +10,7 @@ use trellis_model::{
             core::v1::{Container, ContainerStatus, Node, Pod, PodSpec, PodStatus, Service, ServiceSpec, Volume},
             discovery::v1::EndpointSlice,
         },
-        apimachinery::pkg::apis::meta::v1::ObjectMeta,
+        apimachinery::pkg::{apis::meta::v1::ObjectMeta, util::intstr::IntOrString},
     },
 };
 
@@ -168,6 +168,15 @@ pub fn ready_pods<'a>(all: &'a Objects, workload: &'a Workload) -> impl Iterator
 
 pub fn cluster_ip(service: &Service) -> &str {
     text(&service_spec(service).cluster_ip)
+}
+
+pub fn port_number(port: &IntOrString, containers: &[Container]) -> Option<u16> {
+    let mut declared = containers.iter().flat_map(|container| container.ports.iter().flatten());
+    let number = match port {
+        IntOrString::Int(number) => *number,
+        IntOrString::String(name) => declared.find(|port| port.name.as_ref() == Some(name))?.container_port,
+    };
+    number.try_into().ok()
 }
 
 pub fn selects(service: &Service, pod: &Pod) -> bool {

@@ -21,7 +21,6 @@ const MAX_REDIRECTS: usize = 5;
 const MAX_PORTS: usize = 64;
 /// A server may accept connections long before its workers have started.
 const HOME_ATTEMPTS: usize = 5;
-const FAILS: &str = "it fails without a fault";
 
 /// The running application.
 pub(super) trait Prober {
@@ -38,13 +37,13 @@ pub(super) fn not_started<'a>(ports: &'a [Port], prober: &dyn Prober) -> Option<
     workloads.find(|own| own.iter().all(|port| port.is_unprobed() && refuses(port)))?.first()
 }
 
-/// The workloads to none of whose ports a connection succeeded.
-pub(super) fn unreached(ports: &[Port], candidates: &[Candidate]) -> BTreeSet<Workload> {
-    let failed = candidates.iter().filter(|one| one.omitted.as_ref().is_some_and(|why| why.starts_with(FAILS)));
-    let failed: BTreeSet<String> = failed.map(Candidate::name).collect();
-    let workloads = ports.chunk_by(|a, b| a.workload == b.workload);
-    let closed = workloads.filter(|own| own.iter().all(|port| failed.contains(&port.tcp().name())));
-    closed.map(|own| own[0].workload.clone()).collect()
+/// The workloads that the checks put to work. Any check reaches one that nothing else could call.
+pub(super) fn entries(graph: &Graph, candidates: &[Candidate], workloads: usize) -> BTreeSet<Workload> {
+    let deep = candidates.iter().filter(|one| one.is_used() && (workloads == 1 || !one.is_shallow));
+    // A path may contain another Service's name.
+    let targets =
+        deep.filter_map(|one| ["http", "grpc", "tcp", "service"].iter().find_map(|key| one.table.get(*key)?.as_str()));
+    targets.flat_map(|target| graph.of_host(target.split('/').nth(2).unwrap_or(target)).direct).collect()
 }
 
 /// What may be sent.
@@ -94,7 +93,7 @@ impl Chooser<'_> {
 
     fn tried(&self, candidate: Candidate) -> Candidate {
         let error = self.prober.error_of(&candidate);
-        Candidate { omitted: error.map(|error| format!("{FAILS}: {error}")), ..candidate }
+        Candidate { omitted: error.map(|error| format!("it fails without a fault: {error}")), ..candidate }
     }
 
     pub fn tried_with(&self, needed: Permission, candidate: Candidate) -> Candidate {
@@ -107,7 +106,7 @@ impl Chooser<'_> {
 
     fn of_database(&self, port: &Port) -> Vec<Candidate> {
         let connect = self.tried(port.tcp());
-        let data = port.database.filter(|_| !port.is_read_only()).map(|preset| port.data(preset));
+        let data = port.database.filter(|_| !port.is_read_only()).map(|preset| port.data(preset).shallow());
         let data = data.map(|data| {
             if port.has_claim {
                 self.tried_with(Permission::KnownWrites, data)
@@ -131,11 +130,11 @@ impl Chooser<'_> {
         if let Some(home) = &home {
             found.extend(self.of_home(port, home.clone()));
         }
-        found.extend(port.probe().map(|probe| self.tried(probe)));
+        found.extend(port.probe().map(|probe| self.tried(probe.shallow())));
         if !found.iter().any(Candidate::is_used) {
             found.push(match home.filter(|home| matches!(home.status, 401..=405)) {
                 Some(home) => {
-                    self.tried(port.http("/", "The only known answer").with("status", i64::from(home.status)))
+                    self.tried(port.http("/", "The only known answer").shallow().with("status", i64::from(home.status)))
                 }
                 None => connect,
             });

@@ -78,6 +78,8 @@ pub(crate) struct Candidate {
     pub reason: String,
     /// Why it is not used.
     pub omitted: Option<String>,
+    /// It only shows that the server runs.
+    pub is_shallow: bool,
 }
 
 pub(crate) struct Derived {
@@ -85,13 +87,13 @@ pub(crate) struct Derived {
     pub scenario: Scenario,
     pub candidates: Vec<Candidate>,
     pub workloads: BTreeSet<Workload>,
-    /// Those that have a Service, but accept no connection from the nodes.
-    pub unreached: BTreeSet<Workload>,
+    /// Those whose own work a check asks for, which connecting or probing does not.
+    pub entries: BTreeSet<Workload>,
 }
 
 impl Candidate {
     fn check(reason: String) -> Self {
-        Self { key: "check", table: Table::new(), reason, omitted: None }
+        Self { key: "check", table: Table::new(), reason, omitted: None, is_shallow: false }
     }
 
     fn with(mut self, key: &str, value: impl Into<Value>) -> Self {
@@ -102,6 +104,10 @@ impl Candidate {
     /// A redirect to the login page must not count as a success.
     fn logged_in(self, status: u16) -> Self {
         if credentials::are_set() && status < 300 { self.with("status", i64::from(status)) } else { self }
+    }
+
+    fn shallow(self) -> Self {
+        Self { is_shallow: true, ..self }
     }
 
     fn omit(self, why: &str) -> Self {
@@ -185,8 +191,8 @@ impl Subject {
             let used = candidates.iter().filter(|candidate| candidate.key == key && candidate.is_used());
             document.set(key, Vec::from_iter(used.map(|candidate| candidate.table.clone())));
         }
-        let unreached = checks::unreached(&ports, &candidates);
-        Ok(Derived { scenario: document.generated(topology)?, candidates, workloads, unreached })
+        let entries = checks::entries(&graph, &candidates, workloads.len());
+        Ok(Derived { scenario: document.generated(topology)?, candidates, workloads, entries })
     }
 
     fn error(&self, why: &str) -> Error {
@@ -278,7 +284,7 @@ impl Subject {
             }
             Ok(())
         };
-        runner::with_application(lab, &deployment, options, inspect, Ok)
+        runner::with_application(lab, &deployment, self.namespace.as_deref(), options, inspect, Ok)
     }
 }
 

@@ -54,19 +54,11 @@ pub(super) fn all(graph: &Graph, is_included: impl Fn(&Workload) -> bool) -> Vec
     ports
 }
 
-fn number(port: &IntOrString, containers: &[Container]) -> Option<u16> {
-    let mut declared = containers.iter().flat_map(|container| container.ports.iter().flatten());
-    let number = match port {
-        IntOrString::Int(number) => *number,
-        IntOrString::String(name) => declared.find(|port| port.name.as_ref() == Some(name))?.container_port,
-    };
-    number.try_into().ok()
-}
-
 impl Port {
     fn of(service: &str, cluster_ip: &str, spec: &ServicePort, pod: &Pod) -> Option<Self> {
         let containers = objects::pod_spec(pod).containers.clone();
-        let target = number(spec.target_port.as_ref().unwrap_or(&IntOrString::Int(spec.port)), &containers)?;
+        let target =
+            objects::port_number(spec.target_port.as_ref().unwrap_or(&IntOrString::Int(spec.port)), &containers)?;
         let is_headless = cluster_ip == "None";
         let address = if is_headless {
             SocketAddr::new(objects::pod_ip(pod).parse().ok()?, target)
@@ -118,7 +110,9 @@ impl Port {
     }
 
     pub fn tcp(&self) -> Candidate {
-        Candidate::check(format!("A port of {}; this only connects", self.workload)).with("tcp", self.authority())
+        Candidate::check(format!("A port of {}; this only connects", self.workload))
+            .with("tcp", self.authority())
+            .shallow()
     }
 
     pub fn data(&self, preset: PresetKind) -> Candidate {
@@ -140,7 +134,10 @@ impl Port {
             let url = format!("grpc://{}/{}", self.authority(), grpc.service.as_deref().unwrap_or_default());
             return Some(Candidate::check(reason).with("grpc", url));
         }
-        let get = probe.http_get.as_ref().filter(|get| number(&get.port, &self.containers) == Some(self.target))?;
+        let get = probe
+            .http_get
+            .as_ref()
+            .filter(|get| objects::port_number(&get.port, &self.containers) == Some(self.target))?;
         let path = format!("/{}", get.path.as_deref().unwrap_or_default().trim_start_matches('/'));
         let mut candidate = Candidate { reason, ..self.http(&path, "") };
         if get.scheme.as_deref() == Some("HTTPS") {

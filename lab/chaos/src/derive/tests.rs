@@ -90,14 +90,14 @@ fn a_workload_without_a_probe_has_not_started_while_all_of_its_ports_refuse() {
 }
 
 #[test]
-fn a_workload_is_unreached_if_none_of_its_ports_connects() {
-    let services = [("broken", "front", 70), ("back", "back", 70), ("broken-metrics", "back", 71)];
+fn only_a_page_makes_a_workload_an_entry() {
+    let services = [("front", "front", 80), ("back", "back", 70), ("broken-metrics", "back", 71)];
     let services = services.map(|(name, app, port)| service(name, app, port, port));
     let graph = Graph(Objects::with(services.into_iter().chain(["front", "back"].map(|name| pod(name, &json!({}))))));
     let ports = ports::all(&graph, |_| true);
-    let chosen =
-        Chooser { graph: &graph, prober: &Site(&[]), permission: Permission::Reads }.choose(Vec::new(), &ports);
-    assert_eq!(checks::unreached(&ports, &chosen), [Workload::new("Pod", "shop", "front")].into());
+    let chosen = Chooser { graph: &graph, prober: &Site(&[("/", "")]), permission: Permission::Reads }
+        .choose(Vec::new(), &ports);
+    assert_eq!(checks::entries(&graph, &chosen, 2), [Workload::new("Pod", "shop", "front")].into());
 }
 
 #[test]

@@ -20,15 +20,19 @@ use crate::{
     fault::{
         kernel::Feature,
         ports::{Effect, PodPorts},
-        shaper::{Port, Protocol},
+        shaper::{Port, Protocol, Shape},
+        state::WHOLE,
     },
     helper::{self, Helper, Request},
     mesh,
     objects::{self, Metadata, Objects, Workload, items, text},
     plan::PodTarget,
-    record::{DependencyRecord, FaultRecord, Lapse, Proof, Reason},
+    record::{Blocking, Contact, DependencyRecord, FaultRecord, Lapse, Proof, Reason},
     scenario::{Fault, PortName, PortScope, ServiceName},
 };
+
+/// A probe's handshake and its close, in one direction.
+const PROBE_PACKETS: u64 = 4;
 
 /// A Pod and those of its ports that the fault affects.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,6 +78,10 @@ pub(super) struct PortFault {
     required: bool,
     /// The caller of each probe that was sent from one.
     probes: Vec<Workload>,
+    /// Whether an answer shows that a caller went around the fault. A Pod's calls to itself always do.
+    is_sealed: bool,
+    /// How many packets the shapers got, if that is known.
+    shaped: Option<u64>,
 }
 
 impl PortFault {
@@ -90,6 +98,8 @@ impl PortFault {
             is_counted: false,
             required: fault.required,
             probes: Vec::new(),
+            is_sealed: false,
+            shaped: None,
         }
     }
 
@@ -198,6 +208,8 @@ impl PortFault {
             return Ok(unproven("no caller is running, other than its target".to_owned()));
         };
         self.probes.push(workload.clone());
+        self.is_sealed =
+            callers.iter().all(|caller| backends.iter().all(|backend| backend.ports.uid != caller.pod.uid));
         self.is_counted = self.calls.is_watched() && routes.iter().all(|(.., port)| port.protocol == Protocol::Tcp);
         let to = (backend.ports.address, port.number).into();
         let probe = Request::ProbePort { pod_uid: caller.uid.clone(), to, protocol: port.protocol };
@@ -213,6 +225,32 @@ impl PortFault {
             Observation::Seen(format!("{probe} met the fault"))
         } else {
             unproven(format!("{probe} did not arrive"))
+        })
+    }
+
+    /// `None` if a Pod has left with its count.
+    fn count_shaped(&mut self, cx: &Context<'_>) -> Option<u64> {
+        let mut counts = Vec::new();
+        for (_, state) in self.nodes.iter_mut().filter(|(node, _)| cx.is_running(node)) {
+            for (pod, _) in &state.applied {
+                counts.push(state.helper.call::<u64>(&Request::CountShaped { pod_uid: pod.uid.clone() }).ok()?);
+            }
+        }
+        (self.effect != Effect::Reset && counts.len() == self.proven.len()).then(|| counts.iter().sum())
+    }
+
+    fn contacts(&self, record: &FaultRecord) -> BTreeMap<Workload, Contact> {
+        let is_sealed = self.is_sealed && record.gaps.is_empty();
+        let blocking = match self.effect {
+            Effect::Reset => Some(Blocking::Resets),
+            Effect::Shape(shape) | Effect::Replies(shape) => (shape == Shape::Loss(WHOLE)).then_some(Blocking::Drops),
+        };
+        let shaped_only_probes = self.shaped.is_some_and(|count| count <= PROBE_PACKETS * self.probes.len() as u64);
+        self.tally.contacts(|during, usual| {
+            if is_sealed && shaped_only_probes && during.answers >= Contact::MIN_ANSWERS {
+                return Some(Contact::Bypassed);
+            }
+            Contact::with_port_fault(blocking.filter(|_| is_sealed), during, usual)
         })
     }
 
@@ -308,6 +346,7 @@ impl Injector for PortFault {
     fn undo(&mut self, cx: &Context<'_>) -> Result<()> {
         if self.calls.is_watched() {
             self.tally = cx.callers.lock().stop(cx, &self.calls).without_probes(&self.probes);
+            self.shaped = self.count_shaped(cx);
         }
         let mut result = Ok(());
         // The helper of a frozen node exits, and so ends the fault, when the node is resumed.
@@ -323,8 +362,17 @@ impl Injector for PortFault {
     /// A probe proves the fault also for a caller that never calls.
     fn conclude(&self, record: &mut FaultRecord) {
         self.tally.add_to(record);
-        let (total, label) = (self.tally.total(), &record.label);
-        if !self.has_callers() || total.sent + total.opaque > 0 || !matches!(record.effect, Proof::Proven(_)) {
+        let (contacts, label) = (self.contacts(record), &record.label);
+        if let Some(dependency) = &mut record.dependency {
+            dependency.contacts.clone_from(&contacts);
+        }
+        if let Some((caller, _)) = contacts.iter().find(|(_, contact)| **contact == Contact::Bypassed) {
+            record.effect = Proof::Failed(format!(
+                "the calls of {caller} went around it; where the cluster masquerades callers, leave out `from`"
+            ));
+        }
+        let was_met = contacts.values().any(|contact| *contact == Contact::Met);
+        if !self.has_callers() || was_met || !matches!(record.effect, Proof::Proven(_)) {
             return;
         }
         let why = "no caller sent anything to the Service; add a check that makes one do so";

@@ -104,7 +104,7 @@ pub(super) fn check_scenario(scenario: &Scenario, allowed: &Allowed, settings: &
     Ok(())
 }
 
-pub(super) fn workload_of(fault: &Fault) -> Option<&Workload> {
+pub(crate) fn workload_of(fault: &Fault) -> Option<&Workload> {
     match &fault.action {
         Action::RestartWorkload(workload) => Some(workload),
         Action::Rollout(change) => Some(&change.workload),
@@ -112,7 +112,7 @@ pub(super) fn workload_of(fault: &Fault) -> Option<&Workload> {
     }
 }
 
-pub(super) fn namespaces_of(fault: &Fault) -> BTreeSet<String> {
+pub(crate) fn namespaces_of(fault: &Fault) -> BTreeSet<String> {
     let of_targets = fault.targets().filter_map(|target| match target {
         Target::Pod { namespace, .. } => Some(namespace),
         Target::Command(command) => command.namespace.as_ref(),

@@ -1,6 +1,6 @@
 //! Examines a healthy application without injecting a fault.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use trellis_model::Resource;
 use trellis_proto::patience::stretched;
@@ -10,10 +10,13 @@ use crate::{
     Error, Result,
     application::Application,
     backend::{ChaosBackend, chaos_lock},
+    call_graph::CallGraph,
     client::Fetched,
     cluster::Client,
-    credentials, faults, helper,
-    objects::{self, Objects},
+    credentials,
+    dependencies::{self, Graph},
+    faults, helper,
+    objects::{self, Metadata, Objects, Workload},
     remote::{self, Visible},
     scenario::{Request, Scenario},
     traffic::Traffic,
@@ -35,6 +38,7 @@ pub(crate) struct Inspector<'a> {
 pub(crate) fn with_application<I, T>(
     lab: &dyn ChaosBackend,
     scenario: &Scenario,
+    namespace: Option<&str>,
     options: &Options,
     inspect: impl FnOnce(&Inspector<'_>) -> Result<I>,
     test: impl FnOnce(I) -> Result<T>,
@@ -42,7 +46,8 @@ pub(crate) fn with_application<I, T>(
     remote::admit(lab, scenario)?;
     let lock = chaos_lock(lab)?;
     let mut application = Application::new(lab, scenario);
-    let inspected = Inspector::deploy(lab, scenario, options, &mut application).and_then(|found| inspect(&found));
+    let inspected =
+        Inspector::deploy(lab, scenario, namespace, options, &mut application).and_then(|found| inspect(&found));
     drop(lock);
     let result = inspected.and_then(test);
     if options.keep {
@@ -57,19 +62,41 @@ impl<'a> Inspector<'a> {
     fn deploy(
         lab: &'a dyn ChaosBackend,
         scenario: &'a Scenario,
+        namespace: Option<&str>,
         options: &'a Options,
         application: &mut Application<'_>,
     ) -> Result<Self> {
-        let runner = Runner::new(lab, scenario, options)?;
+        let mut runner = Runner::new(lab, scenario, options)?;
         runner.progress.done("examining the application");
         faults::heal_all(lab)?;
         runner.wait_for_nodes()?;
         let older = runner.observed.lock().history.objects.clone();
         application.deploy()?;
+        runner.namespaces.extend(namespace.map(str::to_owned));
+        runner.find_namespaces()?;
         runner.wait_until_healthy()?;
         let objects = list_objects(lab, &runner.api)?;
         runner.progress.finish();
         Ok(Self { runner, options, objects, older })
+    }
+
+    /// The calls that the workloads' configuration names, and those for which their Pods have connections.
+    pub fn call_graph(&self, workloads: &BTreeSet<Workload>) -> CallGraph {
+        let Runner { lab, api, .. } = &self.runner;
+        let pods = Vec::from_iter(workloads.iter().filter_map(|one| objects::ready_pods(&self.objects, one).next()));
+        let mut graph = Graph(self.objects.clone());
+        // A database's URL is often in a Secret. The user need not have access to it.
+        let secrets = pods.iter().flat_map(|pod| dependencies::secret_names(pod).map(|name| (pod.namespace(), name)));
+        for (namespace, name) in BTreeSet::from_iter(secrets) {
+            graph.0.extend(api.get_any(Resource::Secret, namespace, name).ok().flatten());
+        }
+        let mut calls = CallGraph::default();
+        for pod in pods {
+            let request = helper::Request::Servers { pod_uid: pod.uid().to_owned() };
+            let servers: Vec<SocketAddr> = helper::ask(*lab, objects::node_of(pod), &request).unwrap_or_default();
+            calls.add_caller(&graph, pod, &servers);
+        }
+        calls
     }
 
     /// Sends the request from the first node.
@@ -88,6 +115,7 @@ impl<'a> Inspector<'a> {
         let Runner { lab, runtime, clock, .. } = &self.runner;
         if scenario.checks.is_empty() {
             let mut runner = Runner::new(*lab, scenario, self.options)?;
+            runner.namespaces.clone_from(&self.runner.namespaces);
             let started = runner.application.deploy().and_then(|()| runner.start_data_checks());
             runner.data.stop();
             runner.clean_up(true);

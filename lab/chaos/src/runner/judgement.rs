@@ -219,7 +219,7 @@ impl Runner<'_> {
                 *line = credentials::redact(line, &secrets);
             }
         }
-        let problems = convergence::workload_problems(&self.observed.lock().history.objects);
+        let problems = convergence::workload_problems(&self.watched(&self.observed.lock().history.objects));
         let workloads: Vec<_> = problems.into_iter().map(|(workload, _)| workload).collect();
         if let Ok(api) = self.api.lab_api() {
             report.diagnoses = api.runtime().block_on(unready::diagnose(api.connection(), &workloads));

@@ -14,7 +14,7 @@ mod waiting;
 
 use std::{
     cell::OnceCell,
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     thread,
     time::{Duration, Instant},
@@ -91,6 +91,8 @@ struct Runner<'a> {
     /// Why the search for leaks proves nothing.
     leaks_unchecked: Option<String>,
     scope: scope::Scope,
+    /// The Namespaces whose workloads must converge. Empty for all.
+    namespaces: BTreeSet<String>,
     /// Of the checks that run before or after the faults.
     attempts: Vec<phases::Attempts>,
     pod_logs: Option<PodLogs>,
@@ -199,6 +201,7 @@ impl<'a> Runner<'a> {
             unrecovered: BTreeMap::new(),
             leaks_unchecked: None,
             scope: scope::Scope::default(),
+            namespaces: BTreeSet::new(),
             attempts: Vec::new(),
             pod_logs: None,
             runtime,
@@ -234,7 +237,11 @@ impl<'a> Runner<'a> {
     /// What keeps the cluster from having converged, by a status of the members that is newer than `since`.
     fn problems(&self, since: Instant) -> Vec<String> {
         let observed = self.observed.lock();
-        convergence::problems(&observed.history.objects, observed.control_plane(since), self.lab.topology())
+        convergence::problems(
+            &self.watched(&observed.history.objects),
+            observed.control_plane(since),
+            self.lab.topology(),
+        )
     }
 
     fn wait_until_healthy(&self) -> Result<()> {

@@ -1,9 +1,9 @@
 //! Which workloads are the application under test, and which of them each check depends on.
 
-use std::{collections::BTreeSet, fs::File, io::Read, path::Path};
+use std::{borrow::Cow, collections::BTreeSet, fs::File, io::Read, path::Path};
 
 use trellis_model::{
-    Resource,
+    AnyObject, Resource,
     k8s_openapi::api::{core::v1::PersistentVolume, networking::v1::Ingress},
 };
 
@@ -14,7 +14,8 @@ use crate::{
     faults, host_paths, ingress,
     objects::{Objects, Workload},
     record::OffDiskPath,
-    scenario::{Fault, Probe, document},
+    remote::guard,
+    scenario::{Fault, Probe, document, manifest},
 };
 
 /// Only the start of a manifest or a script is searched for names.
@@ -55,6 +56,35 @@ impl Runner<'_> {
             objects.extend(self.api.list_any(kind, "", "")?);
         }
         plan(Deployed { objects: &objects, application, checked: &checked, accepts: &accepts })
+    }
+
+    /// A test of services ignores the Namespaces that its manifests, checks and faults do not lead to.
+    pub(super) fn find_namespaces(&mut self) -> Result<()> {
+        let scenario = self.scenario;
+        if !scenario.resilience || scenario.cluster_checks {
+            return Ok(());
+        }
+        for path in &scenario.manifests {
+            let names = manifest::read(path)?.into_iter().map(|object| manifest::name_of(&object));
+            self.namespaces.extend(names.map(|one| if one.kind == "Namespace" { one.name } else { one.namespace }));
+        }
+        let graph = Graph(self.observed.lock().history.objects.clone());
+        let tables = ["check", "data"].into_iter().filter_map(|key| scenario.document.0.get(key));
+        self.namespaces
+            .extend(graph.of_texts(tables.flat_map(document::strings)).into_all().into_iter().map(|one| one.namespace));
+        self.namespaces.extend(scenario.faults.iter().flat_map(guard::namespaces_of));
+        Ok(())
+    }
+
+    pub(super) fn watched<'o>(&self, all: &'o Objects) -> Cow<'o, Objects> {
+        let is_watched =
+            |object: &&AnyObject| object.namespace().is_empty() || self.namespaces.contains(object.namespace());
+        if self.namespaces.is_empty() {
+            return Cow::Borrowed(all);
+        }
+        let mut watched = Objects::default();
+        watched.extend(all.0.values().filter(is_watched).cloned());
+        Cow::Owned(watched)
     }
 
     pub(super) fn find_scope(&self) -> Result<Scope> {

@@ -39,6 +39,7 @@ impl Runner<'_> {
         self.progress.now("deploying");
         self.delete_namespace()?;
         self.application.deploy()?;
+        self.find_namespaces()?;
         self.wait("the removal of an earlier test's objects", || match self.api.get::<Namespace>("", NAMESPACE) {
             Ok(Some(_)) if lab.remote().is_none() => Err(format!("namespace {NAMESPACE} is terminating")),
             Ok(_) => Ok(()),

@@ -71,7 +71,7 @@ impl Runner<'_> {
         if self.lab.kubectl().is_some() {
             return None;
         }
-        let unready = convergence::workload_problems(&self.observed.lock().history.objects);
+        let unready = convergence::workload_problems(&self.watched(&self.observed.lock().history.objects));
         let command = match unready.as_slice() {
             // Examining everything probes healthy Pods too, which must not disturb a running test.
             [] | [_, _, ..] if self.faults.is_empty() && (!unready.is_empty() || self.data.stages().is_empty()) => {

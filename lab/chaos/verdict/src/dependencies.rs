@@ -1,12 +1,24 @@
 //! Which workloads a check depends on, judged by the names that it and the Pods behind it mention.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::LazyLock};
 
-use trellis_model::k8s_openapi::api::core::v1::{ConfigMap, Pod, Service};
+use regex::Regex;
+use trellis_model::k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, Service};
 
 use super::objects::{self, Metadata, Objects, Workload, items, text};
 
-const SYSTEM_NAMESPACE: &str = "kube-system";
+pub(crate) const SYSTEM_NAMESPACE: &str = "kube-system";
+
+/// A host in a URL, before a port, after a word such as `host`, or alone in its line.
+static HOST: LazyLock<Regex> = LazyLock::new(|| {
+    let forms = [
+        r"://(?:[^ /@]*@)?NAME",
+        r#"NAME(?::| |["'], ?)[0-9]{2}"#,
+        r#"(?i:host|hostname|server|addr|address| -h)["' =:]+NAME(?:$|[ "',;)]|:[0-9])"#,
+        "^NAME$",
+    ];
+    Regex::new(&forms.join("|").replace("NAME", "([A-Za-z0-9_.-]+)")).expect("the pattern is a valid constant")
+});
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Dependencies {
@@ -30,6 +42,15 @@ impl Dependencies {
 /// Whether the test itself created the Pod.
 pub fn belongs_to_test(pod: &Pod) -> bool {
     pod.namespace() == objects::CANARY_NAMESPACE || objects::is_client(&pod.metadata)
+}
+
+/// The Secrets that a Pod's variables come from.
+pub fn secret_names(pod: &Pod) -> impl Iterator<Item = &str> {
+    objects::pod_spec(pod).containers.iter().flat_map(|container| {
+        let keys = items(&container.env).filter_map(|variable| variable.value_from.as_ref()?.secret_key_ref.as_ref());
+        let whole = items(&container.env_from).filter_map(|source| source.secret_ref.as_ref());
+        keys.map(|key| key.name.as_str()).chain(whole.map(|secret| secret.name.as_str()))
+    })
 }
 
 /// The cluster's objects before the first fault, with its ConfigMaps.
@@ -83,6 +104,18 @@ impl Graph {
         let pod = self.pods().find(|pod| Workload::of(pod) == *workload);
         pod.map(|pod| self.behind_services(&Words::new(&workload.namespace, self.configuration(pod))))
             .unwrap_or_default()
+    }
+
+    /// Like [`Graph::named_by`], for only the names that are written like an address.
+    pub(crate) fn addressed_by(&self, pod: &Pod) -> BTreeSet<Workload> {
+        let secrets = secret_names(pod).filter_map(|name| self.0.get::<Secret>(pod.namespace(), name)?.data.as_ref());
+        let secrets = secrets.flat_map(|data| data.values()).filter_map(|value| str::from_utf8(&value.0).ok());
+        let lines = self.configuration(pod).into_iter().chain(secrets).flat_map(str::lines);
+        let lines = lines.map(str::trim).filter(|line| !line.starts_with('#') && !line.starts_with("//"));
+        let hosts =
+            lines.flat_map(|line| HOST.captures_iter(line)).filter_map(|found| found.iter().skip(1).flatten().next());
+        let hosts = BTreeSet::from_iter(hosts.map(|host| host.as_str()));
+        hosts.into_iter().flat_map(|host| self.behind_services(&Words::new(pod.namespace(), [host]))).collect()
     }
 
     /// The workloads, and all others of their namespaces.
@@ -217,6 +250,27 @@ mod tests {
             assert_eq!(names(&found.indirect), ["shop/api", "shop/db"], "{host}");
         }
         assert_eq!(graph().of_host("api"), Dependencies::default());
+    }
+
+    #[test]
+    fn only_a_name_that_is_written_like_an_address_is_a_call() {
+        let calls = |text: &str| {
+            let [_, pod] = application("shop", "worker", &json!({"args": [text]}));
+            names(&graph().addressed_by(&objects::fixtures::typed(&pod)))
+        };
+        for text in [
+            "db",
+            "sql://api:12@db/api",
+            "nc db 7000",
+            "connect(('db', 5432))",
+            "host: db",
+            "server: tcp://db.shop.svc",
+        ] {
+            assert_eq!(calls(text), ["shop/db"], "{text}");
+        }
+        for text in ["location /api {", "# http://api/", "import db", "the db is slow", "https://api.example/"] {
+            assert!(calls(text).is_empty(), "{text}");
+        }
     }
 
     #[test]

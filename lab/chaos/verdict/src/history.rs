@@ -3,14 +3,19 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use trellis_model::{AnyObject, k8s_openapi::api::core::v1::Pod};
+use trellis_model::{
+    AnyObject,
+    k8s_openapi::api::core::v1::{Container, Pod},
+};
 
 use super::{
     dependencies,
     objects::{self, Metadata, Objects, PodState, Workload, items, text},
 };
-use crate::{Seconds, addresses::Addresses};
+use crate::{Seconds, addresses::Addresses, record::FaultRecord};
 
+/// A Deployment's default `progressDeadlineSeconds`.
+const MAX_START_TIME: Seconds = 600.0;
 const EXIT_CODE_OF_SIGKILL: i32 = 137;
 
 #[derive(Clone, Debug, Default)]
@@ -107,6 +112,28 @@ impl History {
             return Some(from);
         }
         changes.iter().find(|(at, ready)| *at > from && *ready).map(|(at, _)| *at)
+    }
+
+    /// When a rollout should next replace a Pod: after its last step, and the time that a Pod's probes allow for a start.
+    pub fn next_step_due(&self, workload: &Workload, rollout: &FaultRecord) -> Seconds {
+        let own = self.pods.values().filter(|pod| pod.workload == *workload);
+        // Counting later Pods too would let a workload that keeps replacing them wait for ever.
+        let old = own.filter(|pod| pod.state_at(rollout.end.unwrap_or(rollout.start)) != PodState::Gone);
+        let steps = old.filter_map(|pod| pod.states.iter().find(|(_, state)| *state >= PodState::Terminating));
+        let start_time = |container: &Container| {
+            let delays = [&container.startup_probe, &container.readiness_probe]
+                .into_iter()
+                .flatten()
+                .filter_map(|probe| probe.initial_delay_seconds);
+            let attempts = container
+                .startup_probe
+                .iter()
+                .filter_map(|probe| probe.period_seconds?.checked_mul(probe.failure_threshold?));
+            delays.chain(attempts).map(f64::from).sum::<f64>().min(MAX_START_TIME)
+        };
+        let containers =
+            self.objects.workload(workload).and_then(AnyObject::pod_spec).into_iter().flat_map(objects::containers);
+        steps.map(|(at, _)| *at).fold(rollout.start, f64::max) + containers.map(start_time).fold(0.0, f64::max)
     }
 
     fn record(&mut self, object: &AnyObject, deleted: bool, now: Seconds) {

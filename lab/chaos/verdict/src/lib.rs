@@ -7,6 +7,7 @@
 #![allow(missing_docs, reason = "its items are public only for the other chaos crates")]
 
 pub mod addresses;
+pub mod call_graph;
 pub mod causes;
 pub mod dependencies;
 pub mod history;

@@ -105,6 +105,10 @@ pub enum Request {
         to: SocketAddr,
         protocol: Protocol,
     },
+    /// Returns the addresses of the servers to which a Pod is connected.
+    Servers {
+        pod_uid: String,
+    },
     /// Watches exactly these callers until the helper exits, and returns a `CallerState` for each.
     SetCallers(Vec<CallerSpec>),
     /// Drops the queries to the node's DNS server until the helper exits.

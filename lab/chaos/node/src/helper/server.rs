@@ -18,7 +18,7 @@ use super::{
 use crate::{
     Error, Result,
     fault::{
-        calls::{Callers, Origin},
+        calls::{self, Callers, Origin},
         corruption::Original,
         isolation,
         ports::{self, PortFaults, dns},
@@ -92,6 +92,7 @@ impl Server {
             Request::ProbePort { pod_uid, to, protocol } => {
                 json!(netns::inside(pod_process(&pod_uid)?, move || Ok(ports::is_refused(to, protocol)))?)
             }
+            Request::Servers { pod_uid } => json!(netns::inside(pod_process(&pod_uid)?, calls::servers)?),
             Request::SetCallers(specs) => {
                 for spec in &specs {
                     if let Origin::Pod { uid, .. } = &spec.origin

@@ -9,7 +9,7 @@ use crate::{
     faults::{Context, site::LOOK_PERIOD},
     helper::{Helper, Request},
     objects::Workload,
-    record::{CallerRecord, FaultRecord, Lapse, Reason},
+    record::{CallerRecord, Contact, FaultRecord, Lapse, Reason},
     scenario::{Action, Fault},
 };
 
@@ -45,10 +45,20 @@ impl Tally {
         }
     }
 
+    pub fn contacts(&self, judge: impl Fn(Counts, Counts) -> Option<Contact>) -> BTreeMap<Workload, Contact> {
+        let contact = |(workload, during): (&Option<Workload>, &Counts)| {
+            Some((workload.clone()?, judge(*during, self.usual.get(workload).copied().unwrap_or_default())?))
+        };
+        self.during.iter().filter_map(contact).collect()
+    }
+
     /// Leaves out the connections that the test itself opened from these callers.
     pub fn without_probes(mut self, senders: &[Workload]) -> Self {
         for sender in senders {
-            self.during.entry(Some(sender.clone())).and_modify(|counts| counts.sent = counts.sent.saturating_sub(1));
+            self.during.entry(Some(sender.clone())).and_modify(|counts| {
+                counts.sent = counts.sent.saturating_sub(1);
+                counts.resets = counts.resets.saturating_sub(1);
+            });
         }
         self
     }
@@ -147,8 +157,21 @@ impl Callers {
         }
         self.synchronize(cx);
         let tally = self.entry(calls).tally.clone();
+        self.entry(calls).tally.restart();
         self.watched.iter_mut().for_each(|watched| watched.tally.resets = 0);
         tally
+    }
+
+    /// The workloads that got answers just before the first fault, and have not reached the Service since this one.
+    pub fn silent(&mut self, cx: &Context<'_>, calls: &Calls) -> Vec<Workload> {
+        if !self.coverage(cx, calls).failures.is_empty() {
+            return Vec::new();
+        }
+        let stopped = |after: Counts, usual: Counts| {
+            let has_resumed = after.accepted > 0 || (after.answers > 0 && after.sent + after.opaque > 0);
+            (usual.answers > 0 && !has_resumed).then_some(Contact::Stopped)
+        };
+        self.entry(calls).tally.contacts(stopped).into_keys().collect()
     }
 
     pub fn coverage(&mut self, cx: &Context<'_>, calls: &Calls) -> Coverage {

@@ -14,7 +14,7 @@ use crate::{
         calls::{Counts, Rule},
         kernel::Feature,
     },
-    record::{DependencyRecord, FaultRecord, Lapse, Proof},
+    record::{Contact, DependencyRecord, FaultRecord, Lapse, Proof},
     scenario::{Action, Fault},
 };
 
@@ -107,6 +107,9 @@ impl Injector for CallFault {
     /// The probes ignore the path and the names, so their proof would hide a wrong one.
     fn conclude(&self, record: &mut FaultRecord) {
         self.tally.add_to(record);
+        if let Some(dependency) = &mut record.dependency {
+            dependency.contacts = self.tally.contacts(Contact::with_proxy);
+        }
         let (total, label) = (self.tally.total(), &record.label);
         if self.tally.resets > 0 {
             record.notes.push(format!("Open connections that were reset for \"{label}\": {}.", self.tally.resets));

@@ -1,6 +1,7 @@
 //! Injects the faults at their times, and waits for the cluster to converge after them.
 
 mod callers;
+mod dependents;
 mod targets;
 mod triggers;
 
@@ -35,6 +36,8 @@ const LEAD_IN: Duration = Duration::from_secs(1);
 const EFFECT_LIMIT: Duration = Duration::from_secs(10);
 /// Twice the time for which a node's pressure condition outlasts its cause by default.
 const PRESSURE_LIMIT: Duration = Duration::from_secs(60);
+
+const ROLLOUT_EXTENSION: Duration = Duration::from_secs(10);
 
 /// A fault from its start until its undoing is proven.
 struct Running<'a> {
@@ -108,7 +111,9 @@ impl<'a> Runner<'a> {
             self.converge()?;
             // Proving only now keeps the proofs out of the measured time until convergence.
             (0..batch.running.len()).try_for_each(|index| self.require_proof(&mut batch, index))?;
-            if !self.unconverged.is_empty() || (scenario.resilience && !self.unrecovered.is_empty()) {
+            let callers_resumed = self.follow_dependents()?;
+            if !callers_resumed || !self.unconverged.is_empty() || (scenario.resilience && !self.unrecovered.is_empty())
+            {
                 break;
             }
             self.wait_out_pressure()?;
@@ -231,7 +236,8 @@ impl<'a> Runner<'a> {
     /// Continues an injection. When it is complete, the fault's duration starts.
     fn advance(&mut self, batch: &mut Batch<'a>, index: usize) -> Result<()> {
         let Running { fault, record, .. } = batch.running[index];
-        let overdue = self.clock.now() - self.faults[record].start > self.scenario.converge_within.as_secs_f64();
+        let overdue = self.clock.now() - self.faults[record].start > self.scenario.converge_within.as_secs_f64()
+            && !self.is_rolling_out();
         let cx = self.context(batch, record);
         match batch.running[index].injector.advance(&cx) {
             Ok(Progress::Done) => {}
@@ -272,6 +278,9 @@ impl<'a> Runner<'a> {
             }
         }
         self.require_proof(batch, index)?;
+        if batch.running.len() == 1 {
+            self.probe_dependents(batch.running[index].record);
+        }
         // The other faults too, so that they notice even the shortest power cut.
         (0..batch.running.len()).for_each(|index| self.maintain(batch, index));
         let Running { fault, record, .. } = batch.running[index];
@@ -415,11 +424,23 @@ impl<'a> Runner<'a> {
         self.poll(stretched(PRESSURE_LIMIT), || relieved().inspect_err(|why| self.announce_wait(why))).map(drop)
     }
 
+    /// Whether a rollout still makes progress. That extends the default `converge_within`, but not a stated one.
+    fn is_rolling_out(&self) -> bool {
+        let is_stated =
+            self.scenario.document.0.get("expect").is_some_and(|expect| expect.get("converge_within").is_some());
+        let progresses = |fault: &FaultRecord| {
+            let Some(workload) = remote::guard::workload_of(&self.scenario.faults[fault.entry]) else { return false };
+            let due = self.observed.lock().history.next_step_due(workload, fault);
+            self.clock.now() < due + self.scenario.converge_within.as_secs_f64()
+        };
+        !is_stated && self.faults.iter().filter(|fault| fault.converged.is_none()).any(progresses)
+    }
+
     /// Waits until the cluster has converged and stayed so for the settle time, or fills in `unconverged`.
     fn converge(&mut self) -> Result<()> {
         let (since, settle) = (Instant::now(), self.scenario.settle.as_secs_f64());
         let (mut stable_since, mut last) = (None, Vec::new());
-        let converged = self.poll(self.scenario.converge_within + self.scenario.settle, || {
+        let mut attempt = || {
             let (problems, now) = (self.problems(since), self.clock.now());
             if let Some(problem) = problems.first() {
                 self.announce_wait(problem);
@@ -428,7 +449,11 @@ impl<'a> Runner<'a> {
             }
             let at = *stable_since.get_or_insert(now);
             if now - at >= settle { Ok(at) } else { Err(()) }
-        })?;
+        };
+        let mut converged = self.poll(self.scenario.converge_within + self.scenario.settle, &mut attempt)?;
+        while converged.is_err() && self.is_rolling_out() {
+            converged = self.poll(ROLLOUT_EXTENSION, &mut attempt)?;
+        }
         // A Pod in a crash loop may happen to be Ready at the deadline.
         let Some(at) = converged.ok().or(stable_since.filter(|_| last.is_empty())) else {
             self.progress.done("the cluster did not converge");

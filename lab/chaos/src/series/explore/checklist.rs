@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
 use toml::Table;
+use trellis_model::k8s_openapi::api::core::v1::Service;
 
 use super::{
     Explore,
@@ -12,11 +13,12 @@ use super::{
     survey::{Calls, Component},
 };
 use crate::{
+    call_graph::CallGraph,
     causes,
     dependencies::Graph,
     derive::Derived,
     impact::{self, Storage},
-    objects::{self, Objects, Workload},
+    objects::{self, Metadata, Objects, Workload},
     report::exploration::Omission,
     scenario::{Probe, Scenario, document},
     topology::Topology,
@@ -38,6 +40,10 @@ pub(super) struct Item {
     pub name: String,
     pub strategy: Strategy,
     pub workload: Workload,
+    /// The Service whose calls it disturbs.
+    pub service: Option<String>,
+    /// It drops packets, for the callers that an HTTP fault has missed.
+    pub is_fallback: bool,
     pub faults: Vec<Table>,
     /// The `[[data]]` tables to run with it. They slow a run down, so only a crash of their database has them.
     pub data: Vec<Table>,
@@ -48,12 +54,16 @@ pub(super) struct Checklist {
     pub items: Vec<Item>,
     pub omissions: Vec<Omission>,
     pub notes: Vec<String>,
+    pub calls: CallGraph,
+    /// The workloads that the verdict is about.
+    pub subjects: BTreeSet<Workload>,
     /// Those whose Pods may be replaced.
     pub replaceable: BTreeSet<Workload>,
 }
 
 pub(super) struct Surroundings<'a> {
     pub graph: Graph,
+    pub calls: CallGraph,
     /// The objects from before the test. Only their data needs protection.
     pub older: &'a Objects,
     pub topology: &'a Topology,
@@ -63,12 +73,21 @@ pub(super) struct Surroundings<'a> {
 
 impl Checklist {
     pub fn plan(derived: &Derived, surroundings: &Surroundings<'_>, settings: &Explore) -> Self {
-        let (Surroundings { graph, older, topology, seed, read_only }, scenario) = (surroundings, &derived.scenario);
+        let (Surroundings { graph, older, topology, seed, read_only, .. }, scenario) =
+            (surroundings, &derived.scenario);
         let (mut list, mut rng) = (Self::default(), StdRng::seed_from_u64(*seed));
         let mut components = Component::all(&graph.0, &derived.workloads, &BTreeSet::new());
         components.shuffle(&mut rng);
         components.sort_by_key(|component| !component.is_stateless(&graph.0));
-        let covered = covered(scenario, graph);
+        list.calls = surroundings.calls.clone();
+        let mut covered = covered(scenario, graph);
+        list.subjects = &covered & &derived.workloads;
+        // A written scenario may leave workloads out on purpose.
+        if !derived.candidates.is_empty() {
+            let connected = components.iter().filter(|one| one.service.is_some() || list.calls.contains(&one.workload));
+            covered.extend(connected.map(|one| one.workload.clone()));
+            list.subjects.clone_from(&derived.workloads);
+        }
         for workload in derived.workloads.difference(&covered) {
             list.omit(workload, "no check depends on it");
         }
@@ -96,7 +115,8 @@ impl Checklist {
                 |table: &&Table| graph.of_texts(table.values().flat_map(document::strings)).direct.contains(&workload);
             let data: Vec<Table> = scenario.document.tables("data").filter(is_own).cloned().collect();
             let rollout_image = settings.rollout_image.as_deref();
-            for strategy in ORDER {
+            let services = services(graph, &workload);
+            for (strategy, component, is_fallback) in variants(&component, &services) {
                 let applies = match strategy {
                     Strategy::ResetCalls | Strategy::HangCalls => components.len() > 1,
                     Strategy::FailCalls | Strategy::AbortReplies => component.calls.as_ref().is_some_and(|c| c.is_http),
@@ -111,7 +131,12 @@ impl Checklist {
                     variant: 0,
                     rollout_image,
                 };
-                let name = strategy.describe(&component);
+                let mut name = strategy.describe(&component);
+                let service = component.service.clone().filter(|_| strategy.needs_callers());
+                name.extend(
+                    service.iter().filter(|_| services.len() > 1).map(|service| format!(" at Service {service}")),
+                );
+                name.extend(is_fallback.then_some(", in any protocol"));
                 match (aim.faults(strategy), risk.filter(|_| matches!(strategy, Strategy::Replace | Strategy::Rollout)))
                 {
                     _ if !applies => {}
@@ -119,7 +144,15 @@ impl Checklist {
                     (_, Some(risk)) => list.omit(name, format!("{risk}, so it needs --destructive")),
                     (Ok(faults), None) => {
                         let data = if strategy == Strategy::CrashAll { data.clone() } else { Vec::new() };
-                        list.items.push(Item { name, strategy, workload: workload.clone(), faults, data });
+                        list.items.push(Item {
+                            name,
+                            strategy,
+                            workload: workload.clone(),
+                            service,
+                            is_fallback,
+                            faults,
+                            data,
+                        });
                     }
                 }
             }
@@ -143,6 +176,48 @@ impl Checklist {
 pub(super) fn covered(scenario: &Scenario, graph: &Graph) -> BTreeSet<Workload> {
     let tables = ["check", "data"].into_iter().filter_map(|key| scenario.document.0.get(key));
     graph.of_texts(tables.flat_map(document::strings)).into_all()
+}
+
+/// A fault covers a Service's own address and its Pods', so a headless Service adds only ports that no other has.
+fn services(graph: &Graph, workload: &Workload) -> Vec<String> {
+    let mut all = Vec::from_iter(graph.0.of::<Service>());
+    all.sort_by_key(|service| (objects::cluster_ip(service) == "None", service.name()));
+    let (mut chosen, mut endpoints) = (Vec::new(), BTreeSet::new());
+    for service in all {
+        let mut is_needed = false;
+        for pod in graph.pods_of(service).into_iter().filter(|pod| Workload::of(pod) == *workload) {
+            for port in objects::items(&objects::service_spec(service).ports) {
+                let target = port
+                    .target_port
+                    .as_ref()
+                    .and_then(|target| objects::port_number(target, &objects::pod_spec(pod).containers));
+                is_needed |= endpoints.insert((pod.uid(), target)) || objects::cluster_ip(service) != "None";
+            }
+        }
+        chosen.extend(is_needed.then(|| format!("{}/{}", service.namespace(), service.name())));
+    }
+    chosen
+}
+
+/// Each strategy with its target, and whether it is a fallback. Those for calls repeat for each Service.
+fn variants(component: &Component, services: &[String]) -> Vec<(Strategy, Component, bool)> {
+    let mut all = Vec::new();
+    for strategy in ORDER {
+        if !strategy.needs_callers() {
+            all.push((strategy, component.clone(), false));
+            continue;
+        }
+        for service in services {
+            let mut target = Component { service: Some(service.clone()), ..component.clone() };
+            all.push((strategy, target.clone(), false));
+            if let Some(calls) = target.calls.as_mut().filter(|calls| calls.is_http && strategy == Strategy::HangCalls)
+            {
+                calls.is_http = false;
+                all.push((strategy, target, true));
+            }
+        }
+    }
+    all
 }
 
 /// Any other workload may be a caller, because an address can be part of its code.

@@ -57,6 +57,8 @@ pub struct Explore {
     pub keep_going: bool,
     /// What to roll out to the containers that run another version of it.
     pub rollout_image: Option<String>,
+    /// The workloads, or `CALLER:CALLEE` pairs, that may stay untested.
+    pub accept_untested: Vec<String>,
 }
 
 struct Search<'a> {
@@ -82,7 +84,16 @@ impl Explore {
     /// Runs each schedule once, destroys no data, and shrinks.
     #[must_use]
     pub fn new(budget: Duration, output: PathBuf) -> Self {
-        Self { budget, output, destructive: false, shrink: true, seeds: 1, keep_going: false, rollout_image: None }
+        Self {
+            budget,
+            output,
+            destructive: false,
+            shrink: true,
+            seeds: 1,
+            keep_going: false,
+            rollout_image: None,
+            accept_untested: Vec::new(),
+        }
     }
 
     fn shrinker(&self, options: &Options) -> Shrink {

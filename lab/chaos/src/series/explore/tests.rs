@@ -163,17 +163,27 @@ fn checklist(volume: &Value, existed: bool, read_only: bool) -> (checklist::Chec
     web["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "data"}]);
     db["metadata"]["labels"] = json!({});
     service["spec"]["ports"] = json!([{"port": 80}]);
-    let graph = crate::dependencies::Graph(Objects::with([web, db, service, fixtures::deployment(1)]));
+    let mut headless = service.clone();
+    headless["metadata"] = json!({"name": "a-headless", "namespace": "default", "uid": "headless"});
+    headless["spec"]["clusterIP"] = json!("None");
+    let graph = crate::dependencies::Graph(Objects::with([web, db, headless, service, fixtures::deployment(1)]));
     let topology = Topology::simple("lab", 1, 1).unwrap();
     let scenario = load(CHECK, &topology).1.unwrap();
     let derived = crate::derive::Derived {
         scenario,
         candidates: Vec::new(),
         workloads: graph.user_workloads(),
-        unreached: [].into(),
+        entries: [].into(),
     };
     let older = if existed { graph.0.clone() } else { Objects::default() };
-    let surroundings = checklist::Surroundings { graph, older: &older, topology: &topology, seed: 1, read_only };
+    let surroundings = checklist::Surroundings {
+        graph,
+        calls: Default::default(),
+        older: &older,
+        topology: &topology,
+        seed: 1,
+        read_only,
+    };
     let list = checklist::Checklist::plan(&derived, &surroundings, &Explore::new(Duration::ZERO, PathBuf::new()));
     let text = tour::scenario_text(&derived, &list);
     (list, text)
@@ -185,6 +195,7 @@ fn a_checklist_is_a_valid_scenario_and_names_what_it_leaves_out() {
     let scenario = Scenario::parse(&text, "init".as_ref(), &Topology::simple("lab", 1, 1).unwrap()).unwrap();
     let kinds = Vec::from_iter(scenario.faults.iter().map(|fault| fault.action.kind()));
     assert_eq!(kinds, ["reset", "http", "http", "http", "rolling-restart"]);
+    assert!(text.contains("service = \"default/web\"") && !text.contains("headless"), "{text}");
     assert!(scenario.resilience && text.contains("# Not covered: StatefulSet default/db"), "{text}");
 }
 

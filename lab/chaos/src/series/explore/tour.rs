@@ -19,13 +19,15 @@ use super::{
 use crate::{
     Error, Options, Report, Result, Verdict,
     backend::ChaosBackend,
+    call_graph::{CallGraph, Disturbance},
     checks::Status,
     cluster::Client,
     credentials,
     dependencies::Graph,
     derive::{Derived, Subject},
-    interrupt,
+    faults, interrupt,
     objects::{Metadata, Workload},
+    record::Contact,
     report::{
         exploration::{Exploration, ExploredRun, Omission},
         printable,
@@ -54,7 +56,9 @@ impl Explore {
     pub fn describe(&self, lab: &dyn ChaosBackend, subject: &Subject, options: &Options) -> Result<String> {
         let base = subject.deployment(lab.topology())?;
         let plan = |inspector: &Inspector<'_>| self.plan(lab, inspector, &base, Some(subject), 0);
-        runner::with_application(lab, &base, options, plan, |(derived, list)| Ok(scenario_text(&derived, &list)))
+        runner::with_application(lab, &base, subject.namespace.as_deref(), options, plan, |(derived, list)| {
+            Ok(scenario_text(&derived, &list))
+        })
     }
 
     pub(super) fn tour(
@@ -69,10 +73,11 @@ impl Explore {
         let (start, seed) = (Instant::now(), result.seed);
         venue.with_lab(options, |lab, options| {
             let plan = |inspector: &Inspector<'_>| self.plan(lab, inspector, base, subject, seed);
-            runner::with_application(lab, base, options, plan, |(derived, list)| {
-                let (started, confirmed, skipped, stuck) = Default::default();
-                let (derived, result, unreached) = (&derived, &mut result, derived.unreached.clone());
-                Tour { settings: self, lab, options, derived, result, started, confirmed, skipped, stuck, unreached }
+            let namespace = subject.and_then(|subject| subject.namespace.as_deref());
+            runner::with_application(lab, base, namespace, options, plan, |(derived, list)| {
+                let (started, confirmed, broken, stuck, used) = Default::default();
+                let (derived, result, calls) = (&derived, &mut result, list.calls.clone());
+                Tour { settings: self, lab, options, derived, result, started, confirmed, broken, stuck, calls, used }
                     .run(&list);
                 Ok(())
             })
@@ -95,12 +100,14 @@ impl Explore {
         let derived = match subject {
             Some(subject) => subject.derive(base, inspector, lab)?,
             None => {
-                let workloads = graph.neighbors(&checklist::covered(base, &graph));
-                Derived { scenario: base.clone(), candidates: Vec::new(), workloads, unreached: BTreeSet::new() }
+                let entries = checklist::covered(base, &graph);
+                let workloads = graph.neighbors(&entries);
+                Derived { scenario: base.clone(), candidates: Vec::new(), workloads, entries }
             }
         };
         let read_only = subject.is_some_and(|subject| subject.read_only);
-        let surroundings = Surroundings { graph, older: &inspector.older, topology, seed, read_only };
+        let calls = inspector.call_graph(if subject.is_some() { &derived.workloads } else { &derived.entries });
+        let surroundings = Surroundings { graph, calls, older: &inspector.older, topology, seed, read_only };
         let list = Checklist::plan(&derived, &surroundings, self);
         if list.items.is_empty() {
             let reasons: String =
@@ -121,17 +128,13 @@ struct Tour<'a> {
     started: u64,
     /// The causes of the findings so far.
     confirmed: BTreeSet<String>,
-    /// The workloads whose remaining schedules would show nothing new.
-    skipped: BTreeMap<Workload, Skip>,
+    /// The workloads whose callers do not recover.
+    broken: BTreeSet<Workload>,
     /// The workloads that the last run left broken.
     stuck: BTreeSet<Workload>,
-    /// The workloads that no check reaches, until a run sees a call from or to them.
-    unreached: BTreeSet<Workload>,
-}
-
-enum Skip {
-    NoCallers,
-    CallersStayBroken,
+    calls: CallGraph,
+    /// The Services that carry calls, each with the callers that no hang has met yet.
+    used: BTreeMap<String, BTreeSet<Workload>>,
 }
 
 impl Tour<'_> {
@@ -144,11 +147,17 @@ impl Tour<'_> {
         for candidate in candidates {
             candidate.omitted.iter().for_each(|why| self.omit(&candidate.name(), why));
         }
-        let start = Instant::now();
+        let (start, mut unsupported) = (Instant::now(), None);
         for item in list.items.iter().flat_map(|item| std::iter::repeat_n(item, self.settings.seeds.max(1) as usize)) {
-            match self.skipped.get(&item.workload) {
-                Some(Skip::NoCallers) if item.strategy.needs_callers() => {}
-                Some(Skip::CallersStayBroken) => self.omit(&item.name, "its callers do not recover; fix that first"),
+            match self.check_support(item) {
+                _ if self.is_pointless(item, list) => {}
+                Err(error) => {
+                    self.omit(&item.name, &error.to_string());
+                    unsupported = Some(error.to_string());
+                }
+                _ if self.broken.contains(&item.workload) => {
+                    self.omit(&item.name, "its callers do not recover; fix that first")
+                }
                 _ if self.result.error.is_some() => self.omit(&item.name, "the search ended early"),
                 _ if !self.result.runs.is_empty() && start.elapsed() > self.settings.budget => {
                     self.omit(&item.name, "--budget was spent");
@@ -160,13 +169,32 @@ impl Tour<'_> {
                 }
             }
         }
-        if let Some(workload) = self.unreached.first() {
-            self.result.error.get_or_insert(format!(
-                "no request reached {workload}; let the nodes connect to it, add a --url that leads to it, or leave it \
-                 out with `chaos init`"
-            ));
-        }
+        self.result.error = self.result.error.take().or(unsupported);
+        self.result.calls = self.calls.judge(&list.subjects, &self.derived.entries, &self.settings.accept_untested);
         self.omit(NODE_FAULTS, "use `chaos kill-nodes --namespace`, or explore a scenario without `resilience`");
+    }
+
+    /// One missing kernel feature must not end the other schedules.
+    fn check_support(&self, item: &Item) -> Result<()> {
+        // The run reports an invalid schedule.
+        let faults = self.schedule(item).map(|schedule| schedule.scenario.faults).unwrap_or_default();
+        faults.iter().try_for_each(|fault| faults::check_support(self.lab, fault))
+    }
+
+    /// Whether the earlier runs have shown that no call would meet its fault.
+    fn is_pointless(&self, item: &Item, list: &Checklist) -> bool {
+        let Some(service) = item.service.as_ref().filter(|_| item.strategy != Strategy::ResetCalls) else {
+            return false;
+        };
+        if let Some(unmet) = self.used.get(service) {
+            return item.is_fallback && unmet.is_empty();
+        }
+        // The longer fault may still meet a rare call, unless the calls take another Service.
+        let mut services =
+            list.items.iter().filter(|other| other.workload == item.workload).flat_map(|other| &other.service);
+        item.strategy != Strategy::FailCalls
+            || !self.calls.has_callers(&item.workload)
+            || services.any(|other| self.used.contains_key(other))
     }
 
     fn omit(&mut self, what: &str, why: &str) {
@@ -234,25 +262,23 @@ impl Tour<'_> {
         let stuck = report.findings.iter().filter(|finding| finding.weakness.needs_restart());
         self.stuck = stuck.map(|finding| finding.workload.clone()).collect();
         let dependencies = report.faults.iter().filter_map(|fault| fault.dependency.as_ref());
-        let callers = dependencies.flat_map(|dependency| &dependency.callers);
-        let callers = Vec::from_iter(callers.filter(|caller| resilience::is_real(caller)));
-        let had_effect = !callers.is_empty() || report.availability.iter().any(resilience::was_disturbed);
-        let active = callers.iter().flat_map(|caller| &caller.workload).chain(had_effect.then_some(&item.workload));
-        for workload in active {
-            self.unreached.remove(workload);
-        }
+        let contacts = BTreeMap::from_iter(dependencies.flat_map(|dependency| dependency.contacts.clone()));
+        let disturbance = match item.strategy {
+            Strategy::ResetCalls | Strategy::FailCalls => Some(Disturbance::Failure),
+            Strategy::HangCalls => Some(Disturbance::Hang),
+            _ => None,
+        };
+        self.calls.record(&item.workload, disturbance, report);
         if !self.stuck.is_empty() {
-            self.skipped.insert(item.workload.clone(), Skip::CallersStayBroken);
-        } else if report.verdict() == Verdict::Passed && item.strategy.needs_callers() && !had_effect {
-            if item.strategy == Strategy::ResetCalls {
-                self.skipped.insert(item.workload.clone(), Skip::NoCallers);
-                self.omit(
-                    &format!("calls to {}", item.workload),
-                    "no workload called it; if one should, add a --url that makes it",
-                );
-            } else if item.strategy == Strategy::AbortReplies {
-                self.omit(&format!("repeated writes to {}", item.workload), "no workload sent it a POST");
-            }
+            self.broken.insert(item.workload.clone());
+        }
+        let Some(service) = &item.service else { return };
+        if !contacts.is_empty() || report.availability.iter().any(resilience::was_disturbed) {
+            let unmet = self.used.entry(service.clone()).or_default();
+            unmet.extend(contacts.keys().cloned());
+            unmet.retain(|caller| item.strategy != Strategy::HangCalls || contacts.get(caller) != Some(&Contact::Met));
+        } else if item.strategy == Strategy::AbortReplies {
+            self.omit(&format!("repeated writes to {}", item.workload), "no workload sent it a POST");
         }
     }
 
@@ -303,8 +329,15 @@ pub(super) fn scenario_text(derived: &Derived, list: &Checklist) -> String {
             }
         }
     }
-    for item in &list.items {
+    for item in list.items.iter().filter(|item| !item.is_fallback) {
         let mut faults = item.faults.clone();
+        // A run must not pass without a known call. With several Services, it is unknown which one carries that.
+        let resets =
+            list.items.iter().filter(|one| one.workload == item.workload && one.strategy == Strategy::ResetCalls);
+        if item.strategy == Strategy::ResetCalls && resets.count() == 1 && list.calls.has_callers(&item.workload) {
+            faults.iter_mut().for_each(|fault| drop(fault.remove("required")));
+        }
+
         // A timed fault would run before all others.
         faults.iter_mut().for_each(|fault| drop(fault.remove("at")));
         text += &format!("\n{}{}", comment(&item.name), tables("fault", faults));

@@ -1,6 +1,6 @@
 //! What the report keeps of a dependency's failure.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use serde::Serialize;
 
@@ -17,6 +17,12 @@ pub struct DependencyRecord {
     pub name: String,
     /// The workloads that called it during the fault.
     pub callers: Vec<CallerRecord>,
+    /// What became of each workload's own traffic. The test's probes do not count.
+    #[serde(skip)]
+    pub contacts: BTreeMap<Workload, Contact>,
+    /// The liveness probes that failed when the test ran them during the fault, and passed afterwards.
+    #[serde(skip)]
+    pub failed_liveness: BTreeMap<Workload, String>,
     /// The checks that failed. It is filled in when the test is judged.
     pub checks: Vec<CheckImpact>,
     /// The fault was not required, and affected no call.
@@ -24,6 +30,54 @@ pub struct DependencyRecord {
     /// The fault disturbed only some calls, and no probe.
     #[serde(skip)]
     pub spares_pods: bool,
+}
+
+/// How a caller's traffic related to a fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Contact {
+    /// It called only before the fault, or in a way that the fault does not select.
+    Missed,
+    /// It got answers that the fault should have prevented.
+    Bypassed,
+    Met,
+    /// It met the fault, and never called again.
+    Stopped,
+}
+
+/// What a port fault does to every packet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Blocking {
+    Resets,
+    Drops,
+}
+
+impl Contact {
+    /// Fewer may have been under way when the fault started.
+    pub const MIN_ANSWERS: u64 = 3;
+
+    /// `None` for a workload that is no caller.
+    pub fn with_proxy(during: Counts, usual: Counts) -> Option<Self> {
+        if during.affected > 0 {
+            return Some(Self::Met);
+        }
+        (during.sent + usual.sent > 0).then_some(Self::Missed)
+    }
+
+    /// Like [`Contact::with_proxy`]. A subscriber may only receive.
+    pub fn with_port_fault(blocking: Option<Blocking>, during: Counts, usual: Counts) -> Option<Self> {
+        let sends = |counts: Counts| counts.sent + counts.opaque > 0;
+        let connects = during.sent > 0 && 2 * during.accepted > during.sent;
+        // After a reset, a server retransmits what it last sent.
+        let receives = during.answers >= Self::MIN_ANSWERS && during.resets == 0;
+        let lost_stream = blocking == Some(Blocking::Drops) && usual.answers > 0 && !sends(usual);
+        if blocking.is_some() && (connects || receives) {
+            Some(Self::Bypassed)
+        } else if sends(during) || during.resets > 0 || receives || lost_stream {
+            Some(Self::Met)
+        } else {
+            (sends(usual) || usual.answers > 0).then_some(Self::Missed)
+        }
+    }
 }
 
 impl DependencyRecord {

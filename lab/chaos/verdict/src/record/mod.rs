@@ -9,7 +9,7 @@ use std::{ops::Range, path::PathBuf};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    calls::{CallerRecord, CheckImpact, DependencyRecord},
+    calls::{Blocking, CallerRecord, CheckImpact, Contact, DependencyRecord},
     fault::{FaultRecord, Proof, TriggerRecord},
     gaps::{Gap, Lapse, Reason},
 };

@@ -1,16 +1,20 @@
 //! The result of `chaos explore`: the schedules that ran, and those that did not.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use serde::Serialize;
 
 use super::{
-    Group, Report, Verdict, escape,
+    Group, Report, Verdict, calls, escape,
     html::{self, cells, table},
     junit, printable,
 };
 use crate::{
     Seconds, Timing,
+    call_graph::{Coverage, Edge},
     objects::Workload,
     outcome::{Outcome, Status, Violation},
     recording::Recording,
@@ -31,8 +35,9 @@ pub struct Exploration {
     /// Why the search ended early.
     pub error: Option<String>,
     pub runs: Vec<ExploredRun>,
-    /// The names of the checks. This and the next two are filled in only with `resilience`.
+    /// The names of the checks. This and the next three are filled in only with `resilience`.
     pub checks: Vec<String>,
+    pub calls: Vec<Edge>,
     pub findings: Vec<ExploredFinding>,
     /// What the objects show without a fault, and what only one run showed.
     pub risks: Vec<String>,
@@ -118,7 +123,12 @@ impl ExploredRun {
             Verdict::Failed => Status::Failed,
             Verdict::Incomplete => Status::NotRun,
         };
-        let decisive = report.outcomes().find(|outcome| outcome.status == status);
+        let failures = |outcome: &Outcome| {
+            report.availability.iter().find(|check| check.name == outcome.name).map(|check| check.failures)
+        };
+        // Data checks stay first.
+        let rank = |outcome: &&Outcome| Reverse(failures(outcome).filter(|_| report.data.is_empty()));
+        let decisive = report.outcomes().filter(|outcome| outcome.status == status).min_by_key(rank);
         let summary = decisive.map(|outcome| format!("{}: {}", outcome.name, outcome.summary));
         let summary = report.findings.first().map(|finding| finding.cause.clone()).or(summary);
         let mut detail = report.error.clone().or(summary).unwrap_or_default();
@@ -194,6 +204,10 @@ impl Exploration {
         }
         lines.extend([String::new(), "Not covered".to_owned()]);
         lines.extend(self.not_covered.iter().map(|left| format!("{:<8}{} ({})", "-", left.schedule, left.reason)));
+        if !self.calls.is_empty() {
+            lines.extend([String::new(), "Calls".to_owned()]);
+            lines.extend(self.calls.iter().map(Edge::line));
+        }
         lines.push(String::new());
         lines.extend(self.risks.iter().map(|risk| format!("Note: {risk}")));
         for (finding, number) in self.findings.iter().zip(1..) {
@@ -209,11 +223,19 @@ impl Exploration {
     pub fn verdict(&self) -> Verdict {
         if self.count(Verdict::Failed) > 0 {
             Verdict::Failed
-        } else if self.error.is_some() || self.runs.is_empty() || self.count(Verdict::Incomplete) > 0 {
+        } else if self.error.is_some()
+            || self.runs.is_empty()
+            || self.untested().next().is_some()
+            || self.count(Verdict::Incomplete) > 0
+        {
             Verdict::Incomplete
         } else {
             Verdict::Passed
         }
+    }
+
+    fn untested(&self) -> impl Iterator<Item = &Edge> {
+        self.calls.iter().filter(|edge| edge.status == Coverage::NotTested)
     }
 
     fn count(&self, verdict: Verdict) -> usize {
@@ -223,7 +245,12 @@ impl Exploration {
     fn headline(&self) -> String {
         let Self { seed, duration, .. } = self;
         let (passed, runs, omitted) = (self.count(Verdict::Passed), self.runs.len(), self.not_covered.len());
-        format!("seed {seed}, {passed} of {runs} schedules passed in {duration:.0} s, {omitted} not covered")
+        let line =
+            format!("seed {seed}, {passed} of {runs} schedules passed in {duration:.0} s, {omitted} not covered");
+        match self.untested().count() {
+            0 => line,
+            count => format!("{line}; calls or workloads not tested: {count}"),
+        }
     }
 
     fn remarks(&self) -> impl Iterator<Item = String> {
@@ -305,6 +332,7 @@ impl Exploration {
                 .chain(self.notes())
                 .map(|note| format!("<div class=\"note\">{}</div>", escape(&note))),
         );
+        body += &calls::render(&self.calls);
         body += "<h2>Covered</h2>";
         body += &table("runs", &["Result", "Schedule", "Faults", "Evidence"], self.runs.iter().map(run));
         if self.checks.is_empty() {
@@ -330,6 +358,7 @@ impl Exploration {
     pub fn junit(&self) -> String {
         let mut outcomes: Vec<Outcome> = self.runs.iter().map(ExploredRun::outcome).collect();
         outcomes.extend(self.error.iter().map(|error| Outcome::not_run("The search ran to its end", error)));
+        outcomes.extend(self.untested().map(|edge| Outcome::not_run(&edge.name(), edge.line())));
         let header =
             Report { scenario: self.scenario.clone(), seed: self.seed, duration: self.duration, ..Report::default() };
         junit::document(&header, &[Group { id: "explore", title: "Schedules", outcomes, unchecked: Vec::new() }])

@@ -1,5 +1,6 @@
 //! The result of a test, as text, HTML, JSON and JUnit XML.
 
+mod calls;
 mod cycle;
 mod dependencies;
 mod evidence;

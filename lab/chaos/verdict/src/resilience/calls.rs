@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::{Episode, Finding, HANG, MIN_OCCURRENCES, Weakness};
+use super::{Episode, Finding, HANG, MIN_OCCURRENCES, Weakness, doubts::slow_latency};
 use crate::{
     history::PodRecord,
     objects::PodState,
-    record::{CallerRecord, Event, Sample},
+    record::{CallerRecord, Contact, Event, Sample},
     scenario::Action,
 };
 
@@ -14,7 +14,14 @@ use crate::{
 const MAX_AMPLIFICATION: f64 = 8.0;
 /// Below this, a caller does not retry.
 const RETRY_AMPLIFICATION: f64 = 1.5;
+/// Waiting calls may return this long before a fault's recorded end.
+const HEALING_TIME: f64 = 1.0;
 const TIMEOUT_WORDS: [&str; 3] = ["timeout", "timed out", "deadline"];
+
+/// Whether the callers get an error without waiting.
+pub fn fails_at_once(action: &Action) -> bool {
+    action.kind() == "reset" || matches!(action, Action::Http { fault, .. } if fault.delay.is_none())
+}
 
 fn says(event: &Event, words: &[&str]) -> bool {
     words.iter().any(|word| event.message.to_lowercase().contains(word))
@@ -27,7 +34,7 @@ impl Episode<'_> {
         let span = self.fault.span();
         let is_hung = |one: &Sample| one.latency.min(span.end - one.start) >= HANG.as_secs_f64() - 0.1;
         let hung = Vec::from_iter(self.samples().filter(|(_, one)| is_hung(one)));
-        let hung = if hung.len() as u64 >= MIN_OCCURRENCES { &hung[..] } else { &[] };
+        let hung = if hung.len() as u64 >= MIN_OCCURRENCES && !self.is_backlog(&hung) { &hung[..] } else { &[] };
         let affected: BTreeSet<_> =
             hung.iter().flat_map(|(_, sample)| self.checks[sample.check].direct.clone()).collect();
         let mut found = Vec::new();
@@ -44,7 +51,7 @@ impl Episode<'_> {
         let (Some((check, _)), true, Some(_)) = (hung.first(), found.is_empty(), &self.fault.dependency) else {
             return found;
         };
-        let (weakness, state) = if self.fails_at_once() {
+        let (weakness, state) = if fails_at_once(self.action) {
             (Weakness::UnboundedRetries, "refused every call at once")
         } else {
             (Weakness::NoTimeout, "did not answer")
@@ -56,8 +63,31 @@ impl Episode<'_> {
             .collect()
     }
 
-    fn fails_at_once(&self) -> bool {
-        self.fault.kind == "reset" || matches!(self.action, Action::Http { fault, .. } if fault.delay.is_none())
+    /// Whether the requests waited behind each other, and not for one call. The first has no queue before it, and a
+    /// server whose calls time out keeps answering.
+    fn is_backlog(&self, hung: &[(&str, &Sample)]) -> bool {
+        let (span, hang) = (self.fault.span(), HANG.as_secs_f64());
+        let mut delayed = Vec::new();
+        for check in &self.report.availability {
+            let slow = slow_latency(check);
+            let own = check.samples.iter().filter(|one| hung.iter().any(|(_, other)| other.check == one.check));
+            delayed.extend(own.filter(|one| one.overlaps(&span) && one.latency > slow));
+        }
+        let has_returned = |one: &Sample| one.latency < hang - 0.1 && one.start + one.latency < span.end - HEALING_TIME;
+        let first = delayed.iter().min_by(|a, b| a.start.total_cmp(&b.start));
+        first.is_some_and(|first| has_returned(first))
+            && delayed.iter().any(|one| has_returned(one) && one.start + one.latency > span.start + hang / 2.0)
+    }
+
+    /// No check shows that a worker has stopped.
+    pub(super) fn stopped_callers(&self) -> Vec<Finding> {
+        let contacts = self.fault.dependency.iter().flat_map(|dependency| &dependency.contacts);
+        let (target, time) = (&self.target.workload, self.report.duration - self.fault.span().end);
+        let finding = |(caller, _)| {
+            let what = format!("{target} worked again, but {time:.0} s after the fault, {caller} had not reconnected.");
+            self.finding(Weakness::NoReconnect, caller, what)
+        };
+        contacts.filter(|(_, contact)| **contact == Contact::Stopped).map(finding).collect()
     }
 
     fn judge_caller(&self, caller: &CallerRecord, checks_hung: bool) -> Option<(Weakness, String)> {
@@ -82,7 +112,8 @@ impl Episode<'_> {
         let what = format!(
             "While {target} failed, it got {sent} requests: {factor:.0} times as many per incoming request as usual."
         );
-        (is_storm || (retries && checks_hung && self.fails_at_once())).then_some((Weakness::UnboundedRetries, what))
+        (is_storm || (retries && checks_hung && fails_at_once(self.action)))
+            .then_some((Weakness::UnboundedRetries, what))
     }
 
     /// One failure of a liveness probe is enough, because the fault may be shorter than the probe's threshold.
@@ -93,6 +124,14 @@ impl Episode<'_> {
             let restarts = pod.restarts.iter().filter(|at| self.window.contains(at)).count();
             let failed_probe = self.failed_liveness(pod, restarts > 0);
             let (weakness, what) = match failed_probe {
+                // While calls wait, the test's own requests can occupy every worker.
+                Some(event)
+                    if self.fault.dependency.is_some()
+                        && !fails_at_once(self.action)
+                        && says(event, &TIMEOUT_WORDS) =>
+                {
+                    continue;
+                }
                 Some(event) => (Weakness::LivenessChecksDependency, format!("reported \"{}\"", event.message.trim())),
                 None if restarts > 0 => (Weakness::ExitsWithDependency, "exited".to_owned()),
                 None => continue,
@@ -102,6 +141,14 @@ impl Episode<'_> {
                 let needs_confirmation = failed_probe.is_some_and(|event| says(event, &TIMEOUT_WORDS));
                 found.push(Finding { needs_confirmation, ..self.finding(weakness, &pod.workload, what) });
             }
+        }
+        let probed = self.fault.dependency.iter().flat_map(|dependency| &dependency.failed_liveness);
+        for (workload, error) in probed.filter(|(workload, _)| !seen.contains(workload)) {
+            let what = format!("While {target} was unavailable, the liveness probe of {workload} failed ({error}).");
+            found.push(Finding {
+                needs_confirmation: true,
+                ..self.finding(Weakness::LivenessChecksDependency, workload, what)
+            });
         }
         found
     }

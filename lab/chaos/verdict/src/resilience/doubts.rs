@@ -34,7 +34,7 @@ pub(super) enum Doubt {
     LateCalls(Workload),
 }
 
-fn slow_latency(check: &Availability) -> Seconds {
+pub(super) fn slow_latency(check: &Availability) -> Seconds {
     let successes = check.samples.iter().filter(|sample| sample.error.is_none());
     let fastest = successes.map(|sample| sample.latency).reduce(f64::min);
     3.0 * fastest.unwrap_or(0.0) + SLOW_MARGIN

@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, ops::Range};
 
 use serde::Serialize;
 
-pub use self::{attempts::Attempts, doubts::was_disturbed};
+pub use self::{attempts::Attempts, calls::fails_at_once, doubts::was_disturbed};
 pub use crate::weakness::{HANG, Weakness};
 use crate::{
     Report, Seconds,
@@ -94,6 +94,15 @@ pub fn judge(report: &mut Report, scenario: &Scenario, graph: &Graph, checks: &[
         report.application.push(Outcome::not_run(NAME, why));
         return;
     }
+    // A finding explains an outage better than the general causes of its fault do.
+    for violation in report.application.iter_mut().flat_map(|outcome| &mut outcome.violations) {
+        let own = Vec::from_iter(
+            findings.iter().filter(|one| Some(one.fault) == violation.fault).map(|one| one.cause.clone()),
+        );
+        if !own.is_empty() {
+            violation.causes = own;
+        }
+    }
     let violation = |finding: &Finding| Violation {
         causes: vec![format!("{} Fix: {}", finding.cause, finding.fix)],
         fault: Some(finding.fault),
@@ -122,7 +131,7 @@ fn window(report: &Report, fault: usize) -> Range<Seconds> {
 }
 
 /// A request or two say too little about a caller.
-pub fn is_real(caller: &CallerRecord) -> bool {
+fn is_real(caller: &CallerRecord) -> bool {
     caller.affected > 0 || caller.sent > 2
 }
 
@@ -136,6 +145,7 @@ impl Episode<'_> {
         if found.is_empty() {
             found.extend(self.dropped_requests());
             found.extend(self.bad_calls());
+            found.extend(self.stopped_callers());
         }
         found.extend(self.ignored_sigterm());
         found.extend(self.restarted_callers());

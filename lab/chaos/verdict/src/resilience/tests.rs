@@ -7,9 +7,11 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{
     Counts, Topology, Verdict,
+    call_graph::{CallGraph, Coverage, Disturbance},
     history::History,
     objects::{Objects, fixtures},
-    record::{DependencyRecord, Event, Proof},
+    record::{Blocking, Contact, DependencyRecord, Event, Proof},
+    report::exploration::{Exploration, ExploredRun},
 };
 
 const RESET: &str = "kind = 'reset'\nservice = 'back'";
@@ -36,6 +38,10 @@ fn workload(name: &str, next: &str) -> [Value; 2] {
     let service = json!({"apiVersion": "v1", "kind": "Service", "spec": {"selector": {"app": name}, "clusterIP": "None"},
         "metadata": {"name": name, "namespace": "default", "uid": format!("service-{name}")}});
     [pod, service]
+}
+
+fn named(name: &str) -> Workload {
+    Workload::new("Deployment", "default", name)
 }
 
 fn case(fault: &str) -> Case {
@@ -86,6 +92,11 @@ impl Case {
         let during = Counts { sent, repeated, longest_wait: Duration::from_secs(wait_seconds), ..usual };
         let caller = CallerRecord::new(Some(Workload::new("Deployment", "default", "middle")), during, usual);
         self.report.faults[0].dependency.as_mut().unwrap().callers.push(caller);
+        self
+    }
+
+    fn contact(mut self, contact: Contact) -> Self {
+        self.report.faults[0].dependency.as_mut().unwrap().contacts.insert(named("middle"), contact);
         self
     }
 
@@ -208,7 +219,7 @@ fn the_overview_prefers_a_measured_cause_to_an_inferred_one() {
     let inferred = case(DELAY).calls(20, 0, 3).fails(FRONT, 11.0, 11.0).finds("no-timeout middle").remove(0);
     let workload = Workload::new("Deployment", "default", "front");
     let measured = Finding { workload, cause: String::new(), inferred_from: BTreeSet::new(), ..inferred.clone() };
-    let mut overview = crate::report::exploration::Exploration::default();
+    let mut overview = Exploration::default();
     overview.add_findings("run-1", &Report { findings: vec![inferred, measured], ..Report::default() });
     assert_eq!(overview.findings.len(), 1);
     assert_eq!(json!(overview.findings[0])["workload"]["name"], "front");
@@ -260,4 +271,77 @@ fn a_finding_that_depends_on_timing_needs_two_runs() {
         assert!(attempts.conclude(&mut last, &BTreeSet::new()), "{runs}");
         assert_eq!(last.verdict(), expected, "{runs}");
     }
+}
+
+#[test]
+fn a_queue_of_the_tests_own_requests_is_no_finding() {
+    let hangs = || case(LOSS).fails(FRONT, 11.0, 11.0);
+    hangs().fails(FRONT, 10.1, 3.0).fails(FRONT, 10.5, 6.0).finds("");
+    // Calls without a timeout took every worker, or only new connections have a timeout.
+    hangs().fails(FRONT, 10.1, 3.0).finds("no-timeout middle");
+    hangs().fails(FRONT, 15.0, 3.0).finds("no-timeout middle");
+    case(LOSS).liveness("deadline exceeded").with(|case| case.report.pods[2].restarts.push(16.0)).finds("");
+}
+
+#[test]
+fn a_stopped_worker_and_a_rare_probe_need_no_failed_check() {
+    case(RESET).contact(Contact::Stopped).finds("no-reconnect middle");
+    let mut probed = case(RESET);
+    probed.report.faults[0].dependency.as_mut().unwrap().failed_liveness.insert(named("front"), String::new());
+    probed.finds("liveness-checks-dependency front");
+}
+
+#[test]
+fn replies_show_whether_a_caller_met_a_port_fault() {
+    let counts =
+        |[sent, accepted, resets, answers]: [u64; 4]| Counts { sent, accepted, resets, answers, ..Counts::default() };
+    let (silent, calling, subscribed) = ([0; 4], [9, 9, 0, 9], [0, 0, 0, 9]);
+    for (blocking, usual, during, expected) in [
+        (Blocking::Resets, calling, [9, 1, 8, 1], Some(Contact::Met)),
+        (Blocking::Resets, calling, calling, Some(Contact::Bypassed)),
+        (Blocking::Resets, subscribed, [0, 0, 1, 6], Some(Contact::Met)),
+        (Blocking::Drops, subscribed, subscribed, Some(Contact::Bypassed)),
+        (Blocking::Drops, subscribed, silent, Some(Contact::Met)),
+        (Blocking::Drops, calling, silent, Some(Contact::Missed)),
+        (Blocking::Drops, silent, silent, None),
+    ] {
+        assert_eq!(Contact::with_port_fault(Some(blocking), counts(during), counts(usual)), expected, "{during:?}");
+    }
+}
+
+#[test]
+fn an_edge_passes_only_if_its_own_traffic_met_a_failure_and_a_hang() {
+    use {Contact::*, Coverage::*};
+    let graph = case(RESET).graph;
+    for (contacts, entries, accepted, expected) in [
+        (&[Met, Met][..], &["front"][..], "", &[Passed][..]),
+        (&[Met, Met], &[], "", &[Passed, NotTested]),
+        (&[Met, Missed], &["front"], "", &[NotTested]),
+        (&[Bypassed, Met], &["front"], "", &[NotTested]),
+        (&[Stopped], &["front"], "back", &[Failed]),
+        (&[], &["front"], "front:back", &[NotTested]),
+        (&[], &["front"], "middle:back", &[Accepted]),
+    ] {
+        let mut calls = CallGraph::default();
+        calls.add_caller(&graph, graph.0.pod("middle").unwrap(), &[]);
+        for (contact, disturbance) in contacts.iter().zip([Disturbance::Failure, Disturbance::Hang]) {
+            calls.record(&named("back"), Some(disturbance), &case(RESET).contact(*contact).judged());
+        }
+        let calls =
+            calls.judge(&graph.user_workloads(), &entries.iter().copied().map(named).collect(), &[accepted.into()]);
+        assert_eq!(Vec::from_iter(calls.iter().map(|edge| edge.status)), expected, "{contacts:?}");
+        let runs = vec![ExploredRun::of(String::new(), String::new(), &Report::default())];
+        let verdict = Exploration { calls, runs, ..Exploration::default() }.verdict();
+        assert_eq!(verdict == Verdict::Incomplete, expected.contains(&NotTested));
+    }
+}
+
+#[test]
+fn each_replaced_pod_extends_a_rollout() {
+    let Case { graph, report, .. } = case(RESTART);
+    let mut history = History::default();
+    history.replace(graph.0.clone(), 0.0);
+    assert_eq!(history.next_step_due(&named("back"), &report.faults[0]), 10.0);
+    history.remove(&graph.0.0["back"], 70.0);
+    assert_eq!(history.next_step_due(&named("back"), &report.faults[0]), 70.0);
 }

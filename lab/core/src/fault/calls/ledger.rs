@@ -35,6 +35,11 @@ pub struct Counts {
     /// Delayed requests that the caller cancelled.
     pub gave_up: u64,
     pub longest_wait: Duration,
+    /// The destinations' segments that accepted a connection. This and the next two are counted for port faults.
+    pub accepted: u64,
+    pub resets: u64,
+    /// The destinations' segments with data.
+    pub answers: u64,
 }
 
 impl std::ops::AddAssign for Counts {
@@ -46,6 +51,9 @@ impl std::ops::AddAssign for Counts {
         self.opaque += other.opaque;
         self.repeated += other.repeated;
         self.gave_up += other.gave_up;
+        self.accepted += other.accepted;
+        self.resets += other.resets;
+        self.answers += other.answers;
         self.longest_wait = self.longest_wait.max(other.longest_wait);
     }
 }
@@ -179,6 +187,10 @@ impl Ledger {
     pub fn count_attempts(&self, destination: SocketAddrV4, sent: u64) {
         let selects = |watch: &Watch| watch.rule == Rule::Count && watch.destinations.contains(&destination);
         self.add(selects, Counts { sent, opaque: u64::from(sent == 0), ..Counts::default() });
+    }
+
+    pub fn count_reply(&self, source: SocketAddrV4, reply: Counts) {
+        self.add(|watch| watch.rule == Rule::Count && watch.destinations.contains(&source), reply);
     }
 
     pub fn count_received(&self, received: u64) {

@@ -17,9 +17,9 @@ use nix::{
 use tokio::net::UdpSocket;
 
 use super::{
-    dns, http1, http2,
+    Counts, dns, http1, http2,
     ledger::Ledger,
-    packet::{Packet, Transport},
+    packet::{ACK, Packet, RST, SYN, Transport},
     sockets,
 };
 use crate::fault::ports::POD_INTERFACE;
@@ -72,7 +72,7 @@ struct Flow {
 impl Meter {
     fn observe(&mut self, packet: &Packet<'_>) {
         let is_inbound = *packet.destination.ip() == self.address;
-        let Transport::Tcp { sequence, opens } = packet.transport else {
+        let Transport::Tcp { sequence, flags } = packet.transport else {
             if !is_inbound
                 && packet.destination.port() == dns::PORT
                 && let Some((_, name)) = dns::parse_query(packet.payload)
@@ -81,11 +81,21 @@ impl Meter {
             }
             return;
         };
+        let opens = flags == SYN;
         if is_inbound && opens {
             self.listening.insert(packet.destination.port());
         }
         let own_port = if is_inbound { packet.destination.port() } else { packet.source.port() };
         let is_from_client = is_inbound == self.listening.contains(&own_port);
+        if is_inbound && !is_from_client {
+            let reply = Counts {
+                accepted: (flags == SYN | ACK).into(),
+                resets: (flags & RST != 0).into(),
+                answers: (!packet.payload.is_empty()).into(),
+                ..Counts::default()
+            };
+            self.ledger.count_reply(packet.source, reply);
+        }
         if !is_from_client || (packet.payload.is_empty() && !opens) {
             return;
         }
@@ -163,12 +173,12 @@ mod tests {
             (outgoing, server, 1, get, 0, 0),
             (outgoing, server, 50, get, 1, 0),
         ] {
-            let transport = Transport::Tcp { sequence, opens: payload.is_empty() };
+            let transport = Transport::Tcp { sequence, flags: if payload.is_empty() { SYN } else { ACK } };
             meter.observe(&Packet { source, destination, transport, payload });
             let counts = ledger.take_counts()[&0];
             assert_eq!((counts.sent, counts.received), (sent, received), "{source} at {sequence}");
         }
-        let transport = Transport::Tcp { sequence: 90, opens: false };
+        let transport = Transport::Tcp { sequence: 90, flags: ACK };
         meter.observe(&Packet { source: outgoing, destination: server, transport, payload: b"*1\r\n" });
         assert_eq!(ledger.take_counts()[&0].opaque, 1);
     }

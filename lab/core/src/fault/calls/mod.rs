@@ -33,7 +33,7 @@ pub use self::{
     ledger::Counts,
     rules::{DnsAnswer, DnsFault, Failure, HttpFault, Rule},
 };
-use crate::{Result, process::Process};
+use crate::{Error, Result, process::Process};
 
 /// Calls that are counted, and disturbed while their fault is in effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,4 +104,11 @@ impl Callers {
         let resets = caller.set(spec.watches)?;
         Ok(CallerState::Applied { is_new, resets, counts: caller.take_counts() })
     }
+}
+
+/// The servers to which the calling thread's network namespace has TCP connections.
+pub fn servers() -> Result<BTreeSet<SocketAddrV4>> {
+    let listening = sockets::listening_ports().map_err(Error::io("list the listening ports"))?;
+    let open = sockets::connections().map_err(Error::io("list the open connections"))?;
+    Ok(open.iter().filter(|socket| !listening.contains(&socket.local.port())).map(|socket| socket.peer).collect())
 }

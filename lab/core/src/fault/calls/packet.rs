@@ -6,8 +6,9 @@ use crate::fault::shaper::Protocol;
 
 const ETHERNET_HEADER_BYTES: usize = 14;
 const UDP_HEADER_BYTES: usize = 8;
-const SYN: u8 = 0x02;
-const ACK: u8 = 0x10;
+pub(super) const SYN: u8 = 0x02;
+pub(super) const RST: u8 = 0x04;
+pub(super) const ACK: u8 = 0x10;
 
 pub(super) struct Packet<'a> {
     pub source: SocketAddrV4,
@@ -19,7 +20,7 @@ pub(super) struct Packet<'a> {
 #[derive(Clone, Copy)]
 pub(super) enum Transport {
     Udp,
-    Tcp { sequence: u32, opens: bool },
+    Tcp { sequence: u32, flags: u8 },
 }
 
 impl<'a> Packet<'a> {
@@ -34,7 +35,7 @@ impl<'a> Packet<'a> {
         let (transport, header_bytes) = if ip[9] == Protocol::Tcp as u8 {
             let tcp = segment.first_chunk::<20>()?;
             let sequence = u32::from_be_bytes(*tcp[4..].first_chunk()?);
-            (Transport::Tcp { sequence, opens: tcp[13] & (SYN | ACK) == SYN }, usize::from(tcp[12] >> 4) * 4)
+            (Transport::Tcp { sequence, flags: tcp[13] & (SYN | RST | ACK) }, usize::from(tcp[12] >> 4) * 4)
         } else if ip[9] == Protocol::Udp as u8 {
             (Transport::Udp, UDP_HEADER_BYTES)
         } else {
