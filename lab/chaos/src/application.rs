@@ -139,6 +139,9 @@ impl<'a> Application<'a> {
         let timeout = self.timeout();
         let mut args =
             ["delete", "--ignore-not-found", "--cascade=foreground", &timeout, "-f"].map(OsStr::new).to_vec();
+        if self.lab.kubectl().is_some_and(|kubectl| !kubectl.can_delete_namespaces()) {
+            args.insert(1, OsStr::new("--wait=false"));
+        }
         others.iter().rev().for_each(|manifest| args.extend([manifest.as_os_str(), OsStr::new("-f")]));
         let deleted = self.cli(&args, first);
 

@@ -25,8 +25,8 @@ pub(crate) fn command(lab: &dyn ChaosBackend, argv: &[String], directory: &Path)
     command.env("PATH", path.unwrap_or(inherited));
     command.env("TRELLIS_LAB", &lab.topology().name);
     command.env("TRELLIS_CONFIG", absolute(layout.contexts())).env_remove("TRELLIS_CONTEXT");
-    if lab.kubectl().is_some() {
-        command.env("KUBECONFIG", before_own_kubeconfigs(layout.root.join(KUBECONFIG)));
+    if let Some(kubectl) = lab.kubectl() {
+        command.env("KUBECONFIG", before_own_kubeconfigs(layout.root.join(KUBECONFIG), kubectl.kubeconfigs()));
         return command;
     }
     command.env("KUBECONFIG", absolute(layout.root.join(KUBECONFIG)));
@@ -36,11 +36,7 @@ pub(crate) fn command(lab: &dyn ChaosBackend, argv: &[String], directory: &Path)
 }
 
 /// A value for KUBECONFIG. The first file that sets the current context decides it.
-fn before_own_kubeconfigs(first: PathBuf) -> OsString {
-    let own: Vec<PathBuf> = match std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) {
-        Some(list) => std::env::split_paths(&list).collect(),
-        None => Vec::from_iter(std::env::home_dir().map(|home| home.join(".kube/config"))),
-    };
+fn before_own_kubeconfigs(first: PathBuf, own: Vec<PathBuf>) -> OsString {
     // Without the first file, the others could select another cluster.
     let all = first.is_file().then(|| std::env::join_paths([first].into_iter().chain(own).map(absolute)));
     all.and_then(Result::ok).unwrap_or_else(|| "/dev/null".into())

@@ -182,7 +182,7 @@ pub(super) fn program(check: &DataCheck, preset: &Preset, lookup: &impl Lookup) 
 /// The assignments that precede the preset's scripts.
 fn variables(check: &DataCheck, preset: &Preset, server: &Server) -> String {
     let variables = [
-        ("_service", format!("{}.{}.svc.cluster.local", preset.service, check.namespace)),
+        ("_service", format!("{}.{}.svc", preset.service, check.namespace)),
         ("_service_port", server.port.to_string()),
         ("_headless", if server.is_headless { "yes" } else { "" }.to_owned()),
         ("_database", preset.database.clone().unwrap_or_default()),

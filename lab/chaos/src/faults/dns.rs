@@ -11,15 +11,24 @@ use super::{Context, Injector, Observation};
 use crate::{
     Error, Result,
     helper::{Helper, Request},
-    objects::{self, Objects},
+    objects::{self, Metadata, Objects},
     record::{Lapse, Reason},
 };
 
+/// Distributions give it different names.
+pub(crate) fn is_service(service: &Service) -> bool {
+    let serves = objects::items(&objects::service_spec(service).ports).any(|port| port.port == 53);
+    matches!(service.namespace(), "kube-system" | "openshift-dns") && (serves || service.name() == "kube-dns")
+}
+
 pub(crate) fn server(objects: &Objects) -> Result<Ipv4Addr> {
-    let service = objects.get::<Service>("kube-system", "kube-dns");
-    let address = service.and_then(|service| objects::cluster_ip(service).parse().ok());
-    let missing = || Error::Format { what: "Service kube-system/kube-dns".to_owned(), why: "not found".to_owned() };
-    address.ok_or_else(missing)
+    let mut services = Vec::from_iter(objects.of::<Service>().filter(|service| is_service(service)));
+    services.sort_by_key(|one| (one.name() != "kube-dns", one.label("k8s-app") != Some("kube-dns"), one.name()));
+    let missing = || Error::Format {
+        what: "the cluster's DNS".to_owned(),
+        why: "no Service in kube-system has port 53".to_owned(),
+    };
+    services.iter().find_map(|service| objects::cluster_ip(service).parse().ok()).ok_or_else(missing)
 }
 
 /// Queries to the DNS servers of some nodes go unanswered.

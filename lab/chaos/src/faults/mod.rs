@@ -34,7 +34,7 @@ use std::collections::BTreeMap;
 
 pub(crate) use self::{
     calls::{Callers, targets::Calls},
-    dns::server as dns_server,
+    dns::{is_service as is_dns_service, server as dns_server},
     intercept::Tracers,
     ports::service_backends,
     rollout::rolls_out,

@@ -3,18 +3,26 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::Write,
+    net::Ipv4Addr,
 };
 
-use super::{adapt, manifests::Manifests, permissions::Permissions, review};
+use super::{adapt, guard, manifests::Manifests, permissions::Permissions, review};
 use crate::{
     Error, Result,
     backend::{
         Backend, KubeContext,
         context::{NAMESPACE, helpers},
     },
-    derive::Subject,
+    cluster::Client,
+    dependencies::Graph,
+    derive::{Subject, preview},
+    faults::dns_server,
     report::printable,
-    scenario::{Action, Probe, Scenario, document::Document},
+    runner,
+    scenario::{
+        Action, Check, Probe, Scenario,
+        document::{self, Document},
+    },
 };
 
 const DURING_DRAIN: &str =
@@ -36,6 +44,22 @@ pub fn dry_run(
 ) -> Result<()> {
     let (allowed, manifests) = review(context, scenario)?;
     context.namespaces().clone_from(&allowed.namespaces);
+    let older = runner::list_objects(context, &Client::open(context)?)?;
+    let all = preview::with_manifests(&older, scenario)?;
+    let explored = match subject {
+        _ if !scenario.faults.is_empty() => BTreeSet::new(),
+        Some(subject) => subject.workloads(scenario, &all, &older)?,
+        None => {
+            let graph = Graph(all.clone());
+            graph.neighbors(&graph.of_texts(scenario.document.0.values().flat_map(document::strings)).into_all())
+        }
+    };
+    guard::check_placement(scenario, &explored, &all, &allowed)?;
+    let has_name =
+        |check: &Check| matches!(&check.probe, Probe::Request(request) if request.host.parse::<Ipv4Addr>().is_err());
+    if subject.is_some() || scenario.checks.iter().any(has_name) {
+        dns_server(&all)?;
+    }
     let only = subject.and_then(|subject| subject.namespace.clone());
     let namespaces = only.map_or_else(|| allowed.namespaces.clone(), |name| BTreeSet::from([name]));
     let mut needed = Permissions::of(scenario, &namespaces);

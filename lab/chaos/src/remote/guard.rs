@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use trellis_model::k8s_openapi::api::core::v1::Pod;
+use trellis_model::k8s_openapi::api::core::v1::{Node, Pod, Service};
 
 use crate::{
     Error, Result,
@@ -14,8 +14,8 @@ use crate::{
         },
     },
     faults::{Calls, Context, service_backends},
-    objects::{self, Metadata, Objects, Workload},
-    plan::{PodTarget, Targets},
+    objects::{self, Metadata, Objects, PodState, Workload},
+    plan::{PodTarget, Targets, matches_selector},
     scenario::{Action, Caller, Fault, Scenario, Target},
 };
 
@@ -158,6 +158,70 @@ pub(super) fn check_targets(fault: &Fault, targets: &Targets, all: &Objects, all
         pods.extend(all.pods().filter(|pod| Workload::of(pod) == *workload).map(PodTarget::of));
     }
     pods.iter().try_for_each(|pod| require_pod(pod, allowed))
+}
+
+/// For a dry run: checks every Pod that a fault could choose, and the Pods of the `explored` workloads.
+pub(super) fn check_placement(
+    scenario: &Scenario,
+    explored: &BTreeSet<Workload>,
+    all: &Objects,
+    allowed: &Allowed,
+) -> Result<()> {
+    let running = || all.pods().filter(|pod| PodState::of(pod) < PodState::Terminating);
+    let mut pods = Vec::from_iter(running().filter(|pod| explored.contains(&Workload::of(pod))));
+    for fault in &scenario.faults {
+        let (calls, mut groups) = (Calls::of(fault), Vec::<(String, Vec<&Pod>)>::new());
+        for target in fault.targets() {
+            let Target::Pod { namespace, selector } = target else { continue };
+            let selected = running().filter(|pod| pod.namespace() == namespace && matches_selector(pod, selector));
+            groups.push((target.to_string(), selected.collect()));
+        }
+        if let Some(workload) = workload_of(fault) {
+            groups.push((workload.to_string(), running().filter(|pod| Workload::of(pod) == *workload).collect()));
+        }
+        if let Some((name, port)) = calls.service() {
+            let service = all.get::<Service>(&name.namespace, &name.name);
+            let backends = service_backends(all, name, port).unwrap_or_default();
+            let serves = |pod: &&Pod| {
+                service.is_some_and(|service| objects::selects(service, pod))
+                    || backends.iter().any(|one| one.ports.uid == pod.uid())
+            };
+            groups.push((format!("Service {name}"), running().filter(serves).collect()));
+        }
+        if calls.is_watched() || !fault.from.is_empty() {
+            groups.push((
+                "its callers".to_owned(),
+                calls.pods(all).iter().filter_map(|caller| all.pod(&caller.pod.uid)).collect(),
+            ));
+        }
+        for (name, group) in groups {
+            if group.is_empty() && scenario.manifests.is_empty() {
+                return Err(Error::Format { what: fault.origin.clone(), why: format!("no Pod matches {name}") });
+            }
+            // The names and labels of new Pods are not known yet.
+            pods.extend(running().filter(|pod| group.is_empty() && objects::node_of(pod).is_empty()));
+            pods.extend(group);
+        }
+    }
+    for pod in pods {
+        require_pod(&PodTarget::of(pod), allowed)?;
+        for node in all.of::<Node>().filter(|node| objects::node_of(pod).is_empty() && may_get(node, pod)) {
+            allowed.require_node(node.name()).map_err(at(&format!(
+                "{} may be scheduled anywhere that its nodeSelector allows",
+                Workload::of(pod)
+            )))?;
+        }
+    }
+    Ok(())
+}
+
+fn may_get(node: &Node, pod: &Pod) -> bool {
+    let spec = objects::pod_spec(pod);
+    let mut taints = node.spec.iter().flat_map(|spec| objects::items(&spec.taints));
+    let is_tolerated =
+        |key: &str| objects::items(&spec.tolerations).any(|one| ["", key].contains(&objects::text(&one.key)));
+    taints.all(|taint| taint.effect == "PreferNoSchedule" || is_tolerated(&taint.key))
+        && spec.node_selector.iter().flatten().all(|(key, value)| node.label(key) == Some(value))
 }
 
 fn require_pod(pod: &PodTarget, allowed: &Allowed) -> Result<()> {

@@ -55,8 +55,7 @@ impl Visible {
     /// Also the Service whose address the checks need for DNS.
     pub fn includes(&self, object: &AnyObject) -> bool {
         let Self::Namespaces(names) = self else { return true };
-        let is_dns =
-            (object.kind(), object.namespace(), object.name()) == (Resource::Service, "kube-system", "kube-dns");
+        let is_dns = object.downcast_ref().is_some_and(faults::is_dns_service);
         is_dns || object.namespace().is_empty() || names.contains(object.namespace())
     }
 }

@@ -41,14 +41,17 @@ impl Permissions {
         KINDS.iter().for_each(|kind| needed.add("", "list watch", &kind.qualified_plural()));
         needed.add("", "list", LISTED);
         needed.add("", "get list create delete", "namespaces");
-        needed.add("kube-system", "get", "services");
-        needed.add(NAMESPACE, "get create patch", "leases.coordination.k8s.io");
+
+        needed.add(NAMESPACE, "get list create patch delete", "leases.coordination.k8s.io");
         needed.add(NAMESPACE, "create delete", "daemonsets.apps configmaps");
-        needed.add(NAMESPACE, "create delete", ROLES);
+        needed.add(NAMESPACE, "list create delete", ROLES);
         needed.add(NAMESPACE, "get", "pods");
         needed.add(NAMESPACE, "get create", "pods/exec");
         for namespace in namespaces {
             needed.add(namespace, "get", "pods pods/log services");
+            if scenario.resilience {
+                needed.add(namespace, "get create", "pods/exec");
+            }
             // Without faults, the scenario is for `explore`, which may choose any.
             if scenario.faults.is_empty() {
                 needed.add(namespace, "delete", "pods");
@@ -89,7 +92,10 @@ impl Permissions {
     pub fn add_objects(&mut self, kubectl: &Kubectl, verbs: &'static str, objects: &[Object]) -> Result<()> {
         let mut tables = BTreeMap::new();
         for group in BTreeSet::from_iter(objects.iter().map(Object::group)) {
-            tables.insert(group, kubectl.run(&["api-resources", "--no-headers", &format!("--api-group={group}")])?);
+            let mut command = kubectl.command();
+            command.args(["api-resources", "--no-headers", &format!("--api-group={group}")]);
+            // It fails if any other group is unavailable, but still lists this one.
+            tables.insert(group, Kubectl::output(command, &[], stretched(REVIEW_LIMIT))?.stdout);
         }
         for object in objects {
             let (namespace, group) = (&object.metadata.namespace, object.group());

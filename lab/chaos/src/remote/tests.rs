@@ -155,3 +155,32 @@ fn only_a_drain_needs_to_change_nodes() {
     };
     assert!(patches_nodes("kind = 'drain'; node = 'n1'") && !patches_nodes("kind = 'kill-pod'; pod = 'a'"));
 }
+
+#[test]
+fn a_dry_run_refuses_a_pod_that_is_or_may_be_on_a_node_without_the_label() {
+    let topology = crate::topology::Topology::simple("lab", 1, 1).unwrap();
+    let scenario =
+        Scenario::parse("fault = [{kind = 'kill-pod', pod = 'app=web'}]", "test".as_ref(), &topology).unwrap();
+    let labeled = allowed().nodes.pop_first().unwrap();
+    for (node, selector, passes) in [
+        (labeled.as_str(), json!({}), true),
+        ("other", json!({}), false),
+        ("", json!({}), false),
+        ("", json!({"disk": "ssd"}), true),
+    ] {
+        let mut pod = fixtures::pod("web", node);
+        pod["spec"]["nodeSelector"] = selector;
+        let all = Objects::with([pod, fixtures::node("other")]);
+        assert_eq!(guard::check_placement(&scenario, &BTreeSet::new(), &all, &allowed()).is_ok(), passes, "{node}");
+    }
+}
+
+#[test]
+fn the_dns_service_is_found_by_its_port() {
+    let service = |namespace, ip| {
+        json!({"kind": "Service", "metadata": {"name": "coredns", "namespace": namespace, "uid": ip},
+            "spec": {"clusterIP": ip, "ports": [{"port": 53}]}})
+    };
+    let all = Objects::with([service("shop", "10.96.0.1"), service("kube-system", "10.96.0.3")]);
+    assert_eq!(faults::dns_server(&all).unwrap().to_string(), "10.96.0.3");
+}

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use serde_json::json;
-use trellis_model::k8s_openapi::api::core::v1::{Namespace, Service};
+use trellis_model::{Resource, k8s_openapi::api::core::v1::Namespace};
 
 use super::Runner;
 use crate::{
@@ -13,7 +13,8 @@ use crate::{
     cluster::{decode, up},
     data,
     diagnostics::logs::PodLogs,
-    faults, host, objects,
+    faults, host,
+    objects::Objects,
     report::printable,
     scenario::{Action, When},
     timing,
@@ -49,8 +50,9 @@ impl Runner<'_> {
             self.api.apply(decode::<Namespace>(&json!({"metadata": {"name": NAMESPACE}}))?)?;
             canary::deploy(&self.api)?;
         }
-        let dns = self.api.get::<Service>("kube-system", "kube-dns")?.unwrap_or_default();
-        self.traffic.dns = objects::cluster_ip(&dns).parse().ok();
+        let mut services = Objects::default();
+        services.extend(self.api.list_any(Resource::Service, "", "")?);
+        self.traffic.dns = faults::dns_server(&services).ok();
         self.resolve_outside(&[When::Before])?;
         self.check_before()?;
         // A `before` check may have set the pool.

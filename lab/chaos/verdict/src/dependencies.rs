@@ -192,7 +192,7 @@ impl Words {
     fn name_service(&self, service: &Service) -> bool {
         let (name, namespace) = (service.name(), service.namespace());
         let is_host = |word: &String| {
-            let host = word.trim_end_matches(".cluster.local").trim_end_matches(".svc");
+            let host = word.split_once(".svc.").map_or(word.trim_end_matches(".svc"), |(host, _)| host);
             match host.split('.').collect::<Vec<_>>()[..] {
                 [first, second] if first == name && second == namespace => true,
                 // A Pod of a headless Service, such as db-0.db.

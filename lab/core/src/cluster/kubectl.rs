@@ -1,5 +1,6 @@
 //! Reaches any Kubernetes or Trellis cluster by running `kubectl`, which handles every kind of credential.
 
+mod credentials;
 mod streams;
 #[cfg(test)]
 mod tests;
@@ -88,6 +89,7 @@ impl Kubectl {
         let mut command = Command::new(&self.program);
         // The user's preferences could change the defaults of flags, such as `delete --interactive`.
         command.arg(format!("--context={}", self.context)).env("KUBERC", "off").process_group(0);
+        command.envs(self.environment());
         command
     }
 
@@ -112,10 +114,16 @@ impl Kubectl {
         if let Some(call) = repeated {
             thread::sleep(REPEAT_DELAY.saturating_sub(call.ended.elapsed()));
         }
-        let mut command = self.command();
-        command.args(&args);
-        let what = describe(&command);
-        let output = Self::output(command, input, limit);
+        let command = || {
+            let mut command = self.command();
+            command.args(&args);
+            command
+        };
+        let what = describe(&command());
+        let mut output = Self::output(command(), input, limit);
+        if output.as_ref().is_ok_and(|output| self.forget_refused_token(output)) {
+            output = Self::output(command(), input, limit);
+        }
         *last_call() = Some(Call { args, ended: Instant::now() });
         let output = output?;
         if output.code != 0 {
@@ -147,6 +155,15 @@ impl Kubectl {
             reader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map_err(Error::io(&what))
         };
         Ok(Output { code: exit_code(status).into(), stdout: text(stdout)?, stderr: text(stderr)? })
+    }
+
+    /// Kubernetes finishes deleting a Namespace only while every API group answers.
+    #[must_use]
+    pub fn can_delete_namespaces(&self) -> bool {
+        let mut command = self.command();
+        command.args(["api-resources", "--output=name"]);
+        let is_partial = |output: Output| output.code != 0 && !output.stdout.is_empty();
+        !Self::output(command, &[], stretched(CALL_LIMIT)).is_ok_and(is_partial)
     }
 
     /// `None` if the object does not exist.

@@ -10,6 +10,7 @@ use super::{FLAG, pending};
 use crate::{
     Result,
     backend::context::helpers::{api::PodApi, node::HelperPod, tunnel},
+    cluster::Kubectl,
     process::Process,
     reversal,
 };
@@ -29,6 +30,8 @@ pub enum HelperRole {
     Session,
     /// Undoes the faults of killed clients
     Janitor,
+    /// Caches the answers of kubectl's credential plugin
+    Credentials,
 }
 
 impl HelperRole {
@@ -39,6 +42,7 @@ impl HelperRole {
             Self::Tunnel => tunnel::connect(arguments.as_slice()),
             Self::Session => tunnel::serve(arguments.as_slice()),
             Self::Janitor => janitor(),
+            Self::Credentials => Kubectl::print_credentials(),
         }
     }
 }

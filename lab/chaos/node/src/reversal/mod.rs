@@ -1,7 +1,7 @@
 //! Undoes a drain or a rollout on a user's cluster, also when the test can no longer reach it.
 //!
 //! During the fault, a ConfigMap in the test's Namespace holds its [`Reversal`], and a role lets the helpers change that
-//! one object. Their [`janitor`] applies the reversal when the test stops renewing its Lease. The helpers cannot write
+//! one object. Their `janitor` applies the reversal when the test stops renewing its Lease. The helpers cannot write
 //! such a record, and it holds no command.
 
 mod api;

@@ -214,7 +214,7 @@ impl ServiceAddress {
             Some((host, port)) => (host, Some(port.parse().ok().filter(|port| *port > 0)?)),
             None => (text, None),
         };
-        let host = host.strip_suffix(".svc.cluster.local").or(host.strip_suffix(".svc")).unwrap_or(host);
+        let host = host.split_once(".svc.").map(|(name, _)| name).or(host.strip_suffix(".svc")).unwrap_or(host);
         let (name, namespace) = match host.split_once('.') {
             Some((name, namespace)) => (name, Some(namespace)),
             None => (host, None),

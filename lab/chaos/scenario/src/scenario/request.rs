@@ -128,14 +128,14 @@ impl Request {
     }
 
     /// The names that a Pod in the namespace `default` would look up. None is outside the cluster's domain.
-    pub fn dns_names(&self) -> Vec<String> {
+    pub fn dns_names(&self, domain: &str) -> Vec<String> {
         if self.host.parse::<Ipv4Addr>().is_ok() {
             return Vec::new();
         }
-        if self.host.ends_with(".cluster.local") {
+        if self.host.ends_with(&format!(".{domain}")) {
             return vec![self.host.clone()];
         }
-        ["default.svc.", "svc.", ""].iter().map(|domain| format!("{}.{domain}cluster.local", self.host)).collect()
+        ["default.svc.", "svc.", ""].iter().map(|zone| format!("{}.{zone}{domain}", self.host)).collect()
     }
 }
 

@@ -149,6 +149,6 @@ fn pod_targets_tell_a_namespace_from_a_label_prefix() {
 fn only_names_in_the_clusters_domain_are_looked_up() {
     let request = Request::http("http://Web.shop:8080?a=b").unwrap();
     assert_eq!(request.to_string(), "http://web.shop:8080/?a=b");
-    assert_eq!(request.dns_names()[1], "web.shop.svc.cluster.local");
-    assert!(request.dns_names().iter().all(|name| name.ends_with(".cluster.local")));
+    assert_eq!(request.dns_names("k8s.example")[1], "web.shop.svc.k8s.example");
+    assert!(request.dns_names("cluster.local").iter().all(|name| name.ends_with(".cluster.local")));
 }

@@ -1,3 +1,7 @@
+# The Pod's search domains show the cluster's.
+_domain=$("${0%/*}/busybox" sed -n 's/^search.* svc\.\([^ ]*\).*/\1/p' /etc/resolv.conf)
+_service=$_service.${_domain:-cluster.local}
+
 # The Service's name or, if it is headless, the addresses of its Pods in random order.
 addresses() {
     if [ -z "$_headless" ]; then

@@ -54,6 +54,7 @@ impl Target {
         let json = serde_json::to_string(self).map_err(io::Error::from).map_err(Error::io(TARGET_VARIABLE))?;
         let mut command = Command::new(program::OWN_PROGRAM);
         command.args([program::SUBCOMMAND, "tunnel"]).env(TARGET_VARIABLE, json);
+        command.envs(self.access.kubectl()?.environment());
         Ok(command)
     }
 

@@ -91,7 +91,15 @@ impl Holder {
         })
     }
 
+    /// Only empties it if it would stay Terminating, and so keep the next test out.
     pub fn delete_namespace(&self) -> Result<()> {
+        if !self.kubectl.can_delete_namespaces() {
+            eprintln!(
+                "an API group is unavailable, so the empty namespace {NAMESPACE} stays until a later test or `chaos clean`"
+            );
+            let kinds = "rolebindings.rbac.authorization.k8s.io,roles.rbac.authorization.k8s.io,configmaps,leases.coordination.k8s.io";
+            return self.kubectl.run(&["delete", kinds, "--all", "--wait=false", "--namespace", NAMESPACE]).map(drop);
+        }
         self.kubectl.delete::<Namespace>("", NAMESPACE, None)?;
         self.wait_for_deletion()
     }

@@ -91,6 +91,7 @@ impl KubeContext {
     pub fn open(name: &str, mut settings: Settings) -> Result<Self> {
         settings.power_command = settings.power_command.as_deref().map(power::locate).transpose()?;
         let mut context = Self::offline(name)?;
+        context.kubectl.cache_credentials()?;
         let nodes: Vec<Node> = context.kubectl.list("", guard::SELECTOR)?;
         if !(1..=MAX_NODES).contains(&nodes.len()) {
             return Err(Error::Lacking {

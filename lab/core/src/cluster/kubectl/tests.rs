@@ -93,3 +93,16 @@ async fn a_watch_resumes_and_lists_again_when_its_version_has_expired() {
     assert_eq!(seen, ["1 listed", "b updated", "a deleted", "0 listed"]);
     assert!(error.to_string().ends_with("connection refused"), "{error}");
 }
+
+#[test]
+fn a_credential_plugin_runs_again_only_when_its_token_has_expired() {
+    for (expiry, is_reused) in
+        [("null", true), (r#""2999-01-01T00:00:00Z""#, true), (r#""2001-01-01T00:00:00Z""#, false)]
+    {
+        let (_directory, script) =
+            scripted(&format!(r#"echo '{{"status": {{"token": "'$$'", "expirationTimestamp": {expiry}}}}}'"#));
+        let cache = tempfile::NamedTempFile::new().unwrap();
+        let plugin = credentials::Plugin { command: script.program, args: None, cache: cache.path().into() };
+        assert_eq!(plugin.answer().unwrap() == plugin.answer().unwrap(), is_reused, "{expiry}");
+    }
+}

@@ -114,8 +114,9 @@ impl DnsFault {
     /// Whether `query` is one of the names, alone or with a search domain of a Pod in `namespace`.
     pub(super) fn matches(&self, query: &str, namespace: &str) -> bool {
         let query = query.trim_end_matches('.').to_ascii_lowercase();
-        let own_domain = format!(".{namespace}.svc.cluster.local");
-        let domains = ["", own_domain.as_str(), ".svc.cluster.local", ".cluster.local"];
+        let cluster = query.rfind(".svc.").map_or(".svc.cluster.local", |at| &query[at..]);
+        let own_domain = format!(".{namespace}{cluster}");
+        let domains = ["", own_domain.as_str(), cluster, &cluster[".svc".len()..], ".cluster.local"];
         let mut forms = domains.into_iter().filter_map(|domain| query.strip_suffix(domain));
         self.names.is_empty() || forms.any(|form| self.names.iter().any(|name| matches_pattern(name, form)))
     }
@@ -151,6 +152,7 @@ mod tests {
         for (name, query, expected) in [
             ("db", "DB.shop.svc.cluster.local.", true),
             ("db", "db.", true),
+            ("db", "db.shop.svc.k8s.example.", true),
             ("db", "db.other.svc.cluster.local.", false),
             ("db", "db.example.com.", false),
             ("db", "mydb.shop.svc.cluster.local.", false),
