@@ -34,7 +34,7 @@ use tokio::{
     sync::{mpsc, watch},
     task::JoinHandle,
 };
-use trellis_model::workload::has_stable_identity;
+use trellis_model::evacuation::must_withdraw_stop;
 use trellis_proto::netd::StatusReply;
 use trellis_proto::service::{ALIVE, Watchdog, notify};
 
@@ -154,8 +154,8 @@ impl Manager {
             let pod = Arc::new(pod);
             if sandbox::listens(&self.ctx.shim_dir(&uid)).await {
                 self.start(pod);
-            } else if has_stable_identity(&pod.metadata) {
-                tracing::info!(uid, "StatefulSet Pod waits for the control plane to confirm it");
+            } else if must_withdraw_stop(&pod.metadata) {
+                tracing::info!(uid, "StatefulSet or Job Pod waits for the control plane to confirm it");
             } else {
                 self.stale.push(pod);
             }
