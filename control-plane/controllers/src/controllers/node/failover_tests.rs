@@ -283,6 +283,7 @@ fn a_fenced_pod_is_replaced_only_after_its_deadline_and_the_margin() {
             wait(&mut sim, 2);
             assert!(uids(&sim).is_disjoint(&before), "{kind}");
             assert_eq!(statuses(&sim), ["Running"], "{kind}");
+            assert!(node_loss::replaces(&sim.pods()[0].metadata).is_some(), "{kind}");
         }
     }
 }

@@ -8,7 +8,7 @@ use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::{Node, ReplicationController, Toleration};
 use trellis_model::selector::LabelSelector;
 use trellis_model::taints;
-use trellis_model::{Resource, Typed};
+use trellis_model::{AnyObject, Resource, Typed, node_loss};
 
 use super::{Input, RelatedPods};
 use crate::controllers::pods;
@@ -46,6 +46,8 @@ pub struct Replicator<T> {
     kind: PhantomData<T>,
     /// Why admission refused a ReplicaSet's Pods, until its next reconcile.
     refused: HashMap<ObjectKey, String>,
+    /// The lost Pods that were removed without a replacement, as by fencing, until their owner has nothing to write.
+    fenced: HashMap<ObjectKey, Vec<String>>,
 }
 
 impl<T: Replicated> Controller for Replicator<T> {
@@ -74,6 +76,11 @@ impl<T: Replicated> Controller for Replicator<T> {
         {
             change.versions::<PodSummary>().filter_map(|pod| owner_key::<T>(pod)).for_each(|key| cx.enqueue(key));
         }
+        if let Some(pod) = change.before::<PodSummary>().filter(|pod| pod.object.lost && !pod.object.replaced)
+            && let (None, Some(owner)) = (change.after::<PodSummary>(), owner_key::<T>(pod))
+        {
+            self.fenced.entry(owner).or_default().push(pod.name().to_owned());
+        }
         // Pods on a lost node do not count as ready.
         if change.flips_node_lost() {
             let cache = cx.cache;
@@ -83,6 +90,7 @@ impl<T: Replicated> Controller for Replicator<T> {
 
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
         let (cache, refused) = (cx.cache, self.refused.remove(key));
+        let fenced = self.fenced.remove(key).unwrap_or_default();
         let Some(item) = cache.by_key::<T>(key) else { return Plan::default() };
         let (kind, set) = (T::RESOURCE, &T::view(item));
         let counts = cache.pod_counts(set.namespace(), set.uid());
@@ -90,6 +98,10 @@ impl<T: Replicated> Controller for Replicator<T> {
         let related = Siblings { cache, set };
         let input = Input { kind, set, counts, orphans: &orphans, refused: refused.as_deref(), related: &related };
         let mut plan = super::plan(&input, cx.now, &mut || cx.random());
+        if !fenced.is_empty() && !plan.writes.is_empty() {
+            mark_replacements(&mut plan, &fenced);
+            self.fenced.insert(key.clone(), fenced);
+        }
         plan.writes = plan.writes.into_iter().map(|write| T::translate(item, write)).collect();
         plan.splittable()
     }
@@ -103,6 +115,17 @@ impl<T: Replicated> Controller for Replicator<T> {
         }
         cx.record(super::event(T::RESOURCE, &T::view(set), "FailedCreate", message.clone()).warning());
         self.refused.insert(key.clone(), message);
+    }
+}
+
+/// Only a replacement starts without its registry.
+fn mark_replacements(plan: &mut Plan, originals: &[String]) {
+    let unmarked = plan.writes.iter_mut().filter_map(|write| match write {
+        Write::Create(AnyObject::Pod(pod)) if node_loss::replaces(&pod.metadata).is_none() => Some(pod),
+        _ => None,
+    });
+    for (pod, original) in unmarked.zip(originals) {
+        pod.metadata.annotations.get_or_insert_default().insert(node_loss::REPLACES.to_owned(), original.clone());
     }
 }
 
