@@ -116,6 +116,7 @@ impl Engine {
         self.paths.sync_link(inputs!(self), &mut host, &mut self.rtnl);
         if resync {
             self.adjuster.sync(inputs!(self), &host, &mut self.rtnl);
+            self.virtual_ips.set_forwards_only_pods(self.adjuster.forwards_only_pods);
         }
         let (ipam, failed) = (&self.pods.ipam, &mut self.pods.failed);
         repairs += self.routes.sync(inputs!(self), &host, &self.tunnel, &mut self.rtnl, |destination, error| {

@@ -21,6 +21,8 @@ const TAILSCALE_TABLE: u32 = 52;
 pub(crate) struct Adjuster {
     /// Another program may have changed nftables.
     pub(crate) verify: bool,
+    /// Docker's policy drops the forwarded packets that have no Pod address.
+    pub(crate) forwards_only_pods: bool,
     firewall: Firewall,
     /// The ranges of the last successful pass over the firewall.
     exempted: Vec<Ipv4Network>,
@@ -29,7 +31,7 @@ pub(crate) struct Adjuster {
 
 impl Adjuster {
     pub(crate) fn open(events: NodeEvents) -> Result<Self, KernelError> {
-        Ok(Self { verify: true, firewall: Firewall::open()?, exempted: Vec::new(), events })
+        Ok(Self { verify: true, forwards_only_pods: false, firewall: Firewall::open()?, exempted: Vec::new(), events })
     }
 
     /// Must run after the policy table is written. A failure is reported, and tried again at the next resync.
@@ -39,7 +41,10 @@ impl Adjuster {
         let underlay = host.underlay.map(|(index, _)| index).filter(|_| features.adjust_host_network);
         let mut changes = vec![sync_routing_rules(rtnl, ranges), repair_forwarding(rtnl, host, underlay)];
         if self.verify || self.exempted != ranges {
-            let change = sync_firewall(&mut self.firewall, ranges);
+            let change = self.firewall.chains().and_then(|chains| {
+                self.forwards_only_pods = chains.iter().any(|chain| has_dockers_policy(chain, &chains));
+                sync_firewall(&mut self.firewall, &chains, ranges)
+            });
             (self.verify, self.exempted) = (change.is_err(), ranges.to_vec());
             changes.push(change);
         }
@@ -54,7 +59,9 @@ impl Adjuster {
 
 pub(crate) fn withdraw(rtnl: &mut Rtnl) -> Result<(), KernelError> {
     sync_routing_rules(rtnl, &[])?;
-    sync_firewall(&mut Firewall::open()?, &[]).map(drop)
+    let mut firewall = Firewall::open()?;
+    let chains = firewall.chains()?;
+    sync_firewall(&mut firewall, &chains, &[]).map(drop)
 }
 
 /// Describes what was changed, if anything.
@@ -78,13 +85,12 @@ fn has_dockers_policy(chain: &ForeignChain, all: &[ForeignChain]) -> bool {
 }
 
 /// The rules stay last, so that explicit ones win. They match only addresses: what iptables cannot parse breaks Docker.
-fn sync_firewall(firewall: &mut Firewall, ranges: &[Ipv4Network]) -> Change {
-    let chains = firewall.chains()?;
+fn sync_firewall(firewall: &mut Firewall, chains: &[ForeignChain], ranges: &[Ipv4Network]) -> Change {
     let Some(forward) = chains.iter().find(|chain| is_iptables(chain) && chain.name == "FORWARD") else {
         return Ok(None);
     };
     let mut wanted = Vec::new();
-    for range in ranges.iter().filter(|_| has_dockers_policy(forward, &chains)) {
+    for range in ranges.iter().filter(|_| has_dockers_policy(forward, chains)) {
         for (direction, field) in [("from", Field::Source), ("to", Field::Destination)] {
             wanted.push((format!("{COMMENT_PREFIX}{direction} Pods {range}"), Expr::In(field, *range)));
         }

@@ -17,7 +17,7 @@ use trellis_model::forwarding::Forwarding;
 use super::echo::Path;
 use super::{Peers, Plan, Verdict};
 
-/// With 20% loss each way, ten in a row would be lost every few hours, and these once in a thousand years.
+/// With 20% loss each way, ten in a row would be lost every few hours.
 const BREAK_AFTER: u32 = 25;
 const RESTORE_TICKS: u64 = 10;
 /// Losses in a row that restart a recovery.

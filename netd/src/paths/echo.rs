@@ -4,7 +4,9 @@
 //! a large one is lost only where it is dropped silently, which path MTU discovery cannot repair.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+
+use rustix::net::{SendFlags, sendto};
 
 use super::Local;
 use crate::announce::Announcer;
@@ -18,6 +20,8 @@ pub(super) const SMALL: u32 = 80;
 /// These follow the types of announcements, which have the same key.
 const REQUEST: u8 = 0xa3;
 const REPLY: u8 = 0xa4;
+/// Looks up the route, and sends nothing.
+const MSG_PROBE: SendFlags = SendFlags::from_bits_retain(0x10);
 const IPV4: u16 = 0x0800;
 const UDP: u8 = 17;
 const ETHERNET_BYTES: usize = 14;
@@ -44,6 +48,14 @@ pub(super) struct Echo {
     pub is_answer: bool,
     source: SocketAddrV4,
     size: u32,
+}
+
+/// Tells the kernel that the next hop to a node works, as TCP does. Otherwise it checks by ARP twice a minute, and on a
+/// lossy link a failed check stops all traffic for seconds.
+pub(super) fn confirm_neighbor(node: Ipv4Addr) -> io::Result<()> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+    sendto(&socket, &[], SendFlags::CONFIRM | MSG_PROBE, &SocketAddrV4::new(node, PORT))?;
+    Ok(())
 }
 
 pub(super) struct EchoSocket {

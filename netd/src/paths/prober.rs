@@ -9,7 +9,7 @@ use trellis_model::forwarding::Forwarding;
 use trellis_proto::patience::stretched;
 
 use super::detector::Detector;
-use super::echo::{EchoSocket, SMALL};
+use super::echo::{EchoSocket, SMALL, confirm_neighbor};
 use super::{Channels, Local, Plan, Verdict};
 use crate::announce::Announcer;
 
@@ -69,6 +69,10 @@ impl Prober {
                         socket.answer(&echo);
                     } else if (first_id + detector.ticks).wrapping_sub(echo.id) <= MAX_AGE_TICKS {
                         detector.on_answer(echo.path);
+                        let node = self.channels.plan.borrow().peers.get(&echo.path.to).map(|peer| peer.address);
+                        if let Some(Err(error)) = node.map(confirm_neighbor) {
+                            tracing::debug!(%error, "cannot confirm a neighbor");
+                        }
                     }
                     continue;
                 }

@@ -163,7 +163,13 @@ pub(super) fn base_chains(pods: Ipv4Network, gateway: Ipv4Addr, closed_ranges: &
         Expr::NotIn(Field::Destination, pods),
         Expr::MasqueradeRandom,
     ]);
-    let forward = vec![vec![Expr::State(ct_state::NEW), is_hairpin, Expr::SetMark(HAIRPIN_MARK)]];
+    // The mark exempts a packet from policy, so another program's must not count.
+    let unmark = |end| vec![Expr::MarkSet(HAIRPIN_MARK), Expr::In(end, pods), Expr::ClearMark(HAIRPIN_MARK)];
+    let forward = vec![
+        unmark(Field::Source),
+        unmark(Field::Destination),
+        vec![Expr::State(ct_state::NEW), is_hairpin, Expr::SetMark(HAIRPIN_MARK)],
+    ];
     let no_endpoints = vec![vec![Expr::ProtocolIs(TCP), Expr::RejectTcp], vec![Expr::RejectIcmp]];
     let chain = |name: &str, hook, rules| Chain { name: name.into(), hook, rules };
     let nat = |number, priority| Some(Hook { number, priority, nat: true });

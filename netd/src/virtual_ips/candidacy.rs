@@ -41,6 +41,7 @@ pub(crate) struct Planner {
     /// Services, Nodes, their liveness or the interfaces may have changed.
     pub(crate) dirty: bool,
     pub(crate) avoided: Avoided,
+    forwards_only_pods: bool,
     has_rules: bool,
     subnets: Vec<(Ipv4Network, Interface)>,
     handover: Handover,
@@ -66,6 +67,10 @@ impl Planner {
         self.subnets = subnets;
     }
 
+    pub(crate) fn set_forwards_only_pods(&mut self, only: bool) {
+        self.dirty |= std::mem::replace(&mut self.forwards_only_pods, only) != only;
+    }
+
     /// `has_rules` says whether the kernel has the Service rules.
     pub(crate) fn sync(&mut self, inputs: &Inputs<'_>, has_rules: bool) {
         if !std::mem::take(&mut self.dirty) && self.has_rules == has_rules {
@@ -76,7 +81,7 @@ impl Planner {
         for (address, key, service) in inputs.cluster.services.virtual_ips() {
             let is_a_node = inputs.cluster.nodes.values().any(|node| node.address == Some(address));
             let interface = self.interface_for(address).filter(|_| !is_a_node);
-            let priority = if has_rules { priority(inputs, &self.avoided, key, service) } else { Priority::Ineligible };
+            let priority = if has_rules { priority(inputs, self, key, service) } else { Priority::Ineligible };
             let candidacy =
                 all.0.entry(address).or_insert(Candidacy { services: BTreeMap::new(), interface, priority });
             candidacy.priority = candidacy.priority.min(priority);
@@ -109,7 +114,7 @@ impl Planner {
     }
 }
 
-fn priority(inputs: &Inputs<'_>, avoided: &Avoided, key: &str, service: &ServiceRecord) -> Priority {
+fn priority(inputs: &Inputs<'_>, planner: &Planner, key: &str, service: &ServiceRecord) -> Priority {
     let (name, is_api) = (&inputs.config.node_name, key == API_SERVICE);
     let Some(node) = inputs.cluster.nodes.get(name) else { return Priority::Ineligible };
     let endpoints = || {
@@ -120,12 +125,13 @@ fn priority(inputs: &Inputs<'_>, avoided: &Avoided, key: &str, service: &Service
     let is_unreachable = |endpoint: &EndpointRecord| {
         let member = endpoint.node.as_ref().and_then(|node| inputs.view.member(node));
         member.is_some_and(|member| member.liveness == Liveness::Dead)
-            || avoided.cidrs.iter().any(|cidr| cidr.contains(endpoint.address))
+            || planner.avoided.cidrs.iter().any(|cidr| cidr.contains(endpoint.address))
     };
     let has_local = endpoints().any(is_local);
     let has_ready_local = endpoints().any(|endpoint| endpoint.ready && is_local(endpoint));
     // The node's own member is reached without forwarding.
-    let cannot_forward = avoided.is_cut_off && !(is_api && has_ready_local);
+    let cannot_forward =
+        (planner.avoided.is_cut_off || (is_api && planner.forwards_only_pods)) && !(is_api && has_ready_local);
     if ((node.excluded || node.quarantined) && !is_api) || (service.external_local && !has_local) {
         Priority::Ineligible
     } else if cannot_forward || (endpoints().next().is_some() && endpoints().all(is_unreachable)) {

@@ -41,6 +41,8 @@ fn pods_are_exempt_from_defaults_but_not_from_deliberate_rules() {
     nft(&pair.n2, "add rule ip filter FORWARD tcp dport 81 drop");
     eventually("the later rule wins", LIMIT, || is_dropped(&client.netns, server.ip, 81));
     pair.put(Kind::NetworkPolicy, &policy_object("deny", json!({"podSelector": {}, "policyTypes": ["Ingress"]})));
+    pair.service(json!({}));
+    nft(&pair.n2, "table ip vpn { chain c { type filter hook prerouting priority 0; meta mark set 0x2710; }; }");
     assert!(is_dropped(&client.netns, server.ip, TARGET_PORT));
 
     for (verb, accepts) in [("add", 0), ("delete", 2)] {
