@@ -79,6 +79,8 @@ pub fn of(
     }
     resolved.sort_by_key(|mount| mount.destination.components().count());
     let mut all = Mounts { warnings: portability::warnings(&resolved), ..Mounts::default() };
+    let mut ephemeral = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
+    let is_ephemeral = ephemeral.any(|other| other.name == c.name);
     for mount in resolved {
         if behavior == Behavior::Level4 && mount.spec.recursive_read_only.as_deref() == Some("Enabled") {
             all.warnings.push(format!(
@@ -87,7 +89,7 @@ pub fn of(
                 mount.destination.display()
             ));
         }
-        all.mounts.push(mount.to_oci(places, behavior));
+        all.mounts.push(mount.to_oci(places, behavior, is_ephemeral));
         all.volumes.insert(mount.destination.clone(), Volume::new(&mount.volume.name, mount.is_pod_owned()));
         all.sub_paths.extend(mount.sub_path);
     }
@@ -179,13 +181,15 @@ impl<'a> Resolved<'a> {
         host_path.is_none() && persistent_volume_claim.is_none() && csi.is_none() && nfs.is_none()
     }
 
-    fn to_oci(&self, places: &Places, behavior: Behavior) -> Mount {
+    fn to_oci(&self, places: &Places, behavior: Behavior, is_ephemeral: bool) -> Mount {
         let wants_recursion = matches!(self.spec.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"));
         let is_recursive = wants_recursion && self.spec.read_only == Some(true) && behavior == Behavior::Kubelet;
         let propagation = match self.spec.mount_propagation.as_deref() {
             Some("HostToContainer") => Some("rslave"),
             Some("Bidirectional") => Some("rshared"),
             _ if is_recursive => Some("rprivate"),
+            // Its tmpfs may be newer than the sandbox, so the shim must take it from the node.
+            _ if is_ephemeral && payload::is_payload(self.volume) => Some("rprivate"),
             // Nothing is ever mounted in it, and the shim has less to do.
             _ if payload::is_payload(self.volume) => None,
             _ if behavior == Behavior::Level4 || self.holds_other_volumes(places) => Some("rslave"),
