@@ -46,6 +46,8 @@ struct Blocker {
     /// `FAMILY TABLE CHAIN`
     chain: String,
     owner: Owner,
+    /// The chain of the rule that drops; `None` if the policy does.
+    rule_in: Option<String>,
     #[serde(skip)]
     is_input: bool,
 }
@@ -117,15 +119,31 @@ impl<'a> Firewall<'a> {
             lines.push(Line::new(Grade::Warn, format!("{} may drop the node's ports or cluster DNS", blocker.name())));
             blockers.insert(blocker);
         }
-        let mut commands: Vec<String> = blockers.iter().flat_map(|blocker| self.commands(blocker)).collect();
-        match Ufw::of_this_machine().map(|ufw| ufw.missing(&ports::needed(self.roles), self.pods)).as_deref() {
+        let mut commands = Vec::new();
+        for blocker in &blockers {
+            if blocker.owner != Owner::Other || blocker.rule_in.is_none() {
+                commands.extend(self.commands(blocker));
+                continue;
+            }
+            let mut text = format!(
+                "--open-firewall does not override the explicit rule in {}. These commands do, and also precede your other rules:",
+                blocker.name()
+            );
+            text.extend(self.commands(blocker).iter().map(|command| format!("\n        sudo {command}")));
+            lines.push(Line::new(Grade::Warn, text));
+        }
+        let ufw = Ufw::of_this_machine();
+        match ufw.as_ref().map(|ufw| ufw.missing(&ports::needed(self.roles), self.pods)).as_deref() {
             None => {}
             Some([]) => lines.push(Line::new(Grade::Ok, "ufw allows the node's ports, Pod traffic and DNS")),
             Some(missing) => {
                 for ufw::Missing { traffic, command } in missing {
                     lines.push(Line::new(Grade::Warn, format!("ufw has no rule for {traffic}: run `{command}`")));
                 }
-                commands.extend(self.ufw_commands());
+                let tunnels =
+                    Device::ALL.map(|tunnel| ports::Needed { port: tunnel.port(), udp: true, what: "a tunnel" });
+                let needed = [&ports::needed(self.roles)[..], &tunnels].concat();
+                commands.extend(ufw.into_iter().flat_map(|ufw| ufw.additions(&needed, self.pods)));
             }
         }
         let mut seen = BTreeSet::new();
@@ -159,7 +177,12 @@ impl<'a> Firewall<'a> {
             let legacy_tables = std::fs::read_to_string("/proc/net/ip_tables_names").unwrap_or_default();
             if legacy_tables.lines().any(|table| table == "filter") {
                 let owner = if Ufw::of_this_machine().is_some() { Owner::Ufw } else { Owner::Legacy };
-                blockers.insert(Blocker { chain: "ip filter FORWARD".to_owned(), owner, is_input: false });
+                blockers.insert(Blocker {
+                    chain: "ip filter FORWARD".to_owned(),
+                    owner,
+                    rule_in: None,
+                    is_input: false,
+                });
             }
         }
         let names = blockers.iter().map(Blocker::name).collect::<Vec<_>>().join(" and ");
@@ -198,7 +221,8 @@ impl<'a> Firewall<'a> {
     fn commands(&self, blocker: &Blocker) -> Vec<String> {
         let pods = self.pods;
         match blocker.owner {
-            Owner::Ufw => self.ufw_commands(),
+            // These come from its own files.
+            Owner::Ufw => Vec::new(),
             Owner::Firewalld => {
                 let ports: String =
                     self.ports().map(|(port, protocol)| format!(" --add-port={port}/{protocol}")).collect();
@@ -227,13 +251,6 @@ impl<'a> Firewall<'a> {
             }
         }
     }
-
-    fn ufw_commands(&self) -> Vec<String> {
-        let pods = self.pods;
-        let ports = self.ports().map(|(port, protocol)| format!("allow {port}/{protocol}"));
-        let of_pods = [ufw::dns_rule(pods), format!("route allow from {pods}"), format!("route allow to {pods}")];
-        ports.chain(of_pods).map(|rule| format!("ufw {rule}")).collect()
-    }
 }
 
 impl Blocker {
@@ -255,12 +272,14 @@ impl Blocker {
             return None;
         }
         let program = if self.owner == Owner::Legacy { "iptables-legacy" } else { "iptables" };
+        // After the administrator's rules, so that those still apply, unless one of them is the obstacle.
+        let (flag, verb) = if self.rule_in.is_some() { ("-I", "insert") } else { ("-A", "add") };
         match self.chain.split(' ').collect::<Vec<_>>()[..] {
             // iptables refuses a table with rules that it cannot parse.
             ["ip", table @ ("filter" | "mangle" | "security"), chain @ ("FORWARD" | "INPUT")] => {
-                Some(format!("{program} -t {table} -I {chain} {iptables} -j ACCEPT"))
+                Some(format!("{program} -t {table} {flag} {chain} {iptables} -j ACCEPT"))
             }
-            [_, _, _] => Some(format!("nft insert rule {} {nft} accept", self.chain)),
+            [_, _, _] => Some(format!("nft {verb} rule {} {nft} accept", self.chain)),
             _ => None,
         }
     }
@@ -273,7 +292,12 @@ fn ask_netd(source: Ipv4Addr, destination: Ipv4Addr, flags: &[&str]) -> BTreeSet
         command.args(["firewall", &source.to_string(), &destination.to_string()]).args(flags);
         serde_json::from_slice(&command.output().ok()?.stdout).ok()
     };
-    ask().unwrap_or_default()
+    let mut blockers: Vec<Blocker> = ask().unwrap_or_default();
+    // A disabled ufw leaves its empty chains behind.
+    for blocker in blockers.iter_mut().filter(|found| found.owner == Owner::Ufw && Ufw::of_this_machine().is_none()) {
+        blocker.owner = Owner::Other;
+    }
+    blockers.into_iter().collect()
 }
 
 /// Asks the cluster of this node for its Pod range, with netd's certificate.
@@ -297,7 +321,7 @@ mod tests {
     #[test]
     fn a_chain_name_never_becomes_code() {
         for chain in ["inet a;reboot b", "inet $(id) b", "inet a b drop", "inet a \x1b[2J"] {
-            let blocker = Blocker { chain: chain.to_owned(), owner: Owner::Other, is_input: false };
+            let blocker = Blocker { chain: chain.to_owned(), owner: Owner::Other, rule_in: None, is_input: false };
             assert_eq!(blocker.accept("", ""), None, "{chain}");
             assert!(!blocker.name().contains('\x1b'));
         }

@@ -92,6 +92,14 @@ impl Ufw {
         missing
     }
 
+    /// The commands, without sudo, for what only a default policy drops. ufw would turn an equal `deny` rule into `allow`.
+    pub(super) fn additions(self, ports: &[Needed], pods: Ipv4Network) -> Vec<String> {
+        let mut missing = self.missing(ports, pods);
+        let denied = Self { accepts_incoming: true, accepts_routed: true, ..self }.missing(ports, pods);
+        missing.retain(|rule| !denied.contains(rule));
+        missing.iter().map(|rule| rule.command.trim_start_matches("sudo ").to_owned()).collect()
+    }
+
     /// The first rule that matches decides.
     fn passes(&self, flow: &Flow) -> bool {
         let default = if flow.routed { self.accepts_routed } else { self.accepts_incoming };

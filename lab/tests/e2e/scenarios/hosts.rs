@@ -78,7 +78,8 @@ fn ufw(_: &mut Cluster) -> Outcome {
     let broken = node_check(&cluster, "n2", "FAIL  cluster DNS");
     assert!(broken.code == 1 && broken.stdout.contains(&format!("(with ufw: `sudo {}`)", dns[0])), "{broken:?}");
 
-    shell(&cluster, "n1", "trellis node check --open-firewall --skip-dns").ok();
+    let deny = "ufw insert 1 deny 51820/udp; trellis node check --open-firewall --skip-dns";
+    shell(&cluster, "n1", &format!("{deny}; ufw status | grep '^51820/udp *DENY'")).ok();
     shell(&cluster, "n2", dns[0]).ok();
     let healthy = node_check(&cluster, "n2", "ok    cluster DNS answers");
     assert!(healthy.stdout.contains("ok    ufw allows"), "{healthy:?}");
@@ -110,6 +111,7 @@ fn unfit(cluster: &mut Cluster) -> Outcome {
         "trellis cluster init --advertise-address 10.9.9.9 --pod-cidr 10.7.0.0/16 --context-out /etc/trellis/admin";
     let overlay = "mkdir l u w; mount -t overlay -o lowerdir=l,upperdir=u,workdir=w none $PWD";
     let check = "trellis node check";
+    let ban = "nft add rule inet t c ip saddr 10.9.0.1 drop";
     let cases = [
         (format!("{check}; echo left: $(ls -A; ip -o link show type veth; ip route)."), 0, "left: ."),
         (format!("{forward}; nft add rule inet t c ip saddr 10.244.0.0/16 accept; {check}"), 1, "chain \"inet t c\""),
@@ -117,6 +119,12 @@ fn unfit(cluster: &mut Cluster) -> Outcome {
         (format!("{forward}; {init}; {check} --pod-cidr 10.7.0.0/16"), 1, "Warning: forwarding"),
         (format!("{forward}; {init} --open-firewall; {check} --pod-cidr 10.7.0.0/16"), 0, "ok    forwards"),
         (format!("{input}; {check} --open-firewall; nft list ruleset"), 0, "udp dport 7946 accept"),
+        (
+            format!("{forward}; {ban}; {check} --open-firewall; nft list ruleset | xargs"),
+            0,
+            "drop; ip saddr 10.9.0.1 drop",
+        ),
+        (format!("{forward}; nft add rule inet t c drop; {check} --open-firewall"), 1, "sudo nft insert rule inet t c"),
         (format!("{overlay}; {init}"), 1, "cannot mount a container's overlay"),
         (format!("fallocate -l 19M full; {check}"), 1, "evicts Pods below 2048Ki"),
         (format!("fallocate -l 19M full; TRELLIS_EVICTION_HARD='nodefs.available<1%' {check}"), 0, "MiB of disk free"),
