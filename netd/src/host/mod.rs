@@ -79,9 +79,15 @@ fn has_iptables_chain(chains: &[ForeignChain], prefix: &str) -> bool {
     chains.iter().any(|chain| is_iptables(chain) && chain.name.starts_with(prefix))
 }
 
+/// `ufw disable` deletes the chains of the user's rules, and leaves the top-level ones behind.
+fn has_ufw(chains: &[ForeignChain]) -> bool {
+    let has = |prefix| has_iptables_chain(chains, prefix);
+    has("ufw-user-") || (has("ufw") && !has("ufw-track-forward"))
+}
+
 fn has_dockers_policy(chain: &ForeignChain, all: &[ForeignChain]) -> bool {
     let drops = is_iptables(chain) && chain.name == "FORWARD" && chain.drops_by_default;
-    drops && has_iptables_chain(all, "DOCKER") && !has_iptables_chain(all, "ufw")
+    drops && has_iptables_chain(all, "DOCKER") && !has_ufw(all)
 }
 
 /// The rules stay last, so that explicit ones win. They match only addresses: what iptables cannot parse breaks Docker.

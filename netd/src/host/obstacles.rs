@@ -7,7 +7,7 @@ use nix::libc::{NF_INET_FORWARD, NF_INET_LOCAL_IN, NF_INET_POST_ROUTING, NF_INET
 use serde::Serialize;
 use trellis_model::policy::Protocol;
 
-use super::{has_dockers_policy, has_iptables_chain, is_iptables};
+use super::{has_dockers_policy, has_ufw, is_iptables};
 use crate::kernel::KernelError;
 use crate::kernel::rtnl::Rtnl;
 use crate::kernel::table::Family;
@@ -59,7 +59,7 @@ fn dropping(firewall: &mut Firewall, hooks: &[i32], packet: &Packet<'_>) -> Resu
         let owner = match base.table.as_str() {
             "firewalld" => "firewalld",
             _ if rule_in.is_none() && has_dockers_policy(base, &chains) => "docker",
-            _ if is_iptables(base) && has_iptables_chain(&chains, "ufw") => "ufw",
+            _ if is_iptables(base) && has_ufw(&chains) => "ufw",
             _ => "other",
         };
         let family = if base.family == Family::Ip { "ip" } else { "inet" };

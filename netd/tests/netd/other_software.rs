@@ -45,8 +45,9 @@ fn pods_are_exempt_from_defaults_but_not_from_deliberate_rules() {
     nft(&pair.n2, "table ip vpn { chain c { type filter hook prerouting priority 0; meta mark set 0x2710; }; }");
     assert!(is_dropped(&client.netns, server.ip, TARGET_PORT));
 
+    nft(&pair.n2, "add chain ip filter ufw-track-forward");
     for (verb, accepts) in [("add", 0), ("delete", 2)] {
-        nft(&pair.n2, &format!("{verb} chain ip filter ufw-before-forward"));
+        nft(&pair.n2, &format!("{verb} chain ip filter ufw-user-forward"));
         wait_for(accepts, 1);
     }
     for (adjust, accepts, rules) in [(false, 0, 0), (true, 2, 1)] {
