@@ -299,6 +299,10 @@ impl Sim {
             let delivered = self.deliver();
             let planned = self.plan();
             let had = !self.pending.is_empty();
+            // Annotating kube-system first would make the creations in it conflict, and wait for a backoff.
+            let annotates =
+                |write: &Write| matches!(write, Write::Update { object, .. } if object.name() == "kube-system");
+            self.pending.sort_by_key(|transaction| transaction.writes.iter().any(annotates));
             while !self.pending.is_empty() {
                 self.commit_pending(0);
             }
