@@ -60,12 +60,19 @@ impl Absences {
             self.clocks.remove(name);
             return;
         };
-        let new = Clocks { not_ready: now, disk: None, other: None, is_inherited: loss_taint(node).is_some() };
+        let new = Clocks { not_ready: now, disk: None, other: None, is_inherited: false };
         let clocks = self.clocks.entry(name.into()).or_insert(new);
         if Evacuation::of(node) == Some(Evacuation::DiskFailure) {
             *clocks = Clocks { disk: clocks.disk.or(Some(now)), other: None, is_inherited: false, ..*clocks };
         } else {
             clocks.other.get_or_insert(now);
+        }
+    }
+
+    /// The node was tainted as lost when this leader first saw it.
+    pub fn inherit(&mut self, node: &str) {
+        if let Some(clocks) = self.clocks.get_mut(node) {
+            clocks.is_inherited = clocks.other.is_some();
         }
     }
 

@@ -207,6 +207,9 @@ impl NodeController {
         }
         let absence = absences::of_node(&node.object, cx.now);
         self.absences.set(name, Some(&node.object), now);
+        if old.is_none() && loss_taint(&node.object).is_some() {
+            self.absences.inherit(name);
+        }
         if self.monitor.set_absence(name, absence, now) {
             cx.request_input::<NodeInput>(now + join_delay(cx.cache.count::<Node>()));
         }
