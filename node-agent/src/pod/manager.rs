@@ -155,7 +155,7 @@ impl Manager {
             if sandbox::listens(&self.ctx.shim_dir(&uid)).await {
                 self.start(pod);
             } else if must_withdraw_stop(&pod.metadata) {
-                tracing::info!(uid, "StatefulSet or Job Pod waits for the control plane to confirm it");
+                tracing::info!(uid, "Job or StatefulSet Pod waits for the control plane to confirm it");
             } else {
                 self.stale.push(pod);
             }

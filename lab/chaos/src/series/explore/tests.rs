@@ -82,7 +82,7 @@ fn every_kind_of_fault_is_used_before_one_is_repeated() {
     let used = Vec::from_iter(Strategy::ALL.iter().map(|strategy| strategy.kind()));
     assert_eq!(
         Vec::from_iter(crate::scenario::Fault::kinds().filter(|kind| !used.contains(&kind.as_str()))),
-        ["command", "http"]
+        ["shutdown", "command", "http"]
     );
     let (schedules, _) = plan(database(&["n1", "n2", "n3"]), 3, true);
     let first_kinds = Vec::from_iter(schedules.iter().map(|schedule| field(schedule, "kind")[0]));
