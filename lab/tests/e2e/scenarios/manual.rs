@@ -56,7 +56,8 @@ pub fn readme_and_tutorial(_: &mut Cluster) -> Outcome {
     let lines: Vec<&str> = blocks.flat_map(|block| block.lines().skip(1)).collect();
     assert!(lines.len() > 10, "{lines:?}");
     for line in lines {
-        if line.starts_with(CHAOS) && unsupported.is_some() {
+        // `make test` would run the test suite inside one of its own tests.
+        if line.starts_with("make test ") || (line.starts_with(CHAOS) && unsupported.is_some()) {
             continue;
         }
         let ran = run_line(&internet, line);
