@@ -5,7 +5,7 @@
 #   docker build --target vagrant -o target .
 #   vagrant up
 #
-# The usual settings follow; docs/lab/vagrant.md has all of them.
+# The usual settings follow; docs/reference/lab.md has all of them.
 #
 #   TRELLIS_CONTROL_PLANES=3 TRELLIS_WORKERS=3   number of nodes; or
 #   TRELLIS_TOPOLOGY=FILE.yaml (or .toml)        the file that `trellis-lab up -f` takes; it overrides the rest

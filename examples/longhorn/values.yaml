@@ -1,4 +1,4 @@
-# Values for Longhorn's Helm chart; see docs/storage/longhorn.md.
+# Values for Longhorn's Helm chart; see docs/storage/shared-storage.md.
 #
 #   helm install longhorn longhorn/longhorn -n longhorn-system --create-namespace -f examples/longhorn/values.yaml
 csi:
