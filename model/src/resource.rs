@@ -73,19 +73,21 @@ pub trait Strategy: Typed {
     fn convert(_manifest: &mut Value) {}
 
     /// Fills in what the manifest left out. Must be idempotent.
-    fn set_defaults(&mut self);
+    fn set_defaults(&mut self) {}
 
     /// Replaces what a client may not set on a new object, usually the status.
-    fn prepare_create(&mut self);
+    fn prepare_create(&mut self) {}
 
     /// Carries server-owned fields over from the stored object.
     fn prepare_update(&mut self, _old: &Self) {}
 
-    /// Replaces the status with that of `from`. Does nothing if the kind has no status subresource.
-    fn copy_status(&mut self, from: &Self);
+    /// Replaces the status with that of `from`. Required for a kind with a status subresource.
+    fn copy_status(&mut self, _from: &Self) {}
 
     /// Whether the change from `old` increments `metadata.generation`.
-    fn spec_changed(&self, old: &Self) -> bool;
+    fn spec_changed(&self, _old: &Self) -> bool {
+        false
+    }
 
     /// Rules for every version of the object, except those for metadata.
     fn validate(&self, out: &mut Vec<FieldError>);
@@ -94,7 +96,7 @@ pub trait Strategy: Typed {
     fn validate_create(&self, _out: &mut Vec<FieldError>) {}
 
     /// Rules for a change, such as immutable fields.
-    fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>);
+    fn validate_update(&self, _old: &Self, _out: &mut Vec<FieldError>) {}
 
     /// Takes from `from` the fields that a subresource other than the status changes.
     fn copy_subresource(&mut self, _from: &Self, _subresource: Subresource) {}

@@ -22,10 +22,6 @@ impl Strategy for ValidatingAdmissionPolicyBinding {
         self.spec.get_or_insert_default().match_resources.iter_mut().for_each(matching::set_defaults);
     }
 
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
     fn spec_changed(&self, old: &Self) -> bool {
         self.spec != old.spec
     }
@@ -35,8 +31,6 @@ impl Strategy for ValidatingAdmissionPolicyBinding {
         binding(&table::text(&spec.policy_name), spec.param_ref.as_ref(), spec.match_resources.as_ref(), out);
         actions(spec.validation_actions.as_deref().unwrap_or_default(), out);
     }
-
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
 
     fn row(&self, now: Timestamp) -> Vec<String> {
         let spec = self.spec.clone().unwrap_or_default();
@@ -56,10 +50,6 @@ impl Strategy for MutatingAdmissionPolicyBinding {
         self.spec.get_or_insert_default().match_resources.iter_mut().for_each(matching::set_defaults);
     }
 
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
     fn spec_changed(&self, old: &Self) -> bool {
         self.spec != old.spec
     }
@@ -68,8 +58,6 @@ impl Strategy for MutatingAdmissionPolicyBinding {
         let Some(spec) = &self.spec else { return };
         binding(&table::text(&spec.policy_name), spec.param_ref.as_ref(), spec.match_resources.as_ref(), out);
     }
-
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
 
     fn row(&self, now: Timestamp) -> Vec<String> {
         let spec = self.spec.clone().unwrap_or_default();

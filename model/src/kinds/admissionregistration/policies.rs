@@ -75,8 +75,6 @@ impl Strategy for ValidatingAdmissionPolicy {
         }
     }
 
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
-
     fn row(&self, now: Timestamp) -> Vec<String> {
         let spec = self.spec.as_ref();
         vec![
@@ -100,10 +98,6 @@ impl Strategy for MutatingAdmissionPolicy {
         spec.failure_policy.get_or_insert_with(|| "Fail".to_owned());
         spec.match_constraints.iter_mut().for_each(matching::set_defaults);
     }
-
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
 
     fn spec_changed(&self, old: &Self) -> bool {
         self.spec != old.spec
@@ -131,8 +125,6 @@ impl Strategy for MutatingAdmissionPolicy {
         let reinvocation = spec.reinvocation_policy.as_deref().unwrap_or_default();
         required_one_of(out, &path.child("reinvocationPolicy"), reinvocation, REINVOCATION_POLICIES);
     }
-
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
 
     fn row(&self, now: Timestamp) -> Vec<String> {
         let spec = self.spec.as_ref();

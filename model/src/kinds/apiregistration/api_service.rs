@@ -43,10 +43,6 @@ impl Strategy for APIService {
         self.status.clone_from(&from.status);
     }
 
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         let Some(spec) = &self.spec else { return };
         let path = Path::new("spec");
@@ -79,8 +75,6 @@ impl Strategy for APIService {
             }
         }
     }
-
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
 
     fn row(&self, now: Timestamp) -> Vec<String> {
         let service = match self.spec.as_ref().and_then(|spec| spec.service.as_ref()) {

@@ -14,16 +14,6 @@ const COLUMNS: &[Column] =
 impl Strategy for ControllerRevision {
     const INFO: ResourceInfo = ResourceInfo::new(Scope::Namespaced, 2, COLUMNS);
 
-    fn set_defaults(&mut self) {}
-
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         not_negative(out, &Path::new("revision"), Some(self.revision));
         match &self.data {

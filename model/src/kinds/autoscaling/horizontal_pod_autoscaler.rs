@@ -78,8 +78,6 @@ impl Strategy for HorizontalPodAutoscaler {
         }
     }
 
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
-
     fn warnings(manifest: &Value, out: &mut Vec<String>) {
         for (i, metric) in warnings::items(&manifest["spec"]["metrics"]) {
             let resource = metric["resource"]["name"].as_str().or(metric["containerResource"]["name"].as_str());

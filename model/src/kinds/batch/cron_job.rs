@@ -102,8 +102,6 @@ impl Strategy for CronJob {
         }
     }
 
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
-
     fn warnings(manifest: &Value, out: &mut Vec<String>) {
         let schedule = manifest["spec"]["schedule"].as_str().and_then(|text| Schedule::parse(text).ok());
         if schedule.is_some_and(|s| s.next_after(Timestamp::UNIX_EPOCH, &TimeZone::UTC).is_none()) {

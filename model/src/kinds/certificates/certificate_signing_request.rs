@@ -55,8 +55,6 @@ impl Strategy for CertificateSigningRequest {
         ..ResourceInfo::new(Scope::Cluster, 3, COLUMNS)
     };
 
-    fn set_defaults(&mut self) {}
-
     fn prepare_create(&mut self) {
         self.status = Some(Default::default());
     }
@@ -71,10 +69,6 @@ impl Strategy for CertificateSigningRequest {
 
     fn copy_subresource(&mut self, from: &Self, _: Subresource) {
         self.status.get_or_insert_default().conditions = from.status.as_ref().and_then(|s| s.conditions.clone());
-    }
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
     }
 
     fn validate(&self, out: &mut Vec<FieldError>) {

@@ -19,14 +19,6 @@ impl Strategy for Lease {
         (spec.strategy, spec.preferred_holder) = (None, None);
     }
 
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         let (Some(spec), path) = (&self.spec, Path::new("spec")) else { return };
         if let Some(seconds) = spec.lease_duration_seconds.filter(|seconds| *seconds <= 0) {
@@ -34,8 +26,6 @@ impl Strategy for Lease {
         }
         not_negative(out, &path.child("leaseTransitions"), spec.lease_transitions.map(i64::from));
     }
-
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
 
     fn warnings(manifest: &serde_json::Value, out: &mut Vec<String>) {
         let present = ["strategy", "preferredHolder"].into_iter().filter(|field| manifest["spec"][field].is_string());

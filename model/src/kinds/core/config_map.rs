@@ -15,16 +15,6 @@ impl Strategy for ConfigMap {
     const INFO: ResourceInfo =
         ResourceInfo { short_names: &["cm"], ..ResourceInfo::new(Scope::Namespaced, 1, COLUMNS) };
 
-    fn set_defaults(&mut self) {}
-
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         let mut total = 0;
         for (k, v) in self.data.iter().flatten() {

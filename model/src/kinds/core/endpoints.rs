@@ -20,21 +20,11 @@ impl Strategy for Endpoints {
         }
     }
 
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         for (i, subset) in self.subsets.iter().flatten().enumerate() {
             validate_subset(subset, &Path::new("subsets").index(i), out);
         }
     }
-
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
 
     fn row(&self, now: Timestamp) -> Vec<String> {
         // Addresses times ports can be large, and only three are shown.

@@ -40,16 +40,6 @@ impl Strategy for Event {
         ..ResourceInfo::new(Scope::Namespaced, 1, COLUMNS)
     };
 
-    fn set_defaults(&mut self) {}
-
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         let about = self.involved_object.namespace.as_deref().unwrap_or_default();
         let own = self.metadata.namespace.as_deref().unwrap_or_default();
@@ -62,8 +52,6 @@ impl Strategy for Event {
             ));
         }
     }
-
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
 
     fn fields(&self) -> Vec<(&'static str, String)> {
         let about = &self.involved_object;

@@ -29,14 +29,6 @@ impl Strategy for LimitRange {
         }
     }
 
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         let mut types = BTreeSet::new();
         for (i, item) in self.spec.iter().flat_map(|spec| &spec.limits).enumerate() {
@@ -47,8 +39,6 @@ impl Strategy for LimitRange {
             validate_item(item, &path, out);
         }
     }
-
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
 
     fn row(&self, _: Timestamp) -> Vec<String> {
         let created = self.metadata.creation_timestamp.as_ref().map(|time| time.0.to_string());

@@ -41,10 +41,6 @@ impl Strategy for Namespace {
         self.status.clone_from(&from.status);
     }
 
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, _: &mut Vec<FieldError>) {}
 
     /// The phase decides whether objects can be created in the Namespace, so it must follow `deletionTimestamp`.

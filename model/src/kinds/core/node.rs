@@ -61,10 +61,6 @@ impl Strategy for Node {
         self.status.clone_from(&from.status);
     }
 
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         crate::node_loss::validate_node(&self.metadata, out);
         let Some(s) = &self.spec else { return };

@@ -91,10 +91,6 @@ impl Strategy for PersistentVolume {
         self.status.clone_from(&from.status);
     }
 
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         let Some(spec) = &self.spec else { return };
         let path = Path::new("spec");

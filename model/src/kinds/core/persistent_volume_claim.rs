@@ -54,10 +54,6 @@ impl Strategy for PersistentVolumeClaim {
         self.status.clone_from(&from.status);
     }
 
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         if let Some(spec) = &self.spec {
             validate::claim::claim_spec(spec, &Path::new("spec"), out);

@@ -24,10 +24,6 @@ impl Strategy for PodTemplate {
         }
     }
 
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
     fn spec_changed(&self, old: &Self) -> bool {
         self.template != old.template
     }
@@ -37,8 +33,6 @@ impl Strategy for PodTemplate {
             validate::pod::template(template, &Path::new("template"), out);
         }
     }
-
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
 
     fn row(&self, _: Timestamp) -> Vec<String> {
         let [containers, images] = table::containers(self.template.as_ref());

@@ -84,8 +84,6 @@ impl Strategy for ReplicationController {
         }
     }
 
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
-
     fn fields(&self) -> Vec<(&'static str, String)> {
         vec![("status.replicas", self.status.as_ref().map_or(0, |s| s.replicas).to_string())]
     }

@@ -32,10 +32,6 @@ impl Strategy for ResourceQuota {
         self.status.clone_from(&from.status);
     }
 
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         let Some(spec) = &self.spec else { return };
         let hard = Path::new("spec.hard");

@@ -58,10 +58,6 @@ impl Strategy for Service {
         self.status.clone_from(&from.status);
     }
 
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         validation::service(self, out);
     }

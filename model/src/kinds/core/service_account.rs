@@ -20,17 +20,7 @@ impl Strategy for ServiceAccount {
         }
     }
 
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, _: &mut Vec<FieldError>) {}
-
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
 
     fn row(&self, now: Timestamp) -> Vec<String> {
         vec![table::name(&self.metadata), table::age_of(&self.metadata, now)]

@@ -33,10 +33,6 @@ impl Strategy for EndpointSlice {
         }
     }
 
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
     fn spec_changed(&self, old: &Self) -> bool {
         (&self.endpoints, &self.ports, &self.metadata.labels) != (&old.endpoints, &old.ports, &old.metadata.labels)
     }

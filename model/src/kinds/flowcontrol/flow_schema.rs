@@ -60,8 +60,6 @@ impl Strategy for FlowSchema {
         super::condition_types(conditions.map(|condition| &condition.type_), out);
     }
 
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
-
     fn warnings(_: &Value, out: &mut Vec<String>) {
         out.push(super::NO_EFFECT.to_owned());
     }

@@ -109,8 +109,6 @@ impl Strategy for Ingress {
         }
     }
 
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
-
     fn row(&self, now: Timestamp) -> Vec<String> {
         let spec = self.spec.as_ref();
         let rules = spec.and_then(|spec| spec.rules.as_deref()).unwrap_or_default();

@@ -22,10 +22,6 @@ impl Strategy for IngressClass {
         }
     }
 
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
     fn spec_changed(&self, old: &Self) -> bool {
         self.spec != old.spec
     }

@@ -18,16 +18,6 @@ impl Strategy for IPAddress {
         ..ResourceInfo::new(Scope::Cluster, 3, COLUMNS)
     };
 
-    fn set_defaults(&mut self) {}
-
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         let path = Path::new("spec.parentRef");
         let Some(parent) = self.spec.as_ref().map(|spec| &spec.parent_ref) else {

@@ -46,10 +46,6 @@ impl Strategy for NetworkPolicy {
         }
     }
 
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
     fn spec_changed(&self, old: &Self) -> bool {
         self.spec != old.spec
     }
@@ -83,8 +79,6 @@ impl Strategy for NetworkPolicy {
             one_of(out, &p.index(i), Some(t), &["Egress", "Ingress"]);
         }
     }
-
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
 
     fn warnings(manifest: &Value, out: &mut Vec<String>) {
         for (direction, side) in [("ingress", "from"), ("egress", "to")] {

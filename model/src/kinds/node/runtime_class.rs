@@ -16,16 +16,6 @@ const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("HANDLER"), Column
 impl Strategy for RuntimeClass {
     const INFO: ResourceInfo = ResourceInfo::new(Scope::Cluster, 3, COLUMNS);
 
-    fn set_defaults(&mut self) {}
-
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         required_name(out, &Path::new("handler"), &self.handler, names::check_dns1123_label);
         if let Some(overhead) = &self.overhead {

@@ -57,8 +57,6 @@ impl Strategy for PodDisruptionBudget {
         one_of(out, &path.child("unhealthyPodEvictionPolicy"), policy, &["AlwaysAllow", "IfHealthyBudget"]);
     }
 
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
-
     fn row(&self, now: Timestamp) -> Vec<String> {
         let spec = self.spec.clone().unwrap_or_default();
         let cell = |value| match value {

@@ -51,21 +51,9 @@ fn validate_rules(rules: Option<&[PolicyRule]>, scope: Scope, out: &mut Vec<Fiel
 impl Strategy for Role {
     const INFO: ResourceInfo = info(Scope::Namespaced);
 
-    fn set_defaults(&mut self) {}
-
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         validate_rules(self.rules.as_deref(), Scope::Namespaced, out);
     }
-
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
 
     fn row(&self, _: Timestamp) -> Vec<String> {
         row(&self.metadata)
@@ -74,16 +62,6 @@ impl Strategy for Role {
 
 impl Strategy for ClusterRole {
     const INFO: ResourceInfo = info(Scope::Cluster);
-
-    fn set_defaults(&mut self) {}
-
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         validate_rules(self.rules.as_deref(), Scope::Cluster, out);
@@ -101,8 +79,6 @@ impl Strategy for ClusterRole {
             }
         }
     }
-
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
 
     fn row(&self, _: Timestamp) -> Vec<String> {
         row(&self.metadata)

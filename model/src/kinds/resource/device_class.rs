@@ -14,12 +14,6 @@ const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("AGE")];
 impl Strategy for DeviceClass {
     const INFO: ResourceInfo = ResourceInfo { has_generation: true, ..ResourceInfo::new(Scope::Cluster, 3, COLUMNS) };
 
-    fn set_defaults(&mut self) {}
-
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
     fn spec_changed(&self, old: &Self) -> bool {
         self.spec != old.spec
     }
@@ -38,8 +32,6 @@ impl Strategy for DeviceClass {
             out.push(FieldError::invalid(&path.child("extendedResourceName"), name, why));
         }
     }
-
-    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
 
     fn warnings(_: &Value, out: &mut Vec<String>) {
         out.push(super::NO_EFFECT.to_owned());

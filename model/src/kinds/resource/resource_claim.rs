@@ -32,10 +32,6 @@ impl Strategy for ResourceClaim {
         self.status.clone_from(&from.status);
     }
 
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         validate_spec(&self.spec, &Path::new("spec"), out);
         let Some(status) = &self.status else { return };
@@ -78,14 +74,6 @@ impl Strategy for ResourceClaimTemplate {
     fn set_defaults(&mut self) {
         self.spec.metadata.get_or_insert_default();
         set_defaults(&mut self.spec.spec);
-    }
-
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
     }
 
     fn validate(&self, out: &mut Vec<FieldError>) {

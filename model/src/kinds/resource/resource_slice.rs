@@ -21,12 +21,6 @@ impl Strategy for ResourceSlice {
         ..ResourceInfo::new(Scope::Cluster, 3, COLUMNS)
     };
 
-    fn set_defaults(&mut self) {}
-
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
     fn spec_changed(&self, old: &Self) -> bool {
         self.spec != old.spec
     }

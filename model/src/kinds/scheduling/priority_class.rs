@@ -27,14 +27,6 @@ impl Strategy for PriorityClass {
         self.preemption_policy.get_or_insert_with(|| "PreemptLowerPriority".to_owned());
     }
 
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         let name = self.metadata.name.as_deref().unwrap_or_default();
         if name.starts_with("system-") {

@@ -36,10 +36,6 @@ impl Strategy for CSIDriver {
         }
     }
 
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
     fn spec_changed(&self, old: &Self) -> bool {
         self.spec != old.spec
     }

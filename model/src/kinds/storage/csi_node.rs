@@ -17,16 +17,6 @@ const MAX_NODE_ID_BYTES: usize = 256;
 impl Strategy for CSINode {
     const INFO: ResourceInfo = ResourceInfo::new(Scope::Cluster, 3, COLUMNS);
 
-    fn set_defaults(&mut self) {}
-
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         let list = Path::new("spec.drivers");
         for (i, driver) in self.spec.drivers.iter().enumerate() {

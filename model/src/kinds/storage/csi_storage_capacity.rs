@@ -14,16 +14,6 @@ const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("STORAGECLASSNAME"
 impl Strategy for CSIStorageCapacity {
     const INFO: ResourceInfo = ResourceInfo::new(Scope::Namespaced, 3, COLUMNS);
 
-    fn set_defaults(&mut self) {}
-
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         if let Some(selector) = &self.node_topology {
             meta::selector(selector, &Path::new("nodeTopology"), out);

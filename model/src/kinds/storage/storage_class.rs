@@ -29,14 +29,6 @@ impl Strategy for StorageClass {
         self.volume_binding_mode.get_or_insert_with(|| "Immediate".to_owned());
     }
 
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         let path = Path::new("provisioner");
         match self.provisioner.as_str() {

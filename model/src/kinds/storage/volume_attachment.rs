@@ -28,18 +28,12 @@ impl Strategy for VolumeAttachment {
         ..ResourceInfo::new(Scope::Cluster, 3, COLUMNS)
     };
 
-    fn set_defaults(&mut self) {}
-
     fn prepare_create(&mut self) {
         self.status = Some(Default::default());
     }
 
     fn copy_status(&mut self, from: &Self) {
         self.status.clone_from(&from.status);
-    }
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
     }
 
     fn validate(&self, out: &mut Vec<FieldError>) {

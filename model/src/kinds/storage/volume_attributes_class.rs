@@ -15,16 +15,6 @@ const MAX_PARAMETER_BYTES: usize = 256 * 1024;
 impl Strategy for VolumeAttributesClass {
     const INFO: ResourceInfo = ResourceInfo { short_names: &["vac"], ..ResourceInfo::new(Scope::Cluster, 3, COLUMNS) };
 
-    fn set_defaults(&mut self) {}
-
-    fn prepare_create(&mut self) {}
-
-    fn copy_status(&mut self, _: &Self) {}
-
-    fn spec_changed(&self, _: &Self) -> bool {
-        false
-    }
-
     fn validate(&self, out: &mut Vec<FieldError>) {
         let check = |name: &str| names::check_qualified_name(&name.to_ascii_lowercase());
         required_name(out, &Path::new("driverName"), &self.driver_name, check);
