@@ -68,14 +68,14 @@ class BenchTables(unittest.TestCase):
         with self.assertRaisesRegex(tables.Refused, "no group scale"):
             tables.rewrite(PAGE, bench, skip=["scale"])
 
-    def test_joins_a_separate_run_of_kubernetes(self):
+    def test_a_separate_run_of_kubernetes_is_not_compared(self):
         ours, theirs = reports()[1], reports()[1]
         ours["run"]["options"].update(systems=["trellis"])
         ours["results"][0].update(peer=None, peer_value=None, ratio=None, met=None)
         theirs["run"]["options"].update(systems=["kubernetes"], nodes=[1000])
         theirs["results"] = [{**ours["results"][0], "name": "rate, Kubernetes", "value": 100, "aim": "-"}]
         page = tables.rewrite(PAGE, ours, theirs)
-        self.assertIn("| rate | 1,863/s | 0.123 to 2,000 | 100/s (Kubernetes, 3 API servers) | 18.6 |\n\n", page)
+        self.assertIn("| rate | 1,863/s | 0.123 to 2,000 |  |\n| rate |  |  | 100/s (Kubernetes, 3 API servers) |\n\n", page)
         self.assertIn("`make bench-scale ARGS='--nodes 1000 --systems kubernetes'` at 1a2b", page)
         self.assertIn("| Compared with |\n|---|---|\n| rate | 100/s (Kubernetes", tables.rewrite(PAGE, theirs))
 
@@ -119,6 +119,26 @@ class BenchTables(unittest.TestCase):
         groups += re.findall(r'"(scale-[a-z-]+)"', (ROOT / "lab/bench/src/scale/workload.rs").read_text())
         blocks = tables.BLOCK.findall((ROOT / "docs/reference/benchmarks.md").read_text())
         self.assertCountEqual([group for names, _ in blocks for group in names.split()], ["startup", *groups])
+
+
+class Readme(unittest.TestCase):
+    readme, page = tables.README.read_text("utf-8"), tables.PAGE.read_text("utf-8")
+
+    def test_the_readme_shows_the_published_tables(self):
+        self.assertLessEqual(len(tables.HEADLINES), 8)
+        is_current = self.readme == tables.with_headlines(self.readme, self.page)
+        self.assertTrue(is_current, "run: make bench-tables ARGS=--chart-only")
+
+    def test_both_sides_of_a_row_come_from_one_row_of_the_report(self):
+        bench = report("nomad", tables.BENCH_OPTIONS)
+        row = {**bench["results"][0], "name": "worker killed", "unit": "s"}
+        bench["results"] = [{**row, "value": 3, "peer": "defaults", "peer_value": 30}]
+        with self.assertRaisesRegex(tables.Refused, "no figure.*tuned"):
+            tables.with_headlines(self.readme, tables.rewrite(self.page, bench))
+        bench["results"].append({**row, "value": 4, "peer": "a | tuned", "peer_value": 5})
+        readme = tables.with_headlines(self.readme, tables.rewrite(self.page, bench))
+        self.assertIn("| 3 s | 30 s (defaults) |", readme)
+        self.assertIn(r"| 4 s | 5 s (a \| tuned) |", readme)
 
 
 def bars(*rows):
