@@ -110,6 +110,11 @@ impl Absences {
         Some(clocks.other? + lead).max(self.recovered_at)
     }
 
+    /// The latest start of the tolerations. A pause may delay the taint, but no eviction beyond Kubernetes' time.
+    pub fn taint_due(&self, node: &str, grace: Duration, lead: Duration) -> Option<Instant> {
+        Some(self.kubernetes_taints_at(node, lead)?.max(self.clocks.get(node)?.not_ready + grace))
+    }
+
     /// A pause that Kubernetes would not notice leaves a taint in place, so that no toleration starts again.
     pub fn pause(&self, node: &Item<Node>, monitor: &HealthMonitor, now: Instant) -> Option<Pause> {
         let pause = match (self.none_is_ready, self.is_disruption_lasting) {
@@ -121,7 +126,7 @@ impl Absences {
     }
 }
 
-/// What users are told; nothing about a pause that usually ends within a second.
+/// The reason that users see; `None` for a pause that usually ends within a second.
 pub(super) fn explain(pause: Pause) -> Option<&'static str> {
     match pause {
         Pause::Brief => Some("most nodes have just failed together, which usually means a fault of the network"),

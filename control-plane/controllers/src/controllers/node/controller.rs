@@ -195,10 +195,14 @@ impl NodeController {
         let before = self.taints_seen.remove(name).unwrap_or_default();
         // To Kubernetes a silent node and a dead one are the same, so a toleration runs on from one to the other.
         let is_unheard = |node: &Item<Node>| prior_health(&node.object) != NodeHealth::Healthy;
-        let former_loss = old.filter(|old| is_unheard(old) && is_unheard(node)).and_then(|old| loss_taint(&old.object));
+        let still_unheard = old.filter(|old| is_unheard(old) && is_unheard(node));
+        let former_loss = still_unheard.and_then(|old| loss_taint(&old.object));
+        let grace = self.settings.get(&NODE_NOT_READY_GRACE);
+        let taint_due = still_unheard.and_then(|_| self.absences.taint_due(name, grace, self.monitor.lead()));
         let first_seen = |taint: &Taint| {
             let continued = former_loss.filter(|_| is_node_loss(taint)).unwrap_or(taint);
-            before.get(&taint_id(continued)).copied().unwrap_or(now)
+            let overdue_since = taint_due.filter(|due| is_node_loss(taint) && *due < now);
+            before.get(&taint_id(continued)).copied().or(overdue_since).unwrap_or(now)
         };
         let taints = spec.and_then(|s| s.taints.as_ref()).into_iter().flatten().filter(|t| t.effect == NO_EXECUTE);
         let seen: BTreeMap<_, _> = taints.map(|taint| (taint_id(taint), first_seen(taint))).collect();

@@ -15,7 +15,7 @@ use super::decision::Successor;
 use super::evict::toleration;
 use super::lost_pods::{Planner, RECHECK, event};
 use super::ready_status;
-use super::situation::{Subject, progress};
+use super::situation::{Subject, loss_taint, progress};
 use crate::controllers::pods;
 use crate::nodes::NodeHealth;
 use crate::reconcile::builtin::node_of;
@@ -36,8 +36,8 @@ impl Planner<'_> {
             // An unreliable replica is better than none.
             let is_covered = subject.successor() >= Successor::Ready;
             if is_covered
-                && !self.is_available(subject)
                 && let Some(crowded) = self.crowded_sibling(subject, returning)
+                && (!self.is_available(subject) || self.would_outlast_a_sibling(&crowded, subject))
             {
                 returning.push(crowded);
                 return self.hold(pod, is_covered, plan);
@@ -61,6 +61,15 @@ impl Planner<'_> {
         let needed = subject.replica_spec().and_then(|spec| u64::try_from(spec.min_ready_seconds).ok()).unwrap_or(0);
         let pod = &subject.pod.object;
         pod.serving && pod.ready_changed.as_ref().is_none_or(|since| self.now.since(since).as_secs() >= needed)
+    }
+
+    /// Whether the ReplicaSet would keep `crowded`, and delete a replica whose node is not Ready for the moment.
+    fn would_outlast_a_sibling(&self, crowded: &Replica, subject: Subject<'_>) -> bool {
+        let is_troubled = |replica: &Replica| {
+            let node = node_of(replica).and_then(|name| self.cache.get::<Node>("", name));
+            node.is_some_and(|node| ready_status(&node.object) != Some("True") && loss_taint(&node.object).is_none())
+        };
+        crowded.object.ready && !is_troubled(crowded) && subject.siblings().iter().any(is_troubled)
     }
 
     /// A replica whose node has at least two more than the original's, or its domain in one of the Pod's spread rules.

@@ -48,15 +48,29 @@ pub fn victims<'a>(
     }
     let redundant = super::replacement::redundant(active);
     let mut ranked: Vec<_> = active.iter().map(|p| (rank(p, &per_node, lost, now), *p)).collect();
-    let crowding =
-        ranked.iter().filter(|(rank, _)| redundant.contains(rank.name)).map(|(rank, _)| rank.neighbours).max();
-    for (rank, pod) in &mut ranked {
-        let is_replacement = node_loss::replaces(&pod.object.metadata).is_some();
-        let is_more_crowded = crowding.is_some_and(|crowding| rank.neighbours > crowding);
-        rank.redundant = redundant.contains(rank.name) || (is_replacement && is_more_crowded);
-    }
+    ranked.iter_mut().for_each(|(rank, _)| rank.redundant = redundant.contains(rank.name));
     ranked.sort_by(|a, b| compare(&a.0, &b.0));
+    if !redundant.is_empty() {
+        prefer_crowded_replacements(&mut ranked, per_node);
+        ranked.sort_by(|a, b| compare(&a.0, &b.0));
+    }
     ranked.into_iter().take(count).map(|(_, p)| p).collect()
+}
+
+/// Replacements form chains, so the one that stands in for a returned Pod need not be the one that crowds a node.
+fn prefer_crowded_replacements(ranked: &mut [(Rank<'_>, &Arc<Item<PodSummary>>)], mut per_node: HashMap<&str, usize>) {
+    let is_replacement = |pod: &Item<PodSummary>| node_loss::replaces(&pod.object.metadata).is_some();
+    let mut replacements: Vec<_> = ranked.iter_mut().filter(|(_, pod)| is_replacement(pod)).collect();
+    // Each deletion leaves the next replacement on that node with one neighbour less.
+    for (rank, pod) in &mut replacements {
+        if let Some(left) = node_of(pod).and_then(|node| per_node.get_mut(node)) {
+            (rank.neighbours, *left) = (*left, left.saturating_sub(1));
+        }
+    }
+    let fewest = replacements.iter().filter(|(rank, _)| rank.redundant).map(|(rank, _)| rank.neighbours).min();
+    for (rank, _) in replacements {
+        rank.redundant |= fewest.is_some_and(|fewest| rank.neighbours > fewest);
+    }
 }
 
 fn rank<'a>(

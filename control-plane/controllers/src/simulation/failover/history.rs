@@ -104,7 +104,7 @@ impl History {
         })
     }
 
-    /// Whether no toleration can run out on the node, and nobody drains it.
+    /// Whether no toleration can run out on the node, and it is not drained.
     pub fn is_brief(&self, node: usize, ignored: Option<Fault>) -> bool {
         let counted = self.on(node).filter(|incident| Some(incident.fault) != ignored);
         let total: Duration = counted.map(|incident| incident.during.end - incident.during.start).sum();

@@ -61,3 +61,10 @@ fn failover_is_never_worse_than_waiting() {
     let failed: Vec<u64> = seeds.filter(|seed| !is_sound(*seed)).collect();
     assert_eq!(failed, [0_u64; 0]);
 }
+
+#[test]
+fn late_taints_and_chains_of_replacements_do_no_harm() {
+    for seed in [6388, 7297, 7799, 7934, 9391] {
+        assert!(is_sound(seed), "{SEED}={seed}");
+    }
+}
