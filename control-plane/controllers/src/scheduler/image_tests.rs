@@ -67,15 +67,7 @@ fn images_break_ties_and_come_first_for_a_replacement() {
     assert_ne!(bound(&mut cluster(&nodes, &[busy.clone(), pod("new", "web", None)]), 9), ["b"]);
     let mut replacement = pod("new", "web", None);
     replacement["metadata"]["annotations"] = json!({node_loss::REPLACES: "old"});
-    assert_eq!(bound(&mut cluster(&nodes, &[busy.clone(), replacement]), 9), ["b"]);
-
-    // A StatefulSet's replacement has the name of the lost Pod.
-    let mut lost = pod("db-0", "db", Some("a"));
-    lost["status"]["conditions"] = json!([{"type": node_loss::CONDITION, "status": "True"}]);
-    let mut scheduler = cluster(&nodes, &[busy, lost]);
-    scheduler.pod_changed(&("default".into(), "db-0".into()), None, Instant::now());
-    put_pod(&mut scheduler, &pod("db-0", "db", None));
-    assert_eq!(bound(&mut scheduler, 9), ["b"]);
+    assert_eq!(bound(&mut cluster(&nodes, &[busy, replacement]), 9), ["b"]);
 }
 
 #[test]

@@ -12,7 +12,7 @@ mod vacancies;
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -37,7 +37,6 @@ use crate::storage::Rival;
 const REFRESH_AFTER: Duration = Duration::from_secs(1);
 /// Waiting Pods whose conditions are brought up to date at a time.
 const REFRESH_BATCH: usize = 200;
-const MAX_LOST_NAMES: usize = 4096;
 
 /// What the machine wants written.
 #[derive(Debug, Clone)]
@@ -126,8 +125,6 @@ pub struct Scheduler {
     rankings: Rankings,
     /// How often a node was evaluated for a Pod.
     scored: u64,
-    /// Of Pods that were last seen on a lost node. A StatefulSet's replacement has no other mark.
-    lost_names: HashSet<PodKey>,
     /// Some Node has listed images.
     knows_images: bool,
 }
@@ -144,10 +141,7 @@ impl Scheduler {
     }
 
     /// Like [`Scheduler::pod_changed`], for a Pod whose requirements also depend on other objects.
-    pub fn pod_info_changed(&mut self, key: &PodKey, mut info: Option<PodInfo>, now: Instant) {
-        if let Some(info) = &mut info {
-            self.track_lost(info);
-        }
+    pub fn pod_info_changed(&mut self, key: &PodKey, info: Option<PodInfo>, now: Instant) {
         let info = info.map(Arc::new);
         let old = self.pods.remove(key);
         let Some(info) = info else {
@@ -177,19 +171,6 @@ impl Scheduler {
             self.refresh_at.get_or_insert(now + REFRESH_AFTER);
         }
         self.pods.insert(key.clone(), Entry { info, state });
-    }
-
-    fn track_lost(&mut self, info: &mut PodInfo) {
-        if info.pending {
-            info.is_replacement |= self.lost_names.contains(&info.key);
-        } else if info.item.object.lost && !info.item.object.replaced {
-            if self.lost_names.len() >= MAX_LOST_NAMES {
-                self.lost_names.clear();
-            }
-            self.lost_names.insert(info.key.clone());
-        } else if !self.lost_names.is_empty() {
-            self.lost_names.remove(&info.key);
-        }
     }
 
     pub(super) fn knows_images(&self) -> bool {
