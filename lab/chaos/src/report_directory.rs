@@ -87,6 +87,7 @@ impl ReportDirectory {
 
     pub fn write(&self, report: &Report, logs: &Logs, lab: &dyn ChaosBackend) -> Result<()> {
         self.write_results(report)?;
+        stream_file(&self.0.join("logs/run.json"), |file| Ok(serde_json::to_writer(file, &report.input)?))?;
         self.file("logs/requests.csv", requests(report))?;
         self.file("logs/excused.csv", excused(report))?;
         for log in &report.pod_logs {

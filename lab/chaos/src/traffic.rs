@@ -211,15 +211,15 @@ impl<'a> Traffic<'a> {
 
     fn config(&self, node: Option<usize>) -> Config {
         let nodes = &self.lab.topology().nodes;
-        let stream = |(check, spec): (usize, &Check)| match &spec.probe {
+        let stream = |(index, check): (usize, &Check)| match &check.probe {
             Probe::Request(request) => Some(Stream {
-                check,
+                check: index,
                 request: credentials::add_to(request),
-                address: self.addresses.get(&check).copied(),
-                offset: spec.interval.mul_f64(node.unwrap_or(0) as f64),
-                interval: spec.round(nodes.len()),
-                timeout: spec.timeout,
-                hang_limit: spec.hang_limit(nodes.len()),
+                address: self.addresses.get(&index).copied(),
+                offset: check.interval.mul_f64(node.unwrap_or(0) as f64),
+                interval: check.spec().round(nodes.len()),
+                timeout: check.timeout,
+                hang_limit: check.spec().hang_limit(nodes.len()),
             }),
             Probe::Command { .. } => None,
         };

@@ -1,13 +1,13 @@
 //! The result of a check.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::Seconds;
 
 /// A report lists this many violations of one check, and counts the rest.
 const MAX_VIOLATIONS: usize = 50;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Status {
     Passed,
@@ -26,7 +26,7 @@ impl Status {
     }
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Violation {
     pub at: Option<Seconds>,
     pub until: Option<Seconds>,
@@ -52,7 +52,8 @@ impl Violation {
 }
 
 /// The result of one check or expectation.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(bound(deserialize = "'de: 'static"))]
 pub struct Outcome {
     pub name: String,
     pub status: Status,

@@ -6,7 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    io::{self, Write},
+    io,
     net::SocketAddr,
     sync::Arc,
     time::Duration,
@@ -22,7 +22,7 @@ use super::{
     payload::Payload,
     transaction::Step,
 };
-use crate::{Error, Result};
+use crate::{Error, Result, client::emit};
 
 /// The client Pods connect to this port of their node.
 pub const PORT: u16 = 7948;
@@ -177,13 +177,6 @@ pub fn main(config: Config) -> Result<()> {
         }
         Ok(())
     })
-}
-
-fn emit(event: &Event) {
-    if let Ok(line) = serde_json::to_string(event) {
-        // If the reader is gone, stdin closes too.
-        let _ = writeln!(io::stdout(), "{line}");
-    }
 }
 
 async fn accept(listener: TcpListener, pods: Pods) {

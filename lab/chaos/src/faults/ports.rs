@@ -27,7 +27,7 @@ use crate::{
     mesh,
     objects::{self, Metadata, Objects, Workload, items, text},
     plan::PodTarget,
-    record::{Blocking, Contact, DependencyRecord, FaultRecord, Lapse, Proof, Reason},
+    record::{CallEffect, Contact, DependencyRecord, FaultRecord, Lapse, Proof, Reason},
     scenario::{Fault, PortName, PortScope, ServiceName},
 };
 
@@ -239,18 +239,15 @@ impl PortFault {
         (self.effect != Effect::Reset && counts.len() == self.proven.len()).then(|| counts.iter().sum())
     }
 
-    fn contacts(&self, record: &FaultRecord) -> BTreeMap<Workload, Contact> {
+    fn contacts(&self, record: &FaultRecord) -> Vec<(Workload, Contact)> {
         let is_sealed = self.is_sealed && record.gaps.is_empty();
-        let blocking = match self.effect {
-            Effect::Reset => Some(Blocking::Resets),
-            Effect::Shape(shape) | Effect::Replies(shape) => (shape == Shape::Loss(WHOLE)).then_some(Blocking::Drops),
-        };
+        let effect = if is_sealed { record.call_effect() } else { CallEffect::Other };
         let shaped_only_probes = self.shaped.is_some_and(|count| count <= PROBE_PACKETS * self.probes.len() as u64);
         self.tally.contacts(|during, usual| {
             if is_sealed && shaped_only_probes && during.answers >= Contact::MIN_ANSWERS {
                 return Some(Contact::Bypassed);
             }
-            Contact::with_port_fault(blocking.filter(|_| is_sealed), during, usual)
+            Contact::with_port_fault(effect, during, usual)
         })
     }
 
@@ -290,8 +287,13 @@ impl Injector for PortFault {
             PortScope::Pods { port } => format!("port {port} of {targets}"),
         };
         record.label = format!("{} on {name}{}", self.effect, self.calls.label_suffix());
+        let effect = match self.effect {
+            Effect::Reset => CallEffect::Resets,
+            Effect::Shape(Shape::Loss(WHOLE)) | Effect::Replies(Shape::Loss(WHOLE)) => CallEffect::Drops,
+            _ => CallEffect::Other,
+        };
         record.dependency =
-            Some(DependencyRecord { name, spares_pods: self.has_callers(), ..DependencyRecord::default() });
+            Some(DependencyRecord { name, effect, spares_pods: self.has_callers(), ..DependencyRecord::default() });
         let names: BTreeSet<String> = self.backends(cx).into_iter().flatten().map(|backend| backend.name).collect();
         record.pods = Vec::from_iter(names);
     }
@@ -366,12 +368,12 @@ impl Injector for PortFault {
         if let Some(dependency) = &mut record.dependency {
             dependency.contacts.clone_from(&contacts);
         }
-        if let Some((caller, _)) = contacts.iter().find(|(_, contact)| **contact == Contact::Bypassed) {
+        if let Some((caller, _)) = contacts.iter().find(|(_, contact)| *contact == Contact::Bypassed) {
             record.effect = Proof::Failed(format!(
                 "the calls of {caller} went around it; where the cluster masquerades callers, leave out `from`"
             ));
         }
-        let was_met = contacts.values().any(|contact| *contact == Contact::Met);
+        let was_met = contacts.iter().any(|(_, contact)| *contact == Contact::Met);
         if !self.has_callers() || was_met || !matches!(record.effect, Proof::Proven(_)) {
             return;
         }

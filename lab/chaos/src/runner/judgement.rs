@@ -2,9 +2,11 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
+use trellis_chaos_verdict::run::{CheckRecord, Run};
+
 use super::Runner;
 use crate::{
-    Error, addresses,
+    Error, Result, addresses,
     causes::{self, Symptom},
     checks::{
         Outcome, acknowledged_writes, activity, convergence, identity, linearizability, member_state, policy, watches,
@@ -16,14 +18,14 @@ use crate::{
     impact::Impact,
     mesh,
     objects::PodState,
-    outages::{self, Availability, recovery::Unrecovered, senders::Senders},
+    outages::recovery::Unrecovered,
     record::FaultRecord,
-    recording::Recording,
+    recording::{self, Recording},
     report::{
-        Figures, Report,
-        data::{DataRead, DataWrite, Fate, ReadResult},
-        judge_proofs,
+        Diagnosis, Figures, Report,
+        data::{DataRead, DataResult, DataWrite, Fate, ReadResult},
     },
+    resilience::Profile,
     scenario::When,
 };
 
@@ -34,7 +36,7 @@ impl Runner<'_> {
         let sources = self.cluster_activity();
         let (scenario, topology, duration) = (self.scenario, self.lab.topology(), self.clock.now());
         self.traffic.stop();
-        let data = self.data.finish(&self.faults);
+        let mut data = self.data.finish(&self.faults);
         let recorded = std::mem::take(&mut *self.traffic.recorded.lock());
         let history = self.observed.lock().history.clone();
         let mut faults = self.faults.clone();
@@ -45,27 +47,21 @@ impl Runner<'_> {
         }
         self.faults.clone_from(&faults);
 
-        let senders = Senders::new(&faults, &history, topology, duration);
         let cut_short = (error.is_some() || !self.unconverged.is_empty()).then_some(Unrecovered::NotAwaited);
-        let (mut availability, mut application) = (Vec::new(), Vec::new());
-        for (index, check) in scenario.checks.iter().enumerate() {
-            if check.when != When::During {
-                application.push(self.judge_attempts(index, check));
-                continue;
-            }
-            let own = recorded.samples.iter().filter(|sample| sample.check == index).cloned().collect();
-            let mut measured = Availability::of(check, own, &senders, &faults);
-            measured.unrecovered = self.unrecovered.get(&index).or(cut_short.as_ref()).cloned();
-            application.push(measured.judge(check, &self.scope.checks[index], &faults, topology));
-            availability.push(measured);
-        }
-        for ((outcome, check), dependencies) in application.iter_mut().zip(&scenario.checks).zip(&self.scope.checks) {
-            outcome.notes.extend(mesh::note(&check.probe, dependencies, &self.scope.graph.0));
+        let mut checks = Vec::new();
+        for (index, (check, dependencies)) in scenario.checks.iter().zip(&self.scope.checks).enumerate() {
+            checks.push(CheckRecord {
+                spec: check.spec(),
+                dependencies: dependencies.clone(),
+                samples: recorded.samples.iter().filter(|sample| sample.check == index).cloned().collect(),
+                unrecovered: self.unrecovered.get(&index).or(cut_short.as_ref()).cloned(),
+                one_time: (check.when != When::During).then(|| self.judge_attempts(index, check)),
+                notes: Vec::from_iter(mesh::note(&check.probe, dependencies, &self.scope.graph.0)),
+            });
         }
         for (check, count) in recorded.reconnections.iter().filter(|(_, count)| **count > 0) {
-            application[*check].notes.push(format!("Reconnections after a kept-alive connection was closed: {count}."));
+            checks[*check].notes.push(format!("Reconnections after a kept-alive connection was closed: {count}."));
         }
-        application.extend(scenario.replacement_p99.map(|limit| outages::judge_replacements(&faults, duration, limit)));
 
         let skipped = |name| Outcome::not_run(name, "the test ended early");
         let (mut cluster, mut operations) = (Vec::new(), Vec::new());
@@ -86,13 +82,31 @@ impl Runner<'_> {
         for outcome in &mut cluster {
             activity::require(outcome, &sources, first_fault, self.healed().max(first_fault));
         }
-        let figures = Figures::of(&faults, &availability, duration);
+        let figures = Figures::of(&faults, &[], duration);
         cluster.push(match (&error, &self.leaks_unchecked) {
             (Some(_), _) => skipped(convergence::NAME),
             (None, Some(why)) if self.unconverged.is_empty() => Outcome::not_run(convergence::NAME, why),
             (None, _) => convergence::check(&self.unconverged, duration, figures.convergence.map(|s| s.max)),
         });
 
+        self.add_causes(&mut data, &mut cluster);
+        let profiled = self.scope.application.iter().filter(|_| scenario.resilience);
+        let mut run = Run {
+            duration,
+            error: error.map(|error| error.to_string()),
+            checks,
+            faults,
+            nodes: self.node_names(),
+            node_readiness: history.nodes,
+            workloads: self.scope.application.clone(),
+            profiles: profiled.map(|workload| Profile::of(&self.scope.graph, workload)).collect(),
+            pods: history.pods.into_values().collect(),
+            cluster,
+            replacement_p99: scenario.replacement_p99,
+            resilience: scenario.resilience.then(|| scenario.accepted.clone()),
+            ..Run::default()
+        };
+        let events = self.add_logs_and_events(&mut run);
         let mut report = Report {
             scenario: scenario.name.clone(),
             description: scenario.description.clone(),
@@ -100,31 +114,18 @@ impl Runner<'_> {
             context: self.lab.remote().map(|_| topology.name.clone()),
             seed: self.seed,
             timing: self.timing,
-            duration,
-            error: error.map(|error| error.to_string()),
-            figures,
-            application,
-            data,
-            cluster,
-            workloads: self.scope.application.clone(),
-            run: vec![judge_proofs(&faults)],
             unsynced_writes_survived: self.unsynced_writes_survived(),
             off_disk_paths: self.scope.off_disk_paths.clone(),
             outputs: recorded.outputs.into_runs(),
-            faults,
-            availability,
             leaders: history.leaders,
-            nodes: topology.nodes.iter().map(|node| node.name.clone()).collect(),
-            node_readiness: history.nodes,
-            pods: history.pods.into_values().collect(),
+            diagnoses: self.diagnose(),
             operations,
-            ..Report::default()
+            ..run.judge(data)
         };
-        self.add_causes(&mut report);
-        report.link_dependencies();
-        self.add_diagnostics(&mut report);
-        if scenario.resilience {
-            crate::resilience::judge(&mut report, scenario, &self.scope.graph, &self.scope.checks);
+        match events {
+            Err(error) if scenario.resilience => report.run.push(Outcome::not_run("Events", error.to_string())),
+            Err(error) => self.progress.done(&format!("the report has no Events: {error}")),
+            Ok(()) => {}
         }
         if report.context.is_some() {
             let converged = report.cluster.iter_mut().filter(|outcome| outcome.name == convergence::NAME);
@@ -164,8 +165,8 @@ impl Runner<'_> {
             .collect()
     }
 
-    fn add_causes(&self, report: &mut Report) {
-        for data in &mut report.data {
+    fn add_causes(&self, data: &mut [DataResult], cluster: &mut [Outcome]) {
+        for data in data {
             let dependencies = self.scope.graph.of_texts(data.mentions.iter().map(String::as_str));
             for violation in &mut data.outcome.violations {
                 let (Some(from), Some(until)) = (violation.at, violation.until) else { continue };
@@ -182,7 +183,7 @@ impl Runner<'_> {
                 violation.causes.splice(..0, found);
             }
         }
-        let unconverged = report.cluster.iter_mut().filter(|outcome| outcome.name == convergence::NAME);
+        let unconverged = cluster.iter_mut().filter(|outcome| outcome.name == convergence::NAME);
         for violation in unconverged.flat_map(|outcome| &mut outcome.violations) {
             let mut workloads = self.scope.application.iter();
             if let Some(workload) = workloads.find(|workload| violation.message.contains(&format!("{workload} "))) {
@@ -204,31 +205,32 @@ impl Runner<'_> {
             let is_suspect = failed.iter().any(|dependencies| dependencies.contains(&impact.workload));
             self.scope.application.contains(&impact.workload).then_some(u8::from(!is_suspect))
         };
-        let recording = Recording::new(&self.scenario.document, &report.faults, self.lab.topology(), rank);
+        let recording = recording::of_run(&self.scenario.document, &report.faults, self.lab.topology(), rank);
         Recording { failures: report.failures(), ..recording }
     }
 
-    /// An error only leaves these out, unless `resilience` needs them for the verdict.
-    fn add_diagnostics(&mut self, report: &mut Report) {
+    fn add_logs_and_events(&mut self, run: &mut Run) -> Result<()> {
         self.progress.now("collecting Events and logs");
-        let origin = Origin::of(&self.clock);
-        if let Some(logs) = self.pod_logs.take() {
-            report.pod_logs = logs.finish(self.runtime.handle(), origin);
-            let secrets = credentials::secrets(&self.scenario.checks);
-            for (_, line) in report.pod_logs.iter_mut().flat_map(|log| &mut log.lines) {
-                *line = credentials::redact(line, &secrets);
-            }
+        let (origin, secrets) = (Origin::of(&self.clock), credentials::secrets(&self.scenario.checks));
+        for mut log in self.pod_logs.take().into_iter().flat_map(|logs| logs.finish(self.runtime.handle(), origin)) {
+            let lines = log.lines.drain(..).map(|(at, line)| (at, credentials::redact(&line, &secrets))).collect();
+            run.pod_logs.push((log, lines));
         }
+        let all = self.api.list("", "")?;
+        run.events = events::select(&all, &run.workloads, &self.observed.lock().history, origin);
+        Ok(())
+    }
+
+    fn diagnose(&self) -> Vec<Diagnosis> {
         let problems = convergence::workload_problems(&self.watched(&self.observed.lock().history.objects));
         let workloads: Vec<_> = problems.into_iter().map(|(workload, _)| workload).collect();
-        if let Ok(api) = self.api.lab_api() {
-            report.diagnoses = api.runtime().block_on(unready::diagnose(api.connection(), &workloads));
-        }
-        match self.api.list("", "") {
-            Ok(all) => report.events = events::select(&all, &report.workloads, &self.observed.lock().history, origin),
-            Err(error) if self.scenario.resilience => report.run.push(Outcome::not_run("Events", error.to_string())),
-            Err(error) => self.progress.done(&format!("the report has no Events: {error}")),
-        }
+        let Ok(api) = self.api.lab_api() else { return Vec::new() };
+        let found = api.runtime().block_on(unready::diagnose(api.connection(), &workloads));
+        found.iter().map(|one| Diagnosis { json: serde_json::json!(one), text: one.to_string() }).collect()
+    }
+
+    pub(super) fn node_names(&self) -> Vec<String> {
+        self.lab.topology().nodes.iter().map(|node| node.name.clone()).collect()
     }
 }
 

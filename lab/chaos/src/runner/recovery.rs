@@ -43,7 +43,7 @@ impl Runner<'_> {
 
     fn wait_for_checks(&mut self, checks: Vec<(usize, &Check)>, through: Seconds) -> Result<()> {
         let (start, healed, nodes) = (Instant::now(), self.healed(), self.lab.topology().nodes.len());
-        let limit = |check: &Check| recovery::limit(check, nodes, self.scenario.converge_within);
+        let limit = |check: &Check| recovery::limit(&check.spec(), nodes, self.scenario.converge_within);
         let longest = checks.iter().map(|(_, check)| limit(check)).max().unwrap_or(Duration::ZERO);
         let mut results = vec![Err(Unrecovered::NotAwaited); checks.len()];
         let _ = self.poll(longest, || {
@@ -54,11 +54,11 @@ impl Runner<'_> {
                 }
                 let latest = self.traffic.latest(*index);
                 if result.is_err() {
-                    *result = recovery::assess(check, &latest, healed, through);
+                    *result = recovery::assess(&check.spec(), &latest, healed, through);
                 }
                 if let Err(why) = result {
                     awaited = Some(format!("check {:?}: {why}", check.name));
-                } else if recovery::is_doubtful(check, &latest, healed) {
+                } else if recovery::is_doubtful(&check.spec(), &latest, healed) {
                     awaited = Some(format!("check {:?} failed after healing, and must keep succeeding", check.name));
                 }
             }

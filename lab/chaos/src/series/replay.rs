@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use crate::{
     Error, Options, Result, Timing, Verdict,
-    recording::{Recording, Targeting},
+    recording::{self, Recording, Targeting},
     report_directory::JSON,
     scenario::Scenario,
     topology::Topology,
@@ -91,7 +91,7 @@ impl EarlierRun {
     /// Looks for the scenario's files in another directory, as for a report from another machine.
     pub fn relocate(&mut self, directory: &Path) -> Result<()> {
         let absolute = directory.canonicalize().map_err(Error::io(directory.display().to_string()))?;
-        self.recording.scenario.set("directory", absolute.to_string_lossy().as_ref());
+        self.recording.scenario.insert("directory".into(), absolute.to_string_lossy().as_ref().into());
         Ok(())
     }
 
@@ -112,13 +112,13 @@ impl EarlierRun {
 
     pub(super) fn scenario_of(&self, faults: &[usize], topology: &Topology, targeting: Targeting) -> Result<Scenario> {
         let what = format!("the scenario in {}", self.path.display());
-        let directory = self.recording.scenario.0.get("directory").and_then(toml::Value::as_str).unwrap_or(".");
+        let directory = self.recording.scenario.get("directory").and_then(toml::Value::as_str).unwrap_or(".");
         if !Path::new(directory).is_dir() {
             let why = format!("its directory {directory} does not exist here; name another with --directory");
             return Err(Error::Format { what, why });
         }
         // The user cannot see the text whose lines an error would name.
-        let parsed = self.recording.document(faults, targeting).scenario("replay", topology);
+        let parsed = recording::document(&self.recording, faults, targeting).scenario("replay", topology);
         let mut scenario = parsed.map_err(|error| match error {
             Error::Format { why, .. } => Error::Format { what, why },
             other => other,

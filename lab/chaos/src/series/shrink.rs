@@ -11,7 +11,7 @@ use crate::{
     Error, Options, Report, Result, Verdict,
     checks::Status,
     interrupt,
-    recording::{Failure, Targeting},
+    recording::{self, Failure, Targeting},
     report::printable,
     report_directory::write_file,
     scenario::document::Document,
@@ -198,7 +198,7 @@ impl Search<'_> {
     }
 
     fn document(&self, subset: &[usize]) -> Document {
-        let mut document = self.earlier.recording.document(subset, self.targeting);
+        let mut document = recording::document(&self.earlier.recording, subset, self.targeting);
         // TOML has no larger integers.
         if let Ok(seed) = i64::try_from(self.earlier.seed) {
             document.set("seed", seed);

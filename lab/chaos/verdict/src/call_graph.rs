@@ -12,9 +12,9 @@ use crate::{
     Report, Verdict,
     dependencies::{Graph, SYSTEM_NAMESPACE},
     objects::{self, Workload, text},
+    preset::preset_of_image,
     record::{CallerRecord, Contact},
     resilience::HANG,
-    scenario::preset_of_image,
 };
 
 const ADD_REQUEST: &str = "with --url, --har, --header or --allow-writes";

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, sync::LazyLock};
 
 use regex::Regex;
+use serde::{Deserialize, Serialize};
 use trellis_model::k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, Service};
 
 use super::objects::{self, Metadata, Objects, Workload, items, text};
@@ -20,7 +21,7 @@ static HOST: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(&forms.join("|").replace("NAME", "([A-Za-z0-9_.-]+)")).expect("the pattern is a valid constant")
 });
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dependencies {
     /// The workloads that the check names, or that are behind a Service that it names.
     pub direct: BTreeSet<Workload>,

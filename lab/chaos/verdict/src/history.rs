@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use trellis_model::{
     AnyObject,
     k8s_openapi::api::core::v1::{Container, Pod},
@@ -18,18 +18,21 @@ use crate::{Seconds, addresses::Addresses, record::FaultRecord};
 const MAX_START_TIME: Seconds = 600.0;
 const EXIT_CODE_OF_SIGKILL: i32 = 137;
 
+/// The changes of each node's Ready condition.
+pub type Readiness = BTreeMap<String, Vec<(Seconds, bool)>>;
+
 #[derive(Clone, Debug, Default)]
 pub struct History {
     pub objects: Objects,
     /// Keyed by UID.
     pub pods: BTreeMap<String, PodRecord>,
-    /// The changes of each node's Ready condition.
-    pub nodes: BTreeMap<String, Vec<(Seconds, bool)>>,
+    pub nodes: Readiness,
     pub leaders: Vec<Leadership>,
     pub addresses: Addresses,
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct PodRecord {
     pub name: String,
     pub workload: Workload,
@@ -38,15 +41,11 @@ pub struct PodRecord {
     /// The last reported reason why it could not be scheduled or started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<String>,
-    #[serde(skip)]
     pub belongs_to_test: bool,
     /// When each restart of a container was seen.
-    #[serde(skip)]
     pub restarts: Vec<Seconds>,
-    #[serde(skip)]
     pub grace_period: Option<Seconds>,
     /// A container whose last run ended with SIGKILL.
-    #[serde(skip)]
     pub killed_container: Option<String>,
 }
 
@@ -103,15 +102,6 @@ impl History {
             Some(last) if last.term == term && last.node == node => last.until = now,
             _ => self.leaders.push(Leadership { node: node.to_owned(), term, from: now, until: now }),
         }
-    }
-
-    /// The first time, at or after `from`, at which the node was Ready.
-    pub fn ready_after(&self, node: &str, from: Seconds) -> Option<Seconds> {
-        let changes = self.nodes.get(node)?;
-        if changes.iter().rev().find(|(at, _)| *at <= from).is_some_and(|(_, ready)| *ready) {
-            return Some(from);
-        }
-        changes.iter().find(|(at, ready)| *at > from && *ready).map(|(at, _)| *at)
     }
 
     /// When a rollout should next replace a Pod: after its last step, and the time that a Pod's probes allow for a start.

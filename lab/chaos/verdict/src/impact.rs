@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use trellis_model::{
     AnyObject,
     k8s_openapi::api::{
@@ -22,7 +22,7 @@ use crate::{Seconds, record::FaultRecord};
 const TOLERANCE: Seconds = 1e-6;
 
 /// A workload that had Ready Pods on the nodes of a fault.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Impact {
     pub workload: Workload,
@@ -31,17 +31,13 @@ pub struct Impact {
     /// The UIDs of those on the fault's nodes.
     pub hit: BTreeSet<String>,
     /// Their nodes, sorted.
-    #[serde(skip)]
     pub nodes: Vec<String>,
     /// What follows `pod:NAMESPACE/` in a target for the first of them.
-    #[serde(skip)]
     pub selector: String,
     /// The labels that all of the workload's Ready Pods have, as `KEY=VALUE`.
     #[serde(skip)]
     pub shared_labels: Vec<String>,
-    #[serde(skip)]
     pub has_claim: bool,
-    #[serde(skip)]
     pub storage: Storage,
     /// What keeps the Pods from running on another node.
     pub pinned_by: Option<&'static str>,
@@ -58,7 +54,7 @@ pub struct Impact {
 }
 
 /// Where a Pod writes, which decides what advice is safe. Of several volumes, the one that comes last here counts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Storage {
     /// Nowhere that outlives the Pod.
     Temporary,
@@ -94,8 +90,7 @@ impl Storage {
 
 pub fn is_database_without_volume(pod: &Pod) -> bool {
     let mut images = objects::pod_spec(pod).containers.iter().map(|container| text(&container.image));
-    Storage::of(pod, None) == Storage::Temporary
-        && images.any(|image| crate::scenario::preset_of_image(image).is_some())
+    Storage::of(pod, None) == Storage::Temporary && images.any(|image| crate::preset::preset_of_image(image).is_some())
 }
 
 /// Whether the Pod's spec shows a place for data that is deleted with the Pod.

@@ -1,7 +1,7 @@
 //! Judges what a chaos test recorded, and renders the report. It uses no runtime, lab, file or clock.
 //!
 //! ```text
-//! record, history -> outages, impact, causes, resilience -> report
+//! run (record, history) -> outages, impact, causes, resilience -> report
 //! ```
 #![forbid(unsafe_code)]
 #![allow(missing_docs, reason = "its items are public only for the other chaos crates")]
@@ -17,11 +17,10 @@ pub mod record;
 pub mod recording;
 pub mod report;
 pub mod resilience;
+pub mod run;
 
-#[cfg(test)]
-use trellis_chaos_scenario::plan;
-use trellis_chaos_scenario::{Counts, Durability, Topology, objects, scenario, weakness};
 use trellis_lab_history::{Seconds, outcome};
+use trellis_lab_model::{Durability, check, counts::Counts, objects, preset, weakness};
 
 use self::{
     record::Timing,

@@ -9,15 +9,14 @@ mod verdicts;
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use serde::Serialize;
-use trellis_proto::patience::stretched;
 
 use self::{
     recovery::Unrecovered,
     senders::{Excuse, Senders, Silence},
 };
-use super::{causes, dependencies::Dependencies, impact::Impact, scenario::Check};
+use super::{causes, check::CheckSpec, dependencies::Dependencies, impact::Impact};
 use crate::{
-    Seconds, Topology,
+    Seconds,
     outcome::{Outcome, Violation},
     record::{FaultRecord, Sample},
 };
@@ -81,7 +80,7 @@ pub struct Availability {
 }
 
 /// A failure for each request that was due while no node was running.
-fn unsent_requests(check: &Check, blackout: &Range<Seconds>) -> impl Iterator<Item = Sample> {
+fn unsent_requests(check: &CheckSpec, blackout: &Range<Seconds>) -> impl Iterator<Item = Sample> {
     let due = (0_u32..).map(|number| blackout.start + (check.interval * number).as_secs_f64());
     let failure = |start| Sample { start, error: Some("no node was running".to_owned()), ..Sample::default() };
     due.take_while(|at| *at < blackout.end).map(failure)
@@ -100,7 +99,7 @@ fn continues(outage: &Outage, fault: Option<usize>, faults: &[FaultRecord]) -> b
 
 impl Availability {
     /// `recorded` has all of this check's requests.
-    pub fn of(check: &Check, recorded: Vec<Sample>, senders: &Senders, faults: &[FaultRecord]) -> Self {
+    pub fn of(check: &CheckSpec, recorded: Vec<Sample>, senders: &Senders, faults: &[FaultRecord]) -> Self {
         let (silence, blackouts) = (senders.silence(check, &recorded), senders.blackouts());
         let mut samples = Vec::new();
         if check.is_sent_by_nodes() && !check.invariant {
@@ -121,8 +120,8 @@ impl Availability {
     }
 
     /// `samples` are those that count, ordered by their start.
-    pub fn measure(check: &Check, samples: Vec<Sample>, faults: &[FaultRecord]) -> Self {
-        let (interval, gap) = (check.interval.as_secs_f64(), stretched(OUTAGE_GAP).as_secs_f64());
+    pub fn measure(check: &CheckSpec, samples: Vec<Sample>, faults: &[FaultRecord]) -> Self {
+        let (interval, gap) = (check.interval.as_secs_f64(), (OUTAGE_GAP * check.timeout_scale).as_secs_f64());
         let (mut outages, mut errors) = (Vec::<Outage>::new(), BTreeMap::new());
         let latency = Percentiles::of(samples.iter().filter(|s| s.error.is_none()).map(|s| s.latency));
         let nodes = samples.iter().filter_map(|sample| sample.node).max().map_or(1, |last| last + 1);
@@ -175,10 +174,10 @@ impl Availability {
 
     pub fn judge(
         &self,
-        check: &Check,
+        check: &CheckSpec,
         dependencies: &Dependencies,
         faults: &[FaultRecord],
-        topology: &Topology,
+        nodes: &[String],
     ) -> Outcome {
         let explain =
             |fault: Option<usize>| fault.map(|index| causes::explain(&faults[index], dependencies)).unwrap_or_default();
@@ -225,14 +224,14 @@ impl Availability {
             });
         }
         violations.extend(check.latency_p99.and_then(|limit| self.judge_latency(limit, faults)));
-        let outcome = match self.shortfall(check, faults, topology) {
+        let outcome = match self.shortfall(check, faults, nodes) {
             Some(why) if violations.is_empty() => Outcome::not_run(&self.name, why),
             _ => self.summarize(check, longest, violations),
         };
         Outcome { evidence: self.evidence(faults), notes: self.notes(check, faults), ..outcome }
     }
 
-    fn summarize(&self, check: &Check, longest: Seconds, violations: Vec<Violation>) -> Outcome {
+    fn summarize(&self, check: &CheckSpec, longest: Seconds, violations: Vec<Violation>) -> Outcome {
         let (percent, limit) = (self.success_percent(), check.max_outage.as_secs_f64());
         let mut summary = if check.invariant {
             format!("invariant, checked {} times, failed {} times", self.requests, self.failures)
@@ -320,25 +319,24 @@ pub fn judge_replacements(faults: &[FaultRecord], end: Seconds, limit: Duration)
 pub(crate) mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::{
-        history::History,
-        outcome::Status,
-        scenario::{Origin, Probe, Request, When},
-    };
+    use crate::{check::Sender, history::Readiness, outcome::Status};
 
-    pub fn check() -> Check {
-        Check {
+    pub fn check() -> CheckSpec {
+        CheckSpec {
             name: "web".to_owned(),
-            probe: Probe::Request(Request::http("http://web/").unwrap()),
-            from: Origin::Nodes,
+            sender: Sender::Nodes,
             interval: Duration::from_millis(100),
             timeout: Duration::from_secs(1),
             max_outage: Duration::from_secs(2),
             min_success: None,
-            when: When::During,
+            timeout_scale: 1,
             invariant: false,
             latency_p99: None,
         }
+    }
+
+    pub fn nodes() -> Vec<String> {
+        (1..=5).map(|number| format!("n{number}")).collect()
     }
 
     /// Kills n1 from 10 s to 20 s.
@@ -361,13 +359,13 @@ pub(crate) mod tests {
         (0..1000).map(sample).collect()
     }
 
-    fn judge(check: &Check, samples: Vec<Sample>) -> (Seconds, Outcome) {
-        let (topology, faults) = (Topology::simple("lab", 3, 2).unwrap(), [kill()]);
-        let senders = Senders::new(&faults, &History::default(), &topology, 100.0);
+    fn judge(check: &CheckSpec, samples: Vec<Sample>) -> (Seconds, Outcome) {
+        let (nodes, faults) = (nodes(), [kill()]);
+        let senders = Senders::new(&faults, &Readiness::new(), &nodes, 100.0, 1);
         let measured = Availability::of(check, samples, &senders, &faults);
         (
             (measured.outage_of(Some(0)) * 10.0).round() / 10.0,
-            measured.judge(check, &Dependencies::default(), &faults, &topology),
+            measured.judge(check, &Dependencies::default(), &faults, &nodes),
         )
     }
 
@@ -394,7 +392,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_low_success_rate_fails_and_missing_requests_do_not_pass() {
-        let strict = Check { min_success: Some(99.9), ..check() };
+        let strict = CheckSpec { min_success: Some(99.9), ..check() };
         assert_eq!(judge(&strict, samples(|i| i == 101 || i == 102)).1.status, Status::Failed);
         assert_eq!(judge(&check(), samples(|_| false)[..99].to_vec()).1.status, Status::NotRun);
     }
@@ -424,14 +422,14 @@ pub(crate) mod tests {
 
     #[test]
     fn an_invariant_fails_at_its_first_failure() {
-        let invariant = Check { invariant: true, ..check() };
+        let invariant = CheckSpec { invariant: true, ..check() };
         judge(&invariant, samples(|_| false)).1.assert_passes();
         judge(&invariant, samples(|i| i == 102)).1.assert_fails("invariant failed after kill n1; failures: 1.");
     }
 
     #[test]
     fn slow_requests_fail_a_latency_limit() {
-        let limited = Check { latency_p99: Some(Duration::from_millis(100)), ..check() };
+        let limited = CheckSpec { latency_p99: Some(Duration::from_millis(100)), ..check() };
         let slow = |count: usize| {
             let mut samples = samples(|_| false);
             samples[250..250 + count].iter_mut().for_each(|sample| sample.latency = 0.3);

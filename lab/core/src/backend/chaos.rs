@@ -12,7 +12,7 @@ use nix::{
     fcntl::{Flock, FlockArg},
 };
 
-use super::{Backend, Durability, KubeContext, Namespaces, disk};
+use super::{Backend, Durability, KubeContext, Namespaces, disk, durability};
 use crate::{Error, Result, cluster::Kubectl, fault::kernel::Feature, layout::Layout};
 
 /// In the lab's directory: the timing settings that a chaos test has replaced.
@@ -82,7 +82,7 @@ pub trait ChaosBackend: Backend {
     /// What a power cut of the running node would do to a path, which has no symbolic links.
     fn durability(&self, _node: &str, path: &Path) -> Durability {
         let is_shared = self.topology().mounts.iter().any(|mount| path.starts_with(&mount.node));
-        if is_shared { Durability::Shared } else { Durability::on_any_machine(path) }
+        if is_shared { Durability::Shared } else { durability::on_any_machine(path) }
     }
 
     /// Moves the files of a node that is off to a file system of its own.

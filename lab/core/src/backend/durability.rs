@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use serde::Serialize;
+pub use trellis_lab_model::Durability;
 use trellis_sandbox::mountinfo::MountTable;
 
 use super::{Backend, Namespaces, directories};
@@ -14,24 +14,8 @@ const VOLATILE: [&str; 3] = ["/run", "/tmp", "/dev/shm"];
 const SHARED: [&str; 2] = ["/var/log/trellis", "/run/lab"];
 const DATA: &str = "/var/lib/trellis";
 
-/// What a power cut does to a node's files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Durability {
-    /// They are on the node's disk, or in the directory that stands in for it.
-    Disk,
-    /// Even synced writes are lost.
-    Erased,
-    /// Even unsynced writes stay.
-    Unaffected,
-    /// They are in a shared folder of the host, which a wipe does not affect either.
-    Shared,
-}
-
-impl Durability {
-    pub(super) fn on_any_machine(path: &Path) -> Self {
-        if VOLATILE.iter().any(|directory| path.starts_with(directory)) { Self::Erased } else { Self::Disk }
-    }
+pub(super) fn on_any_machine(path: &Path) -> Durability {
+    if VOLATILE.iter().any(|directory| path.starts_with(directory)) { Durability::Erased } else { Durability::Disk }
 }
 
 impl Namespaces {
@@ -41,7 +25,7 @@ impl Namespaces {
             Durability::Shared
         } else if SHARED.iter().any(|directory| path.starts_with(directory)) {
             Durability::Unaffected
-        } else if Durability::on_any_machine(path) == Durability::Erased {
+        } else if on_any_machine(path) == Durability::Erased {
             Durability::Erased
         } else if is_legacy && !path.starts_with(DATA) {
             Durability::Unaffected

@@ -137,7 +137,7 @@ pub fn main() -> Result<()> {
     })
 }
 
-fn emit(event: &Event) {
+pub(crate) fn emit(event: &impl Serialize) {
     if let Ok(line) = serde_json::to_string(event) {
         // If the reader is gone, stdin closes too.
         let _ = writeln!(io::stdout(), "{line}");

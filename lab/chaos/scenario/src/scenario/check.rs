@@ -14,6 +14,7 @@ use hyper::{
 };
 use serde::Deserialize;
 use toml::Spanned;
+use trellis_lab_model::check::{CheckSpec, Sender};
 
 use super::{
     DEFAULT_INTERVAL, DEFAULT_MAX_OUTAGE, DEFAULT_TIMEOUT, Http, Request,
@@ -52,14 +53,15 @@ pub struct Check {
 }
 
 impl Check {
-    /// The time between two requests of one sender, in a lab with this many nodes.
-    pub fn round(&self, nodes: usize) -> Duration {
-        if self.is_sent_by_nodes() { self.interval.mul_f64(nodes as f64) } else { self.interval }
-    }
-
-    /// How long a kept-alive connection may hang after its request timed out: enough for an outage above `max_outage`.
-    pub fn hang_limit(&self, nodes: usize) -> Duration {
-        self.max_outage + self.round(nodes) * 2
+    pub fn spec(&self) -> CheckSpec {
+        let Self { invariant, interval, timeout, max_outage, min_success, latency_p99, .. } = *self;
+        let sender = match (&self.probe, self.from) {
+            (Probe::Command { .. }, _) => Sender::Command,
+            (_, Origin::Nodes) => Sender::Nodes,
+            (_, Origin::Outside) => Sender::Outside,
+        };
+        let (name, timeout_scale) = (self.name.clone(), trellis_proto::patience::factor());
+        CheckSpec { name, sender, invariant, interval, timeout, max_outage, min_success, latency_p99, timeout_scale }
     }
 
     pub fn is_sent_by_nodes(&self) -> bool {

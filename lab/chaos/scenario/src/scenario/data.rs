@@ -266,7 +266,7 @@ impl Source<'_> {
             Some(kind) => {
                 let preset = self.preset(spanned, kind, options, &mut namespace)?;
                 let mut name = preset.service.clone();
-                if model != kind.models()[0] {
+                if model != preset::models(kind)[0] {
                     let suffix = format!("-{model}");
                     name.truncate(MAX_NAME_CHARS - suffix.len());
                     name += &suffix;
@@ -316,11 +316,14 @@ impl Source<'_> {
 
     /// Refuses a model that the client lacks, and the fields of other models.
     fn model(&self, table: &DataTable) -> Result<Model> {
-        let model = value(&table.model).or(table.preset.map(|kind| kind.models()[0])).unwrap_or_default();
+        let model = value(&table.model).or(table.preset.map(|kind| preset::models(kind)[0])).unwrap_or_default();
         let refuse = |why: String| Err(self.error(span(&table.model).unwrap_or_default(), why));
         match table.preset {
-            Some(kind) if !kind.models().contains(&model) => {
-                return refuse(format!("the model of the {kind} preset must be {}", alternatives(kind.models())));
+            Some(kind) if !preset::models(kind).contains(&model) => {
+                return refuse(format!(
+                    "the model of the {kind} preset must be {}",
+                    alternatives(preset::models(kind))
+                ));
             }
             None if table.client.is_none() && matches!(model, Model::ListAppend | Model::Queue) => {
                 return refuse(format!("the {model} model needs a `preset` or a `client`"));

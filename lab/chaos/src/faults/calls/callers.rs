@@ -45,7 +45,7 @@ impl Tally {
         }
     }
 
-    pub fn contacts(&self, judge: impl Fn(Counts, Counts) -> Option<Contact>) -> BTreeMap<Workload, Contact> {
+    pub fn contacts(&self, judge: impl Fn(Counts, Counts) -> Option<Contact>) -> Vec<(Workload, Contact)> {
         let contact = |(workload, during): (&Option<Workload>, &Counts)| {
             Some((workload.clone()?, judge(*during, self.usual.get(workload).copied().unwrap_or_default())?))
         };
@@ -171,7 +171,7 @@ impl Callers {
             let has_resumed = after.accepted > 0 || (after.answers > 0 && after.sent + after.opaque > 0);
             (usual.answers > 0 && !has_resumed).then_some(Contact::Stopped)
         };
-        self.entry(calls).tally.contacts(stopped).into_keys().collect()
+        self.entry(calls).tally.contacts(stopped).into_iter().map(|(caller, _)| caller).collect()
     }
 
     pub fn coverage(&mut self, cx: &Context<'_>, calls: &Calls) -> Coverage {

@@ -14,7 +14,7 @@ use crate::{
         calls::{Counts, Rule},
         kernel::Feature,
     },
-    record::{Contact, DependencyRecord, FaultRecord, Lapse, Proof},
+    record::{CallEffect, Contact, DependencyRecord, FaultRecord, Lapse, Proof},
     scenario::{Action, Fault},
 };
 
@@ -63,11 +63,12 @@ impl Injector for CallFault {
     fn describe(&self, cx: &Context<'_>, _: &str, record: &mut FaultRecord) {
         let observed = cx.observed.lock();
         let objects = &observed.history.objects;
-        let mut name = String::new();
+        let (mut name, mut effect) = (String::new(), CallEffect::Other);
         if let (Rule::Http(fault), Some((service, port))) = (self.calls.rule(), self.calls.service()) {
             name = format!("Service {service}{}", port.map(|port| format!(":{port}")).unwrap_or_default());
             record.label = format!("{fault} on {name}");
             record.pods = service_backends(objects, service, port).into_iter().flatten().map(|pod| pod.name).collect();
+            effect = CallEffect::Http { delay: fault.delay, replies_only: fault.replies_only };
             record.seed = Some(self.seed);
         } else if let Rule::Dns(fault) = self.calls.rule() {
             let names = if fault.names.is_empty() { "all names".to_owned() } else { fault.names.join(", ") };
@@ -76,7 +77,7 @@ impl Injector for CallFault {
             record.pods = self.calls.pods(objects).iter().map(|caller| caller.pod.to_string()).collect();
         }
         record.label += &self.calls.label_suffix();
-        record.dependency = Some(DependencyRecord { name, spares_pods: true, ..DependencyRecord::default() });
+        record.dependency = Some(DependencyRecord { name, effect, spares_pods: true, ..DependencyRecord::default() });
     }
 
     fn inject(&mut self, cx: &Context<'_>) -> Result<()> {

@@ -1,6 +1,6 @@
 //! With `resilience`: examines the workloads that depend on a fault's target, where no check would show the damage.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use trellis_model::k8s_openapi::api::core::v1::{Container, Pod};
 
@@ -13,7 +13,6 @@ use crate::{
     job::Job,
     objects::{self, Metadata, Workload, items, text},
     record::Contact,
-    resilience,
     scenario::{Http, Request, request::Trust},
 };
 
@@ -28,15 +27,15 @@ impl Runner<'_> {
     /// Call it just before the fault ends. A probe's own period may be much longer than the fault.
     pub(super) fn probe_dependents(&mut self, record: usize) {
         let fault = &self.faults[record];
-        if !self.scenario.resilience || !resilience::fails_at_once(&self.scenario.faults[fault.entry].action) {
+        if !self.scenario.resilience || !fault.call_effect().fails_at_once() {
             return;
         }
-        let mut failed = BTreeMap::new();
+        let mut failed = Vec::new();
         for workload in
             self.scope.application.iter().filter(|one| fault.impacts.iter().all(|hit| hit.workload != **one))
         {
             if let Some(Liveness::Failed(why)) = self.liveness(workload) {
-                failed.insert(workload.clone(), why);
+                failed.push((workload.clone(), why));
             }
         }
         if let Some(dependency) = &mut self.faults[record].dependency {
@@ -48,18 +47,19 @@ impl Runner<'_> {
     pub(super) fn follow_dependents(&mut self) -> Result<bool> {
         let Some(fault) = self.faults.last().filter(|_| self.scenario.resilience) else { return Ok(true) };
         let Some(mut dependency) = fault.dependency.clone() else { return Ok(true) };
-        dependency.failed_liveness.retain(|workload, _| matches!(self.liveness(workload), Some(Liveness::Passed)));
+        dependency.failed_liveness.retain(|(workload, _)| matches!(self.liveness(workload), Some(Liveness::Passed)));
         let (calls, mut stopped) = (Calls::of(&self.scenario.faults[fault.entry]), Vec::new());
         if fault.kind == "reset" && calls.is_watched() && self.unconverged.is_empty() && self.unrecovered.is_empty() {
             let cx = self.context(&Batch::default(), 0);
             let _ = self.poll(self.scenario.converge_within, || {
                 stopped = self.callers.lock().silent(&cx, &calls);
-                stopped.retain(|caller| dependency.contacts.get(caller) == Some(&Contact::Met));
+                stopped.retain(|caller| dependency.contacts.contains(&(caller.clone(), Contact::Met)));
                 let Some(caller) = stopped.first() else { return Ok(()) };
                 self.announce_wait(&format!("{caller} has not reconnected to {}", dependency.name));
                 Err(())
             })?;
         }
+        dependency.contacts.retain(|(caller, _)| !stopped.contains(caller));
         dependency.contacts.extend(stopped.iter().map(|caller| (caller.clone(), Contact::Stopped)));
         if let Some(fault) = self.faults.last_mut() {
             fault.dependency = Some(dependency);

@@ -467,11 +467,12 @@ impl<'a> Runner<'a> {
         self.faults.iter_mut().for_each(|fault| fault.converged = fault.converged.or(Some(at)));
         let failed = {
             let batch = &self.faults[self.faults.partition_point(|fault| fault.start < first)..];
-            let senders = Senders::new(batch, &self.observed.lock().history, self.lab.topology(), self.clock.now());
+            let (nodes, scale) = (self.node_names(), trellis_proto::patience::factor());
+            let senders = Senders::new(batch, &self.observed.lock().history.nodes, &nodes, self.clock.now(), scale);
             let recorded = self.traffic.recorded.lock();
             let recent = recorded.samples.iter().rev().take_while(|sample| sample.start + sample.latency >= first);
             let failed = recent.filter(|sample| sample.error.is_some());
-            failed.filter(|sample| senders.excuse(&self.scenario.checks[sample.check], sample).is_none()).count()
+            failed.filter(|sample| senders.excuse(&self.scenario.checks[sample.check].spec(), sample).is_none()).count()
         };
         self.progress.done(&format!("    converged {:.1} s after healing; failed requests: {failed}", at - end));
         Ok(())

@@ -2,10 +2,8 @@
 
 use std::{ops::Range, time::Duration};
 
-use trellis_proto::patience::stretched;
-
 use super::{Availability, senders::Silence};
-use crate::{Seconds, Topology, record::FaultRecord, scenario::Check};
+use crate::{Seconds, check::CheckSpec, record::FaultRecord};
 
 /// A shorter fault may always fall between two requests.
 const BRIEF_FAULT: Duration = Duration::from_secs(1);
@@ -40,17 +38,16 @@ impl Availability {
     }
 
     /// Silence is not success: says why the requests could have missed a violation.
-    pub(super) fn shortfall(&self, check: &Check, faults: &[FaultRecord], topology: &Topology) -> Option<String> {
+    pub(super) fn shortfall(&self, check: &CheckSpec, faults: &[FaultRecord], nodes: &[String]) -> Option<String> {
         if self.samples.is_empty() {
             return Some("no request was recorded".to_owned());
         }
         if let Some(Silence { node, during: Range { start, end } }) = &self.silence {
-            let client =
-                node.map_or("outside client".to_owned(), |node| format!("client on {}", topology.nodes[node].name));
+            let client = node.map_or("outside client".to_owned(), |node| format!("client on {}", nodes[node]));
             return Some(format!("the {client} reported no request from {start:.1} s to {end:.1} s"));
         }
-        let overdue = (check.round(topology.nodes.len()) + check.timeout) * 2;
-        let tolerance = overdue.min(check.max_outage).max(stretched(BRIEF_FAULT)).as_secs_f64();
+        let overdue = (check.round(nodes.len()) + check.timeout) * 2;
+        let tolerance = overdue.min(check.max_outage).max(BRIEF_FAULT * check.timeout_scale).as_secs_f64();
         for fault in self.unsampled(faults) {
             let Some(end) = fault.end else { continue };
             let shared = |off: &Range<Seconds>| (off.end.min(end) - off.start.max(fault.start)).max(0.0);
@@ -70,7 +67,7 @@ impl Availability {
         })
     }
 
-    pub(super) fn notes(&self, check: &Check, faults: &[FaultRecord]) -> Vec<String> {
+    pub(super) fn notes(&self, check: &CheckSpec, faults: &[FaultRecord]) -> Vec<String> {
         let mut notes = Vec::new();
         if let count @ 1.. = self.unsampled(faults).count() {
             notes.push(format!("It has no result from during {count} of {} faults.", faults.len()));

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use trellis_proto::patience::stretched;
+use serde::{Deserialize, Serialize};
 
 use super::OUTAGE_GAP;
-use crate::{Seconds, scenario::Check};
+use crate::{Seconds, check::CheckSpec};
 
 /// A check has recovered after this many intervals without a failure.
 const QUIET_INTERVALS: u32 = 10;
@@ -24,7 +24,7 @@ pub struct Latest {
     pub settled: Seconds,
 }
 
-#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, thiserror::Error, Serialize, Deserialize)]
 pub enum Unrecovered {
     /// Later after healing than `max_outage` allows.
     #[error("it still fails from {sender}: {error}")]
@@ -37,17 +37,22 @@ pub enum Unrecovered {
     NotAwaited,
 }
 
-fn quiet_time(check: &Check) -> Duration {
-    (check.interval * QUIET_INTERVALS).clamp(stretched(OUTAGE_GAP), stretched(MAX_QUIET))
+fn quiet_time(check: &CheckSpec) -> Duration {
+    (check.interval * QUIET_INTERVALS).clamp(OUTAGE_GAP * check.timeout_scale, MAX_QUIET * check.timeout_scale)
 }
 
 /// Long enough to see the end of an outage that begins now and stays within its limit. `cap` bounds a long interval.
-pub fn limit(check: &Check, nodes: usize, cap: Duration) -> Duration {
-    check.max_outage + check.timeout * 2 + stretched(MAX_QUIET) + (check.round(nodes) * 2).min(cap)
+pub fn limit(check: &CheckSpec, nodes: usize, cap: Duration) -> Duration {
+    check.max_outage + check.timeout * 2 + MAX_QUIET * check.timeout_scale + (check.round(nodes) * 2).min(cap)
 }
 
 /// Every sender must have succeeded since `healed`, and have finished the requests that it sent before `through`.
-pub fn assess(check: &Check, senders: &[(&str, Latest)], healed: Seconds, through: Seconds) -> Result<(), Unrecovered> {
+pub fn assess(
+    check: &CheckSpec,
+    senders: &[(&str, Latest)],
+    healed: Seconds,
+    through: Seconds,
+) -> Result<(), Unrecovered> {
     let quiet = quiet_time(check).as_secs_f64();
     for (sender, latest) in senders {
         let Some((at, error)) = latest.failure.clone() else { continue };
@@ -66,7 +71,7 @@ pub fn assess(check: &Check, senders: &[(&str, Latest)], healed: Seconds, throug
 }
 
 /// Whether a recovery may be a lucky streak. The test then goes on measuring, up to the [`limit`].
-pub fn is_doubtful(check: &Check, senders: &[(&str, Latest)], healed: Seconds) -> bool {
+pub fn is_doubtful(check: &CheckSpec, senders: &[(&str, Latest)], healed: Seconds) -> bool {
     let streak = (check.interval * CONFIRMING_INTERVALS).as_secs_f64();
     let failed_lately =
         |latest: &Latest| latest.failure.as_ref().is_some_and(|(at, _)| *at > healed && latest.settled < at + streak);

@@ -3,13 +3,12 @@
 use std::{fmt, ops::Range, time::Duration};
 
 use serde::Serialize;
-use trellis_proto::patience::stretched;
 
 use crate::{
-    Seconds, Topology,
-    history::History,
+    Seconds,
+    check::{CheckSpec, Sender},
+    history::Readiness,
     record::{FaultRecord, Sample},
-    scenario::{Check, Probe},
 };
 
 /// After a node is back and Ready, its own requests count again after this long.
@@ -50,6 +49,13 @@ pub struct Silence {
     pub during: Range<Seconds>,
 }
 
+fn ready_after(changes: &[(Seconds, bool)], from: Seconds) -> Option<Seconds> {
+    if changes.iter().rev().find(|(at, _)| *at <= from).is_some_and(|(_, ready)| *ready) {
+        return Some(from);
+    }
+    changes.iter().find(|(at, ready)| *at > from && *ready).map(|(at, _)| *at)
+}
+
 pub struct Senders {
     /// For each node of the topology.
     absences: Vec<Vec<Absence>>,
@@ -58,26 +64,31 @@ pub struct Senders {
 
 impl Senders {
     /// `end` is that of the test.
-    pub fn new(faults: &[FaultRecord], history: &History, topology: &Topology, end: Seconds) -> Self {
+    pub fn new(
+        faults: &[FaultRecord],
+        readiness: &Readiness,
+        nodes: &[String],
+        end: Seconds,
+        timeout_scale: u32,
+    ) -> Self {
         let absences_of = |node: &String| {
             let mut absences = Vec::new();
             for fault in faults.iter().filter(|fault| !fault.only_degrades && fault.impaired.contains(node)) {
                 let healed = fault.end.unwrap_or(f64::INFINITY);
                 // A machine without an agent has no Node.
-                let ready =
-                    if history.nodes.contains_key(node) { history.ready_after(node, healed) } else { Some(healed) };
-                let back = ready.unwrap_or(f64::INFINITY) + stretched(REJOIN_GRACE).as_secs_f64();
+                let ready = readiness.get(node).map_or(Some(healed), |changes| ready_after(changes, healed));
+                let back = ready.unwrap_or(f64::INFINITY) + (REJOIN_GRACE * timeout_scale).as_secs_f64();
                 let excuse = if matches!(fault.kind, "partition" | "loss") { Excuse::CutOff } else { Excuse::Stopped };
                 absences.push(Absence { during: fault.start..healed, excuse, erases_helper: fault.erases_helpers });
                 absences.push(Absence { during: healed..back, excuse: Excuse::Rejoining, erases_helper: false });
             }
             absences
         };
-        Self { absences: topology.nodes.iter().map(|node| absences_of(&node.name)).collect(), end }
+        Self { absences: nodes.iter().map(absences_of).collect(), end }
     }
 
     /// A request is excused only while those of another node count.
-    pub fn excuse(&self, check: &Check, sample: &Sample) -> Option<Excuse> {
+    pub fn excuse(&self, check: &CheckSpec, sample: &Sample) -> Option<Excuse> {
         // The cut-off side is where a split brain shows.
         if check.invariant && sample.wrong_answer {
             return None;
@@ -105,9 +116,11 @@ impl Senders {
     }
 
     /// Finds a client that died or hung. `samples` are all of the check's, also the excused ones.
-    pub fn silence(&self, check: &Check, samples: &[Sample]) -> Option<Silence> {
-        let Probe::Request(_) = check.probe else { return None };
-        let tolerance = check.round(self.absences.len()) * 2 + check.timeout + stretched(STALL_TOLERANCE);
+    pub fn silence(&self, check: &CheckSpec, samples: &[Sample]) -> Option<Silence> {
+        if check.sender == Sender::Command {
+            return None;
+        }
+        let tolerance = check.round(self.absences.len()) * 2 + check.timeout + STALL_TOLERANCE * check.timeout_scale;
         let senders: Vec<(Option<usize>, &[Absence])> = if check.is_sent_by_nodes() {
             self.absences.iter().enumerate().map(|(node, absences)| (Some(node), absences.as_slice())).collect()
         } else {

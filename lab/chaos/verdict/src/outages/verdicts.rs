@@ -2,11 +2,11 @@
 #![allow(clippy::unwrap_used)]
 
 use super::{
-    tests::{check, kill, samples},
+    tests::{check, kill, nodes, samples},
     *,
 };
 use crate::{
-    history::History,
+    history::Readiness,
     outcome::Status::{self, Failed, NotRun, Passed},
 };
 
@@ -14,7 +14,7 @@ const ALL: &str = "n1 n2 n3 n4 n5";
 
 /// Five nodes send requests for 100 s. The fault lasts from 10 s to 20 s, and an outage may last 2 s.
 struct Case {
-    check: Check,
+    check: CheckSpec,
     fault: FaultRecord,
     samples: Vec<Sample>,
     unrecovered: Option<Unrecovered>,
@@ -70,11 +70,11 @@ impl Case {
 
     #[track_caller]
     fn is(self, status: Status, text: &str) {
-        let (topology, faults) = (Topology::simple("lab", 3, 2).unwrap(), [self.fault]);
-        let senders = Senders::new(&faults, &History::default(), &topology, 100.0);
+        let (nodes, faults) = (nodes(), [self.fault]);
+        let senders = Senders::new(&faults, &Readiness::new(), &nodes, 100.0, 1);
         let mut measured = Availability::of(&self.check, self.samples, &senders, &faults);
         measured.unrecovered = self.unrecovered;
-        let outcome = measured.judge(&self.check, &Dependencies::default(), &faults, &topology);
+        let outcome = measured.judge(&self.check, &Dependencies::default(), &faults, &nodes);
         assert!(outcome.status == status && format!("{outcome:?}").contains(text), "{outcome:#?}");
     }
 }

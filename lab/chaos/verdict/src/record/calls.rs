@@ -1,8 +1,8 @@
 //! What the report keeps of a dependency's failure.
 
-use std::{collections::BTreeMap, fmt};
+use std::{fmt, time::Duration};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::{Counts, Seconds, objects::Workload};
 
@@ -11,29 +11,28 @@ const STORM_AMPLIFICATION: f64 = 3.5;
 /// A ratio of fewer requests says too little.
 const MIN_STORM_REQUESTS: u64 = 20;
 
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct DependencyRecord {
     /// Such as `Service shop/payments`.
     pub name: String,
+    pub effect: CallEffect,
     /// The workloads that called it during the fault.
     pub callers: Vec<CallerRecord>,
     /// What became of each workload's own traffic. The test's probes do not count.
-    #[serde(skip)]
-    pub contacts: BTreeMap<Workload, Contact>,
+    pub contacts: Vec<(Workload, Contact)>,
     /// The liveness probes that failed when the test ran them during the fault, and passed afterwards.
-    #[serde(skip)]
-    pub failed_liveness: BTreeMap<Workload, String>,
+    pub failed_liveness: Vec<(Workload, String)>,
     /// The checks that failed. It is filled in when the test is judged.
     pub checks: Vec<CheckImpact>,
     /// The fault was not required, and affected no call.
     pub untested: bool,
     /// The fault disturbed only some calls, and no probe.
-    #[serde(skip)]
     pub spares_pods: bool,
 }
 
 /// How a caller's traffic related to a fault.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Contact {
     /// It called only before the fault, or in a way that the fault does not select.
     Missed,
@@ -44,11 +43,25 @@ pub enum Contact {
     Stopped,
 }
 
-/// What a port fault does to every packet.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Blocking {
+/// What a fault does to the calls that it selects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CallEffect {
+    #[default]
+    Other,
     Resets,
+    /// Every packet.
     Drops,
+    Http {
+        delay: Option<Duration>,
+        replies_only: bool,
+    },
+}
+
+impl CallEffect {
+    /// Whether the callers get an error without waiting.
+    pub fn fails_at_once(self) -> bool {
+        matches!(self, Self::Resets | Self::Http { delay: None, .. })
+    }
 }
 
 impl Contact {
@@ -64,13 +77,13 @@ impl Contact {
     }
 
     /// Like [`Contact::with_proxy`]. A subscriber may only receive.
-    pub fn with_port_fault(blocking: Option<Blocking>, during: Counts, usual: Counts) -> Option<Self> {
+    pub fn with_port_fault(effect: CallEffect, during: Counts, usual: Counts) -> Option<Self> {
         let sends = |counts: Counts| counts.sent + counts.opaque > 0;
         let connects = during.sent > 0 && 2 * during.accepted > during.sent;
         // After a reset, a server retransmits what it last sent.
         let receives = during.answers >= Self::MIN_ANSWERS && during.resets == 0;
-        let lost_stream = blocking == Some(Blocking::Drops) && usual.answers > 0 && !sends(usual);
-        if blocking.is_some() && (connects || receives) {
+        let lost_stream = effect == CallEffect::Drops && usual.answers > 0 && !sends(usual);
+        if effect != CallEffect::Other && (connects || receives) {
             Some(Self::Bypassed)
         } else if sends(during) || during.resets > 0 || receives || lost_stream {
             Some(Self::Met)
@@ -96,7 +109,7 @@ impl DependencyRecord {
     }
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CallerRecord {
     /// `None` for the nodes, which send the checks' requests.
@@ -158,7 +171,7 @@ impl fmt::Display for CallerRecord {
 }
 
 /// A check's requests during a fault, and until the end of the outage that it caused.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct CheckImpact {
     pub name: String,
     pub failed: usize,

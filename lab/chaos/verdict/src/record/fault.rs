@@ -2,13 +2,13 @@
 
 use std::ops::Range;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::{DependencyRecord, Gap};
+use super::{CallEffect, DependencyRecord, Gap};
 use crate::{Seconds, impact::Impact};
 
 /// A fault as it happened.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct FaultRecord {
     pub kind: &'static str,
@@ -29,15 +29,12 @@ pub struct FaultRecord {
     /// The nodes that are off, frozen, on the minority side or behind a bad link.
     pub impaired: Vec<String>,
     /// Packets still pass the links of the impaired nodes, so their requests count.
-    #[serde(skip)]
     pub only_degrades: bool,
     /// The impaired nodes can send no request until this program has been uploaded to their helpers again.
-    #[serde(skip)]
     pub erases_helpers: bool,
     /// The duration that the seed chose.
     pub planned: Seconds,
     /// Its `at`.
-    #[serde(skip)]
     pub planned_start: Option<Seconds>,
     /// Repeats the damage of a `corrupt` fault, or the share of an `http` fault.
     #[serde(skip)]
@@ -52,7 +49,6 @@ pub struct FaultRecord {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trigger: Option<TriggerRecord>,
     /// They appear among the report's notes.
-    #[serde(skip)]
     pub notes: Vec<String>,
     pub start: Seconds,
     pub end: Option<Seconds>,
@@ -68,6 +64,10 @@ pub struct FaultRecord {
 }
 
 impl FaultRecord {
+    pub fn call_effect(&self) -> CallEffect {
+        self.dependency.as_ref().map(|dependency| dependency.effect).unwrap_or_default()
+    }
+
     /// Unbounded if it was not undone.
     pub fn span(&self) -> Range<Seconds> {
         self.start..self.end.unwrap_or(f64::INFINITY)
@@ -87,7 +87,7 @@ impl FaultRecord {
 }
 
 /// Whether a fault started on its event.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TriggerRecord {
     /// False if the event did not occur, or the fault was too late for it.
@@ -99,7 +99,7 @@ pub struct TriggerRecord {
 }
 
 /// The evidence that a fault took effect, or that it was undone.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", tag = "status", content = "evidence")]
 pub enum Proof {
     /// The test ended first.

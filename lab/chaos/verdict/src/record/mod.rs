@@ -9,14 +9,14 @@ use std::{ops::Range, path::PathBuf};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    calls::{Blocking, CallerRecord, CheckImpact, Contact, DependencyRecord},
+    calls::{CallEffect, CallerRecord, CheckImpact, Contact, DependencyRecord},
     fault::{FaultRecord, Proof, TriggerRecord},
     gaps::{Gap, Lapse, Reason},
 };
 use crate::{Durability, Seconds, objects::Workload};
 
 /// One request or command.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Sample {
     pub check: usize,
     /// The sender's index in the topology; `None` for a command or the outside client.
@@ -44,7 +44,7 @@ pub struct CommandRun {
     pub stderr: String,
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Event {
     /// Its last occurrence. Most Events have whole seconds only.
     pub at: Seconds,
@@ -57,7 +57,7 @@ pub struct Event {
 }
 
 /// One container's log, across its restarts.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ContainerLog {
     pub namespace: String,
     pub pod: String,

@@ -21,7 +21,7 @@ fn preformatted(lines: impl Iterator<Item = impl AsRef<str>>) -> String {
 }
 
 fn diagnoses(report: &Report) -> String {
-    let html: String = report.diagnoses.iter().map(|found| preformatted(found.to_string().lines())).collect();
+    let html: String = report.diagnoses.iter().map(|found| preformatted(found.text.lines())).collect();
     if html.is_empty() { html } else { format!("<h2>Why workloads are not Ready</h2>{html}") }
 }
 

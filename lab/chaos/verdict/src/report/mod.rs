@@ -20,8 +20,8 @@ mod timeline;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-pub use trellis_chaos_scenario::printable;
 pub use trellis_lab_history::result as data;
+pub use trellis_lab_model::printable;
 
 pub use self::{html::render as render_page, proofs::judge_proofs};
 use super::{
@@ -109,11 +109,22 @@ pub struct Report {
     pub outputs: Vec<CommandRun>,
     pub events: Vec<Event>,
     /// What `trellis why` says at the end about the workloads that lack Ready Pods.
-    pub diagnoses: Vec<trellis_diagnose::Report>,
+    pub diagnoses: Vec<Diagnosis>,
     pub pod_logs: Vec<ContainerLog>,
     pub recording: Recording,
     #[serde(skip)]
     pub operations: Vec<Entry>,
+    /// What was judged.
+    #[serde(skip)]
+    pub input: crate::run::Run,
+}
+
+#[derive(Clone, Debug, Serialize)]
+#[serde(transparent)]
+pub struct Diagnosis {
+    pub json: serde_json::Value,
+    #[serde(skip)]
+    pub text: String,
 }
 
 struct Group {

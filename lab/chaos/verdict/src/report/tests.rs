@@ -15,14 +15,13 @@ use super::{
     *,
 };
 use crate::{
-    Topology,
+    check::CheckSpec,
     dependencies::Graph,
     history::History,
     impact,
     objects::{Objects, fixtures},
-    outages::tests::{check, kill, samples},
+    outages::tests::{check, kill, nodes, samples},
     record::{Gap, Proof, Reason},
-    scenario::Check,
 };
 
 /// Text of a user that must stay text.
@@ -69,7 +68,6 @@ fn lost_writes() -> DataResult {
 
 /// A single replica on n1 is killed at 10 s and replaced at 14 s.
 fn failed_report() -> Report {
-    let topology = Topology::simple("lab", 3, 2).unwrap();
     let mut history = History::default();
     history.replace(Objects::with([fixtures::node("n1"), fixtures::service(), fixtures::pod("a", "n1")]), 0.0);
     let faults = vec![FaultRecord {
@@ -84,7 +82,7 @@ fn failed_report() -> Report {
     for (node, term, at) in [("n1", 1, 0.0), ("n1", 1, 10.0), ("n2", 2, 11.0), ("n2", 2, 100.0)] {
         history.confirm_leader(node, term, at);
     }
-    let check = Check { name: MARKUP.to_owned(), ..check() };
+    let check = CheckSpec { name: MARKUP.to_owned(), ..check() };
     let mut samples = samples(|i| (100..140).contains(&i));
     samples[100].error = Some(MARKUP.to_owned());
     let availability = vec![Availability::measure(&check, samples, &faults)];
@@ -93,12 +91,12 @@ fn failed_report() -> Report {
         description: MARKUP.to_owned(),
         duration: 100.0,
         figures: Figures::of(&faults, &availability, 100.0),
-        application: vec![availability[0].judge(&check, &dependencies, &faults, &topology)],
+        application: vec![availability[0].judge(&check, &dependencies, &faults, &nodes())],
         cluster: vec![Outcome::new("Converged", MARKUP.to_owned(), Vec::new())],
         faults,
         availability,
         leaders: history.leaders,
-        nodes: topology.nodes.iter().map(|node| node.name.clone()).collect(),
+        nodes: nodes(),
         node_readiness: history.nodes,
         pods: history.pods.into_values().collect(),
         outputs: vec![CommandRun {

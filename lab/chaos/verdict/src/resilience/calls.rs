@@ -6,8 +6,7 @@ use super::{Episode, Finding, HANG, MIN_OCCURRENCES, Weakness, doubts::slow_late
 use crate::{
     history::PodRecord,
     objects::PodState,
-    record::{CallerRecord, Contact, Event, Sample},
-    scenario::Action,
+    record::{CallEffect, CallerRecord, Contact, Event, Sample},
 };
 
 /// Up to this many attempts for one call count as bounded.
@@ -17,11 +16,6 @@ const RETRY_AMPLIFICATION: f64 = 1.5;
 /// Waiting calls may return this long before a fault's recorded end.
 const HEALING_TIME: f64 = 1.0;
 const TIMEOUT_WORDS: [&str; 3] = ["timeout", "timed out", "deadline"];
-
-/// Whether the callers get an error without waiting.
-pub fn fails_at_once(action: &Action) -> bool {
-    action.kind() == "reset" || matches!(action, Action::Http { fault, .. } if fault.delay.is_none())
-}
 
 fn says(event: &Event, words: &[&str]) -> bool {
     words.iter().any(|word| event.message.to_lowercase().contains(word))
@@ -35,8 +29,7 @@ impl Episode<'_> {
         let is_hung = |one: &Sample| one.latency.min(span.end - one.start) >= HANG.as_secs_f64() - 0.1;
         let hung = Vec::from_iter(self.samples().filter(|(_, one)| is_hung(one)));
         let hung = if hung.len() as u64 >= MIN_OCCURRENCES && !self.is_backlog(&hung) { &hung[..] } else { &[] };
-        let affected: BTreeSet<_> =
-            hung.iter().flat_map(|(_, sample)| self.checks[sample.check].direct.clone()).collect();
+        let affected: BTreeSet<_> = hung.iter().flat_map(|(_, sample)| self.served_by(sample.check).clone()).collect();
         let mut found = Vec::new();
         for (workload, caller) in self.measured_callers() {
             let Some((weakness, what)) = self.judge_caller(caller, !hung.is_empty()) else { continue };
@@ -51,7 +44,7 @@ impl Episode<'_> {
         let (Some((check, _)), true, Some(_)) = (hung.first(), found.is_empty(), &self.fault.dependency) else {
             return found;
         };
-        let (weakness, state) = if fails_at_once(self.action) {
+        let (weakness, state) = if self.fault.call_effect().fails_at_once() {
             (Weakness::UnboundedRetries, "refused every call at once")
         } else {
             (Weakness::NoTimeout, "did not answer")
@@ -83,19 +76,19 @@ impl Episode<'_> {
     pub(super) fn stopped_callers(&self) -> Vec<Finding> {
         let contacts = self.fault.dependency.iter().flat_map(|dependency| &dependency.contacts);
         let (target, time) = (&self.target.workload, self.report.duration - self.fault.span().end);
-        let finding = |(caller, _)| {
+        let finding = |caller| {
             let what = format!("{target} worked again, but {time:.0} s after the fault, {caller} had not reconnected.");
             self.finding(Weakness::NoReconnect, caller, what)
         };
-        contacts.filter(|(_, contact)| **contact == Contact::Stopped).map(finding).collect()
+        contacts.filter(|(_, contact)| *contact == Contact::Stopped).map(|(caller, _)| finding(caller)).collect()
     }
 
     fn judge_caller(&self, caller: &CallerRecord, checks_hung: bool) -> Option<(Weakness, String)> {
-        let Action::Http { fault, .. } = self.action else { return None };
+        let CallEffect::Http { replies_only, .. } = self.fault.call_effect() else { return None };
         let (target, CallerRecord { sent, repeated, longest_wait, .. }) = (&self.target.workload, caller);
         let factor = caller.amplification().unwrap_or(1.0);
         let retries = factor >= RETRY_AMPLIFICATION;
-        if fault.replies_only {
+        if replies_only {
             // The checks repeat their own requests, so equal requests alone do not show a retry.
             let what = format!(
                 "When the replies of {target} were lost, it got {repeated} writes again that it had already carried \
@@ -112,7 +105,7 @@ impl Episode<'_> {
         let what = format!(
             "While {target} failed, it got {sent} requests: {factor:.0} times as many per incoming request as usual."
         );
-        (is_storm || (retries && checks_hung && fails_at_once(self.action)))
+        (is_storm || (retries && checks_hung && self.fault.call_effect().fails_at_once()))
             .then_some((Weakness::UnboundedRetries, what))
     }
 
@@ -127,7 +120,7 @@ impl Episode<'_> {
                 // While calls wait, the test's own requests can occupy every worker.
                 Some(event)
                     if self.fault.dependency.is_some()
-                        && !fails_at_once(self.action)
+                        && !self.fault.call_effect().fails_at_once()
                         && says(event, &TIMEOUT_WORDS) =>
                 {
                     continue;

@@ -7,8 +7,7 @@ use crate::{
     Seconds,
     objects::Workload,
     outages::Availability,
-    record::Sample,
-    scenario::{Action, Scenario, When},
+    record::{CallEffect, Sample},
 };
 
 /// Less than the time by which a fault outlasts [`HANG`].
@@ -47,14 +46,14 @@ pub fn was_disturbed(check: &Availability) -> bool {
 }
 
 impl Episode<'_> {
-    pub(super) fn doubt(&self, scenario: &Scenario, findings: &[Finding]) -> Option<Doubt> {
+    pub(super) fn doubt(&self, findings: &[Finding]) -> Option<Doubt> {
         if findings.iter().any(|finding| finding.weakness.is_lasting()) {
             // Only an overload that lasts as long can explain why a caller stays broken.
             let end = self.report.duration - 2.0 * HANG.as_secs_f64()..self.report.duration;
             let (slow, all) = self.count_slow(|sample| sample.error.is_none() && end.contains(&sample.start));
             return (4 * slow > all).then_some(Doubt::SlowAfter);
         }
-        let stall = self.longest_stall(scenario);
+        let stall = self.longest_stall();
         if stall > MAX_STALL {
             return Some(Doubt::Stalled(stall));
         }
@@ -84,9 +83,10 @@ impl Episode<'_> {
     }
 
     /// The longest time for which no request was sent although one was due.
-    fn longest_stall(&self, scenario: &Scenario) -> Seconds {
-        let repeated = scenario.checks.iter().filter(|check| check.is_sent_by_nodes() && check.when == When::During);
-        let Some(interval) = repeated.map(|check| check.interval).min() else { return 0.0 };
+    fn longest_stall(&self) -> Seconds {
+        let repeated =
+            self.report.input.checks.iter().filter(|one| one.spec.is_sent_by_nodes() && one.one_time.is_none());
+        let Some(interval) = repeated.map(|check| check.spec.interval).min() else { return 0.0 };
         let mut starts = Vec::from_iter(self.samples().map(|(_, sample)| sample.start));
         starts.push(self.fault.start);
         starts.sort_by(f64::total_cmp);
@@ -121,7 +121,7 @@ impl Episode<'_> {
 
     fn late_calls(&self) -> Option<Doubt> {
         let hang = HANG.as_secs_f64();
-        let holds_calls = matches!(self.action, Action::Http { fault, .. } if fault.delay > Some(HANG));
+        let holds_calls = matches!(self.fault.call_effect(), CallEffect::Http { delay, .. } if delay > Some(HANG));
         if !holds_calls || self.fault.planned <= hang {
             return None;
         }

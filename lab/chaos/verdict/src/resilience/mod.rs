@@ -11,20 +11,20 @@ mod tests;
 
 use std::{collections::BTreeSet, ops::Range};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use trellis_model::k8s_openapi::api::core::v1::Service;
 
-pub use self::{attempts::Attempts, calls::fails_at_once, doubts::was_disturbed};
+pub use self::{attempts::Attempts, doubts::was_disturbed};
 pub use crate::weakness::{HANG, Weakness};
 use crate::{
     Report, Seconds,
-    dependencies::{Dependencies, Graph},
+    dependencies::Graph,
     history::PodRecord,
     impact::{self, Impact},
     objects::{self, PodState, Workload},
     outages::{Availability, recovery::Unrecovered},
     outcome::{Outcome, Violation},
     record::{CallerRecord, FaultRecord, Sample},
-    scenario::{Action, Scenario},
 };
 
 pub const NAME: &str = "Resilience";
@@ -52,21 +52,45 @@ pub struct Finding {
     pub needs_confirmation: bool,
 }
 
+/// What the rules need of a workload's objects. Those may have credentials, and are not saved.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Profile {
+    workload: Workload,
+    /// The workloads that its configuration names.
+    names: BTreeSet<Workload>,
+    may_hold_volatile_data: bool,
+    is_database_without_volume: bool,
+    has_headless_service: bool,
+    has_cluster_ip: bool,
+}
+
+impl Profile {
+    pub fn of(graph: &Graph, workload: &Workload) -> Self {
+        let is_own = |service: &&Service| graph.pods_of(service).into_iter().any(|pod| Workload::of(pod) == *workload);
+        let addresses = Vec::from_iter(graph.0.of::<Service>().filter(is_own).map(objects::cluster_ip));
+        Self {
+            workload: workload.clone(),
+            names: graph.named_by(workload),
+            may_hold_volatile_data: objects::ready_pods(&graph.0, workload).any(impact::may_hold_volatile_data),
+            is_database_without_volume: objects::ready_pods(&graph.0, workload).any(impact::is_database_without_volume),
+            has_headless_service: addresses.contains(&"None"),
+            has_cluster_ip: addresses.iter().any(|address| *address != "None"),
+        }
+    }
+}
+
 /// One fault, and everything up to the next.
 struct Episode<'a> {
     report: &'a Report,
-    graph: &'a Graph,
-    /// In the order of the scenario's checks.
-    checks: &'a [Dependencies],
     index: usize,
     fault: &'a FaultRecord,
-    action: &'a Action,
     target: &'a Impact,
     window: Range<Seconds>,
 }
 
 /// Adds the findings and their outcome to a report that is otherwise complete.
-pub fn judge(report: &mut Report, scenario: &Scenario, graph: &Graph, checks: &[Dependencies]) {
+pub(crate) fn judge(report: &mut Report) {
+    let Some(accepted) = report.input.resilience.clone() else { return };
     let (mut findings, mut examined) = (Vec::new(), 0);
     let mut doubts = Vec::new();
     for (index, fault) in report.faults.iter().enumerate() {
@@ -75,10 +99,9 @@ pub fn judge(report: &mut Report, scenario: &Scenario, graph: &Graph, checks: &[
             fault.span().end > window.end || report.faults[..index].iter().any(|f| f.span().end > fault.start);
         let is_attributable = !overlaps && fault.nodes.is_empty() && fault.effect.holds();
         let Some(target) = fault.impacts.first().filter(|_| is_attributable) else { continue };
-        let action = &scenario.faults[fault.entry].action;
-        let episode = Episode { report, graph, checks, index, fault, action, target, window };
+        let episode = Episode { report, index, fault, target, window };
         let found = episode.findings();
-        if let Some(doubt) = episode.doubt(scenario, &found) {
+        if let Some(doubt) = episode.doubt(&found) {
             doubts.push((index, format!("cannot judge fault {}: {doubt}; the machine may be too busy", index + 1)));
         } else {
             findings.extend(found);
@@ -89,7 +112,7 @@ pub fn judge(report: &mut Report, scenario: &Scenario, graph: &Graph, checks: &[
         withhold_outages(report, *fault, why);
     }
     let (accepted, findings): (Vec<_>, Vec<_>) =
-        findings.into_iter().partition(|finding| scenario.accepted.contains(&finding.weakness));
+        findings.into_iter().partition(|finding| accepted.contains(&finding.weakness));
     if let Some((_, why)) = doubts.first().filter(|_| findings.is_empty()) {
         report.application.push(Outcome::not_run(NAME, why));
         return;
@@ -140,6 +163,14 @@ fn still_fails(check: &Availability) -> bool {
 }
 
 impl Episode<'_> {
+    fn is(&self, workload: &Workload, test: impl Fn(&Profile) -> bool) -> bool {
+        self.report.input.profiles.iter().any(|own| own.workload == *workload && test(own))
+    }
+
+    fn served_by(&self, check: usize) -> &BTreeSet<Workload> {
+        &self.report.input.checks[check].dependencies.direct
+    }
+
     fn findings(&self) -> Vec<Finding> {
         let mut found = self.lasting_damage();
         if found.is_empty() {
@@ -155,7 +186,7 @@ impl Episode<'_> {
     fn finding(&self, weakness: Weakness, workload: &Workload, what_broke: String) -> Finding {
         let cause = format!("{workload} {}.", weakness.cause(&self.target.workload));
         let mut fix = weakness.fix().to_owned();
-        if objects::ready_pods(&self.graph.0, workload).any(impact::may_hold_volatile_data) {
+        if self.is(workload, |own| own.may_hold_volatile_data) {
             fix += SAVE_DATA;
         }
         Finding {
@@ -197,8 +228,9 @@ impl Episode<'_> {
             measured.filter(|caller| is_real(caller)).filter_map(|caller| caller.workload.clone()).collect();
         // A caller that only uses its open connections is not measured.
         if self.fault.kind != "http" {
-            callers
-                .extend(self.report.workloads.iter().filter(|one| self.graph.named_by(one).contains(target)).cloned());
+            callers.extend(
+                self.report.workloads.iter().filter(|one| self.is(one, |own| own.names.contains(target))).cloned(),
+            );
         }
         callers.remove(target);
         if callers.is_empty() || affected.is_empty() {
@@ -206,7 +238,7 @@ impl Episode<'_> {
         }
         let suspects = if callers.is_disjoint(&affected) { callers } else { &callers & &affected };
         let calls_another =
-            |one: &Workload| self.graph.named_by(one).iter().any(|next| next != one && suspects.contains(next));
+            |one: &Workload| self.is(one, |own| own.names.iter().any(|next| next != one && suspects.contains(next)));
         let innermost: BTreeSet<Workload> = suspects.iter().filter(|one| !calls_another(one)).cloned().collect();
         if innermost.is_empty() { suspects } else { innermost }
     }
@@ -244,16 +276,18 @@ impl Episode<'_> {
             (None, None) => return Vec::new(),
         };
         let mut affected: BTreeSet<Workload> = unready.iter().map(|pod| pod.workload.clone()).collect();
-        affected.extend(failures.iter().flat_map(|(_, sample)| self.checks[sample.check].direct.clone()));
+        affected.extend(failures.iter().flat_map(|(_, sample)| self.served_by(sample.check).clone()));
         if affected.contains(target) || self.ready_at(end) < self.target.ready {
             return Vec::new();
         }
         affected.extend(self.logging_errors());
         let when = if self.replaces_pods() { "its restart" } else { "the fault" };
         let what_broke = format!("{target} worked again, but {:.0} s after {when}, {symptom}.", end - healed);
-        let lost_data = objects::ready_pods(&self.graph.0, target).any(impact::is_database_without_volume);
+        let lost_data = self.is(target, |own| own.is_database_without_volume);
         let weakness = match self.replaces_pods() {
-            true if self.has_headless_service() && (!lost_data || !self.has_cluster_ip()) => Weakness::CachedAddress,
+            true if self.is(target, |own| own.has_headless_service && !(lost_data && own.has_cluster_ip)) => {
+                Weakness::CachedAddress
+            }
             true if lost_data => return vec![self.finding(Weakness::LostState, target, what_broke)],
             _ => Weakness::NoReconnect,
         };

@@ -1,14 +1,7 @@
 //! What happened while a workload's Pods were replaced gracefully.
 
-use trellis_model::k8s_openapi::api::core::v1::Service;
-
 use super::{Episode, Finding, Weakness};
-use crate::{
-    Seconds,
-    history::PodRecord,
-    impact::{self, Storage},
-    objects::{self, PodState, Workload},
-};
+use crate::{Seconds, history::PodRecord, impact::Storage, objects::PodState};
 
 /// How much later than a request the test may see the change of a Pod that made it fail.
 const LAG: Seconds = 1.0;
@@ -34,21 +27,6 @@ impl Episode<'_> {
         self.own_pods().filter(|pod| pod.state_at(at) == PodState::Ready).count()
     }
 
-    fn service_addresses(&self) -> impl Iterator<Item = String> {
-        let own = self.graph.0.of::<Service>().filter(|service| {
-            self.graph.pods_of(service).into_iter().any(|pod| Workload::of(pod) == self.target.workload)
-        });
-        own.filter_map(|service| service.spec.as_ref()?.cluster_ip.clone())
-    }
-
-    pub(super) fn has_headless_service(&self) -> bool {
-        self.service_addresses().any(|address| address == "None")
-    }
-
-    pub(super) fn has_cluster_ip(&self) -> bool {
-        self.service_addresses().any(|address| address != "None")
-    }
-
     pub(super) fn ignored_sigterm(&self) -> Option<Finding> {
         let overdue = |pod: &PodRecord| {
             let deleted = entered(pod, PodState::Terminating).filter(|at| self.window.contains(at))?;
@@ -67,14 +45,14 @@ impl Episode<'_> {
     pub(super) fn dropped_requests(&self) -> Option<Finding> {
         let workload = &self.target.workload;
         let mut changes = self.own_pods().flat_map(|pod| &pod.states).filter(|(at, _)| self.window.contains(at));
-        let may_fail_over = self.target.storage != Storage::Temporary
-            || objects::ready_pods(&self.graph.0, workload).any(impact::is_database_without_volume);
+        let may_fail_over =
+            self.target.storage != Storage::Temporary || self.is(workload, |own| own.is_database_without_volume);
         let had_gap = changes.any(|(at, _)| self.ready_at(*at) == 0);
         if !self.is_graceful() || may_fail_over || (had_gap && self.target.has_readiness_probe) {
             return None;
         }
         let mut failed = Vec::from_iter(self.samples().filter(|(_, sample)| sample.error.is_some()));
-        let is_own = |check: usize| self.checks[check].direct.contains(workload);
+        let is_own = |check: usize| self.served_by(check).contains(workload);
         if had_gap {
             let ready = self.own_pods().filter_map(|pod| entered(pod, PodState::Ready));
             let back = ready.filter(|at| self.window.contains(at)).reduce(f64::min)?;

@@ -6,26 +6,29 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    Counts, Topology, Verdict,
+    Counts, Verdict,
     call_graph::{CallGraph, Coverage, Disturbance},
+    check::{CheckSpec, Sender},
     history::History,
     objects::{Objects, fixtures},
-    record::{Blocking, Contact, DependencyRecord, Event, Proof},
+    record::{CallEffect, Contact, DependencyRecord, Event, Proof},
     report::exploration::{Exploration, ExploredRun},
+    run::{CheckRecord, Run},
 };
 
-const RESET: &str = "kind = 'reset'\nservice = 'back'";
-const LOSS: &str = "kind = 'loss'\nservice = 'back'\npercent = 100";
-const STATUS: &str = "kind = 'http'\nservice = 'back'\nstatus = 503";
-const DELAY: &str = "kind = 'http'\nservice = 'back'\ndelay = '60s'";
-const LOST_REPLY: &str = "kind = 'http'\nservice = 'back'\nabort = true\nreplies_only = true";
-const RESTART: &str = "kind = 'rolling-restart'\nworkload = 'deployment/back'";
+type Fault = (&'static str, CallEffect);
+
+const RESET: Fault = ("reset", CallEffect::Resets);
+const LOSS: Fault = ("loss", CallEffect::Drops);
+const STATUS: Fault = ("http", CallEffect::Http { delay: None, replies_only: false });
+const DELAY: Fault = ("http", CallEffect::Http { delay: Some(Duration::from_secs(60)), replies_only: false });
+const LOST_REPLY: Fault = ("http", CallEffect::Http { delay: None, replies_only: true });
+const RESTART: Fault = ("rolling-restart", CallEffect::Other);
 const FRONT: usize = 0;
 const BACK: usize = 1;
 
 /// `front` calls `middle`, which calls `back`. The fault hits `back` from 10 s to 23 s.
 struct Case {
-    scenario: Scenario,
     graph: Graph,
     report: Report,
 }
@@ -44,25 +47,32 @@ fn named(name: &str) -> Workload {
     Workload::new("Deployment", "default", name)
 }
 
-fn case(fault: &str) -> Case {
-    let text = format!("[expect]\nresilience = true\n[[fault]]\n{fault}");
-    let scenario = Scenario::parse(&text, "test".as_ref(), &Topology::simple("lab", 1, 1).unwrap()).unwrap();
+fn case(fault @ (kind, effect): Fault) -> Case {
     let graph =
         Graph(Objects::with([workload("front", "middle"), workload("middle", "back"), workload("back", "")].concat()));
     let mut record = FaultRecord {
-        kind: scenario.faults[0].action.kind(),
+        kind,
         pods: vec!["default/back".to_owned()],
         start: 10.0,
         end: Some(23.0),
         converged: Some(24.0),
         effect: Proof::Proven(String::new()),
-        dependency: (fault != RESTART).then(DependencyRecord::default),
+        dependency: (fault != RESTART).then(|| DependencyRecord { effect, ..DependencyRecord::default() }),
         ..FaultRecord::default()
     };
     impact::assess_fault(&graph.0, &mut record);
     let mut history = History::default();
     history.replace(graph.0.clone(), 0.0);
+    let checks = ["front", "back"].map(|host| CheckRecord {
+        spec: CheckSpec { sender: Sender::Outside, ..crate::outages::tests::check() },
+        dependencies: graph.of_host(host),
+        samples: Vec::new(),
+        unrecovered: None,
+        one_time: None,
+        notes: Vec::new(),
+    });
     let report = Report {
+        input: Run { checks: checks.into(), resilience: Some(Vec::new()), ..Run::default() },
         duration: 90.0,
         faults: vec![record],
         workloads: graph.user_workloads(),
@@ -70,7 +80,7 @@ fn case(fault: &str) -> Case {
         availability: vec![Availability::default(); 2],
         ..Report::default()
     };
-    Case { scenario, graph, report }
+    Case { graph, report }
 }
 
 impl Case {
@@ -96,7 +106,7 @@ impl Case {
     }
 
     fn contact(mut self, contact: Contact) -> Self {
-        self.report.faults[0].dependency.as_mut().unwrap().contacts.insert(named("middle"), contact);
+        self.report.faults[0].dependency.as_mut().unwrap().contacts.push((named("middle"), contact));
         self
     }
 
@@ -134,7 +144,8 @@ impl Case {
     }
 
     fn judged(mut self) -> Report {
-        judge(&mut self.report, &self.scenario, &self.graph, &["front", "back"].map(|host| self.graph.of_host(host)));
+        self.report.input.profiles = self.report.workloads.iter().map(|one| Profile::of(&self.graph, one)).collect();
+        judge(&mut self.report);
         self.report
     }
 
@@ -161,7 +172,7 @@ fn failing_quickly_is_fine_and_hanging_is_not() {
     case(DELAY).calls(10, 0, 13).fails(FRONT, 11.0, 2.0).finds("no-timeout middle");
     case(LOSS).fails(FRONT, 22.0, 11.0).finds("");
     case(LOSS).fails(FRONT, 11.0, 11.0).finds("no-timeout middle");
-    case(DELAY).calls(10, 0, 13).with(|case| case.scenario.accepted = vec![Weakness::NoTimeout]).finds("");
+    case(DELAY).calls(10, 0, 13).with(|case| case.report.input.resilience = Some(vec![Weakness::NoTimeout])).finds("");
 }
 
 #[test]
@@ -227,7 +238,7 @@ fn the_overview_prefers_a_measured_cause_to_an_inferred_one() {
 
 #[test]
 fn a_slow_machine_gives_neither_a_cause_nor_a_pass() {
-    let checked = || case(&format!("{LOSS}\n[[check]]\nhttp = 'http://front.default/'"));
+    let checked = || case(LOSS).with(|case| case.report.input.checks[FRONT].spec.sender = Sender::Nodes);
     checked().succeeds(FRONT, 10.1, 0.0).finds("");
     checked().succeeds(FRONT, 15.0, 0.0).doubts("stalled");
     checked().fails(FRONT, 15.0, 11.0).doubts("stalled");
@@ -287,7 +298,7 @@ fn a_queue_of_the_tests_own_requests_is_no_finding() {
 fn a_stopped_worker_and_a_rare_probe_need_no_failed_check() {
     case(RESET).contact(Contact::Stopped).finds("no-reconnect middle");
     let mut probed = case(RESET);
-    probed.report.faults[0].dependency.as_mut().unwrap().failed_liveness.insert(named("front"), String::new());
+    probed.report.faults[0].dependency.as_mut().unwrap().failed_liveness.push((named("front"), String::new()));
     probed.finds("liveness-checks-dependency front");
 }
 
@@ -297,15 +308,15 @@ fn replies_show_whether_a_caller_met_a_port_fault() {
         |[sent, accepted, resets, answers]: [u64; 4]| Counts { sent, accepted, resets, answers, ..Counts::default() };
     let (silent, calling, subscribed) = ([0; 4], [9, 9, 0, 9], [0, 0, 0, 9]);
     for (blocking, usual, during, expected) in [
-        (Blocking::Resets, calling, [9, 1, 8, 1], Some(Contact::Met)),
-        (Blocking::Resets, calling, calling, Some(Contact::Bypassed)),
-        (Blocking::Resets, subscribed, [0, 0, 1, 6], Some(Contact::Met)),
-        (Blocking::Drops, subscribed, subscribed, Some(Contact::Bypassed)),
-        (Blocking::Drops, subscribed, silent, Some(Contact::Met)),
-        (Blocking::Drops, calling, silent, Some(Contact::Missed)),
-        (Blocking::Drops, silent, silent, None),
+        (CallEffect::Resets, calling, [9, 1, 8, 1], Some(Contact::Met)),
+        (CallEffect::Resets, calling, calling, Some(Contact::Bypassed)),
+        (CallEffect::Resets, subscribed, [0, 0, 1, 6], Some(Contact::Met)),
+        (CallEffect::Drops, subscribed, subscribed, Some(Contact::Bypassed)),
+        (CallEffect::Drops, subscribed, silent, Some(Contact::Met)),
+        (CallEffect::Drops, calling, silent, Some(Contact::Missed)),
+        (CallEffect::Drops, silent, silent, None),
     ] {
-        assert_eq!(Contact::with_port_fault(Some(blocking), counts(during), counts(usual)), expected, "{during:?}");
+        assert_eq!(Contact::with_port_fault(blocking, counts(during), counts(usual)), expected, "{during:?}");
     }
 }
 

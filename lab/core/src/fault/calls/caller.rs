@@ -86,7 +86,12 @@ impl Caller {
         let destinations = proxied.flat_map(|watch| &watch.destinations).copied().collect();
         let dns_fault = watches.values().find(|watch| watch.seed.is_some() && matches!(watch.rule, Rule::Dns(_)));
         let dns_server = dns_fault.and_then(|watch| watch.destinations.first()).copied();
+        let has_port_fault = watches.values().any(|watch| watch.seed.is_some() && watch.rule == Rule::Count);
         self.ledger.set(watches);
+        if has_port_fault {
+            let list = || sockets::connections().map_err(Error::io("list the open connections"));
+            self.ledger.time_waits(&netns::inside(self.process.pid, list)?);
+        }
         match dns_server {
             Some(server) if self.dns.is_none() => {
                 let ledger = self.ledger.clone();

@@ -1,7 +1,7 @@
 //! One caller's watches: decides what happens to each call, and counts.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     net::SocketAddrV4,
     pin::pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -9,59 +9,22 @@ use std::{
 };
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::timeout};
+pub use trellis_lab_model::counts::Counts;
 
-use super::{DnsAnswer, HttpFault, Rule, Watch};
+use super::{DnsAnswer, HttpFault, Rule, Watch, sockets::Socket, waits::Waits};
 use crate::fault::state::WHOLE;
 
 /// An identical request within this time is taken for a retry.
 const REPEAT_WINDOW: Duration = Duration::from_secs(2);
 const MAX_REMEMBERED_WRITES: usize = 1024;
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counts {
-    /// The calls that matched the rule.
-    pub sent: u64,
-    pub affected: u64,
-    /// The requests that the caller itself got.
-    pub received: u64,
-    /// Requests to the destinations with another path or method.
-    pub unmatched: u64,
-    /// Connections with TLS or another protocol, which pass unchanged. For a port fault, segments that start no request.
-    pub opaque: u64,
-    /// Non-idempotent requests that were sent again after the fault had disturbed their reply.
-    pub repeated: u64,
-    /// Delayed requests that the caller cancelled.
-    pub gave_up: u64,
-    pub longest_wait: Duration,
-    /// The destinations' segments that accepted a connection. This and the next two are counted for port faults.
-    pub accepted: u64,
-    pub resets: u64,
-    /// The destinations' segments with data.
-    pub answers: u64,
-}
-
-impl std::ops::AddAssign for Counts {
-    fn add_assign(&mut self, other: Self) {
-        self.sent += other.sent;
-        self.affected += other.affected;
-        self.received += other.received;
-        self.unmatched += other.unmatched;
-        self.opaque += other.opaque;
-        self.repeated += other.repeated;
-        self.gave_up += other.gave_up;
-        self.accepted += other.accepted;
-        self.resets += other.resets;
-        self.answers += other.answers;
-        self.longest_wait = self.longest_wait.max(other.longest_wait);
-    }
-}
-
 struct Entry {
     watch: Watch,
     counts: Counts,
     held: usize,
+    /// The local ports of the connections on which the caller sent last.
+    unanswered: BTreeSet<u16>,
     active: Option<Active>,
 }
 
@@ -71,11 +34,13 @@ struct Active {
     ended: watch::Sender<()>,
     /// The fingerprints of the non-idempotent requests whose replies were disturbed.
     writes: VecDeque<(u64, Instant)>,
+    waits: Waits,
 }
 
 impl Active {
     fn new(seed: u64) -> Self {
-        Self { random: StdRng::seed_from_u64(seed), ended: watch::Sender::new(()), writes: VecDeque::new() }
+        let (writes, waits) = Default::default();
+        Self { random: StdRng::seed_from_u64(seed), ended: watch::Sender::new(()), writes, waits }
     }
 }
 
@@ -98,7 +63,13 @@ impl Ledger {
         let mut entries = self.entries();
         entries.retain(|id, _| watches.contains_key(id));
         for (id, watch) in watches {
-            let new = || Entry { watch: watch.clone(), counts: Counts::default(), held: 0, active: None };
+            let new = || Entry {
+                watch: watch.clone(),
+                counts: Counts::default(),
+                held: 0,
+                unanswered: BTreeSet::new(),
+                active: None,
+            };
             let entry = entries.entry(id).or_insert_with(new);
             match watch.seed {
                 Some(seed) if entry.active.is_none() => {
@@ -191,6 +162,27 @@ impl Ledger {
 
     pub fn count_reply(&self, source: SocketAddrV4, reply: Counts) {
         self.add(|watch| watch.rule == Rule::Count && watch.destinations.contains(&source), reply);
+    }
+
+    pub fn set_unanswered(&self, port: u16, server: SocketAddrV4, is_unanswered: bool) {
+        for entry in self.entries().values_mut().filter(|entry| entry.watch.destinations.contains(&server)) {
+            if is_unanswered {
+                entry.unanswered.insert(port)
+            } else {
+                entry.unanswered.remove(&port)
+            };
+        }
+    }
+
+    /// Call it several times a second during a port fault.
+    pub fn time_waits(&self, open: &[Socket]) {
+        for Entry { watch, counts, unanswered, active, .. } in self.entries().values_mut() {
+            let (Rule::Count, Some(active)) = (&watch.rule, active) else { continue };
+            let own = open.iter().filter(|socket| watch.destinations.contains(&socket.peer));
+            let waiting = own.filter(|one| one.unacknowledged_bytes > 0 || unanswered.contains(&one.local.port()));
+            let waiting = waiting.map(|socket| (socket.local, socket.unacknowledged_bytes));
+            *counts += active.waits.update(waiting.collect(), Instant::now());
+        }
     }
 
     pub fn count_received(&self, received: u64) {

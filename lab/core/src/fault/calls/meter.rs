@@ -87,6 +87,10 @@ impl Meter {
         }
         let own_port = if is_inbound { packet.destination.port() } else { packet.source.port() };
         let is_from_client = is_inbound == self.listening.contains(&own_port);
+        if !packet.payload.is_empty() {
+            let peer = if is_inbound { packet.source } else { packet.destination };
+            self.ledger.set_unanswered(own_port, peer, !is_inbound);
+        }
         if is_inbound && !is_from_client {
             let reply = Counts {
                 accepted: (flags == SYN | ACK).into(),

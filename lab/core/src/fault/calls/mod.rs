@@ -19,6 +19,7 @@ mod rules;
 mod sockets;
 #[cfg(test)]
 mod tests;
+mod waits;
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},

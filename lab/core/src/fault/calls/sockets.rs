@@ -24,6 +24,7 @@ const SOCK_DESTROY: u16 = 21;
 const CONNECTED: u32 = (1 << 1) | (1 << 2);
 const LISTENING: u32 = 1 << 10;
 const MESSAGE_BYTES: usize = 72;
+const WRITE_QUEUE_OFFSET: usize = 60;
 const INFO: u16 = 2;
 const MARK: u16 = 15;
 /// In `tcp_info`: the milliseconds since data was last sent and received.
@@ -40,6 +41,8 @@ pub(super) struct Socket {
     pub local: SocketAddrV4,
     pub peer: SocketAddrV4,
     pub mark: u32,
+    /// A SYN counts as one.
+    pub unacknowledged_bytes: u32,
     family: u8,
     id: Id,
     /// The peer sent last, and not just now.
@@ -106,5 +109,14 @@ fn parse(message: &[u8]) -> Option<Socket> {
     };
     let number = |kind, offset| wire::word(wire::attribute(attributes, kind).unwrap_or_default(), offset);
     let is_idle = (IDLE_MILLIS..=number(INFO, LAST_SENT_OFFSET)).contains(&number(INFO, LAST_RECEIVED_OFFSET));
-    Some(Socket { local: end(0, 4)?, peer: end(2, 20)?, mark: number(MARK, 0), family, id, is_idle })
+    let unacknowledged_bytes = wire::word(fixed, WRITE_QUEUE_OFFSET);
+    Some(Socket {
+        local: end(0, 4)?,
+        peer: end(2, 20)?,
+        mark: number(MARK, 0),
+        unacknowledged_bytes,
+        family,
+        id,
+        is_idle,
+    })
 }

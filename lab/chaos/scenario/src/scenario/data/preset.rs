@@ -1,8 +1,9 @@
 //! The presets, and the fields that only some of them have.
 
-use std::{fmt, num::NonZeroU8};
+use std::num::NonZeroU8;
 
 use serde::{Deserialize, Serialize};
+pub use trellis_lab_model::preset::{PresetKind, preset_of_image};
 
 use super::{DataTable, Model, span, value};
 use crate::{
@@ -12,36 +13,13 @@ use crate::{
 
 const MAX_REPLICAS: u32 = 5;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum PresetKind {
-    #[serde(alias = "postgresql")]
-    Postgres,
-    Redis,
-    Etcd,
-    #[serde(alias = "mariadb")]
-    Mysql,
-    Mongodb,
-    Nats,
-    #[serde(alias = "amqp")]
-    Rabbitmq,
-}
-
-impl PresetKind {
-    /// The first is the default.
-    pub(super) fn models(self) -> &'static [Model] {
-        match self {
-            Self::Postgres | Self::Mysql => &[Model::Set, Model::Register, Model::ListAppend],
-            Self::Redis => &[Model::Set, Model::Register, Model::Queue],
-            Self::Etcd | Self::Mongodb => &[Model::Set, Model::Register],
-            Self::Nats | Self::Rabbitmq => &[Model::Queue],
-        }
-    }
-}
-
-impl fmt::Display for PresetKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
+/// The first is the default.
+pub(super) fn models(kind: PresetKind) -> &'static [Model] {
+    match kind {
+        PresetKind::Postgres | PresetKind::Mysql => &[Model::Set, Model::Register, Model::ListAppend],
+        PresetKind::Redis => &[Model::Set, Model::Register, Model::Queue],
+        PresetKind::Etcd | PresetKind::Mongodb => &[Model::Set, Model::Register],
+        PresetKind::Nats | PresetKind::Rabbitmq => &[Model::Queue],
     }
 }
 
@@ -151,19 +129,4 @@ impl Source<'_> {
 
 pub(super) fn alternatives(names: &[impl ToString]) -> String {
     names.iter().map(ToString::to_string).collect::<Vec<_>>().join(" or ")
-}
-
-/// The database that an image's name suggests.
-pub fn preset_of_image(image: &str) -> Option<PresetKind> {
-    const NAMES: [(PresetKind, &[&str]); 7] = [
-        (PresetKind::Postgres, &["postgres", "postgis", "spilo", "patroni", "timescale", "pgvector"]),
-        (PresetKind::Redis, &["redis", "valkey", "keydb"]),
-        (PresetKind::Mongodb, &["mongo"]),
-        (PresetKind::Mysql, &["mysql", "mariadb", "percona"]),
-        (PresetKind::Nats, &["nats"]),
-        (PresetKind::Rabbitmq, &["rabbitmq"]),
-        (PresetKind::Etcd, &["etcd"]),
-    ];
-    let name = image.rsplit('/').next()?.split([':', '@']).next().filter(|name| !name.contains("exporter"))?;
-    NAMES.into_iter().find(|(_, words)| words.iter().any(|word| name.contains(word))).map(|(kind, _)| kind)
 }

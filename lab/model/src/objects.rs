@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, sync::LazyLock};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use trellis_model::{
     AnyObject, Resource, Typed, conditions,
     k8s_openapi::{
@@ -238,7 +238,7 @@ impl Replicas {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum PodState {
     Ready,
     NotReady,
@@ -266,7 +266,7 @@ impl PodState {
 }
 
 /// A Pod's top-level controller, or the Pod itself if it has none.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Workload {
     pub kind: String,
     pub namespace: String,
@@ -333,7 +333,7 @@ pub mod fixtures {
     }
 
     pub fn typed<T: Typed>(manifest: &Value) -> T {
-        crate::cluster::decode(manifest).unwrap()
+        T::from_json(manifest.to_string().as_bytes()).unwrap()
     }
 
     pub fn node(name: &str) -> Value {

@@ -1,0 +1,96 @@
+//! The input of a verdict. A report saves it as `logs/run.json`, so that a wrong verdict can become a test.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Report, Seconds,
+    check::CheckSpec,
+    dependencies::Dependencies,
+    history::{PodRecord, Readiness},
+    objects::Workload,
+    outages::{self, Availability, recovery::Unrecovered, senders::Senders},
+    outcome::Outcome,
+    record::{ContainerLog, Event, FaultRecord, Sample},
+    report::{Figures, data::DataResult, judge_proofs},
+    resilience::{self, Profile, Weakness},
+};
+
+/// It borrows the kinds of faults from the text that it is read from.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(bound(deserialize = "'de: 'static"))]
+pub struct Run {
+    pub duration: Seconds,
+    pub error: Option<String>,
+    pub checks: Vec<CheckRecord>,
+    pub faults: Vec<FaultRecord>,
+    pub nodes: Vec<String>,
+    pub node_readiness: Readiness,
+    pub workloads: BTreeSet<Workload>,
+    pub profiles: Vec<Profile>,
+    pub pods: Vec<PodRecord>,
+    pub events: Vec<Event>,
+    pub pod_logs: Vec<(ContainerLog, Vec<(Seconds, String)>)>,
+    /// The checks of the cluster query it, so the runner decides them.
+    pub cluster: Vec<Outcome>,
+    pub replacement_p99: Option<Duration>,
+    /// The accepted weaknesses, if the test looks for any.
+    pub resilience: Option<Vec<Weakness>>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(bound(deserialize = "'de: 'static"))]
+pub struct CheckRecord {
+    pub spec: CheckSpec,
+    pub dependencies: Dependencies,
+    pub samples: Vec<Sample>,
+    pub unrecovered: Option<Unrecovered>,
+    /// The result of a check that ran only before or after the faults.
+    pub one_time: Option<Outcome>,
+    pub notes: Vec<String>,
+}
+
+impl Run {
+    /// Data checks have saved histories and checkers of their own.
+    pub fn judge(self, data: Vec<DataResult>) -> Report {
+        let (faults, duration) = (&self.faults, self.duration);
+        let (mut availability, mut application) = (Vec::new(), Vec::new());
+        for CheckRecord { spec, dependencies, samples, unrecovered, one_time, notes } in &self.checks {
+            let mut outcome = one_time.clone().unwrap_or_else(|| {
+                let senders = Senders::new(faults, &self.node_readiness, &self.nodes, duration, spec.timeout_scale);
+                let mut measured = Availability::of(spec, samples.clone(), &senders, faults);
+                measured.unrecovered.clone_from(unrecovered);
+                let outcome = measured.judge(spec, dependencies, faults, &self.nodes);
+                availability.push(measured);
+                outcome
+            });
+            outcome.notes.extend_from_slice(notes);
+            application.push(outcome);
+        }
+        application.extend(self.replacement_p99.map(|limit| outages::judge_replacements(faults, duration, limit)));
+        let logs = self.pod_logs.iter().cloned().map(|(log, lines)| ContainerLog { lines, ..log });
+        let mut report = Report {
+            duration,
+            error: self.error.clone(),
+            figures: Figures::of(faults, &availability, duration),
+            application,
+            data,
+            cluster: self.cluster.clone(),
+            workloads: self.workloads.clone(),
+            run: vec![judge_proofs(faults)],
+            faults: faults.clone(),
+            availability,
+            nodes: self.nodes.clone(),
+            node_readiness: self.node_readiness.clone(),
+            pods: self.pods.clone(),
+            events: self.events.clone(),
+            pod_logs: logs.collect(),
+            input: self,
+            ..Report::default()
+        };
+        report.link_dependencies();
+        resilience::judge(&mut report);
+        report
+    }
+}
