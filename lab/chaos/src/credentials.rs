@@ -19,27 +19,28 @@ static HEADERS: OnceLock<BTreeMap<String, String>> = OnceLock::new();
 
 /// Adds these `NAME: VALUE` headers to the requests of every check. Only the first call has an effect.
 pub fn set_headers(lines: &[String]) -> Result<()> {
-    let headers = parse(lines).map_err(|why| Error::Format { what: "--header".to_owned(), why: why.to_owned() })?;
+    let headers = parse(lines)?;
     HEADERS.get_or_init(|| headers);
     Ok(())
 }
 
 /// No error quotes the input.
-fn parse(lines: &[String]) -> Result<BTreeMap<String, String>, &'static str> {
+fn parse(lines: &[String]) -> Result<BTreeMap<String, String>> {
+    let invalid = |why: &str| Error::Format { what: "--header".to_owned(), why: why.to_owned() };
     if lines.len() > MAX_HEADERS || lines.iter().any(|line| line.len() > MAX_HEADER_BYTES) {
-        return Err("the limit is 32 headers of 16 KiB each");
+        return Err(invalid("the limit is 32 headers of 16 KiB each"));
     }
     let mut headers = BTreeMap::new();
     for line in lines {
-        let (name, value) = line.split_once(':').ok_or("expected NAME: VALUE")?;
+        let (name, value) = line.split_once(':').ok_or_else(|| invalid("expected NAME: VALUE"))?;
         let (Ok(name), Ok(_)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) else {
-            return Err("the name or the value has an invalid character");
+            return Err(invalid("the name or the value has an invalid character"));
         };
         if [header::CONNECTION, header::CONTENT_LENGTH, header::TRANSFER_ENCODING].contains(&name) {
-            return Err("the test sets Connection, Content-Length and Transfer-Encoding itself");
+            return Err(invalid("the test sets Connection, Content-Length and Transfer-Encoding itself"));
         }
         if headers.insert(name.to_string(), value.trim().to_owned()).is_some() {
-            return Err("a name is repeated; put all cookies in one header, separated by semicolons");
+            return Err(invalid("a name is repeated; put all cookies in one header, separated by semicolons"));
         }
     }
     Ok(headers)
@@ -105,7 +106,7 @@ mod tests {
 
     #[test]
     fn a_header_cannot_add_another_or_change_the_framing() {
-        assert_eq!(parse(&["Cookie: a=b:c ".into()]), Ok([("cookie".into(), "a=b:c".into())].into()));
+        assert_eq!(parse(&["Cookie: a=b:c ".into()]).ok(), Some([("cookie".into(), "a=b:c".into())].into()));
         for line in ["token", ": a", "A: b\r\nC: d", "Content-Length: 1", &"A:".repeat(MAX_HEADER_BYTES)] {
             assert!(parse(&[line.to_owned()]).is_err(), "{line}");
         }

@@ -220,6 +220,7 @@ impl<'a> Traffic<'a> {
                 interval: check.spec().round(nodes.len()),
                 timeout: check.timeout,
                 hang_limit: check.spec().hang_limit(nodes.len()),
+                max_in_flight: self.scenario.max_in_flight(check, nodes.len()),
             }),
             Probe::Command { .. } => None,
         };
@@ -254,6 +255,7 @@ impl<'a> Traffic<'a> {
                     interval,
                     timeout: check.timeout,
                     hang_limit: Duration::ZERO,
+                    max_in_flight: None,
                 };
                 let config = Config { streams: vec![stream], listen: None, ..self.config(None) };
                 let (node, command) = self.client(check.is_sent_by_nodes().then_some(node))?;

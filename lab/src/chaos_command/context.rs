@@ -25,7 +25,7 @@ pub struct Cluster {
     /// Kill nodes by running `PROGRAM off|on|status NODE`; see examples/chaos/power
     #[arg(long, value_name = "PROGRAM", requires = "context", help_heading = HEADING)]
     power_command: Option<PathBuf>,
-    /// Send the links and forms that pages offer, whatever they do. With --context, every write needs it
+    /// Let derived checks write, and send pages' links and forms. With --context, data checks need it too
     #[arg(long)]
     pub(super) allow_writes: bool,
     /// Add this header to every check's requests, as for a login; reports do not show it (repeatable)

@@ -28,7 +28,7 @@ pub struct Application {
     /// Send the recorded requests for this host to this Service, as in localhost:3000=web (repeatable)
     #[arg(long, value_name = "HOST=SERVICE", requires = "har", value_parser = host_and_service)]
     har_host: Vec<(String, String)>,
-    /// Send no writes, and replace no existing Pod whose containers can hold files
+    /// Send no writes, and skip the faults that could delete an existing container's files
     #[arg(long)]
     read_only: bool,
 }
@@ -55,7 +55,6 @@ impl Application {
             requests: self.url.clone(),
             read_only: self.read_only,
             allow_writes: cluster.allow_writes,
-            prints_only: false,
             har: self.har.clone(),
             har_hosts: self.har_host.clone(),
         }
@@ -75,7 +74,7 @@ pub struct Init {
 
 impl Init {
     pub(super) fn run(&self, place: Place<'_>) -> Result<ExitCode> {
-        let subject = Subject { prints_only: true, ..self.application.subject(&self.files, &self.cluster) };
+        let subject = self.application.subject(&self.files, &self.cluster);
         let (lab, subject) = (place.backend()?, place.restrict(subject)?);
         if self.cluster.dry_run {
             place.preview(&subject)?;

@@ -6,4 +6,4 @@ pub mod plan;
 pub mod scenario;
 
 use trellis_lab_core::{Error, Result, cluster, fault, topology};
-pub use trellis_lab_model::{check::IN_FLIGHT_WINDOW, objects, printable, weakness};
+pub use trellis_lab_model::{objects, printable, weakness};

@@ -1,6 +1,6 @@
 //! Chooses the checks that work on the healthy application.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     Candidate,
@@ -8,6 +8,7 @@ use super::{
     ports::Port,
 };
 use crate::{
+    call_graph::Reach,
     client::Fetched,
     credentials,
     dependencies::Graph,
@@ -21,6 +22,7 @@ const MAX_REDIRECTS: usize = 5;
 const MAX_PORTS: usize = 64;
 /// A server may accept connections long before its workers have started.
 const HOME_ATTEMPTS: usize = 5;
+const DESTRUCTIVE: &str = "its wording says that it deletes or changes something; to send it, use --url or --har";
 
 /// The running application.
 pub(super) trait Prober {
@@ -37,13 +39,17 @@ pub(super) fn not_started<'a>(ports: &'a [Port], prober: &dyn Prober) -> Option<
     workloads.find(|own| own.iter().all(|port| port.is_unprobed() && refuses(port)))?.first()
 }
 
-/// The workloads that the checks put to work. Any check reaches one that nothing else could call.
-pub(super) fn entries(graph: &Graph, candidates: &[Candidate], workloads: usize) -> BTreeSet<Workload> {
-    let deep = candidates.iter().filter(|one| one.is_used() && (workloads == 1 || !one.is_shallow));
-    // A path may contain another Service's name.
-    let targets =
-        deep.filter_map(|one| ["http", "grpc", "tcp", "service"].iter().find_map(|key| one.table.get(*key)?.as_str()));
-    targets.flat_map(|target| graph.of_host(target.split('/').nth(2).unwrap_or(target)).direct).collect()
+pub(super) fn entries(graph: &Graph, candidates: &[Candidate]) -> BTreeMap<Workload, Reach> {
+    let mut entries = Vec::new();
+    for one in candidates.iter().filter(|one| one.is_used()) {
+        let target = ["http", "grpc", "tcp", "service"].iter().find_map(|key| one.table.get(*key)?.as_str());
+        // A path may contain another Service's name.
+        let host = target.map_or("", |target| target.split('/').nth(2).unwrap_or(target));
+        entries.extend(graph.of_host(host).direct.into_iter().map(|workload| (workload, one.reach)));
+    }
+    // The map keeps the last of each workload.
+    entries.sort();
+    entries.into_iter().collect()
 }
 
 /// What may be sent.
@@ -51,10 +57,8 @@ pub(super) fn entries(graph: &Graph, candidates: &[Candidate], workloads: usize)
 pub(super) enum Permission {
     /// GETs of `/` and its redirects, of the paths of probes and Ingresses, and of what the user named.
     Reads,
-    /// Also the writes of a HAR file, and data checks, which have tables or keys of their own.
-    KnownWrites,
-    /// Also the links and forms of pages. Nothing tells what those do.
-    Discovered,
+    /// Also data checks, the writes of a HAR file, and the links and forms of pages.
+    Writes,
 }
 
 pub(super) struct Chooser<'a> {
@@ -109,7 +113,7 @@ impl Chooser<'_> {
         let data = port.database.filter(|_| !port.is_read_only()).map(|preset| port.data(preset).shallow());
         let data = data.map(|data| {
             if port.has_claim {
-                self.tried_with(Permission::KnownWrites, data)
+                self.tried_with(Permission::Writes, data)
             } else {
                 data.omit("it has no claim, so a restart loses its data")
             }
@@ -128,7 +132,8 @@ impl Chooser<'_> {
         let working = (1..HOME_ATTEMPTS).find_map(|_| get_home().filter(|home| home.status < 500));
         let home = working.or_else(get_home);
         if let Some(home) = &home {
-            found.extend(self.of_home(port, home.clone()));
+            let reach = if port.is_published() { Reach::Entry } else { Reach::Page };
+            found.extend(self.of_home(port, home.clone()).into_iter().map(|page| Candidate { reach, ..page }));
         }
         found.extend(port.probe().map(|probe| self.tried(probe.shallow())));
         if !found.iter().any(Candidate::is_used) {
@@ -169,13 +174,13 @@ impl Chooser<'_> {
     /// Probes rarely use an application's dependencies. Its pages and forms do.
     fn crawl(&self, port: &Port, home: &str, body: &str) -> Vec<Candidate> {
         let fetch = |path: &str| {
-            if self.permission < Permission::Discovered {
+            if self.permission < Permission::Writes {
                 return Some(Page::default());
             }
             let response = self.prober.get(port, path).filter(|response| response.status == 200);
             response.map(|response| Page::parse(path, &response.body))
         };
-        let Page { mut links, mut posts } = Page::parse(home, body);
+        let Page { mut links, mut posts, destructive } = Page::parse(home, body);
         let api = fetch("/openapi.json").unwrap_or_default();
         links.extend(api.links);
         posts.extend(api.posts);
@@ -188,6 +193,8 @@ impl Chooser<'_> {
         seen.clear();
         let posts = posts.into_iter().filter(|post| seen.insert(pages::route(&post.path))).take(MAX_PAGES);
         let forms = posts.map(|post| port.http(&post.path, "A form").with("body", post.body));
-        forms.chain(linked).map(|candidate| self.tried_with(Permission::Discovered, candidate)).collect()
+        let skipped =
+            destructive.iter().take(MAX_PAGES).map(|path| port.http(path, "A link or form").omit(DESTRUCTIVE));
+        forms.chain(linked).map(|candidate| self.tried_with(Permission::Writes, candidate)).chain(skipped).collect()
     }
 }

@@ -9,7 +9,7 @@ mod tests;
 mod visit;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
     thread,
@@ -26,6 +26,7 @@ use self::{
 use crate::{
     Error, Options, Result,
     backend::ChaosBackend,
+    call_graph::Reach,
     client::Fetched,
     credentials,
     dependencies::{Graph, belongs_to_test},
@@ -60,10 +61,8 @@ pub struct Subject {
     pub requests: Vec<Request>,
     /// Whether to leave out the checks that write, and the faults that delete a container's files.
     pub read_only: bool,
-    /// Whether to send the links and forms that pages offer, also to an application that existed before.
+    /// Whether to send writes, and the links that pages offer, also to an application that existed before.
     pub allow_writes: bool,
-    /// Whether the checks are only printed. Every write to an existing application then needs `allow_writes`.
-    pub prints_only: bool,
     /// A browser's recording, whose requests become checks.
     pub har: Option<PathBuf>,
     /// The `SERVICE[:PORT]` for a `HOST[:PORT]` of the recording.
@@ -78,8 +77,7 @@ pub(crate) struct Candidate {
     pub reason: String,
     /// Why it is not used.
     pub omitted: Option<String>,
-    /// It only shows that the server runs.
-    pub is_shallow: bool,
+    pub reach: Reach,
 }
 
 pub(crate) struct Derived {
@@ -87,13 +85,12 @@ pub(crate) struct Derived {
     pub scenario: Scenario,
     pub candidates: Vec<Candidate>,
     pub workloads: BTreeSet<Workload>,
-    /// Those whose own work a check asks for, which connecting or probing does not.
-    pub entries: BTreeSet<Workload>,
+    pub entries: BTreeMap<Workload, Reach>,
 }
 
 impl Candidate {
     fn check(reason: String) -> Self {
-        Self { key: "check", table: Table::new(), reason, omitted: None, is_shallow: false }
+        Self { key: "check", table: Table::new(), reason, omitted: None, reach: Reach::Entry }
     }
 
     fn with(mut self, key: &str, value: impl Into<Value>) -> Self {
@@ -107,7 +104,7 @@ impl Candidate {
     }
 
     fn shallow(self) -> Self {
-        Self { is_shallow: true, ..self }
+        Self { reach: Reach::Port, ..self }
     }
 
     fn omit(self, why: &str) -> Self {
@@ -191,7 +188,7 @@ impl Subject {
             let used = candidates.iter().filter(|candidate| candidate.key == key && candidate.is_used());
             document.set(key, Vec::from_iter(used.map(|candidate| candidate.table.clone())));
         }
-        let entries = checks::entries(&graph, &candidates, workloads.len());
+        let entries = checks::entries(&graph, &candidates);
         Ok(Derived { scenario: document.generated(topology)?, candidates, workloads, entries })
     }
 
@@ -214,16 +211,8 @@ impl Subject {
             .map(Workload::of)
             .chain(older.0.values().map(Workload::named))
             .any(|one| reachable.contains(&one));
-        let is_lab = lab.remote().is_none();
-        if self.read_only {
-            Permission::Reads
-        } else if self.allow_writes || (is_lab && !existed && !self.manifests.is_empty()) {
-            Permission::Discovered
-        } else if is_lab && !self.prints_only {
-            Permission::KnownWrites
-        } else {
-            Permission::Reads
-        }
+        let is_own = lab.remote().is_none() && !existed && !self.manifests.is_empty();
+        if !self.read_only && (self.allow_writes || is_own) { Permission::Writes } else { Permission::Reads }
     }
 
     fn candidates(&self, chooser: &Chooser<'_>, ports: &[Port]) -> Result<Vec<Candidate>> {

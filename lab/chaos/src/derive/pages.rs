@@ -8,6 +8,12 @@ use serde_json::Value;
 const MAX_LINKS: usize = 8;
 const MAX_FIELDS: usize = 32;
 const MAX_PATH_BYTES: usize = 200;
+/// A request with a word that starts like one of these is never sent. One without still needs permission.
+const DESTRUCTIVE: &[&str] = &[
+    "admin", "cancel", "clean", "clear", "crash", "del", "destroy", "disable", "drop", "edit", "empty", "erase",
+    "exit", "flush", "init", "kill", "logout", "panic", "purge", "quit", "remove", "reset", "restart", "restore",
+    "save", "seed", "shutdown", "stop", "trash", "truncate", "update", "wipe",
+];
 
 static TAG: LazyLock<Regex> =
     LazyLock::new(|| pattern(r"(?i)<(/?form|a|input|button|textarea|select|option)\b([^>]*)>([^<]*)"));
@@ -15,6 +21,12 @@ static ATTRIBUTE: LazyLock<Regex> = LazyLock::new(|| pattern(r#"([\w-]+)\s*=\s*(
 static QUOTED_PATH: LazyLock<Regex> = LazyLock::new(|| pattern(r#""(?:GET |POST )?(/[^"]*)""#));
 static FETCHED_PATH: LazyLock<Regex> =
     LazyLock::new(|| pattern(r#"(?:fetch|\.get|getJSON)\(\s*["']([^"']+)["']\s*[,)]"#));
+static DECORATION: LazyLock<Regex> = LazyLock::new(|| pattern(r"(?i)</?(b|i|em|strong|span|div|img|svg|path)\b[^>]*>"));
+static WORD: LazyLock<Regex> = LazyLock::new(|| pattern("[A-Z]?[a-z]+|[A-Z]+"));
+
+fn sounds_destructive(text: &str) -> bool {
+    WORD.find_iter(text).any(|word| DESTRUCTIVE.iter().any(|start| word.as_str().to_lowercase().starts_with(start)))
+}
 
 fn pattern(text: &str) -> Regex {
     Regex::new(text).expect("the pattern is a valid constant")
@@ -24,12 +36,15 @@ fn pattern(text: &str) -> Regex {
 pub(super) struct Page {
     pub links: Vec<String>,
     pub posts: Vec<Post>,
+    /// The paths of the links and forms that are left out for their wording.
+    pub destructive: Vec<String>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Post {
     pub path: String,
     pub body: String,
+    is_destructive: bool,
 }
 
 struct Tag<'a> {
@@ -42,6 +57,11 @@ struct Tag<'a> {
 impl Tag<'_> {
     fn get(&self, attribute: &str) -> &str {
         self.attributes.get(attribute).map_or("", String::as_str)
+    }
+
+    fn is_destructive(&self) -> bool {
+        let labels = ["href", "name", "title", "aria-label", "value"].map(|attribute| self.get(attribute));
+        labels.into_iter().chain([self.text]).any(sounds_destructive)
     }
 }
 
@@ -67,18 +87,23 @@ impl Page {
                 document["paths"][link.as_str()]["post"].is_object() || body.contains(&format!("\"POST {link}\""))
             };
             let posts = page.links.iter().filter(accepts_post);
-            page.posts = posts.map(|path| Post { path: path.clone(), body: "{}".into() }).collect();
+            page.posts =
+                posts.map(|path| Post { path: path.clone(), body: "{}".into(), is_destructive: false }).collect();
             return page;
         }
         FETCHED_PATH.captures_iter(body).for_each(|found| page.add_link(path, &found[1]));
-        let tags = tags(body);
+        let plain = DECORATION.replace_all(body, " ");
+        let tags = tags(&plain);
         for (index, tag) in tags.iter().enumerate() {
-            if tag.name == "a" {
+            if tag.name == "a" && tag.is_destructive() {
+                page.destructive.extend(resolve(path, tag.get("href")));
+            } else if tag.name == "a" {
                 page.add_link(path, tag.get("href"));
             } else if tag.name == "form" && tag.get("method").eq_ignore_ascii_case("post") {
                 page.posts.extend(submit(path, tag, &tags[index + 1..]));
             }
         }
+        page.destructive.extend(page.posts.extract_if(.., |post| post.is_destructive).map(|post| post.path));
         page
     }
 
@@ -87,7 +112,7 @@ impl Page {
         let extension = route(&link).rsplit('/').next().and_then(|file| Some(file.rsplit_once('.')?.1.to_owned()));
         let is_page = extension.is_none_or(|extension| ["html", "php", "jsp", "aspx"].contains(&extension.as_str()));
         let is_new = self.links.iter().all(|other| route(other) != route(&link));
-        if is_page && is_new && self.links.len() < MAX_LINKS {
+        if is_page && is_new && self.links.len() < MAX_LINKS && !sounds_destructive(&link) {
             self.links.push(link);
         }
     }
@@ -140,7 +165,10 @@ fn submit(base: &str, form: &Tag<'_>, following: &[Tag<'_>]) -> Option<Post> {
         }
     }
     let pairs: Vec<String> = fields.iter().map(|(name, value)| format!("{}={}", encode(name), encode(value))).collect();
-    Some(Post { path, body: pairs.join("&") })
+    let is_destructive = button.is_some_and(Tag::is_destructive)
+        || fields.contains_key("_method")
+        || fields.into_values().chain([path.as_str()]).any(sounds_destructive);
+    Some(Post { path, body: pairs.join("&"), is_destructive })
 }
 
 fn encode(text: &str) -> String {

@@ -105,6 +105,10 @@ impl Port {
         url.http.filter(|_| is_same && (url.port == 80 || self.has_number(url.port))).map(|http| http.path)
     }
 
+    pub fn is_published(&self) -> bool {
+        self.spec.node_port.is_some()
+    }
+
     pub fn has_number(&self, port: u16) -> bool {
         [self.address.port(), self.target].contains(&port) || self.spec.node_port == Some(port.into())
     }

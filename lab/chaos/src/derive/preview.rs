@@ -48,8 +48,8 @@ impl Subject {
             lines.push(printable(&format!("{}: {}{unused}", candidate.name(), candidate.reason)));
         }
         lines.push("the redirects of each home page, within its Service".to_owned());
-        if permission == Permission::Discovered {
-            lines.push("/openapi.json, and links and forms that it or the pages offer, whatever they do".to_owned());
+        if permission == Permission::Writes {
+            lines.push("/openapi.json, and links and forms that it or the pages offer".to_owned());
         }
         Ok(lines)
     }

@@ -45,7 +45,7 @@ fn service(name: &str, app: &str, port: u16, target: impl Into<Json>) -> Json {
 /// The names of the candidates. Those that are left out start with `#`.
 fn choose(objects: &[Json], site: &Site, unasked: bool) -> Vec<String> {
     let graph = Graph(Objects::with(objects.to_vec()));
-    let permission = if unasked { Permission::KnownWrites } else { Permission::Discovered };
+    let permission = if unasked { Permission::Reads } else { Permission::Writes };
     let chosen = Chooser { graph: &graph, prober: site, permission }.choose(Vec::new(), &ports::all(&graph, |_| true));
     for candidate in &chosen {
         let mut document = Document::default();
@@ -90,14 +90,14 @@ fn a_workload_without_a_probe_has_not_started_while_all_of_its_ports_refuse() {
 }
 
 #[test]
-fn only_a_page_makes_a_workload_an_entry() {
+fn a_page_reaches_further_than_a_connection() {
     let services = [("front", "front", 80), ("back", "back", 70), ("broken-metrics", "back", 71)];
     let services = services.map(|(name, app, port)| service(name, app, port, port));
     let graph = Graph(Objects::with(services.into_iter().chain(["front", "back"].map(|name| pod(name, &json!({}))))));
     let ports = ports::all(&graph, |_| true);
     let chosen = Chooser { graph: &graph, prober: &Site(&[("/", "")]), permission: Permission::Reads }
         .choose(Vec::new(), &ports);
-    assert_eq!(checks::entries(&graph, &chosen, 2), [Workload::new("Pod", "shop", "front")].into());
+    assert_eq!(Vec::from_iter(checks::entries(&graph, &chosen).into_values()), [Reach::Port, Reach::Page]);
 }
 
 #[test]
@@ -206,4 +206,24 @@ fn a_rendered_chart_may_have_large_and_empty_files_and_lists() {
     let deployment = subject.deployment(&Topology::simple("lab", 1, 1).unwrap()).unwrap();
     let graph = Graph(preview::with_manifests(&Objects::default(), &deployment).unwrap());
     assert_eq!(ports::all(&graph, |_| true)[0].authority(), "web.shop:80");
+}
+
+#[test]
+fn permission_to_write_does_not_cover_what_says_that_it_deletes() {
+    let objects = [pod("web", &json!({})), service("web", "web", 80, 80)];
+    for site in [
+        Site(&[("/", "<a href=/forbidden/delete>x</a>")]),
+        Site(&[("/", "<a href=/forbidden title=Delete><img src=a.png></a>")]),
+        Site(&[("/", "<a href=/forbidden><i class=icon></i> Remove</a>")]),
+        Site(&[("/", "<form method=post action=/forbidden><button aria-label='Delete order'></button></form>")]),
+        Site(&[("/", "<form method=post action=/forbidden><input type=hidden name=_method value=put></form>")]),
+    ] {
+        assert!(choose(&objects, &site, false)[1].starts_with("# http://web.shop/forbidden"));
+    }
+}
+
+#[test]
+fn a_database_gets_no_writes_unasked() {
+    let objects = [pod("db", &json!({"image": "redis:7"})), service("db", "db", 6379, 6379)];
+    assert_eq!(choose(&objects, &Site(&[]), true), ["db.shop:6379", "# the data of db.shop:6379"]);
 }

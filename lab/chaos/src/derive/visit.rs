@@ -55,7 +55,7 @@ pub(super) fn checks(
         found.push(match method {
             _ if is_full => check.omit(&format!("the limit is {MAX_USED} of the first {MAX_TRIED} recorded requests")),
             "GET" | "HEAD" => chooser.tried_with(Permission::Reads, check),
-            _ => chooser.tried_with(Permission::KnownWrites, check),
+            _ => chooser.tried_with(Permission::Writes, check),
         });
     }
     for host in foreign {

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     time::Instant,
 };
 
@@ -211,7 +212,10 @@ impl PortFault {
         self.is_sealed =
             callers.iter().all(|caller| backends.iter().all(|backend| backend.ports.uid != caller.pod.uid));
         self.is_counted = self.calls.is_watched() && routes.iter().all(|(.., port)| port.protocol == Protocol::Tcp);
-        let to = (backend.ports.address, port.number).into();
+        // Where the counts cannot show that the callers are masqueraded, the probe must take their way.
+        let service = service_address(&cx.observed.lock().history.objects, backend, *port);
+        let to = service.filter(|_| !(self.is_counted && self.is_sealed));
+        let to = to.unwrap_or((backend.ports.address, port.number).into());
         let probe = Request::ProbePort { pod_uid: caller.uid.clone(), to, protocol: port.protocol };
         let refused: bool = helper::ask(cx.lab, &caller.node, &probe)?;
         let met = match self.nodes.get_mut(&backend.node) {
@@ -224,7 +228,7 @@ impl PortFault {
         Ok(if met {
             Observation::Seen(format!("{probe} met the fault"))
         } else {
-            unproven(format!("{probe} did not arrive"))
+            unproven(format!("{probe} did not arrive; where the cluster masquerades callers, leave out `from`"))
         })
     }
 
@@ -396,6 +400,22 @@ impl Injector for PortFault {
         }
         Ok(Observation::Seen(format!("the kernel no longer diverts or rejects packets of {}", self.proven_pods())))
     }
+}
+
+/// A cluster IP and port through which any caller sometimes reaches this port of the backend.
+fn service_address(objects: &Objects, backend: &Backend, port: Port) -> Option<SocketAddr> {
+    let is_own = |endpoint: &Endpoint| {
+        endpoint.addresses.contains(&backend.ports.address.to_string())
+            && endpoint.conditions.as_ref().is_none_or(|conditions| conditions.ready != Some(false))
+    };
+    objects.of::<Service>().find_map(|service| {
+        let spec = objects::service_spec(service);
+        let is_sticky = text(&spec.session_affinity) == "ClientIP" || text(&spec.internal_traffic_policy) == "Local";
+        let slice = objects.slices_of(service).find(|slice| !is_sticky && slice.endpoints.iter().any(is_own))?;
+        let target = items(&slice.ports).find(|target| target_port(target) == Some(port))?;
+        let declared = items(&spec.ports).find(|declared| text(&declared.name) == text(&target.name))?;
+        format!("{}:{}", objects::cluster_ip(service), declared.port).parse().ok()
+    })
 }
 
 fn pod_backend(pod: &PodTarget, number: u16) -> Option<Backend> {

@@ -90,7 +90,8 @@ impl Runner<'_> {
         });
 
         self.add_causes(&mut data, &mut cluster);
-        let profiled = self.scope.application.iter().filter(|_| scenario.resilience);
+        let targets = self.faults.iter().flat_map(|fault| &fault.impacts).map(|impact| &impact.workload);
+        let profiled = BTreeSet::from_iter(targets.chain(&self.scope.application).filter(|_| scenario.resilience));
         let mut run = Run {
             duration,
             error: error.map(|error| error.to_string()),
@@ -99,7 +100,7 @@ impl Runner<'_> {
             nodes: self.node_names(),
             node_readiness: history.nodes,
             workloads: self.scope.application.clone(),
-            profiles: profiled.map(|workload| Profile::of(&self.scope.graph, workload)).collect(),
+            profiles: profiled.into_iter().map(|workload| Profile::of(&self.scope.graph, workload)).collect(),
             pods: history.pods.into_values().collect(),
             cluster,
             replacement_p99: scenario.replacement_p99,

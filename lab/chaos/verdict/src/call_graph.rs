@@ -13,8 +13,8 @@ use crate::{
     dependencies::{Graph, SYSTEM_NAMESPACE},
     objects::{self, Workload, text},
     preset::preset_of_image,
-    record::{CallerRecord, Contact},
-    resilience::HANG,
+    record::{CallEffect, Contact, DependencyRecord},
+    resilience::{HANG, was_disturbed},
 };
 
 const ADD_REQUEST: &str = "with --url, --har, --header or --allow-writes";
@@ -26,10 +26,22 @@ pub enum Disturbance {
     Hang,
 }
 
+/// How much of a workload's own work the checks ask for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reach {
+    /// A connection or a probe.
+    Port,
+    /// Its home page, which a back end may have too.
+    Page,
+    /// A request that the user named, or a route from outside the cluster.
+    Entry,
+}
+
 #[derive(Clone, Default)]
 struct Evidence {
     is_observed: bool,
     was_bypassed: bool,
+    was_still_waiting: bool,
     has_failed: bool,
     met: BTreeSet<Disturbance>,
 }
@@ -89,19 +101,12 @@ impl CallGraph {
         let verdict = report.verdict();
         for dependency in report.faults.iter().filter_map(|fault| fault.dependency.as_ref()) {
             for (caller, contact) in &dependency.contacts {
-                // The fault ended before a held call could time out.
-                let is_late = |one: &CallerRecord| {
-                    one.workload.as_ref() == Some(caller)
-                        && one.affected > 0
-                        && one.gave_up == 0
-                        && one.longest_wait < HANG.as_secs_f64()
-                };
-                let is_undecided = verdict == Verdict::Incomplete
-                    || (disturbance == Some(Disturbance::Hang) && dependency.callers.iter().any(is_late));
+                let is_open = disturbance == Some(Disturbance::Hang) && !shows_timeout(caller, dependency, report);
                 let edge = self.edge(caller, target);
                 edge.is_observed = true;
                 edge.was_bypassed |= *contact == Contact::Bypassed;
-                if *contact == Contact::Met && !is_undecided {
+                edge.was_still_waiting |= *contact == Contact::Met && is_open;
+                if *contact == Contact::Met && !is_open && verdict != Verdict::Incomplete {
                     edge.met.extend(disturbance);
                     edge.has_failed |= verdict == Verdict::Failed && report.findings.is_empty();
                 }
@@ -112,11 +117,11 @@ impl CallGraph {
         }
     }
 
-    /// `entries` are those of the `workloads` that the checks reach. `accepted` has `CALLEE` or `CALLER:CALLEE`.
+    /// `entries` are those of the `workloads` that serve a port. `accepted` has `CALLEE` or `CALLER:CALLEE`.
     pub fn judge(
         &self,
         workloads: &BTreeSet<Workload>,
-        entries: &BTreeSet<Workload>,
+        entries: &BTreeMap<Workload, Reach>,
         accepted: &[String],
     ) -> Vec<Edge> {
         let untested = |caller: Option<&Workload>, callee: &Workload, why: String| {
@@ -139,6 +144,8 @@ impl CallGraph {
                 "it leaves the application; explore a scenario that checks both".to_owned()
             } else if evidence.was_bypassed {
                 "the calls went around the fault; test it in a lab".to_owned()
+            } else if evidence.was_still_waiting && !evidence.met.contains(&Disturbance::Hang) {
+                format!("no call timed out during the hang; set timeouts of up to 10 s, cause more calls {ADD_REQUEST}")
             } else if evidence.is_observed {
                 format!("its calls did not meet both a failure and a hang; cause more {ADD_REQUEST}")
             } else {
@@ -146,9 +153,29 @@ impl CallGraph {
             };
             edges.push(untested(Some(caller), callee, why));
         }
-        for workload in workloads.difference(entries).filter(|one| one.kind != "Job" && !self.contains(one)) {
-            edges.push(untested(None, workload, format!("nothing reached it; add a request {ADD_REQUEST}")));
+        let uncalled = Vec::from_iter(workloads.iter().filter(|one| one.kind != "Job" && !self.has_callers(one)));
+        let front_ends = uncalled.iter().filter(|one| entries.get(**one) >= Some(&Reach::Page)).count();
+        for workload in uncalled {
+            let makes_calls = self.contains(workload);
+            let why = match entries.get(workload) {
+                Some(Reach::Entry) => continue,
+                Some(_) if workloads.len() == 1 => continue,
+                Some(Reach::Page) if makes_calls && front_ends == 1 => continue,
+                None if makes_calls => continue,
+                Some(Reach::Page) => "no workload called it; name a front end's page with --url, cause a call",
+                _ => "nothing reached it; add a request",
+            };
+            edges.push(untested(None, workload, format!("{why} {ADD_REQUEST}")));
         }
         edges
     }
+}
+
+/// Whether a hang has shown if the caller times out. A call may start too late, and a subscriber may only listen.
+fn shows_timeout(caller: &Workload, dependency: &DependencyRecord, report: &Report) -> bool {
+    let mut own = dependency.callers.iter().filter(|one| one.workload.as_ref() == Some(caller));
+    let mut disturbed = report.availability.iter().filter(|one| was_disturbed(one)).flat_map(|one| one.samples.last());
+    let is_checked = disturbed.any(|sample| report.input.checks[sample.check].dependencies.contains(caller));
+    own.any(|one| one.gave_up > 0 || one.longest_wait >= HANG.as_secs_f64())
+        || (dependency.effect == CallEffect::Drops && is_checked)
 }

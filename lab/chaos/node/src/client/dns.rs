@@ -17,6 +17,16 @@ use crate::{backend::context::helpers::node::HelperPod, scenario::Request};
 const DEFAULT_DOMAIN: &str = "cluster.local";
 const DOMAIN_LIMIT: Duration = Duration::from_millis(500);
 
+#[derive(Debug, thiserror::Error)]
+pub enum ResolveError {
+    #[error("the cluster has no DNS Service in kube-system")]
+    NoServer,
+    #[error("DNS lookup failed: {0}")]
+    Lookup(Box<dyn std::error::Error + Send + Sync>),
+    #[error("the cluster's DNS has no address for {0}")]
+    NoAddress(String),
+}
+
 pub struct Resolver {
     server: Option<SocketAddr>,
     request: Request,
@@ -37,11 +47,11 @@ impl Resolver {
         }
     }
 
-    pub async fn resolve(&self) -> Result<Ipv4Addr, String> {
+    pub async fn resolve(&self) -> Result<Ipv4Addr, ResolveError> {
         if let Ok(address) = self.request.host.parse() {
             return Ok(address);
         }
-        let server = self.server.ok_or("the cluster has no DNS Service in kube-system")?;
+        let server = self.server.ok_or(ResolveError::NoServer)?;
         let names = match self.found.get() {
             Some(name) => vec![name.clone()],
             None if HelperPod::current().is_some() => {
@@ -50,14 +60,13 @@ impl Resolver {
             None => self.request.dns_names(DEFAULT_DOMAIN),
         };
         for name in &names {
-            let answers =
-                query(server, name, RecordType::A).await.map_err(|error| format!("DNS lookup failed: {error}"))?;
+            let answers = query(server, name, RecordType::A).await.map_err(ResolveError::Lookup)?;
             if let Some(IpAddr::V4(address)) = answers.iter().find_map(RData::ip_addr) {
                 self.found.get_or_init(|| name.clone());
                 return Ok(address);
             }
         }
-        Err(format!("the cluster's DNS has no address for {}", self.request.host))
+        Err(ResolveError::NoAddress(self.request.host.clone()))
     }
 }
 

@@ -65,6 +65,8 @@ pub struct Stream {
     /// How long a kept-alive connection stays open after its request timed out.
     #[serde(default)]
     pub hang_limit: Duration,
+    #[serde(default)]
+    pub max_in_flight: Option<usize>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -144,7 +146,7 @@ pub(crate) fn emit(event: &impl Serialize) {
     }
 }
 
-/// Starts a request at every tick, whether or not the earlier ones have finished.
+/// Starts a request at every tick, unless `max_in_flight` earlier ones have not finished.
 async fn send_requests(stream: Stream, dns: Option<Ipv4Addr>, epoch: Option<Instant>) {
     let mut ticks = interval_at((Instant::now() + stream.offset).into(), stream.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -152,10 +154,14 @@ async fn send_requests(stream: Stream, dns: Option<Ipv4Addr>, epoch: Option<Inst
         Some(address) => Resolver::fixed(address),
         None => Resolver::new(dns.map(|address| (address, 53).into()), &stream.request),
     };
+    let limit = stream.max_in_flight;
     let shared = Arc::new((resolver, Pool::new(stream.hang_limit), stream));
     let pending = Shared::<BTreeSet<Instant>>::default();
     loop {
         ticks.tick().await;
+        if limit.is_some_and(|limit| pending.lock().len() >= limit) {
+            continue;
+        }
         let (shared, pending) = (Arc::clone(&shared), pending.clone());
         tokio::spawn(async move {
             let (resolver, pool, stream) = &*shared;

@@ -79,6 +79,11 @@ pub enum Request {
     /// Freezes containers until the helper exits, and returns the number of frozen processes.
     Freeze(Containers),
     CountFrozen(Containers),
+    /// Returns a file outside the volumes that has changed since this Unix time, if there is one.
+    FindChangedFile {
+        containers: Containers,
+        since: i64,
+    },
     /// Kills containers, and returns the number of their processes once those have exited.
     Kill(Containers),
     /// Returns a `String` that differs for every network namespace that the Pod has had, or `None` if it has none.

@@ -72,6 +72,7 @@ impl Server {
                 json!(containers.count_frozen())
             }
             Request::CountFrozen(containers) => json!(containers.count_frozen()),
+            Request::FindChangedFile { containers, since } => json!(containers.changed_file(since)?),
             Request::Kill(containers) => json!(containers.kill()?),
             Request::Sandbox { pod_uid } => {
                 // The kernel reuses the number of a namespace at once.

@@ -17,6 +17,7 @@ mod values;
 use std::{path::PathBuf, time::Duration};
 
 use trellis_lab_history::guarantee;
+use trellis_lab_model::check::IN_FLIGHT_WINDOW;
 use trellis_proto::patience::stretched;
 
 pub use self::data::parse_data_check;
@@ -83,6 +84,13 @@ impl Scenario {
     pub fn disable_cluster_checks(&mut self) {
         self.cluster_checks = false;
         self.document.expect("cluster_checks", false);
+    }
+
+    /// For each sender, so that a test of resilience is no load test. Retries of an error are measured at the full rate.
+    pub fn max_in_flight(&self, check: &Check, nodes: usize) -> Option<usize> {
+        let counts_retries = |one: &Fault| matches!(&one.action, Action::Http { fault, .. } if fault.delay.is_none());
+        let limit = IN_FLIGHT_WINDOW.as_millis().div_ceil(check.spec().round(nodes).as_millis());
+        limit.try_into().ok().filter(|_| self.resilience && !self.faults.iter().any(counts_retries))
     }
 
     /// Checks the syntax of the manifests, which a test reads only when it applies them.

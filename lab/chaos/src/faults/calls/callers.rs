@@ -36,7 +36,9 @@ impl Tally {
 
     pub fn add_to(&self, record: &mut FaultRecord) {
         let Some(dependency) = &mut record.dependency else { return };
-        for (workload, during) in self.during.iter().filter(|(_, counts)| counts.sent > 0) {
+        for (workload, during) in
+            self.during.iter().filter(|(_, counts)| counts.sent > 0 || !counts.longest_wait.is_zero())
+        {
             let usual = self.usual.get(workload).copied().unwrap_or_default();
             let mut caller = CallerRecord::new(workload.clone(), *during, usual);
             // A resolver multiplies a failed lookup by itself, with each search domain.

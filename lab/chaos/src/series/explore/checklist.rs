@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
 use toml::Table;
-use trellis_model::k8s_openapi::api::core::v1::Service;
+use trellis_model::k8s_openapi::api::core::v1::{Pod, Service};
 
 use super::{
     Explore,
@@ -59,6 +59,8 @@ pub(super) struct Checklist {
     pub subjects: BTreeSet<Workload>,
     /// Those whose Pods may be replaced.
     pub replaceable: BTreeSet<Workload>,
+    /// The Pods whose containers must not lose a file.
+    pub protected: Vec<Pod>,
 }
 
 pub(super) struct Surroundings<'a> {
@@ -94,6 +96,9 @@ impl Checklist {
         for mut component in components.clone() {
             let workload = component.workload.clone();
             let is_protected = !settings.destructive && older.pods().any(|pod| Workload::of(pod) == workload);
+            if is_protected && *read_only {
+                list.protected.extend(objects::ready_pods(&graph.0, &workload).cloned());
+            }
             let shares_volume = !settings.destructive && component.shares_volume_with_replacement(&graph.0);
             let risk = if shares_volume && !component.is_recreated(&graph.0) {
                 Some("the old and the new Pod would write to one volume")

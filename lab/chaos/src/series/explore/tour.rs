@@ -7,7 +7,7 @@ use std::{
 };
 
 use toml::Table;
-use trellis_model::k8s_openapi::api::core::v1::Pod;
+use trellis_model::{conditions, k8s_openapi::api::core::v1::Pod};
 
 use super::{
     Explore, SCHEDULE_FILE,
@@ -19,14 +19,17 @@ use super::{
 use crate::{
     Error, Options, Report, Result, Verdict,
     backend::ChaosBackend,
-    call_graph::{CallGraph, Disturbance},
+    call_graph::{CallGraph, Disturbance, Reach},
     checks::Status,
     cluster::Client,
     credentials,
     dependencies::Graph,
     derive::{Derived, Subject},
-    faults, interrupt,
-    objects::{Metadata, Workload},
+    faults,
+    helper::{self, Request, containers::Containers},
+    interrupt,
+    objects::{self, Metadata, Workload},
+    plan::PodTarget,
     record::Contact,
     report::{
         exploration::{Exploration, ExploredRun, Omission},
@@ -39,6 +42,8 @@ use crate::{
 };
 
 const NODE_FAULTS: &str = "the loss of a node, partitions and disk faults";
+/// A Pod that became Ready later than this may have served before.
+const MAX_STARTUP_SECONDS: i64 = 30;
 
 impl Explore {
     /// Derives the checks, and runs the schedules that show the common weaknesses of services.
@@ -97,16 +102,17 @@ impl Explore {
         seed: u64,
     ) -> Result<(Derived, Checklist)> {
         let (graph, topology) = (Graph(inspector.objects.clone()), lab.topology());
+        let covered = checklist::covered(base, &graph);
         let derived = match subject {
             Some(subject) => subject.derive(base, inspector, lab)?,
             None => {
-                let entries = checklist::covered(base, &graph);
-                let workloads = graph.neighbors(&entries);
+                let workloads = graph.neighbors(&covered);
+                let entries = covered.iter().map(|workload| (workload.clone(), Reach::Entry)).collect();
                 Derived { scenario: base.clone(), candidates: Vec::new(), workloads, entries }
             }
         };
         let read_only = subject.is_some_and(|subject| subject.read_only);
-        let calls = inspector.call_graph(if subject.is_some() { &derived.workloads } else { &derived.entries });
+        let calls = inspector.call_graph(if subject.is_some() { &derived.workloads } else { &covered });
         let surroundings = Surroundings { graph, calls, older: &inspector.older, topology, seed, read_only };
         let list = Checklist::plan(&derived, &surroundings, self);
         if list.items.is_empty() {
@@ -149,8 +155,10 @@ impl Tour<'_> {
         }
         let (start, mut unsupported) = (Instant::now(), None);
         for item in list.items.iter().flat_map(|item| std::iter::repeat_n(item, self.settings.seeds.max(1) as usize)) {
-            match self.check_support(item) {
-                _ if self.is_pointless(item, list) => {}
+            if self.is_pointless(item, list) {
+                continue;
+            }
+            match self.check_support(item).and_then(|()| self.protect_files(item, list)) {
                 Err(error) => {
                     self.omit(&item.name, &error.to_string());
                     unsupported = Some(error.to_string());
@@ -179,6 +187,24 @@ impl Tour<'_> {
         // The run reports an invalid schedule.
         let faults = self.schedule(item).map(|schedule| schedule.scenario.faults).unwrap_or_default();
         faults.iter().try_for_each(|fault| faults::check_support(self.lab, fault))
+    }
+
+    /// A fault of one workload can make any other crash or fail its liveness probe, which discards its own files.
+    fn protect_files(&self, item: &Item, list: &Checklist) -> Result<()> {
+        for pod in list.protected.iter().filter(|pod| Workload::of(pod) != item.workload) {
+            let current = Client::open(self.lab)?.list::<Pod>(pod.namespace(), "")?;
+            let Some(current) = current.iter().find(|one| one.uid() == pod.uid()) else { continue };
+            let ids = PodTarget::of(current).containers.into_iter().map(|container| container.id).collect();
+            let containers = Containers { pod_uid: pod.uid().to_owned(), ids };
+            let request = Request::FindChangedFile { containers, since: end_of_startup(pod) };
+            if let Some(file) = helper::ask::<Option<String>>(self.lab, objects::node_of(pod), &request)? {
+                return Err(Error::Lacking {
+                    what: format!("Pod {} would lose {file:?} if the fault made it restart", pod.name()),
+                    how: "move the file to a volume, or leave out --read-only".to_owned(),
+                });
+            }
+        }
+        Ok(())
     }
 
     /// Whether the earlier runs have shown that no call would meet its fault.
@@ -298,6 +324,15 @@ impl Tour<'_> {
         }
         Ok(())
     }
+}
+
+/// In Unix time. What a container wrote before, it writes again after a restart.
+fn end_of_startup(pod: &Pod) -> i64 {
+    let status = objects::pod_status(pod);
+    let running = objects::items(&status.container_statuses).filter_map(|one| one.state.as_ref()?.running.as_ref());
+    let start = running.filter_map(|one| Some(one.started_at.as_ref()?.0.as_second())).min().unwrap_or(0);
+    let ready = conditions::find(status.conditions.as_ref(), "Ready").and_then(|one| one.last_transition_time.as_ref());
+    ready.map(|at| at.0.as_second()).filter(|at| at - start <= MAX_STARTUP_SECONDS).unwrap_or(start)
 }
 
 pub(super) fn scenario_text(derived: &Derived, list: &Checklist) -> String {

@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Counts, Seconds, objects::Workload};
+use crate::{Counts, Seconds, objects::Workload, weakness::HANG};
 
 /// More than three attempts for each call, with room for requests that straddle the start or end of the fault.
 const STORM_AMPLIFICATION: f64 = 3.5;
@@ -82,7 +82,8 @@ impl Contact {
         let connects = during.sent > 0 && 2 * during.accepted > during.sent;
         // After a reset, a server retransmits what it last sent.
         let receives = during.answers >= Self::MIN_ANSWERS && during.resets == 0;
-        let lost_stream = effect == CallEffect::Drops && usual.answers > 0 && !sends(usual);
+        let has_waited = during.gave_up > 0 || during.longest_wait >= HANG;
+        let lost_stream = effect == CallEffect::Drops && (has_waited || (usual.answers > 0 && !sends(usual)));
         if effect != CallEffect::Other && (connects || receives) {
             Some(Self::Bypassed)
         } else if sends(during) || during.resets > 0 || receives || lost_stream {

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{Episode, Finding, HANG, MIN_OCCURRENCES, Weakness, doubts::slow_latency};
+use super::{Episode, Finding, HANG, MIN_OCCURRENCES, Weakness, doubts::slow_latency, was_disturbed};
 use crate::{
     history::PodRecord,
-    objects::PodState,
+    objects::{PodState, Workload},
     record::{CallEffect, CallerRecord, Contact, Event, Sample},
 };
 
@@ -28,9 +28,9 @@ impl Episode<'_> {
         let span = self.fault.span();
         let is_hung = |one: &Sample| one.latency.min(span.end - one.start) >= HANG.as_secs_f64() - 0.1;
         let hung = Vec::from_iter(self.samples().filter(|(_, one)| is_hung(one)));
+        let mut found = self.stuck_connections(&hung);
         let hung = if hung.len() as u64 >= MIN_OCCURRENCES && !self.is_backlog(&hung) { &hung[..] } else { &[] };
         let affected: BTreeSet<_> = hung.iter().flat_map(|(_, sample)| self.served_by(sample.check).clone()).collect();
-        let mut found = Vec::new();
         for (workload, caller) in self.measured_callers() {
             let Some((weakness, what)) = self.judge_caller(caller, !hung.is_empty()) else { continue };
             let mut finding = self.finding(weakness, workload, what);
@@ -54,6 +54,26 @@ impl Episode<'_> {
         blamed
             .map(|caller| Finding { inferred_from: affected.clone(), ..self.finding(weakness, &caller, what.clone()) })
             .collect()
+    }
+
+    /// Needs no check, so it also finds a worker's missing timeout, and one that an outer service's timeout hides.
+    fn stuck_connections(&self, hung: &[(&str, &Sample)]) -> Vec<Finding> {
+        let fails_in_time = |workload: &Workload| {
+            let is_own = |sample: &Sample| self.served_by(sample.check).contains(workload);
+            let mut own = self.report.availability.iter().filter(|check| check.samples.last().is_some_and(is_own));
+            own.any(was_disturbed) && !hung.iter().any(|(_, sample)| is_own(sample))
+        };
+        let dropped = self.fault.dependency.iter().filter(|dependency| dependency.effect == CallEffect::Drops);
+        let (target, mut found) = (&self.target.workload, Vec::new());
+        for CallerRecord { workload, longest_wait, gave_up, .. } in dropped.flat_map(|one| &one.callers) {
+            let Some(workload) = workload.as_ref().filter(|_| *longest_wait >= HANG.as_secs_f64()) else { continue };
+            // A server may time out without ever closing a connection.
+            if *gave_up > 0 || !fails_in_time(workload) {
+                let what = format!("While {target} did not answer, a connection to it waited for {longest_wait:.0} s.");
+                found.push(self.finding(Weakness::NoTimeout, workload, what));
+            }
+        }
+        found
     }
 
     /// Whether the requests waited behind each other, and not for one call. The first has no queue before it, and a

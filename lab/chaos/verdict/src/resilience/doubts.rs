@@ -5,6 +5,7 @@ use std::ops::Range;
 use super::{Episode, Finding, HANG, MIN_OCCURRENCES};
 use crate::{
     Seconds,
+    check::IN_FLIGHT_WINDOW,
     objects::Workload,
     outages::Availability,
     record::{CallEffect, Sample},
@@ -91,7 +92,15 @@ impl Episode<'_> {
         starts.push(self.fault.start);
         starts.sort_by(f64::total_cmp);
         let converged = self.fault.converged.unwrap_or(f64::INFINITY);
-        let gaps = starts.windows(2).filter(|pair| pair[0] < converged);
+        let is_at_limit = |gap: &[Seconds]| {
+            let window = IN_FLIGHT_WINDOW.as_secs_f64();
+            let spans = |one: &Sample| {
+                one.latency >= window && one.start <= gap[0] && one.start + one.latency >= gap[1] - MAX_STALL
+            };
+            self.report.availability.iter().all(|check| check.samples.is_empty() || check.samples.iter().any(spans))
+        };
+        let gaps =
+            starts.windows(2).filter(|gap| gap[0] < converged && gap[1] - gap[0] > MAX_STALL && !is_at_limit(gap));
         gaps.map(|pair| pair[1] - pair[0] - interval.as_secs_f64()).fold(0.0, f64::max)
     }
 

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{
     Counts, Verdict,
-    call_graph::{CallGraph, Coverage, Disturbance},
+    call_graph::{CallGraph, Coverage, Disturbance, Reach},
     check::{CheckSpec, Sender},
     history::History,
     objects::{Objects, fixtures},
@@ -103,6 +103,12 @@ impl Case {
         let caller = CallerRecord::new(Some(Workload::new("Deployment", "default", "middle")), during, usual);
         self.report.faults[0].dependency.as_mut().unwrap().callers.push(caller);
         self
+    }
+
+    /// The connections of `middle`, which opens no new one.
+    fn waits(self, seconds: u64, gave_up: u64) -> Self {
+        self.calls(0, 0, seconds)
+            .with(|case| case.report.faults[0].dependency.as_mut().unwrap().callers[0].gave_up = gave_up)
     }
 
     fn contact(mut self, contact: Contact) -> Self {
@@ -336,10 +342,13 @@ fn an_edge_passes_only_if_its_own_traffic_met_a_failure_and_a_hang() {
         let mut calls = CallGraph::default();
         calls.add_caller(&graph, graph.0.pod("middle").unwrap(), &[]);
         for (contact, disturbance) in contacts.iter().zip([Disturbance::Failure, Disturbance::Hang]) {
-            calls.record(&named("back"), Some(disturbance), &case(RESET).contact(*contact).judged());
+            calls.record(&named("back"), Some(disturbance), &case(LOSS).waits(3, 4).contact(*contact).judged());
         }
-        let calls =
-            calls.judge(&graph.user_workloads(), &entries.iter().copied().map(named).collect(), &[accepted.into()]);
+        let calls = calls.judge(
+            &graph.user_workloads(),
+            &entries.iter().map(|name| (named(name), Reach::Entry)).collect(),
+            &[accepted.into()],
+        );
         assert_eq!(Vec::from_iter(calls.iter().map(|edge| edge.status)), expected, "{contacts:?}");
         let runs = vec![ExploredRun::of(String::new(), String::new(), &Report::default())];
         let verdict = Exploration { calls, runs, ..Exploration::default() }.verdict();
@@ -355,4 +364,52 @@ fn each_replaced_pod_extends_a_rollout() {
     assert_eq!(history.next_step_due(&named("back"), &report.faults[0]), 10.0);
     history.remove(&graph.0.0["back"], 70.0);
     assert_eq!(history.next_step_due(&named("back"), &report.faults[0]), 70.0);
+}
+
+#[test]
+fn a_waiting_connection_shows_a_missing_timeout_without_a_check() {
+    case(LOSS).waits(13, 0).finds("no-timeout middle");
+    case(LOSS).waits(5, 2).finds("");
+    case(RESET).waits(13, 0).finds("");
+    let fails_in_time = || case(LOSS).waits(13, 0).fails(FRONT, 11.0, 3.0);
+    fails_in_time().finds("no-timeout middle");
+    fails_in_time().with(|case| case.report.input.checks[FRONT].dependencies = case.graph.of_host("middle")).finds("");
+}
+
+/// The callees that are not tested, after `middle` has met a reset and `hang`.
+fn untested(hang: Option<Case>, entries: &[(&str, Reach)]) -> String {
+    let mut calls = CallGraph::default();
+    let runs = hang.map(|hang| [(Disturbance::Failure, case(RESET)), (Disturbance::Hang, hang)]);
+    for (disturbance, case) in runs.into_iter().flatten() {
+        calls.record(&named("back"), Some(disturbance), &case.contact(Contact::Met).judged());
+    }
+    let workloads = entries.iter().map(|(name, _)| named(name)).collect();
+    let edges = calls.judge(&workloads, &entries.iter().map(|(name, reach)| (named(name), *reach)).collect(), &[]);
+    Vec::from_iter(edges.into_iter().filter(|edge| edge.status == Coverage::NotTested).map(|edge| edge.callee.name))
+        .join(" ")
+}
+
+#[test]
+fn a_subscriber_that_never_gives_up_is_not_tested() {
+    let entries = [("back", Reach::Port)];
+    assert_eq!(untested(Some(case(LOSS)), &entries), "back");
+    assert_eq!(untested(Some(case(LOSS).waits(3, 1)), &entries), "");
+    assert_eq!(untested(Some(case(LOSS).fails(FRONT, 11.0, 3.0)), &entries), "");
+}
+
+#[test]
+fn a_home_page_does_not_make_a_back_end_tested() {
+    use Reach::*;
+    let sound = || Some(case(LOSS).waits(3, 1));
+    assert_eq!(untested(None, &[("front", Page)]), "");
+    assert_eq!(untested(None, &[("front", Page), ("back", Page)]), "back front");
+    assert_eq!(untested(None, &[("front", Entry), ("back", Page)]), "back");
+    assert_eq!(untested(sound(), &[("middle", Page), ("back", Page)]), "");
+    assert_eq!(untested(sound(), &[("front", Entry), ("middle", Page), ("back", Port)]), "middle");
+}
+
+#[test]
+fn a_check_at_its_limit_of_requests_has_not_stalled() {
+    let case = case(LOSS).with(|case| case.report.input.checks[FRONT].spec.sender = Sender::Nodes);
+    case.fails(FRONT, 10.1, 6.0).fails(FRONT, 16.2, 6.0).finds("");
 }
