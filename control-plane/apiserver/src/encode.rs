@@ -45,11 +45,15 @@ pub struct Encoded {
 /// # Errors
 /// [`ApiError::Internal`] when the object has no metadata to put the revision into.
 pub fn encode(object: &AnyObject, sealer: &Sealer) -> Result<Encoded, ApiError> {
+    with_json(object, object.encode_metadata_first(), sealer)
+}
+
+pub(crate) fn with_json(object: &AnyObject, json: Vec<u8>, sealer: &Sealer) -> Result<Encoded, ApiError> {
     let kind = object.kind();
     let key = key_of(kind, object.namespace(), object.name());
     let (api_version, name) = (object.api_version(), kind.name());
     let head = format!("{{\"apiVersion\":\"{api_version}\",\"kind\":\"{name}\",\"metadata\":{{");
-    let plain = Bytes::from(object.encode_metadata_first());
+    let plain = Bytes::from(json);
     if !plain.starts_with(head.as_bytes()) || object.name().is_empty() {
         return Err(ApiError::Internal(format!("{key} is not encoded as expected")));
     }

@@ -21,6 +21,7 @@ pub mod names;
 pub mod ops;
 pub mod outbound;
 pub mod queries;
+pub mod raw_spec;
 pub mod reviews;
 pub mod schemas;
 mod seal;

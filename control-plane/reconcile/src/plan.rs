@@ -1,13 +1,15 @@
 //! What a reconcile returns: the writes of one transaction, its Events, and when to requeue.
 
+use std::sync::Arc;
 use std::time::Instant;
 
-use k8s_openapi::api::core::v1::ObjectReference;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use trellis_model::{AnyObject, Resource};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, PodCondition};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use trellis_apiserver::admission::copy_topology_labels;
+use trellis_model::{AnyObject, Resource, conditions};
 use trellis_store::{MAX_OBJECT_BYTES, MAX_TRANSACTION_BYTES};
 
-use super::ObjectKey;
+use super::{Item, ObjectKey};
 
 /// One write of a transaction.
 #[derive(Debug, Clone, PartialEq)]
@@ -22,6 +24,19 @@ pub enum Write {
         object: AnyObject,
         /// The version it was made from.
         revision: u64,
+    },
+    /// Gives a Pod its node, the node's topology labels and `PodScheduled=True`.
+    Bind {
+        /// The Pod.
+        key: ObjectKey,
+        /// The version that was scheduled.
+        revision: u64,
+        /// The value of `spec.nodeName`.
+        node_name: String,
+        /// The source of the labels.
+        node: Option<Arc<Item<Node>>>,
+        /// The condition's transition time.
+        time: Time,
     },
     /// Removes the object with this uid.
     Delete {
@@ -77,6 +92,18 @@ pub enum Write {
     },
 }
 
+/// What [`Write::Bind`] changes outside of the spec.
+pub(crate) fn mark_scheduled(pod: &mut Pod, node: Option<&Item<Node>>, time: &Time) {
+    if let Some(node) = node {
+        copy_topology_labels(&node.object, pod);
+    }
+    let (type_, observed_generation) = ("PodScheduled".to_owned(), pod.metadata.generation);
+    let scheduled = PodCondition { type_, status: "True".to_owned(), observed_generation, ..PodCondition::default() };
+    let status = pod.status.get_or_insert_default();
+    status.nominated_node_name = None;
+    conditions::set(&mut status.conditions, scheduled, time.clone());
+}
+
 /// An edit of metadata alone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MetaEdit {
@@ -97,6 +124,7 @@ impl Write {
         match self {
             Write::Create(o) | Write::Record(o) | Write::Update { object: o, .. } => o.encode().len(),
             Write::Delete { .. }
+            | Write::Bind { .. }
             | Write::Terminate { .. }
             | Write::Check { .. }
             | Write::Raise { .. }
@@ -115,6 +143,7 @@ impl Write {
         match self {
             Write::Create(o) | Write::Record(o) | Write::Update { object: o, .. } => ObjectKey::of(o.kind(), o.meta()),
             Write::Delete { key, .. }
+            | Write::Bind { key, .. }
             | Write::Terminate { key, .. }
             | Write::Check { key, .. }
             | Write::Raise { key, .. }

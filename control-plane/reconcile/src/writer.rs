@@ -10,6 +10,7 @@ use trellis_apiserver::ops::{Admission, ApiError, Backend, Change, Ops};
 use trellis_model::{AnyObject, Subresource};
 use trellis_store::{Command, LimitExceeded, Op, OpError, Outcome, SysWhen, Versioned, When};
 
+use crate::plan::mark_scheduled;
 use crate::{MetaEdit, ObjectKey, Write, grandfathered, review};
 
 /// What became of a transaction.
@@ -130,6 +131,9 @@ impl AdmittedWriter {
             Write::Update { object, revision } => {
                 self.change(key, revision, |stored| self.admission.prepare_trusted_replacement(stored, object))
             }
+            Write::Bind { revision, node_name, node, time, .. } => self.change(key, revision, |stored| {
+                self.admission.prepare_binding(stored, node_name, &|pod| mark_scheduled(pod, node.as_deref(), &time))
+            }),
             Write::EditMeta { revision, edit, .. } => self.change(key, revision, |stored| {
                 let old = decode(stored, self.admission.sealer())?;
                 self.admission.prepare_trusted_update(&old, edited(&old, &edit))

@@ -121,6 +121,7 @@ pub struct Request<'a> {
 /// One admission rule. It is called for every kind and returns early for those it does not concern.
 ///
 /// `mutate` and `validate` see every create and the updates of clients. `extend` sees every transaction.
+/// In a write to its status, a Pod may come without its spec; see [`crate::raw_spec`].
 pub trait Plugin: Sync {
     /// Changes a defaulted object that has not been validated yet. It may be called again with its own result, and
     /// before a new object has its uid or its generated name.

@@ -3,7 +3,6 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use serde::Deserialize as _;
 use trellis_model::k8s_openapi::api::core::v1::{NamespaceStatus, Pod};
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta, Time};
 use trellis_model::k8s_openapi::jiff::Timestamp;
@@ -23,8 +22,9 @@ use crate::crd::Catalog;
 use crate::encode::{Encoded, decode, encode};
 use crate::error::ApiError;
 use crate::ops::admit::is_status_report;
-use crate::ops::ownership::{is_applied, record_controller_update};
+use crate::ops::ownership::{is_applied, record_controller_update, set_defaults_and_owner};
 use crate::outbound::WebhookClient;
+use crate::raw_spec::RawSpec;
 use crate::seal::Sealer;
 use crate::uid::random_uid;
 
@@ -50,19 +50,22 @@ pub struct Prepared {
     pub plain: Bytes,
     /// Where `plain` takes the resource version. A conversion webhook makes `plain` differ from what is stored.
     pub(crate) plain_splice_at: u32,
-    /// The object, typed.
+    /// The object, typed. A Pod lacks its spec if that was carried as a [`RawSpec`].
     pub object: AnyObject,
     /// Warnings from plugins.
     pub warnings: Vec<String>,
 }
 
 impl Prepared {
-    fn new(mut object: AnyObject, sealer: &Sealer) -> Result<Self, ApiError> {
-        let Encoded { key, stored, plain } = encode(&object, sealer)?;
+    fn new(mut object: AnyObject, spec: Option<&RawSpec<'_>>, sealer: &Sealer) -> Result<Self, ApiError> {
+        let Encoded { key, stored, plain } = match spec {
+            Some(spec) => spec.encode(&object, sealer)?,
+            None => encode(&object, sealer)?,
+        };
         let limit = if object.kind() == Resource::Event { MAX_EVENT_BYTES } else { MAX_OBJECT_BYTES };
         // The server's own bookkeeping must not make a write fail.
         if stored.json.len() > limit && object.meta_mut().managed_fields.take().is_some() {
-            return Self::new(object, sealer);
+            return Self::new(object, spec, sealer);
         }
         if object.kind() == Resource::Event && plain.len() > MAX_EVENT_BYTES {
             let what = format!("the size of event {:?} in bytes", object.name());
@@ -227,11 +230,17 @@ impl Admission {
     /// # Errors
     /// Those of [`Admission::prepare_create`].
     pub fn admit_create(&self, object: AnyObject, now: Timestamp) -> Result<Prepared, Rejection> {
-        self.admit_new(&CONTROL_PLANE, object, random_uid(), now)
+        self.admit_new(&CONTROL_PLANE, object, None, random_uid(), now)
     }
 
     /// Turns a new object into what mutating policies and webhooks receive.
     pub(crate) fn draft_create(&self, caller: &Caller, object: &mut AnyObject) -> Result<(), Rejection> {
+        self.default_new(object, None);
+        self.mutate(caller, None, object, Subresource::Main)
+    }
+
+    /// Clears the server's metadata and sets the defaults. A `manager` becomes the owner of the fields.
+    pub(crate) fn default_new(&self, object: &mut AnyObject, manager: Option<&str>) {
         let meta = object.meta_mut();
         meta.uid = None;
         meta.creation_timestamp = None;
@@ -244,8 +253,10 @@ impl Admission {
         if let Some(store) = &self.store {
             super::default_tolerations::add(store, object);
         }
-        object.set_defaults();
-        self.mutate(caller, None, object, Subresource::Main)
+        match manager {
+            Some(manager) => set_defaults_and_owner(object, manager),
+            None => object.set_defaults(),
+        }
     }
 
     /// All synchronous steps of a create. The object may have been drafted before.
@@ -253,10 +264,12 @@ impl Admission {
         &self,
         caller: &Caller,
         mut object: AnyObject,
+        manager: Option<&str>,
         uid: Uuid,
         now: Timestamp,
     ) -> Result<Prepared, Rejection> {
-        self.draft_create(caller, &mut object)?;
+        self.default_new(&mut object, manager);
+        self.mutate(caller, None, &mut object, Subresource::Main)?;
         let has_generation = object.kind().info().has_generation;
         let meta = object.meta_mut();
         meta.uid = Some(uid.to_string());
@@ -272,7 +285,7 @@ impl Admission {
         }
         let mut warnings = self.validate(caller, None, &object, Subresource::Main)?;
         warnings.extend(duplicates);
-        Ok(Prepared { warnings, ..Prepared::new(object, &self.sealer)? })
+        Ok(Prepared { warnings, ..Prepared::new(object, None, &self.sealer)? })
     }
 
     /// The result of replacing one part of `old` by that of `new`. Server-owned metadata is kept, and the generation
@@ -289,7 +302,7 @@ impl Admission {
     /// # Errors
     /// Those of [`Admission::prepare_update`].
     pub fn admit_update(&self, old: &AnyObject, new: AnyObject, part: Subresource) -> Result<Change, Rejection> {
-        Ok(self.encode_change(self.settle_update(&CONTROL_PLANE, old, new, part)?)?)
+        Ok(self.encode_change(self.settle_update(&CONTROL_PLANE, old, new, part)?, None)?)
     }
 
     /// The whole object as the write leaves it, which is what mutating policies and webhooks receive. It has the
@@ -340,14 +353,14 @@ impl Admission {
         Ok(Settled { warnings, ..Settled::new(old, new, owners) })
     }
 
-    pub(crate) fn encode_change(&self, settled: Settled) -> Result<Change, ApiError> {
+    pub(crate) fn encode_change(&self, settled: Settled, spec: Option<&RawSpec<'_>>) -> Result<Change, ApiError> {
         let Settled { mut object, fate, warnings } = settled;
         match fate {
             Fate::Unchanged => Ok(Change::None),
             Fate::Remove => Ok(Change::Remove),
             Fate::Put => {
                 object.meta_mut().resource_version = None;
-                Ok(Change::Put(Box::new(Prepared { warnings, ..Prepared::new(object, &self.sealer)? })))
+                Ok(Change::Put(Box::new(Prepared { warnings, ..Prepared::new(object, spec, &self.sealer)? })))
             }
         }
     }
@@ -417,19 +430,53 @@ impl Admission {
         to.creation_timestamp.clone_from(&from.creation_timestamp);
         to.generation = from.generation;
         record_controller_update(old, &mut new);
-        self.encode_change(Settled::new(old, new, None))
+        self.encode_change(Settled::new(old, new, None), None)
     }
 
-    /// Like [`Admission::prepare_trusted_update`], but decodes only as much of the stored version as the change needs.
+    /// Like [`Admission::prepare_trusted_update`], from the stored version.
     ///
     /// # Errors
     /// [`ApiError::Internal`] if one version cannot be decoded or the other encoded.
     pub fn prepare_trusted_replacement(&self, stored: &Versioned, new: AnyObject) -> Result<Change, ApiError> {
-        let old = match before_binding(stored, &new) {
-            Some(metadata) => Pod { metadata, ..Pod::default() }.into(),
-            None => decode(stored, &self.sealer)?,
-        };
-        self.prepare_trusted_update(&old, new)
+        self.prepare_trusted_update(&decode(stored, &self.sealer)?, new)
+    }
+
+    /// Binds a stored Pod to `node`, and lets `edit` change its labels and status. The typed Pod may lack its spec.
+    ///
+    /// # Errors
+    /// Those of [`Admission::prepare_trusted_replacement`].
+    pub fn prepare_binding(
+        &self,
+        stored: &Versioned,
+        node: String,
+        edit: &dyn Fn(&mut Pod),
+    ) -> Result<Change, ApiError> {
+        // Server-side apply's ownership needs the whole object.
+        if let Some((mut pod, mut spec)) = RawSpec::split(&stored.object.json)
+            && spec.node.is_none()
+            && pod.metadata.deletion_timestamp.is_none()
+            && !is_applied(&pod.metadata)
+        {
+            spec.node = Some(node);
+            edit(&mut pod);
+            return Ok(Change::Put(Box::new(Prepared::new(pod.into(), Some(&spec), &self.sealer)?)));
+        }
+        let mut pod: Pod = super::parse(&stored.object.json)?;
+        pod.spec.get_or_insert_default().node_name = Some(node);
+        edit(&mut pod);
+        self.prepare_trusted_replacement(stored, pod.into())
+    }
+
+    /// Splits a stored Pod, if neither defaulting nor a plugin needs its spec for a write to its status.
+    pub(crate) fn split_for_status<'a>(&self, stored: &'a Versioned) -> Option<(AnyObject, RawSpec<'a>)> {
+        if grandfathered::may_be_outdated(self.store.as_ref()?, stored) {
+            return None;
+        }
+        let (mut pod, spec) = RawSpec::split(&stored.object.json)?;
+        pod.metadata.resource_version = Some(stored.revision.to_string());
+        let pod = pod.into();
+        // A removal answers with the whole object.
+        (!may_go(&pod)).then_some((pod, spec))
     }
 
     /// The object as it is once its deletion has begun: terminating from `deletion` on. `finalizer` is what else it stays for:
@@ -466,7 +513,7 @@ impl Admission {
                 finalizers.push(AGGREGATED_CONTENT.to_owned());
             }
         }
-        Prepared::new(new, &self.sealer)
+        Prepared::new(new, None, &self.sealer)
     }
 }
 
@@ -483,18 +530,6 @@ fn is_binding(old: &AnyObject, new: &AnyObject) -> bool {
 
 fn is_bound(pod: &Pod) -> bool {
     pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref()).is_some_and(|name| !name.is_empty())
-}
-
-/// The stored metadata, if `new` binds a Pod and nothing else of the stored version matters. A binding always is a
-/// change and keeps the generation, so only server-side apply's ownership needs the old spec.
-fn before_binding(stored: &Versioned, new: &AnyObject) -> Option<ObjectMeta> {
-    let Stored { json, splice_at, index, .. } = &stored.object;
-    if !is_bound(new.downcast_ref()?) || index.field("spec.nodeName").is_some() {
-        return None;
-    }
-    let from_brace = json.get((*splice_at as usize).checked_sub(1)?..)?;
-    let metadata = ObjectMeta::deserialize(&mut serde_json::Deserializer::from_slice(from_brace)).ok()?;
-    (!is_applied(&metadata)).then_some(metadata)
 }
 
 /// Leaves `finalizer` as the only one of [`ORPHAN`] and [`FOREGROUND`].

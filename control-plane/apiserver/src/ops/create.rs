@@ -33,11 +33,22 @@ enum Attempt {
     Stale,
 }
 
+/// Where another attempt gets the object, which admission consumes.
+pub(super) enum Source<'a> {
+    /// A REST request, whose field manager is not recorded yet.
+    Body {
+        manager: &'a str,
+        decode: &'a (dyn Fn() -> Result<AnyObject, ApiError> + Sync),
+    },
+    Copy(AnyObject),
+}
+
 /// What all attempts of one create share.
 struct Creation<'a> {
     call: Call<'a>,
     rule: Rule,
     reviewer: Option<Box<Reviewer<'a>>>,
+    manager: Option<&'a str>,
     generates_name: bool,
     /// Refused only after admission, whose denial takes precedence in Kubernetes.
     has_resource_version: bool,
@@ -77,7 +88,7 @@ impl Ops {
         options: &WriteOptions,
     ) -> Result<Answer, ApiError> {
         object.meta_mut().managed_fields = None;
-        self.create_with_owners(caller, target, object, options).await
+        self.create_with_owners(caller, target, object, None, options).await
     }
 
     /// Like [`Ops::create_object`], but stores the object's `managedFields`.
@@ -86,6 +97,7 @@ impl Ops {
         caller: &'a Caller,
         target: &'a Target,
         mut object: AnyObject,
+        mut source: Option<Source<'a>>,
         options: &'a WriteOptions,
     ) -> BoxFuture<'a, Result<Answer, ApiError>> {
         Box::pin(async move {
@@ -95,27 +107,43 @@ impl Ops {
             self.require_served(target.kind).await?;
             let has_resource_version = !matches!(object.meta().resource_version.as_deref(), None | Some("" | "0"));
             let reviewer = Reviewer::new(self, call.attributes(Operation::Create, ""));
+            // Webhooks see the owner, who does not own the label that a Namespace gets from a generated name.
+            let records_first = reviewer.is_some() || target.kind == Resource::Namespace;
+            if let Some(Source::Body { manager, .. }) = source.take_if(|_| records_first) {
+                self.admission().default_new(&mut object, Some(manager));
+            }
             if let Some(reviewer) = &reviewer {
                 match Box::pin(self.mutate_new(&call, &rule, reviewer, &object)).await {
                     Ok(mutated) => object = mutated,
                     Err(error) => return Box::pin(self.replayed_or(&call, object, error)).await,
                 }
             }
-            let generates_name = object.name().is_empty();
-            let mut creation =
-                Creation { call, rule, reviewer, generates_name, has_resource_version, uid: random_uid(), now: now() };
+            let source = source.unwrap_or_else(|| Source::Copy(object.clone()));
+            let manager = if let Source::Body { manager, .. } = source { Some(manager) } else { None };
+            let (mut name, generates_name) = (object.name().to_owned(), object.name().is_empty());
+            let mut creation = Creation {
+                call,
+                rule,
+                reviewer,
+                manager,
+                generates_name,
+                has_resource_version,
+                uid: random_uid(),
+                now: now(),
+            };
             let (mut names_taken, mut named_for, mut fresh) = (0, None, false);
             for _ in 0..CREATE_ATTEMPTS {
                 // The request id changes only with the name, so a client that retries finds the object it created.
                 let request_id = creation.call.request_id(names_taken)?;
                 if generates_name && named_for.replace(names_taken) != Some(names_taken) {
-                    generate_name(&mut object, request_id.as_deref())?;
+                    name = generate_name(&object, request_id.as_deref());
                 }
-                match self.try_create(&mut creation, object.clone(), request_id).await {
+                object.meta_mut().name = Some(name.clone());
+                match self.try_create(&mut creation, object, request_id).await {
                     Ok(Attempt::Created(answer)) => return Ok(creation.call.warned(answer)),
                     Ok(Attempt::NameTaken) if names_taken + 1 < WRITE_ATTEMPTS => names_taken += 1,
                     Ok(Attempt::NameTaken) => {
-                        let prefix = object.meta().generate_name.as_deref().unwrap_or_default();
+                        let prefix = &name[..name.len() - SUFFIX_LEN];
                         let message =
                             format!("no free name found in {WRITE_ATTEMPTS} tries for generateName {prefix:?}");
                         return Err(ApiError::conflict(target.kind, "", message));
@@ -126,9 +154,14 @@ impl Ops {
                         fresh = true;
                     }
                 }
+                object = match &source {
+                    Source::Body { decode, .. } => decode()?,
+                    Source::Copy(object) => object.clone(),
+                };
+                object.meta_mut().namespace = target.kind.namespaced().then(|| target.namespace.clone());
             }
             let why = "too many concurrent changes to its Namespace, quota or allocations; try again";
-            Err(ApiError::conflict(target.kind, object.name(), why))
+            Err(ApiError::conflict(target.kind, &name, why))
         })
     }
 
@@ -162,7 +195,7 @@ impl Ops {
         let request_id = call.request_id(0)?;
         let revisions = request_id.as_ref().and_then(|id| self.store().remembered(id)).ok_or(error)?;
         if object.name().is_empty() {
-            generate_name(&mut object, request_id.as_deref())?;
+            object.meta_mut().name = Some(generate_name(&object, request_id.as_deref()));
         }
         self.replayed(call.target.kind, &key_of(call.target.kind, object.namespace(), object.name()), &revisions).await
     }
@@ -173,7 +206,7 @@ impl Ops {
         object: AnyObject,
         request_id: Option<String>,
     ) -> Result<Attempt, Rejection> {
-        let Creation { ref call, ref rule, ref mut reviewer, generates_name, has_resource_version, uid, now } =
+        let Creation { ref call, ref rule, ref mut reviewer, manager, generates_name, has_resource_version, uid, now } =
             *creation;
         let kind = call.target.kind;
         let key = key_of(kind, object.namespace(), object.name());
@@ -184,7 +217,7 @@ impl Ops {
         }
         // Read before plugins read the Namespace, so that the precondition covers what they saw.
         let namespace = self.namespace_check(kind, &key.namespace).await;
-        let mut prepared = self.admission().admit_new(call.caller, object, uid, now)?;
+        let mut prepared = self.admission().admit_new(call.caller, object, manager, uid, now)?;
         if let Some(reviewer) = reviewer {
             // The caller's own changes were checked before webhooks added theirs.
             self.prevent_escalation(call.caller, None, &prepared.object)?;
@@ -304,7 +337,7 @@ pub(super) fn agree(what: &str, asked: &str, said: Option<&str>) -> Result<Strin
 
 /// Appends a suffix: random, or drawn from the request id, so that a retried create names the
 /// same object.
-fn generate_name(object: &mut AnyObject, request_id: Option<&str>) -> Result<(), ApiError> {
+fn generate_name(object: &AnyObject, request_id: Option<&str>) -> String {
     let bytes: [u8; SUFFIX_LEN] = match request_id {
         Some(id) => {
             let digest = Sha256::digest(id.as_bytes());
@@ -316,6 +349,5 @@ fn generate_name(object: &mut AnyObject, request_id: Option<&str>) -> Result<(),
     let prefix: String = prefix.chars().take(MAX_PREFIX).collect();
     let letter = |b: &u8| char::from(SUFFIX_ALPHABET[usize::from(*b) % SUFFIX_ALPHABET.len()]);
     let suffix: String = bytes.iter().map(letter).collect();
-    object.meta_mut().name = Some(format!("{prefix}{suffix}"));
-    Ok(())
+    format!("{prefix}{suffix}")
 }

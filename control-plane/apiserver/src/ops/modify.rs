@@ -5,9 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde_json::Value;
-use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_model::patch::Manager;
-use trellis_model::{AnyObject, merge};
+use trellis_model::{AnyObject, Resource, merge};
 use trellis_store::{Op, OpError, Versioned, When};
 
 use super::admit::{self, Part, Prepared};
@@ -30,6 +29,11 @@ pub(super) trait Edit: Send + Sync {
 
     /// Whether a write to the status also stores the labels and annotations of the wanted object.
     fn has_metadata(&self) -> bool {
+        true
+    }
+
+    /// Whether a write to the status needs the stored spec, for the edit or for its owners.
+    fn reads_spec(&self) -> bool {
         true
     }
 
@@ -59,6 +63,10 @@ impl Edit for Replacement {
         self.revision
     }
 
+    fn reads_spec(&self) -> bool {
+        false
+    }
+
     // gRPC clients send a status with no more metadata than the name.
     fn has_metadata(&self) -> bool {
         false
@@ -67,22 +75,18 @@ impl Edit for Replacement {
 
 struct MergePatch {
     patch: Value,
-    part: Part,
     revision: Option<u64>,
 }
 
 impl Edit for MergePatch {
     fn edit(&self, old: &AnyObject) -> Result<(AnyObject, Vec<String>), ApiError> {
-        let mut value = match old {
-            // Agents send several of these for each Pod. The spec is its largest part, and is kept as stored.
-            AnyObject::Pod(pod) if self.part == Part::Status && self.patch.get("spec").is_none() => {
-                let without_spec = Pod { metadata: pod.metadata.clone(), spec: None, status: pod.status.clone() };
-                AnyObject::from(without_spec).to_value()
-            }
-            _ => old.to_value(),
-        };
+        let mut value = old.to_value();
         merge::rfc7386(&mut value, &self.patch);
         admit::read_patched(old.kind(), value, &self.patch)
+    }
+
+    fn reads_spec(&self) -> bool {
+        self.patch.get("spec").is_some()
     }
 
     fn revision(&self) -> Option<u64> {
@@ -133,7 +137,7 @@ impl Ops {
             return Err(ApiError::BadRequest("a merge patch must be a JSON object".into()));
         }
         let revision = revision_of(patch["metadata"]["resourceVersion"].as_str())?;
-        let edit = MergePatch { patch, part, revision };
+        let edit = MergePatch { patch, revision };
         self.modify(&Call { caller, target, options }, part, &edit).await
     }
 
@@ -230,7 +234,13 @@ impl Ops {
             return Err(ApiError::modified(target.kind, &target.name).into());
         }
         let converted = self.convert_one(target.kind, Arc::clone(current)).await?;
-        let old = encode::decode_as(target.kind, &converted, self.sealer())?;
+        let is_pod_status = target.kind == Resource::Pod && change.part == Part::Status;
+        let ignores_spec = is_pod_status && change.reviewer.is_none() && !change.edit.reads_spec();
+        let split = if ignores_spec { self.admission().split_for_status(current) } else { None };
+        let (old, spec) = match split {
+            Some((old, spec)) => (old, Some(spec)),
+            None => (encode::decode_as(target.kind, &converted, self.sealer())?, None),
+        };
         let (mut settled, warnings) = if change.reviewer.is_some() {
             Box::pin(self.settle_reviewed(change, &old, current.revision)).await?
         } else {
@@ -253,7 +263,7 @@ impl Ops {
         if self.needs_migration(target.kind, current) {
             settled.fate = Fate::Put;
         }
-        let Change::Put(mut prepared) = self.admission().encode_change(settled)? else {
+        let Change::Put(mut prepared) = self.admission().encode_change(settled, spec.as_ref())? else {
             return Ok(Step::Same(warnings));
         };
         self.convert_for_storage(&mut prepared).await?;

@@ -37,20 +37,17 @@ pub(super) fn owners(object: &AnyObject) -> Ownership {
     object.meta().managed_fields.as_deref().and_then(Ownership::decode).unwrap_or_default()
 }
 
-/// Makes `manager` the owner of a new object's fields, defaults included.
-pub(super) fn record_create(object: &mut AnyObject, manager: &str) {
-    let mut ownership = owners(object);
+/// Defaults a new object, and makes `manager` the owner of its fields, defaults included.
+pub(crate) fn set_defaults_and_owner(object: &mut AnyObject, manager: &str) {
+    let (kind, mut ownership) = (object.kind(), owners(object));
     object.meta_mut().managed_fields = None;
-    let mut defaulted = object.clone();
-    defaulted.set_defaults();
+    let service = (kind == Resource::Service).then(|| object.to_value());
+    object.set_defaults();
+    let mut value = object.to_value();
     // Kubernetes chooses the IP families with the address, after it has recorded the owner.
-    if let (AnyObject::Service(given), AnyObject::Service(defaulted)) = (&*object, &mut defaulted)
-        && let (Some(given), Some(defaulted)) = (&given.spec, &mut defaulted.spec)
-    {
-        defaulted.ip_families.clone_from(&given.ip_families);
-        defaulted.ip_family_policy.clone_from(&given.ip_family_policy);
+    if let (Some(given), Some(Value::Object(spec))) = (service, value.get_mut("spec")) {
+        spec.retain(|name, _| !matches!(&**name, "ipFamilies" | "ipFamilyPolicy") || !given["spec"][name].is_null());
     }
-    let (kind, mut value) = (object.kind(), defaulted.to_value());
     if let Some(fields) = value.as_object_mut().filter(|_| kind.has(Part::Status)) {
         fields.shift_remove("status");
     }

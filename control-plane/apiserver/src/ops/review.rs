@@ -157,7 +157,7 @@ impl Ops {
         self.admission().draft_create(caller, &mut object).map_err(|rejection| rejection.error)?;
         let object = reviewer.mutate(object, None).await?;
         let prepared =
-            self.admission().admit_new(caller, object, random_uid(), now).map_err(|rejection| rejection.error)?;
+            self.admission().admit_new(caller, object, None, random_uid(), now).map_err(|rejection| rejection.error)?;
         reviewer.validate(&prepared.object, None).await?;
         Ok(prepared)
     }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod, PodCondition};
-use trellis_apiserver::admission::copy_topology_labels;
 use trellis_model::Typed as _;
 use trellis_model::{AnyObject, Resource, conditions};
 
@@ -15,16 +14,11 @@ const SCHEDULED: &str = "PodScheduled";
 
 /// The binding: spec.nodeName, topology labels and PodScheduled=True, only from the version that was scheduled.
 pub fn bind(pod: &PodInfo, node: &str, cache: &Cache, now: &Now) -> (Write, EventRecord) {
-    let mut bound = pod.item.object.decode();
-    bound.spec.get_or_insert_default().node_name = Some(node.to_owned());
-    bound.status.get_or_insert_default().nominated_node_name = None;
-    if let Some(node) = cache.get::<Node>("", node) {
-        copy_topology_labels(&node.object, &mut bound);
-    }
-    set(&mut bound, "True", None, None, now);
+    let (item, node_name) = (&pod.item, node.to_owned());
     let message = format!("Successfully assigned {}/{} to {node}", pod.key.0, pod.key.1);
-    let event = EventRecord::new(Resource::Pod, bound.meta(), COMPONENT, "Scheduled", message);
-    (Write::Update { object: AnyObject::Pod(Box::new(bound)), revision: pod.item.revision }, event)
+    let event = EventRecord::new(Resource::Pod, &item.object.metadata, COMPONENT, "Scheduled", message);
+    let node = cache.get::<Node>("", node).cloned();
+    (Write::Bind { key: item.key(), revision: item.revision, node_name, node, time: now.time() }, event)
 }
 
 /// Why it is pending, as condition and Event; no write when the condition says so already.
@@ -39,7 +33,7 @@ pub fn unschedulable(item: &Item<PodSummary>, message: &str, now: &Now) -> Optio
     if same {
         return None;
     }
-    set(&mut told, "False", Some("Unschedulable"), Some(message), now);
+    set_unschedulable(&mut told, message, now);
     let event =
         EventRecord::new(Resource::Pod, told.meta(), COMPONENT, "FailedScheduling", message.to_owned()).warning();
     Some((Write::Update { object: AnyObject::Pod(Box::new(told)), revision: item.revision }, event))
@@ -76,12 +70,12 @@ pub fn preempt(pod: &PodInfo, node: &str, victims: &[Arc<PodInfo>], now: &Now) -
     plan
 }
 
-fn set(pod: &mut Pod, status: &str, reason: Option<&str>, message: Option<&str>, now: &Now) {
+fn set_unschedulable(pod: &mut Pod, message: &str, now: &Now) {
     let new = PodCondition {
         type_: SCHEDULED.to_owned(),
-        status: status.to_owned(),
-        reason: reason.map(str::to_owned),
-        message: message.map(str::to_owned),
+        status: "False".to_owned(),
+        reason: Some("Unschedulable".to_owned()),
+        message: Some(message.to_owned()),
         observed_generation: pod.metadata.generation,
         ..PodCondition::default()
     };

@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 pub use counts::OwnerCounts;
 use counts::PodCounts;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 pub use meta::{Meta, Owner};
 pub use metadata::MetadataCache;
 use owners::OwnerGraph;
@@ -289,22 +290,22 @@ impl Cache {
         let Some(store) = self.typed.get_mut(&key.kind) else { return self.metadata.put(key, version) };
         let (mut new, mut new_meta) = (None, None);
         if let Some(version) = version {
-            // Controllers do not read managedFields, which would be the largest part of a decoded object.
-            let object = AnyObject::decode(key.kind, &without_managed_fields(version.object.json.clone()))
-                .map_err(|error| CacheError::new(&key, version.revision, error))?;
-            let generation = object.meta().generation;
-            let meta =
-                Meta { created: version.create_revision, generation, ..meta::meta_of(version.revision, object.meta()) };
-            new_meta = Some(Arc::new(meta));
-            new = match object {
-                AnyObject::Pod(pod) => {
-                    let previous = store.get(&key.namespace, &key.name).and_then(AnyItem::downcast::<PodSummary>);
-                    let previous = previous.map(|item| &item.object);
-                    let summary = PodSummary::new(*pod, version.object.json.clone(), &mut self.templates, previous);
-                    Some(AnyItem::new(version.revision, summary))
-                }
-                other => (store.wrap)(version.revision, &other),
+            let (revision, json) = (version.revision, &version.object.json);
+            let failed = |error| CacheError::new(&key, revision, error);
+            let meta_of = |meta: &ObjectMeta| {
+                let (created, generation) = (version.create_revision, meta.generation);
+                Arc::new(Meta { created, generation, ..meta::meta_of(revision, meta) })
             };
+            if key.kind == Resource::Pod {
+                let previous = store.get(&key.namespace, &key.name).and_then(AnyItem::downcast::<PodSummary>);
+                let pod =
+                    PodSummary::read(json, &mut self.templates, previous.map(|item| &item.object)).map_err(failed)?;
+                (new_meta, new) = (Some(meta_of(&pod.metadata)), Some(AnyItem::new(revision, pod)));
+            } else {
+                // Controllers do not read managedFields, which would be the largest part of a decoded object.
+                let object = AnyObject::decode(key.kind, &without_managed_fields(json.clone())).map_err(failed)?;
+                (new_meta, new) = (Some(meta_of(object.meta())), (store.wrap)(revision, &object));
+            }
         }
         let old = store.put(&key, new.as_ref());
         let old_meta = self.owners.put(&key, new_meta.clone());

@@ -7,11 +7,14 @@ use bytes::Bytes;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use trellis_apiserver::ops::ownership::without_managed_fields;
+use trellis_apiserver::raw_spec::RawSpec;
 use trellis_model::apply::LAST_APPLIED;
 use trellis_model::capabilities::Capabilities;
 use trellis_model::evacuation::{self, Evacuation};
 use trellis_model::resources::is_finished;
-use trellis_model::{AnyObject, Typed as _, conditions, host_data, node_loss, pod_resources, storage, workload};
+use trellis_model::{
+    AnyObject, ObjectError, Typed as _, conditions, host_data, node_loss, pod_resources, storage, workload,
+};
 
 use super::templates::Templates;
 use crate::Cached;
@@ -98,8 +101,38 @@ pub fn bound_since(pod: &Pod) -> Option<&Time> {
 }
 
 impl PodSummary {
-    /// `pod` must have been decoded from `json`.
-    pub(super) fn new(mut pod: Pod, json: Bytes, templates: &mut Templates, previous: Option<&Self>) -> Self {
+    /// Summarizes a stored Pod, whose spec is decoded only if `previous` does not cover it.
+    pub(super) fn read(json: &Bytes, templates: &mut Templates, previous: Option<&Self>) -> Result<Self, ObjectError> {
+        let lean = without_managed_fields(json.clone());
+        if let Some(summary) = previous.and_then(|previous| previous.with_same_spec(&lean, json)) {
+            return Ok(summary);
+        }
+        let template = previous.map(|previous| &previous.template);
+        Ok(Self::new(Pod::from_json(&lean)?, json.clone(), &mut |spec| templates.intern(spec, template)))
+    }
+
+    /// The summary of the next version, if all that this one has derived from the spec still holds.
+    fn with_same_spec(&self, lean: &[u8], json: &Bytes) -> Option<Self> {
+        let ((mut pod, spec), before) = (RawSpec::split(lean)?, RawSpec::of(&self.json)?);
+        // Pod-level resources count only with their status, and node affinity only without a node.
+        let is_conditional = |name| name == "resources" || (name == "affinity" && spec.node != before.node);
+        if !spec.fields().eq(before.fields()) || spec.fields().any(|(name, _)| is_conditional(name)) {
+            return None;
+        }
+        pod.spec = Some(PodSpec { node_name: spec.node, hostname: self.hostname.clone(), ..PodSpec::default() });
+        let next = Self::new(pod, json.clone(), &mut |_| self.template.clone());
+        let Self { capabilities, has_host_data, .. } = *self;
+        // Annotations can require or waive capabilities.
+        (next.metadata.annotations == self.metadata.annotations).then(|| Self {
+            claims: self.claims.clone(),
+            capabilities,
+            has_host_data,
+            ..next
+        })
+    }
+
+    /// A field that reads the spec must be carried over in [`Self::with_same_spec`].
+    fn new(mut pod: Pod, json: Bytes, template: &mut dyn FnMut(Option<PodSpec>) -> Arc<Pod>) -> Self {
         if pod_resources::of_pod(&pod).is_none() {
             pod.spec.iter_mut().for_each(|spec| spec.resources = None);
         }
@@ -142,7 +175,7 @@ impl PodSummary {
             max_restarts: containers.iter().map(|c| c.restart_count).max().unwrap_or(0),
             restarts: restarts(&pod),
             json,
-            template: templates.intern(pod.spec, previous.map(|previous| &previous.template)),
+            template: template(pod.spec),
             metadata: compact(pod.metadata),
         }
     }
@@ -184,7 +217,7 @@ impl PodSummary {
 impl From<Pod> for PodSummary {
     fn from(pod: Pod) -> Self {
         let json = AnyObject::from(pod.clone()).encode().into();
-        Self::new(pod, json, &mut Templates::default(), None)
+        Self::new(pod, json, &mut |spec| Templates::default().intern(spec, None))
     }
 }
 
@@ -231,4 +264,53 @@ fn compact(mut metadata: ObjectMeta) -> ObjectMeta {
     metadata.annotations.take_if(|annotations| annotations.is_empty());
     metadata.owner_references.iter_mut().for_each(Vec::shrink_to_fit);
     metadata
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use rand::rngs::StdRng;
+    use rand::{RngExt as _, SeedableRng as _};
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_summary_from_the_previous_one_equals_that_of_the_decoded_pod() {
+        let mount = json!({"name": "h", "mountPath": "/h", "mountPropagation": "Bidirectional"});
+        let volumes = json!([{"name": "h", "hostPath": {"path": "/srv/data"}}, {"name": "e", "ephemeral": {}}]);
+        let owner =
+            json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "s", "uid": "u", "controller": true});
+        let fields = [
+            ("metadata", "annotations", json!({"trellis.dev/fence-after": "30s"})),
+            ("metadata", "annotations", json!({"trellis.dev/best-effort-propagation": "true"})),
+            ("metadata", "labels", json!({"spec": "x"})),
+            ("metadata", "managedFields", json!([{"manager": "m", "fieldsV1": {"f:spec": {}}}])),
+            ("metadata", "ownerReferences", json!([owner])),
+            ("spec", "affinity", json!({"nodeAffinity": {}})),
+            ("spec", "hostname", json!("h")),
+            ("spec", "nodeName", json!("n1")),
+            ("spec", "nodeName", json!("")),
+            ("spec", "resources", json!({"limits": {"cpu": "1"}})),
+            ("spec", "volumes", volumes),
+            ("status", "conditions", json!([{"type": "Ready", "status": "True"}])),
+            ("status", "phase", json!("Failed")),
+            ("status", "podIP", json!("10.0.0.1")),
+            ("status", "resources", json!({"limits": {"cpu": "1"}})),
+        ];
+        let mut pod =
+            json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "volumeMounts": [mount]}]}});
+        let (mut rng, mut templates) = (StdRng::seed_from_u64(1), Templates::default());
+        let (mut previous, mut reused) = (PodSummary::from(Pod::default()), 0);
+        for _ in 0..1000 {
+            let (part, name, value) = &fields[rng.random_range(..fields.len())];
+            pod[part][name] = if pod[part][name] == *value { json!(null) } else { value.clone() };
+            let json = Bytes::from(AnyObject::from(Pod::from_json(pod.to_string().as_bytes()).unwrap()).encode());
+            reused += usize::from(previous.with_same_spec(&json, &json).is_some());
+            previous = PodSummary::read(&json, &mut templates, Some(&previous)).unwrap();
+            let decoded = PodSummary::read(&json, &mut Templates::default(), None).unwrap();
+            assert_eq!(format!("{previous:?}"), format!("{decoded:?}"));
+        }
+        assert!(reused > 150, "{reused}");
+    }
 }

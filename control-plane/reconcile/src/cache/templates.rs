@@ -1,7 +1,7 @@
 //! The part of a Pod's spec that controllers read, shared by all Pods that agree on it.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, PodStatus};
 use trellis_model::AnyObject;
@@ -10,6 +10,8 @@ use trellis_model::AnyObject;
 #[derive(Debug, Default)]
 pub(super) struct Templates {
     by_json: HashMap<Box<[u8]>, Arc<Pod>>,
+    /// Replicas are created one after the other.
+    latest: Weak<Pod>,
     changes_since_sweep: usize,
 }
 
@@ -19,13 +21,16 @@ impl Templates {
         let resources = spec.as_ref().and_then(|spec| spec.resources.clone());
         let status = resources.is_some().then(|| PodStatus { resources, ..PodStatus::default() });
         let template = Pod { spec: spec.map(reduce), status, ..Pod::default() };
-        if let Some(previous) = previous.filter(|previous| previous.spec == template.spec) {
-            return previous.clone();
+        let mut likely = previous.cloned().into_iter().chain(self.latest.upgrade());
+        if let Some(known) = likely.find(|known| known.spec == template.spec) {
+            return known;
         }
         let object = AnyObject::from(template);
         // A clone lacks the spare capacity of decoded lists.
         let compact = || Arc::new(object.downcast_ref::<Pod>().cloned().unwrap_or_default());
-        self.by_json.entry(object.encode().into()).or_insert_with(compact).clone()
+        let interned = self.by_json.entry(object.encode().into()).or_insert_with(compact);
+        self.latest = Arc::downgrade(interned);
+        interned.clone()
     }
 
     /// Frees unused templates, in amortized constant time. Call it for each change of a Pod.

@@ -14,7 +14,7 @@ mod lineage;
 use trellis_model::capabilities::{BEST_EFFORT_PROPAGATION, Capabilities, Capability};
 use trellis_model::k8s_openapi::api::core::v1::{ObjectReference, Pod, PodStatus};
 use trellis_model::{AnyObject, FieldError, Resource, Subresource, pod_resources};
-use trellis_store::Store;
+use trellis_store::{Store, Versioned};
 
 pub(super) use self::level_4::template_spec;
 use super::{Plugin, Request};
@@ -129,6 +129,11 @@ fn annotated_class(workload: &AnyObject) -> Option<&String> {
 
 fn original_class(workload: &AnyObject) -> String {
     annotated_class(workload).cloned().unwrap_or_else(|| fields::runtime_class(workload))
+}
+
+/// Whether an object may lack defaults or need adapting. A release that adds a default to Pods must name its own level here.
+pub(super) fn may_be_outdated(store: &Store, stored: &Versioned) -> bool {
+    lineage::predates(store, stored, crate::names::LEVEL_6_SINCE) || lineage::predates_rules(store, stored)
 }
 
 fn has_bidirectional_mount(pod: &Pod) -> bool {

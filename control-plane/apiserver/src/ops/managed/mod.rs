@@ -14,6 +14,7 @@ use trellis_model::schema::Schema;
 use trellis_model::{AnyObject, FieldError, Resource, merge, warnings};
 use trellis_store::LimitExceeded;
 
+use super::create::Source;
 use super::modify::{Edit, parse_revision, revision_of};
 use super::{Answer, ApiError, Call, Ops, Part, Target, WriteOptions, admit, ownership, scale};
 use crate::auth::Caller;
@@ -167,13 +168,10 @@ impl Ops {
         options: &WriteOptions,
         fields: &FieldOptions,
     ) -> Result<Answer, ApiError> {
-        let (mut object, warnings, manager) = {
-            let mut write = Write::new(target.kind, Part::Main, Form::Whole, body, fields)?;
-            let (object, warnings) = write.decode_body()?;
-            (object, warnings, write.manager)
-        };
-        ownership::record_create(&mut object, &manager);
-        let mut answer = self.create_with_owners(caller, target, object, options).await?;
+        let decode = || Write::new(target.kind, Part::Main, Form::Whole, body, fields)?.decode_body();
+        let ((object, warnings), manager) = (decode()?, fields.manager()?);
+        let source = Source::Body { manager: &manager, decode: &|| Ok(decode()?.0) };
+        let mut answer = self.create_with_owners(caller, target, object, Some(source), options).await?;
         answer.warnings.splice(..0, warnings);
         Ok(answer)
     }

@@ -174,7 +174,7 @@ impl Ops {
                 let why = format!("the configuration names the uid {}, but the object does not exist", object.uid());
                 return Err(ApiError::conflict(target.kind, &target.name, why));
             }
-            match self.create_with_owners(caller, target, object, options).await {
+            match self.create_with_owners(caller, target, object, None, options).await {
                 // Somebody else created it meanwhile.
                 Err(ApiError::AlreadyExists { .. }) => {}
                 Err(error) => return Err(error),

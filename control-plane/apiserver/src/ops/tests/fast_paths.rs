@@ -6,7 +6,7 @@ use super::*;
 
 impl Bed {
     /// A REST create, or a server-side apply.
-    async fn write_rest(&self, pod: &Value, apply: bool) -> Value {
+    pub(super) async fn write_rest(&self, pod: &Value, apply: bool) -> Value {
         let target = target(Resource::Pod, pod["metadata"]["name"].as_str().unwrap());
         let (caller, body, options) = (admin(), pod.to_string().into_bytes(), WriteOptions::default());
         let fields = FieldOptions { manager: "test".into(), ..FieldOptions::default() };
@@ -52,55 +52,18 @@ async fn a_creator_owns_keyed_items_and_duplicates_as_one_value() {
 }
 
 #[tokio::test]
-async fn a_binding_stores_the_same_with_and_without_the_old_spec() {
-    let bed = Bed::at_latest_level().await;
-    bed.create(Resource::Pod, &pod("grpc")).await.unwrap();
-    bed.write_rest(&pod("rest"), false).await;
-    bed.write_rest(&pod("applied"), true).await;
-    bed.write_rest(&pod("bound"), false).await;
-    bed.bind("bound", "n1").await;
-    let result = |change: Result<Change, ApiError>| {
-        let Change::Put(mut prepared) = change.unwrap() else { return None };
-        prepared.object.meta_mut().managed_fields.iter_mut().flatten().for_each(|entry| entry.time = None);
-        Some(encode::encode(&prepared.object, bed.ops.sealer()).unwrap().stored)
-    };
-    for name in ["grpc", "rest", "applied", "bound"] {
-        let stored = bed.ops.store().get(&target(Resource::Pod, name).key()).unwrap();
-        let old = encode::decode(&stored, bed.ops.sealer()).unwrap();
-        for node in [None, Some(""), Some("n1"), Some("n2")] {
-            let mut new = old.clone();
-            let AnyObject::Pod(pod) = &mut new else { panic!("not a Pod") };
-            pod.spec.as_mut().unwrap().node_name = node.map(str::to_owned);
-            (pod.metadata.managed_fields, pod.metadata.uid, pod.metadata.generation) = (None, None, Some(9));
-            let expected = result(bed.ops.admission().prepare_trusted_update(&old, new.clone()));
-            let actual = result(bed.ops.admission().prepare_trusted_replacement(&stored, new));
-            assert_eq!(actual, expected, "{name} on {node:?}");
-        }
-    }
-}
-
-#[tokio::test]
-async fn a_status_patch_stores_the_same_with_and_without_the_spec() {
-    let bed = Bed::at_latest_level().await;
-    bed.write_rest(&pod("p"), false).await;
-    bed.bind("p", "n1").await;
-    let (target, options) = (target(Resource::Pod, "p"), WriteOptions { dry_run: true, ..WriteOptions::default() });
-    let patches = [
-        json!({"status": {"phase": "Running", "qosClass": null, "message": ""}}),
-        json!({"metadata": {"labels": {"a": "b"}}, "status": {"unknown": 1}}),
-        json!({"status": {"phase": 1}}),
-        json!({}),
-    ];
-    for caller in [admin(), agent("n1")] {
-        let result = async |patch: &Value| {
-            let answer = bed.ops.patch(&caller, &target, Part::Status, patch.to_string().as_bytes(), &options).await;
-            answer.map(|answer| (answer.json, answer.warnings)).map_err(|error| error.to_string())
-        };
-        assert!(result(&patches[0]).await.is_ok());
-        for patch in &patches {
-            let mut general = patch.clone();
-            general["spec"] = json!({});
-            assert_eq!(result(patch).await, result(&general).await, "{patch}");
-        }
+async fn a_create_that_is_retried_from_its_body_keeps_its_place_and_owner() {
+    let log = Log::default();
+    let bed = Bed::on(Arc::new(Late::new(&log))).await;
+    let other = Bed { ops: Ops::new(Arc::new(Late::new(&log)), bed.ops.sealer().clone()) };
+    let first = bed.write_rest(&pod("first"), false).await;
+    // The next create's precondition on the Namespace fails.
+    let label = json!({"metadata": {"labels": {"a": "b"}}});
+    other.patch(&admin(), &Target::new(Resource::Namespace, "", "default"), Part::Main, label).await.unwrap();
+    let commands = log.lock().unwrap().len();
+    let retried = bed.write_rest(&pod("retried"), false).await;
+    assert_eq!(log.lock().unwrap().len(), commands + 2);
+    for field in ["/spec", "/metadata/namespace", "/metadata/managedFields/0/fieldsV1"] {
+        assert_eq!(retried.pointer(field).unwrap(), first.pointer(field).unwrap());
     }
 }

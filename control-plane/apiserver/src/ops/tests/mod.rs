@@ -9,6 +9,7 @@ mod fast_paths;
 mod level_6;
 mod policies;
 mod policy_peers;
+mod raw_spec;
 mod reads;
 mod services;
 mod watch_batches;
