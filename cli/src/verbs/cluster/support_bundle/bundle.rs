@@ -1,4 +1,4 @@
-//! The collected files. They leave this module only masked.
+//! The collected files, and their archive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,23 +10,17 @@ use serde_json::Value;
 use trellis_atomic_file::AtomicFile;
 use trellis_proto::api::SupportFile;
 
-use super::mask;
+use super::{allowed, phrases};
 use crate::output;
-use crate::verbs::dashboard::redact::Redactor;
 
 const MAX_TEXT_BYTES: usize = 256 << 20;
 const MAX_FILES_PER_MACHINE: usize = 64;
 const MAX_NAME_CHARS: usize = 253;
 
-enum Content {
-    Text(String),
-    Json(Value),
-}
-
 #[derive(Default)]
 pub(super) struct Bundle {
-    files: BTreeMap<String, Content>,
-    missing: BTreeSet<String>,
+    files: BTreeMap<String, String>,
+    missing: BTreeSet<(String, String)>,
     text_bytes: usize,
 }
 
@@ -39,12 +33,12 @@ pub(super) fn file_name(name: &str) -> String {
 
 impl Bundle {
     pub fn add_json(&mut self, path: &str, value: Value) {
-        self.files.insert(path.to_owned(), Content::Json(value));
+        self.files.insert(path.to_owned(), output::json_text(&value));
     }
 
     pub fn add_missing(&mut self, what: &str, why: &str) {
         self.text_bytes += why.len();
-        self.missing.insert(format!("{what}: {why}"));
+        self.missing.insert((what.to_owned(), why.to_owned()));
     }
 
     pub fn add_files(&mut self, directory: &str, files: &[SupportFile]) {
@@ -54,9 +48,9 @@ impl Bundle {
         for file in files {
             let path = format!("{directory}/{}", file_name(&file.name));
             if file.error.is_empty() {
-                let text = String::from_utf8_lossy(&file.content).into_owned();
+                let text = allowed::file(&file.name, &String::from_utf8_lossy(&file.content));
                 self.text_bytes += text.len();
-                self.files.insert(path, Content::Text(text));
+                self.files.insert(path, output::escaped(&text));
             } else {
                 self.add_missing(&path, &file.error);
             }
@@ -67,24 +61,17 @@ impl Bundle {
         self.text_bytes >= MAX_TEXT_BYTES
     }
 
-    /// One line for each part that could not be collected.
-    pub fn missing(&self, secrets: &Redactor) -> String {
-        let line = |entry: &String| output::escaped(&mask::text(entry, secrets)).replace('\n', " ") + "\n";
-        self.missing.iter().map(line).collect()
+    /// One line for each part that could not be collected. `filter` is applied to the reasons.
+    pub fn missing(&self, filter: fn(&str) -> String) -> String {
+        let lines = self.missing.iter().map(|(what, why)| format!("{what}: {}", filter(why)));
+        lines.map(|line| output::escaped(&line).replace('\n', " ") + "\n").collect()
     }
 
-    pub fn write(mut self, target: &Path, secrets: &Redactor) -> io::Result<()> {
-        self.files.insert("missing.txt".to_owned(), Content::Text(self.missing(secrets)));
+    pub fn write(mut self, target: &Path) -> io::Result<()> {
+        self.files.insert("missing.txt".to_owned(), self.missing(phrases::keep_known));
         let file = AtomicFile::create_for(target, 0o600)?;
         let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
-        for (path, content) in self.files {
-            let text = match content {
-                Content::Text(text) => output::escaped(&mask::text(&text, secrets)),
-                Content::Json(mut value) => {
-                    mask::json(&mut value, secrets);
-                    output::json_text(&value)
-                }
-            };
+        for (path, text) in self.files {
             let mut header = tar::Header::new_gnu();
             header.set_size(text.len() as u64);
             header.set_mode(0o600);
@@ -108,7 +95,7 @@ mod tests {
         let mut bundle = Bundle::default();
         bundle.add_files("n1", &[file("../../x", ""), file("..", ""), file("a.log", "no\nsuch\x1b[2J file")]);
         assert_eq!(Vec::from_iter(bundle.files.keys()), ["n1/_", "n1/_.._x"]);
-        let missing = bundle.missing(&Redactor::default());
+        let missing = bundle.missing(str::to_owned);
         assert!(missing.starts_with("n1/a.log: no such") && !missing.contains('\x1b'), "{missing}");
     }
 }

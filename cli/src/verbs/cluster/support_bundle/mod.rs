@@ -1,10 +1,14 @@
 //! `cluster support-bundle`.
 //!
 //! Each member is asked on a connection of its own and for its own replica, so no call needs a quorum. Nodes are reached
-//! through the members. Nothing is written before the Secrets are known, whose values must be masked.
+//! through the members. The filtering is done here, so that it also covers what older daemons have logged.
 
+mod allowed;
 mod bundle;
-mod mask;
+mod logs;
+mod phrases;
+#[cfg(test)]
+mod tests;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -26,12 +30,11 @@ use trellis_proto::patience::stretched;
 use self::bundle::Bundle;
 use super::destination::Destination;
 use super::location::Location;
-use super::{check, members, settings};
+use super::{check, members};
 use crate::error::CliError;
 use crate::global::Global;
 use crate::kinds::Kind;
 use crate::session::{Query, Session, identity};
-use crate::verbs::dashboard::redact::{Redactor, WITHOUT_HELM};
 use crate::{duration, output};
 
 const CONCURRENT_NODES: usize = 8;
@@ -79,10 +82,10 @@ impl Member {
         self.status.members.iter().find(|member| member.api_address == address).map(|member| member.name.as_str())
     }
 
-    async fn list(&self, kind: Kind, fields: &str) -> Result<Vec<Value>, CliError> {
+    async fn list(&self, kind: Kind) -> Result<Vec<Value>, CliError> {
         let mut session = Session::with_connection(self.conn.clone());
         session.consistency = Consistency::Stale;
-        Ok(session.list(kind, &Query { fields: fields.to_owned(), ..Query::default() }).await?.0)
+        Ok(session.list(kind, &Query::default()).await?.0)
     }
 }
 
@@ -113,21 +116,16 @@ pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     let mut bundle = Bundle::default();
     let members = ask_members(Session::open(global).conn()?, &mut bundle).await?;
     let newest = members.first().ok_or_else(|| Status::unavailable("no member answers"))?;
-    let nodes = newest.list(Kind::NODE, "").await?;
+    let nodes = newest.list(Kind::NODE).await?;
     let names = chosen_nodes(&nodes, &args.nodes)?;
     add_members(&mut bundle, &members);
     let mut silent = silent_members(&newest.status, &members);
     silent.extend(add_nodes(&mut bundle, &members, names, Duration::from_secs(args.timeout)).await);
     add_cluster(&mut bundle, newest, nodes, silent).await;
 
-    let secrets = newest.list(Kind::SECRET, WITHOUT_HELM).await.inspect_err(|_| {
-        output::print_message("No bundle was written, because the Secrets that it must mask cannot be read.");
-    })?;
-    let mut redactor = Redactor::default();
-    secrets.iter().for_each(|secret| redactor.add_secret(secret));
-    let missing = bundle.missing(&redactor);
+    let missing = bundle.missing(str::to_owned);
     let file = args.file.display();
-    bundle.write(&args.file, &redactor).map_err(|error| CliError::Local(format!("{file}: {error}")))?;
+    bundle.write(&args.file).map_err(|error| CliError::Local(format!("{file}: {error}")))?;
     missing.lines().for_each(|line| output::print_message(&format!("Warning: missing {line}")));
     output::print(&format!("Wrote {file}. It contains names and addresses; read it before you share it.\n"))
 }
@@ -183,13 +181,13 @@ async fn add_cluster(bundle: &mut Bundle, member: &Member, nodes: Vec<Value>, si
         "problems": problems,
     });
     bundle.add_json("summary.json", summary);
-    bundle.add_json("nodes.json", output::together(nodes, false));
+    bundle.add_json("nodes.json", allowed::NODE.list(&nodes));
     match once(ClusterSettingsClient::new(member.conn.chan()).list(ListSettingsRequest { stale: true })).await {
-        Ok(reply) => bundle.add_json("settings.json", reply.settings.iter().map(settings::to_json).collect()),
+        Ok(reply) => bundle.add_json("settings.json", reply.settings.into_iter().map(allowed::setting).collect()),
         Err(status) => bundle.add_missing("settings.json", status.message()),
     }
-    match member.list(Kind::EVENT, "").await {
-        Ok(events) => bundle.add_json("events.json", output::together(events, false)),
+    match member.list(Kind::EVENT).await {
+        Ok(events) => bundle.add_json("events.json", allowed::EVENT.list(&events)),
         Err(error) => bundle.add_missing("events.json", &error.to_string()),
     }
 }
@@ -208,7 +206,7 @@ fn add_members(bundle: &mut Bundle, members: &[Member]) {
             "revision": status.revision,
             "lastLogIndex": status.last_log_index,
             "appliedLogIndex": status.applied_log_index,
-            "note": status.note,
+            "note": phrases::keep_known(&status.note),
             "members": status.members.iter().map(members::value).collect::<Value>(),
         });
         bundle.add_json(&format!("{directory}/status.json"), view);
