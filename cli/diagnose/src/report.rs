@@ -119,6 +119,9 @@ pub struct Finding {
     /// The container has been ready since, for much longer than it ran before it failed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) past: bool,
+    /// A mistake in something that works, as far as was observed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) latent: bool,
     /// The objects between the one that was asked about and the cause, each with its symptom.
     pub path: Vec<String>,
     /// One sentence. It may quote what users and workloads wrote.
@@ -141,7 +144,7 @@ impl Finding {
     pub(crate) fn new(reason: Reason, cause: impl Into<String>, fix: impl Into<String>) -> Self {
         let (code, path, details, changes, role, origin) = Default::default();
         let (cause, fix, certainty) = (cause.into(), fix.into(), Certainty::Observed);
-        Self { reason, code, certainty, past: false, path, cause, details, changes, fix, role, origin }
+        Self { reason, code, certainty, past: false, latent: false, path, cause, details, changes, fix, role, origin }
     }
 
     pub(crate) fn unknown(reason: Reason, symptom: impl Into<String>) -> Self {
@@ -150,6 +153,14 @@ impl Finding {
 
     pub(crate) fn likely(self) -> Self {
         Self { certainty: if self.is_unknown() { Certainty::Unknown } else { Certainty::Likely }, ..self }
+    }
+
+    pub(crate) fn latent_if(self, latent: bool) -> Self {
+        Self { latent, ..self }
+    }
+
+    pub(crate) fn is_warning(&self) -> bool {
+        self.past || self.latent
     }
 
     pub(crate) fn code(self, code: Code) -> Self {
@@ -275,6 +286,8 @@ impl fmt::Display for Report {
         self.warnings.iter().try_for_each(|warning| write_line(f, &format!("Warning: {warning}")))?;
         if self.findings.is_empty() {
             writeln!(f, "No problem found.")?;
+        } else if self.findings.iter().all(Finding::is_warning) {
+            writeln!(f, "No current failure found.")?;
         }
         Ok(())
     }
@@ -284,7 +297,8 @@ impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.path.iter().try_for_each(|step| write_line(f, &format!("  -> {step}")))?;
         let label = match (self.past, self.certainty) {
-            (true, _) => "Cause (past)",
+            (true, _) => "Warning (past)",
+            _ if self.latent => "Warning",
             (false, Certainty::Likely) => "Cause (likely)",
             (false, _) => "Cause",
         };

@@ -89,7 +89,7 @@ impl Survey {
         self.problems.sort_by_key(|problem| {
             let is_transient = matches!(problem.finding.reason, Reason::Starting | Reason::Terminating);
             let is_node = matches!(problem.finding.reason, Reason::NodeLost | Reason::NodeUnhealthy);
-            (problem.finding.past, is_transient, !is_node, std::cmp::Reverse(problem.affected_count))
+            (problem.finding.is_warning(), is_transient, !is_node, std::cmp::Reverse(problem.affected_count))
         });
         self.omitted = self.problems.len().saturating_sub(MAX_PROBLEMS);
         self.problems.truncate(MAX_PROBLEMS);
@@ -120,7 +120,7 @@ impl Survey {
 
     fn problem(&self, group: &[(&Report, &Finding)]) -> Option<Problem> {
         let (closest, finding) = group.iter().min_by_key(|(report, finding)| {
-            (finding.role != Role::Cause, finding.path.len(), report.object.starts_with("service/"))
+            (finding.latent, finding.role != Role::Cause, finding.path.len(), report.object.starts_with("service/"))
         })?;
         let others = group.iter().map(|(report, _)| self.name(&report.namespace, &report.object));
         let mut affects: BTreeSet<String> = others.collect();
@@ -172,6 +172,9 @@ impl fmt::Display for Survey {
         match self.problems.len() + self.omitted {
             0 if self.checked.is_empty() => writeln!(f, "No problem found: {place} has nothing to examine."),
             0 => writeln!(f, "No problem found."),
+            _ if self.problems.iter().all(|problem| problem.finding.is_warning()) => {
+                writeln!(f, "No current failure found in {place}.")
+            }
             1 => writeln!(f, "1 problem in {place}."),
             all if self.omitted > 0 => writeln!(f, "{all} problems in {place}; {} are not shown.", self.omitted),
             all => writeln!(f, "{all} problems in {place}."),

@@ -12,6 +12,7 @@ mod logs;
 mod mesh;
 mod pod_network;
 mod safety;
+mod symptoms;
 
 use std::sync::Arc;
 

@@ -75,6 +75,32 @@ pub(crate) fn mentions(line: &str, phrases: &[&str]) -> bool {
     phrases.iter().any(|phrase| line.contains(phrase))
 }
 
+/// The last of the lines that report the most severe kind of error.
+pub(crate) fn most_relevant_error<'l>(log: impl DoubleEndedIterator<Item = &'l str> + Clone) -> Option<&'l str> {
+    const BY_SEVERITY: [&[&str]; 3] = [
+        &["fatal", "panic:", "panicked", "[emerg]", "critical", "caused by:"],
+        &["error", "exception"],
+        &[
+            "fail",
+            "cannot",
+            "can't",
+            "could not",
+            "unable",
+            "invalid",
+            "denied",
+            "refused",
+            "no such",
+            "not found",
+            "unknown",
+        ],
+    ];
+    const UNINFORMATIVE: [&str; 8] =
+        ["warn", "[info]", " info ", "=info", "\"info\"", " 0 errors", "] aborting", "complete log of this run"];
+    // Indented lines are usually source code or usage.
+    let candidates = log.filter(|line| !line.starts_with(char::is_whitespace) && !mentions(line, &UNINFORMATIVE));
+    BY_SEVERITY.iter().find_map(|words| candidates.clone().rfind(|line| mentions(line, words)))
+}
+
 /// Removes the ANSI color sequences from a log line.
 pub(crate) fn without_colors(line: &str) -> String {
     let mut parts = line.split("\x1b[");

@@ -11,6 +11,7 @@ use trellis_proto::client::Connection;
 use crate::facts::Question;
 use crate::net::flows;
 use crate::object::Named;
+use crate::text::most_relevant_error;
 
 /// Longer than the longest delay between the restarts of a container.
 const FAILURES_WITHIN_SECONDS: u64 = 360;
@@ -73,10 +74,13 @@ pub(crate) fn last_messages(log: &str) -> Vec<String> {
         line.starts_with(char::is_whitespace)
             && ["at ", "... "].iter().any(|start| line.trim_start().starts_with(start))
     };
-    let lines = log.lines().rev().filter(|line| !line.trim().is_empty() && !is_frame(line)).take(LOG_LINES);
-    let mut lines: Vec<String> = lines.map(|line| line.chars().take(MAX_LOG_LINE_CHARS).collect()).collect();
-    lines.reverse();
-    lines
+    let messages = log.lines().filter(|line| !line.trim().is_empty() && !is_frame(line));
+    let mut lines: Vec<&str> = messages.clone().rev().take(LOG_LINES).collect();
+    // A long trace or usage text may follow the error.
+    if most_relevant_error(lines.iter().copied()).is_none() {
+        lines.extend(most_relevant_error(messages));
+    }
+    lines.iter().rev().map(|line| line.chars().take(MAX_LOG_LINE_CHARS).collect()).collect()
 }
 
 /// Has a Pod send one packet to an address of its own.

@@ -13,7 +13,7 @@ use super::{
 use crate::facts::Extent;
 use crate::object::{Named, Parts, items, text};
 use crate::report::{Code, Finding, Reason};
-use crate::text::mentions;
+use crate::text::{mentions, most_relevant_error};
 
 const QUOTED_LINES: usize = 5;
 /// Before this, a ready container may be about to fail again.
@@ -35,6 +35,11 @@ impl<'a> Suspect<'a> {
             {
                 // An earlier crash does not explain why a running container is not ready now.
                 findings.extend(self.running().filter(|now| now.reason == Reason::ProbeFailing));
+            }
+        }
+        if let Some(line) = most_relevant_error(self.log.iter().map(String::as_str)) {
+            for finding in findings.iter_mut().filter(|finding| finding.is_unknown()) {
+                finding.details.insert(0, format!("the most relevant error in its log: {line}"));
             }
         }
         findings.into_iter().map(|finding| finding.with(last(self.log, QUOTED_LINES).iter().cloned())).collect()
@@ -240,10 +245,10 @@ impl<'a> Suspect<'a> {
         if !self.status.ready {
             return probes::not_ready(self);
         }
-        let silent = self.logged_cause().or_else(|| environment::forward_reference(self));
-        let silent = silent.or_else(|| logins::newline_in_account(self));
+        let unnoticed = || environment::forward_reference(self).or_else(|| logins::newline_in_account(self));
+        let silent = self.logged_cause().or_else(|| Some(unnoticed()?.latent_if(true)));
         let silent = silent.map(|finding| Finding { reason: Reason::Misconfigured, ..finding.likely() });
-        silent.or_else(|| environment::stale(self))
+        silent.or_else(|| Some(environment::stale(self)?.latent_if(true)))
     }
 
     fn unfinished_init(&self) -> Finding {

@@ -74,8 +74,12 @@ pub(super) fn examine<'a>(cx: Context<'a>, pod: &'a Pod, all: &[Suspect<'a>], is
     // Without DNS, a failed lookup says nothing about the name.
     let mut causes = client.dns(!followed.is_empty(), lookups_fail).map_or(unresolved, |finding| vec![finding]);
     causes.extend(findings);
+    let denied = flows::denied_from(cx, pod);
+    if !client.is_failing && !lookups_fail && denied.is_empty() && flows::dns_was_denied(cx, pod) != Some(true) {
+        causes.iter_mut().for_each(|finding| finding.latent = true);
+    }
     if causes.iter().all(|finding| finding.reason != Reason::BlockedByPolicy) {
-        causes.extend(flows::denied_from(cx, pod));
+        causes.extend(denied);
     }
     if causes.is_empty() {
         causes.extend(all.iter().find_map(localhost::examine).or_else(|| client.fixed_address()));

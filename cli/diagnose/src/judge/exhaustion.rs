@@ -13,17 +13,29 @@ use crate::object::{Named, Parts, items, text};
 use crate::report::{Code, Finding, Reason};
 use crate::text::mentions;
 
-const LOCK_FAILURES: [&str; 9] = [
-    "unable to lock",
-    "can't lock",
-    "cannot lock",
-    "could not lock",
-    "failed to lock",
-    "failed to obtain node lock",
+/// Words that report a conflict, on a line that is about a lock.
+const LOCK_FAILURES: [&str; 12] = [
+    "unable",
+    "can't",
+    "cannot",
+    "could not",
+    "fail",
+    "is locked",
+    "already",
+    "another",
+    "held by",
+    "unavailable",
+    "timeout",
     "lock db directory",
-    "postmaster.pid\" already exists",
-    "locked by another process",
 ];
+
+fn is_lock_failure(line: &str) -> bool {
+    let mut words = line.split(|c: char| !c.is_ascii_alphabetic()).map(str::to_ascii_lowercase);
+    let is_about_lock =
+        words.any(|word| word.starts_with("lock") || word == "flock") || line.contains("postmaster.pid");
+    let has_other_cause = mentions(line, &["denied", "read-only", "no such", "no space", "memory", "account "]);
+    is_about_lock && mentions(line, &LOCK_FAILURES) && !has_other_cause
+}
 
 pub(super) fn examine(container: &Suspect<'_>) -> Option<Finding> {
     let finding = locked_claim(container).or_else(|| no_space(container)).or_else(|| heap(container));
@@ -32,7 +44,7 @@ pub(super) fn examine(container: &Suspect<'_>) -> Option<Finding> {
 
 /// Another running Pod has the same directory of a claim.
 fn locked_claim(container: &Suspect<'_>) -> Option<Finding> {
-    let line = container.logged(&LOCK_FAILURES)?;
+    let line = container.log.iter().rfind(|line| is_lock_failure(line))?;
     let pod = container.pod;
     let mut writable = mounts::of(container).into_iter().filter(|(mount, _)| mount.read_only != Some(true));
     let (claim, other) = writable.find_map(|(mount, volume)| {

@@ -157,14 +157,15 @@ fn examine<'a>(cx: Context<'a>, object: &'a AnyObject) -> Result<Report, Error> 
     let is_explained = report
         .findings
         .iter()
+        .filter(|finding| !finding.latent)
         .any(|finding| finding.certainty == Certainty::Observed && finding.reason != Reason::ProbeFailing);
     if !cx.is_survey() && !is_explained {
         report.findings.splice(0..0, pod_network::of_application(cx, object));
     }
-    if !cx.is_survey() && report.findings.is_empty() {
+    if !cx.is_survey() && report.findings.iter().all(Finding::is_warning) {
         match object {
             AnyObject::Service(service) => {
-                report.findings = inbound::trial::of_service(cx, service);
+                report.findings.splice(0..0, inbound::trial::of_service(cx, service));
             }
             AnyObject::Pod(_) | AnyObject::Deployment(_) | AnyObject::StatefulSet(_) | AnyObject::DaemonSet(_) => {
                 cx.skipped("whether requests reach it and succeed: name its Service, Ingress, route or URL");

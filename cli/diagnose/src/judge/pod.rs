@@ -41,12 +41,15 @@ fn symptom(cx: Context<'_>, pod: &Pod) -> String {
 
 pub(super) fn examine<'a>(cx: Context<'a>, pod: &'a Pod) -> Report {
     let mut findings = findings(cx, pod);
+    let latent = |finding: Finding| finding.latent_if(is_ready(pod));
     if !is_finished(pod) && !pod.is_deleted() && !cx.is_dependency && pod.spec().priority.unwrap_or(0) == 0 {
-        findings.extend(references::follow(cx, &references::of_pod(pod.spec(), Need::Priority)));
+        findings
+            .extend(references::follow(cx, &references::of_pod(pod.spec(), Need::Priority)).into_iter().map(latent));
     }
     // A StatefulSet's Service is checked once, for the StatefulSet.
     if controller(pod).is_none_or(|owner| owner.kind != "StatefulSet") && !is_finished(pod) {
-        findings.extend(stateful_set::subdomain(cx, "subdomain", text(&pod.spec().subdomain), pod.labels()));
+        findings
+            .extend(stateful_set::subdomain(cx, "subdomain", text(&pod.spec().subdomain), pod.labels()).map(latent));
     }
     if let Some(first) = findings.first_mut().filter(|first| first.reason != Reason::Starting && !is_ready(pod)) {
         revision::compare_pod(cx, pod, first);
@@ -242,16 +245,17 @@ fn on_node<'a>(cx: Context<'a>, pod: &'a Pod, subjects: &[Suspect<'a>]) -> Vec<F
     if cx.is_dependency || !(is_failing || (own.is_empty() && is_ready(pod))) {
         return own;
     }
+    let latent = |finding: Finding| finding.latent_if(!is_failing);
     let mut causes = access::examine(cx, pod);
     if causes.is_empty() {
-        causes.extend(access::misplaced_subject(cx, pod));
+        causes.extend(access::misplaced_subject(cx, pod).map(latent));
     }
     if let Some(warning) = cx.warning(pod.uid(), &["FailedTokenRequest"]) {
         let missing = references::follow(cx, &references::of_pod(pod.spec(), Need::Token));
         causes.extend(missing.into_iter().map(|finding| finding.with([warning.to_owned()])));
     }
     causes.extend(dependencies::examine(cx, pod, subjects, is_failing));
-    causes.extend(references::misspelt_optional(cx, pod.spec()));
+    causes.extend(references::misspelt_optional(cx, pod.spec()).into_iter().map(latent));
     if !causes.is_empty() {
         for finding in
             own.iter_mut().filter(|finding| is_open(finding) && finding.code.is_none_or(|code| code == Code::SlowStart))
@@ -260,8 +264,8 @@ fn on_node<'a>(cx: Context<'a>, pod: &'a Pod, subjects: &[Suspect<'a>]) -> Vec<F
         }
     }
     causes.extend(own);
-    causes.extend(mounts::unmounted_claims(pod));
-    causes.extend(subjects.iter().filter_map(program::data::misplaced));
+    causes.extend(mounts::unmounted_claims(pod).into_iter().map(latent));
+    causes.extend(subjects.iter().filter_map(program::data::misplaced).map(latent));
     distinct(causes)
 }
 

@@ -147,7 +147,7 @@ impl Failing<'_, '_> {
         let words: Vec<&str> =
             self.probe.exec.iter().flat_map(|exec| items(&exec.command)).map(String::as_str).collect();
         let subject = format!("the {} probe of container {:?}", word(self.kind), spec.name);
-        let broken = program::helper(cx, pod, spec, &self.field());
+        let broken = self.unexpanded(&words).or_else(|| program::helper(cx, pod, spec, &self.field()));
         if let Some(finding) = broken.or_else(|| command::shell_mistake(&words, &subject, Reason::ProbeFailing)) {
             return finding;
         }
@@ -161,6 +161,23 @@ impl Failing<'_, '_> {
             }
             code => self.maybe_starting(format!("its command exits with code {code}")),
         }
+    }
+
+    /// In a probe, `$(NAME)` is replaced only by a literal value in `env`.
+    fn unexpanded(&self, words: &[&str]) -> Option<Finding> {
+        let references = words.iter().flat_map(|word| word.split("$(").skip(1));
+        let (name, effect) = references.filter_map(|rest| rest.split_once(')')).find_map(|(name, _)| {
+            if let Some(variable) = items(&self.container.spec.env).find(|variable| variable.name == name) {
+                return variable
+                    .value_from
+                    .as_ref()
+                    .map(|_| (name, "expands to nothing, because it comes from valueFrom"));
+            }
+            let is_imported = environment::Variables::of(self.container, true).by_name.contains_key(name);
+            is_imported.then_some((name, "is not expanded, because it comes from envFrom"))
+        })?;
+        let fix = format!("let a shell expand it: write the command as [sh, -c, LINE], with \"${name}\" in the line");
+        Some(self.because(format!("$({name}) in its command {effect}"), fix).code(Code::UnexpandedVariable).likely())
     }
 
     fn of_request(&self, port: u32) -> Finding {

@@ -27,6 +27,11 @@ pub(super) fn examine(cx: Context<'_>, set: &StatefulSet, pods: &[&Pod]) -> Vec<
         findings.extend(items(&spec.volumes).filter_map(|volume| shared_claim(cx, set, spec, volume)));
     }
     findings.extend(earlier_subdomain(set, pods));
+    if pods.iter().all(|pod| pod_info::is_ready(pod)) {
+        findings.iter_mut().for_each(|finding| finding.latent = true);
+    }
+    // A single replica has no peers to find.
+    findings.retain(|finding| finding.reason != Reason::NotHeadless || set.spec().replicas > Some(1));
     findings.extend(held_update(cx, set, pods));
     findings.extend(held_ordinals(set, pods));
     findings

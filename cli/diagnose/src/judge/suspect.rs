@@ -86,6 +86,16 @@ impl<'a> Suspect<'a> {
         self.status.state.as_ref()?.terminated.as_ref()
     }
 
+    /// A shutdown leaves an ordinary exit code, but the Pod gets a new sandbox afterwards.
+    fn ended_with_earlier_sandbox(&self, exit: &ContainerStateTerminated) -> Option<bool> {
+        let sandbox = items(&self.pod.status().conditions).find(|is| is.type_ == "PodReadyToStartContainers")?;
+        let changed = sandbox.last_transition_time.as_ref()?.0;
+        let waiting = self.status.state.as_ref()?.waiting.as_ref();
+        let is_crashing = waiting.is_some_and(|waiting| text(&waiting.reason) == "CrashLoopBackOff");
+        let was_earlier = exit.started_at.as_ref()?.0 < changed && exit.finished_at.as_ref()?.0 <= changed;
+        Some(was_earlier && !is_crashing && !matches!(text(&exit.reason), "StartError" | "OOMKilled"))
+    }
+
     /// The latest exit, unless it was a normal end.
     pub fn failure(&self) -> Option<&'a ContainerStateTerminated> {
         let exit = self.terminated().or_else(|| self.status.last_state.as_ref()?.terminated.as_ref())?;
@@ -93,7 +103,8 @@ impl<'a> Suspect<'a> {
         let must_run = self.spec.restart_policy.as_deref().or(inherited) == Some("Always") && !is_finished(self.pod);
         // The node or the whole Pod restarted; the container did nothing wrong.
         let was_interrupted = self.terminated().is_none()
-            && matches!(text(&exit.reason), "Unknown" | "ContainerStatusUnknown" | "RestartingAllContainers");
+            && (matches!(text(&exit.reason), "Unknown" | "ContainerStatusUnknown" | "RestartingAllContainers")
+                || self.ended_with_earlier_sandbox(exit) == Some(true));
         let has_recovered = self.cx.is_survey()
             && self.status.ready
             && self.running_since().is_some_and(|since| self.cx.now().duration_since(since) > RECOVERED_AFTER);

@@ -5,7 +5,7 @@ use crate::judge::pod_info::data_loss_warning;
 
 const LONG_AGO: &str = "2025-12-31T23:55:00Z";
 
-fn ready(container: Value) -> Value {
+pub(super) fn ready(container: Value) -> Value {
     let mut pod = pod(container, json!({"running": {"startedAt": LONG_AGO}}));
     pod["status"]["conditions"] = json!([{"type": "Ready", "status": "True"}]);
     pod["status"]["containerStatuses"][0]["ready"] = true.into();
@@ -50,7 +50,7 @@ fn a_crash_is_past_once_the_container_has_run_much_longer_than_before() {
         let exit = json!({"exitCode": 137, "reason": "OOMKilled", "startedAt": started, "finishedAt": LONG_AGO});
         pod["status"]["containerStatuses"][0]["lastState"] = json!({"terminated": exit});
         let finding = Case::of_pod(pod, &[]).first();
-        assert_eq!(finding.to_string().contains("Cause (past)"), is_past, "{finding}");
+        assert_eq!(finding.to_string().contains("Warning (past)"), is_past, "{finding}");
     }
 }
 

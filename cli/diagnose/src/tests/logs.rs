@@ -179,10 +179,16 @@ fn a_lock_is_blamed_on_a_pod_with_the_same_claim() {
         pod["metadata"]["ownerReferences"] = owner("ReplicaSet", "db");
         pod
     };
-    for (claim, words) in [("data", "run one replica"), ("other", "")] {
+    for (claim, log, words) in [
+        ("data", "[ERROR] InnoDB: Unable to lock ./ibdata1 error: 11", "run one replica"),
+        ("data", "error: database is locked", "run one replica"),
+        ("data", "IO error: While lock file: db/LOCK: Resource temporarily unavailable", "run one replica"),
+        ("data", "failed to read block 7", ""),
+        ("other", "error: database is locked", ""),
+    ] {
         let other = object(Resource::Pod, "first", with_claim(running("db", json!({})), claim));
         let case = Case::of_pod(with_claim(crashed(json!({})), "data"), &[other]);
-        assert_advice(&case.with_log("[ERROR] InnoDB: Unable to lock ./ibdata1 error: 11").first(), words);
+        assert_advice(&case.with_log(log).first(), words);
     }
 }
 

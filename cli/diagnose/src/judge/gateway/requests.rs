@@ -68,7 +68,7 @@ pub(super) fn examine<'a>(
         Found::Missing => findings.extend(controller::without_pods(cx, name)),
         Found::Unknown => backend::check_policies_without_controller(cx, &routes),
     }
-    if findings.iter().any(|finding| !finding.past) {
+    if findings.iter().any(|finding| !finding.is_warning()) {
         return;
     }
     if let Some(host) = &listener.hostname {

@@ -42,7 +42,7 @@ pub(super) fn examine<'a>(cx: Context<'a>, ingress: &'a Ingress, asked: Option<A
         None => backend::check_policies_without_controller(cx, &routes),
     }
     let mut is_served = false;
-    if findings.iter().all(|finding| finding.past) {
+    if findings.iter().all(Finding::is_warning) {
         let requests: Vec<_> = match asked {
             Some(asked) => vec![(asked.route, asked.url.clone())],
             None => {

@@ -1,5 +1,7 @@
 //! Finds the file errors in an application's last lines. They are only claims until the node confirms them.
 
+use std::path::Path;
+
 use crate::judge::connections;
 use crate::text::mentions;
 
@@ -116,10 +118,28 @@ fn parse(line: &str) -> Option<Complaint<'_>> {
     };
     let words = message.split(|c: char| c.is_whitespace() || "'\"`‘’()[]{},;=\\".contains(c));
     let words = words.map(|word| word.trim_end_matches([':', '.']));
-    let mut paths: Vec<String> = words.rev().filter(|word| is_path(word, message)).map(str::to_owned).collect();
+    let starts = words.rev().filter(|word| is_path(word, message));
+    let mut paths: Vec<String> = starts.map(|word| whole_path(word, message).unwrap_or(word).to_owned()).collect();
     paths.sort_by_key(|path| !path.starts_with('/'));
     paths.truncate(MAX_PATHS_PER_LINE);
     (!paths.is_empty()).then_some(Complaint { line, error, paths })
+}
+
+/// The path that begins with `word`, a slice of `message`, if it goes on after a space or a bracket.
+fn whole_path<'m>(word: &str, message: &'m str) -> Option<&'m str> {
+    let (before, rest) = message.split_at(word.as_ptr().addr() - message.as_ptr().addr());
+    let path = match before.chars().next_back() {
+        Some('"') => rest.split_once('"')?.0.trim_end_matches('\\'),
+        Some('\'' | '`' | '‘') => rest.split_once(['\'', '`', '’'])?.0,
+        _ => {
+            let path = rest.split([':', '"', ',']).next()?.split(" (").next()?.trim_end_matches('.');
+            let tail = path.strip_prefix(word)?.strip_prefix(' ')?;
+            let is_prose = tail.starts_with(char::is_lowercase) && !tail.contains(['/', '.']);
+            Some(path).filter(|_| !is_prose && Path::new(word).extension().is_none())?
+        }
+    };
+    let is_sentence = path.contains(" /") || PHRASES.iter().any(|(_, phrases)| mentions(path, phrases));
+    (is_path(path, message) && !is_sentence).then_some(path)
 }
 
 fn is_path(word: &str, message: &str) -> bool {

@@ -28,6 +28,12 @@ fn paths_are_found_in_the_errors_of_common_runtimes() {
         ),
         ("FileNotFoundError: [Errno 2] No such file or directory: 'app.ini'", FileError::Missing, "app.ini"),
         ("Error: Cannot find module '/app/index.js'", FileError::Missing, "/app/index.js"),
+        ("cat: can't open '/m/TV Shows/a (1).db': No such file", FileError::Missing, "/m/TV Shows/a (1).db"),
+        (r#"{"msg":"open \"/m/my films\": permission denied"}"#, FileError::Denied, "/m/my films"),
+        ("open /m/my films/a: no such file or directory", FileError::Missing, "/m/my films/a"),
+        ("java.io.FileNotFoundException: /m/TV Shows (No such file or directory)", FileError::Missing, "/m/TV Shows"),
+        ("cannot open /m/db for reading: No such file", FileError::Missing, "/m/db"),
+        ("msg=\"/m/db does not exist\"", FileError::Missing, "/m/db"),
         ("panic: read /etc/app.yaml: is a directory", FileError::IsDirectory, "/etc/app.yaml"),
     ] {
         let log = [line.to_owned()];

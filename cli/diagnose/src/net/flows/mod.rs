@@ -167,7 +167,7 @@ impl Flow {
     /// `TCP`, `UDP`, `SCTP`, `ICMP` or `IP-NUMBER`.
     pub fn protocol_name(&self) -> String {
         match transport(self.protocol.into()) {
-            Some(protocol) => rule::protocol_name(protocol).to_owned(),
+            Some(protocol) => super::ports::protocol_name(protocol).to_owned(),
             None if self.protocol == ICMP => "ICMP".to_owned(),
             None => format!("IP-{}", self.protocol),
         }

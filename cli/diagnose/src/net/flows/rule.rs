@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use trellis_model::policy::{PodView, Protocol};
 
 use crate::net::policies::Direction;
+use crate::net::ports::protocol_name;
 
 /// A resolver switches to TCP for a long answer.
 pub(super) const DNS_PORTS: [(Protocol, u16); 2] = [(Protocol::Udp, 53), (Protocol::Tcp, 53)];
@@ -52,12 +53,4 @@ pub(crate) fn rule(direction: Direction, home: &str, peers: &[RulePeer], ports: 
             ports.iter().map(|(protocol, port)| json!({"port": port, "protocol": protocol_name(*protocol)})).collect();
     }
     rule
-}
-
-pub(super) fn protocol_name(protocol: Protocol) -> &'static str {
-    match protocol {
-        Protocol::Tcp => "TCP",
-        Protocol::Udp => "UDP",
-        Protocol::Sctp => "SCTP",
-    }
 }

@@ -150,9 +150,9 @@ function drawWhy({ findings, checked = [], skipped = [] }) {
       && h('details', {}, h('summary', {}, 'What was checked'), h('ul', {}, checked.map((what) => h('li', {}, what))));
     return [h('p', {}, 'No problem found.'), list, notChecked];
   }
-  return [findings.map(({ path = [], cause, certainty, past, details = [], changes = [], fix }) => h('div.finding', {},
+  return [findings.map(({ path = [], cause, certainty, past, latent, details = [], changes = [], fix }) => h('div.finding', {},
     path.map((step) => h('p.sub', {}, `→ ${step}`)),
-    h('p', {}, h('strong', {}, past ? 'Past cause: ' : certainty === 'Likely' ? 'Likely cause: ' : 'Cause: '), withCode(cause)),
+    h('p', {}, h('strong', {}, past ? 'Past cause: ' : latent ? 'Warning: ' : certainty === 'Likely' ? 'Likely cause: ' : 'Cause: '), withCode(cause)),
     details.length > 0 && h('pre', {}, details.join('\n')),
     changes.length > 0 && h('pre', {}, changes.join('\n')),
     h('p', {}, h('strong', {}, 'Fix: '), withCode(fix || 'none; the underlying cause is unknown')))), notChecked];
