@@ -29,6 +29,8 @@ use trellis_model::warnings::rules::{Finding, Impact};
 
 use charts::Coverage;
 use input::Gap;
+#[expect(deprecated)]
+pub use input::deprecated::Kustomize;
 pub use input::{Inputs, Sources};
 use inventory::Inventory;
 pub use inventory::{CLUSTER_KINDS, Cluster, Target};

@@ -1,6 +1,6 @@
 //! The report for a terminal: the worst first, with one line for each cause.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use trellis_model::warnings::rules::{self as shared, Rule};
 
@@ -22,6 +22,12 @@ const ONE_CAUSE: [Rule; 7] = [
 
 /// The findings with one cause, in the order of their objects.
 type Occurrences<'a> = Vec<(&'a Checked, &'a Reported)>;
+
+/// Why an input was skipped or cannot be read.
+struct Note<'a> {
+    origin: &'a str,
+    message: String,
+}
 
 struct Writer {
     text: String,
@@ -91,13 +97,29 @@ impl Writer {
         found.into_iter().map(line).collect()
     }
 
-    fn skipped(&mut self, heading: &str, by_reason: &BTreeMap<Reason, Vec<String>>) {
+    /// One line for each message, with the first origin that has it.
+    fn folded(&self, notes: &[Note<'_>]) -> Vec<String> {
+        let mut groups: BTreeMap<_, BTreeSet<&str>> = BTreeMap::new();
+        let keys =
+            notes.iter().map(|note| (&note.message, (self.all || note.message.is_empty()).then_some(note.origin)));
+        for (key, note) in keys.clone().zip(notes) {
+            groups.entry(key).or_default().insert(note.origin);
+        }
+        let lines = keys.zip(notes).filter_map(|(key, Note { origin, message })| match groups.remove(&key)?.len() {
+            _ if message.is_empty() => Some((*origin).to_owned()),
+            1 => Some(format!("{origin}: {message}")),
+            count => Some(format!("{origin} and {} more: {message}", count - 1)),
+        });
+        lines.collect()
+    }
+
+    fn skipped(&mut self, heading: &str, by_reason: &BTreeMap<Reason, Vec<Note<'_>>>) {
         if !by_reason.is_empty() {
             self.heading(heading);
         }
         for (reason, entries) in by_reason {
             self.line(1, explanation(*reason));
-            self.list(2, entries);
+            self.list(2, &self.folded(entries));
         }
     }
 }
@@ -138,16 +160,17 @@ impl Report {
     /// The report as text, with long lists shortened unless `all` is set. Control characters are not escaped.
     pub fn text(&self, all: bool) -> String {
         let mut out = Writer { text: String::new(), all };
-        let (mut gaps, mut irrelevant) = (BTreeMap::<Reason, Vec<String>>::new(), BTreeMap::new());
+        let (mut gaps, mut irrelevant) = (BTreeMap::<Reason, Vec<Note<'_>>>::new(), BTreeMap::new());
         for Skipped { origin, reason, detail, cause } in &self.skipped {
-            let parts = [origin, detail].into_iter().chain(cause).map(String::as_str).filter(|part| !part.is_empty());
+            let parts = [detail].into_iter().chain(cause).map(String::as_str).filter(|part| !part.is_empty());
             let list = if reason.is_gap() { &mut gaps } else { &mut irrelevant };
-            list.entry(*reason).or_default().push(parts.collect::<Vec<_>>().join(": "));
+            list.entry(*reason).or_default().push(Note { origin, message: parts.collect::<Vec<_>>().join(": ") });
         }
         if !self.errors.is_empty() {
             out.heading("Cannot be read");
         }
-        self.errors.iter().for_each(|error| out.line(1, &format!("{}: {}", error.origin, error.message)));
+        let errors = self.errors.iter().map(|error| Note { origin: &error.origin, message: error.message.clone() });
+        out.folded(&Vec::from_iter(errors)).iter().for_each(|line| out.line(1, line));
         out.causes("Cannot run", Verdict::CannotRun, &self.objects);
         out.causes("Needs a step", Verdict::NeedsStep, &self.objects);
         out.skipped("Not checked", &gaps);

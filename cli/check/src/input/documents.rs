@@ -16,7 +16,7 @@ const TOOL_GROUPS: [&str; 7] =
 
 impl Inputs {
     /// Reads YAML or JSON documents, and returns the objects among them. `origin` names the text in the report.
-    pub(super) fn add_text(&mut self, origin: &str, text: &str) -> &mut [Document] {
+    pub(super) fn add_documents(&mut self, origin: &str, text: &str) -> &mut [Document] {
         let first = self.documents.all.len();
         self.split(origin, text);
         &mut self.documents.all[first..]

@@ -10,6 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
+use trellis_cli_core::manifest::program::RunError;
 
 use super::budget::Budget;
 use super::kustomization::{Kustomization, folder_of};
@@ -75,6 +76,21 @@ fn with_included<'a>(tree: &'a Tree, mut pending: Vec<&'a PathBuf>) -> Vec<&'a K
         }
     }
     found
+}
+
+/// kustomize blames a patch, generator or replacement whose target is in a base that was left out.
+fn name_omitted(error: BuildError, omitted: &[String]) -> BuildError {
+    const NO_TARGET: [&str; 4] =
+        ["no matches for", "no resource matches", "cannot merge or replace", "nothing selected"];
+    match error {
+        BuildError::Run(_, RunError::Failed(message)) if !omitted.is_empty() => {
+            if NO_TARGET.iter().any(|words| message.contains(words)) {
+                return BuildError::BaseLeftOut(omitted.join(", "));
+            }
+            BuildError::FailedWithout(omitted.join(", "), message)
+        }
+        other => other,
+    }
 }
 
 impl Reader<'_> {
@@ -154,7 +170,8 @@ impl Reader<'_> {
         self.inputs.skip(one.origin(), Reason::Kustomization, &why);
         let has_objects = !one.resources.is_empty() || !one.children.is_empty();
         if one.has_patches && has_objects && !one.is_component {
-            self.inputs.fail(one.origin(), format!("cannot apply its patches: {why}"));
+            let lacks_base = matches!(failure, Some(BuildError::BaseLeftOut(_)));
+            self.inputs.fail(one.origin(), if lacks_base { why } else { format!("cannot apply its patches: {why}") });
         }
         for release in &one.charts {
             let coverage = Coverage::Unrendered("its kustomization was not built".to_owned());
@@ -184,7 +201,7 @@ impl Reader<'_> {
         let charts = &self.inputs.charts[known_charts..];
         let lacks_values = charts.iter().any(|(_, chart)| matches!(chart.coverage, Coverage::Partial(_)));
         let source = canonical(&root.folder);
-        for document in self.inputs.add_text(&root.folder.display().to_string(), &text) {
+        for document in self.inputs.add_documents(&root.folder.display().to_string(), &text) {
             document.source = Some(source.clone());
             document.gap = lacks_values.then_some(Gap::Values);
         }
@@ -202,6 +219,7 @@ impl Reader<'_> {
             copy.parent().map_or(Ok(()), fs::create_dir_all)?;
             std::io::copy(&mut fs::File::open(file)?, &mut fs::File::create(copy)?)?;
         }
+        let mut omitted: Vec<String> = parts.iter().flat_map(|part| part.omitted.clone()).collect();
         for part in parts {
             // kustomize refuses a kustomization without entries, so this file is listed even if it is empty.
             let (name, mut rendered) = (".trellis-charts.yaml", String::new());
@@ -209,6 +227,9 @@ impl Reader<'_> {
                 let (text, chart) = self.render(release.clone());
                 self.inputs.budget.charge_text(&part.origin(), text.len()).ok_or(BuildError::Budget)?;
                 rendered.push_str(&text);
+                if matches!(chart.coverage, Coverage::Unrendered(_)) {
+                    omitted.push(format!("the chart {}", chart.name));
+                }
                 self.inputs.charts.push((part.origin(), chart));
             }
             let mut content = part.local_content.clone();
@@ -217,6 +238,6 @@ impl Reader<'_> {
             fs::write(copy_of(&part.file).with_file_name(name), rendered)?;
             fs::write(copy_of(&part.file), content.to_string())?;
         }
-        self.tools.kustomize(&copy_of(&canonical(&root.folder)))
+        self.tools.kustomize(&copy_of(&canonical(&root.folder))).map_err(|error| name_omitted(error, &omitted))
     }
 }

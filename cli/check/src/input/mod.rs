@@ -2,6 +2,7 @@
 //! an error.
 
 mod budget;
+pub(crate) mod deprecated;
 mod documents;
 mod gitops;
 mod helm;
@@ -91,7 +92,7 @@ pub struct Inputs {
 }
 
 struct Reader<'a> {
-    inputs: Inputs,
+    inputs: &'a mut Inputs,
     tools: &'a mut dyn Tools,
     library: Library,
     bases: Bases,
@@ -129,11 +130,11 @@ impl Reader<'_> {
             }
         }
         if let Some(input) = &sources.stdin {
-            self.inputs.add_text(&input.origin, &input.text);
+            self.inputs.add_documents(&input.origin, &input.text);
         }
         if let Some(folder) = sources.kustomization {
             let input = build_kustomization(folder, Some(RUN_LIMITS))?;
-            for document in self.inputs.add_text(&input.origin, &input.text) {
+            for document in self.inputs.add_documents(&input.origin, &input.text) {
                 document.source.clone_from(&prebuilt);
             }
         }
@@ -167,23 +168,27 @@ impl Inputs {
 
     pub(crate) fn read_with(sources: &Sources<'_>, tools: &mut dyn Tools) -> Result<Self, CliError> {
         let mut inputs = Self::default();
-        let files = inputs.list(&sources.paths)?;
-        let library = Library::among(&files, sources.fetch_charts, &mut inputs.budget);
+        inputs.add_sources(sources, tools)?;
+        Ok(inputs)
+    }
+
+    fn add_sources(&mut self, sources: &Sources<'_>, tools: &mut dyn Tools) -> Result<(), CliError> {
+        let files = self.list(&sources.paths)?;
+        let library = Library::among(&files, sources.fetch_charts, &mut self.budget);
         let mut reader = Reader {
-            inputs,
+            expanded: self.documents.all.len(),
+            inputs: self,
             tools,
             library,
             bases: Bases::default(),
             namespace: sources.namespace,
             api_versions: BTreeSet::new(),
-            expanded: 0,
         };
         reader.read(&files, sources)?;
-        let mut inputs = reader.inputs;
-        if let Some((origin, limit)) = inputs.budget.exceeded.take() {
-            inputs.errors.push(Unreadable { origin, message: format!("{limit}; the rest was not read") });
+        if let Some((origin, limit)) = self.budget.exceeded.take() {
+            self.errors.push(Unreadable { origin, message: format!("{limit}; the rest was not read") });
         }
-        Ok(inputs)
+        Ok(())
     }
 
     fn list(&mut self, paths: &[PathBuf]) -> Result<Vec<PathBuf>, CliError> {
@@ -242,7 +247,7 @@ impl Inputs {
         match read_file(file) {
             Ok(input) => {
                 let source = canonical(file);
-                for document in self.add_text(&origin, &input.text) {
+                for document in self.add_documents(&origin, &input.text) {
                     document.source = Some(source.clone());
                     if let Some(namespace) = namespace {
                         document.set_namespace(namespace);

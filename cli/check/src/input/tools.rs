@@ -32,6 +32,10 @@ pub(crate) enum BuildError {
     Io(#[from] io::Error),
     #[error("{0} is not a local file")]
     NotLocal(String),
+    #[error("it cannot be built without {0}, which was left out; -k DIR downloads remote bases")]
+    BaseLeftOut(String),
+    #[error("without {0}, kustomize failed: {1}")]
+    FailedWithout(String, String),
     #[error("it is a component")]
     Component,
     #[error("{0} is not in the input; --fetch-charts downloads it")]

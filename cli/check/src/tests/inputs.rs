@@ -189,3 +189,21 @@ fn an_object_is_checked_in_the_namespace_that_it_is_applied_to() {
         assert_eq!((found, report.has_gaps()), (namespace, namespace.is_none()), "{applier}");
     }
 }
+
+#[test]
+#[expect(deprecated)]
+fn a_base_that_was_left_out_is_named_once_for_all_its_overlays() {
+    let overlay = "{resources: ['https://example.invalid/a.yaml'], patches: [{patch: x}]}";
+    let root = folder(&[("a/kustomization.yaml", overlay), ("b/kustomization.yaml", overlay)]);
+    for (failure, is_quoted) in [("no matches for Id ConfigMap", false), ("malformed YAML", true)] {
+        let kustomize: crate::Kustomize<'_> = &|_| Err(trellis_cli_core::error::CliError::Local(failure.to_owned()));
+        let mut inputs = Inputs::default();
+        inputs.add_text("first", &deployment("", ""));
+        inputs.add_paths(&[root.path().to_owned()], Some(kustomize)).unwrap();
+        let report = check(inputs, &new_cluster(), "default");
+        let text = report.text(false);
+        assert!(text.contains("a/kustomization.yaml and 1 more: ") && text.contains("(first)"), "{text}");
+        assert_eq!((text.matches("example.invalid").count(), text.contains(failure)), (1, is_quoted), "{text}");
+        assert_eq!(report.text(true).matches("example.invalid").count(), 2);
+    }
+}

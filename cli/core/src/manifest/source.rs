@@ -101,6 +101,12 @@ pub fn build_kustomization(dir: &Path, limits: Option<program::Limits>) -> Resul
     Ok(Input { origin, text: printed.text })
 }
 
+/// Whether a program for [`build_kustomization`] is on `PATH`.
+#[deprecated(note = "use `program::kustomize`")]
+pub fn can_kustomize() -> bool {
+    program::kustomize(Path::new(".")).is_some()
+}
+
 fn failed(path: &Path, why: &io::Error) -> CliError {
     CliError::Local(format!("{}: {why}", path.display()))
 }

@@ -84,7 +84,7 @@ impl Reader<'_> {
         if text.trim().is_empty() {
             return chart;
         }
-        for document in self.inputs.add_text(&origin, &text) {
+        for document in self.inputs.add_documents(&origin, &text) {
             // An application of applications can include itself.
             document.is_repeated =
                 document.value["spec"] == own["spec"] && document.value["metadata"]["name"] == own["metadata"]["name"];
@@ -117,7 +117,7 @@ impl Reader<'_> {
             self.inputs.charts.push((origin.clone(), chart));
         }
         if !text.trim().is_empty() {
-            for document in self.inputs.add_text(&origin, &text) {
+            for document in self.inputs.add_documents(&origin, &text) {
                 document.source = Some(folder.to_owned());
                 document.gap = is_partial.then_some(Gap::Values);
             }
