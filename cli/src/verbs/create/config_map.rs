@@ -36,9 +36,17 @@ pub fn object(args: &Args) -> Result<Value, CliError> {
     Ok(object)
 }
 
+/// The lines that are neither empty nor comments, with their numbers.
+pub(crate) fn env_lines(text: &str) -> Result<impl Iterator<Item = (&str, usize)>, String> {
+    let lines = text.trim_start_matches('\u{feff}').trim_end_matches('\r').lines().map(str::trim_start).zip(1..);
+    if let Some((_, number)) = lines.clone().find(|(line, _)| line.trim_end().contains('\r')) {
+        return Err(format!("line {number}: found a bare carriage return; use LF or CRLF line ends"));
+    }
+    Ok(lines.filter(|(line, _)| !line.is_empty() && !line.starts_with('#')))
+}
+
 /// Parses KEY=VALUE lines as kubectl does: quotes are part of the value, and a bare KEY is looked up in the environment.
 fn env_file(text: &str) -> Result<Vec<(String, String)>, String> {
-    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim_start).zip(1..);
     let pair = |(line, number): (&str, usize)| {
         let (key, value) = line.split_once('=').map_or((line, None), |(key, value)| (key, Some(value.to_owned())));
         if key.is_empty() || !key.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) {
@@ -46,7 +54,7 @@ fn env_file(text: &str) -> Result<Vec<(String, String)>, String> {
         }
         Ok((key.to_owned(), value.or_else(|| std::env::var(key).ok()).unwrap_or_default()))
     };
-    lines.filter(|(line, _)| !line.is_empty() && !line.starts_with('#')).map(pair).collect()
+    env_lines(text)?.map(pair).collect()
 }
 
 /// Sets `data`, and for a ConfigMap `binaryData`.

@@ -2,7 +2,7 @@
 //!
 //! To add `create KIND`, write a file with its flags, and add a variant to [`Generator`] and an example.
 
-mod config_map;
+pub(super) mod config_map;
 mod deployment;
 mod ingress;
 mod job;

@@ -143,6 +143,10 @@ fn an_env_file_gives_one_key_for_each_line() {
     assert_eq!(made(&typed)["data"], json!({"A": "b=c", "B": "'d'"}));
     std::fs::write(file.path(), "A=b\nexport B=c\n").unwrap();
     assert!(refused(&typed).ends_with("line 2: expected KEY=VALUE"));
+    for text in ["# comment\rA=b\r", "A=b\rB=c", "A=b\n# comment\rB=c\n"] {
+        std::fs::write(file.path(), text).unwrap();
+        assert!(refused(&typed).contains("bare carriage return"), "{text:?}");
+    }
 }
 
 #[test]

@@ -6,6 +6,7 @@ use super::{Common, containers};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::session::{Session, identity};
+use crate::verbs::create::config_map::env_lines;
 use crate::{manifest, output, target};
 
 #[derive(clap::Args, Debug)]
@@ -50,9 +51,8 @@ pub async fn run(mut session: Session, args: Args) -> Result<(), CliError> {
     for word in &args.env {
         if word == "-" {
             let text = manifest::read_file("/dev/stdin".as_ref())?.text;
-            words.extend(
-                text.lines().map(str::trim).filter(|l| !l.is_empty() && !l.starts_with('#')).map(str::to_owned),
-            );
+            let lines = env_lines(&text).map_err(|why| CliError::Local(format!("standard input: {why}")))?;
+            words.extend(lines.map(|(line, _)| line.trim_end().to_owned()));
         } else {
             words.push(word.clone());
         }
