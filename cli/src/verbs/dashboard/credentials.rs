@@ -8,15 +8,15 @@ const NAMES: [&str; 10] =
 const MAX_URL_CHARS: usize = 4096;
 
 /// Whether a field or variable of this name holds a credential.
-pub(crate) fn is_name(name: &str) -> bool {
+fn is_name(name: &str) -> bool {
     let ending = |known: &str| name.get(name.len().checked_sub(known.len())?..);
     NAMES.iter().any(|known| ending(known).is_some_and(|ending| ending.eq_ignore_ascii_case(known)))
 }
 
-/// The values in `password=VALUE` and, if `:` is a separator, in `"token": "VALUE"`.
-pub(crate) fn assigned(text: &str, separators: &[char]) -> Vec<Range<usize>> {
+/// The values in `password=VALUE` and in `"token": "VALUE"`.
+pub(crate) fn assigned(text: &str) -> Vec<Range<usize>> {
     let (mut values, mut from) = (Vec::new(), 0);
-    while let Some(at) = text[from..].find(separators) {
+    while let Some(at) = text[from..].find(['=', ':']) {
         let name = text[from..from + at].trim_end_matches([' ', '"', '\'']);
         from += at + 1;
         if !is_name(name) {

@@ -6,13 +6,13 @@
 mod access;
 mod activity;
 mod connections;
-pub(super) mod credentials;
+mod credentials;
 mod details;
 mod diagnosis;
 mod flows;
 mod lab;
 mod logs;
-pub(super) mod redact;
+mod redact;
 mod response;
 mod server;
 mod sources;
@@ -34,6 +34,7 @@ use crate::error::CliError;
 use crate::global::Global;
 use crate::output;
 use crate::session::Session;
+use crate::verbs::items;
 
 pub const EXAMPLES: &str = "Examples:
   trellis dashboard
@@ -102,10 +103,6 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
 
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 fn is_forbidden(error: &CliError) -> bool {

@@ -58,7 +58,7 @@ impl Redactor {
             }
             // A program reads a URL or a configuration file, and prints only the password.
             let in_urls = credentials::user_infos(value).filter_map(|range| Some(value[range].split_once(':')?.1));
-            let assigned = credentials::assigned(value, &['=', ':']).into_iter().map(|range| &value[range]);
+            let assigned = credentials::assigned(value).into_iter().map(|range| &value[range]);
             in_urls.chain(assigned).for_each(|password| self.add(password));
         }
     }

@@ -10,6 +10,7 @@ use crate::kinds::Kind;
 use crate::output::columns::NONE;
 use crate::session::{Query, Session, identity};
 use crate::verbs::condition;
+use crate::verbs::items;
 
 /// Endpoints listed for a port; the rest are counted.
 const LISTED: usize = 3;
@@ -24,10 +25,6 @@ pub async fn describe(session: &Session, service: &Value, out: &mut Description<
         out.field(name, value);
     }
     Ok(())
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 fn fields(service: &Value, slices: &[Value]) -> Vec<(&'static str, String)> {

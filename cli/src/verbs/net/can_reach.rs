@@ -18,6 +18,7 @@ use super::{probe, virtual_ip};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::session::{Query, Session, identity};
+use crate::verbs::items;
 use crate::{duration, output, verbs};
 
 /// The most endpoints of a Service that are explained one by one.
@@ -427,10 +428,6 @@ impl Check<'_> {
 
 fn has_selector(service: &Value) -> bool {
     service["spec"]["selector"].as_object().is_some_and(|selector| !selector.is_empty())
-}
-
-pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 pub(super) fn cluster_ip(service: &Value) -> Option<IpAddr> {

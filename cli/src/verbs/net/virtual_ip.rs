@@ -6,9 +6,9 @@ use ipnetwork::IpNetwork;
 use serde_json::Value;
 use trellis_model::virtual_ip::{API_SERVICE, ASSIGNED};
 
-use super::can_reach::items;
 use crate::session::identity;
 use crate::verbs::condition;
+use crate::verbs::items;
 
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
