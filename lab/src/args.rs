@@ -145,6 +145,7 @@ pub enum Command {
     /// Drop a percentage of a node's packets in each direction
     #[command(after_help = "Example:\n  trellis-lab loss n5 10")]
     Loss {
+        /// Name of the node
         node: String,
         /// 0 to 100, with at most two decimals; 0 turns it off
         percent: String,
@@ -152,6 +153,7 @@ pub enum Command {
     /// Delay a node's packets in each direction
     #[command(after_help = "Example:\n  trellis-lab delay n5 100ms")]
     Delay {
+        /// Name of the node
         node: String,
         /// A duration such as 100ms or 1.5s; 0 turns it off
         #[arg(value_name = "DURATION")]
@@ -163,26 +165,34 @@ pub enum Command {
     /// Run a command on a node
     #[command(after_help = "Example:\n  trellis-lab exec n2 -- ip route")]
     Exec {
+        /// Name of the node
         node: String,
         /// NAME=VALUE for the command's environment
         #[arg(long = "env", hide = true)]
         env: Vec<String>,
+        /// The program and its arguments
         #[arg(last = true, required = true)]
         command: Vec<String>,
     },
     /// Run a command on the nodes' network, as a client that is not a node
     #[command(after_help = "Example:\n  trellis-lab outside -- curl http://172.30.0.200/")]
     Outside {
+        /// The program and its arguments
         #[arg(last = true, required = true)]
         command: Vec<String>,
     },
     /// Open a shell on a node
     #[command(after_help = "Example:\n  trellis-lab shell n2")]
-    Shell { node: String },
-    /// Show a daemon's log: control-plane, node-agent, netd or init
+    Shell {
+        /// Name of the node
+        node: String,
+    },
+    /// Show a daemon's log
     #[command(after_help = "Example:\n  trellis-lab logs n1 control-plane --follow")]
     Logs {
+        /// Name of the node
         node: String,
+        /// control-plane, node-agent, netd or init
         daemon: String,
         /// Keep printing new lines
         #[arg(short, long)]
@@ -289,7 +299,9 @@ pub enum Command {
     Daemon {
         #[arg(value_parser = ["stop", "start", "restart", "crash"])]
         action: String,
+        /// Name of the node
         node: String,
+        /// control-plane, node-agent or netd
         daemon: String,
     },
     /// Print a shell completion script

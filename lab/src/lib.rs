@@ -12,6 +12,8 @@ mod device_plugin;
 mod expose_command;
 mod flags;
 mod lifecycle_command;
+#[cfg(test)]
+mod reference;
 mod sudo;
 mod vms;
 

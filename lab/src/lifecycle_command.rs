@@ -79,6 +79,7 @@ pub struct Add {
 
 #[derive(Args, Debug)]
 pub struct Remove {
+    /// Name of the node
     node: String,
     /// Move its provisioned volumes to other nodes first
     #[arg(long)]
@@ -99,6 +100,7 @@ pub enum Snapshot {
     /// Save all nodes as of one instant; a running lab is paused meanwhile
     #[command(after_help = "Example:\n  trellis-lab snapshot save before-upgrade")]
     Save {
+        /// Name of the snapshot
         #[arg(value_name = "NAME")]
         snapshot: String,
         /// Replace the snapshot of that name
@@ -108,6 +110,7 @@ pub enum Snapshot {
     /// Return the lab to a snapshot and start it; all later changes are lost
     #[command(after_help = "Example:\n  trellis-lab snapshot restore before-upgrade")]
     Restore {
+        /// Name of the snapshot
         #[arg(value_name = "NAME")]
         snapshot: String,
     },
@@ -117,6 +120,7 @@ pub enum Snapshot {
     /// Delete a snapshot
     #[command(after_help = "Example:\n  trellis-lab snapshot delete before-upgrade")]
     Delete {
+        /// Name of the snapshot
         #[arg(value_name = "NAME")]
         snapshot: String,
     },

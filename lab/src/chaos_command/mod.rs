@@ -80,6 +80,7 @@ pub enum Chaos {
                             trellis-lab chaos run --fresh --seeds 3 examples/chaos/redis-sentinel.toml\n  \
                             trellis-lab chaos run --from-snapshot loaded --seeds 10 test.toml")]
     Run {
+        /// The scenario file
         #[arg(value_name = "SCENARIO.toml")]
         scenario: PathBuf,
         /// Keep the objects that the scenario's manifests created

@@ -3,6 +3,7 @@
 //! This crate depends on no other Trellis crate, so any of them can use it, and their changes do not rebuild it.
 #![allow(clippy::unwrap_used, reason = "a helper that fails should fail the test")]
 
+pub mod command_reference;
 pub mod files;
 pub mod oidc;
 pub mod ports;

@@ -1,0 +1,174 @@
+//! Generates a program's reference page from its clap definitions, and checks that the file is current.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::fs;
+use std::path::Path;
+
+use clap::{Arg, ArgAction, Command};
+
+/// A generated page of the manual.
+#[derive(Debug)]
+pub struct Page<'a> {
+    /// Relative to the root of the repository.
+    pub path: &'a str,
+    /// The package whose test generates the page.
+    pub package: &'a str,
+    /// The first heading.
+    pub title: &'a str,
+    /// Markdown that precedes the list of commands.
+    pub introduction: &'a str,
+}
+
+/// A flag that this many commands have with the same description is described only once.
+const COMMON_FLAG_USES: usize = 4;
+
+/// The table row of each common flag, by its long name.
+type CommonFlags = BTreeMap<String, String>;
+
+/// Escapes help text for a Markdown table cell.
+fn escaped(text: &str) -> String {
+    text.replace('\n', " ").replace('|', "\\|").replace('*', "\\*").replace('<', "&lt;")
+}
+
+fn about(command: &Command) -> String {
+    escaped(&command.get_about().map(ToString::to_string).unwrap_or_default())
+}
+
+/// Every paragraph of the description that `--help` prints.
+fn description(command: &Command) -> String {
+    let text = command.get_long_about().or(command.get_about()).map(ToString::to_string).unwrap_or_default();
+    text.split("\n\n").map(|paragraph| escaped(paragraph.trim_end_matches('.')) + ".\n\n").collect()
+}
+
+fn row(arg: &Arg) -> String {
+    let takes_values = arg.get_action().takes_values();
+    let value = arg.get_value_names().and_then(|names| names.first()).map(ToString::to_string).unwrap_or_default();
+    let name = match (arg.get_short(), arg.get_long()) {
+        (_, None) => value,
+        (short, Some(long)) => {
+            let short = short.map(|s| format!("-{s}, ")).unwrap_or_default();
+            match (takes_values, arg.is_require_equals_set()) {
+                (false, _) => format!("{short}--{long}"),
+                (true, true) => format!("{short}--{long}[={value}]"),
+                (true, false) => format!("{short}--{long} {value}"),
+            }
+        }
+    };
+    let mut notes = vec![escaped(&arg.get_help().map(ToString::to_string).unwrap_or_default())];
+    let values: Vec<String> = arg.get_possible_values().iter().map(|v| format!("`{}`", v.get_name())).collect();
+    if takes_values && !values.is_empty() {
+        notes.push(format!("Values: {}", values.join(", ")));
+    }
+    if let Some(default) = arg.get_default_values().first().filter(|_| takes_values && !arg.is_hide_default_value_set())
+    {
+        notes.push(format!("Default: `{}`", default.to_string_lossy()));
+    }
+    if let Some(variable) = arg.get_env() {
+        notes.push(format!("Environment: `{}`", variable.to_string_lossy()));
+    }
+    notes.retain(|note| !note.is_empty());
+    format!("| `{}` | {} |\n", name.replace('|', "\\|"), notes.join(". "))
+}
+
+/// A command's arguments, without the global flags that `parent` documents.
+fn own_arguments<'c>(command: &'c Command, parent: Option<&Command>) -> Vec<&'c Arg> {
+    let inherited =
+        |a: &Arg| a.is_global_set() && parent.is_some_and(|p| p.get_arguments().any(|b| b.get_id() == a.get_id()));
+    let is_built_in =
+        |a: &Arg| a.get_id() == "help" || (parent.is_some() && matches!(a.get_action(), ArgAction::Version));
+    command.get_arguments().filter(|a| !a.is_hide_set() && !is_built_in(a) && !inherited(a)).collect()
+}
+
+/// Of several descriptions of one flag, the most frequent is the common one.
+fn common_flags(root: &Command) -> CommonFlags {
+    let mut uses = BTreeMap::<(String, String), usize>::new();
+    let mut parents = vec![root];
+    while let Some(parent) = parents.pop() {
+        parents.extend(subcommands(parent));
+        for arg in subcommands(parent).flat_map(|command| own_arguments(command, Some(parent))) {
+            if let Some(long) = arg.get_long() {
+                *uses.entry((long.to_owned(), row(arg))).or_default() += 1;
+            }
+        }
+    }
+    let mut frequent: Vec<_> = uses.into_iter().filter(|(_, count)| *count >= COMMON_FLAG_USES).collect();
+    frequent.sort_by_key(|(_, count)| *count);
+    frequent.into_iter().map(|(flag, _)| flag).collect()
+}
+
+fn arguments(command: &Command, parent: Option<&Command>, common: &CommonFlags) -> String {
+    let (mut rows, mut names) = (String::new(), Vec::new());
+    for arg in own_arguments(command, parent) {
+        match arg.get_long() {
+            Some(long) if common.get(long) == Some(&row(arg)) => names.push(format!("`--{long}`")),
+            _ => rows.push_str(&row(arg)),
+        }
+    }
+    let mut out = table(rows);
+    if !names.is_empty() {
+        let _ = write!(out, "[Common flags](#common-flags): {}.\n\n", names.join(", "));
+    }
+    out
+}
+
+fn table(rows: String) -> String {
+    if rows.is_empty() { rows } else { format!("| Argument | Description |\n|---|---|\n{rows}\n") }
+}
+
+fn subcommands(command: &Command) -> impl Iterator<Item = &Command> {
+    command.get_subcommands().filter(|c| c.get_name() != "help" && !c.is_hide_set())
+}
+
+fn sections(parent: &Command, path: &str, level: usize, common: &CommonFlags, out: &mut String) {
+    for command in subcommands(parent) {
+        let path = format!("{path} {}", command.get_name());
+        let usage = command.clone().render_usage().to_string();
+        let _ = write!(out, "{} {path}\n\n{}```text\n{usage}\n```\n\n", "#".repeat(level), description(command));
+        out.push_str(&arguments(command, Some(parent), common));
+        let examples = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        if !command.has_subcommands() {
+            let lines: Vec<&str> = examples.lines().skip(1).map(str::trim).collect();
+            let _ = write!(out, "```sh\n{}\n```\n\n", lines.join("\n"));
+        }
+        sections(command, &path, level + 1, common, out);
+    }
+}
+
+impl Page<'_> {
+    /// Panics if the file does not describe `program`. With `TRELLIS_UPDATE_DOCS` set, rewrites the file instead.
+    pub fn assert_current(&self, program: Command) {
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(self.path);
+        let expected = self.render(program);
+        if std::env::var_os("TRELLIS_UPDATE_DOCS").is_some() {
+            return fs::write(file, expected).unwrap();
+        }
+        let is_current = fs::read_to_string(file).is_ok_and(|text| text == expected);
+        assert!(is_current, "{} is stale; run: {}", self.path, self.update_command());
+    }
+
+    fn update_command(&self) -> String {
+        format!("TRELLIS_UPDATE_DOCS=1 cargo test -p {} --lib reference", self.package)
+    }
+
+    fn render(&self, mut root: Command) -> String {
+        root.build();
+        let program = root.get_name();
+        let mut out = format!(
+            "# {}\n\n<!-- Generated. To update: {} -->\n\n{}\n\n| Command | Description |\n|---|---|\n",
+            self.title,
+            self.update_command(),
+            self.introduction
+        );
+        for command in subcommands(&root) {
+            let _ = writeln!(out, "| [`{0}`](#{program}-{0}) | {1} |", command.get_name(), about(command));
+        }
+        let common = common_flags(&root);
+        let footer = root.get_after_help().map(ToString::to_string).unwrap_or_default();
+        let _ = write!(out, "\n```text\n{footer}\n```\n\n## Global flags\n\n{}", arguments(&root, None, &common));
+        out.push_str("## Common flags\n\nEach command lists those that it takes.\n\n");
+        out.push_str(&table(common.values().cloned().collect()));
+        sections(&root, program, 2, &common, &mut out);
+        out.trim_end().to_owned() + "\n"
+    }
+}
