@@ -1,5 +1,5 @@
 //! Taking the pod network out of the kernel again, when a machine leaves its cluster: the tables,
-//! our rules and routes, the host sides of veth pairs, the gateway's address, the short path. The daemon must
+//! our rules and routes, the host sides of veth pairs, the gateway's address, the fast path. The daemon must
 //! not run.
 //!
 //! Left as it is: `net.ipv4.ip_forward`, which others may have come to rely on.

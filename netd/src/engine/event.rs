@@ -212,7 +212,7 @@ pub struct Config {
     pub node_name: String,
     /// Its underlay address.
     pub advertise: Ipv4Addr,
-    /// Packets of established connections may take the short path.
+    /// Packets of established connections may take the fast path.
     pub short_path: bool,
     /// Count allowed and denied connections.
     pub record_flows: bool,

@@ -1,4 +1,4 @@
-//! The short path ([`crate::kernel::short`]) as the engine keeps it: there when the kernel allows it,
+//! The fast path ([`crate::kernel::short`]) as the engine keeps it: there when the kernel allows it,
 //! never in the way of anything else.
 //!
 //! A Pod's interface gets its filters once it has carried [`BUSY_PACKETS`]. Right after its qdisc is made they would hold

@@ -1,11 +1,12 @@
 //! Names the chains and routes that are in a packet's way. This explains a lost probe, and never replaces one.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 
-use nix::libc::{NF_INET_FORWARD, NF_INET_LOCAL_IN, NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING};
+use nix::libc::{NF_INET_FORWARD, NF_INET_LOCAL_IN, NF_INET_LOCAL_OUT, NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING};
 use serde::Serialize;
 use trellis_model::policy::Protocol;
+use trellis_model::tunnel::Device;
 
 use super::{has_dockers_policy, has_ufw, is_iptables};
 use crate::kernel::KernelError;
@@ -15,6 +16,8 @@ use crate::kernel::table::foreign::{Firewall, Packet};
 use crate::paths::{INTERFACE, PORT};
 
 const FORWARDED: &[i32] = &[NF_INET_PRE_ROUTING, NF_INET_FORWARD, NF_INET_POST_ROUTING];
+const RECEIVED: &[i32] = &[NF_INET_PRE_ROUTING, NF_INET_LOCAL_IN];
+const SENT: &[i32] = &[NF_INET_LOCAL_OUT, NF_INET_POST_ROUTING];
 
 #[derive(Serialize)]
 pub(crate) struct DroppingChain {
@@ -23,13 +26,19 @@ pub(crate) struct DroppingChain {
     /// The chain of the rule; `None` if the policy drops.
     rule_in: Option<String>,
     owner: &'static str,
+    source: Ipv4Addr,
+    /// No earlier rule that cannot be evaluated could accept the packet.
+    is_certain: bool,
 }
 
 /// The arguments of `trellis-netd firewall`.
 #[derive(clap::Args)]
 pub(crate) struct Query {
-    source: Ipv4Addr,
     destination: Ipv4Addr,
+    sources: Vec<Ipv4Addr>,
+    /// The input interface [default: that of the route to the source]
+    #[arg(long)]
+    input: Option<String>,
     /// The packet is for this port of the machine, instead of being forwarded
     #[arg(long)]
     input_port: Option<u16>,
@@ -42,16 +51,26 @@ impl Query {
     pub(crate) fn run(&self) -> Result<Vec<DroppingChain>, KernelError> {
         let destination = SocketAddrV4::new(self.destination, self.input_port.unwrap_or(PORT));
         let protocol = if self.tcp { Protocol::Tcp } else { Protocol::Udp }.number();
-        let hooks = if self.input_port.is_some() { &[NF_INET_PRE_ROUTING, NF_INET_LOCAL_IN] } else { FORWARDED };
-        let packet = Packet { source: self.source, destination, protocol, input: "", output: "" };
-        dropping(&mut Firewall::open()?, hooks, &packet)
+        let (hooks, output) = if self.input_port.is_some() { (RECEIVED, "") } else { (FORWARDED, INTERFACE) };
+        let (mut rtnl, mut firewall, mut found) = (Rtnl::open()?, Firewall::open()?, Vec::new());
+        for &source in &self.sources {
+            let input = &self.input.clone().or_else(|| interface_to(&mut rtnl, source)).unwrap_or_default();
+            found.extend(dropping(&mut firewall, hooks, &Packet { source, destination, protocol, input, output })?);
+        }
+        Ok(found)
     }
+}
+
+fn interface_to(rtnl: &mut Rtnl, address: Ipv4Addr) -> Option<String> {
+    let name = nix::net::if_::if_indextoname(rtnl.route_of(address, None)?.interface?).ok()?;
+    name.into_string().ok().filter(|name| name != "lo")
 }
 
 fn dropping(firewall: &mut Firewall, hooks: &[i32], packet: &Packet<'_>) -> Result<Vec<DroppingChain>, KernelError> {
     let (chains, mut found) = (firewall.chains()?, Vec::new());
     for base in chains.iter().filter(|chain| chain.hook.is_some_and(|hook| hooks.contains(&hook.cast_signed()))) {
-        let rule_in = match firewall.follow(base, packet)? {
+        let (source, mut is_certain) = (packet.source, true);
+        let rule_in = match firewall.follow(base, packet, &mut is_certain)? {
             Some((false, chain)) => Some(chain),
             None if base.drops_by_default => None,
             _ => continue,
@@ -63,12 +82,13 @@ fn dropping(firewall: &mut Firewall, hooks: &[i32], packet: &Packet<'_>) -> Resu
             _ => "other",
         };
         let family = if base.family == Family::Ip { "ip" } else { "inet" };
-        found.push(DroppingChain { chain: format!("{family} {} {}", base.table, base.name), rule_in, owner });
+        let chain = format!("{family} {} {}", base.table, base.name);
+        found.push(DroppingChain { chain, rule_in, owner, source, is_certain });
     }
     Ok(found)
 }
 
-/// For the packets between the probe address `own` and `peer`, and those from `peer_node`.
+/// For the packets between the probe address `own` and `peer`, those from `peer_node`, and those of a tunnel to it.
 pub(crate) fn describe(own: Ipv4Addr, peer: Ipv4Addr, peer_node: Option<Ipv4Addr>) -> Result<Vec<String>, KernelError> {
     let (mut rtnl, mut firewall, mut found) = (Rtnl::open()?, Firewall::open()?, BTreeSet::new());
     let links = rtnl.links()?;
@@ -87,22 +107,31 @@ pub(crate) fn describe(own: Ipv4Addr, peer: Ipv4Addr, peer_node: Option<Ipv4Addr
     if rtnl.not_forwarding()?.into_iter().any(|off| Some(off) == index) {
         found.insert(format!("forwarding is off: net.ipv4.conf.{uplink}.forwarding is 0"));
     }
-    let inbound = [peer].into_iter().chain(peer_node).map(|source| (source, own, uplink, INTERFACE));
-    for (source, to, input, output) in inbound.chain([(own, peer, INTERFACE, uplink)]) {
-        let packet = Packet {
-            source,
-            destination: SocketAddrV4::new(to, PORT),
-            protocol: Protocol::Udp.number(),
-            input,
-            output,
-        };
-        for DroppingChain { chain, rule_in, owner } in dropping(&mut firewall, FORWARDED, &packet)? {
+    let udp = |source, to, port, [input, output]: [_; 2]| {
+        let destination = SocketAddrV4::new(to, port);
+        Packet { source, destination, protocol: Protocol::Udp.number(), input, output }
+    };
+    let underlay = &*peer_node.and_then(|node| interface_to(&mut rtnl, node)).unwrap_or_default();
+    let mut packets = vec![(FORWARDED, udp(own, peer, PORT, [INTERFACE, uplink]))];
+    packets.extend([peer].iter().chain(&peer_node).map(|from| (FORWARDED, udp(*from, own, PORT, [uplink, INTERFACE]))));
+    if let Some((tunnel, node)) = Device::ALL.into_iter().find(|tunnel| tunnel.interface() == uplink).zip(peer_node)
+        && let Ok(socket) = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))
+        && let Ok(SocketAddr::V4(local)) = socket.connect((node, PORT)).and_then(|()| socket.local_addr())
+    {
+        packets.push((RECEIVED, udp(node, *local.ip(), tunnel.port(), [underlay, ""])));
+        packets.push((SENT, udp(*local.ip(), node, tunnel.port(), ["", underlay])));
+    }
+    for (hooks, packet) in packets {
+        let port = packet.destination.port();
+        for DroppingChain { chain, rule_in, owner, is_certain, .. } in dropping(&mut firewall, hooks, &packet)? {
             let by = match rule_in {
                 Some(chain) => format!("a rule in {chain}"),
                 None if owner == "docker" => "Docker's policy; the setting adjust-host-network exempts Pods".into(),
                 None => "its policy".into(),
             };
-            found.insert(format!("the firewall chain `{chain}` drops the packets by {by}"));
+            let packets = if port == PORT { "packets".into() } else { format!("tunnel's packets ({port}/udp)") };
+            let drops = if is_certain || port == PORT { "drops" } else { "may drop" };
+            found.insert(format!("the firewall chain `{chain}` {drops} the {packets} by {by}"));
         }
     }
     Ok(found.into_iter().collect())

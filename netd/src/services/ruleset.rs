@@ -36,6 +36,8 @@ pub const TABLE: &str = "trellis-services";
 const AFFINITY_ENTRIES: u32 = 65_536;
 /// Marks the first packet of a connection that this table translated.
 const SERVICE_MARK: u32 = 0x4000;
+/// The two bits of the mark with which the rules from `trellis node check` flag a source that firewalld bans.
+const BAN_MARK: [u32; 2] = [0x2000_0000, 0x1000];
 
 pub(super) const AFFINITY: &str = "affinity";
 pub(super) const AFFINITY_TIMEOUTS: &str = "affinity-timeouts";
@@ -142,9 +144,14 @@ pub(super) fn base_chains(pods: Ipv4Network, gateway: Ipv4Addr, closed_ranges: &
     let goto = |chain: &str| Expr::Verdict(Verdict::Goto(chain.into()));
     let dispatch = |map| Expr::VerdictMap(KEY.into(), map);
     let is_hairpin = Expr::Member(vec![Field::Source, Field::Destination], HAIRPIN.into());
+    let [high, low] = BAN_MARK;
+    let is_banned = [Expr::MarkSet(high), Expr::MarkSet(low), Expr::MarkUnset(!(high | low))];
     let prerouting = vec![
         // Direct queries would bypass egress policy, or come from outside the cluster.
         vec![Expr::In(Field::Destination, gateway.into()), Expr::PortIs(DNS_SERVER_PORT), goto(NO_ENDPOINTS)],
+        [&is_banned[..], &[Expr::In(Field::Destination, pods), Expr::Verdict(Verdict::Drop)]].concat(),
+        // firewalld accepts every translated packet before it consults a zone.
+        [&is_banned[..], &[Expr::Verdict(Verdict::Accept)]].concat(),
         vec![dispatch(SOURCE_RANGES)],
         vec![Expr::In(Field::Source, pods), dispatch(Scope::Internal.frontends())],
         vec![goto(SERVICES)],

@@ -192,7 +192,7 @@ fn a_restart_loses_no_packet_of_an_established_flow() {
     let flow = Flow::begin(&b, &a, a_ip, 9101);
     n1.stop();
     n1.netns.rtnl(move |rtnl| {
-        // The short path knows the way for another second.
+        // The fast path knows the way for another second.
         trellis_netd::kernel::short::detach("eth0").unwrap();
         let route = rtnl.routes().unwrap().into_iter().find(|route| route.destination == a_ip.into()).unwrap();
         rtnl.delete_route(&route).unwrap();

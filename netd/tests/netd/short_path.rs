@@ -1,6 +1,6 @@
 //! Established connections skip routing and filtering, and nothing passes that way that may not.
 //!
-//! The proof is the kernel's own counter: what takes the short path is no datagram forwarded by IP.
+//! The proof is the kernel's own counter: what takes the fast path is no datagram forwarded by IP.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream, UdpSocket};

@@ -1,8 +1,9 @@
 //! Finds the firewalls that drop a node's traffic, and the commands that admit it.
 //!
-//! A real packet decides whether the machine forwards. netd, which can read nftables, then names the chain.
+//! A real packet decides whether the machine forwards. netd, which can read nftables, then names the chain, and evaluates
+//! the rules for what other nodes send.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -12,14 +13,16 @@ use ipnetwork::Ipv4Network;
 use serde::Deserialize;
 use trellis_model::tunnel::{Device, MODE_NAMESPACE};
 use trellis_proto::client::Connection;
+use trellis_proto::netd::MemberState;
 use trellis_proto::node_config::{NodeConfig, Role};
 use trellis_proto::patience::stretched;
+use trellis_proto::ports::{AGENT, PEER};
 use trellis_proto::tls::{ClientTls, Credentials};
 
 use super::facts::{Grade, Line};
 use super::forwarding::{self, OUTSIDE, ProbeError};
 use super::ufw::{self, DNS_PORT, Ufw};
-use super::{ports, services};
+use super::{firewalld, ports, services};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::output;
@@ -41,6 +44,14 @@ enum Owner {
 }
 
 /// An element of the output of `trellis-netd firewall`.
+#[derive(Deserialize)]
+struct Dropped {
+    #[serde(flatten)]
+    blocker: Blocker,
+    source: Ipv4Addr,
+    is_certain: bool,
+}
+
 #[derive(Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 struct Blocker {
     /// `FAMILY TABLE CHAIN`
@@ -57,9 +68,10 @@ struct Blocker {
 pub struct Firewall<'a> {
     roles: &'a [Role],
     pods: Ipv4Network,
-    /// Also stands for the other nodes, which are usually in its subnet.
+    /// Without `peers`, it also stands for the other nodes, which are usually in its subnet.
     address: Ipv4Addr,
     has_netd: bool,
+    peers: &'a [MemberState],
 }
 
 impl<'a> Firewall<'a> {
@@ -67,13 +79,13 @@ impl<'a> Firewall<'a> {
     pub fn new(roles: &'a [Role], pods: Ipv4Network, address: Option<IpAddr>) -> Self {
         let pods = Ipv4Network::new(pods.network(), pods.prefix()).unwrap_or(pods);
         let address = if let Some(IpAddr::V4(address)) = address { address } else { OUTSIDE };
-        Self { roles, pods, address, has_netd: false }
+        Self { roles, pods, address, has_netd: false, peers: &[] }
     }
 
-    /// With a running netd, Docker's drop policy counts as a failure.
+    /// With a running netd, Docker's drop policy counts as a failure, and so does a rule against one of `peers`.
     #[must_use]
-    pub fn with_netd(self, has_netd: bool) -> Self {
-        Self { has_netd, ..self }
+    pub fn with_netd(self, has_netd: bool, peers: &'a [MemberState]) -> Self {
+        Self { has_netd, peers, ..self }
     }
 
     /// Tests forwarding and the node's ports. The last problem lists the commands for all.
@@ -114,12 +126,13 @@ impl<'a> Firewall<'a> {
     fn examine(&self) -> (Vec<Line>, Vec<String>) {
         let (forwarding, mut blockers) = self.forwarding();
         let mut lines = vec![forwarding];
-        // Only warnings, because a rule that cannot be evaluated here may allow the traffic.
-        for blocker in self.input_blockers() {
-            lines.push(Line::new(Grade::Warn, format!("{} may drop the node's ports or cluster DNS", blocker.name())));
-            blockers.insert(blocker);
+        for (blocker, line) in self.inbound() {
+            lines.extend(blockers.insert(blocker).then_some(line));
         }
-        let mut commands = Vec::new();
+        let mut commands = firewalld::missing_bans().unwrap_or_default();
+        if !commands.is_empty() {
+            lines.push(Line::new(Grade::Warn, "sources that firewalld bans can reach Pods and node ports"));
+        }
         for blocker in &blockers {
             if blocker.owner != Owner::Other || blocker.rule_in.is_none() {
                 commands.extend(self.commands(blocker));
@@ -132,10 +145,16 @@ impl<'a> Firewall<'a> {
             text.extend(self.commands(blocker).iter().map(|command| format!("\n        sudo {command}")));
             lines.push(Line::new(Grade::Warn, text));
         }
+        if commands.iter().any(|command| command.starts_with("firewall-cmd")) {
+            commands.push("firewall-cmd --reload".to_owned());
+        }
         let ufw = Ufw::of_this_machine();
-        match ufw.as_ref().map(|ufw| ufw.missing(&ports::needed(self.roles), self.pods)).as_deref() {
+        match ufw.as_ref().map(|ufw| ufw.missing(&self.needed(), self.pods)).as_deref() {
             None => {}
-            Some([]) => lines.push(Line::new(Grade::Ok, "ufw allows the node's ports, Pod traffic and DNS")),
+            Some([]) if blockers.iter().any(|blocker| blocker.owner == Owner::Ufw) => {
+                lines.push(Line::new(Grade::Warn, "correct the rule for that source: `sudo ufw status numbered`"));
+            }
+            Some([]) => lines.push(Line::new(Grade::Ok, "ufw allows Pods, DNS, and some source on each port")),
             Some(missing) => {
                 for ufw::Missing { traffic, command } in missing {
                     lines.push(Line::new(Grade::Warn, format!("ufw has no rule for {traffic}: run `{command}`")));
@@ -156,15 +175,15 @@ impl<'a> Firewall<'a> {
         let (pods, pod) = (self.pods, self.pods.broadcast());
         let only = |grade, text: String| (Line::new(grade, text), BTreeSet::new());
         let untested = match forwarding::probe(pod) {
-            Ok(true) => return only(Grade::Ok, format!("forwards packets from and to {pods}")),
+            Ok(true) => return only(Grade::Ok, format!("forwards packets from and to {pods} on test interfaces")),
             Ok(false) => None,
             Err(error @ ProbeError::Veth(_)) => {
                 return only(Grade::Fail, format!("{error}; it needs CAP_NET_ADMIN and the kernel's module veth"));
             }
             Err(error) => Some(error),
         };
-        let mut blockers = ask_netd(pod, OUTSIDE, &[]);
-        blockers.extend(ask_netd(OUTSIDE, pod, &[]));
+        let found = [(pod, OUTSIDE), (OUTSIDE, pod)].map(|(from, to)| ask_netd(&[from], to, "--input=tcheck0"));
+        let mut blockers: BTreeSet<_> = found.into_iter().flatten().map(|found| found.blocker).collect();
         let has_docker = blockers.iter().any(|blocker| blocker.owner == Owner::Docker);
         blockers.retain(|blocker| self.has_netd || blocker.owner != Owner::Docker);
         if untested.is_none() && blockers.is_empty() {
@@ -198,17 +217,50 @@ impl<'a> Firewall<'a> {
         (Line::new(grade, text), blockers)
     }
 
-    /// Without ufw's, whose own files tell more.
-    fn input_blockers(&self) -> BTreeSet<Blocker> {
-        let from_nodes = ports::needed(self.roles).into_iter().map(|needed| (self.address, needed.port, needed.udp));
-        let mut blockers = BTreeSet::new();
-        for (source, port, is_udp) in from_nodes.chain([(self.pods.broadcast(), DNS_PORT, true)]) {
-            let port = port.to_string();
-            let flags: &[&str] = if is_udp { &["--input-port", &port] } else { &["--input-port", &port, "--tcp"] };
-            let found = ask_netd(source, self.address, flags).into_iter().filter(|found| found.owner != Owner::Ufw);
-            blockers.extend(found.map(|blocker| Blocker { is_input: true, ..blocker }));
+    fn needed(&self) -> Vec<ports::Needed> {
+        let tunnel = active_tunnel().map(|tunnel| ports::Needed { port: tunnel.port(), udp: true, what: "the tunnel" });
+        ports::needed(self.roles).into_iter().chain(tunnel).collect()
+    }
+
+    /// Evaluates the rules for connections that others open. Only a certain drop of a known peer's packet is a failure.
+    fn inbound(&self) -> BTreeMap<Blocker, Line> {
+        let (pod, mut lines) = (self.pods.broadcast(), BTreeMap::new());
+        let mut evaluate = |peers: Vec<Ipv4Addr>, stand_in, to, flags: &str, what: &str| {
+            let sources = if peers.is_empty() { &[stand_in] } else { &peers[..] };
+            for Dropped { blocker, source, is_certain } in ask_netd(sources, to, flags) {
+                let (name, blocker) = (blocker.name(), Blocker { is_input: to != pod, ..blocker });
+                if is_certain && !peers.is_empty() {
+                    lines.insert(
+                        blocker,
+                        Line::new(Grade::Fail, format!("{name} drops packets from {source} to {what}")),
+                    );
+                } else if !matches!(blocker.owner, Owner::Ufw | Owner::Docker) {
+                    // ufw's own files tell more, and netd opens Docker's policy.
+                    lines
+                        .entry(blocker)
+                        .or_insert(Line::new(Grade::Warn, format!("{name} may drop packets to {what}")));
+                }
+            }
+        };
+        let address = |text: &str| text.split([':', '/']).next()?.parse::<Ipv4Addr>().ok();
+        let nodes = |only_members: bool| {
+            let peers = self.peers.iter().filter(|peer| !only_members || !peer.api_addresses.is_empty());
+            peers.filter_map(|peer| address(&peer.address)).collect::<Vec<_>>()
+        };
+        for ports::Needed { port, udp, what } in self.needed() {
+            let flags = format!("--input-port={port} {}", if udp { "" } else { "--tcp" });
+            // Not every peer uses the tunnel, so the probes decide.
+            let is_tunnel = Device::ALL.map(Device::port).contains(&port);
+            let peers = if is_tunnel { Vec::new() } else { nodes(matches!(port, AGENT | PEER)) };
+            evaluate(peers, self.address, self.address, &flags, &format!("port {port} ({what})"));
         }
-        blockers
+        evaluate(Vec::new(), pod, self.address, &format!("--input-port={DNS_PORT} --input=trl-probe"), "cluster DNS");
+        evaluate(self.peers.iter().filter_map(|peer| address(&peer.pod_cidr)).collect(), pod, pod, "--tcp", "Pods");
+        // Node ports send with the node's address. In a tunnel, its route does not tell the interface.
+        if active_tunnel().is_none() {
+            evaluate(nodes(false), self.address, pod, "--tcp", "Pods");
+        }
+        lines
     }
 
     fn ports(&self) -> impl Iterator<Item = (u16, &'static str)> {
@@ -234,7 +286,6 @@ impl<'a> Firewall<'a> {
                     format!("{policy} --add-ingress-zone=ANY"),
                     format!("{policy} --add-egress-zone=ANY"),
                     format!("{policy} --add-rich-rule='rule family=ipv4 destination address={pods} accept'"),
-                    "firewall-cmd --reload".to_owned(),
                 ]
             }
             _ if blocker.is_input => {
@@ -285,19 +336,24 @@ impl Blocker {
     }
 }
 
+fn active_tunnel() -> Option<Device> {
+    Device::ALL.into_iter().find(|tunnel| Path::new("/proc/sys/net/ipv4/conf").join(tunnel.interface()).exists())
+}
+
 /// The chains that drop a new connection. Empty if netd's program is not installed.
-fn ask_netd(source: Ipv4Addr, destination: Ipv4Addr, flags: &[&str]) -> BTreeSet<Blocker> {
+fn ask_netd(sources: &[Ipv4Addr], destination: Ipv4Addr, flags: &str) -> Vec<Dropped> {
     let ask = || {
         let mut command = Command::new(services::program("trellis-netd")?);
-        command.args(["firewall", &source.to_string(), &destination.to_string()]).args(flags);
+        command.arg("firewall").args([destination].iter().chain(sources).map(Ipv4Addr::to_string));
+        command.args(flags.split_whitespace());
         serde_json::from_slice(&command.output().ok()?.stdout).ok()
     };
-    let mut blockers: Vec<Blocker> = ask().unwrap_or_default();
+    let mut all: Vec<Dropped> = ask().unwrap_or_default();
     // A disabled ufw leaves its empty chains behind.
-    for blocker in blockers.iter_mut().filter(|found| found.owner == Owner::Ufw && Ufw::of_this_machine().is_none()) {
-        blocker.owner = Owner::Other;
+    for found in all.iter_mut().filter(|found| found.blocker.owner == Owner::Ufw && Ufw::of_this_machine().is_none()) {
+        found.blocker.owner = Owner::Other;
     }
-    blockers.into_iter().collect()
+    all
 }
 
 /// Asks the cluster of this node for its Pod range, with netd's certificate.

@@ -3,7 +3,7 @@
 //! The init takes one line of JSON on its socket, and answers with one.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,7 @@ use crate::error::CliError;
 /// Where the lab has the agent create the Pods' cgroups.
 pub const POD_CGROUP: &str = "/";
 const SOCKET: &str = "/run/lab/control.sock";
+const DESCRIPTOR_STORE: &str = "/run/netd-notify.sock";
 /// In the order in which they are stopped.
 const DAEMONS: [&str; 3] = ["node-agent", "control-plane", "netd"];
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,7 +39,9 @@ pub fn stop_daemons() -> Result<(), CliError> {
             std::thread::sleep(POLL_PERIOD);
         }
     }
-    Ok(())
+    // The init closes netd's DNS sockets after its next request. That of an earlier release has no store.
+    let _ = UnixDatagram::unbound().and_then(|socket| socket.send_to(b"FDSTOREREMOVE=1", DESCRIPTOR_STORE));
+    ask(&json!({"do": "list"})).map(drop)
 }
 
 fn is_running(name: &str) -> Result<bool, CliError> {

@@ -4,9 +4,11 @@
 pub mod durable;
 pub mod facts;
 pub mod firewall;
+mod firewalld;
 mod forwarding;
 pub mod lab_node;
 pub mod owners;
+pub mod peers;
 pub mod pod_dns;
 pub mod ports;
 pub mod services;

@@ -10,27 +10,24 @@ use std::time::Duration;
 
 use ipnetwork::Ipv4Network;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use tonic::transport::Endpoint;
 use trellis_proto::netd::pod_network_client::PodNetworkClient;
 use trellis_proto::netd::{Attached, StatusReply, StatusRequest};
 use trellis_proto::patience::stretched;
 
 use super::facts::{Grade, Line};
-use super::ufw;
+use super::{peers, ufw};
 
 /// A NetworkPolicy may deny DNS to some Pods, so several are tried.
 const MAX_PODS: usize = 16;
 const ATTEMPTS: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(1);
-const NETD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The TXT record of dns-version.cluster.local, which every cluster has.
 const QUERY: &[u8] = b"\x74\x72\0\0\0\x01\0\0\0\0\0\0\x0bdns-version\x07cluster\x05local\0\0\x10\0\x01";
 
 /// Asks netd about this node's Pods; `None` if it does not answer.
 pub async fn netd_status(run_dir: &Path) -> Option<StatusReply> {
-    let endpoint = Endpoint::from_shared(format!("unix://{}", run_dir.join("netd/attach.sock").display())).ok()?;
-    let ask = async { PodNetworkClient::new(endpoint.connect().await.ok()?).status(StatusRequest {}).await.ok() };
-    Some(tokio::time::timeout(stretched(NETD_TIMEOUT), ask).await.ok()??.into_inner())
+    let call = async |netd| PodNetworkClient::new(netd).status(StatusRequest {}).await.ok();
+    Some(peers::ask(&run_dir.join("netd/attach.sock"), call).await?.into_inner())
 }
 
 /// Blocks for some seconds if there is no answer. `pods` is the range to name in a firewall rule.

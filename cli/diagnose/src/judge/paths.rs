@@ -46,8 +46,8 @@ fn obstacles_of<'a>(node: &'a str, paths: impl IntoIterator<Item = &'a PathResul
 
 fn host_fix(node: &str) -> String {
     format!(
-        "allow the Pod range, as source and as destination, in the firewall and the routing rules of {node}. \
-         If a firewall's defaults are at fault, `sudo trellis node check` there prints the commands"
+        "allow the Pod range, as source and as destination, and any tunnel's port in the firewall and the routing \
+         rules of {node}. For a firewall, `sudo trellis node check` there prints the commands"
     )
 }
 

@@ -11,7 +11,7 @@ use trellis_proto::node_config::{NodeConfig, Role};
 use crate::error::CliError;
 use crate::machine::facts::{Facts, Grade, Line, judge};
 use crate::machine::firewall::{Firewall, published_pod_range};
-use crate::machine::{pod_dns, trials};
+use crate::machine::{peers, pod_dns, trials};
 use crate::output;
 
 const API_TIMEOUT: Duration = Duration::from_secs(1);
@@ -70,7 +70,8 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
     let range = args.pod_cidr.or_else(|| published_pod_range(&args.config_dir, API_TIMEOUT));
     let pods = range.unwrap_or_else(|| pod_range(status.as_ref()));
     let address = known.as_ref().map(|node| node.advertise_address);
-    let firewall = Firewall::new(roles, pods, address).with_netd(status.is_some());
+    let peers = peers::list(&args.run_dir, known.as_ref().map(|node| node.node_name.as_str())).await;
+    let firewall = Firewall::new(roles, pods, address).with_netd(status.is_some(), &peers);
     if args.open_firewall {
         if known.is_some() && range.is_none() {
             return Err(CliError::Usage("cannot read the cluster's Pod range; use sudo, or pass --pod-cidr".into()));
@@ -85,6 +86,9 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
     }
     lines.push(at_most(if is_worker { worst } else { Grade::Warn }, trials::disk(&args.data_dir)));
     lines.extend(firewall.check().into_iter().map(|line| at_most(worst, line)));
+    if !peers.is_empty() && !args.installing {
+        lines.push(peers::check_paths(&args.run_dir).await);
+    }
     if !args.skip_dns && known.as_ref().is_some_and(|node| node.roles.contains(&Role::Worker)) {
         lines.push(match &status {
             Some(status) => pod_dns::check(status, pods),

@@ -94,10 +94,26 @@ fn ufw(_: &mut Cluster) -> Outcome {
         answer.unwrap_or_else(|error| panic!("{error}"));
     };
     reaches_the_server();
+    let member = cluster.lab.topology().node("n1").unwrap().address;
+    let check_with = |rule: &str, expected: &str| {
+        let ran = shell(&cluster, "n2", &format!("iptables -I {rule} -j DROP; trellis node check --skip-dns"));
+        assert!(ran.code == 1 && ran.stdout.contains(expected), "{rule}: {ran:?}");
+        shell(&cluster, "n2", &format!("iptables -D {rule} -j DROP")).ok();
+    };
+    check_with(&format!("ufw-user-input -s {member} -p tcp -m multiport --dports 1,10000:11000"), "to port 10250");
+    check_with("FORWARD -i eth0 -m conntrack --ctstate NEW", &format!("drops packets from {member} to Pods"));
+    // What the rules for firewalld's bans do. ufw then sees the untranslated packet.
+    let ban = "PREROUTING -t mangle -p tcp --dport 30080 -j MARK --set-mark 0x20001000";
+    shell(&cluster, "n2", &format!("ufw reject 30080/tcp; iptables -A {ban}")).ok();
+    assert!(cluster.ask("n1", &other_node, 30080).is_err());
+    shell(&cluster, "n2", &format!("iptables -D {ban}")).ok();
     cluster.api.set_setting("pod-network", Some("vxlan")).unwrap();
     let is_tunneled = |node| shell(&cluster, node, "cat /proc/net/route").ok().contains("trellis-vxlan");
     wait::until_true("routes through the tunnel", LIMIT, || ["n1", "n2"].into_iter().all(is_tunneled)).unwrap();
     reaches_the_server();
+    node_check(&cluster, "n2", "ok    probes reach").ok();
+    check_with("INPUT -p udp --dport 4789", "`ip filter INPUT` drops the tunnel's packets (4789/udp)");
+    shell(&cluster, "n2", "trellis node reset --yes --grace-period 0; ! grep ':0229 ' /proc/net/udp").ok();
     Outcome::Passed
 }
 

@@ -1,4 +1,4 @@
-//! The short path: packets of connections that the slow path accepted a moment ago skip it.
+//! The fast path: packets of connections that the slow path accepted a moment ago skip it.
 //!
 //! ```text
 //!   in ──► ingress ── flow known? ──yes──► TTL, Ethernet header ─────────────────────► out

@@ -12,6 +12,7 @@ use crate::kernel::socket::frame;
 
 /// The most chains that one packet is followed through.
 const MAX_JUMPS: u32 = 256;
+const EPHEMERAL_PORT: u16 = 40_000;
 
 #[derive(Clone, Debug)]
 pub(crate) struct ForeignChain {
@@ -29,6 +30,7 @@ pub(crate) struct Packet<'a> {
     pub destination: SocketAddrV4,
     pub protocol: u8,
     pub input: &'a str,
+    /// Empty if the packet is for this machine.
     pub output: &'a str,
 }
 
@@ -51,8 +53,13 @@ impl ForeignRule {
         std::ffi::CStr::from_bytes_until_nul(bytes).ok()?.to_str().ok()
     }
 
-    /// `None` if the rule does not match, or has an expression that is not known here, such as a set.
-    fn verdict(&self, packet: &Packet<'_>) -> Option<Verdict> {
+    /// `None` if the rule does not match, or has an expression that is not known here, such as a set. If such a rule
+    /// could let the packet pass, `is_certain` is cleared.
+    fn verdict(&self, packet: &Packet<'_>, is_certain: &mut bool) -> Option<Verdict> {
+        let is_harmless = |(name, data): (&str, Reader<'_>)| match name {
+            "immediate" => data.nested(2).and_then(Verdict::decode) == Some(Verdict::Drop),
+            _ => matches!(name, "log" | "reject" | "target" | "counter"),
+        };
         let mut register = Vec::new();
         for (name, data) in self.expressions() {
             let value = |kind| data.nested(kind)?.get(1);
@@ -70,7 +77,12 @@ impl ForeignRule {
                         [order.is_eq(), order.is_ne(), order.is_lt(), order.is_le(), order.is_gt(), order.is_ge()];
                     results.get(data.number(2)? as usize).filter(|holds| **holds)?;
                 }
-                _ => register = packet.load(name, data)?,
+                ("match", _) if let Some(matches) = packet.matches_extension(data) => matches.then_some(())?,
+                _ if let Some(loaded) = packet.load(name, data) => register = loaded,
+                _ => {
+                    *is_certain &= self.expressions().last().is_some_and(is_harmless);
+                    break;
+                }
             }
         }
         None
@@ -78,6 +90,24 @@ impl ForeignRule {
 }
 
 impl Packet<'_> {
+    /// Knows the iptables extensions of ufw and Docker. The offsets are those of the structs in `linux/netfilter/xt_*.h`.
+    fn matches_extension(&self, data: Reader<'_>) -> Option<bool> {
+        let (info, port) = (data.get(3)?, Some(self.destination.port()));
+        let word = |offset: usize| Some(u16::from_ne_bytes(*info.get(offset..)?.first_chunk()?));
+        match (data.string(1)?, data.number(2)?) {
+            // --ctstate or --state alone
+            ("conntrack", 3) if word(146)? & !0x2000 == 1 => Some((word(150)? & 8 != 0) == (word(148)? == 0)),
+            // --dst-type, of which 4 is LOCAL
+            ("addrtype", 1) if self.output.is_empty() && word(0)? | word(4)? == 0 => Some(word(2)? & 4 != 0),
+            // --dports; a flag marks the start of a range
+            ("multiport", 1) if info.len() >= 48 && info[0] == 1 => {
+                let has = |i: usize| (word(2 + 2 * i)..=word(2 + 2 * (i + usize::from(info[32 + i])))).contains(&port);
+                Some((0..usize::from(info[1]).min(15)).any(has) == (info[47] == 0))
+            }
+            _ => None,
+        }
+    }
+
     /// The numbers are named in [`super::expr`].
     fn load(&self, expression: &str, data: Reader<'_>) -> Option<Vec<u8>> {
         let padded = |name: &str| [name.as_bytes(), &[0; 16]].concat();
@@ -85,6 +115,7 @@ impl Packet<'_> {
             ("payload", 1, Some(9)) | ("meta", 16, None) => vec![self.protocol],
             ("payload", 1, Some(12)) => [self.source.octets(), self.destination.ip().octets()].concat(),
             ("payload", 1, Some(16)) => self.destination.ip().octets().into(),
+            ("payload", 2, Some(0)) => [EPHEMERAL_PORT, self.destination.port()].map(u16::to_be_bytes).concat(),
             ("payload", 2, Some(2)) => self.destination.port().to_be_bytes().into(),
             ("meta", 4, None) => nix::net::if_::if_nametoindex(self.input).ok()?.to_ne_bytes().into(),
             ("meta", 5, None) => nix::net::if_::if_nametoindex(self.output).ok()?.to_ne_bytes().into(),
@@ -139,10 +170,11 @@ impl Firewall {
         &mut self,
         base: &ForeignChain,
         packet: &Packet<'_>,
+        is_certain: &mut bool,
     ) -> Result<Option<(bool, String)>, KernelError> {
         let (mut stack, mut jumps) = (vec![(base.name.clone(), self.rules(base)?.into_iter())], 0);
         while let Some((chain, mut rules)) = stack.pop().filter(|_| jumps < MAX_JUMPS) {
-            let name = match rules.find_map(|rule| rule.verdict(packet)) {
+            let name = match rules.find_map(|rule| rule.verdict(packet, is_certain)) {
                 None | Some(Verdict::Return) => continue,
                 Some(Verdict::Goto(name)) => name,
                 Some(Verdict::Jump(name)) => {

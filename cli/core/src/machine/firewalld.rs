@@ -1,0 +1,85 @@
+//! Extends firewalld's bans to Pods.
+//!
+//! A zone's rich rules guard only the machine itself, and no zone sees a translated packet. So a rule marks a banned
+//! source's packets, which netd then neither translates nor forwards to a Pod.
+
+use std::{fs, process::Command};
+
+/// netd's `BAN_MARK`.
+const MARK: &str = "mark set=0x20001000";
+
+/// The commands for the bans that no rule marks yet, without the reload.
+pub(super) fn missing_bans() -> Option<Vec<String>> {
+    let settings =
+        fs::metadata("/run/firewalld").and_then(|_| fs::read_to_string("/etc/firewalld/firewalld.conf")).ok()?;
+    let default = settings.lines().find_map(|line| line.strip_prefix("DefaultZone=")).unwrap_or("public");
+    let zones = Command::new("firewall-cmd").args(["--permanent", "--list-all-zones"]).output().ok()?;
+    Some(commands(&String::from_utf8_lossy(&zones.stdout), default))
+}
+
+fn commands(zones: &str, default_zone: &str) -> Vec<String> {
+    let mut commands = Vec::new();
+    for (zone, text) in sections(zones) {
+        let lines: Vec<_> = text.lines().map(str::trim).collect();
+        let admits_nothing = lines.contains(&"services:") && lines.contains(&"ports:") && !text.contains(" accept");
+        let drops = lines.iter().any(|line| matches!(*line, "target: DROP" | "target: REJECT" | "target: %%REJECT%%"));
+        // The node's ports are opened in the default zone.
+        let everyone = (drops && admits_nothing && zone != default_zone)
+            .then_some(r#"rule family="ipv4" source address="0.0.0.0/0""#);
+        let rules = lines.into_iter().filter_map(ban).chain(everyone).map(|matches| format!("{matches} {MARK}"));
+        for rule in rules.filter(|rule| !text.contains(rule)) {
+            let quoted = rule.replace('\'', r"'\''");
+            commands.push(format!("firewall-cmd --permanent --zone={zone} --add-rich-rule='{quoted}'"));
+        }
+    }
+    commands
+}
+
+fn sections(listing: &str) -> impl Iterator<Item = (&str, &str)> {
+    let all = listing.split("\n\n").filter_map(|text| text.trim_start().split_once(char::is_whitespace));
+    all.filter(|(name, _)| name.chars().all(|c| c.is_ascii_alphanumeric() || "_-/+".contains(c)))
+}
+
+/// The matches of a rich rule that refuses a source. One with a positive priority comes after the zone's permissions.
+fn ban(rule: &str) -> Option<&str> {
+    let end = [" log ", " nflog ", " audit ", " drop", " reject"].iter().filter_map(|word| rule.find(word)).min()?;
+    let refuses = rule.split('"').step_by(2).any(|unquoted| unquoted.contains(" drop") || unquoted.contains(" reject"));
+    let is_early = !rule.starts_with("rule priority=") || rule.starts_with("rule priority=\"-");
+    (refuses && is_early && rule.starts_with("rule ") && rule.contains(" source ")).then_some(&rule[..end])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ZONES: &str = r#"drop
+  target: DROP
+  services:
+  ports:
+
+nodes
+  target: DROP
+  services:
+  ports: 6443/tcp
+
+public (default)
+  target: default
+  rich rules:
+    rule family="ipv4" source address="192.0.2.1" log prefix="it's" reject type="icmp-host-prohibited"
+    rule family="ipv4" source address="192.0.2.2" log prefix="no drop" accept
+    rule priority="9" family="ipv4" source address="0.0.0.0/0" drop
+"#;
+
+    #[test]
+    fn only_bans_are_marked_and_only_once() {
+        let rules = |more: &str, default| {
+            let all = commands(&format!("{ZONES}{more}"), default);
+            Vec::from_iter(all.iter().filter_map(|command| Some(command.split('\'').nth(1)?.to_owned())))
+        };
+        let marks =
+            ["0.0.0.0/0", "192.0.2.1"].map(|from| format!(r#"rule family="ipv4" source address="{from}" {MARK}"#));
+        assert_eq!(rules("", "public"), marks);
+        assert_eq!(rules("", "drop"), marks[1..]);
+        assert_eq!(rules(&marks[1], "public"), marks[..1]);
+    }
+}
