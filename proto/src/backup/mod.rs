@@ -27,7 +27,7 @@ use argon2::{Algorithm, Argon2, Params, Version};
 use zeroize::Zeroizing;
 
 pub use partial::Partial;
-pub use read::{Intact, Reader, VolumeData};
+pub use read::{Intact, Reader, Unverified, VolumeData};
 pub use write::Writer;
 
 use crate::api::backup_volume_end::State;
@@ -144,7 +144,8 @@ impl Cipher {
     fn new(header: [u8; HEADER_BYTES], passphrase: &[u8]) -> Result<Self, Error> {
         let word = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
         let (memory_kib, passes) = (word(8), word(12));
-        if memory_kib > Cost::MAX.memory_kib || passes > Cost::MAX.passes {
+        let is_too_low = memory_kib < Cost::MIN.memory_kib || passes < Cost::MIN.passes;
+        if is_too_low || memory_kib > Cost::MAX.memory_kib || passes > Cost::MAX.passes {
             return Err(Error::Damaged(format!("its key needs {memory_kib} KiB and {passes} passes to derive")));
         }
         let failed = |error: argon2::Error| Error::Io(io::Error::other(format!("cannot derive the key: {error}")));

@@ -2,9 +2,10 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::sync::Arc;
 
 use prost::Message;
-use ring::digest::{Context, SHA256};
+use ring::digest::{Context, Digest, SHA256};
 use zeroize::Zeroizing;
 
+use super::checksum::Checksum;
 use super::{
     CHECKSUM_BYTES, Cipher, Contents, Error, HEADER_BYTES, MAGIC, MAX_RECORD_BYTES, Position, VERSION_WITH_VOLUMES,
     VERSION_WITHOUT_VOLUMES, Volume,
@@ -12,16 +13,16 @@ use super::{
 use crate::pki::{self, PkiError};
 use crate::recovery::{self, Manifest};
 
-/// A backup whose checksum is correct.
-pub struct Intact<R> {
+/// A file that begins like a backup.
+pub struct Unverified<R> {
     input: R,
     header: [u8; HEADER_BYTES],
     checksum_offset: u64,
 }
 
-impl<R: Read + Seek> Intact<R> {
-    /// Reads the whole file.
-    pub fn check(mut input: R) -> Result<Self, Error> {
+impl<R: Read + Seek> Unverified<R> {
+    /// Reads the header.
+    pub fn open(mut input: R) -> Result<Self, Error> {
         let length = input.seek(SeekFrom::End(0))?;
         input.rewind()?;
         let mut start = Vec::new();
@@ -30,32 +31,34 @@ impl<R: Read + Seek> Intact<R> {
             return Err(Error::NotABackup);
         }
         let covered = length.checked_sub(CHECKSUM_BYTES as u64).filter(|covered| *covered >= HEADER_BYTES as u64);
-        let (Ok(header), Some(covered)) = (<[u8; HEADER_BYTES]>::try_from(start), covered) else {
+        let (Ok(header), Some(checksum_offset)) = (<[u8; HEADER_BYTES]>::try_from(start), covered) else {
             return Err(Error::Damaged("the file is truncated".into()));
         };
-        input.rewind()?;
-        let (mut checksum, mut stored) = (Context::new(&SHA256), [0; CHECKSUM_BYTES]);
-        let mut buffer = vec![0; MAX_RECORD_BYTES];
-        for offset in (0..covered).step_by(MAX_RECORD_BYTES) {
-            let piece = &mut buffer[..(covered - offset).min(MAX_RECORD_BYTES as u64) as usize];
-            input.read_exact(piece)?;
-            checksum.update(piece);
-        }
-        input.read_exact(&mut stored)?;
-        if checksum.finish().as_ref() != stored {
-            return Err(Error::Damaged("its checksum does not match, so the file is truncated or corrupt".into()));
-        }
         if ![VERSION_WITHOUT_VOLUMES, VERSION_WITH_VOLUMES].contains(&header[7]) {
+            verify_checksum(&mut input, checksum_offset)?;
             return Err(Error::Format(header[7].into()));
         }
-        Ok(Self { input, header, checksum_offset: covered })
+        Ok(Self { input, header, checksum_offset })
     }
 
-    /// Reads the whole file again, and authenticates every record.
-    pub fn unlock(self, passphrase: &[u8]) -> Result<(Contents, Reader<R>), Error> {
+    /// Verifies the checksum and authenticates every record, in one pass over an intact file.
+    pub fn unlock(mut self, passphrase: &[u8]) -> Result<(Contents, Reader<R>), Error> {
+        let result = self.authenticate(passphrase);
+        if !matches!(result, Ok(_) | Err(Error::Io(_))) {
+            // Damage can look like a wrong passphrase.
+            verify_checksum(&mut self.input, self.checksum_offset)?;
+        }
+        let (contents, cipher) = result?;
+        Ok((contents, Reader { input: self.input, cipher, position: Position::FIRST }))
+    }
+
+    fn authenticate(&mut self, passphrase: &[u8]) -> Result<(Contents, Arc<Cipher>), Error> {
         let cipher = Arc::new(Cipher::new(self.header, passphrase)?);
-        let mut reader = Reader { input: self.input, cipher, position: Position::FIRST };
-        reader.seek(Position::FIRST)?;
+        let checksum = Checksum::start()?;
+        checksum.update(self.header.to_vec())?;
+        self.input.seek(SeekFrom::Start(Position::FIRST.offset))?;
+        let records = self.input.by_ref().take(self.checksum_offset - Position::FIRST.offset);
+        let mut reader = Reader { input: Checksummed { input: records, checksum }, cipher, position: Position::FIRST };
         let manifest = serde_json::from_slice::<Manifest>(&reader.secret_record()?);
         let manifest = manifest.map_err(|error| Error::Damaged(format!("manifest: {error}")))?;
         if manifest.version > recovery::VERSION {
@@ -64,7 +67,64 @@ impl<R: Read + Seek> Intact<R> {
         reader.copy_data(&mut io::sink())?;
         let lists_volumes = self.header[7] == VERSION_WITH_VOLUMES || reader.position.offset < self.checksum_offset;
         let volumes = if lists_volumes { Some(reader.volumes()?) } else { None };
-        Ok((Contents { manifest, volumes }, reader))
+        // A later release may append records.
+        io::copy(&mut reader.input, &mut io::sink())?;
+        let Reader { input: Checksummed { checksum, .. }, cipher, .. } = reader;
+        expect_checksum(&mut self.input, &checksum.finish()?)?;
+        Ok((Contents { manifest, volumes }, cipher))
+    }
+}
+
+struct Checksummed<R> {
+    input: R,
+    checksum: Checksum,
+}
+
+impl<R: Read> Read for Checksummed<R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let length = self.input.read(out)?;
+        self.checksum.update(out[..length].to_vec())?;
+        Ok(length)
+    }
+}
+
+fn verify_checksum(input: &mut (impl Read + Seek), checksum_offset: u64) -> Result<(), Error> {
+    input.rewind()?;
+    let mut checksum = Context::new(&SHA256);
+    let mut buffer = vec![0; MAX_RECORD_BYTES];
+    for offset in (0..checksum_offset).step_by(MAX_RECORD_BYTES) {
+        let piece = &mut buffer[..(checksum_offset - offset).min(MAX_RECORD_BYTES as u64) as usize];
+        input.read_exact(piece)?;
+        checksum.update(piece);
+    }
+    expect_checksum(input, &checksum.finish())
+}
+
+fn expect_checksum(input: &mut impl Read, computed: &Digest) -> Result<(), Error> {
+    let mut stored = [0; CHECKSUM_BYTES];
+    input.read_exact(&mut stored)?;
+    if computed.as_ref() != stored {
+        return Err(Error::Damaged("its checksum does not match, so the file is truncated or corrupt".into()));
+    }
+    Ok(())
+}
+
+/// A backup whose checksum is correct. With the passphrase at hand, [`Unverified::unlock`] saves a pass.
+pub struct Intact<R> {
+    file: Unverified<R>,
+}
+
+impl<R: Read + Seek> Intact<R> {
+    /// Reads the whole file.
+    pub fn check(input: R) -> Result<Self, Error> {
+        let mut file = Unverified::open(input)?;
+        verify_checksum(&mut file.input, file.checksum_offset)?;
+        Ok(Self { file })
+    }
+
+    /// Reads the whole file again, and authenticates every record.
+    pub fn unlock(self, passphrase: &[u8]) -> Result<(Contents, Reader<R>), Error> {
+        self.file.unlock(passphrase)
     }
 }
 
@@ -119,6 +179,13 @@ impl<R: Read + Seek> Reader<R> {
         Ok(VolumeData { reader, record: Vec::new(), consumed: 0, ended: false })
     }
 
+    fn seek(&mut self, position: Position) -> io::Result<()> {
+        self.position = position;
+        self.input.seek(SeekFrom::Start(position.offset)).map(drop)
+    }
+}
+
+impl<R: Read> Reader<R> {
     /// Copies up to the next empty record, and returns the number of bytes.
     fn copy_data(&mut self, out: &mut impl Write) -> Result<u64, Error> {
         let mut bytes = 0;
@@ -144,11 +211,6 @@ impl<R: Read + Seek> Reader<R> {
             let end = self.record()?;
             volumes.push(Volume { id: decode(&id)?, end: decode(&end)?, bytes, data });
         }
-    }
-
-    fn seek(&mut self, position: Position) -> io::Result<()> {
-        self.position = position;
-        self.input.seek(SeekFrom::Start(position.offset)).map(drop)
     }
 
     /// Only the manifest holds keys in the clear, and wiping a record takes longer than decrypting it.

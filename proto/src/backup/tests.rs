@@ -47,7 +47,7 @@ fn small_stream() -> Vec<Part> {
 
 fn read(file: &[u8], passphrase: &[u8]) -> Result<Vec<u8>, Error> {
     let mut snapshot = Vec::new();
-    Intact::check(Cursor::new(file))?.unlock(passphrase)?.1.copy_snapshot(&mut snapshot)?;
+    Unverified::open(Cursor::new(file))?.unlock(passphrase)?.1.copy_snapshot(&mut snapshot)?;
     Ok(snapshot)
 }
 
@@ -133,6 +133,41 @@ fn every_changed_byte_and_every_truncation_is_refused_without_the_passphrase() {
             assert!(matches!(refused, Some(Error::Damaged(_) | Error::NotABackup)), "byte {at}: {refused:?}");
         }
     }
+}
+
+#[test]
+fn one_pass_refuses_every_changed_added_or_missing_byte_as_damage() {
+    let (file, _) = write(true, &small_stream()).unwrap();
+    for at in 0..file.len() {
+        let (mut changed, mut longer) = (file.clone(), file.clone());
+        changed[at] ^= 0x80;
+        longer.insert(at + 1, 0xff);
+        for bad in [&changed[..], &longer, &file[..at]] {
+            let refused = read(bad, PASSPHRASE).err();
+            assert!(matches!(refused, Some(Error::Damaged(_) | Error::NotABackup)), "byte {at}: {refused:?}");
+        }
+    }
+    let mut no_passes = file;
+    no_passes[12] = 0;
+    assert!(matches!(read(&no_passes, PASSPHRASE), Err(Error::Damaged(_))));
+}
+
+#[test]
+fn verifying_reads_each_byte_once() {
+    struct Counted(Cursor<Vec<u8>>, usize);
+    impl io::Read for Counted {
+        fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+            self.0.read(out).inspect(|length| self.1 += length)
+        }
+    }
+    impl io::Seek for Counted {
+        fn seek(&mut self, to: io::SeekFrom) -> io::Result<u64> {
+            self.0.seek(to)
+        }
+    }
+    let mut file = Counted(Cursor::new(write(true, &small_stream()).unwrap().0), 0);
+    Unverified::open(&mut file).unwrap().unlock(PASSPHRASE).unwrap();
+    assert_eq!(file.1, file.0.get_ref().len());
 }
 
 #[test]

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::json;
-use trellis_proto::backup::{Contents, Intact, Reader, Volume};
+use trellis_proto::backup::{Contents, Intact, Reader, Unverified, Volume};
 use trellis_proto::identity::Identity;
 use trellis_proto::node_config::{MemberAddress, NodeConfig, VERSION};
 use trellis_proto::pki::{self, CertificateAuthority, Key};
@@ -91,8 +91,13 @@ impl Backup {
         passphrase: impl FnOnce() -> Result<prompt::Passphrase, CliError>,
     ) -> Result<Self, CliError> {
         let source = Source::open(location)?;
-        let intact = Intact::check(source.reader()).map_err(location.about())?;
-        let (Contents { manifest, volumes, .. }, reader) = intact.unlock(&passphrase()?).map_err(location.about())?;
+        let file = Unverified::open(source.reader()).map_err(location.about())?;
+        let passphrase = passphrase();
+        if matches!(passphrase, Err(CliError::Usage(_))) {
+            // Damage is reported without a passphrase too.
+            Intact::check(source.reader()).map_err(location.about())?;
+        }
+        let (Contents { manifest, volumes, .. }, reader) = file.unlock(&passphrase?).map_err(location.about())?;
         let own = env!("CARGO_PKG_VERSION");
         if minor_release(&manifest.release) > minor_release(own) {
             let why = format!("written by release {:?}, and this is {own}; install a newer release", manifest.release);
