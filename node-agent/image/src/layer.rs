@@ -2,10 +2,11 @@
 
 use std::{
     fs::{self, File},
-    io::{self, BufReader, Read},
+    io::{self, BufReader, Read, Write},
     path::{Path, PathBuf},
 };
 
+use ring::digest::{Context, SHA256};
 use sha2::{Digest, Sha256};
 
 use crate::{
@@ -46,18 +47,20 @@ pub(crate) fn unpack_into(blob: impl Read, into: &Path, limits: &Limits) -> Resu
 
 fn run(blob: impl Read, into: &Path, limits: &Limits) -> Result<Unpacked, UnpackError> {
     let root = File::open(into).map_err(|e| UnpackError::disk(".", e))?;
-    let mut compressed = Hashing::new(blob);
-    let (_, decoder) = decompress(&mut compressed).map_err(UnpackError::Stream)?;
-    let mut reader = Bounded { inner: decoder, hash: Sha256::new(), out: 0, limits };
+    let mut compressed = Hashing { inner: blob, hash: LayerHash::new() };
+    let (compression, decoder) = decompress(&mut compressed).map_err(UnpackError::Stream)?;
+    let hash = (compression != Compression::None).then(LayerHash::new);
+    let mut reader = Bounded { inner: decoder, hash, out: 0, limits };
     // Inflating and hashing take about as long as creating the files.
     let unpacked = pipe::overlap(&mut reader, |tar| unpack::unpack(tar, &root.into(), limits));
     let implied = unpacked.map_err(|e| reader.explain(e))??;
     // Padding behind the archive's end belongs to the diff id.
     io::copy(&mut reader, &mut io::sink()).map_err(|e| reader.explain(e))?;
-    let (diff_id, bytes) = (digest(reader.hash.clone()), reader.out);
+    let (diff_id, bytes) = (reader.hash.take().map(LayerHash::digest), reader.out);
     drop(reader);
     io::copy(&mut compressed, &mut io::sink()).map_err(UnpackError::Stream)?;
-    Ok(Unpacked { diff_id, blob_digest: digest(compressed.hash), bytes, implied })
+    let blob_digest = compressed.hash.digest();
+    Ok(Unpacked { diff_id: diff_id.unwrap_or_else(|| blob_digest.clone()), blob_digest, bytes, implied })
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,29 +90,55 @@ pub(crate) fn decompress<'a>(mut source: impl Read + 'a) -> io::Result<(Compress
 }
 
 pub(crate) fn digest(hash: Sha256) -> String {
-    use std::fmt::Write;
-    hash.finalize().iter().fold("sha256:".to_owned(), |mut s, b| {
+    format_digest(&hash.finalize())
+}
+
+fn format_digest(hash: &[u8]) -> String {
+    use std::fmt::Write as _;
+    hash.iter().fold("sha256:".to_owned(), |mut s, b| {
         // Writing to a String cannot fail.
         let _ = write!(s, "{b:02x}");
         s
     })
 }
 
-pub(crate) struct Hashing<R> {
-    inner: R,
-    pub hash: Sha256,
+/// SHA-256 of a layer. On a processor without SHA instructions, ring uses vector instructions and `sha2` does not.
+pub(crate) struct LayerHash {
+    context: Context,
+    pub bytes: u64,
 }
 
-impl<R> Hashing<R> {
-    pub fn new(inner: R) -> Self {
-        Self { inner, hash: Sha256::new() }
+impl LayerHash {
+    pub fn new() -> Self {
+        Self { context: Context::new(&SHA256), bytes: 0 }
     }
+
+    pub fn digest(self) -> String {
+        format_digest(self.context.finish().as_ref())
+    }
+}
+
+impl Write for LayerHash {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        self.context.update(data);
+        self.bytes += data.len() as u64;
+        Ok(data.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+struct Hashing<R> {
+    inner: R,
+    hash: LayerHash,
 }
 
 impl<R: Read> Read for Hashing<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let n = self.inner.read(buf)?;
-        self.hash.update(&buf[..n]);
+        self.hash.write_all(&buf[..n])?;
         Ok(n)
     }
 }
@@ -118,7 +147,8 @@ impl<R: Read> Read for Hashing<R> {
 /// so a bomb costs at most the limit.
 struct Bounded<'a, R> {
     inner: R,
-    hash: Sha256,
+    /// `None` for an uncompressed layer, such as one from another node: its blob has the same hash.
+    hash: Option<LayerHash>,
     out: u64,
     limits: &'a Limits,
 }
@@ -136,7 +166,9 @@ impl<R> Bounded<'_, R> {
 impl<R: Read> Read for Bounded<'_, R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let n = self.inner.read(buf)?;
-        self.hash.update(&buf[..n]);
+        if let Some(hash) = &mut self.hash {
+            hash.write_all(&buf[..n])?;
+        }
         self.out += n as u64;
         if self.out > self.limits.layer_bytes {
             return Err(io::Error::other(UnpackError::TooLarge { limit_bytes: self.limits.layer_bytes }));
@@ -154,5 +186,22 @@ pub(crate) fn folder(layers: &Path, diff_id: &str) -> Result<PathBuf, ImageError
             name: diff_id.to_owned(),
             reason: "not a sha256 digest, the only kind supported".to_owned(),
         }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn both_digests_cover_the_padding_with_and_without_compression() {
+        let tar = vec![0; 3 << 20];
+        let sha256 = |bytes: &[u8]| digest(Sha256::new_with_prefix(bytes));
+        for blob in [tar.clone(), zstd::encode_all(&tar[..], 1).unwrap()] {
+            let directory = tempfile::tempdir().unwrap();
+            let unpacked = unpack_into(&blob[..], directory.path(), &Limits::default()).unwrap();
+            assert_eq!((unpacked.diff_id, unpacked.blob_digest), (sha256(&tar), sha256(&blob)));
+        }
     }
 }

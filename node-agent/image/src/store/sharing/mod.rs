@@ -210,9 +210,9 @@ impl ImageStore {
             packed.push(match known(layer) {
                 Some(known) => known,
                 None => {
-                    let mut hasher = Hasher::default();
+                    let mut hasher = layer::LayerHash::new();
                     self.pack_layer(layer, &mut hasher)?;
-                    Packed { digest: layer::digest(hasher.hash), bytes: hasher.bytes }
+                    Packed { bytes: hasher.bytes, digest: hasher.digest() }
                 }
             });
         }
@@ -334,24 +334,6 @@ impl ImageStore {
             })
         })
         .await
-    }
-}
-
-#[derive(Default)]
-struct Hasher {
-    hash: Sha256,
-    bytes: u64,
-}
-
-impl Write for Hasher {
-    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        self.hash.update(data);
-        self.bytes += data.len() as u64;
-        Ok(data.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }
 
