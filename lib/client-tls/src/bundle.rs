@@ -18,13 +18,21 @@ pub fn trusting(pem: &[u8]) -> Result<ClientConfig, Error> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates.iter().cloned());
     let chains = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
-    crate::config(Bundle { chains: chains.map_err(|_| Error::NoCertificate)?, certificates })
+    verifying(chains.map_err(|_| Error::NoCertificate)?, certificates)
+}
+
+/// Accepts the servers that `chains` accepts, and those that present one of `certificates`.
+pub fn verifying(
+    chains: Arc<dyn ServerCertVerifier>,
+    certificates: Vec<CertificateDer<'static>>,
+) -> Result<ClientConfig, Error> {
+    crate::config(Bundle { chains, certificates })
 }
 
 /// Also accepts a server certificate that is itself in the bundle and is marked as a CA, as `openssl req -x509` does.
 #[derive(Debug)]
 struct Bundle {
-    chains: Arc<WebPkiServerVerifier>,
+    chains: Arc<dyn ServerCertVerifier>,
     certificates: Vec<CertificateDer<'static>>,
 }
 

@@ -1,9 +1,10 @@
-//! TLS client settings for servers that are not Trellis' own: object stores and applications.
+//! TLS client settings for servers that are not Trellis' own: registries, object stores and applications.
 
 mod bundle;
 mod unverified;
 
-pub use self::{bundle::trusting, unverified::unverified};
+pub use self::bundle::{trusting, verifying};
+pub use self::unverified::unverified;
 
 /// Why no client could be configured.
 #[derive(Debug, thiserror::Error)]
