@@ -1,6 +1,7 @@
-//! The backup and restore of a volume that a Pod uses, compared with `tar` and `sync` on the same disk.
+//! The backup and restore of a volume that a Pod uses, compared with restic and with `tar` on the same disk.
 
 mod changing;
+mod restic;
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -8,11 +9,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
+use self::restic::Restic;
 use super::report::{Aim, Figure};
 use super::volume_move::{VOLUMES, shell, wait_for};
 use super::{Bench, memory, pods};
 use crate::backend::Backend;
-use crate::{Error, Result, workload};
+use crate::{Error, Result, run_command, stdout_of, workload};
 
 /// Of the claim and of its StatefulSet.
 const NAME: &str = "bench-backup";
@@ -27,6 +29,13 @@ const SAMPLE_PERIOD: Duration = Duration::from_millis(20);
 struct Times {
     trellis: Vec<f64>,
     tar: Vec<f64>,
+    restic: Vec<f64>,
+}
+
+impl Times {
+    fn compared_with_restic(&self, name: &str, aim: Aim) -> Figure {
+        Figure::beside(name, "s", self.trellis.clone(), restic::PEER, self.restic.clone(), aim).paired()
+    }
 }
 
 pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
@@ -37,6 +46,9 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     in_volume(&format!("head -c {mib}M /dev/urandom | split -b {FILE_MIB}M - data-; cksum data-* > sums; sync -f ."))?;
     let empty_volume = || in_volume("rm data-* sums; sync -f .");
     let verify_volume = || in_volume("cksum data-* | cmp - sums");
+    let rewrite = "dd if=/dev/urandom of=data-aa bs=1M count=1 conv=notrunc";
+    let change_volume = || in_volume(&format!("{rewrite}; cksum data-* > sums; sync -f ."));
+    let restic = Restic::find(&in_volume).inspect_err(|error| bench.report.failed("backups by restic", error)).ok();
 
     let file = lab.layout().root.join("bench.backup");
     let claim = format!("default/{NAME}");
@@ -45,17 +57,14 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     let remove_backup = || std::fs::remove_file(&file).map_err(Error::io("remove the backup"));
 
     // Sampling costs CPU, so this round is not timed. It is the first, so no buffer has been allocated yet.
-    let idle = memory::of_daemons(lab);
-    if idle <= 0.0 {
-        return Err(Error::Format { what: "measuring memory".to_owned(), why: "no daemon was found".to_owned() });
-    }
+    let idle = memory::baseline(lab)?;
     let backup_memory = peak_memory(bench, backup())? - idle;
     empty_volume()?;
     let restore_memory = peak_memory(bench, restore())? - idle;
     verify_volume()?;
     remove_backup()?;
 
-    let (mut backups, mut restores) = (Times::default(), Times::default());
+    let [mut backups, mut second_backups, mut restores] = <[Times; 3]>::default();
     for round in 1..=bench.rounds(ROUNDS) {
         bench.progress.now(&format!("backing up and restoring {mib} MiB, round {round} of {}", bench.rounds(ROUNDS)));
         wait_for_pod(bench)?;
@@ -63,12 +72,30 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
         backups.tar.push(seconds(|| in_volume(&format!("tar -b 512 -cf {SCRATCH}.tar .; sync -f .")))?);
         restores.tar.push(seconds(|| in_volume(&format!("tar -b 512 -xf {SCRATCH}.tar -C {SCRATCH}; sync -f .")))?);
         in_volume(&format!("rm -r {SCRATCH} {SCRATCH}.tar; sync -f ."))?;
-        backups.trellis.push(seconds(|| succeeded(backup().output()))?);
+        if let Some(restic) = &restic {
+            restic.create_repository()?;
+            backups.restic.push(restic.back_up()?);
+        }
+        backups.trellis.push(seconds(|| run_command(&mut backup()))?);
+        if let Some(restic) = &restic {
+            remove_backup()?;
+            change_volume()?;
+            second_backups.restic.push(restic.back_up()?);
+            second_backups.trellis.push(seconds(|| run_command(&mut backup()))?);
+            restores.restic.push(restic.restore_and_remove_repository()?);
+        }
         empty_volume()?;
-        restores.trellis.push(seconds(|| succeeded(restore().output()))?);
+        restores.trellis.push(seconds(|| run_command(&mut restore()))?);
         verify_volume()?;
         remove_backup()?;
     }
+    let with_restic = restic.map(|_| {
+        [
+            backups.compared_with_restic(&format!("backup of {mib} MiB"), Aim::None),
+            second_backups.compared_with_restic(&format!("second backup of {mib} MiB, 1 MiB changed"), Aim::None),
+            restores.compared_with_restic(&format!("restore of {mib} MiB"), Aim::RatioAtMost(1.2)),
+        ]
+    });
     for (what, times, memory) in [("backup", backups, backup_memory), ("restore", restores, restore_memory)] {
         let name = format!("{what} of {mib} MiB");
         let extra =
@@ -78,6 +105,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
             .add(Figure::beside(name, "s", times.trellis, "tar, sync", times.tar, Aim::RatioAtMost(3.0)).paired());
         bench.report.add(extra);
     }
+    with_restic.into_iter().flatten().for_each(|figure| bench.report.add(figure));
     changing::run(bench, &in_volume, &file)?;
     bench.api.delete("StatefulSet", "default", NAME, None)?;
     pods::remove_all(bench.api)?;
@@ -135,17 +163,8 @@ fn peak_memory(bench: &Bench<'_>, mut command: Command) -> Result<f64> {
         peak = peak.max(memory::pss_of(pid).unwrap_or(0.0) + memory::of_daemons(bench.lab));
         std::thread::sleep(SAMPLE_PERIOD);
     }
-    succeeded(waiting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))?;
+    stdout_of("trellis", waiting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))?;
     Ok(peak)
-}
-
-fn succeeded(output: std::io::Result<std::process::Output>) -> Result<()> {
-    let output = output.map_err(Error::io("run trellis"))?;
-    if output.status.success() {
-        return Ok(());
-    }
-    let stderr = format!("\n{}", String::from_utf8_lossy(&output.stderr));
-    Err(Error::Command { what: "trellis cluster".to_owned(), status: output.status.to_string(), output: stderr })
 }
 
 fn seconds(work: impl FnOnce() -> Result<()>) -> Result<f64> {

@@ -113,10 +113,5 @@ fn redis_image() -> Result<Image> {
 }
 
 fn output_of(command: &mut Command, what: &str) -> Result<String> {
-    let ran = command.stdin(Stdio::null()).output().map_err(Error::io(format!("run {what}")))?;
-    let [stdout, stderr] = [&ran.stdout, &ran.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-    if ran.status.success() {
-        return Ok(stdout);
-    }
-    Err(Error::Command { what: what.to_owned(), status: ran.status.to_string(), output: format!("\n{stderr}{stdout}") })
+    crate::stdout_of(what, command.stdin(Stdio::null()).output())
 }

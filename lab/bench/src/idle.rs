@@ -13,14 +13,14 @@ use crate::{Error, Result, backend::Backend, fault::underlay::NODE_INTERFACE};
 
 /// Until the writes of the cluster's start are over, and the watches' bookmarks have aligned.
 const SETTLE: Duration = Duration::from_secs(22);
-/// As long as the period of watch bookmarks.
-const WINDOW: Duration = Duration::from_secs(5);
+/// The median of shorter windows would leave out the work that is done every 10 or 30 s.
+const WINDOW: Duration = Duration::from_secs(30);
 const ROUNDS: usize = 3;
 
 pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     thread::sleep(SETTLE);
     let mut rates = [Vec::new(), Vec::new(), Vec::new()];
-    for _ in 0..ROUNDS {
+    for _ in 0..bench.rounds(ROUNDS) {
         let (before, begin) = (counters(bench)?, Instant::now());
         thread::sleep(WINDOW);
         let after = counters(bench)?;

@@ -270,12 +270,17 @@ fn find_peer(program: &str, version: &str, variable: &str) -> Result<PathBuf> {
 
 fn run_command(command: &mut Command) -> Result<()> {
     let what = command.get_program().to_string_lossy().into_owned();
-    let output = command.output().map_err(Error::io(format!("run {what}")))?;
+    stdout_of(&what, command.output()).map(drop)
+}
+
+fn stdout_of(what: &str, output: std::io::Result<std::process::Output>) -> Result<String> {
+    let output = output.map_err(Error::io(format!("run {what}")))?;
+    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
     if output.status.success() {
-        return Ok(());
+        return Ok(stdout);
     }
-    let printed = format!("\n{}", String::from_utf8_lossy(&output.stderr));
-    Err(Error::Command { what, status: output.status.to_string(), output: printed })
+    let status = output.status.to_string();
+    Err(Error::Command { what: what.to_owned(), status, output: format!("\n{stderr}{stdout}") })
 }
 
 /// Calls `measure` with a new lab of three members that are not started yet, and removes that lab afterwards.

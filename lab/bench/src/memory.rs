@@ -150,6 +150,12 @@ pub(super) fn of_daemons(lab: &Namespaces) -> f64 {
     all.of(MEMBER).into_iter().chain(all.of(AGENT)).sum()
 }
 
+/// [`of_daemons`] before some work. Without any daemon, its growth would look like 0.
+pub(super) fn baseline(lab: &Namespaces) -> Result<f64> {
+    let megabytes = of_daemons(lab);
+    if megabytes > 0.0 { Ok(megabytes) } else { Err(Error::Topology("no daemon was found".to_owned())) }
+}
+
 /// The PSS of all agents, netds and shims together, in megabytes.
 pub(super) fn of_node_daemons(lab: &Namespaces) -> f64 {
     let all = pss_megabytes(lab);

@@ -34,21 +34,19 @@ const ROUNDS: usize = 3;
 const CONNECTIONS: usize = 6;
 const REMOVED_AT_ONCE: usize = 64;
 
-/// kube-apiserver 1.36 on one etcd, measured on a machine of this size: Pods a second.
-const KUBE_APISERVER: [(usize, f64); 2] = [(16, 967.0), (64, 1128.0)];
+const CLIENTS: [usize; 2] = [16, 64];
 
 pub(super) fn creates(bench: &mut Bench<'_>) -> Result<()> {
     let runtime = load::runtime()?;
     let connections = connections(bench.lab, CONNECTIONS)?;
     let serial = Arc::new(AtomicU64::new(0));
-    for (clients, kube) in KUBE_APISERVER {
+    for clients in CLIENTS {
         let mut rates = Vec::new();
         for _ in 0..bench.rounds(ROUNDS) {
             rates.push(runtime.block_on(create_pods(&connections, &serial, clients, LENGTH))?.per_second);
         }
         let name = format!("Pod creates, {clients} clients");
-        let peer = "kube-apiserver 1.36, recorded";
-        bench.report.add(Figure::beside(name, "/s", rates, peer, vec![kube], Aim::RatioAtLeast(4000.0 / kube)));
+        bench.report.add(Figure::limit(name, "/s", rates, Aim::AtLeast(4000.0)));
     }
     // Too many to be removed one after the other.
     let all = serial.load(Ordering::Relaxed);

@@ -60,16 +60,7 @@ impl Figure {
         peer_values: Vec<f64>,
         aim: Aim,
     ) -> Self {
-        Self {
-            group: "",
-            name: name.into(),
-            unit,
-            values,
-            peer: Some((peer.into(), peer_values)),
-            aim,
-            share: MEDIAN,
-            paired: false,
-        }
+        Self { peer: Some((peer.into(), peer_values)), ..Self::limit(name, unit, values, aim) }
     }
 
     /// Tells the value below which `share` of the runs lie (0.99; 1 is the largest) instead of the

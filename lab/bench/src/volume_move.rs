@@ -32,10 +32,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     shell(bench.lab, &source.name, &format!("cd {VOLUMES}/{volume} && {FILL}"))?;
 
     // Sampling costs CPU, so this move is not timed. It is the first, so no buffer has been allocated yet.
-    let before = memory::of_daemons(bench.lab);
-    if before <= 0.0 {
-        return Err(Error::Format { what: "measuring memory".to_owned(), why: "no daemon was found".to_owned() });
-    }
+    let before = memory::baseline(bench.lab)?;
     let mut peak = before;
     move_to(bench, &volume, &target.name, || peak = peak.max(memory::of_daemons(bench.lab)))?;
 

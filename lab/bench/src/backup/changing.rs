@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use super::{FILE_MIB, POD, ROUNDS, SCRATCH, Times, cli, seconds, succeeded, trellis, wait_for_pod};
+use super::{FILE_MIB, POD, ROUNDS, SCRATCH, Times, cli, seconds, trellis, wait_for_pod};
 use crate::report::{Aim, Figure};
-use crate::{Bench, Error, Result};
+use crate::{Bench, Error, Result, run_command, stdout_of};
 
 /// Logs the time in memory, so that a busy disk does not look like a pause.
 const TICK: &str = "read now rest </proc/uptime; echo $now >>/dev/shm/ticks; sleep 0.02";
@@ -53,7 +53,7 @@ struct Measured {
 
 fn back_up(bench: &Bench<'_>, file: &Path) -> Result<Measured> {
     in_pod(bench, ": >/dev/shm/ticks")?;
-    let seconds = seconds(|| succeeded(trellis(bench, &["backup", "--volumes"], file).output()))?;
+    let seconds = seconds(|| run_command(&mut trellis(bench, &["backup", "--volumes"], file)))?;
     let ticks: Vec<f64> = in_pod(bench, "cat /dev/shm/ticks")?.lines().filter_map(|line| line.parse().ok()).collect();
     std::fs::remove_file(file).map_err(Error::io("remove the backup"))?;
     let longest = ticks.windows(2).map(|pair| pair[1] - pair[0]).reduce(f64::max);
@@ -68,8 +68,5 @@ fn repeat_in_pod(bench: &Bench<'_>, script: &str) -> Result<String> {
 }
 
 fn in_pod(bench: &Bench<'_>, script: &str) -> Result<String> {
-    let output = cli(bench).args(["exec", POD, "--", "sh", "-ec", script]).output();
-    let printed =
-        output.as_ref().map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-    succeeded(output).map(|()| printed)
+    stdout_of("trellis exec", cli(bench).args(["exec", POD, "--", "sh", "-ec", script]).output())
 }

@@ -117,7 +117,7 @@ fn unpack_with_tar(image: &LargeImage, target: &Path) -> Result<f64> {
 
 /// The most that the members and agents grow while `work` runs, in megabytes.
 fn peak_growth(bench: &Bench<'_>, work: impl FnOnce() -> Result<f64> + Send) -> Result<f64> {
-    let before = memory::of_daemons(bench.lab);
+    let before = memory::baseline(bench.lab)?;
     thread::scope(|scope| {
         let (working, mut peak) = (scope.spawn(work), before);
         while !working.is_finished() {
