@@ -71,7 +71,7 @@ pub async fn wait_for(config_dir: &Path, condition: impl Fn(&NodeConfig) -> bool
         match NodeConfig::load(config_dir) {
             Ok(config) if condition(&config) => return config,
             // A missing or broken file is no reason to disturb a running daemon.
-            _ => tokio::time::sleep(POLL_PERIOD).await,
+            _ => crate::thread::tick(POLL_PERIOD).await,
         }
     }
 }

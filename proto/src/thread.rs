@@ -1,8 +1,9 @@
-//! Threads with a runtime of their own, for work that must not wait for the rest of a daemon, and the lag of a runtime.
+//! Threads with a runtime of their own, for work that must not wait for the rest of a daemon, the lag of a runtime,
+//! and the tick that housekeeping shares.
 
 use std::io;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::family::Family;
@@ -17,6 +18,20 @@ pub const DEFAULT_STACK_BYTES: usize = 2 << 20;
 const SAMPLE_PERIOD: Duration = Duration::from_millis(250);
 /// A sample is reported for one to two windows, so that a scrape every 15 s misses none.
 const WINDOW: Duration = Duration::from_secs(15);
+
+/// Sleeps until the next multiple of `period` on a clock that the whole process shares, so for at most `period`.
+///
+/// An idle daemon's CPU time follows its wakeups, and loops that use this instead of `sleep` wake their runtime together.
+/// It is not for timeouts or backoff, which need a minimum delay.
+pub fn tick(period: Duration) -> tokio::time::Sleep {
+    tokio::time::sleep_until(next_tick(tokio::time::Instant::now().into_std(), period).into())
+}
+
+fn next_tick(now: Instant, period: Duration) -> Instant {
+    static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let elapsed_nanos = now.saturating_duration_since(*EPOCH).as_nanos() % period.as_nanos().max(1);
+    now + period.saturating_sub(Duration::from_nanos(elapsed_nanos as u64))
+}
 
 /// A thread that runs a single-threaded runtime. Dropping it cancels the runtime's tasks.
 #[derive(Debug)]
@@ -87,13 +102,15 @@ impl Lag {
     /// Samples `runtime` until it stops or the last clone is dropped.
     #[must_use]
     pub fn measure(thread: &'static str, runtime: &Handle) -> Self {
-        let samples = Arc::new(Mutex::new(Samples::new(Instant::now())));
+        let samples = Samples::new(Instant::now());
+        let mut due = samples.due;
+        let samples = Arc::new(Mutex::new(samples));
         let weak = Arc::downgrade(&samples);
         runtime.spawn(async move {
             loop {
-                tokio::time::sleep(SAMPLE_PERIOD).await;
+                tokio::time::sleep(due.saturating_duration_since(Instant::now())).await;
                 let Some(samples) = weak.upgrade() else { return };
-                samples.lock().unwrap_or_else(PoisonError::into_inner).record(Instant::now());
+                due = samples.lock().unwrap_or_else(PoisonError::into_inner).record(Instant::now());
             }
         });
         Self { thread, samples }
@@ -124,13 +141,15 @@ impl Samples {
         Self { due: now + SAMPLE_PERIOD, window_start: now, current: Duration::ZERO, previous: Duration::ZERO }
     }
 
-    fn record(&mut self, now: Instant) {
+    /// Returns when the next sample is due.
+    fn record(&mut self, now: Instant) -> Instant {
         if now >= self.window_start + WINDOW {
             self.window_start = now;
             self.previous = std::mem::take(&mut self.current);
         }
         self.current = self.current.max(now.saturating_duration_since(self.due));
-        self.due = now + SAMPLE_PERIOD;
+        self.due = next_tick(now, SAMPLE_PERIOD);
+        self.due
     }
 
     /// Includes a stall that has not ended yet.
@@ -153,11 +172,22 @@ mod tests {
         let ended = now;
         samples.record(now);
         while samples.longest(now) == stall {
-            now += SAMPLE_PERIOD;
+            now = samples.due;
             samples.record(now);
         }
         assert!((WINDOW..=WINDOW * 2).contains(&(now - ended)));
         assert_eq!(samples.longest(now), Duration::ZERO);
+    }
+
+    #[test]
+    fn loops_with_different_periods_and_starts_wake_together() {
+        let (second, quarter) = (Duration::from_secs(1), Duration::from_millis(250));
+        let start = next_tick(Instant::now() + second * 60, second);
+        for millis in [0, 1, 400, 999] {
+            assert_eq!(next_tick(start + Duration::from_millis(millis), second), start + second);
+        }
+        assert_eq!(next_tick(start + Duration::from_millis(760), quarter), start + second);
+        assert_eq!(next_tick(start, Duration::ZERO), start);
     }
 
     #[tokio::test]

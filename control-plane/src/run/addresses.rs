@@ -154,7 +154,7 @@ pub(super) async fn follow(settings: Settings, consensus: Consensus, ops: Ops, l
     let searching = async {
         loop {
             search.round().await;
-            tokio::time::sleep(PERIOD).await;
+            trellis_proto::thread::tick(PERIOD).await;
         }
     };
     // Apart from the search, because a write waits for the quorum that the search restores.
@@ -163,7 +163,7 @@ pub(super) async fn follow(settings: Settings, consensus: Consensus, ops: Ops, l
             if let Err(error) = record_moves(consensus, ops).await {
                 tracing::warn!(%error, "cannot record the members' new addresses; will retry");
             }
-            tokio::time::sleep(PERIOD).await;
+            trellis_proto::thread::tick(PERIOD).await;
         }
     };
     tokio::join!(searching, recording);

@@ -46,7 +46,7 @@ const POLL: Duration = Duration::from_millis(500);
 pub(super) async fn requested(config_dir: &Path) {
     let path = config_dir.join(REQUEST_FILE);
     while !path.exists() {
-        tokio::time::sleep(POLL).await;
+        trellis_proto::thread::tick(POLL).await;
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::error::Error;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::time::Duration;
 
 use ipnetwork::Ipv4Network;
 use trellis_apiserver::cluster_config::ClusterConfig;
@@ -20,7 +19,6 @@ const SERVICE_NAMES: [&str; 4] =
     ["kubernetes", "kubernetes.default", "kubernetes.default.svc", "kubernetes.default.svc.cluster.local"];
 /// For clients on the member's machine, and for those that come through a tunnel or a forwarded port.
 const LOOPBACK_NAMES: [&str; 2] = ["localhost", "127.0.0.1"];
-const POLL_PERIOD: Duration = Duration::from_secs(1);
 
 /// The names and address of the Service `default/kubernetes`, loopback, the API address and this member's own address.
 pub(super) fn wanted(settings: &Settings, ops: &Ops) -> Vec<String> {
@@ -35,8 +33,9 @@ pub(super) fn wanted(settings: &Settings, ops: &Ops) -> Vec<String> {
 /// Adds the API address to the certificate whenever it changes. Never returns; cancel safe.
 pub(super) async fn follow_api_address(settings: &Settings, ops: &Ops, identity: &Identity) {
     let mut known = None;
-    loop {
-        tokio::time::sleep(POLL_PERIOD).await;
+    let mut changes = ops.store().watch_system();
+    changes.mark_changed();
+    while changes.changed().await.is_ok() {
         let current = api_address(ops.store());
         if std::mem::replace(&mut known, current) != current
             && let Err(error) = complete(settings, ops, identity)

@@ -78,7 +78,7 @@ pub(super) async fn keep_node_json(settings: &Settings, consensus: &Consensus) {
                 Err(_) => {}
             }
         }
-        tokio::time::sleep(LOOK_AT_MEMBERS).await;
+        trellis_proto::thread::tick(LOOK_AT_MEMBERS).await;
     }
 }
 

@@ -31,6 +31,21 @@ struct Inner {
     watchers: Arc<()>,
     feature_level: watch::Sender<u32>,
     key_state: watch::Sender<u64>,
+    system: watch::Sender<u64>,
+}
+
+/// Read under the lock, and published after it is released.
+#[derive(Clone, Copy)]
+struct Watched {
+    level: u32,
+    key_state: u64,
+    system: u64,
+}
+
+impl Watched {
+    fn of(state: &State) -> Self {
+        Self { level: state.feature_level(), key_state: state.key_state_revision(), system: state.sys_revision }
+    }
 }
 
 /// Why this release cannot apply a command or a snapshot. Skipping it would make the replica diverge.
@@ -81,8 +96,9 @@ impl Store {
     pub fn new(limits: HistoryLimits) -> Self {
         let state = State::new(limits);
         let feature_level = watch::Sender::new(state.feature_level());
-        let (change_logs, watchers, key_state) = Default::default();
-        Self { inner: Arc::new(Inner { state: RwLock::new(state), change_logs, watchers, feature_level, key_state }) }
+        let (change_logs, watchers, key_state, system) = Default::default();
+        let state = RwLock::new(state);
+        Self { inner: Arc::new(Inner { state, change_logs, watchers, feature_level, key_state, system }) }
     }
 
     pub(super) fn change_logs(&self) -> &ChangeLogs {
@@ -134,10 +150,10 @@ impl Store {
         let mut state = self.inner.state.write().unwrap_or_else(PoisonError::into_inner);
         let before = state.revision();
         let outcomes = commands.into_iter().map(|(term, command)| state.apply(term, command)).collect();
-        let (feature_level, key_state) = (state.feature_level(), state.key_state_revision());
+        let watched = Watched::of(&state);
         let changed = self.inner.change_logs.record(state.history(), before);
         drop(state);
-        self.publish(feature_level, key_state);
+        self.publish(watched);
         changed.iter().for_each(|log| log.changed.notify_waiters());
         outcomes
     }
@@ -145,7 +161,7 @@ impl Store {
     /// Replaces everything by a restored state. Watchers go on where they are, when the new
     /// history reaches back to there.
     pub fn replace(&self, state: State) {
-        let (feature_level, key_state) = (state.feature_level(), state.key_state_revision());
+        let watched = Watched::of(&state);
         let (old, logs) = {
             let mut guard = self.inner.state.write().unwrap_or_else(PoisonError::into_inner);
             let old = std::mem::replace(&mut *guard, state);
@@ -153,11 +169,12 @@ impl Store {
         };
         // Freed outside the lock: it may be hundreds of megabytes.
         drop(old);
-        self.publish(feature_level, key_state);
+        self.publish(watched);
         logs.iter().for_each(|log| log.changed.notify_waiters());
     }
 
-    fn publish(&self, level: u32, key_state: u64) {
+    fn publish(&self, Watched { level, key_state, system }: Watched) {
+        self.inner.system.send_if_modified(|published| std::mem::replace(published, system) != system);
         self.inner.key_state.send_if_modified(|published| std::mem::replace(published, key_state) != key_state);
         self.inner.feature_level.send_if_modified(|published| std::mem::replace(published, level) != level);
     }
@@ -165,6 +182,11 @@ impl Store {
     /// Changes whenever the record [`KEY_STATE`](crate::keys::KEY_STATE) does.
     pub fn watch_key_state(&self) -> watch::Receiver<u64> {
         self.inner.key_state.subscribe()
+    }
+
+    /// Changes whenever an entry of the system keyspace is written or deleted. Subscribe before reading the entry.
+    pub fn watch_system(&self) -> watch::Receiver<u64> {
+        self.inner.system.subscribe()
     }
 
     /// How much history this store keeps.

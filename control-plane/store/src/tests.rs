@@ -188,6 +188,26 @@ fn the_system_keyspace_has_conditions_and_revisions_of_its_own() {
 }
 
 #[test]
+fn the_system_watch_reports_writes_deletions_and_snapshots_but_no_objects() {
+    let store = Store::default();
+    let mut changes = store.watch_system();
+    let write = || Op::SysPut { key: "a".into(), when: SysWhen::Absent, value: Bytes::new() };
+    for (op, expected) in [
+        (put(key("Pod", "n", "a"), When::Always, stored("u", "")), false),
+        (write(), true),
+        (write(), false),
+        (Op::SysDelete { key: "a".into(), when: SysWhen::Always }, true),
+    ] {
+        store.apply_commands(vec![(1, Command::new(1, vec![op]))]);
+        assert_eq!(changes.borrow_and_update().has_changed(), expected);
+    }
+    let mut snapshot = state();
+    snapshot.sys_revision = 9;
+    store.replace(snapshot);
+    assert!(changes.has_changed().unwrap());
+}
+
+#[test]
 fn the_feature_level_only_rises() {
     let mut s = state();
     assert!(apply(&mut s, vec![Op::SetFeatureLevel(3)]).done().is_some());

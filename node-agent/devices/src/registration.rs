@@ -120,7 +120,7 @@ async fn watch_registry(manager: &Arc<Manager>) -> Infallible {
             known.insert(socket, task);
         }
         earlier.values().for_each(JoinHandle::abort);
-        tokio::time::sleep(SCAN_PERIOD).await;
+        trellis_proto::thread::tick(SCAN_PERIOD).await;
     }
 }
 

@@ -24,8 +24,9 @@ const ASK_EVERY: Duration = Duration::from_secs(30);
 const SETTLED: Duration = Duration::from_secs(2);
 /// Between two tries to reach netd's socket.
 const RETRY: Duration = Duration::from_millis(500);
-/// A frozen netd keeps its socket open: only an unanswered ping tells.
-const KEEPALIVE: Duration = Duration::from_millis(500);
+/// A frozen netd keeps its socket open: only an unanswered ping tells. The last view stays in use either way, and
+/// every ping wakes both daemons.
+const KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// The members to dial: this machine's own over its socket first, then those that gossip shows
 /// alive, then those remembered.

@@ -152,7 +152,7 @@ impl NodeReporter {
                 }
             }
             tokio::select! {
-                () = tokio::time::sleep(MEASURE_EVERY) => {}
+                () = trellis_proto::thread::tick(MEASURE_EVERY) => {}
                 _ = pressure.changed() => {}
                 _ = device_changes.changed() => {}
                 Ok(()) = self.disk.changed() => {}

@@ -80,20 +80,15 @@ async fn keep_reserve(ctx: Arc<Context>) {
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || reserve::refill(&data_dir)).await {
             tracing::debug!(%error, "cannot reserve space for the Pods' state; will retry");
         }
-        tokio::time::sleep(RESERVE_PERIOD).await;
+        trellis_proto::thread::tick(RESERVE_PERIOD).await;
     }
 }
 
 /// Looks at what netd holds, on a task of its own: one that is stopped answers after seconds, if at
 /// all, and Pods come and go meanwhile.
 async fn follow_netd(ctx: Arc<Context>, tx: mpsc::Sender<Result<StatusReply, NetdError>>) {
-    let mut look = tokio::time::interval(NETD_POLL);
-    look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        look.tick().await;
-        if tx.send(ctx.netd.status().await).await.is_err() {
-            return;
-        }
+    while tx.send(ctx.netd.status().await).await.is_ok() {
+        trellis_proto::thread::tick(NETD_POLL).await;
     }
 }
 

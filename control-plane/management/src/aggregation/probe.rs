@@ -75,7 +75,7 @@ pub(super) async fn run(aggregator: Aggregator, api: Arc<Registration>, leadersh
         let reported = !leads || report(&fenced(ops, term), &api, result.as_ref().err()).await.is_ok();
         let next = Instant::now() + if result.is_ok() && reported { INTERVAL } else { INTERVAL_AFTER_FAILURE };
         while Instant::now() < next && backends() == probed && leadership.borrow().is_leader == leads {
-            tokio::time::sleep(ENDPOINTS_INTERVAL).await;
+            trellis_proto::thread::tick(ENDPOINTS_INTERVAL).await;
         }
     }
 }

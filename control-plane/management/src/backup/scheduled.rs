@@ -102,12 +102,17 @@ impl Scheduler {
             if store.feature_level() < FEATURE_LEVEL {
                 continue;
             }
+            let mut changes = store.watch_system();
             // Read first, so that the run sees every change of the settings that preceded the request.
             let ticket = schedule::last_ticket(store);
             let settings = settings::read(store);
             let active = Active::of(&settings);
             record.drop_ended_exemption(store);
             match record.next_step(active.as_ref(), ticket, now().as_second()) {
+                // Settings and requests are system keys. Only a schedule depends on the clock.
+                Step::Wait if active.is_none() && Record::read(store) == record => {
+                    let _ = changes.changed().await;
+                }
                 Step::Wait => {}
                 Step::Restart => record.restart(active.as_ref(), now().as_second()),
                 Step::Abandon(run) => {

@@ -13,7 +13,7 @@ use trellis_store::{Command, Op, Outcome, Store, SysWhen};
 
 use super::administrators::Holder;
 
-/// How often the certificate of an administrator's or user's open connection is checked.
+/// While system keys change, the certificate of an administrator's or user's open connection is checked this often.
 const CHECK_PERIOD: Duration = Duration::from_millis(500);
 /// Keys that are valid for a user after a revocation. The oldest is dropped first.
 const MAX_USER_KEYS: usize = 64;
@@ -108,11 +108,12 @@ pub fn close_on_revocation(ops: &Ops, connection: &mut Connection) {
         return;
     }
     let store = ops.store().clone();
+    let mut changes = store.watch_system();
     // A connection that is refused from the start stays open, so that its requests are told why.
     let mut accepted = refusal(&store, &peer).is_none();
     connection.close_when(async move {
-        loop {
-            tokio::time::sleep(CHECK_PERIOD).await;
+        while changes.changed().await.is_ok() {
+            trellis_proto::thread::tick(CHECK_PERIOD).await;
             match refusal(&store, &peer) {
                 None => accepted = true,
                 Some(_) if accepted => break,

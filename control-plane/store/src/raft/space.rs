@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::future::join_all;
+use trellis_proto::thread::tick;
 
 use super::consensus::{Consensus, Inner};
 use super::disk::Disk;
@@ -184,7 +185,7 @@ pub(super) async fn monitor(space: Arc<Space>) {
             }
         }
         space.check();
-        tokio::time::sleep(CHECK_PERIOD).await;
+        tick(CHECK_PERIOD).await;
     }
 }
 
@@ -192,7 +193,7 @@ pub(super) async fn monitor(space: Arc<Space>) {
 /// negotiation of the feature level finds a full disk; from then on the voters are asked more often.
 pub(super) async fn monitor_quorum(inner: Arc<Inner>) {
     loop {
-        tokio::time::sleep(TRANSFER_PERIOD).await;
+        tick(TRANSFER_PERIOD).await;
         let mut others = inner.members();
         others.retain(|other| other.voter && other.member.id != inner.id);
         let problems = || others.iter().map(|other| inner.space.peer(other.member.id)).collect::<Vec<_>>();
@@ -214,7 +215,7 @@ fn needs_full_peer(others: &[Option<PeerProblem>]) -> bool {
 /// A leader whose disk is full transfers leadership to a voter that has space. If there is none it stays, for reads.
 pub(super) async fn step_down_when_full(inner: Arc<Inner>) {
     loop {
-        tokio::time::sleep(TRANSFER_PERIOD).await;
+        tick(TRANSFER_PERIOD).await;
         if !inner.space.is_full() || !inner.leadership.borrow().is_leader {
             continue;
         }

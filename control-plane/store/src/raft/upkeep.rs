@@ -81,8 +81,6 @@ fn plan(tuning: &Tuning, now: &Sizes) -> Step {
 
 /// `peers` tells what followers are sent, and when that is damaged.
 pub(super) async fn run(raft: RaftHandle, log: LogStore, store: Store, tuning: Tuning, peers: Peers) {
-    let mut ticks = tokio::time::interval(PERIOD);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut asked = 0;
     // The newest snapshot, and what the log held then.
     let mut covered = (0, 0);
@@ -96,7 +94,7 @@ pub(super) async fn run(raft: RaftHandle, log: LogStore, store: Store, tuning: T
                 }
                 continue;
             }
-            _ = ticks.tick() => {}
+            () = trellis_proto::thread::tick(PERIOD) => {}
         }
         let sizes = {
             let metrics = raft.data_metrics();

@@ -35,7 +35,7 @@ pub const MAX_HEARTBEAT_BYTES: usize = 512 << 10;
 const PROGRESS_AFTER: Duration = Duration::from_millis(150);
 /// Between two heartbeats that are read from one stream, so that no node can occupy the thread.
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
-/// How often an open stream's machine is checked for having been replaced, if it sends that often.
+/// How often an open stream's machine is checked for having been replaced, at most, while system keys change.
 const RECHECK_PERIOD: Duration = Duration::from_secs(1);
 const REPLY_QUEUE: usize = 32;
 
@@ -69,11 +69,13 @@ impl HeartbeatService {
 
     /// Returns when the node's machine has been replaced. Heartbeats do not wait for it.
     async fn until_refused(&self, peer: &PeerInfo) -> Status {
+        let mut changes = self.ops.store().watch_system();
         loop {
             tokio::time::sleep(RECHECK_PERIOD.max(self.relay.ttl() / 3)).await;
             if let Err(status) = self.authorize(peer).await {
                 return status;
             }
+            let _ = changes.changed().await;
         }
     }
 

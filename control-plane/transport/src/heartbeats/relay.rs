@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 use trellis_proto::api::HeartbeatGrant;
 use trellis_proto::patience::stretched;
@@ -116,13 +117,17 @@ impl Relay {
 
     pub(super) async fn run(&self, consensus: &Consensus) {
         let mut poll = false;
+        let mut earliest = Instant::now();
         loop {
             let is_idle = self.state().pending.is_empty();
             if is_idle {
                 tokio::select! {
                     () = self.submitted.notified() => continue,
-                    () = tokio::time::sleep(POLL_INTERVAL), if poll => {}
+                    () = sleep_until(earliest + POLL_INTERVAL), if poll => {}
                 }
+            }
+            if Instant::now() < earliest {
+                sleep_until(earliest).await;
             }
             let (next, batch) = self.state().take();
             match consensus.renew_leases(&batch, stretched(FORWARD_TIMEOUT)).await {
@@ -142,7 +147,7 @@ impl Relay {
                     batch.into_iter().filter(|old| old.received.elapsed() < MAX_AGE).for_each(|old| state.add(old));
                 }
             }
-            tokio::time::sleep(BATCH_INTERVAL).await;
+            earliest = Instant::now() + BATCH_INTERVAL;
         }
     }
 }

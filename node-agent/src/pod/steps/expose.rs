@@ -58,7 +58,7 @@ pub(super) async fn maintain(step: &Step, mut is_complete: bool) {
         return;
     }
     loop {
-        tokio::time::sleep(REFRESH_PERIOD).await;
+        trellis_proto::thread::tick(REFRESH_PERIOD).await;
         if step.ctx.kubelet.is_stale(step.uid()) {
             let _admitted = step.ctx.registry.transfers.admit(&step.pod).await;
             let step = step.clone();

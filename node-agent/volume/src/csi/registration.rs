@@ -138,7 +138,7 @@ pub(super) async fn run(csi: &Csi) {
                 }
             };
         }
-        tokio::time::sleep(SCAN_PERIOD).await;
+        trellis_proto::thread::tick(SCAN_PERIOD).await;
     }
 }
 

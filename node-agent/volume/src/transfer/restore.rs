@@ -200,7 +200,7 @@ pub async fn release_abandoned(ctx: Arc<Context>) {
         if let Err(error) = release_abandoned_once(&ctx).await {
             tracing::warn!(%error, "cannot check whether staged volumes are still needed; retrying");
         }
-        tokio::time::sleep(CLEANUP_PERIOD).await;
+        trellis_proto::thread::tick(CLEANUP_PERIOD).await;
     }
 }
 
