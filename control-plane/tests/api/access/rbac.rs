@@ -4,6 +4,8 @@ use serde_json::{Value, json};
 use tonic::Code;
 use trellis_proto::api;
 use trellis_proto::api::access_client::AccessClient;
+use trellis_proto::api::path_reports_client::PathReportsClient;
+use trellis_proto::api::paths_client::PathsClient;
 use trellis_proto::api::upgrades_client::UpgradesClient;
 use trellis_proto::evidence::RefusalsRequest;
 use trellis_proto::evidence::refusals_client::RefusalsClient;
@@ -379,4 +381,32 @@ async fn a_pods_refused_requests_are_shown_to_readers_of_its_log_until_they_are_
 
     grant(&admin, "system:serviceaccount:default:default", false, json!([rule(&["list"], "", &["secrets"])])).await;
     assert_eq!(list("default").await, Ok(Vec::new()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_its_netd_reports_a_nodes_paths_and_only_its_readers_test_them() {
+    let (bed, admin) = start().await;
+    admin.post("/api/v1/nodes", &object("v1", "Node", "n1", json!({}))).await.expect(201);
+    let (_, reader) = user(&bed, "jane", &[]).await;
+    let rules = json!([{"verbs": ["get"], "apiGroups": [""], "resources": ["nodes"], "resourceNames": ["n1"]}]);
+    grant(&admin, "jane", true, rules).await;
+    let [own, other, agent] = [Identity::Netd("n1".into()), Identity::Netd("n2".into()), Identity::Agent("n1".into())]
+        .map(|identity| bed.client(&identity));
+    let denied = Err(Code::PermissionDenied);
+    for (caller, expected) in [(&other, denied), (&agent, denied), (&reader, denied), (&own, Ok(()))] {
+        let mut client = PathReportsClient::new(caller.chan());
+        let state = api::PublishForwardingRequest { node: "n1".into(), state: Some("Blocked".into()) };
+        let event = api::NetworkEvent { node: "n1".into(), reason: "PathBroken".into(), ..Default::default() };
+        for reply in [client.publish(state).await, client.record_event(event).await] {
+            assert_eq!(reply.map(drop).map_err(|status| status.code()), expected);
+        }
+    }
+    // The node has no agent, so an authorized call fails too.
+    for (caller, node, is_denied) in
+        [(&own, "n1", true), (&agent, "n1", true), (&reader, "n2", true), (&reader, "n1", false)]
+    {
+        let request = api::TestPathsRequest { node: node.into(), ..Default::default() };
+        let refusal = PathsClient::new(caller.chan()).test(request).await.unwrap_err();
+        assert_eq!(refusal.code() == Code::PermissionDenied, is_denied, "{refusal}");
+    }
 }
