@@ -1,4 +1,6 @@
-//! Typed calls and watches on the control plane's objects, for the node agent's crates.
+//! Typed calls and watches on the control plane's objects, for the node agent's crates and the benchmarks' simulated nodes.
+pub mod events;
+pub mod pod;
 pub mod watch;
 
 use jiff::Timestamp;

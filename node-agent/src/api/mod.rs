@@ -1,7 +1,6 @@
 //! All that the agent says to the control plane, over one connection that fails over by itself:
 //! [`watch`], [`refs`] and [`services`] read,
 //! [`status`], [`node`], [`lease`], [`events`] and [`renew`] write.
-pub mod events;
 pub mod kept;
 pub mod keys;
 pub mod lease;
@@ -15,7 +14,7 @@ pub mod tokens;
 
 use k8s_openapi::api::core::v1::Pod;
 use std::{collections::BTreeSet, path::Path};
-pub use trellis_api_client::{ApiError, create, describe, get, key, update, watch};
+pub use trellis_api_client::{ApiError, create, describe, events, get, key, update, watch};
 pub(crate) use trellis_api_client::{decode, list, refused};
 use trellis_proto::{
     api::DeleteRequest,

@@ -4,12 +4,13 @@
 //! be a write through the log to every disk and every watcher, and the last, which says that it
 //! runs, would wait for the one before. So a status that says no more than "not yet" waits a moment
 //! for a better one.
-use super::{ApiError, get, key, update};
+use super::{ApiError, get, key};
 use crate::pod::machine::{ALL_RESTARTING, DISRUPTION_TARGET, EVICTED_BY_NODE};
 use crate::pod::status::{SCHEDULED, sort_conditions};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
+use trellis_api_client::pod::write_status;
 use trellis_proto::client::Connection;
 
 /// Between two tries when the control plane cannot be reached.
@@ -119,7 +120,7 @@ async fn write(conn: &Connection, mut object: Pod, status: &PodStatus) -> Result
         return Ok(object);
     }
     let stored = object.status.replace(merged);
-    match update(conn, &key, &object, "status").await {
+    match write_status(conn, &object).await {
         Ok(written) => Ok(written),
         Err(ApiError::NotFound(_)) => Err(Failure::Gone),
         Err(ApiError::Conflict(_)) => match get::<Pod>(conn, &key).await {

@@ -11,23 +11,17 @@ use k8s_openapi::{
     api::core::v1::{Pod, Secret, ServiceAccountTokenProjection},
 };
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tonic::{Code, Status};
+use trellis_api_client::pod::request_token;
 use trellis_model::service_account;
-use trellis_proto::{
-    api::{ServiceAccountTokenRequest, access_client::AccessClient},
-    client::Connection,
-    patience::stretched,
-};
+use trellis_proto::{client::Connection, patience::stretched};
 use trellis_volume::tokens::lifetime;
 pub use trellis_volume::tokens::{secret_key, secret_name};
 
 /// How long a Pod's start waits for a token…
 const WAIT: Duration = Duration::from_secs(10);
-/// …if there is a cached one to fall back on, or its ServiceAccount does not exist.
+/// …if there is a cached one to fall back on.
 const SHORT_WAIT: Duration = Duration::from_secs(2);
-const FIRST_RETRY: Duration = Duration::from_millis(50);
 /// The pause after a failed renewal.
 const RETRY: Duration = Duration::from_secs(10);
 /// The longest sleep, so that a change of the clock or a suspend is noticed.
@@ -138,7 +132,7 @@ impl Tokens {
             if self.due_in(source) == 0 {
                 let key = secret_key(source);
                 let wait = if self.by_key.contains_key(&key) { SHORT_WAIT } else { WAIT };
-                let token = request(&self.conn, &pod, source, stretched(wait)).await;
+                let token = request_token(&self.conn, &pod, source, stretched(wait)).await;
                 let token = token.map_err(|e| format!("cannot get a ServiceAccount token: {}", e.message()))?;
                 self.by_key.insert(key, Token { token, received: Timestamp::now().as_second() });
                 self.unsaved = true;
@@ -169,40 +163,6 @@ impl Tokens {
             }
         }
     }
-}
-
-async fn request(
-    conn: &Connection,
-    pod: &Pod,
-    source: &ServiceAccountTokenProjection,
-    wait: Duration,
-) -> Result<String, Status> {
-    let meta = &pod.metadata;
-    let audiences: Vec<&String> = source.audience.iter().filter(|audience| !audience.is_empty()).collect();
-    let bound = json!({"apiVersion": "v1", "kind": "Pod", "name": meta.name, "uid": meta.uid});
-    let spec = json!({"audiences": audiences, "expirationSeconds": lifetime(source), "boundObjectRef": bound});
-    let request = ServiceAccountTokenRequest {
-        namespace: meta.namespace.clone().unwrap_or_default(),
-        name: pod.spec.as_ref().map_or(service_account::DEFAULT, service_account::name_of).to_owned(),
-        json: json!({"spec": spec}).to_string().into(),
-    };
-    let (started, mut pause) = (tokio::time::Instant::now(), FIRST_RETRY);
-    let reply = loop {
-        let call = conn.call_within(wait, |channel| {
-            let request = request.clone();
-            async move { AccessClient::new(channel).request_token(request).await }
-        });
-        match call.await {
-            // The ServiceAccount may be a moment younger than the Pod.
-            Err(status) if status.code() == Code::NotFound && started.elapsed() + pause < SHORT_WAIT => {
-                tokio::time::sleep(pause).await;
-                pause *= 2;
-            }
-            other => break other?.into_inner(),
-        }
-    };
-    let reply: Value = serde_json::from_slice(&reply.json).unwrap_or_default();
-    reply["status"]["token"].as_str().map(str::to_owned).ok_or_else(|| Status::internal("the reply has no token"))
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
+use serde_json::{Value, json};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use tonic::{Request, Response};
+use tonic::{Request, Response, Status};
 use trellis_proto::{
-    api::{self, access_server},
+    api::{self, ServiceAccountTokenRequest, access_server},
     identity::Identity,
     pki::CertificateAuthority,
     server::{Listen, listen},

@@ -9,6 +9,13 @@ use std::{
 
 use serde_json::{Value, json};
 
+/// The reason and message of each Event of a container's start.
+pub(super) const START_EVENTS: [(&str, &str); 3] = [
+    ("Pulled", "Container image \"example.invalid/app:1\" already present on machine"),
+    ("Created", "Container created"),
+    ("Started", "Container started"),
+];
+
 /// The progress of all nodes.
 #[derive(Debug, Default)]
 pub(super) struct Fleet(Mutex<Counts>);
@@ -29,9 +36,9 @@ impl Fleet {
     }
 
     /// Counts a Pod that its node has seen. Returns whether it is new.
-    pub(super) fn note_bound(&self, pod: &Value) -> bool {
+    pub(super) fn note_bound(&self, uid: &str) -> bool {
         let mut counts = self.counts();
-        let new = counts.bound.insert(pod["metadata"]["uid"].to_string());
+        let new = counts.bound.insert(uid.to_owned());
         if new {
             counts.last_bound = Some(Instant::now());
         }
@@ -95,24 +102,40 @@ pub(super) fn node_name(number: usize) -> String {
     format!("sim{number}")
 }
 
-/// A Ready Node. Its address is in the range for benchmarks (RFC 2544), which the lab does not route.
+/// In the range for benchmarks (RFC 2544), which the lab does not route.
+fn node_address(number: usize) -> Ipv4Addr {
+    Ipv4Addr::from(u32::from(Ipv4Addr::new(198, 18, 0, 1)) + number as u32)
+}
+
+/// A Ready Node.
 pub(super) fn node(number: usize) -> Value {
     let name = node_name(number);
-    let address = Ipv4Addr::from(u32::from(Ipv4Addr::new(198, 18, 0, 1)) + number as u32);
     let capacity = json!({"cpu": "32", "memory": "128Gi", "pods": "110"});
     json!({"apiVersion": "v1", "kind": "Node",
         "metadata": {"name": name, "labels": {"simulated": "true", "kubernetes.io/hostname": name}},
         "status": {"capacity": capacity, "allocatable": capacity,
-            "addresses": [{"type": "InternalIP", "address": address}],
+            "addresses": [{"type": "InternalIP", "address": node_address(number)}],
             "conditions": [{"type": "Ready", "status": "True", "reason": "Simulated"}]}})
 }
 
-/// The status of a node's `index`th Pod once it runs.
+/// The status of a node's `index`th Pod once it runs, with the fields that a real node reports.
 pub(super) fn running_status(node: usize, index: u32) -> Value {
     let address = Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 128, 0, 2)) + ((node as u32) << 8) + index);
-    let conditions =
-        ["PodScheduled", "Initialized", "ContainersReady", "Ready"].map(|t| json!({"type": t, "status": "True"}));
-    json!({"phase": "Running", "podIP": address, "podIPs": [{"ip": address}], "conditions": conditions,
-        "containerStatuses": [{"name": "c", "image": "example.invalid/app:1", "imageID": "", "ready": true,
-            "started": true, "restartCount": 0, "state": {"running": {}}}]})
+    let (host, now, id) = (node_address(node), now(), format!("{node:032x}{index:032x}"));
+    let conditions = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"]
+        .map(|kind| json!({"type": kind, "status": "True", "lastTransitionTime": now, "observedGeneration": 1}));
+    let requests = json!({"cpu": "100m", "memory": "64Mi"});
+    let mount = json!({"name": "kube-api-access", "mountPath": "/var/run/secrets/kubernetes.io/serviceaccount",
+        "readOnly": true, "recursiveReadOnly": "Disabled"});
+    let container = json!({"name": "c", "image": "example.invalid/app:1", "imageID": format!("sha256:{id}"),
+        "containerID": format!("simulated://{id}"), "ready": true, "started": true, "restartCount": 0,
+        "state": {"running": {"startedAt": now}}, "lastState": {}, "volumeMounts": [mount],
+        "allocatedResources": requests, "resources": {"requests": requests}});
+    json!({"phase": "Running", "podIP": address, "podIPs": [{"ip": address}], "hostIP": host, "hostIPs": [{"ip": host}],
+        "startTime": now, "qosClass": "Burstable", "observedGeneration": 1, "conditions": conditions,
+        "containerStatuses": [container]})
+}
+
+pub(super) fn now() -> String {
+    format!("{:.0}", jiff::Timestamp::now())
 }

@@ -1,7 +1,7 @@
-//! A simulated Kubernetes node: a kubelet's Node, Lease, watches and status updates, and kube-proxy's watches.
+//! A simulated Kubernetes node: a kubelet's Node, Lease, watches, tokens, statuses and Events, and kube-proxy's watches.
 //!
 //! The periods, timeouts and retries are the kubelet's defaults. It makes fewer requests than a real one: one status
-//! for each Pod, without reading the Pod first, and no Events.
+//! for each Pod, without reading the Pod first.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -58,7 +58,8 @@ pub(super) async fn start(
     tokio::spawn(follow(client.clone(), own_node, move |event| {
         observed.send_replace(condition(&parse(event)["object"], "Ready") == Some("True"));
     }));
-    for path in ["/api/v1/services?watch=1", "/apis/discovery.k8s.io/v1/endpointslices?watch=1"] {
+    let root_ca = "/api/v1/namespaces/default/configmaps?watch=1&fieldSelector=metadata.name%3Dkube-root-ca.crt";
+    for path in [root_ca, "/api/v1/services?watch=1", "/apis/discovery.k8s.io/v1/endpointslices?watch=1"] {
         tokio::spawn(follow(client.clone(), path.to_owned(), |_| {}));
     }
     // It holds each of the node's Pods at most twice.
@@ -67,12 +68,13 @@ pub(super) async fn start(
     let (fleet, mut ready) = (Arc::clone(fleet), HashSet::new());
     tokio::spawn(follow(client, format!("/api/v1/pods?watch=1&fieldSelector=spec.nodeName%3D{name}"), move |event| {
         let pod = &parse(event)["object"];
-        let (name, is_new) = (name_of(pod).to_owned(), fleet.note_bound(pod));
+        let (name, uid) = (name_of(pod).to_owned(), pod["metadata"]["uid"].as_str().unwrap_or_default());
+        let is_new = fleet.note_bound(uid);
         if condition(pod, "Ready") == Some("True") {
             ready.insert(name);
         } else if is_new || ready.remove(&name) {
             // The node controller marks the Pods of an unreachable node not Ready, and the kubelet corrects that.
-            drop(queue.send(name));
+            drop(queue.send((name, uid.to_owned())));
         }
     }));
     Ok(())
@@ -124,7 +126,7 @@ impl Heartbeat {
                 continue;
             }
             for _ in 0..HEARTBEAT_ATTEMPTS {
-                let now = format!("{:.0}", jiff::Timestamp::now());
+                let now = fleet::now();
                 let ready = json!({"type": "Ready", "status": "True", "reason": "Simulated", "lastHeartbeatTime": now});
                 let patch = json!({"status": {"conditions": [ready]}});
                 if self.send(Method::PATCH, &path, patch.to_string()).await.is_some() {
@@ -136,15 +138,34 @@ impl Heartbeat {
     }
 }
 
+/// Names and UIDs.
+type PodQueue = mpsc::UnboundedReceiver<(String, String)>;
+
 /// One at a time, as the kubelet's status manager does. It never gives up; the run's deadline comes first.
-async fn write_statuses(client: Client, node: usize, mut queued: mpsc::UnboundedReceiver<String>, fleet: Arc<Fleet>) {
+async fn write_statuses(client: Client, node: usize, mut queued: PodQueue, fleet: Arc<Fleet>) {
     let mut indexes = HashMap::new();
-    while let Some(pod) = queued.recv().await {
-        let (path, next) = (format!("/api/v1/namespaces/default/pods/{pod}/status"), indexes.len() as u32);
-        let index = *indexes.entry(pod).or_insert(next);
-        let patch = json!({"status": fleet::running_status(node, index)}).to_string();
-        while client.send(0, Method::PATCH, &path, patch.clone()).await.is_err() {
-            sleep(POD_SYNC_PERIOD).await;
+    while let Some((name, uid)) = queued.recv().await {
+        let (path, next) = (format!("pods/{name}/status"), indexes.len() as u32);
+        let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid});
+        let index = *indexes.entry(name).or_insert(next);
+        let mut calls = Vec::new();
+        if index == next {
+            let token = json!({"spec": {"expirationSeconds": 3607, "boundObjectRef": pod}});
+            calls.push((Method::POST, "serviceaccounts/default/token", token));
+            pod["namespace"] = json!("default");
+            for (reason, message) in fleet::START_EVENTS {
+                let event = json!({"metadata": {"generateName": format!("{uid}-")}, "involvedObject": pod, "count": 1,
+                    "type": "Normal", "reason": reason, "message": message, "firstTimestamp": fleet::now(),
+                    "lastTimestamp": fleet::now(), "source": {"component": "kubelet", "host": fleet::node_name(node)}});
+                calls.push((Method::POST, "events", event));
+            }
+        }
+        calls.push((Method::PATCH, &path, json!({"status": fleet::running_status(node, index)})));
+        for (method, path, body) in calls {
+            let path = format!("/api/v1/namespaces/default/{path}");
+            while client.send(0, method.clone(), &path, body.to_string()).await.is_err() {
+                sleep(POD_SYNC_PERIOD).await;
+            }
         }
         if index == next {
             fleet.note_running();

@@ -22,8 +22,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Runtime;
 use trellis_proto::client::ClusterContext;
 
-pub use self::workload::Variant;
 use self::{fleet::Fleet, workload::Workload};
+pub use self::{node::simulate_node, workload::Variant};
 use super::{
     load, memory, output,
     report::{Aim, Figure, Report, percentile},
@@ -290,7 +290,9 @@ impl<'a> Run<'a> {
         let heartbeats = load::runtime()?;
         let admin = context.connect("bench");
         let admin = admin.map_err(|error| Error::Format { what: "the context".to_owned(), why: error.to_string() })?;
-        let cluster = node::Cluster { admin, context, heartbeats: heartbeats.handle().clone(), all_pods };
+        let feature_level = api.status()?.feature_level;
+        let cluster =
+            node::Cluster { admin, context, heartbeats: heartbeats.handle().clone(), all_pods, feature_level };
         let join_seconds = self.join(|number| node::start(&cluster, number, &self.fleet))?;
         let cpu_before = memory::cpu_seconds_of_members(lab);
         let bound_seconds = self.schedule(&client)?;

@@ -9,12 +9,19 @@ use std::{
     time::Duration,
 };
 
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
+use tokio::{runtime::Handle, sync::OnceCell, sync::mpsc};
 use tonic::{Code, IntoRequest, Request, Status};
+use trellis_api_client::pod::{request_token, write_status};
+use trellis_api_client::{Note, events::Recorder, get, update, watch};
+use trellis_model::capabilities::{Capabilities, Capability};
+use trellis_model::service_account::{ROOT_CA_CONFIG_MAP, tokens_of};
+use trellis_model::{Typed as _, k8s_openapi::api::core::v1::Pod};
 use trellis_proto::{
     POLICY_PEERS_METADATA,
     api::{
-        CreateRequest, CreateTokenRequest, EventType, JoinRequest, PatchRequest, Projection, ReportNetworkRequest,
+        CreateRequest, CreateTokenRequest, EventType, JoinRequest, ObjectKey, Projection, ReportNetworkRequest,
         WatchEvent, WatchRequest, cluster_client::ClusterClient,
     },
     client::{ClusterContext, Connection, request_id},
@@ -31,8 +38,8 @@ use crate::cluster::api::key;
 const REPORT_PERIOD: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(400);
 const CALL_LIMIT: Duration = Duration::from_secs(120);
-/// A real agent never gives up on a status; the run's deadline comes first.
-const STATUS_LIMIT: Duration = Duration::from_secs(24 * 3600);
+/// The agents of earlier releases send the whole Pod with its status.
+const STATUS_ONLY_LEVEL: u32 = 7;
 
 fn text(status: Status) -> String {
     status.message().to_owned()
@@ -43,9 +50,17 @@ pub(super) struct Cluster {
     pub admin: Connection,
     pub context: ClusterContext,
     /// The runtime for heartbeats.
-    pub heartbeats: tokio::runtime::Handle,
+    pub heartbeats: Handle,
     /// Whether netd watches every Pod.
     pub all_pods: bool,
+    pub feature_level: u32,
+}
+
+/// Runs the node `sim0` on the current runtime, so that a test can compare its calls with a real agent's.
+pub async fn simulate_node(context: ClusterContext) -> Result<(), String> {
+    let (admin, heartbeats) = (context.connect("bench").map_err(|error| error.to_string())?, Handle::current());
+    let cluster = Cluster { admin, context, heartbeats, all_pods: false, feature_level: STATUS_ONLY_LEVEL };
+    start(&cluster, 0, &Arc::default()).await
 }
 
 pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) -> Result<(), String> {
@@ -53,49 +68,91 @@ pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) 
     let [agent, netd] = join(&cluster.admin, &cluster.context, number).await?;
     let (heartbeat, beating) = Heartbeat::new(agent.clone(), name.clone());
 
-    let node = fleet::node(number);
-    let create = CreateRequest {
-        key: Some(key("Node", "", &name)),
-        json: node.to_string().into(),
-        request_id: request_id(),
-        dry_run: false,
-    };
+    let (mut node, own) = (fleet::node(number), key("Node", "", &name));
+    node["status"]["declaredFeatures"] = json!(Capabilities::supported().without(Capability::ImageSharing).names());
+    let (json, request_id) = (node.to_string().into(), request_id());
+    let create = CreateRequest { key: Some(own.clone()), json, request_id, dry_run: false };
     agent.call_within(CALL_LIMIT, |chan| chan.create(create.clone())).await.map_err(text)?;
     cluster.heartbeats.spawn(beating);
-    patch_status(&agent, "Node", "", &name, &node["status"]).await?;
+    while update(&agent, &own, &node, "status").await.is_err() {
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
 
-    let of_kind =
-        |kind, field_selector| WatchRequest { key: Some(key(kind, "", "")), field_selector, ..WatchRequest::default() };
     let of_kinds = |kinds: &[&str], projection: Projection| WatchRequest {
         kinds: kinds.iter().map(|kind| key(kind, "", "")).collect(),
         projection: projection.into(),
         ..WatchRequest::default()
     };
-    tokio::spawn(watch(Daemon::Agent, agent.clone(), of_kind("Node", format!("metadata.name={name}")), drop));
-    tokio::spawn(watch(Daemon::Agent, agent.clone(), of_kind("Service", String::new()), drop));
-    tokio::spawn(watch(Daemon::Netd, netd.clone(), of_kinds(&["Service", "EndpointSlice"], Projection::Full), drop));
+    follow(&agent, key("Node", "", ""), format!("metadata.name={name}"), drop::<IgnoredAny>);
+    follow(&agent, key("Service", "", ""), String::new(), drop::<IgnoredAny>);
+    tokio::spawn(watch(netd.clone(), of_kinds(&["Service", "EndpointSlice"], Projection::Full), drop));
     let applied = Arc::new(AtomicU64::new(0));
     cluster.heartbeats.spawn(report(heartbeat, name.clone(), Arc::clone(&applied)));
     let mut required = Request::new(of_kinds(&["Node", "Namespace", "NetworkPolicy", "Pod"], Projection::Network));
     if let Some(node) = name.parse().ok().filter(|_| !cluster.all_pods) {
         required.metadata_mut().insert(POLICY_PEERS_METADATA, node);
     }
-    tokio::spawn(watch(Daemon::Netd, netd, required, move |event| applied.store(revision(&event), Ordering::Relaxed)));
+    tokio::spawn(watch(netd, required, move |event| applied.store(revision(&event), Ordering::Relaxed)));
 
+    let recorder = Recorder::start(agent.clone(), name.clone());
+    let sends_whole_pods = cluster.feature_level < STATUS_ONLY_LEVEL;
+    let pods = Arc::new(Pods { agent: agent.clone(), recorder, root_ca: OnceCell::new(), sends_whole_pods });
     let (fleet, mut started) = (Arc::clone(fleet), 0);
-    tokio::spawn(watch(Daemon::Agent, agent.clone(), of_kind("Pod", format!("spec.nodeName={name}")), move |event| {
-        let pod = event.object.and_then(|object| serde_json::from_slice::<Value>(&object.json).ok());
-        let Some(pod) = pod.filter(|pod| fleet.note_bound(pod)) else { return };
-        let (agent, counted, status) = (agent.clone(), Arc::clone(&fleet), fleet::running_status(number, started));
+    follow(&agent, key("Pod", "", ""), format!("spec.nodeName={name}"), move |pod: Pod| {
+        if !fleet.note_bound(pod.metadata.uid.as_deref().unwrap_or_default()) {
+            return;
+        }
+        let (pods, counted, status) = (Arc::clone(&pods), Arc::clone(&fleet), fleet::running_status(number, started));
         started += 1;
-        fleet.spawn(async move {
-            patch_status(&agent, "Pod", "default", pod["metadata"]["name"].as_str().unwrap_or_default(), &status)
-                .await?;
-            counted.note_running();
-            Ok(())
-        });
-    }));
+        fleet.spawn(async move { pods.start(pod, status).await.map(|()| counted.note_running()) });
+    });
     Ok(())
+}
+
+/// Makes an agent's calls for its Pods, with the agent's own functions.
+struct Pods {
+    agent: Connection,
+    recorder: Recorder,
+    root_ca: OnceCell<()>,
+    sends_whole_pods: bool,
+}
+
+impl Pods {
+    /// Returns when the status and the Events are sent. Like an agent, it does not give up on a status.
+    async fn start(&self, mut pod: Pod, status: Value) -> Result<(), String> {
+        self.root_ca.get_or_init(|| self.follow_root_ca()).await;
+        let source = pod.spec.iter().flat_map(tokens_of).next().ok_or("a Pod has no token volume")?;
+        request_token(&self.agent, &pod, source, CALL_LIMIT).await.map_err(text)?;
+        for (reason, message) in fleet::START_EVENTS {
+            self.recorder
+                .note(&pod, Note { warning: false, reason, message: message.into(), container: Some("c".into()) });
+        }
+        let key = key("Pod", "default", pod.metadata.name.as_deref().unwrap_or_default());
+        pod.status = Pod::from_manifest(&json!({"status": status})).map_err(|error| error.to_string())?.status;
+        loop {
+            let written = match self.sends_whole_pods {
+                true => update(&self.agent, &key, &pod, "status").await,
+                false => write_status(&self.agent, &pod).await,
+            };
+            if written.is_ok() {
+                break;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+            pod.metadata = get::<Pod>(&self.agent, &key).await.map_or(pod.metadata, |fresh| fresh.metadata);
+        }
+        while self.recorder.has_backlog() {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        Ok(())
+    }
+
+    async fn follow_root_ca(&self) {
+        let key = key("ConfigMap", "default", ROOT_CA_CONFIG_MAP);
+        while get::<Value>(&self.agent, &key).await.is_err() {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        follow(&self.agent, key, String::new(), drop::<IgnoredAny>);
+    }
 }
 
 /// Returns the connections of the agent and of netd.
@@ -127,23 +184,6 @@ async fn join(admin: &Connection, context: &ClusterContext, number: usize) -> Re
     Ok([connect(&reply.agent_certificate, &agent.key_pem)?, connect(&reply.netd_certificate, &netd.key_pem)?])
 }
 
-async fn patch_status(
-    agent: &Connection,
-    kind: &str,
-    namespace: &str,
-    name: &str,
-    status: &Value,
-) -> Result<(), String> {
-    let request = PatchRequest {
-        key: Some(key(kind, namespace, name)),
-        merge_patch: json!({"status": status}).to_string().into(),
-        subresource: "status".to_owned(),
-        request_id: request_id(),
-        dry_run: false,
-    };
-    agent.call_within(STATUS_LIMIT, |chan| chan.patch(request.clone())).await.map(drop).map_err(text)
-}
-
 /// netd's report, which the agent sends with its heartbeats.
 async fn report(heartbeat: Heartbeat, node: String, applied: Arc<AtomicU64>) {
     loop {
@@ -157,19 +197,23 @@ fn revision(event: &WatchEvent) -> u64 {
     event.revision.max(event.object.as_ref().map_or(0, |object| object.revision))
 }
 
-#[derive(Clone, Copy)]
-enum Daemon {
-    Agent,
-    Netd,
+/// An agent's watch.
+fn follow<T>(agent: &Connection, key: ObjectKey, selector: String, mut on_object: impl FnMut(T) + Send + 'static)
+where
+    T: DeserializeOwned + Send + 'static,
+{
+    let (items, mut received) = mpsc::channel(8);
+    tokio::spawn(watch::follow(agent.clone(), key, selector, items));
+    tokio::spawn(async move {
+        while let Some(item) = received.recv().await {
+            let watch::Item::Present(object) = item else { continue };
+            on_object(object);
+        }
+    });
 }
 
-/// Resumes a broken watch as the daemons do, and lists again after a compaction.
-async fn watch(
-    daemon: Daemon,
-    connection: Connection,
-    request: impl IntoRequest<WatchRequest>,
-    mut on_event: impl FnMut(WatchEvent),
-) {
+/// netd's watch, which resumes when it breaks, and lists again after a compaction.
+async fn watch(connection: Connection, request: impl IntoRequest<WatchRequest>, mut on_event: impl FnMut(WatchEvent)) {
     let (metadata, _, mut request) = request.into_request().into_parts();
     loop {
         let follow = async {
@@ -181,19 +225,9 @@ async fn watch(
                 }
                 on_event(event);
             };
-            match daemon {
-                Daemon::Agent => {
-                    let mut stream = connection.resources().watch(call).await?.into_inner();
-                    while let Some(event) = stream.message().await? {
-                        deliver(event);
-                    }
-                }
-                Daemon::Netd => {
-                    let mut stream = connection.watch_batches(call).await?.into_inner();
-                    while let Some(batch) = stream.message().await? {
-                        batch.into_iter().for_each(&mut deliver);
-                    }
-                }
+            let mut stream = connection.watch_batches(call).await?.into_inner();
+            while let Some(batch) = stream.message().await? {
+                batch.into_iter().for_each(&mut deliver);
             }
             Ok::<_, Status>(())
         };

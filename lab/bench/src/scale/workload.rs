@@ -86,8 +86,7 @@ impl Workload {
         let labels = json!({"app": app});
         let container = json!({"name": "c", "image": "example.invalid/app:1",
             "resources": {"requests": {"cpu": "100m", "memory": "64Mi"}}});
-        let mut spec = json!({"nodeSelector": {"simulated": "true"}, "automountServiceAccountToken": false,
-            "containers": [container]});
+        let mut spec = json!({"nodeSelector": {"simulated": "true"}, "containers": [container]});
         if self.variant == Variant::AntiAffinity {
             let term = json!({"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": labels}});
             spec["affinity"] = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});

@@ -1,6 +1,6 @@
 //! Kubernetes Events: what people see in `describe`. Bounded and rate-limited: a crash loop on a
 //! thousand Pods must not fill the log of the control plane. Repetitions raise the count of their Event.
-use super::{create, key, update};
+use super::{ApiError, Note, create, key, update};
 use jiff::Timestamp;
 use k8s_openapi::{
     api::core::v1::{Event, EventSource, ObjectReference, Pod},
@@ -11,7 +11,6 @@ use std::{
     time::{Duration, Instant},
 };
 use tokio::sync::mpsc;
-use trellis_api_client::{ApiError, Note};
 use trellis_model::names::event_name;
 use trellis_proto::{api::ObjectKey, client::Connection};
 
@@ -78,8 +77,13 @@ impl Recorder {
     }
 
     /// Like [`Self::node`], but a burst or an unreachable control plane only delays the Event.
-    pub(crate) fn data_loss(&self, note: Note) {
+    pub fn data_loss(&self, note: Note) {
         Self::send(&self.losses, self.node_reference(), note);
+    }
+
+    /// Whether notes from [`Self::note`] or [`Self::node`] wait behind the one that is being written.
+    pub fn has_backlog(&self) -> bool {
+        self.tx.capacity() < QUEUE
     }
 
     fn node_reference(&self) -> ObjectReference {
@@ -206,7 +210,7 @@ impl Writer {
                 }
                 tokio::time::sleep(LOSS_RETRY).await;
                 // Events expire by this time.
-                event.last_timestamp = Some(crate::pod::status::time(Timestamp::now()));
+                event.last_timestamp = Some(crate::time(Timestamp::now()));
             }
             tokio::time::sleep(Duration::from_secs_f64(1.0 / RATE_PER_SEC)).await;
         }
@@ -235,7 +239,7 @@ impl Writer {
         );
         if let Some(known) = self.seen.touch(&id) {
             known.event.count = known.event.count.map(|count| count.saturating_add(1));
-            known.event.last_timestamp = Some(crate::pod::status::time(time));
+            known.event.last_timestamp = Some(crate::time(time));
             known.is_outdated = true;
             return;
         }
@@ -285,8 +289,8 @@ impl Writer {
             reason: Some(note.reason.into()),
             message: Some(note.message.clone()),
             count: Some(1),
-            first_timestamp: Some(crate::pod::status::time(now)),
-            last_timestamp: Some(crate::pod::status::time(now)),
+            first_timestamp: Some(crate::time(now)),
+            last_timestamp: Some(crate::time(now)),
             source: Some(EventSource { component: Some(SOURCE.into()), host: Some(self.node.clone()) }),
             reporting_component: Some("trellis-node-agent".into()),
             reporting_instance: Some(self.node.clone()),

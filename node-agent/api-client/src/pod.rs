@@ -1,0 +1,57 @@
+//! The calls that a node makes for each Pod, apart from its [`events`](crate::events).
+use crate::{ApiError, key, update};
+use k8s_openapi::api::core::v1::{Pod, ServiceAccountTokenProjection};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde_json::{Value, json};
+use std::time::Duration;
+use tonic::{Code, Status};
+use trellis_model::service_account::{self, DEFAULT_TOKEN_SECONDS};
+use trellis_proto::api::{ServiceAccountTokenRequest, access_client::AccessClient};
+use trellis_proto::client::Connection;
+
+const ACCOUNT_WAIT: Duration = Duration::from_secs(2);
+const FIRST_RETRY: Duration = Duration::from_millis(50);
+
+/// Stores the status of `pod` if its UID and resource version still match, and returns the whole stored Pod.
+pub async fn write_status(conn: &Connection, pod: &Pod) -> Result<Pod, ApiError> {
+    let ObjectMeta { name, namespace, uid, resource_version, .. } = pod.metadata.clone();
+    let key = key("Pod", namespace.as_deref().unwrap_or_default(), name.as_deref().unwrap_or_default());
+    let metadata = ObjectMeta { name, namespace, uid, resource_version, ..ObjectMeta::default() };
+    update(conn, &key, &Pod { metadata, spec: None, status: pod.status.clone() }, "status").await
+}
+
+/// Requests the token that a volume of `pod` projects.
+pub async fn request_token(
+    conn: &Connection,
+    pod: &Pod,
+    source: &ServiceAccountTokenProjection,
+    wait: Duration,
+) -> Result<String, Status> {
+    let meta = &pod.metadata;
+    let audiences: Vec<&String> = source.audience.iter().filter(|audience| !audience.is_empty()).collect();
+    let bound = json!({"apiVersion": "v1", "kind": "Pod", "name": meta.name, "uid": meta.uid});
+    let seconds = source.expiration_seconds.unwrap_or(DEFAULT_TOKEN_SECONDS);
+    let spec = json!({"audiences": audiences, "expirationSeconds": seconds, "boundObjectRef": bound});
+    let request = ServiceAccountTokenRequest {
+        namespace: meta.namespace.clone().unwrap_or_default(),
+        name: pod.spec.as_ref().map_or(service_account::DEFAULT, service_account::name_of).to_owned(),
+        json: json!({"spec": spec}).to_string().into(),
+    };
+    let (started, mut pause) = (tokio::time::Instant::now(), FIRST_RETRY);
+    let reply = loop {
+        let call = conn.call_within(wait, |channel| {
+            let request = request.clone();
+            async move { AccessClient::new(channel).request_token(request).await }
+        });
+        match call.await {
+            // The ServiceAccount may be a moment younger than the Pod.
+            Err(status) if status.code() == Code::NotFound && started.elapsed() + pause < ACCOUNT_WAIT => {
+                tokio::time::sleep(pause).await;
+                pause *= 2;
+            }
+            other => break other?.into_inner(),
+        }
+    };
+    let reply: Value = serde_json::from_slice(&reply.json).unwrap_or_default();
+    reply["status"]["token"].as_str().map(str::to_owned).ok_or_else(|| Status::internal("the reply has no token"))
+}
