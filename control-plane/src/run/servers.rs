@@ -68,6 +68,7 @@ use trellis_transport::cluster::upgrades::UpgradesService;
 use trellis_transport::cluster::{ClusterService, refuse_replaced};
 use trellis_transport::grpc::access::AccessService;
 use trellis_transport::grpc::discovery::DiscoveryService;
+use trellis_transport::grpc::error_details::{self, ErrorFormat};
 use trellis_transport::grpc::evictions::EvictionsService;
 use trellis_transport::grpc::evidence::EvidenceService;
 use trellis_transport::grpc::image_catalog::ImageCatalogService;
@@ -151,9 +152,10 @@ impl Handler {
 
     pub(super) async fn handle(self, request: http::Request<Body>) -> http::Response<Body> {
         let grpc = is_grpc(&request);
+        let error_format = if grpc { ErrorFormat::requested(request.headers()) } else { ErrorFormat::Legacy };
         let observation = self.0.observer.begin(&request, grpc);
         let response = observation.scope(self.respond(request, grpc)).await;
-        observation.finish(response)
+        error_format.apply(observation.finish(response))
     }
 
     async fn respond(&self, request: http::Request<Body>, grpc: bool) -> http::Response<Body> {
@@ -303,7 +305,7 @@ async fn tell_health(health: tonic_health::server::HealthReporter, consensus: Co
         tokio::select! {
             changed = leadership.changed() => if changed.is_err() { return },
             // Nobody tells a member that it is cut off.
-            () = tokio::time::sleep(LOOK_AT_HEALTH) => {}
+            () = trellis_proto::thread::tick(LOOK_AT_HEALTH) => {}
             () = stop.cancelled() => return,
         }
     }
@@ -325,6 +327,7 @@ fn api_routes(
             .until(stop.clone());
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(trellis_proto::DESCRIPTORS)
+        .register_encoded_file_descriptor_set(error_details::DESCRIPTORS)
         .build_v1()
         .map_err(|e| RunError::Reflection(e.to_string()))?;
     let (health, health_service) = tonic_health::server::health_reporter();

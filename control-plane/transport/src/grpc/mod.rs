@@ -5,6 +5,7 @@ pub mod agents;
 mod audited;
 pub mod cluster;
 pub mod discovery;
+pub mod error_details;
 pub mod evictions;
 pub mod evidence;
 pub mod image_catalog;

@@ -34,6 +34,7 @@ mod faults;
 mod flows;
 mod from_k3s;
 mod gateway;
+mod grpc_clients;
 mod guestbook;
 mod host_ports;
 mod hosts;
@@ -72,6 +73,7 @@ mod rotation;
 mod salvage;
 mod services;
 mod shared_images;
+mod simulated_node;
 mod sites;
 mod slice;
 mod spare_images;
@@ -101,6 +103,7 @@ pub use upgrade::SCENARIOS as UPGRADE;
 
 /// The modules that list their own scenarios: those of `make test`, and those of `make test-long`.
 const MODULES: &[(&[Scenario], &[Scenario])] = &[
+    (simulated_node::SCENARIOS, &[]),
     // Early, so that its group does not end with one lab running alone.
     (chaos_context::SCENARIOS, &[]),
     (addons::SCENARIOS, &[]),
@@ -129,6 +132,7 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (host_ports::SCENARIOS, host_ports::LONG),
     (hosts::SCENARIOS, &[]),
     (support_bundle::SCENARIOS, &[]),
+    (&[], grpc_clients::LONG),
     (salvage::SCENARIOS, &[]),
     (pressure::SCENARIOS, pressure::LONG),
     (chaos_reports::SCENARIOS, chaos_reports::LONG),
@@ -182,6 +186,7 @@ const LONG: &[&str] = &[
     "logs_since_and_follow_over_rotation",
     "the_readme_and_the_tutorial_run_as_written",
     "the_examples_do_what_their_comments_say",
+    "the_pytest_example_passes",
     "dns_resolves_with_glibc_musl_and_dig",
     "real_images_are_pulled_from_a_real_registry",
     "a_kopf_operator_admits_pods_across_a_leader_kill",
@@ -336,6 +341,7 @@ const GENERAL: &[Scenario] = &[
     Scenario { name: "the_readme_and_the_tutorial_run_as_written", body: manual::readme_and_tutorial },
     Scenario { name: "real_client_kubectl_runs_the_tutorial", body: manual::tutorial_with_kubectl },
     Scenario { name: "the_examples_do_what_their_comments_say", body: manual::examples },
+    Scenario { name: "the_pytest_example_passes", body: manual::pytest_example },
     Scenario { name: "recovery_from_a_lost_certificate_is_by_revocation", body: recovery::revocation },
     Scenario { name: "recovery_from_a_damaged_log_waits_for_quorum", body: recovery::damaged_log },
     Scenario { name: "recovery_from_a_full_disk_needs_only_space", body: recovery::full_disk },
