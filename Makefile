@@ -54,7 +54,7 @@ vagrant: ## Build the box and the programs, and start a cluster of VMs (PROFILE=
 	@vagrant up
 
 ##@ Develop
-.PHONY: build fmt check docs test-unit test-e2e test-packaging tables install-manifest
+.PHONY: build fmt check check-api docs test-unit test-e2e test-packaging tables install-manifest
 
 build: ## Build all programs (PROFILE=dev)
 	@scripts/need build
@@ -67,6 +67,10 @@ check: ## Check formatting, lints, licences and advisories, documentation
 	@scripts/need build
 	@scripts/need check
 	@scripts/check
+
+check-api: ## Compare the public Rust items with the last release; builds cargo-semver-checks once
+	@scripts/need build
+	@scripts/check-api
 
 docs: ## Build the manual as a site with search, in target/docs
 	@scripts/need docs
@@ -186,7 +190,7 @@ test-arm64: ## Build the static arm64 release and run Pods and a node kill on th
 test-image: ## Run labs and a chaos test in a loaded image (IMAGE=, REDIS=archive, ENGINE=podman; see docs/develop/releasing.md)
 	@packaging/tests/image
 
-chaos: ## Kill, partition and reboot nodes 150 times in a lab of its own, for 20 minutes (SEED=1, PROFILE=optimized); writes target/chaos
+chaos: ## Kill, partition and reboot nodes 150 times in a lab of its own, for half an hour (SEED=1, PROFILE=optimized); writes target/chaos
 	@scripts/need build
 	@scripts/need lab
 	@$(CARGO) build --profile $(PROFILE) $(PROGRAM_PACKAGES) --bins
@@ -200,7 +204,7 @@ fuzz: ## Fuzz the parsers (FUZZ=target, FUZZ_SECONDS=120 for each; see docs/deve
 ##@ Benchmarks
 .PHONY: bench bench-scale bench-tables
 
-bench: ## Run the benchmarks, with etcd, kube-apiserver, a kubelet, podman and Nomad for comparison; writes target/bench/latest.json
+bench: ## Run the benchmarks, with etcd, kube-apiserver, a kubelet, podman, restic and Nomad for comparison; writes target/bench/latest.json
 	@scripts/need bench
 	@$(MAKE) --no-print-directory dist-static ARCH= PROFILE=release
 	@mkdir -p target/bench
@@ -211,7 +215,7 @@ bench-scale: ## Compare the control plane with Kubernetes' at 100 and 1,000 simu
 	@$(MAKE) --no-print-directory dist-static ARCH= PROFILE=release
 	@$(STATIC)/trellis-lab bench-scale $(if $(NODES),--nodes $(NODES)) $(ARGS)
 
-bench-tables: ## Rewrite the tables and the chart of docs/reference/benchmarks.md from the reports of bench and bench-scale (ARGS=REPORT...)
+bench-tables: ## Rewrite the tables and the chart of docs/reference/benchmarks.md, and the README's table, from the benchmarks' reports (ARGS=REPORT...)
 	@scripts/bench-tables $(ARGS)
 
 ##@ Release
