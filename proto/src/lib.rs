@@ -1,5 +1,12 @@
-//! The wire: generated gRPC code, and what every program that speaks it needs: mutual TLS,
-//! identities in certificates, contexts, and a client that fails over between members.
+//! The gRPC API of a Trellis cluster: generated messages and services, mutual TLS, and a
+//! [client](client::Connection) that fails over between the members of the control plane.
+//!
+//! # Example
+//!
+//! Run this with `cargo run -p trellis-proto --example list_pods`. An [`api::Object`] has its
+//! Kubernetes JSON in the field `json`, and [`status::details`] reads the reason of an error.
+//!
+#![doc = concat!("```no_run\n", include_str!("../examples/list_pods.rs"), "```")]
 #![forbid(unsafe_code)]
 
 pub mod pki;

@@ -19,6 +19,11 @@ use trellis_proto::{
     tls::{self, ClientAuth, ClientTls, Credentials},
 };
 
+// The test suite builds neither examples nor doc-tests.
+#[expect(dead_code)]
+#[path = "../examples/list_pods.rs"]
+mod front_page_example;
+
 /// Answers who called in the term, and its own number in the TTL.
 struct Echo {
     number: u64,
