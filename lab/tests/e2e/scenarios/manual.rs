@@ -160,6 +160,12 @@ const PROMISES: &[(&str, &str)] = &[
     ("trellis exec probes -- rm -f /www/healthy; trellis get pod probes -o json", "\"restartCount\": 1"),
 ];
 
+fn assert_no_cause(internet: &Internet) {
+    // A wrongly blamed exit would become a past one while this waits.
+    let blame = "grep -B2 -A8 -E 'Cause|[(]past[)]' $DIR/why";
+    internet.eventually(&format!("(trellis why && trellis why -A) >$DIR/why && ! {blame} && echo HEALTHY"), "HEALTHY");
+}
+
 pub fn examples(_: &mut Cluster) -> Outcome {
     let internet = match Internet::start() {
         Ok(internet) => internet,
@@ -169,8 +175,32 @@ pub fn examples(_: &mut Cluster) -> Outcome {
     let applied = internet.sh("for file in examples/*.yaml; do trellis apply -f $file || exit; done");
     assert!(applied.code == 0 && applied.stderr.is_empty(), "{applied:?}");
     internet.sh("trellis wait --for=condition=Ready pod --all --timeout=110s").ok();
+    assert_no_cause(&internet);
     for (command, expected) in PROMISES {
         internet.eventually(command, expected);
     }
+    internet.sh("trellis-lab stop --grace-period 2 && trellis-lab start --all").ok();
+    internet.eventually("trellis exec sidecar -c refresh -- echo running", "running");
+    internet.sh("trellis wait --for=condition=Ready pod --all --timeout=110s").ok();
+    assert_no_cause(&internet);
+    Outcome::Passed
+}
+
+/// Also checks that the lab's guide quotes the example as it is.
+pub fn pytest_example(_: &mut Cluster) -> Outcome {
+    let guide = fs::read_to_string(repository().join("docs/lab/lab.md")).unwrap();
+    let (quoted, _) = guide.split_once("```python\n").unwrap().1.split_once("```").unwrap();
+    let example = fs::read_to_string(repository().join("examples/pytest/test_failover.py")).unwrap();
+    assert!(example.contains(quoted), "the guide's test differs from the example:\n{quoted}");
+
+    let internet = match Internet::start() {
+        Ok(internet) => internet,
+        Err(why) => return Outcome::Skipped(why),
+    };
+    if internet.sh("/usr/bin/python3 -c 'import pytest'").code != 0 {
+        return Outcome::Skipped("python3-pytest is not installed".to_owned());
+    }
+    let ran = internet.sh("/usr/bin/python3 -B -m pytest -p no:cacheprovider examples/pytest");
+    assert!(ran.code == 0 && ran.stdout.contains("1 passed"), "{ran:?}");
     Outcome::Passed
 }
