@@ -542,6 +542,10 @@ fi
 : >"$incomplete"
 is_unfinished=1
 each_file replace
+# Files that a service creates in /etc, as under cloud-init, get a label that systemd's tools may not read.
+if selinuxenabled 2>/dev/null; then
+    restorecon "$units"/trellis* "$config"/*.d/*trellis* || warn "cannot label the files in $config for SELinux"
+fi
 sync -f "$lib"
 rm "$incomplete"
 [ -n "$changed" ] || echo "  everything was there already"

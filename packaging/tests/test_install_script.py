@@ -102,11 +102,12 @@ class InstallScript(unittest.TestCase):
             self.assertIn(f"Version: {version}", (self.root / prefix / program).read_text())
 
     def test_programs_get_their_selinux_label_before_they_replace_the_old_ones(self):
-        for tool in ["selinuxenabled", "chcon", "semanage", "matchpathcon"]:
+        for tool in ["selinuxenabled", "chcon", "semanage", "matchpathcon", "restorecon"]:
             write_script(self.root / "tools" / tool, f'echo {tool} "$@" >>"$ROOT/calls"')
         self.run_script(self.release("0.7.0"))
         self.assertIn("/usr/local/lib/trellis/trellis-node-agent.new", self.calls("chcon -t bin_t")[0])
         self.assertEqual(len(self.calls("semanage fcontext -a -t bin_t")), 1)
+        self.assertIn("/etc/sysusers.d/trellis.conf", self.calls("restorecon")[0])
 
     def become_node(self, level=None):
         """A member at that feature level, or a worker."""
