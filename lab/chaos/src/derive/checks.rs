@@ -177,8 +177,12 @@ impl Chooser<'_> {
             if self.permission < Permission::Writes {
                 return Some(Page::default());
             }
-            let response = self.prober.get(port, path).filter(|response| response.status == 200);
-            response.map(|response| Page::parse(path, &response.body))
+            match self.prober.get(port, path) {
+                Some(page) if page.status == 200 => Some(Page::parse(path, &page.body)),
+                Some(page) if page.status < 500 => None,
+                // A dependency may still be starting. The check gets more attempts, and is reported if they fail.
+                _ => Some(Page::default()),
+            }
         };
         let Page { mut links, mut posts, destructive } = Page::parse(home, body);
         let api = fetch("/openapi.json").unwrap_or_default();

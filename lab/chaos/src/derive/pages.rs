@@ -22,6 +22,8 @@ static QUOTED_PATH: LazyLock<Regex> = LazyLock::new(|| pattern(r#""(?:GET |POST 
 static FETCHED_PATH: LazyLock<Regex> =
     LazyLock::new(|| pattern(r#"(?:fetch|\.get|getJSON)\(\s*["']([^"']+)["']\s*[,)]"#));
 static DECORATION: LazyLock<Regex> = LazyLock::new(|| pattern(r"(?i)</?(b|i|em|strong|span|div|img|svg|path)\b[^>]*>"));
+/// As in `/items/{id}`. The test tries the value 1.
+static PATH_PARAMETER: LazyLock<Regex> = LazyLock::new(|| pattern(r"\{\w+\}"));
 static WORD: LazyLock<Regex> = LazyLock::new(|| pattern("[A-Z]?[a-z]+|[A-Z]+"));
 
 fn sounds_destructive(text: &str) -> bool {
@@ -81,7 +83,9 @@ impl Page {
     pub fn parse(path: &str, body: &str) -> Self {
         let mut page = Self::default();
         if body.trim_start().starts_with(['{', '[']) {
-            QUOTED_PATH.captures_iter(body).for_each(|found| page.add_link(path, &found[1]));
+            for found in QUOTED_PATH.captures_iter(body) {
+                page.add_link(path, &PATH_PARAMETER.replace_all(&found[1], "1"));
+            }
             let document: Value = serde_json::from_str(body).unwrap_or_default();
             let accepts_post = |link: &&String| {
                 document["paths"][link.as_str()]["post"].is_object() || body.contains(&format!("\"POST {link}\""))

@@ -13,7 +13,7 @@ impl Prober for Site {
         let page = self.0.iter().find(|(own, _)| *own == path);
         let (status, body) = page.map_or((404, ""), |(_, body)| (200, body));
         let location = body.strip_prefix("-> ").map(str::to_owned);
-        let status = if location.is_some() { 302 } else { status };
+        let status = if location.is_some() { 302 } else { body.parse().unwrap_or(status) };
         (port.address.port() == 80).then(|| Fetched { status, location, body: body.to_owned() })
     }
 
@@ -136,7 +136,7 @@ fn links_to_other_servers_are_not_followed() {
     let html = r#"<a href="//other/">a</a><a href="http://other/">b</a>
         <a href="/a'b">d</a><a href="logo.png">e</a><a href="list?a=1&amp;b=2#top">f</a>"#;
     assert_eq!(Page::parse("/shop/index.html", html).links, ["/shop/list?a=1&b=2"]);
-    assert_eq!(Page::parse("/", r#"{"paths": {"/items": {}, "/items/{id}": {}}}"#).links, ["/items"]);
+    assert_eq!(Page::parse("/", r#"{"paths": {"/items": {}, "/items/{id}": {}}}"#).links, ["/items", "/items/1"]);
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn a_recording_reaches_only_the_application_and_its_credentials_are_not_printed(
     };
     let entries = [
         entry("GET", "https://login.example/forbidden", "text/html"),
-        entry("GET", "http://localhost:3000/notes/1?key=secret-query", "text/html"),
+        entry("GET", "http://localhost:3000/notes/1;jsessionid=secret-path?key=secret-query", "text/html"),
         entry("GET", "http://localhost:3000/notes/2", "text/html"),
         entry("GET", "http://localhost:3000/main.js", "text/javascript"),
         entry("PUT", "http://localhost:3000/forbidden", ""),
@@ -226,4 +226,11 @@ fn permission_to_write_does_not_cover_what_says_that_it_deletes() {
 fn a_database_gets_no_writes_unasked() {
     let objects = [pod("db", &json!({"image": "redis:7"})), service("db", "db", 6379, 6379)];
     assert_eq!(choose(&objects, &Site(&[]), true), ["db.shop:6379", "# the data of db.shop:6379"]);
+}
+
+#[test]
+fn a_link_that_fails_once_is_tried_again() {
+    let objects = [pod("web", &json!({})), service("web", "web", 80, 80)];
+    let site = Site(&[("/", "<a href=/late>a</a><a href=/absent>b</a>"), ("/late", "503")]);
+    assert_eq!(choose(&objects, &site, false), ["http://web.shop/", "http://web.shop/late"]);
 }

@@ -39,7 +39,9 @@ pub(super) fn checks(
         let (Some(url), Some(status), method) = (entry.url(), entry.expected_status(), entry.method()) else {
             continue;
         };
-        if method == "OPTIONS" || !seen.insert((origin(&url), method, pages::route(url.path()), entry.body(), status)) {
+        if method == "OPTIONS"
+            || !seen.insert((origin(&url), method, pages::route(har::printable_path(&url)), entry.body(), status))
+        {
             continue;
         }
         let Some(port) = router.port_of(&url) else {
@@ -48,7 +50,7 @@ pub(super) fn checks(
         };
         let source =
             Table::from_iter([("file".into(), file.display().to_string().into()), ("entry".into(), index.into())]);
-        let check = port.http(url.path(), "A recorded request");
+        let check = port.http(har::printable_path(&url), "A recorded request");
         let name = format!("{method} {} (entry {index})", check.name());
         let check = check.with("name", name).with("method", method).with("status", status).with("har", source);
         let is_full = found.len() >= MAX_TRIED || found.iter().filter(|one| one.is_used()).count() >= MAX_USED;
@@ -64,7 +66,10 @@ pub(super) fn checks(
     }
     if !found.iter().any(Candidate::is_used) {
         let first = found.first().and_then(|first| Some(format!("; {}: {}", first.name(), first.omitted.as_ref()?)));
-        let why = format!("none of its requests works (a login needs --header){}", first.unwrap_or_default());
+        let was_sent = found.iter().any(|one| one.table.contains_key("har"));
+        let problem =
+            if was_sent { "works (a login needs --header)" } else { "is a successful one to the application" };
+        let why = format!("none of its requests {problem}{}", first.unwrap_or_default());
         return Err(Error::Format { what: file.display().to_string(), why: printable(&why) });
     }
     Ok(found)

@@ -204,18 +204,25 @@ impl PortFault {
                 routes.extend(backend.ports.ports.iter().map(|port| (&caller.pod, &caller.workload, backend, port)));
             }
         }
+        self.is_sealed =
+            callers.iter().all(|caller| backends.iter().all(|backend| backend.ports.uid != caller.pod.uid));
+        self.is_counted = self.calls.is_watched()
+            && !routes.is_empty()
+            && routes.iter().all(|(.., port)| port.protocol == Protocol::Tcp);
+        // Where the counts cannot show that the callers are masqueraded, the probe must take their way.
+        let shows_bypass = self.is_counted && self.is_sealed;
+        let through_service = |backend: &Backend, port: Port| {
+            service_address(&cx.observed.lock().history.objects, backend, port).filter(|_| !shows_bypass)
+        };
+        if routes.iter().any(|&(.., backend, port)| through_service(backend, *port).is_some()) {
+            routes.retain(|&(.., backend, port)| through_service(backend, *port).is_some());
+        }
         let unproven = if cx.others.is_empty() { Observation::NotYet } else { Observation::Masked };
         let Some(&(caller, workload, backend, port)) = routes.get(self.probes.len() % routes.len().max(1)) else {
             return Ok(unproven("no caller is running, other than its target".to_owned()));
         };
         self.probes.push(workload.clone());
-        self.is_sealed =
-            callers.iter().all(|caller| backends.iter().all(|backend| backend.ports.uid != caller.pod.uid));
-        self.is_counted = self.calls.is_watched() && routes.iter().all(|(.., port)| port.protocol == Protocol::Tcp);
-        // Where the counts cannot show that the callers are masqueraded, the probe must take their way.
-        let service = service_address(&cx.observed.lock().history.objects, backend, *port);
-        let to = service.filter(|_| !(self.is_counted && self.is_sealed));
-        let to = to.unwrap_or((backend.ports.address, port.number).into());
+        let to = through_service(backend, *port).unwrap_or((backend.ports.address, port.number).into());
         let probe = Request::ProbePort { pod_uid: caller.uid.clone(), to, protocol: port.protocol };
         let refused: bool = helper::ask(cx.lab, &caller.node, &probe)?;
         let met = match self.nodes.get_mut(&backend.node) {

@@ -40,9 +40,12 @@ pub enum Reach {
 #[derive(Clone, Default)]
 struct Evidence {
     is_observed: bool,
+    had_fault: bool,
     was_bypassed: bool,
     was_still_waiting: bool,
     has_failed: bool,
+    /// The causes of findings that a later run may explain otherwise.
+    suspected: BTreeSet<String>,
     met: BTreeSet<Disturbance>,
 }
 
@@ -112,9 +115,19 @@ impl CallGraph {
                 }
             }
         }
-        for finding in &report.findings {
-            self.0.entry((finding.workload.clone(), target.clone())).and_modify(|edge| edge.has_failed = true);
+        for (_, edge) in self.0.iter_mut().filter(|((_, callee), _)| callee == target) {
+            edge.had_fault |= disturbance.is_some();
         }
+        for finding in &report.findings {
+            let Some(edge) = self.0.get_mut(&(finding.workload.clone(), target.clone())) else { continue };
+            edge.has_failed |= finding.inferred_from.is_empty();
+            edge.suspected.insert(finding.cause.clone());
+        }
+    }
+
+    /// Call it for each finding that remains after all runs.
+    pub fn confirm(&mut self, cause: &str) {
+        self.0.values_mut().for_each(|edge| edge.has_failed |= edge.suspected.contains(cause));
     }
 
     /// `entries` are those of the `workloads` that serve a port. `accepted` has `CALLEE` or `CALLER:CALLEE`.
@@ -142,6 +155,8 @@ impl CallGraph {
             }
             let why = if !workloads.contains(callee) {
                 "it leaves the application; explore a scenario that checks both".to_owned()
+            } else if !evidence.had_fault {
+                "its faults did not run; see what was not covered".to_owned()
             } else if evidence.was_bypassed {
                 "the calls went around the fault; test it in a lab".to_owned()
             } else if evidence.was_still_waiting && !evidence.met.contains(&Disturbance::Hang) {

@@ -317,8 +317,9 @@ impl Source<'_> {
             let Recorded { file, entry } = recorded.get_ref();
             let entries = har::read(&self.file(file)?)?;
             // After a new recording, the index may be that of another host's request.
-            let is_same =
-                |found: &&har::Entry| found.url().is_some_and(|url| http.path.split('?').next() == Some(url.path()));
+            let is_same = |found: &&har::Entry| {
+                found.url().is_some_and(|url| http.path.split('?').next() == Some(har::printable_path(&url)))
+            };
             let Some(found) = entries.get(*entry).filter(is_same) else {
                 return Err(self.error(recorded.span(), format!("the file has no entry {entry} with this path")));
             };

@@ -88,6 +88,11 @@ pub fn read(path: &Path) -> Result<Arc<[Entry]>> {
     Ok(Arc::clone(parsed.entry(path.to_owned()).or_insert(log.entries.into())))
 }
 
+/// Without parameters such as `;jsessionid=`, which are treated like the query.
+pub fn printable_path(url: &Uri) -> &str {
+    url.path().split(';').next().unwrap_or_default()
+}
+
 impl Entry {
     pub fn method(&self) -> &str {
         &self.request.method
@@ -127,7 +132,9 @@ impl Entry {
         }
         http.headers.extend(headers);
         http.body = http.body.take().or(self.body().map(str::to_owned));
-        let query = self.url().and_then(|url| Some(format!("?{}", url.query()?)));
+        let query = self
+            .url()
+            .and_then(|url| Some(url.path_and_query()?.as_str().strip_prefix(printable_path(&url))?.to_owned()));
         http.recorded_query = Some(query.filter(|_| !http.path.contains('?')).unwrap_or_default());
     }
 }

@@ -158,7 +158,7 @@ impl Tour<'_> {
             if self.is_pointless(item, list) {
                 continue;
             }
-            match self.check_support(item).and_then(|()| self.protect_files(item, list)) {
+            match self.check_support(item).and_then(|()| self.protect_files(list)) {
                 Err(error) => {
                     self.omit(&item.name, &error.to_string());
                     unsupported = Some(error.to_string());
@@ -178,6 +178,7 @@ impl Tour<'_> {
             }
         }
         self.result.error = self.result.error.take().or(unsupported);
+        self.result.findings.iter().for_each(|finding| self.calls.confirm(&finding.cause));
         self.result.calls = self.calls.judge(&list.subjects, &self.derived.entries, &self.settings.accept_untested);
         self.omit(NODE_FAULTS, "use `chaos kill-nodes --namespace`, or explore a scenario without `resilience`");
     }
@@ -189,9 +190,9 @@ impl Tour<'_> {
         faults.iter().try_for_each(|fault| faults::check_support(self.lab, fault))
     }
 
-    /// A fault of one workload can make any other crash or fail its liveness probe, which discards its own files.
-    fn protect_files(&self, item: &Item, list: &Checklist) -> Result<()> {
-        for pod in list.protected.iter().filter(|pod| Workload::of(pod) != item.workload) {
+    /// A fault can make any container crash or fail its liveness probe, which discards its own files.
+    fn protect_files(&self, list: &Checklist) -> Result<()> {
+        for pod in &list.protected {
             let current = Client::open(self.lab)?.list::<Pod>(pod.namespace(), "")?;
             let Some(current) = current.iter().find(|one| one.uid() == pod.uid()) else { continue };
             let ids = PodTarget::of(current).containers.into_iter().map(|container| container.id).collect();

@@ -68,7 +68,7 @@ pub struct ExploredFinding {
     workload: Option<Workload>,
     title: String,
     what_broke: String,
-    cause: String,
+    pub cause: String,
     fix: Option<String>,
     /// The directory of the first run that showed it.
     run: String,
@@ -181,7 +181,7 @@ impl Exploration {
             self.findings.extend(outcome.violations.first().map(|violation| ExploredFinding {
                 weakness: None,
                 workload: None,
-                title: outcome.name.clone(),
+                title: format!("check {} failed", outcome.name),
                 what_broke: violation.message.clone(),
                 cause: violation.causes.first().cloned().unwrap_or_else(|| "Unknown; see the run's logs.".to_owned()),
                 fix: None,
@@ -247,7 +247,7 @@ impl Exploration {
         let (passed, runs, omitted) = (self.count(Verdict::Passed), self.runs.len(), self.not_covered.len());
         let line =
             format!("seed {seed}, {passed} of {runs} schedules passed in {duration:.0} s, {omitted} not covered");
-        match self.untested().count() {
+        match self.calls.iter().filter(|edge| matches!(edge.status, Coverage::NotTested | Coverage::Accepted)).count() {
             0 => line,
             count => format!("{line}; calls or workloads not tested: {count}"),
         }

@@ -123,7 +123,7 @@ impl Episode<'_> {
 
     /// Starting Pods may take the CPU from those that serve.
     fn only_timeouts(&self) -> Option<Doubt> {
-        self.dropped_requests()?;
+        self.dropped_requests(|_| true)?;
         let (slow, all) = self.count_slow(|sample| sample.error.is_some() && self.window.contains(&sample.start));
         (slow == all).then_some(Doubt::OnlyTimeouts)
     }

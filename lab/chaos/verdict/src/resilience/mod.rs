@@ -158,10 +158,6 @@ fn is_real(caller: &CallerRecord) -> bool {
     caller.affected > 0 || caller.sent > 2
 }
 
-fn still_fails(check: &Availability) -> bool {
-    matches!(check.unrecovered, Some(Unrecovered::Failing { .. }))
-}
-
 impl Episode<'_> {
     fn is(&self, workload: &Workload, test: impl Fn(&Profile) -> bool) -> bool {
         self.report.input.profiles.iter().any(|own| own.workload == *workload && test(own))
@@ -174,9 +170,16 @@ impl Episode<'_> {
     fn findings(&self) -> Vec<Finding> {
         let mut found = self.lasting_damage();
         if found.is_empty() {
-            found.extend(self.dropped_requests());
+            found.extend(self.dropped_requests(|_| true));
             found.extend(self.bad_calls());
             found.extend(self.stopped_callers());
+        } else {
+            // No second run follows, so only errors of the target itself count, and no timeouts.
+            let is_certain = |one: &Sample| {
+                self.served_by(one.check).contains(&self.target.workload)
+                    && one.latency < self.report.input.checks[one.check].spec.timeout.as_secs_f64()
+            };
+            found.extend(self.dropped_requests(is_certain).map(|one| Finding { needs_confirmation: false, ..one }));
         }
         found.extend(self.ignored_sigterm());
         found.extend(self.restarted_callers());
@@ -256,13 +259,24 @@ impl Episode<'_> {
         pods.map(|pod| pod.workload.clone())
     }
 
+    /// If only one replica stays broken, the runner may have taken a lucky streak for a recovery.
+    fn still_fails(&self, check: &Availability) -> bool {
+        let last_part = self.report.duration - HANG.as_secs_f64();
+        let is_late = |sample: &&Sample| {
+            let allowed = self.fault.span().end + self.report.input.checks[sample.check].spec.max_outage.as_secs_f64();
+            sample.error.is_some() && sample.start > last_part && last_part > allowed
+        };
+        matches!(check.unrecovered, Some(Unrecovered::Failing { .. }))
+            || check.samples.iter().filter(is_late).count() as u64 >= MIN_OCCURRENCES
+    }
+
     /// The target works again, but its callers do not. A test injects no further fault after that.
     fn lasting_damage(&self) -> Vec<Finding> {
         let (target, end) = (&self.target.workload, self.report.duration);
         let (Some(healed), None, true) = (self.fault.end, &self.report.error, self.window.end.is_infinite()) else {
             return Vec::new();
         };
-        let failing = self.report.availability.iter().filter(|check| still_fails(check));
+        let failing = self.report.availability.iter().filter(|check| self.still_fails(check));
         let failures: Vec<(&str, &Sample)> = failing
             .filter_map(|check| Some((check.name.as_str(), check.samples.iter().rfind(|one| one.error.is_some())?)))
             .collect();

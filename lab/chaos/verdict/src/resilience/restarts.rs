@@ -1,7 +1,7 @@
 //! What happened while a workload's Pods were replaced gracefully.
 
 use super::{Episode, Finding, Weakness};
-use crate::{Seconds, history::PodRecord, impact::Storage, objects::PodState};
+use crate::{Seconds, history::PodRecord, impact::Storage, objects::PodState, record::Sample};
 
 /// How much later than a request the test may see the change of a Pod that made it fail.
 const LAG: Seconds = 1.0;
@@ -42,7 +42,7 @@ impl Episode<'_> {
     }
 
     /// A stateless workload should lose no request while it has a Ready Pod.
-    pub(super) fn dropped_requests(&self) -> Option<Finding> {
+    pub(super) fn dropped_requests(&self, counts: impl Fn(&Sample) -> bool) -> Option<Finding> {
         let workload = &self.target.workload;
         let mut changes = self.own_pods().flat_map(|pod| &pod.states).filter(|(at, _)| self.window.contains(at));
         let may_fail_over =
@@ -51,7 +51,7 @@ impl Episode<'_> {
         if !self.is_graceful() || may_fail_over || (had_gap && self.target.has_readiness_probe) {
             return None;
         }
-        let mut failed = Vec::from_iter(self.samples().filter(|(_, sample)| sample.error.is_some()));
+        let mut failed = Vec::from_iter(self.samples().filter(|(_, sample)| sample.error.is_some() && counts(sample)));
         let is_own = |check: usize| self.served_by(check).contains(workload);
         if had_gap {
             let ready = self.own_pods().filter_map(|pod| entered(pod, PodState::Ready));

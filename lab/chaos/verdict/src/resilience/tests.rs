@@ -83,6 +83,13 @@ fn case(fault @ (kind, effect): Fault) -> Case {
     Case { graph, report }
 }
 
+#[track_caller]
+fn assert_findings(report: &Report, expected: &str) {
+    let found = report.findings.iter().map(|one| format!("{} {}", one.weakness, one.workload.name));
+    assert_eq!(Vec::from_iter(found).join(", "), expected);
+    assert_eq!(report.verdict() == Verdict::Passed, expected.is_empty());
+}
+
 impl Case {
     fn fails(mut self, check: usize, start: Seconds, latency: Seconds) -> Self {
         let sample = Sample { check, start, latency, error: Some("failed".to_owned()), ..Sample::default() };
@@ -158,9 +165,7 @@ impl Case {
     #[track_caller]
     fn finds(self, expected: &str) -> Vec<Finding> {
         let report = self.judged();
-        let found = report.findings.iter().map(|one| format!("{} {}", one.weakness, one.workload.name));
-        assert_eq!(Vec::from_iter(found).join(", "), expected);
-        assert_eq!(report.verdict() == Verdict::Passed, expected.is_empty());
+        assert_findings(&report, expected);
         report.findings
     }
 
@@ -412,4 +417,27 @@ fn a_home_page_does_not_make_a_back_end_tested() {
 fn a_check_at_its_limit_of_requests_has_not_stalled() {
     let case = case(LOSS).with(|case| case.report.input.checks[FRONT].spec.sender = Sender::Nodes);
     case.fails(FRONT, 10.1, 6.0).fails(FRONT, 16.2, 6.0).finds("");
+}
+
+#[test]
+fn saved_runs_get_their_verdicts() {
+    for (text, expected) in [
+        (include_str!("saved_runs/workers.json"), "no-timeout bad"),
+        (include_str!("saved_runs/backlog.json"), ""),
+        (include_str!("saved_runs/one-replica-broken.json"), "no-reconnect orders"),
+        (include_str!("saved_runs/two-weaknesses.json"), "cached-address web, abrupt-shutdown tiles"),
+    ] {
+        assert_findings(&serde_json::from_str::<Run>(text).unwrap().judge(Vec::new()), expected);
+    }
+}
+
+#[test]
+fn an_inferred_finding_fails_its_edge_only_if_it_remains() {
+    let (mut calls, report) =
+        (CallGraph::default(), case(LOSS).contact(Contact::Met).fails(FRONT, 11.0, 11.0).judged());
+    let status = |calls: &CallGraph| calls.judge(&[].into(), &[].into(), &[])[0].status;
+    calls.record(&named("back"), Some(Disturbance::Hang), &report);
+    assert_ne!(status(&calls), Coverage::Failed);
+    calls.confirm(&report.findings[0].cause);
+    assert_eq!(status(&calls), Coverage::Failed);
 }
