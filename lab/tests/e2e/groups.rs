@@ -83,7 +83,6 @@ const NO_FAULTS: &[&str] = &[
     "the_command_lines_codes_and_streams_are_as_documented",
     "logs_exec_and_port_forward_work_through_any_member",
     "an_exec_outlives_its_caller",
-    "a_simulated_node_makes_the_calls_of_an_agent",
     "devices_reach_only_the_pods_that_hold_them",
     "snapshot_of_a_stopped_lab_without_disks_is_restored",
     "lifecycle_members_and_workers_are_added_and_removed",

@@ -11,12 +11,12 @@ use std::{
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
-use tokio::{runtime::Handle, sync::OnceCell, sync::mpsc};
+use tokio::{runtime::Handle, sync::mpsc};
 use tonic::{Code, IntoRequest, Request, Status};
 use trellis_api_client::pod::{request_token, write_status};
 use trellis_api_client::{Note, events::Recorder, get, update, watch};
 use trellis_model::capabilities::{Capabilities, Capability};
-use trellis_model::service_account::{ROOT_CA_CONFIG_MAP, tokens_of};
+use trellis_model::service_account::tokens_of;
 use trellis_model::{Typed as _, k8s_openapi::api::core::v1::Pod};
 use trellis_proto::{
     POLICY_PEERS_METADATA,
@@ -96,7 +96,7 @@ pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) 
 
     let recorder = Recorder::start(agent.clone(), name.clone());
     let sends_whole_pods = cluster.feature_level < STATUS_ONLY_LEVEL;
-    let pods = Arc::new(Pods { agent: agent.clone(), recorder, root_ca: OnceCell::new(), sends_whole_pods });
+    let pods = Arc::new(Pods { agent: agent.clone(), recorder, sends_whole_pods });
     let (fleet, mut started) = (Arc::clone(fleet), 0);
     follow(&agent, key("Pod", "", ""), format!("spec.nodeName={name}"), move |pod: Pod| {
         if !fleet.note_bound(pod.metadata.uid.as_deref().unwrap_or_default()) {
@@ -113,14 +113,12 @@ pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) 
 struct Pods {
     agent: Connection,
     recorder: Recorder,
-    root_ca: OnceCell<()>,
     sends_whole_pods: bool,
 }
 
 impl Pods {
     /// Returns when the status and the Events are sent. Like an agent, it does not give up on a status.
     async fn start(&self, mut pod: Pod, status: Value) -> Result<(), String> {
-        self.root_ca.get_or_init(|| self.follow_root_ca()).await;
         let source = pod.spec.iter().flat_map(tokens_of).next().ok_or("a Pod has no token volume")?;
         request_token(&self.agent, &pod, source, CALL_LIMIT).await.map_err(text)?;
         for (reason, message) in fleet::START_EVENTS {
@@ -144,14 +142,6 @@ impl Pods {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         Ok(())
-    }
-
-    async fn follow_root_ca(&self) {
-        let key = key("ConfigMap", "default", ROOT_CA_CONFIG_MAP);
-        while get::<Value>(&self.agent, &key).await.is_err() {
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-        follow(&self.agent, key, String::new(), drop::<IgnoredAny>);
     }
 }
 

@@ -103,7 +103,7 @@ pub use upgrade::SCENARIOS as UPGRADE;
 
 /// The modules that list their own scenarios: those of `make test`, and those of `make test-long`.
 const MODULES: &[(&[Scenario], &[Scenario])] = &[
-    (simulated_node::SCENARIOS, &[]),
+    (&[], simulated_node::LONG),
     // Early, so that its group does not end with one lab running alone.
     (chaos_context::SCENARIOS, &[]),
     (addons::SCENARIOS, &[]),

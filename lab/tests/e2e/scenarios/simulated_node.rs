@@ -11,7 +11,7 @@ use crate::{
     own_lab::{OwnLab, until},
 };
 
-pub const SCENARIOS: &[Scenario] = &[Scenario { name: "a_simulated_node_makes_the_calls_of_an_agent", body: compare }];
+pub const LONG: &[Scenario] = &[Scenario { name: "a_simulated_node_makes_the_calls_of_an_agent", body: compare }];
 
 fn compare(_: &mut Cluster) -> Outcome {
     let lab = OwnLab::up_with("sim", &["--control-planes", "1", "--workers", "0"]);
@@ -37,9 +37,7 @@ fn compare(_: &mut Cluster) -> Outcome {
         "create events Pulled",
         "create events Started",
         "create serviceaccounts token",
-        "get configmaps",
         "update pods status",
-        "watch configmaps",
     ];
     let [real, simulated] = ["n1", "sim0"].map(|node| {
         until(&format!("the calls of {node}"), || {
