@@ -64,7 +64,7 @@ fn failover_is_never_worse_than_waiting() {
 
 #[test]
 fn late_taints_and_chains_of_replacements_do_no_harm() {
-    for seed in [6388, 7297, 7799, 7934, 9391] {
+    for seed in [6388, 7297, 7799, 7934, 9391, 9657] {
         assert!(is_sound(seed), "{SEED}={seed}");
     }
 }
