@@ -4,11 +4,10 @@ mod archive;
 mod catalog;
 mod concatenation;
 mod locations;
-mod progress;
 mod prune;
 
 use std::io::Read;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde_json::json;
 use tokio::sync::Semaphore;
@@ -19,9 +18,9 @@ use trellis_proto::api::{Image, ImportRequest, ListImagesRequest, RemoveImageReq
 use trellis_proto::status::retryable;
 
 use archive::Archive;
-use progress::{Progress, Sent};
 
 use super::Failures;
+use super::volume::progress::{Progress, REDRAW_PERIOD};
 use crate::error::CliError;
 use crate::global::Global;
 use crate::kinds::Kind;
@@ -179,25 +178,29 @@ struct Imported {
     failed: Vec<(String, CliError)>,
 }
 
+/// A count of the bytes sent.
+type Sent = std::sync::Arc<AtomicU64>;
+
 async fn import(session: &Session, archive: &Archive, nodes: &[String]) -> Result<Imported, CliError> {
     session.conn()?;
-    let mut progress = Progress::new(archive.size, nodes.len());
+    let progress = Progress::new(&archive.name, archive.size.unwrap_or(0).saturating_mul(nodes.len() as u64));
+    let sent = Sent::default();
     let mut tasks = JoinSet::new();
     let turns = std::sync::Arc::new(Semaphore::new(AT_ONCE));
     for node in nodes.iter().cloned() {
-        let (session, archive, turns, sent) = (session.clone(), archive.clone(), turns.clone(), progress.sent.clone());
+        let (session, archive, turns, sent) = (session.clone(), archive.clone(), turns.clone(), sent.clone());
         tasks.spawn(async move {
             let result = import_in_turn(&session, &archive, &node, &turns, &sent).await;
             (node, result)
         });
     }
     let mut imported = Imported::default();
-    let mut looks = tokio::time::interval(progress::EVERY);
+    let mut looks = tokio::time::interval(REDRAW_PERIOD);
     loop {
         let done = tokio::select! {
             done = tasks.join_next() => done,
             _ = looks.tick() => {
-                progress.show();
+                progress.set(sent.load(Ordering::Relaxed));
                 continue;
             }
         };

@@ -4,7 +4,7 @@ use std::io::{IsTerminal as _, Write as _};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-const REDRAW_PERIOD: Duration = Duration::from_millis(100);
+pub(crate) const REDRAW_PERIOD: Duration = Duration::from_millis(100);
 const BAR_WIDTH: usize = 24;
 /// Keeps the line within 80 columns, because a wrapped line cannot be erased.
 const LABEL_WIDTH: usize = 24;
