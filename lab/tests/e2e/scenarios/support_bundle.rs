@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fs, process::Command};
 
 use serde_json::json;
-use trellis_lab::{backend::Backend, cluster::up};
+use trellis_lab::{backend::Backend, cluster::up, workload::web};
 
 use crate::{
     cluster::{Cluster, LIMIT, run},
@@ -45,6 +45,41 @@ fn plant(cluster: &Cluster) -> Vec<String> {
     all.split([' ', '\n', '.']).filter(|part| part.len() > 20).map(str::to_owned).collect()
 }
 
+/// Returns a marker that is in no Secret, but in every free-text field and output of Pods that fail in many ways.
+fn start_failing_workload(cluster: &Cluster) -> String {
+    let marker = format!("marker{}", std::process::id());
+    let path = format!("/{marker}");
+    let script = format!("echo {marker}; echo pod=$(A) | tee /dev/termination-log >&2; exit 1");
+    let fails = json!({"command": ["sh", "-c", script]});
+    let request = json!({"port": 1, "path": path, "httpHeaders": [{"name": marker, "value": marker}]});
+    let containers = [
+        fails.clone(),
+        json!({"command": [marker], "args": [marker], "workingDir": path}),
+        json!({"image": format!("trellis.local/{marker}:{marker}"), "imagePullPolicy": "Never"}),
+        json!({"envFrom": [{"prefix": marker, "configMapRef": {"name": marker}}]}),
+        json!({"lifecycle": {"postStart": {"exec": fails}, "preStop": {"exec": fails}}}),
+        json!({"readinessProbe": {"exec": fails}, "livenessProbe": {"httpGet": request}}),
+        json!({"startupProbe": {"exec": {"command": ["sh", "-c", "sleep 9 # $(A)"]}, "periodSeconds": 1}}),
+    ];
+    cluster.import_web_image();
+    for (index, mut container) in containers.into_iter().enumerate() {
+        container["name"] = "c".into();
+        container["env"] = json!([{"name": "A", "value": marker}, {"name": marker}]);
+        container.as_object_mut().unwrap().entry("image").or_insert(web::IMAGE.into());
+        let pod = json!({"apiVersion": "v1", "kind": "Pod",
+            "metadata": {"name": format!("marked-{index}"), "labels": {&marker: marker}, "annotations": {&marker: marker}},
+            "spec": {"containers": [container], "hostname": marker, "terminationGracePeriodSeconds": 1}});
+        cluster.api.apply(&pod).unwrap();
+    }
+    trellis(cluster, &format!("annotate node n4 planted={marker}"));
+    until("Events that quote the marker", || {
+        let events = trellis(cluster, "events");
+        let expected = ["FailedPostStartHook", "Readiness probe", "Startup probe", "ErrImageNeverPull", &marker];
+        if expected.iter().all(|words| events.contains(words)) { Ok(()) } else { Err(events) }
+    });
+    marker
+}
+
 /// Writes and checks a bundle, and returns its `missing.txt`.
 fn check(cluster: &Cluster, credentials: &[String], quorum: bool) -> String {
     let folder = tempfile::tempdir().unwrap();
@@ -53,7 +88,6 @@ fn check(cluster: &Cluster, credentials: &[String], quorum: bool) -> String {
     run(Command::new("tar").arg("-xzf").arg(&file).current_dir(&folder), LIMIT).ok();
     let read = |path: &str| fs::read_to_string(folder.path().join("trellis-support").join(path)).expect(path);
     let everything = run(Command::new("tar").arg("-xzOf").arg(&file), LIMIT).ok();
-    assert!(everything.contains("planted ***"));
     for credential in credentials {
         assert!(!everything.contains(credential), "the bundle contains {credential}");
     }
@@ -61,8 +95,10 @@ fn check(cluster: &Cluster, credentials: &[String], quorum: bool) -> String {
         ("summary.json", format!("\"quorum\": {quorum}").as_str()),
         ("summary.json", if quorum { "problems" } else { "did not answer" }),
         ("settings.json", "node-lost-timeout"),
-        ("events.json", "planted ***"),
-        ("nodes/n4/netd.log", "planted ***"),
+        ("events.json", "FailedPostStartHook"),
+        ("events.json", "Container started"),
+        ("nodes.json", "kernelVersion"),
+        ("nodes/n4/netd.log", "liveness=Alive"),
         ("nodes/n2/control-plane.log", "INFO"),
         ("members/n1/control-plane.log", "INFO"),
         ("members/n1/process.txt", env!("CARGO_PKG_VERSION")),
@@ -79,7 +115,8 @@ fn check(cluster: &Cluster, credentials: &[String], quorum: bool) -> String {
 
 fn bundle(cluster: &mut Cluster) -> Outcome {
     cluster.wait_all_nodes_ready();
-    let credentials = plant(cluster);
+    let mut credentials = plant(cluster);
+    credentials.push(start_failing_workload(cluster));
     assert_eq!(check(cluster, &credentials, true), "");
 
     let [context, file] = ["visitor.json", "refused.tar.gz"].map(|name| cluster.folder().join(name));
@@ -103,6 +140,7 @@ fn bundle(cluster: &mut Cluster) -> Outcome {
         up::start_daemons(&cluster.lab, cluster.lab.topology().node(member).unwrap()).unwrap();
     }
     cluster.wait_all_nodes_ready();
+    trellis(cluster, "annotate node n4 planted-");
     trellis(cluster, "delete secret/planted event/planted");
     Outcome::Passed
 }
