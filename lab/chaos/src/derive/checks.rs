@@ -162,12 +162,8 @@ impl Chooser<'_> {
         found.extend(self.crawl(port, &path, &response.body));
         // A page may repeat a credential in a link or a form.
         let secrets = credentials::secrets(&[]);
-        found.retain(|one| {
-            !one.table
-                .values()
-                .filter_map(toml::Value::as_str)
-                .any(|text| secrets.iter().any(|secret| text.contains(secret)))
-        });
+        let has_secret = |text: &str| secrets.iter().any(|secret| text.contains(secret));
+        found.retain(|one| !one.table.values().filter_map(toml::Value::as_str).any(has_secret));
         found
     }
 

@@ -45,6 +45,8 @@ use crate::{
 
 /// A Pod without a readiness probe is Ready before it listens.
 const START_LIMIT: Duration = Duration::from_secs(60);
+/// A server may be Ready before it works, and leaving out its check would hide that.
+const WARM_UP: Duration = Duration::from_secs(20);
 const RETRY_PERIOD: Duration = Duration::from_millis(500);
 const ATTEMPTS: u32 = 5;
 
@@ -154,7 +156,7 @@ impl Subject {
     ) -> Result<Derived> {
         let topology = lab.topology();
         let workloads = self.workloads(deployment, &inspector.objects, &inspector.older)?;
-        let prober = Live { inspector, topology, started_by: Instant::now() + stretched(START_LIMIT) };
+        let prober = Live { inspector, topology, start: Instant::now() };
         let graph = Graph(inspector.objects.clone());
         let ports = ports::all(&graph, |workload| workloads.contains(workload));
         prober.wait_for(ports.iter().map(Port::tcp));
@@ -303,13 +305,14 @@ pub fn is_manifest(path: &Path) -> bool {
 struct Live<'a> {
     inspector: &'a Inspector<'a>,
     topology: &'a Topology,
-    started_by: Instant,
+    start: Instant,
 }
 
 impl Live<'_> {
     fn wait_for(&self, candidates: impl Iterator<Item = Candidate>) {
+        let is_early = || self.start.elapsed() < stretched(START_LIMIT);
         for candidate in candidates {
-            while Instant::now() < self.started_by && !interrupt::received() && self.attempt(&candidate).is_err() {
+            while is_early() && !interrupt::received() && self.attempt(&candidate).is_err() {
                 thread::sleep(RETRY_PERIOD);
             }
         }
@@ -346,7 +349,7 @@ impl Prober for Live<'_> {
     fn error_of(&self, candidate: &Candidate) -> Option<String> {
         let mut result = self.attempt(candidate);
         if candidate.key == "check" {
-            for _ in 0..ATTEMPTS {
+            for _ in (0..).take_while(|count| *count < ATTEMPTS || self.start.elapsed() < WARM_UP) {
                 result = self.attempt(candidate).and_then(|()| self.attempt(candidate));
                 if result.is_ok() || interrupt::received() {
                     break;

@@ -73,7 +73,7 @@ pub(crate) fn with_manifests(older: &Objects, scenario: &Scenario) -> Result<Obj
             if kind == "Service"
                 && let Some(Value::Object(spec)) = object.get_mut("spec")
             {
-                spec.entry("clusterIP").or_insert(json!("0.0.0.0"));
+                spec.entry("clusterIP").or_insert(json!("192.0.2.2"));
             }
             all.extend(decode(kind, &object).filter(|_| kind != "Pod"));
             let Some(template) = object.pointer(if kind == "Pod" { "" } else { "/spec/template" }) else { continue };

@@ -167,7 +167,7 @@ impl Tour<'_> {
                     self.omit(&item.name, "its callers do not recover; fix that first")
                 }
                 _ if self.result.error.is_some() => self.omit(&item.name, "the search ended early"),
-                _ if !self.result.runs.is_empty() && start.elapsed() > self.settings.budget => {
+                _ if self.started > 0 && start.elapsed() > self.settings.budget => {
                     self.omit(&item.name, "--budget was spent");
                     self.result.error = Some("not all schedules fit into --budget; raise it".to_owned());
                 }
@@ -275,7 +275,13 @@ impl Tour<'_> {
             self.result.risks.push(format!("Seen in {run}, but not confirmed: {}", finding.what_broke));
         }
         self.result.add_findings(&directory, &report);
-        self.result.runs.push(ExploredRun::of(item.name.clone(), directory, &report));
+        let mut contacts = report.faults.iter().flat_map(|fault| &fault.dependency).flat_map(|one| &one.contacts);
+        let was_met = item.service.is_none() || contacts.any(|(_, contact)| *contact == Contact::Met);
+        if was_met || report.verdict() != Verdict::Passed {
+            self.result.runs.push(ExploredRun::of(item.name.clone(), directory, &report));
+        } else if self.calls.has_callers(&item.workload) {
+            self.omit(&item.name, "no workload made such a call");
+        }
         if report.verdict() == Verdict::Failed && self.result.failing_scenario.is_none() {
             write_schedule(&self.settings.output, &schedule, report.seed)?;
             self.result.failing_scenario = Some(self.settings.output.display().to_string());
@@ -304,8 +310,6 @@ impl Tour<'_> {
             let unmet = self.used.entry(service.clone()).or_default();
             unmet.extend(contacts.keys().cloned());
             unmet.retain(|caller| item.strategy != Strategy::HangCalls || contacts.get(caller) != Some(&Contact::Met));
-        } else if item.strategy == Strategy::AbortReplies {
-            self.omit(&format!("repeated writes to {}", item.workload), "no workload sent it a POST");
         }
     }
 

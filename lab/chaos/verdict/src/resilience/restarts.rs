@@ -5,6 +5,8 @@ use crate::{Seconds, history::PodRecord, impact::Storage, objects::PodState, rec
 
 /// How much later than a request the test may see the change of a Pod that made it fail.
 const LAG: Seconds = 1.0;
+/// Fewer failures of a caller may be those of its old connections.
+const MIN_INDIRECT_FAILURES: usize = 10;
 
 fn entered(pod: &PodRecord, state: PodState) -> Option<Seconds> {
     pod.states.iter().find(|(_, own)| *own == state).map(|(at, _)| *at)
@@ -65,11 +67,13 @@ impl Episode<'_> {
         let at_exit = failed.iter().filter(|(_, one)| is_near(one.start + one.latency, PodState::Gone)).count();
         let at_deletion = |at: Seconds| is_near(at, PodState::Terminating) || is_near(at, PodState::Gone);
         let own_elsewhere = failed.iter().filter(|(_, one)| is_own(one.check) && !at_deletion(one.start)).count();
+        let elsewhere = failed.iter().filter(|(_, one)| !at_deletion(one.start)).count();
+        let callers_fail = elsewhere >= MIN_INDIRECT_FAILURES && !self.is(workload, |own| own.has_headless_service);
         let weakness = if at_exit == failed.len() && self.ignored_sigterm().is_some() {
             return None;
         } else if !self.target.has_readiness_probe {
             Weakness::NoReadinessProbe
-        } else if own_elsewhere > 1 {
+        } else if own_elsewhere > 1 || callers_fail {
             Weakness::ReadyTooEarly
         } else if failed.iter().any(|(_, one)| at_deletion(one.start)) {
             Weakness::AbruptShutdown

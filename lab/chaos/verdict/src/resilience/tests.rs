@@ -424,6 +424,7 @@ fn saved_runs_get_their_verdicts() {
     for (text, expected) in [
         (include_str!("saved_runs/workers.json"), "no-timeout bad"),
         (include_str!("saved_runs/backlog.json"), ""),
+        (include_str!("saved_runs/still-loading.json"), "ready-too-early stock"),
         (include_str!("saved_runs/one-replica-broken.json"), "no-reconnect orders"),
         (include_str!("saved_runs/two-weaknesses.json"), "cached-address web, abrupt-shutdown tiles"),
     ] {
