@@ -160,7 +160,9 @@ impl Kubectl {
     /// Kubernetes finishes deleting a Namespace only while every API group answers.
     #[must_use]
     pub fn can_delete_namespaces(&self) -> bool {
-        if let Ok(available) = self.run(&["get", "apiservices", "--output=jsonpath={.items[*].status.conditions[*].status}"]) {
+        if let Ok(available) =
+            self.run(&["get", "apiservices", "--output=jsonpath={.items[*].status.conditions[*].status}"])
+        {
             return !available.contains("False");
         }
         // Discovery needs no permission, but does not always report such a group.
