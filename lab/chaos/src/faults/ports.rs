@@ -83,6 +83,8 @@ pub(super) struct PortFault {
     is_sealed: bool,
     /// How many packets the shapers got, if that is known.
     shaped: Option<u64>,
+    /// The same after the probe of a fault of replies. For UDP the helper sends that reply, whatever path calls take.
+    shaped_by_probe: Option<u64>,
 }
 
 impl PortFault {
@@ -101,6 +103,7 @@ impl PortFault {
             probes: Vec::new(),
             is_sealed: false,
             shaped: None,
+            shaped_by_probe: None,
         }
     }
 
@@ -231,6 +234,9 @@ impl PortFault {
             }
             _ => refused,
         };
+        if matches!(self.effect, Effect::Replies(_)) {
+            self.shaped_by_probe = self.count_shaped(cx);
+        }
         let probe = format!("a probe from {caller} to {}", backend.name);
         Ok(if met {
             Observation::Seen(format!("{probe} met the fault"))
@@ -359,6 +365,8 @@ impl Injector for PortFault {
     fn undo(&mut self, cx: &Context<'_>) -> Result<()> {
         if self.calls.is_watched() {
             self.tally = cx.callers.lock().stop(cx, &self.calls).without_probes(&self.probes);
+        }
+        if self.calls.is_watched() || self.shaped_by_probe.is_some() {
             self.shaped = self.count_shaped(cx);
         }
         let mut result = Ok(());
@@ -388,8 +396,12 @@ impl Injector for PortFault {
         if !self.has_callers() || was_met || !matches!(record.effect, Proof::Proven(_)) {
             return;
         }
-        let why = "no caller sent anything to the Service; add a check that makes one do so";
-        if !self.is_counted {
+        let why = if self.is_counted {
+            "no caller sent anything to the Service; add a check that makes one do so"
+        } else {
+            "no reply went to a caller; cause a call, and where the cluster masquerades callers, leave out `from`"
+        };
+        if !self.is_counted && (self.shaped.is_none() || self.shaped != self.shaped_by_probe) {
             record
                 .notes
                 .push(format!("Whether a caller met \"{label}\" is unknown: only TCP to a Service is counted."));
@@ -409,7 +421,7 @@ impl Injector for PortFault {
     }
 }
 
-/// A cluster IP and port through which any caller sometimes reaches this port of the backend.
+/// A cluster IP and port through which callers reach this port of the backend.
 fn service_address(objects: &Objects, backend: &Backend, port: Port) -> Option<SocketAddr> {
     let is_own = |endpoint: &Endpoint| {
         endpoint.addresses.contains(&backend.ports.address.to_string())
@@ -417,8 +429,7 @@ fn service_address(objects: &Objects, backend: &Backend, port: Port) -> Option<S
     };
     objects.of::<Service>().find_map(|service| {
         let spec = objects::service_spec(service);
-        let is_sticky = text(&spec.session_affinity) == "ClientIP" || text(&spec.internal_traffic_policy) == "Local";
-        let slice = objects.slices_of(service).find(|slice| !is_sticky && slice.endpoints.iter().any(is_own))?;
+        let slice = objects.slices_of(service).find(|slice| slice.endpoints.iter().any(is_own))?;
         let target = items(&slice.ports).find(|target| target_port(target) == Some(port))?;
         let declared = items(&spec.ports).find(|declared| text(&declared.name) == text(&target.name))?;
         format!("{}:{}", objects::cluster_ip(service), declared.port).parse().ok()
