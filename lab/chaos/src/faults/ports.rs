@@ -524,4 +524,21 @@ mod tests {
         assert_eq!(numbers(Some(PortName::Name("log".to_owned()))).unwrap(), [514]);
         assert_eq!(numbers(Some(PortName::Name("web".to_owned()))).unwrap_err(), "Service shop/db: it has no port web");
     }
+
+    #[test]
+    fn a_probe_also_takes_a_service_with_session_affinity() {
+        let labels = json!({"kubernetes.io/service-name": "db"});
+        let meta = |name: &str| json!({"namespace": "shop", "name": name, "uid": name, "labels": labels});
+        let spec = json!({"clusterIP": "10.96.0.9", "sessionAffinity": "ClientIP", "ports": [{"port": 80}]});
+        let objects = Objects::with([
+            json!({"kind": "Service", "metadata": meta("db"), "spec": spec}),
+            json!({"kind": "EndpointSlice", "metadata": meta("db-abc"), "ports": [{"port": 8080}],
+                "endpoints": [{"addresses": ["10.244.1.2"]}]}),
+        ]);
+        let address = "10.244.1.2".parse().unwrap();
+        let ports = PodPorts { uid: "db-0".into(), address, ports: BTreeSet::new(), clients: None };
+        let backend = Backend { node: "n2".into(), name: "shop/db-0".into(), ports };
+        let port = Port { protocol: Protocol::Tcp, number: 8080 };
+        assert_eq!(service_address(&objects, &backend, port), "10.96.0.9:80".parse().ok());
+    }
 }
