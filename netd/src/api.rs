@@ -237,6 +237,7 @@ pub async fn report(
 pub async fn publish_tunnel(connection: Connection, node: String, mut pending: watch::Receiver<Option<NodeTunnel>>) {
     loop {
         let json = pending.borrow_and_update().as_ref().and_then(|tunnel| serde_json::to_string(tunnel).ok());
+        let is_pending = json.is_some();
         if let Some(json) = json {
             let request = PublishTunnelRequest { node: node.clone(), json };
             let send = |chan| {
@@ -247,8 +248,9 @@ pub async fn publish_tunnel(connection: Connection, node: String, mut pending: w
                 tracing::debug!(error = %status.message(), "cannot publish the tunnel");
             }
         }
-        if let Ok(Err(_)) = tokio::time::timeout(REPORT_PERIOD, pending.changed()).await {
-            return;
+        tokio::select! {
+            changed = pending.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(REPORT_PERIOD), if is_pending => {}
         }
     }
 }

@@ -114,7 +114,7 @@ impl Recorder {
     /// Reads the kernel's counters periodically. Never returns.
     pub async fn run(self) {
         loop {
-            tokio::time::sleep(POLL_PERIOD).await;
+            trellis_proto::thread::tick(POLL_PERIOD).await;
             if let Err(status) = self.after_poll(|_, _| Ok(())).await {
                 tracing::debug!(error = status.message(), "cannot read the flow counters");
             }
