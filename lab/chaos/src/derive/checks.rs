@@ -132,7 +132,7 @@ impl Chooser<'_> {
         let working = (1..HOME_ATTEMPTS).find_map(|_| get_home().filter(|home| home.status < 500));
         let home = working.or_else(get_home);
         if let Some(home) = &home {
-            let reach = if port.is_published() { Reach::Entry } else { Reach::Page };
+            let reach = if port.is_published() { Reach::Route } else { Reach::Page };
             found.extend(self.of_home(port, home.clone()).into_iter().map(|page| Candidate { reach, ..page }));
         }
         found.extend(port.probe().map(|probe| self.tried(probe.shallow())));

@@ -158,6 +158,7 @@ impl Port {
         for rule in own.filter_map(|ingress| ingress.spec.as_ref()?.rules.as_ref()).flatten() {
             for route in rule.http.iter().flat_map(|http| &http.paths).filter(|route| self.is(&route.backend)) {
                 let candidate = self.http(route.path.as_deref().unwrap_or("/"), "An Ingress route");
+                let candidate = Candidate { reach: crate::call_graph::Reach::Route, ..candidate };
                 routes.push(match &rule.host {
                     Some(host) => candidate.with("headers", BTreeMap::from([("Host", host.replace('*', "www"))])),
                     None => candidate,

@@ -33,7 +33,9 @@ pub enum Reach {
     Port,
     /// Its home page, which a back end may have too.
     Page,
-    /// A request that the user named, or a route from outside the cluster.
+    /// The start of a route from outside the cluster.
+    Route,
+    /// A request that the user named.
     Entry,
 }
 
@@ -160,7 +162,9 @@ impl CallGraph {
             } else if evidence.was_bypassed {
                 "the calls went around the fault; test it in a lab".to_owned()
             } else if evidence.was_still_waiting && !evidence.met.contains(&Disturbance::Hang) {
-                format!("no call timed out during the hang; set timeouts of up to 10 s, cause more calls {ADD_REQUEST}")
+                format!(
+                    "no call was seen to time out; set timeouts of up to 10 s, request the caller itself {ADD_REQUEST}"
+                )
             } else if evidence.is_observed {
                 format!("its calls did not meet both a failure and a hang; cause more {ADD_REQUEST}")
             } else {
@@ -175,6 +179,9 @@ impl CallGraph {
             let why = match entries.get(workload) {
                 Some(Reach::Entry) => continue,
                 Some(_) if workloads.len() == 1 => continue,
+                Some(Reach::Route) if makes_calls => continue,
+                // Its other pages may call a workload that has a tested caller already.
+                Some(Reach::Route) => "it made no call; name one of its pages",
                 Some(Reach::Page) if makes_calls && front_ends == 1 => continue,
                 None if makes_calls => continue,
                 Some(Reach::Page) => "no workload called it; name a front end's page with --url, cause a call",
@@ -187,10 +194,11 @@ impl CallGraph {
 }
 
 /// Whether a hang has shown if the caller times out. A call may start too late, and a subscriber may only listen.
+/// A check through another workload may show only the timeout of that one.
 fn shows_timeout(caller: &Workload, dependency: &DependencyRecord, report: &Report) -> bool {
     let mut own = dependency.callers.iter().filter(|one| one.workload.as_ref() == Some(caller));
     let mut disturbed = report.availability.iter().filter(|one| was_disturbed(one)).flat_map(|one| one.samples.last());
-    let is_checked = disturbed.any(|sample| report.input.checks[sample.check].dependencies.contains(caller));
+    let is_checked = disturbed.any(|sample| report.input.checks[sample.check].dependencies.direct.contains(caller));
     own.any(|one| one.gave_up > 0 || one.longest_wait >= HANG.as_secs_f64())
         || (dependency.effect == CallEffect::Drops && is_checked)
 }

@@ -399,7 +399,23 @@ fn a_subscriber_that_never_gives_up_is_not_tested() {
     let entries = [("back", Reach::Port)];
     assert_eq!(untested(Some(case(LOSS)), &entries), "back");
     assert_eq!(untested(Some(case(LOSS).waits(3, 1)), &entries), "");
-    assert_eq!(untested(Some(case(LOSS).fails(FRONT, 11.0, 3.0)), &entries), "");
+}
+
+#[test]
+fn an_outer_timeout_does_not_pass_a_multiplexing_client() {
+    let (entries, outer) = ([("back", Reach::Port)], || case(LOSS).waits(1, 0).fails(FRONT, 11.0, 3.0));
+    assert_eq!(untested(Some(outer()), &entries), "back");
+    let direct = outer().with(|case| case.report.input.checks[FRONT].dependencies = case.graph.of_host("middle"));
+    assert_eq!(untested(Some(direct), &entries), "");
+}
+
+#[test]
+fn one_tested_caller_does_not_pass_a_front_end_that_made_no_call() {
+    use Reach::*;
+    for (reach, expected) in [(Port, "front"), (Page, "front"), (Route, "front"), (Entry, "")] {
+        let entries = [("front", reach), ("middle", Route), ("back", Port)];
+        assert_eq!(untested(Some(case(LOSS).waits(3, 1)), &entries), expected, "{reach:?}");
+    }
 }
 
 #[test]
