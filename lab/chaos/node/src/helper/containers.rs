@@ -1,7 +1,8 @@
 //! Finds a Pod's cgroups on the node, and freezes or kills its containers.
 
 use std::{
-    fs, io,
+    collections::BTreeMap,
+    fs,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     thread,
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use trellis_proto::patience::stretched;
 
 use crate::{
-    Error, Result,
+    Result,
     cgroup::{self, CgroupDir},
     process::Process,
     wait,
@@ -46,13 +47,6 @@ impl Containers {
 
     pub(super) fn processes(&self) -> Vec<i32> {
         cgroup::processes(&self.cgroups().concat())
-    }
-
-    pub(super) fn changed_file(&self, since: i64) -> Result<Option<String>> {
-        let mut processes =
-            self.cgroups().into_iter().filter_map(|container| cgroup::processes(&container).into_iter().min());
-        let found = processes.find_map(|pid| changed_file(format!("/proc/{pid}").as_ref(), since).transpose());
-        found.transpose().map_err(Error::io("list a container's files"))
     }
 
     /// The Pod's shim is not frozen, so it can still enforce `fence-after`.
@@ -91,25 +85,15 @@ impl Containers {
     }
 }
 
-/// Searches a process's root file system, without links and other mounts. Python rebuilds its bytecode.
-fn changed_file(process: &Path, since: i64) -> io::Result<Option<String>> {
-    let table = fs::read_to_string(process.join("mountinfo"))?;
-    let mounts = Vec::from_iter(table.lines().filter_map(|line| line.split(' ').nth(4)?.strip_prefix('/')));
-    let mut directories = vec![PathBuf::new()];
-    while let Some(directory) = directories.pop() {
-        for entry in fs::read_dir(process.join("root").join(&directory))?.flatten() {
-            let path = directory.join(entry.file_name());
-            if path.ends_with("__pycache__") || mounts.iter().any(|mount| path.as_os_str() == *mount) {
-                continue;
-            }
-            match entry.metadata() {
-                Ok(file) if file.is_dir() => directories.push(path),
-                Ok(file) if file.is_file() && file.ctime() >= since => return Ok(Some(format!("/{}", path.display()))),
-                _ => {}
-            }
-        }
-    }
-    Ok(None)
+/// The oldest process of each container, by its ID. One that is just starting still has the node's root, and is left out.
+pub(super) fn running(pod_uid: &str) -> BTreeMap<String, i32> {
+    let root = |pid: i32| fs::metadata(format!("/proc/{pid}/root")).ok().map(|root| (root.dev(), root.ino()));
+    let container = |path: PathBuf| {
+        let id = path.file_stem()?.to_str()?.rsplit('-').next().filter(|name| *name != "shim")?.to_owned();
+        let pid = Process::oldest(cgroup::processes(&[CgroupDir { path, controllers: String::new() }]))?.pid;
+        (root(pid)? != root(1)?).then_some((id, pid))
+    };
+    pod_cgroups(pod_uid).iter().flat_map(|pod| subdirectories(&pod.path)).filter_map(container).collect()
 }
 
 /// The freezer of cgroup v1 holds back SIGKILL, unlike that of v2. This lets the agent end a frozen container on both.
@@ -200,19 +184,5 @@ mod tests {
             assert_eq!(container_cgroup(&pod, "c0de").unwrap().path, expected);
             assert_eq!((find_pod(root.path(), "1"), container_cgroup(&pod, "de")), (None, None), "{container}");
         }
-    }
-
-    #[test]
-    fn only_a_new_file_outside_the_volumes_would_be_lost() -> io::Result<()> {
-        let process = tempfile::tempdir()?;
-        let process = process.path();
-        fs::create_dir_all(process.join("root/www/data"))?;
-        fs::write(process.join("mountinfo"), "1 0 0:1 / / rw\n2 1 0:2 / /www/data rw\n")?;
-        fs::write(process.join("root/www/data/safe"), "a")?;
-        assert_eq!(changed_file(process, 0)?, None);
-        fs::write(process.join("root/www/upload"), "a")?;
-        assert_eq!(changed_file(process, 0)?.as_deref(), Some("/www/upload"));
-        assert_eq!(changed_file(process, i64::MAX)?, None);
-        Ok(())
     }
 }

@@ -6,6 +6,7 @@
 mod clock;
 pub mod containers;
 pub mod echo;
+mod files;
 pub mod intercept;
 pub mod load;
 pub mod logs;
@@ -79,10 +80,14 @@ pub enum Request {
     /// Freezes containers until the helper exits, and returns the number of frozen processes.
     Freeze(Containers),
     CountFrozen(Containers),
-    /// Returns a file outside the volumes that has changed since this Unix time, if there is one.
-    FindChangedFile {
-        containers: Containers,
+    /// Holds the files outside the volumes that change after this Unix time. Returns one that already has, or `None`.
+    WatchFiles {
+        pod_uid: String,
         since: i64,
+    },
+    /// Returns the name and the next bytes, in Base64, of a held file whose container has exited, or `None`.
+    ReadLostFile {
+        pod_uid: String,
     },
     /// Kills containers, and returns the number of their processes once those have exited.
     Kill(Containers),

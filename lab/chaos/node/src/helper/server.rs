@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::{
     Reply, Request, clock, containers, echo,
+    files::WrittenFiles,
     intercept::{self, TracedPod},
     load::{self, Worker},
     logs::{LogSearch, log_directory},
@@ -39,6 +40,7 @@ struct Server {
     dns: Option<dns::Blocked>,
     original: Option<Original>,
     log_search: Option<LogSearch>,
+    files: WrittenFiles,
 }
 
 /// Runs the helper until stdin closes.
@@ -72,7 +74,12 @@ impl Server {
                 json!(containers.count_frozen())
             }
             Request::CountFrozen(containers) => json!(containers.count_frozen()),
-            Request::FindChangedFile { containers, since } => json!(containers.changed_file(since)?),
+            Request::WatchFiles { pod_uid, since } => {
+                json!(self.files.watch_pod(pod_uid, since).map_err(Error::io("watch a container's files"))?)
+            }
+            Request::ReadLostFile { pod_uid } => {
+                json!(self.files.read_lost(&containers::running(&pod_uid)).map_err(Error::io("save all lost files"))?)
+            }
             Request::Kill(containers) => json!(containers.kill()?),
             Request::Sandbox { pod_uid } => {
                 // The kernel reuses the number of a namespace at once.

@@ -4,6 +4,7 @@
 
 mod aim;
 mod checklist;
+mod file_guard;
 mod planner;
 mod strategy;
 mod survey;

@@ -7,11 +7,12 @@ use std::{
 };
 
 use toml::Table;
-use trellis_model::{conditions, k8s_openapi::api::core::v1::Pod};
+use trellis_model::k8s_openapi::api::core::v1::Pod;
 
 use super::{
     Explore, SCHEDULE_FILE,
     checklist::{self, Checklist, Item, Surroundings},
+    file_guard::FileGuard,
     planner::Schedule,
     strategy::Strategy,
     write_schedule,
@@ -25,11 +26,8 @@ use crate::{
     credentials,
     dependencies::Graph,
     derive::{Derived, Subject},
-    faults,
-    helper::{self, Request, containers::Containers},
-    interrupt,
-    objects::{self, Metadata, Workload},
-    plan::PodTarget,
+    faults, interrupt,
+    objects::{Metadata, Workload},
     record::Contact,
     report::{
         exploration::{Exploration, ExploredRun, Omission},
@@ -42,8 +40,6 @@ use crate::{
 };
 
 const NODE_FAULTS: &str = "the loss of a node, partitions and disk faults";
-/// A Pod that became Ready later than this may have served before.
-const MAX_STARTUP_SECONDS: i64 = 30;
 
 impl Explore {
     /// Derives the checks, and runs the schedules that show the common weaknesses of services.
@@ -158,7 +154,8 @@ impl Tour<'_> {
             if self.is_pointless(item, list) {
                 continue;
             }
-            match self.check_support(item).and_then(|()| self.protect_files(list)) {
+            let guards = list.protected.iter().map(|pod| FileGuard::start(self.lab, pod));
+            match self.check_support(item).and_then(|()| guards.collect::<Result<Vec<_>>>()) {
                 Err(error) => {
                     self.omit(&item.name, &error.to_string());
                     unsupported = Some(error.to_string());
@@ -171,8 +168,12 @@ impl Tour<'_> {
                     self.omit(&item.name, "--budget was spent");
                     self.result.error = Some("not all schedules fit into --budget; raise it".to_owned());
                 }
-                _ => {
-                    let finished = self.run_item(item).and_then(|()| self.repair(list));
+                Ok(guards) => {
+                    let mut finished = self.run_item(item);
+                    for guard in guards {
+                        finished = guard.finish(&self.options.report).and(finished);
+                    }
+                    let finished = finished.and_then(|()| self.repair(list));
                     self.result.error = finished.and_then(|()| interrupt::check()).err().map(|error| error.to_string());
                 }
             }
@@ -188,24 +189,6 @@ impl Tour<'_> {
         // The run reports an invalid schedule.
         let faults = self.schedule(item).map(|schedule| schedule.scenario.faults).unwrap_or_default();
         faults.iter().try_for_each(|fault| faults::check_support(self.lab, fault))
-    }
-
-    /// A fault can make any container crash or fail its liveness probe, which discards its own files.
-    fn protect_files(&self, list: &Checklist) -> Result<()> {
-        for pod in &list.protected {
-            let current = Client::open(self.lab)?.list::<Pod>(pod.namespace(), "")?;
-            let Some(current) = current.iter().find(|one| one.uid() == pod.uid()) else { continue };
-            let ids = PodTarget::of(current).containers.into_iter().map(|container| container.id).collect();
-            let containers = Containers { pod_uid: pod.uid().to_owned(), ids };
-            let request = Request::FindChangedFile { containers, since: end_of_startup(pod) };
-            if let Some(file) = helper::ask::<Option<String>>(self.lab, objects::node_of(pod), &request)? {
-                return Err(Error::Lacking {
-                    what: format!("Pod {} would lose {file:?} if the fault made it restart", pod.name()),
-                    how: "move the file to a volume, or leave out --read-only".to_owned(),
-                });
-            }
-        }
-        Ok(())
     }
 
     /// Whether the earlier runs have shown that no call would meet its fault.
@@ -329,15 +312,6 @@ impl Tour<'_> {
         }
         Ok(())
     }
-}
-
-/// In Unix time. What a container wrote before, it writes again after a restart.
-fn end_of_startup(pod: &Pod) -> i64 {
-    let status = objects::pod_status(pod);
-    let running = objects::items(&status.container_statuses).filter_map(|one| one.state.as_ref()?.running.as_ref());
-    let start = running.filter_map(|one| Some(one.started_at.as_ref()?.0.as_second())).min().unwrap_or(0);
-    let ready = conditions::find(status.conditions.as_ref(), "Ready").and_then(|one| one.last_transition_time.as_ref());
-    ready.map(|at| at.0.as_second()).filter(|at| at - start <= MAX_STARTUP_SECONDS).unwrap_or(start)
 }
 
 pub(super) fn scenario_text(derived: &Derived, list: &Checklist) -> String {
