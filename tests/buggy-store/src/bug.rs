@@ -1,4 +1,4 @@
-//! The planted bugs. Search for a variant to find its mechanism; `docs/develop/testing.md` has the sources.
+//! The planted bugs. Search for a variant to find its mechanism; this crate's `README.md` has the sources.
 
 use std::fmt;
 
