@@ -29,6 +29,8 @@ const REPORT_PERIOD: Duration = Duration::from_secs(300);
 /// A Pod status that could not be written waits for the next periodic sync.
 const POD_SYNC_PERIOD: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Each of a node's 110 Pods is queued at most twice.
+const QUEUED_PODS: usize = 256;
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
 /// `heartbeats` is a runtime that does not wait for the watches of a thousand other nodes.
@@ -62,8 +64,7 @@ pub(super) async fn start(
     for path in [root_ca, "/api/v1/services?watch=1", "/apis/discovery.k8s.io/v1/endpointslices?watch=1"] {
         tokio::spawn(follow(client.clone(), path.to_owned(), |_| {}));
     }
-    // It holds each of the node's Pods at most twice.
-    let (queue, queued) = mpsc::unbounded_channel();
+    let (queue, queued) = mpsc::channel(QUEUED_PODS);
     tokio::spawn(write_statuses(client.clone(), number, queued, Arc::clone(fleet)));
     let (fleet, mut ready) = (Arc::clone(fleet), HashSet::new());
     tokio::spawn(follow(client, format!("/api/v1/pods?watch=1&fieldSelector=spec.nodeName%3D{name}"), move |event| {
@@ -74,7 +75,9 @@ pub(super) async fn start(
             ready.insert(name);
         } else if is_new || ready.remove(&name) {
             // The node controller marks the Pods of an unreachable node not Ready, and the kubelet corrects that.
-            drop(queue.send((name, uid.to_owned())));
+            if let Err(error) = queue.try_send((name, uid.to_owned())) {
+                fleet.spawn(std::future::ready(Err(format!("cannot queue a Pod's status: {error}"))));
+            }
         }
     }));
     Ok(())
@@ -139,7 +142,7 @@ impl Heartbeat {
 }
 
 /// Names and UIDs.
-type PodQueue = mpsc::UnboundedReceiver<(String, String)>;
+type PodQueue = mpsc::Receiver<(String, String)>;
 
 /// One at a time, as the kubelet's status manager does. It never gives up; the run's deadline comes first.
 async fn write_statuses(client: Client, node: usize, mut queued: PodQueue, fleet: Arc<Fleet>) {
