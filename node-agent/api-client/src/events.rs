@@ -1,6 +1,6 @@
 //! Kubernetes Events: what people see in `describe`. Bounded and rate-limited: a crash loop on a
 //! thousand Pods must not fill the log of the control plane. Repetitions raise the count of their Event.
-use super::{ApiError, Note, create, key, update};
+use super::{ApiError, Note, create, event_batches, key, update};
 use jiff::Timestamp;
 use k8s_openapi::{
     api::core::v1::{Event, EventSource, ObjectReference, Pod},
@@ -8,6 +8,7 @@ use k8s_openapi::{
 };
 use std::{
     collections::VecDeque,
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 use tokio::sync::mpsc;
@@ -34,6 +35,9 @@ const BURST: f64 = 100.0;
 const WRITTEN_AFTER: Duration = Duration::from_millis(500);
 /// While notes keep coming, Pods are still starting: then it waits longer, up to this.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(2);
+const BATCH_EVENTS: usize = 8;
+/// Without 50 ms between batches, the client would count as busy and open a second connection, to the leader.
+const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// Messages come from programs' output: bounded as Kubernetes bounds them.
 const MESSAGE_MAX_BYTES: usize = 1024;
 
@@ -42,6 +46,8 @@ const MESSAGE_MAX_BYTES: usize = 1024;
 pub struct Recorder {
     tx: mpsc::Sender<Taken>,
     losses: mpsc::Sender<Taken>,
+    /// Each note holds a weak reference until it is written or dropped.
+    backlog: Arc<()>,
     node: String,
 }
 
@@ -52,11 +58,17 @@ struct Taken {
     time: Timestamp,
     about: ObjectReference,
     note: Note,
+    _backlog: Weak<()>,
 }
 
 impl Recorder {
     /// Starts the writer.
     pub fn start(conn: Connection, node: String) -> Self {
+        Self::with_batch_limit(conn, node, BATCH_EVENTS)
+    }
+
+    /// Sends up to `limit` Events at once. Agents before 0.7 send one.
+    pub fn with_batch_limit(conn: Connection, node: String, limit: usize) -> Self {
         let (tx, rx) = mpsc::channel(QUEUE);
         let (losses, loss_queue) = mpsc::channel(LOSS_QUEUE);
         let writer = || Writer {
@@ -66,24 +78,24 @@ impl Recorder {
             tokens: BURST,
             refilled: Instant::now(),
         };
-        tokio::spawn(writer().run(rx));
+        tokio::spawn(writer().run(rx, limit.max(1)));
         tokio::spawn(writer().write_each(loss_queue));
-        Self { tx, losses, node }
+        Self { tx, losses, backlog: Arc::default(), node }
     }
 
     /// Notes something about this Node.
     pub fn node(&self, note: Note) {
-        Self::send(&self.tx, self.node_reference(), note);
+        self.send(&self.tx, self.node_reference(), note);
     }
 
     /// Like [`Self::node`], but a burst or an unreachable control plane only delays the Event.
     pub fn data_loss(&self, note: Note) {
-        Self::send(&self.losses, self.node_reference(), note);
+        self.send(&self.losses, self.node_reference(), note);
     }
 
-    /// Whether notes from [`Self::note`] or [`Self::node`] wait behind the one that is being written.
+    /// Whether a note is queued or being written.
     pub fn has_backlog(&self) -> bool {
-        self.tx.capacity() < QUEUE
+        Arc::weak_count(&self.backlog) > 0
     }
 
     fn node_reference(&self) -> ObjectReference {
@@ -120,17 +132,18 @@ impl Recorder {
             resource_version: pod.metadata.resource_version.clone(),
             field_path: field,
         };
-        Self::send(&self.tx, reference, note);
+        self.send(&self.tx, reference, note);
     }
 
-    fn send(queue: &mpsc::Sender<Taken>, reference: ObjectReference, note: Note) {
+    fn send(&self, queue: &mpsc::Sender<Taken>, reference: ObjectReference, note: Note) {
         tracing::info!(
             object = %format!("{}/{}", reference.namespace.as_deref().unwrap_or(""), reference.name.as_deref().unwrap_or("")),
             reason = note.reason,
             "{}",
             note.message
         );
-        let taken = Taken { at: Instant::now(), time: Timestamp::now(), about: reference, note };
+        let _backlog = Arc::downgrade(&self.backlog);
+        let taken = Taken { at: Instant::now(), time: Timestamp::now(), about: reference, note, _backlog };
         if queue.try_send(taken).is_err() {
             tracing::debug!("the Event queue is full; dropping an Event");
         }
@@ -178,7 +191,7 @@ struct Writer {
 }
 
 impl Writer {
-    async fn run(mut self, mut rx: mpsc::Receiver<Taken>) {
+    async fn run(mut self, mut rx: mpsc::Receiver<Taken>, batch_limit: usize) {
         loop {
             let outdated = self.seen.0.iter().filter(|known| known.is_outdated);
             let next = outdated.map(|known| (known.next_write, &known.id)).min().map(|(at, id)| (at, id.clone()));
@@ -190,10 +203,15 @@ impl Writer {
             tokio::select! {
                 biased;
                 taken = rx.recv() => {
-                    let Some(mut taken) = taken else { return };
-                    until_due(taken.at, &rx).await;
-                    truncate(&mut taken.note.message, MESSAGE_MAX_BYTES);
-                    self.record(taken).await;
+                    let Some(taken) = taken else { return };
+                    let mut next = Some(taken);
+                    while let Some(first) = next {
+                        until_due(first.at, &rx).await;
+                        let mut notes = vec![first];
+                        next = take_due(&mut rx, &mut notes);
+                        let events = notes.iter_mut().filter_map(|taken| self.record(taken)).collect();
+                        self.create_all(events, batch_limit).await;
+                    }
                 }
                 Some(id) = due => self.write_count(&id).await,
             }
@@ -228,8 +246,10 @@ impl Writer {
         is_allowed
     }
 
-    async fn record(&mut self, taken: Taken) {
-        let Taken { at, time, about: reference, note } = taken;
+    /// Returns the Event to create, unless the note is a repetition or exceeds the rate limit.
+    fn record(&mut self, taken: &mut Taken) -> Option<Event> {
+        truncate(&mut taken.note.message, MESSAGE_MAX_BYTES);
+        let Taken { at, time, about: ref reference, ref note, .. } = *taken;
         let id = format!(
             "{}|{}|{}|{}",
             reference.uid.as_deref().unwrap_or_default(),
@@ -241,18 +261,34 @@ impl Writer {
             known.event.count = known.event.count.map(|count| count.saturating_add(1));
             known.event.last_timestamp = Some(crate::time(time));
             known.is_outdated = true;
-            return;
+            return None;
         }
         // By when notes were taken: waiting bunches them up, and must not make them too many.
         if !self.take_token(at, 0.0) {
-            return;
+            return None;
         }
-        let event = self.event(reference, &note, time);
-        if let Err(error) = create(&self.conn, &key_of(&event), &event).await {
-            return tracing::debug!(%error, "cannot create an Event");
-        }
+        let event = self.event(reference.clone(), note, time);
         let next_write = Instant::now() + REPEAT_FIRST;
-        self.seen.insert(Known { id, event, is_outdated: false, next_write, gap: REPEAT_FIRST });
+        self.seen.insert(Known { id, event: event.clone(), is_outdated: false, next_write, gap: REPEAT_FIRST });
+        Some(event)
+    }
+
+    async fn create_all(&mut self, mut unsent: Vec<Event>, mut limit: usize) {
+        while !unsent.is_empty() {
+            let batch = event_batches::take(&mut unsent, limit).into_iter();
+            let calls: Vec<_> = batch.map(|event| tokio::spawn(try_create(self.conn.clone(), event))).collect();
+            let (is_concurrent, mut failed) = (calls.len() > 1, Vec::new());
+            for call in calls {
+                failed.extend(call.await.unwrap_or_default());
+            }
+            if let Some(dropped) = event_batches::requeue(&mut unsent, failed) {
+                // One that has been repeated is created when its count is due.
+                self.seen.0.retain(|known| known.is_outdated || known.event.metadata != dropped.metadata);
+                limit = 1;
+            } else if is_concurrent {
+                tokio::time::sleep(BATCH_PAUSE).await;
+            }
+        }
     }
 
     async fn write_count(&mut self, id: &str) {
@@ -295,6 +331,24 @@ impl Writer {
             reporting_component: Some("trellis-node-agent".into()),
             reporting_instance: Some(self.node.clone()),
             ..Default::default()
+        }
+    }
+}
+
+/// Returns the Event if it failed. It exists already if the reply to an earlier attempt was lost.
+async fn try_create(conn: Connection, event: Event) -> Option<Event> {
+    let error = create(&conn, &key_of(&event), &event).await.err()?;
+    tracing::debug!(%error, "cannot create an Event");
+    let exists = matches!(error, ApiError::Call { status, .. } if status.code() == tonic::Code::AlreadyExists);
+    (!exists).then_some(event)
+}
+
+/// Moves the queued notes that are old enough to `due`, and returns the first that is not.
+fn take_due(queue: &mut mpsc::Receiver<Taken>, due: &mut Vec<Taken>) -> Option<Taken> {
+    loop {
+        match queue.try_recv().ok()? {
+            taken if taken.at.elapsed() < WRITTEN_AFTER => return Some(taken),
+            taken => due.push(taken),
         }
     }
 }

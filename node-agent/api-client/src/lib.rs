@@ -1,4 +1,5 @@
 //! Typed calls and watches on the control plane's objects, for the node agent's crates and the benchmarks' simulated nodes.
+mod event_batches;
 pub mod events;
 pub mod pod;
 pub mod watch;

@@ -38,7 +38,7 @@ use crate::cluster::api::key;
 const REPORT_PERIOD: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(400);
 const CALL_LIMIT: Duration = Duration::from_secs(120);
-/// The agents of earlier releases send the whole Pod with its status.
+/// The agents of earlier releases send the whole Pod with its status, and their Events one at a time.
 const STATUS_ONLY_LEVEL: u32 = 7;
 
 fn text(status: Status) -> String {
@@ -94,8 +94,11 @@ pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) 
     }
     tokio::spawn(watch(netd, required, move |event| applied.store(revision(&event), Ordering::Relaxed)));
 
-    let recorder = Recorder::start(agent.clone(), name.clone());
     let sends_whole_pods = cluster.feature_level < STATUS_ONLY_LEVEL;
+    let recorder = match cluster.feature_level {
+        ..STATUS_ONLY_LEVEL => Recorder::with_batch_limit(agent.clone(), name.clone(), 1),
+        _ => Recorder::start(agent.clone(), name.clone()),
+    };
     let pods = Arc::new(Pods { agent: agent.clone(), recorder, sends_whole_pods });
     let (fleet, mut started) = (Arc::clone(fleet), 0);
     follow(&agent, key("Pod", "", ""), format!("spec.nodeName={name}"), move |pod: Pod| {
@@ -117,7 +120,7 @@ struct Pods {
 }
 
 impl Pods {
-    /// Returns when the status and the Events are sent. Like an agent, it does not give up on a status.
+    /// Returns when the status and the Events are stored. Like an agent, it does not give up on a status.
     async fn start(&self, mut pod: Pod, status: Value) -> Result<(), String> {
         let source = pod.spec.iter().flat_map(tokens_of).next().ok_or("a Pod has no token volume")?;
         request_token(&self.agent, &pod, source, CALL_LIMIT).await.map_err(text)?;
