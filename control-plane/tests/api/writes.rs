@@ -299,3 +299,30 @@ async fn a_leader_that_is_lost_is_not_the_fault_of_the_member_in_use() {
     assert_eq!(client.in_use(), in_use);
     second.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_id_used_for_another_object_or_method_is_no_retry() {
+    let bed = Bed::start().await;
+    let admin = bed.admin();
+    for name in ["a", "b"] {
+        admin.chan().create(create_of(name, "same")).await.unwrap();
+        let mut changed = config(name);
+        changed["data"]["k"] = "applied".into();
+        let apply = api::ApplyRequest {
+            key: key("", "ConfigMap", "default", ""),
+            json: changed.to_string().into(),
+            request_id: "same".into(),
+            dry_run: false,
+        };
+        assert_eq!(value(admin.chan().apply(apply).await.unwrap().object)["data"]["k"], "applied");
+        let key = key("", "ConfigMap", "default", name);
+        let merge_patch = json!({"data": {"k": "patched"}}).to_string().into();
+        let patch =
+            api::PatchRequest { key: key.clone(), merge_patch, request_id: "same".into(), ..Default::default() };
+        assert_eq!(value(admin.chan().patch(patch).await.unwrap().object)["data"]["k"], "patched");
+        let delete = api::DeleteRequest { key, request_id: "same".into(), ..Default::default() };
+        assert!(admin.chan().delete(delete.clone()).await.unwrap().removed);
+        assert!(admin.chan().delete(delete).await.unwrap().removed);
+        admin.chan().create(create_of(name, "")).await.unwrap();
+    }
+}

@@ -33,7 +33,7 @@ impl Evictions for EvictionsService {
     async fn evict(&self, request: Request<api::DeleteRequest>) -> Result<Response<api::DeleteReply>, Status> {
         let call = self.limits.call(&request)?;
         let r = request.into_inner();
-        let (target, options) = (
+        let (target, mut options) = (
             target(&self.ops, r.key).await?,
             WriteOptions { request_id: r.request_id, dry_run: r.dry_run, ..WriteOptions::default() },
         );
@@ -46,6 +46,7 @@ impl Evictions for EvictionsService {
         audited::dry_run(options.dry_run);
         let caller = authorized(&self.ops, &call.0, "create", &target, "eviction").await?;
         audit::deletion(&args);
+        self.ops.scope_request_id(&caller, ["create", "eviction"], &target, &mut options);
         let done = self.ops.evict(&caller, &target, &args, &options).await.map_err(status)?;
         answer(&self.limits, call, api::DeleteReply { object: Some(object(done.answer)), removed: done.removed })
     }

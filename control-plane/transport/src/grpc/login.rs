@@ -95,6 +95,14 @@ pub(super) async fn authorized_write(
     (target, subresource): (&Target, &str),
     json: &[u8],
 ) -> Result<Caller, Status> {
+    if !matches!(caller, Caller::User(_)) && audit::current().is_none() {
+        return Ok(caller.clone());
+    }
+    authorized(ops, caller, verb, &completed(target, json), subresource).await.inspect(|_| audit::request_body(json))
+}
+
+/// Takes what the key leaves out from the object.
+pub(super) fn completed(target: &Target, json: &[u8]) -> Target {
     #[derive(Default, Deserialize)]
     #[serde(default)]
     struct Object {
@@ -106,14 +114,13 @@ pub(super) async fn authorized_write(
         name: Option<String>,
         namespace: Option<String>,
     }
-    if !matches!(caller, Caller::User(_)) && audit::current().is_none() {
-        return Ok(caller.clone());
+    if !target.name.is_empty() && (!target.namespace.is_empty() || !target.kind.namespaced()) {
+        return target.clone();
     }
     let Metadata { name, namespace } = serde_json::from_slice::<Object>(json).unwrap_or_default().metadata;
     let first = |key: &str, object: Option<String>| [key.to_owned()].into_iter().chain(object).find(|s| !s.is_empty());
     let namespace = first(&target.namespace, namespace).unwrap_or_else(|| "default".to_owned());
-    let target = Target::new(target.kind, namespace, first(&target.name, name).unwrap_or_default());
-    authorized(ops, caller, verb, &target, subresource).await.inspect(|_| audit::request_body(json))
+    Target::new(target.kind, namespace, first(&target.name, name).unwrap_or_default())
 }
 
 /// Refuses the certificates of nodes, before the message is read that says what to authorize a user for.

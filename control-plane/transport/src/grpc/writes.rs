@@ -22,7 +22,7 @@ use trellis_proto::server::PeerInfo;
 use trellis_store::raft::Leadership;
 
 use super::audited;
-use super::login::{authorized, authorized_write};
+use super::login::{authorized, authorized_write, completed};
 use super::oversize::named;
 use super::resources::{object, reply, target};
 use super::status::status;
@@ -51,14 +51,16 @@ impl Writes {
     }
 
     pub(super) async fn create(&self, caller: &Caller, r: api::CreateRequest) -> Result<api::ObjectReply, Status> {
-        let (target, options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
+        let (target, mut options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
         let caller = &authorized_write(&self.ops, caller, "create", (&target, ""), &r.json).await?;
+        self.ops.scope_request_id(caller, ["create", ""], &completed(&target, &r.json), &mut options);
         self.ops.create(caller, &target, &r.json, &options).await.map(reply).map_err(status)
     }
 
     pub(super) async fn apply(&self, caller: &Caller, r: api::ApplyRequest) -> Result<api::ObjectReply, Status> {
-        let (target, options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
+        let (target, mut options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
         let caller = &authorized_write(&self.ops, caller, "patch", (&target, ""), &r.json).await?;
+        self.ops.scope_request_id(caller, ["apply", ""], &completed(&target, &r.json), &mut options);
         let answer = self.ops.apply(caller, &target, &r.json, &options).await.map_err(status)?;
         let outcome = match answer.effect {
             Effect::Created => api::ApplyOutcome::Created,
@@ -69,22 +71,24 @@ impl Writes {
     }
 
     pub(super) async fn update(&self, caller: &Caller, r: api::UpdateRequest) -> Result<api::ObjectReply, Status> {
-        let (target, options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
+        let (target, mut options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
         let part = subresource(target.kind, &r.subresource).map_err(status)?;
         let caller = &authorized_write(&self.ops, caller, "update", (&target, part.name()), &r.json).await?;
+        self.ops.scope_request_id(caller, ["update", part.name()], &completed(&target, &r.json), &mut options);
         self.ops.update(caller, &target, part, &r.json, &options).await.map(reply).map_err(status)
     }
 
     pub(super) async fn patch(&self, caller: &Caller, r: api::PatchRequest) -> Result<api::ObjectReply, Status> {
-        let (target, options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
+        let (target, mut options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
         let part = subresource(target.kind, &r.subresource).map_err(status)?;
         let caller = &authorized(&self.ops, caller, "patch", &target, part.name()).await?;
         audit::request_body(&r.merge_patch);
+        self.ops.scope_request_id(caller, ["patch", part.name()], &target, &mut options);
         self.ops.patch(caller, &target, part, &r.merge_patch, &options).await.map(reply).map_err(status)
     }
 
     pub(super) async fn delete(&self, caller: &Caller, r: api::DeleteRequest) -> Result<api::DeleteReply, Status> {
-        let (target, options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
+        let (target, mut options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
         let args = DeleteArgs {
             grace_seconds: r.grace_period_seconds,
             uid: r.uid,
@@ -95,6 +99,7 @@ impl Writes {
         };
         let caller = &authorized(&self.ops, caller, "delete", &target, "").await?;
         audit::deletion(&args);
+        self.ops.scope_request_id(caller, ["delete", ""], &target, &mut options);
         let mut done = self.ops.delete(caller, &target, &args, &options).await.map_err(status)?;
         // Otherwise the right to delete a Secret, with a dry run, would be the right to read it.
         if target.kind == Resource::Secret && self.ops.decide(caller, &access_to("get", &target, "")).await.is_none() {
