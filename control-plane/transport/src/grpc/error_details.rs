@@ -8,17 +8,19 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use http::{HeaderMap, HeaderValue, header};
 use http_body_util::BodyExt as _;
 use prost::Message as _;
-use tonic::Status;
 use tonic::body::Body;
+use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, FieldViolation, StatusExt as _};
-use trellis_proto::api::StatusDetails;
+use trellis_proto::api::{Cause, StatusDetails};
 
 /// For reflection, with which grpcurl prints the details.
 pub const DESCRIPTORS: &[u8] = tonic_types::pb::FILE_DESCRIPTOR_SET;
 
 const FORMAT_HEADER: &str = "trellis-error-details";
 const DOMAIN: &str = "trellis.dev";
-// Once encoded, these stay below the 8 KiB of metadata that the C, Python and Java libraries accept.
+/// The C, Python and Java libraries accept 8 KiB, including the headers that the server adds later.
+const MAX_METADATA_BYTES: usize = 8000;
+// Once encoded, these stay below that limit.
 const MAX_MESSAGE_BYTES: usize = 1024;
 const MAX_VIOLATIONS_BYTES: usize = 2048;
 
@@ -27,6 +29,8 @@ const MAX_VIOLATIONS_BYTES: usize = 2048;
 pub enum ErrorFormat {
     /// `trellis.api.v1.StatusDetails`.
     Legacy,
+    /// The same, shortened if the client's library would replace the error with `RESOURCE_EXHAUSTED`.
+    ShortLegacy,
     /// `google.rpc.Status`, shortened to fit every library's default limit.
     Standard,
     /// `google.rpc.Status` in full, because Go's library accepts 16 MiB.
@@ -36,10 +40,12 @@ pub enum ErrorFormat {
 impl ErrorFormat {
     pub fn requested(headers: &HeaderMap) -> Self {
         let agent = headers.get(header::USER_AGENT).map(HeaderValue::as_bytes).unwrap_or_default();
+        let is_library = |name: &str| memchr::memmem::find(agent, name.as_bytes()).is_some();
         match headers.get(FORMAT_HEADER).map(HeaderValue::as_bytes) {
             Some(b"legacy") => Self::Legacy,
-            _ if memchr::memmem::find(agent, b"grpc-go").is_some() => Self::Go,
+            _ if is_library("grpc-go") => Self::Go,
             Some(b"standard") => Self::Standard,
+            _ if is_library("grpc-c/") || is_library("grpc-java") => Self::ShortLegacy,
             _ => Self::Legacy,
         }
     }
@@ -61,27 +67,35 @@ impl ErrorFormat {
     }
 
     fn convert(self, headers: &mut HeaderMap) {
-        let Some(encoded) = headers.remove(Status::GRPC_STATUS_DETAILS) else { return };
-        let details = STANDARD_NO_PAD.decode(encoded).ok().and_then(|bytes| StatusDetails::decode(&*bytes).ok());
-        if let Some((status, details)) = Status::from_header_map(headers).zip(details) {
-            // If this fails, the code and the message remain.
-            let _ = self.standard(&status, details).add_header(headers);
+        let bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 32).sum();
+        if self == Self::ShortLegacy && bytes <= MAX_METADATA_BYTES {
+            return;
         }
+        let encoded = headers.remove(Status::GRPC_STATUS_DETAILS).and_then(|text| STANDARD_NO_PAD.decode(text).ok());
+        let Some(status) = Status::from_header_map(headers).filter(|status| status.code() != Code::Ok) else { return };
+        let details = encoded.and_then(|bytes| StatusDetails::decode(&*bytes).ok());
+        let by_code = || StatusDetails { reason: default_reason(status.code()), ..StatusDetails::default() };
+        // If this fails, the code and the message remain.
+        let _ = self.encode(&status, details.unwrap_or_else(by_code)).add_header(headers);
     }
 
-    fn standard(self, status: &Status, details: StatusDetails) -> Status {
-        let (message_bytes, mut free_bytes) = match self {
+    fn encode(self, status: &Status, mut details: StatusDetails) -> Status {
+        let (message_bytes, max_bytes) = match self {
             Self::Go => (usize::MAX, usize::MAX),
             _ => (MAX_MESSAGE_BYTES, MAX_VIOLATIONS_BYTES),
         };
         let shortened = |text: &str| text[..text.floor_char_boundary(message_bytes)].to_owned();
-        let mut violations = Vec::new();
-        for mut cause in details.causes {
+        let mut bytes = 0;
+        details.causes.retain_mut(|cause| {
             cause.message = shortened(&cause.message);
-            let Some(rest) = free_bytes.checked_sub(cause.encoded_len()) else { break };
-            free_bytes = rest;
-            violations.push(FieldViolation { reason: cause.reason, ..FieldViolation::new(cause.field, cause.message) });
+            bytes += cause.encoded_len();
+            bytes <= max_bytes
+        });
+        if self == Self::ShortLegacy {
+            return Status::with_details(status.code(), shortened(status.message()), details.encode_to_vec().into());
         }
+        let violation = |c: Cause| FieldViolation { reason: c.reason, ..FieldViolation::new(c.field, c.message) };
+        let violations = Vec::from_iter(details.causes.into_iter().map(violation));
         let mut metadata = std::collections::HashMap::new();
         if !details.leader_address.is_empty() {
             metadata.insert("leaderAddress".to_owned(), details.leader_address);
@@ -94,6 +108,20 @@ impl ErrorFormat {
     }
 }
 
+/// For an error without details, such as one from a node agent.
+fn default_reason(code: Code) -> String {
+    match code {
+        Code::InvalidArgument => "BadRequest".into(),
+        Code::Aborted | Code::FailedPrecondition => "Conflict".into(),
+        Code::PermissionDenied => "Forbidden".into(),
+        Code::Unauthenticated => "Unauthorized".into(),
+        Code::Unavailable => "ServiceUnavailable".into(),
+        Code::DeadlineExceeded => "Timeout".into(),
+        Code::Internal => "InternalError".into(),
+        other => format!("{other:?}"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -102,6 +130,29 @@ mod tests {
 
     use super::*;
     use crate::grpc::status::status;
+
+    #[test]
+    fn an_error_without_details_gets_a_reason() {
+        let response = ErrorFormat::Go.apply(Status::invalid_argument("no previous run").into_http());
+        let received = Status::from_header_map(response.headers()).unwrap();
+        assert_eq!(received.get_details_error_info().unwrap().reason, "BadRequest");
+        assert!(!ErrorFormat::Go.apply(Status::ok("").into_http()).headers().contains_key(Status::GRPC_STATUS_DETAILS));
+    }
+
+    #[test]
+    fn legacy_details_are_shortened_only_if_the_library_would_refuse_them() {
+        let python = "grpc-python/1.60.0 grpc-c/37.0.0 (linux; chttp2)";
+        for (agent, count, is_whole) in [(python, 8, true), (python, 60, false), ("tonic/0.14", 60, true)] {
+            let causes = (0..count).map(|i| FieldError::type_invalid(&format!("a[{i}]"), "x".repeat(300).as_str()));
+            let error = status(ApiError::Invalid { kind: Resource::Pod, name: "p".into(), causes: causes.collect() });
+            let request = HeaderMap::from_iter([(header::USER_AGENT, HeaderValue::from_static(agent))]);
+            let response = ErrorFormat::requested(&request).apply(error.clone().into_http());
+            let received = Status::from_header_map(response.headers()).unwrap();
+            assert_eq!(received.details() == error.details(), is_whole, "{agent} {count}");
+            assert!(is_whole || response.headers().values().map(HeaderValue::len).sum::<usize>() < 7_000);
+            assert_eq!(trellis_proto::status::details(&received).unwrap().causes[0].field, "a[0]");
+        }
+    }
 
     #[test]
     fn a_large_error_fits_in_8_kib_and_keeps_its_first_fields() {

@@ -146,7 +146,8 @@ def wrong_requests():
     expect("OUT_OF_RANGE", "Expired", "Resources/Watch", {**key(""), "fromRevision": 1 << 40})
     expect("RESOURCE_EXHAUSTED", "RequestEntityTooLarge", "Cluster/TransferLeader", {"member": "x" * 20_000})
     many = write(key("many"), data={f"é {index}": "" for index in range(500)})
-    assert failure(call("Resources/Create", many, metadata=STANDARD)).code().name == "INVALID_ARGUMENT"
+    for metadata in [(), STANDARD]:
+        assert failure(call("Resources/Create", many, metadata=metadata)).code().name == "INVALID_ARGUMENT"
 
 
 def refusals():
