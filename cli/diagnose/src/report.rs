@@ -116,7 +116,7 @@ pub struct Finding {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) code: Option<Code>,
     pub(crate) certainty: Certainty,
-    /// The container has been ready since, for much longer than it ran before it failed.
+    /// The container has been ready since, for too long to be in a crash loop.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) past: bool,
     /// A mistake in something that works, as far as was observed.

@@ -18,6 +18,8 @@ use crate::text::{mentions, most_relevant_error};
 const QUOTED_LINES: usize = 5;
 /// Before this, a ready container may be about to fail again.
 const CURED_AFTER: SignedDuration = SignedDuration::from_mins(1);
+/// The same after its only failure.
+const FIRST_CURED_AFTER: SignedDuration = SignedDuration::from_secs(10);
 /// No container starts with less.
 const MIN_MEMORY_BYTES: i64 = 1 << 20;
 
@@ -138,18 +140,20 @@ impl<'a> Suspect<'a> {
             _ => self.crash(exit.exit_code),
         };
         let at = exit.finished_at.as_ref().map(|time| format!(" at {}", time.0)).unwrap_or_default();
-        let finding = Finding { past: self.has_outlived(exit), ..finding };
+        let finding = Finding { past: self.has_outlived(exit, finding.reason), ..finding };
         Some(finding.with([format!("restarts: {}; last exit: code {}{at}", self.status.restart_count, exit.exit_code)]))
     }
 
-    /// Whether it has been ready for much longer than the run that failed.
-    fn has_outlived(&self, exit: &ContainerStateTerminated) -> bool {
+    /// Whether it has been ready for too long to be in a crash loop. A probe can be failing while it is ready.
+    fn has_outlived(&self, exit: &ContainerStateTerminated, reason: Reason) -> bool {
         let (Some(since), Some(started), Some(finished)) = (self.running_since(), &exit.started_at, &exit.finished_at)
         else {
             return false;
         };
         let failed_run = finished.0.duration_since(started.0);
-        self.status.ready && self.cx.now().duration_since(since) > failed_run.saturating_mul(3).max(CURED_AFTER)
+        let failed_once = self.status.restart_count == 1 && reason != Reason::ProbeFailing;
+        let needed = if failed_once { FIRST_CURED_AFTER } else { failed_run.saturating_mul(3).max(CURED_AFTER) };
+        self.status.ready && self.cx.now().duration_since(since) > needed
     }
 
     /// With cgroup v1 the kernel kills the largest process, which need not be the container's first.

@@ -26,6 +26,8 @@ use crate::text::some_of;
 
 /// The most Pods of a workload or Service that are examined.
 const MAX_EXAMINED: usize = 10;
+/// How long a node may take to remove a Pod after its grace period.
+const REMOVAL_SECONDS: i64 = 10;
 
 fn waiting_reason(pod: &Pod) -> Option<&str> {
     statuses(pod).find_map(|status| Some(text(&status.state.as_ref()?.waiting.as_ref()?.reason)))
@@ -106,6 +108,18 @@ pub(super) fn examine_all<'a>(cx: Context<'a>, pods: &[&'a Pod]) -> Vec<Finding>
         }
     }
     counted.into_iter().map(|(finding, _)| finding).chain(outside_mesh(pods)).collect()
+}
+
+/// While `needed` Pods are Ready, others that terminate on time are no failure.
+pub(super) fn examine_replicas<'a>(cx: Context<'a>, pods: &[&'a Pod], needed: usize) -> Vec<Finding> {
+    let mut deadlines = pods.iter().filter_map(|pod| pod.metadata.deletion_timestamp.as_ref());
+    let is_routine = pods.iter().filter(|pod| is_ready(pod)).count() >= needed
+        && deadlines.all(|deadline| cx.now().duration_since(deadline.0).as_secs() < REMOVAL_SECONDS);
+    let mut findings = examine_all(cx, pods);
+    for finding in &mut findings {
+        finding.latent |= is_routine && finding.reason == Reason::Terminating && finding.path.len() == 1;
+    }
+    findings
 }
 
 /// The Pods of one controller have one template, so those without their siblings' proxy have missed its injection.

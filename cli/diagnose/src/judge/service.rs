@@ -96,7 +96,7 @@ fn examine_endpoints<'a>(cx: Context<'a>, service: &'a Service) -> Report {
         findings.extend(flows::denied_to(cx, &pods));
     }
     findings.extend(local_traffic(cx, service, &pods));
-    findings.extend(pod::examine_all(cx, &pods));
+    findings.extend(pod::examine_replicas(cx, &pods, 1));
     findings.extend(load_balancer(cx, service));
     let ready = pods.iter().filter(|pod| pod_info::is_ready(pod)).count();
     Report::new(service, format!("{ready} of its {} Pods are Ready", pods.len()), findings)

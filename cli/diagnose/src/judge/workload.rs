@@ -71,7 +71,7 @@ pub(super) fn examine<'a>(cx: Context<'a>, workload: &'a AnyObject) -> Report {
         }
     };
     cx.checked("it is not paused, suspended or scaled to zero, and the API refuses none of its Pods");
-    findings.extend(pod::examine_all(cx, &pods));
+    findings.extend(pod::examine_replicas(cx, &pods, wanted));
     match workload {
         AnyObject::DaemonSet(set) => findings.extend(scheduling::skipped_nodes(cx, set)),
         _ if wanted == 0 => {

@@ -24,6 +24,36 @@ fn an_exit_before_a_reboot_is_no_failure() {
 }
 
 #[test]
+fn one_crash_is_no_crash_loop() {
+    for (restarts, is_blamed) in [(1, false), (2, true)] {
+        let mut pod = ready(json!({}));
+        let status = &mut pod["status"]["containerStatuses"][0];
+        status["restartCount"] = restarts.into();
+        status["state"]["running"]["startedAt"] = "2025-12-31T23:59:30Z".into();
+        status["lastState"]["terminated"] =
+            json!({"exitCode": 1, "startedAt": "2025-12-31T23:58:45Z", "finishedAt": "2025-12-31T23:59:30Z"});
+        let report = report(&Case::of_pod(pod, &[]));
+        assert!(report.contains("exited with code 1") && report.contains("Cause") == is_blamed, "{report}");
+    }
+}
+
+#[test]
+fn a_terminating_pod_is_a_cause_only_if_it_is_late_or_needed() {
+    for (replicas, deadline, is_blamed) in [(1, TIME, false), (2, TIME, true), (1, "2025-12-31T23:59:00Z", true)] {
+        let mut new = ready(json!({}));
+        new["metadata"] = json!({"ownerReferences": owner("ReplicaSet", "db")});
+        let mut old = new.clone();
+        old["metadata"]["deletionTimestamp"] = deadline.into();
+        let report = report(&Case::new(&[
+            object(Resource::ReplicaSet, "db", json!({"spec": {"replicas": replicas, "selector": {}}})),
+            object(Resource::Pod, "new", new),
+            object(Resource::Pod, "old", old),
+        ]));
+        assert!(report.contains("was deleted") && report.contains("Cause") == is_blamed, "{report}");
+    }
+}
+
+#[test]
 fn the_service_of_a_working_stateful_set_is_at_most_a_warning() {
     for (name, mut pod, expected) in [
         ("db", ready(json!({})), "No problem found"),
