@@ -40,6 +40,8 @@ pub(super) struct Kustomization {
     pub charts: Vec<Release>,
     /// Remote or missing resources and inputs of generators, and generator plugins. The rest can be built without them.
     pub omitted: Vec<String>,
+    /// The local resources among those. Unlike the input of a generator, these are seldom kept out of Git on purpose.
+    pub missing: Vec<String>,
     /// Its content without `charts` and `omitted`.
     pub local_content: Value,
     /// A remote or missing entry that may change the other objects.
@@ -54,6 +56,14 @@ pub(super) fn folder_of(file: &Path) -> Option<&Path> {
 
 pub(super) fn exists_in(folder: &Path) -> bool {
     FILE_NAMES.iter().any(|name| folder.join(name).is_file())
+}
+
+fn is_remote(entry: &str) -> bool {
+    entry.contains(':') || entry.contains("?ref=") || entry.starts_with("github.com/")
+}
+
+fn unavailable(entry: &str) -> String {
+    format!("{entry} ({})", if is_remote(entry) { "remote; -k DIR downloads it" } else { "not found" })
 }
 
 fn required_paths(content: &Value) -> Vec<&str> {
@@ -103,7 +113,7 @@ impl Kustomization {
         };
         for entry in required_paths(&content) {
             if !this.resolve(entry, Entry::Auxiliary) {
-                this.obstacle = Some(entry.to_owned());
+                this.obstacle = Some(unavailable(entry));
             }
         }
         for values in elements(&content["helmCharts"]).filter_map(|chart| chart["valuesFile"].as_str()) {
@@ -133,7 +143,7 @@ impl Kustomization {
             let generator = budget.first_in(&self.folder.join(entry));
             let is_plugin = generator["apiVersion"].as_str().is_some_and(|api| api != "builtin");
             if is_plugin {
-                self.omitted.push(entry.to_owned());
+                self.omitted.push(format!("{entry} (a plugin)"));
             }
             is_local && !is_plugin
         });
@@ -146,7 +156,8 @@ impl Kustomization {
             (Ok(path), Entry::Resource) if path.is_file() => self.resources.push(path),
             (Ok(path), Entry::Auxiliary) if path.is_file() => self.auxiliary.push(path),
             _ => {
-                self.omitted.push(entry.to_owned());
+                self.missing.extend((matches!(role, Entry::Resource) && !is_remote(entry)).then(|| entry.to_owned()));
+                self.omitted.push(unavailable(entry));
                 return false;
             }
         }

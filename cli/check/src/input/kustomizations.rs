@@ -97,6 +97,9 @@ impl Reader<'_> {
     /// `prebuilt` is a folder whose output has been read already.
     pub(super) fn build_kustomizations(&mut self, files: &[PathBuf], prebuilt: Option<&PathBuf>) -> Outcome {
         let tree = read_tree(files, &mut self.inputs.budget);
+        for one in tree.values().filter(|one| !one.missing.is_empty()) {
+            self.inputs.fail(one.origin(), format!("resources not found: {}", one.missing.join(", ")));
+        }
         let included: BTreeSet<&PathBuf> = tree.values().flat_map(|one| &one.children).collect();
         let mut pending: Vec<&PathBuf> = tree.keys().filter(|folder| !included.contains(folder)).rev().collect();
         let (mut built, mut failures) = (BTreeSet::<&PathBuf>::new(), BTreeMap::<&PathBuf, BuildError>::new());
@@ -169,9 +172,15 @@ impl Reader<'_> {
         let why = failure.map_or_else(|| "it is part of a cycle".to_owned(), ToString::to_string);
         self.inputs.skip(one.origin(), Reason::Kustomization, &why);
         let has_objects = !one.resources.is_empty() || !one.children.is_empty();
+        // Unlike kustomize, Flux allows files outside the folder.
+        let is_broken =
+            matches!(failure, Some(BuildError::Run(_, RunError::Failed(_)) | BuildError::FailedWithout(..)))
+                && !why.contains("security; file");
         if one.has_patches && has_objects && !one.is_component {
             let lacks_base = matches!(failure, Some(BuildError::BaseLeftOut(_)));
             self.inputs.fail(one.origin(), if lacks_base { why } else { format!("cannot apply its patches: {why}") });
+        } else if has_objects && is_broken {
+            self.inputs.fail(one.origin(), why);
         }
         for release in &one.charts {
             let coverage = Coverage::Unrendered("its kustomization was not built".to_owned());

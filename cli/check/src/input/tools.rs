@@ -30,9 +30,9 @@ pub(crate) enum BuildError {
     Budget,
     #[error("cannot prepare a temporary copy: {0}")]
     Io(#[from] io::Error),
-    #[error("{0} is not a local file")]
+    #[error("it needs {0}")]
     NotLocal(String),
-    #[error("it cannot be built without {0}, which was left out; -k DIR downloads remote bases")]
+    #[error("it cannot be built without {0}")]
     BaseLeftOut(String),
     #[error("without {0}, kustomize failed: {1}")]
     FailedWithout(String, String),

@@ -104,7 +104,10 @@ fn only_outermost_kustomizations_are_built_and_only_from_local_files() {
     assert!(!remote.contains("https") && !remote.contains("absent.env"), "{remote}");
     let gaps = ["remote/kustomization.yaml", "cycle/kustomization.yaml"].map(|name| (name, Reason::Kustomization));
     assert_eq!(skipped(&report, root.path()), gaps);
-    assert_eq!(report.skipped[0].detail, "built without https://example.org/a.yaml, absent.env");
+    assert_eq!(
+        report.skipped[0].detail,
+        "built without https://example.org/a.yaml (remote; -k DIR downloads it), absent.env (not found)"
+    );
     assert_eq!((report.objects.len(), report.verdict()), (2, Some(Verdict::Unchanged)));
 
     let report = checked_folder(root.path());
@@ -187,6 +190,26 @@ fn an_object_is_checked_in_the_namespace_that_it_is_applied_to() {
         let report = checked_folder(folder(&[("a.yaml", &applier), ("web/a.yaml", &deployment("", ""))]).path());
         let found = report.objects.iter().find(|one| one.workload).map(|one| one.namespace.as_str());
         assert_eq!((found, report.has_gaps()), (namespace, namespace.is_none()), "{applier}");
+    }
+}
+
+#[test]
+#[expect(deprecated)]
+fn a_kustomization_that_cannot_be_applied_does_not_pass() {
+    let web = deployment("", "");
+    for (second, builds, verdict) in [
+        ("../absent", true, Verdict::CannotRun),
+        ("web.yaml", false, Verdict::CannotRun),
+        ("https://example.invalid/a.yaml", false, Verdict::CannotRun),
+        ("git@example.invalid:a/b", true, Verdict::Unchanged),
+    ] {
+        let root = folder(&[("kustomization.yaml", &format!("resources: [web.yaml, '{second}']")), ("web.yaml", &web)]);
+        let failure = || trellis_cli_core::error::CliError::local("duplicate id");
+        let kustomize: crate::Kustomize<'_> =
+            &|_| builds.then(|| Input { origin: "k".into(), text: web.clone() }).ok_or_else(failure);
+        let mut inputs = Inputs::default();
+        inputs.add_paths(&[root.path().to_owned()], Some(kustomize)).unwrap();
+        assert_eq!(check(inputs, &new_cluster(), "default").verdict(), Some(verdict), "{second}");
     }
 }
 
