@@ -52,8 +52,8 @@ pub enum Verb {
     #[command(after_help = why::EXAMPLES)]
     Why(why::Args),
     /// Explain what NetworkPolicies allow, and how nodes reach each other
-    #[command(after_help = net::EXAMPLES)]
-    Net(net::Args),
+    #[command(subcommand, after_help = net::EXAMPLES)]
+    Net(net::Command),
     /// Serve a live view of the cluster on 127.0.0.1
     #[command(after_help = dashboard::EXAMPLES)]
     Dashboard(dashboard::Args),
@@ -103,11 +103,11 @@ pub enum Verb {
     #[command(after_help = top::EXAMPLES)]
     Top(top::Args),
     /// Set the images, environment or resources of containers
-    #[command(after_help = set::EXAMPLES)]
-    Set(set::Args),
+    #[command(subcommand, after_help = set::EXAMPLES)]
+    Set(set::Action),
     /// Manage the rollout of a workload
-    #[command(after_help = rollout::EXAMPLES)]
-    Rollout(rollout::Args),
+    #[command(subcommand, after_help = rollout::EXAMPLES)]
+    Rollout(rollout::Action),
     /// Mark nodes as unschedulable
     #[command(after_help = cordon::EXAMPLES)]
     Cordon(cordon::Args),
@@ -142,23 +142,23 @@ pub enum Verb {
     #[command(name = "cluster-info", after_help = cluster_info::EXAMPLES)]
     ClusterInfo,
     /// Create, join and manage a cluster
-    #[command(after_help = cluster::EXAMPLES)]
-    Cluster(cluster::Args),
+    #[command(subcommand, after_help = cluster::EXAMPLES)]
+    Cluster(cluster::Action),
     /// Check or reset this machine
-    #[command(after_help = node::EXAMPLES)]
-    Node(node::Args),
+    #[command(subcommand, after_help = node::EXAMPLES)]
+    Node(node::Action),
     /// Import, list, remove and prune images on nodes
-    #[command(after_help = image::EXAMPLES)]
-    Image(image::Args),
+    #[command(subcommand, after_help = image::EXAMPLES)]
+    Image(image::Action),
     /// Export, import, move, abandon and undelete volumes
-    #[command(after_help = volume::EXAMPLES)]
-    Volume(volume::Args),
+    #[command(subcommand, after_help = volume::EXAMPLES)]
+    Volume(volume::Action),
     /// Log in, check permissions, and issue certificates for users
-    #[command(after_help = auth::EXAMPLES)]
-    Auth(auth::Args),
+    #[command(subcommand, after_help = auth::EXAMPLES)]
+    Auth(auth::Action),
     /// View and modify contexts
-    #[command(after_help = config::EXAMPLES)]
-    Config(config::Args),
+    #[command(subcommand, after_help = config::EXAMPLES)]
+    Config(config::Action),
     /// Print a shell completion script
     #[command(after_help = completion::EXAMPLES)]
     Completion(completion::Args),

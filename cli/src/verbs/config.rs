@@ -19,15 +19,8 @@ pub const EXAMPLES: &str = "Examples:
   trellis config kubeconfig --merge
   (umask 077; trellis config kubeconfig >kubeconfig.yaml)";
 
-/// Arguments of `config`.
-#[derive(clap::Args, Debug)]
-pub struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
 #[derive(clap::Subcommand, Debug)]
-enum Action {
+pub enum Action {
     /// List the contexts
     GetContexts {
         /// Output format
@@ -95,9 +88,9 @@ async fn default_server(global: &Global, endpoints: &[String]) -> Result<String,
 }
 
 /// Does what was asked.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
+pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
     let path = global.config.clone().unwrap_or_else(Contexts::default_path);
-    match args.action {
+    match action {
         Action::GetContexts { output } => output::print(&listed(&Contexts::load(&path)?, output)),
         Action::CurrentContext => {
             let all = Contexts::load(&path)?;

@@ -61,7 +61,12 @@ pub struct Args {
 }
 
 fn is_managed(pod: &Value) -> bool {
-    pod["metadata"]["ownerReferences"].as_array().into_iter().flatten().any(|owner| owner["controller"] == true)
+    super::controller(pod).is_some()
+}
+
+fn full_name(pod: &Value) -> String {
+    let (namespace, name) = identity(pod);
+    format!("{namespace}/{name}")
 }
 
 fn is_daemon(pod: &Value) -> bool {
@@ -89,14 +94,7 @@ fn obstacle(pod: &Value, args: &Args) -> Option<&'static str> {
 
 /// What --force takes along for good.
 fn warning(pods: &[Value]) -> Option<String> {
-    let names: Vec<String> = pods
-        .iter()
-        .filter(|p| !is_managed(p))
-        .map(|p| {
-            let (ns, name) = identity(p);
-            format!("{ns}/{name}")
-        })
-        .collect();
+    let names: Vec<String> = pods.iter().filter(|p| !is_managed(p)).map(full_name).collect();
     (!names.is_empty()).then(|| format!("deleting Pods that declare no controller: {}", names.join(", ")))
 }
 
@@ -126,17 +124,13 @@ async fn drain(session: &Session, node: &str, args: &Args, failures: &mut Failur
         fields: format!("spec.nodeName={node}"),
     };
     let (mut pods, _) = session.list(Kind::POD, &query).await?;
-    let full = |p: &Value| {
-        let (ns, name) = identity(p);
-        format!("{ns}/{name}")
-    };
     let ignored: Vec<String> =
-        pods.extract_if(.., |pod| args.ignore_daemonsets && is_daemon(pod)).map(|pod| full(&pod)).collect();
+        pods.extract_if(.., |pod| args.ignore_daemonsets && is_daemon(pod)).map(|pod| full_name(&pod)).collect();
     if !ignored.is_empty() {
         eprintln!("Warning: ignoring DaemonSet-managed Pods: {}", ignored.join(", "));
     }
     let stuck: Vec<String> =
-        pods.iter().filter_map(|p| obstacle(p, args).map(|why| format!("{why}: {}", full(p)))).collect();
+        pods.iter().filter_map(|p| obstacle(p, args).map(|why| format!("{why}: {}", full_name(p)))).collect();
     if !stuck.is_empty() {
         return Err(CliError::Local(format!(
             "unable to drain node {node:?}:\n  {}\nThe node stays cordoned; `trellis uncordon {node}` makes it schedulable again.",
@@ -162,7 +156,7 @@ async fn drain(session: &Session, node: &str, args: &Args, failures: &mut Failur
         moves.check(session, &local).await?;
         // A move refuses to stop a Pod without a controller, which --force has allowed here.
         let bare: Vec<Value> = pods.extract_if(.., |pod| !is_managed(pod)).collect();
-        pods.retain(|pod| !moves.stops(&local, &full(pod)));
+        pods.retain(|pod| !moves.stops(&local, &full_name(pod)));
         leaving = evict_all(session, &bare, args, deadline).await?;
         moves.run(session, node, &local).await?;
     }

@@ -46,15 +46,8 @@ const TRIES: usize = 3;
 /// Tar archives are made of blocks of this size.
 const TAR_BLOCK: usize = 512;
 
-/// Arguments of `image`.
-#[derive(clap::Args, Debug)]
-pub struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
 #[derive(clap::Subcommand, Debug)]
-enum Action {
+pub enum Action {
     /// Import OCI or Docker archives (tar; plain, gzip or zstd) to nodes
     Import {
         /// Archive files, or - for stdin
@@ -96,9 +89,9 @@ enum Action {
 }
 
 /// Imports, removes, lists or prunes.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
+pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
     let session = Session::open(global);
-    match args.action {
+    match action {
         Action::Import { file, node, all_nodes } => {
             let all_nodes = all_nodes || node.is_empty();
             let nodes = if all_nodes { node_names(&session).await? } else { node };
@@ -148,8 +141,7 @@ async fn import_all(session: &Session, files: &[String], nodes: &[String], all_n
         }
         for (node, error) in failed {
             let which = if files.len() > 1 { format!("{file} on ") } else { String::new() };
-            eprintln!("{which}node {node}:");
-            failures.add(&error);
+            failures.add_of(&error, Some(&format!("{which}node {node}")));
         }
     }
     failures.end()
@@ -359,12 +351,7 @@ async fn remove(session: &Session, images: &[String], nodes: &[String], anywhere
         let full_name = trellis_model::images::full_name(image);
         for node in nodes {
             let request = RemoveImageRequest { node: node.clone(), image: image.clone() };
-            let reply = conn
-                .call(|c| {
-                    let request = request.clone();
-                    async move { ImagesClient::new(c).remove(request).await }
-                })
-                .await;
+            let reply = conn.call(|c| async { ImagesClient::new(c).remove(request.clone()).await }).await;
             match reply {
                 Ok(r) => {
                     found = true;
@@ -378,8 +365,7 @@ async fn remove(session: &Session, images: &[String], nodes: &[String], anywhere
                 Err(e) if anywhere && e.code() == tonic::Code::NotFound => missing = Some(e),
                 Err(e) => {
                     found = true;
-                    eprintln!("node {node}:");
-                    failures.add(&e.into());
+                    failures.add_of(&e.into(), Some(&format!("node {node}")));
                 }
             }
         }
@@ -398,12 +384,7 @@ async fn list(session: &Session, nodes: Vec<String>, by_image: bool, format: Opt
     let (mut images, conn) = (Vec::new(), session.conn()?);
     for node in nodes {
         let request = ListImagesRequest { node: node.clone() };
-        let reply = conn
-            .call(|c| {
-                let request = request.clone();
-                async move { ImagesClient::new(c).list(request).await }
-            })
-            .await;
+        let reply = conn.call(|c| async { ImagesClient::new(c).list(request.clone()).await }).await;
         match reply {
             Ok(r) => images.extend(r.into_inner().images.into_iter().map(|mut i| {
                 if i.node.is_empty() {
@@ -411,10 +392,7 @@ async fn list(session: &Session, nodes: Vec<String>, by_image: bool, format: Opt
                 }
                 i
             })),
-            Err(e) => {
-                eprintln!("node {node}:");
-                failures.add(&e.into());
-            }
+            Err(e) => failures.add_of(&e.into(), Some(&format!("node {node}"))),
         }
     }
     images.sort_by(|a, b| (&a.node, &a.names).cmp(&(&b.node, &b.names)));

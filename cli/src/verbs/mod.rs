@@ -208,7 +208,7 @@ impl Failures {
         }
     }
 
-    /// Says before it which of several files it is about.
+    /// Says before it which of several files or nodes it is about.
     fn add_of(&mut self, e: &CliError, origin: Option<&str>) {
         if let Some(origin) = origin {
             eprintln!("{origin}:");
@@ -247,6 +247,25 @@ impl DryRun {
             DryRun::Client => " (dry run)",
         }
     }
+}
+
+/// Says `remedy` instead if the member is too old to have the call.
+fn if_unimplemented(status: tonic::Status, remedy: &str) -> CliError {
+    if status.code() == tonic::Code::Unimplemented { CliError::local(remedy) } else { status.into() }
+}
+
+/// `/tmp` is often in memory.
+fn temporary_file() -> std::io::Result<std::fs::File> {
+    let directory = std::env::var_os("TMPDIR").unwrap_or_else(|| "/var/tmp".into());
+    tempfile::tempfile_in(directory).or_else(|_| tempfile::tempfile())
+}
+
+fn controller(object: &Value) -> Option<&Value> {
+    items(&object["metadata"]["ownerReferences"]).find(|owner| owner["controller"] == true)
+}
+
+fn count(value: &Value) -> i64 {
+    value.as_i64().unwrap_or(0)
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

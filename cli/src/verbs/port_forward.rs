@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, UnixListener};
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use trellis_proto::api::{EventType, PortForwardData, PortForwardStart, pods_client::PodsClient};
 use trellis_proto::client::Connection;
@@ -268,26 +268,21 @@ async fn accept(
                 let (stream, _) = l.accept().await.map_err(bad)?;
                 // Interactive traffic must not wait for full packets.
                 let _ = stream.set_nodelay(true);
-                let conn = session.for_bulk();
-                tokio::spawn(async move {
-                    told(carry(stream, &conn, start).await);
-                    drop(permit);
-                });
+                tokio::spawn(serve(stream, session.for_bulk(), start, permit));
             }
             Listener::Unix(l) => {
                 let (stream, _) = l.accept().await.map_err(bad)?;
-                let conn = session.for_bulk();
-                tokio::spawn(async move {
-                    told(carry(stream, &conn, start).await);
-                    drop(permit);
-                });
+                tokio::spawn(serve(stream, session.for_bulk(), start, permit));
             }
         }
     }
 }
 
-fn told(result: Result<(), CliError>) {
-    if let Err(e) = result {
+async fn serve<S>(stream: S, conn: Connection, start: PortForwardStart, _permit: OwnedSemaphorePermit)
+where
+    S: AsyncRead + AsyncWrite + Send + 'static,
+{
+    if let Err(e) = carry(stream, &conn, start).await {
         eprintln!("{e}");
     }
 }

@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashSet};
 
 use serde_json::Value;
-use tonic::Code;
 use trellis_model::Quantity;
 use trellis_proto::api::{NodeSample, ResourceUsage, SampleRequest};
 
@@ -127,16 +126,9 @@ async fn sample(session: &Session, request: SampleRequest) -> Result<Vec<NodeSam
         return Ok(Vec::new());
     }
     let conn = session.conn()?;
-    let call = conn.call(|_| {
-        let (mut client, request) = (conn.metrics(), request.clone());
-        async move { client.sample(request).await }
-    });
-    let samples = match call.await {
-        Err(status) if status.code() == Code::Unimplemented => {
-            return Err(CliError::Local("this control plane does not serve metrics; upgrade it".into()));
-        }
-        reply => reply?.into_inner().nodes,
-    };
+    let call = conn.call(|_| async { conn.metrics().sample(request.clone()).await });
+    let explain = |status| super::if_unimplemented(status, "this control plane does not serve metrics; upgrade it");
+    let samples = call.await.map_err(explain)?.into_inner().nodes;
     let errors: Vec<String> = samples.iter().map(|node| node.error.clone()).filter(|error| !error.is_empty()).collect();
     if errors.len() == samples.len() {
         return Err(CliError::Local(format!("metrics not available: {}", errors.join("; "))));

@@ -75,8 +75,7 @@ impl Prune {
     fn is_obsolete(&self, kind: Kind, object: &Value) -> bool {
         let metadata = &object["metadata"];
         // A controller may copy its owner's annotations.
-        let is_controlled =
-            metadata["ownerReferences"].as_array().into_iter().flatten().any(|o| o["controller"] == true);
+        let is_controlled = crate::verbs::controller(object).is_some();
         metadata["annotations"][LAST_APPLIED].is_string()
             && !is_controlled
             && !self.applied.contains(&key(kind, object))

@@ -53,10 +53,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let key = user.request().map_err(CliError::local)?;
     let request =
         SignUserRequest { name: user.name, groups: user.groups, csr: key.pem, lifetime_seconds: args.duration };
-    let call = conn.call(|channel| {
-        let request = request.clone();
-        async move { AccessClient::new(channel).sign_user(request).await }
-    });
+    let call = conn.call(|channel| async { AccessClient::new(channel).sign_user(request.clone()).await });
     let certificate = call.await.map_err(super::explain)?.into_inner().certificate;
     let (key, namespace) = (key.key_pem.to_string(), session.namespace.clone());
     let mut context = ClusterContext { certificate, key, namespace, ..own.clone() };

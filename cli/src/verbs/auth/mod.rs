@@ -7,7 +7,7 @@ mod tokens;
 
 use serde_json::{Value, json};
 use tonic::metadata::{MetadataMap, MetadataValue};
-use tonic::{Code, Extensions, Request, Status};
+use tonic::{Extensions, Request, Status};
 use trellis_proto::api::access_client::AccessClient;
 use trellis_proto::api::recovery_client::RecoveryClient;
 use trellis_proto::api::{AccessReply, ReviewRequest, RevokeUserRequest};
@@ -31,15 +31,8 @@ pub const EXAMPLES: &str = "Examples:
   trellis auth create-user jane -n staging --context-out=jane.json
   trellis auth revoke-user jane";
 
-/// Arguments of `auth`.
-#[derive(clap::Args, Debug)]
-pub struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
 #[derive(clap::Subcommand, Debug)]
-enum Action {
+pub enum Action {
     /// Check whether an action is allowed; exits with 1 if it is not
     CanI(can_i::Args),
     /// Print your user name and groups
@@ -67,7 +60,7 @@ enum Action {
 
 /// Whom to impersonate.
 #[derive(clap::Args, Debug, Default)]
-struct Subject {
+pub struct Subject {
     /// Ask as this user; a ServiceAccount is system:serviceaccount:NAMESPACE:NAME
     #[arg(long = "as", value_name = "USER")]
     user: Option<String>,
@@ -107,10 +100,7 @@ pub(super) fn decode(reply: AccessReply) -> Result<Value, CliError> {
 
 /// Names the remedy if the member has no Access service.
 pub(super) fn explain(status: Status) -> CliError {
-    match status.code() {
-        Code::Unimplemented => CliError::Local("this member does not support RBAC; upgrade the control plane".into()),
-        _ => status.into(),
-    }
+    super::if_unimplemented(status, "this member does not support RBAC; upgrade the control plane")
 }
 
 /// A list of strings as `[a b]`.
@@ -132,8 +122,8 @@ fn user_table(user: &Value) -> String {
 }
 
 /// Runs the subcommand.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    match args.action {
+pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
+    match action {
         Action::CanI(args) => can_i::run(&Session::open(global), &args).await,
         Action::Login(args) => login::run(global, &args).await,
         Action::Logout => tokens::log_out(global).await,

@@ -87,13 +87,9 @@ pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     let (config, credentials) = member(&args.config_dir)?;
     let asked = pki::request(&Identity::admin()).map_err(CliError::local)?;
     let connection = connect(&config, &credentials)?;
-    let reply = connection
-        .call(|c| {
-            let csr = asked.pem.clone();
-            async move { ClusterClient::new(c).renew_certificate(RenewCertificateRequest { csr }).await }
-        })
-        .await?
-        .into_inner();
+    let request = RenewCertificateRequest { csr: asked.pem.clone() };
+    let send = |chan| async { ClusterClient::new(chan).renew_certificate(request.clone()).await };
+    let reply = connection.call(send).await?.into_inner();
     let made = KeyAnd { pem: reply.certificate, ..asked };
     let (name, path) = args.place.keep(global, &config, credentials.ca_pem(), made)?;
     let address = api_address::lookup(&connection).await;

@@ -7,11 +7,11 @@ use std::time::Duration;
 use ipnetwork::IpNetwork;
 use serde_json::json;
 use trellis_proto::identity::Identity;
-use trellis_proto::node_config::{MemberAddress, NodeConfig, VERSION};
+use trellis_proto::node_config::NodeConfig;
 use trellis_proto::pki::{self, CertificateAuthority, Key, base64};
 
 use super::preflight::Preflight;
-use super::{Machine, api_address, context::Place, peer_address, ports_free, roles, start, write};
+use super::{Machine, context::Place, member_at, ports_free, roles, start, write};
 use crate::duration;
 use crate::error::CliError;
 use crate::global::Global;
@@ -80,23 +80,8 @@ pub fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     let worker = args.role.is_empty() || args.role.iter().any(|r| r == "worker");
     let ip = m.address(&[])?;
     check_subnet(args, subnet::of(ip))?;
-    let config = NodeConfig {
-        version: VERSION,
-        node_name: node.clone(),
-        cluster_name: args.name.clone(),
-        advertise_address: ip,
-        members: vec![MemberAddress {
-            id: 1,
-            name: node.clone(),
-            api_address: api_address(ip),
-            peer_address: peer_address(ip),
-        }],
-        roles: roles(true, worker),
-        api_unix_socket: m.api_unix_socket.clone(),
-        labels: m.labels(true)?,
-        taints: m.taints()?,
-        insecure_registries: m.insecure_registries.clone(),
-    };
+    let mut config = m.config(&args.name, &node, ip, roles(true, worker))?;
+    config.members.push(member_at(1, &node, ip));
     ports_free(&m.config_dir, &config.roles)?;
     args.preflight.check_machine(&m.config_dir, &config.roles)?;
     let ca = CertificateAuthority::create(&args.name).map_err(CliError::local)?;

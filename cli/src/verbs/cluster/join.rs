@@ -11,12 +11,12 @@ use trellis_proto::address::SUBNET_METADATA_KEY;
 use trellis_proto::api::{JoinReply, JoinRequest, cluster_client::ClusterClient};
 use trellis_proto::client::Connection;
 use trellis_proto::identity::Identity;
-use trellis_proto::node_config::{MemberAddress, NodeConfig, VERSION};
+use trellis_proto::node_config::{MemberAddress, NodeConfig};
 use trellis_proto::pki::{self, Key};
 use trellis_proto::tls::ClientTls;
 
 use super::preflight::Preflight;
-use super::{Machine, api_address, peer_address, ports_free, roles, start, write};
+use super::{Machine, api_address, member_at, peer_address, ports_free, roles, start, write};
 use crate::error::CliError;
 use crate::machine::{durable, owners, subnet};
 use crate::output;
@@ -271,25 +271,10 @@ fn store(args: &Args, node: &str, pending: &Pending, reply: &JoinReply) -> Resul
         })
         .collect();
     if args.control_plane && !members.iter().any(|p| p.id == reply.member_id) {
-        members.push(MemberAddress {
-            id: reply.member_id,
-            name: node.to_owned(),
-            api_address: api_address(ip),
-            peer_address: peer_address(ip),
-        });
+        members.push(member_at(reply.member_id, node, ip));
     }
-    let config = NodeConfig {
-        version: VERSION,
-        node_name: node.to_owned(),
-        cluster_name: reply.cluster_name.clone(),
-        advertise_address: ip,
-        members,
-        roles: roles(args.control_plane, !args.no_worker),
-        api_unix_socket: m.api_unix_socket.clone(),
-        labels: m.labels(args.control_plane)?,
-        taints: m.taints()?,
-        insecure_registries: m.insecure_registries.clone(),
-    };
+    let roles = roles(args.control_plane, !args.no_worker);
+    let config = NodeConfig { members, ..m.config(&reply.cluster_name, node, ip, roles)? };
     config.store(dir).map_err(CliError::local)?;
     // Spent: what it held stands in the files now.
     let _ = durable::remove_file(&dir.join(PENDING));

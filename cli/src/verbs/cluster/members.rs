@@ -194,14 +194,8 @@ pub async fn add(global: &Global, args: Add) -> Result<(), CliError> {
         peer_address: args.peer_address,
         ..AddMemberRequest::default()
     };
-    let reply = session
-        .conn()?
-        .call_within(CHANGE_LIMIT, |c| {
-            let request = request.clone();
-            async move { ClusterClient::new(c).add_member(request).await }
-        })
-        .await?
-        .into_inner();
+    let send = |chan| async { ClusterClient::new(chan).add_member(request.clone()).await };
+    let reply = session.conn()?.call_within(CHANGE_LIMIT, send).await?.into_inner();
     if reply.unchanged {
         eprintln!("{:?} is already a member; nothing was changed", args.name);
     } else {
@@ -215,14 +209,8 @@ pub async fn add(global: &Global, args: Add) -> Result<(), CliError> {
 pub async fn remove(global: &Global, member: String) -> Result<(), CliError> {
     let session = Session::open(global);
     let request = RemoveMemberRequest { member: member.clone() };
-    let reply = session
-        .conn()?
-        .call_within(CHANGE_LIMIT, |c| {
-            let request = request.clone();
-            async move { ClusterClient::new(c).remove_member(request).await }
-        })
-        .await?
-        .into_inner();
+    let send = |chan| async { ClusterClient::new(chan).remove_member(request.clone()).await };
+    let reply = session.conn()?.call_within(CHANGE_LIMIT, send).await?.into_inner();
     eprintln!(
         "{member:?} removed; stop trellis-control-plane there if it runs. The machine can rejoin once its directories are \
          empty and its Node, if there is one, is deleted (`trellis delete node {member}`) or kept for it \
@@ -236,14 +224,8 @@ pub async fn remove(global: &Global, member: String) -> Result<(), CliError> {
 pub async fn transfer(global: &Global, member: String) -> Result<(), CliError> {
     let session = Session::open(global);
     let request = TransferLeaderRequest { member };
-    let reply = session
-        .conn()?
-        .call(|c| {
-            let request = request.clone();
-            async move { ClusterClient::new(c).transfer_leader(request).await }
-        })
-        .await?
-        .into_inner();
+    let send = |chan| async { ClusterClient::new(chan).transfer_leader(request.clone()).await };
+    let reply = session.conn()?.call(send).await?.into_inner();
     let leader = reply.members.iter().find(|m| m.id == reply.leader_id);
     output::print(&format!("leader is {}\n", leader.map_or("not known yet", |m| m.name.as_str())))
 }

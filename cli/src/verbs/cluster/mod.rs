@@ -37,7 +37,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use trellis_model::names;
-use trellis_proto::node_config::{NodeConfig, Role, write_private};
+use trellis_proto::node_config::{MemberAddress, NodeConfig, Role, VERSION, write_private};
 
 use crate::error::CliError;
 use crate::global::Global;
@@ -83,24 +83,15 @@ pub const EXAMPLES: &str = "Examples:
 /// Label of Nodes that carry the control plane, as kubeadm sets it.
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
-/// Arguments of `cluster`.
-#[derive(clap::Args, Debug)]
-pub struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
 #[derive(clap::Subcommand, Debug)]
-enum Action {
+pub enum Action {
     /// Create a cluster with this machine as its first member
     Init(init::Args),
     /// Join this machine to a cluster
     Join(join::Args),
     /// Manage join tokens
-    Token {
-        #[command(subcommand)]
-        action: members::Token,
-    },
+    #[command(subcommand)]
+    Token(members::Token),
     /// List the members of the control plane
     Members(members::List),
     /// Add a joined machine to the control plane
@@ -150,15 +141,11 @@ enum Action {
     /// Replace one of the cluster's keys without stopping Pods, or resume doing so
     Rotate(rotate::Args),
     /// Run, hold, inspect or finalize an upgrade
-    Upgrade {
-        #[command(subcommand)]
-        action: upgrade::Command,
-    },
+    #[command(subcommand)]
+    Upgrade(upgrade::Command),
     /// Manage administrators' certificates
-    Admin {
-        #[command(subcommand)]
-        action: admin::Action,
-    },
+    #[command(subcommand)]
+    Admin(admin::Action),
 }
 
 /// An address for documents (TEST-NET-1): the default route leads there.
@@ -194,11 +181,11 @@ struct Machine {
 }
 
 /// Does what was asked.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    match args.action {
+pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
+    match action {
         Action::Init(a) => init::run(global, &a),
         Action::Join(a) => join::run(&a).await,
-        Action::Token { action } => members::token(global, action).await,
+        Action::Token(action) => members::token(global, action).await,
         Action::Members(a) => members::list(global, &a).await,
         Action::Add(a) => members::add(global, a).await,
         Action::Remove { member } => members::remove(global, member).await,
@@ -216,8 +203,8 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         Action::Recover(a) => recover::run(&a).await,
         Action::Replace { node } => replace::run(global, &node).await,
         Action::Rotate(a) => rotate::run(global, &a).await,
-        Action::Upgrade { action } => upgrade::run(global, action).await,
-        Action::Admin { action } => admin::run(global, action).await,
+        Action::Upgrade(action) => upgrade::run(global, action).await,
+        Action::Admin(action) => admin::run(global, action).await,
     }
 }
 
@@ -294,6 +281,22 @@ impl Machine {
             .collect()
     }
 
+    /// The configuration of a node with these flags. The caller adds the members.
+    fn config(&self, cluster: &str, node: &str, ip: IpAddr, roles: Vec<Role>) -> Result<NodeConfig, CliError> {
+        Ok(NodeConfig {
+            version: VERSION,
+            node_name: node.to_owned(),
+            cluster_name: cluster.to_owned(),
+            advertise_address: ip,
+            members: Vec::new(),
+            api_unix_socket: self.api_unix_socket.clone(),
+            labels: self.labels(roles.contains(&Role::ControlPlane))?,
+            roles,
+            taints: self.taints()?,
+            insecure_registries: self.insecure_registries.clone(),
+        })
+    }
+
     /// What this machine is already, if anything.
     fn existing(&self) -> Result<Option<NodeConfig>, CliError> {
         match NodeConfig::load(&self.config_dir) {
@@ -302,6 +305,10 @@ impl Machine {
             Err(e) => Err(CliError::local(e)),
         }
     }
+}
+
+fn member_at(id: u64, name: &str, ip: IpAddr) -> MemberAddress {
+    MemberAddress { id, name: name.to_owned(), api_address: api_address(ip), peer_address: peer_address(ip) }
 }
 
 fn host_port(ip: IpAddr, port: u16) -> String {

@@ -13,7 +13,6 @@ use jiff::Timestamp;
 use serde_json::json;
 use trellis_proto::backup::{Contents, Intact, Reader, Unverified, Volume};
 use trellis_proto::identity::Identity;
-use trellis_proto::node_config::{MemberAddress, NodeConfig, VERSION};
 use trellis_proto::pki::{self, CertificateAuthority, Key};
 use trellis_proto::recovery::{self, Manifest, SNAPSHOT_FILE};
 use trellis_proto::rotation::{self, SNAPSHOT_KEY_FILE};
@@ -25,8 +24,7 @@ use super::restore_volumes::{self, Archives, Consent};
 use super::source::{Source, SourceReader};
 use super::staging::Staging;
 use super::{
-    Machine, api_address, backups, left_out, missing_images, peer_address, ports_free, prompt, rebuild,
-    restore_namespace, roles, start,
+    Machine, backups, left_out, member_at, missing_images, ports_free, prompt, rebuild, restore_namespace, roles, start,
 };
 use crate::error::CliError;
 use crate::global::Global;
@@ -358,20 +356,8 @@ fn prepare_new_machine(
 ) -> Result<String, CliError> {
     let (m, manifest) = (&args.machine, &backup.manifest);
     let (dir, node, ip) = (&m.config_dir, m.node_name()?, m.address(&[])?);
-    let member =
-        MemberAddress { id: 1, name: node.clone(), api_address: api_address(ip), peer_address: peer_address(ip) };
-    let config = NodeConfig {
-        version: VERSION,
-        node_name: node.clone(),
-        cluster_name: manifest.cluster_name.clone(),
-        advertise_address: ip,
-        members: vec![member],
-        roles: roles(true, !args.no_worker),
-        api_unix_socket: m.api_unix_socket.clone(),
-        labels: m.labels(true)?,
-        taints: m.taints()?,
-        insecure_registries: m.insecure_registries.clone(),
-    };
+    let mut config = m.config(&manifest.cluster_name, &node, ip, roles(true, !args.no_worker))?;
+    config.members.push(member_at(1, &node, ip));
     ports_free(dir, &config.roles)?;
     let lifetime = Duration::from_secs(manifest.certificate_lifetime_seconds.min(pki::CA_LIFETIME.as_secs()));
     let issue = |who: &Identity| backup.ca.issue_for(who, pki::lifetime_of(who, lifetime)).map_err(CliError::local);
@@ -404,6 +390,7 @@ mod tests {
     use trellis_proto::api::backup_volume_end::State;
     use trellis_proto::api::{BackupEnd, BackupHead, BackupVolume, BackupVolumeEnd};
     use trellis_proto::backup::{Cost, Writer};
+    use trellis_proto::node_config::NodeConfig;
     use trellis_proto::recovery::{REQUEST_FILE, Request, RequestFile};
 
     use super::*;

@@ -1,7 +1,6 @@
 //! `cluster settings`. The names, defaults and rules come from the server.
 
 use serde_json::{Value, json};
-use tonic::Code;
 use trellis_proto::api::cluster_settings_client::ClusterSettingsClient;
 use trellis_proto::api::{ClusterSetting, ListSettingsRequest, SettingChange, UpdateSettingsRequest};
 
@@ -9,6 +8,7 @@ use crate::error::CliError;
 use crate::global::Global;
 use crate::output::{self, Format, table};
 use crate::session::Session;
+use crate::verbs::if_unimplemented;
 use crate::yaml;
 
 /// Arguments of `cluster settings`.
@@ -94,13 +94,8 @@ async fn call(session: &Session, changes: &[SettingChange]) -> Result<Vec<Cluste
             }
         }
     });
-    match reply.await {
-        Ok(reply) => Ok(reply.into_inner().settings),
-        Err(status) if status.code() == Code::Unimplemented => {
-            Err(CliError::local("this control plane has no cluster settings; upgrade it first"))
-        }
-        Err(status) => Err(status.into()),
-    }
+    let explain = |status| if_unimplemented(status, "this control plane has no cluster settings; upgrade it first");
+    Ok(reply.await.map_err(explain)?.into_inner().settings)
 }
 
 pub(super) fn to_json(setting: &ClusterSetting) -> Value {

@@ -113,10 +113,8 @@ pub async fn token(session: &Session, args: &TokenArgs, format: Option<output::F
     }
     let json = json!({"spec": spec}).to_string().into();
     let request = ServiceAccountTokenRequest { namespace: session.namespace.clone(), name: args.name.clone(), json };
-    let call = session.conn()?.call(|channel| {
-        let request = request.clone();
-        async move { AccessClient::new(channel).request_token(request).await }
-    });
+    let call =
+        session.conn()?.call(|channel| async { AccessClient::new(channel).request_token(request.clone()).await });
     let answer = auth::decode(call.await.map_err(auth::explain)?.into_inner())?;
     output::print(&match format {
         Some(format @ (output::Format::Json | output::Format::Yaml)) => output::whole(format, vec![answer], true),

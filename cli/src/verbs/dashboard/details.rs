@@ -177,10 +177,7 @@ pub(super) fn amounts(usage: &ResourceUsage) -> Value {
 
 pub(super) async fn sample(session: &Session, request: SampleRequest) -> Result<Vec<NodeSample>, CliError> {
     let conn = session.conn()?;
-    let reply = conn.call(|_| {
-        let (mut client, request) = (conn.metrics(), request.clone());
-        async move { client.sample(request).await }
-    });
+    let reply = conn.call(|_| async { conn.metrics().sample(request.clone()).await });
     Ok(reply.await?.into_inner().nodes)
 }
 

@@ -12,7 +12,7 @@ use trellis_model::{Quantity, Typed as _, devices, node_loss, virtual_ip};
 use super::{items, text};
 use crate::kinds::Kind;
 use crate::session::identity;
-use crate::verbs::condition;
+use crate::verbs::{condition, controller, count};
 
 /// The page has a symbol and a colour for each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -64,10 +64,6 @@ pub(super) fn of(kind: Kind, object: &Value) -> Option<Value> {
     Some(json!(summary))
 }
 
-fn controller(object: &Value) -> Option<&Value> {
-    items(&object["metadata"]["ownerReferences"]).find(|owner| owner["controller"] == true)
-}
-
 /// The kind and name of a Pod's workload. A Pod without a controller is its own.
 pub(super) fn workload_of(pod: &Value) -> (&str, &str) {
     let Some(owner) = controller(pod) else { return ("Pod", identity(pod).1) };
@@ -82,10 +78,6 @@ pub(super) fn workload_of(pod: &Value) -> (&str, &str) {
 
 fn holds(object: &Value, type_: &str) -> bool {
     condition(object, type_).is_some_and(|condition| condition["status"] == "True")
-}
-
-fn count(value: &Value) -> i64 {
-    value.as_i64().unwrap_or(0)
 }
 
 fn node(node: &Value) -> Summary {

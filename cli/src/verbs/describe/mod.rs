@@ -136,8 +136,7 @@ impl<'a> Description<'a> {
         if meta["deletionTimestamp"].is_string() {
             out.field("Deleted", text(&meta["deletionTimestamp"]));
         }
-        if let Some(owner) = meta["ownerReferences"].as_array().into_iter().flatten().find(|o| o["controller"] == true)
-        {
+        if let Some(owner) = super::controller(&row.object) {
             out.field("Controlled By", format!("{}/{}", text(&owner["kind"]), text(&owner["name"])));
         }
         if let Some(selector) = kind.selector_of(&row.object).and_then(|s| kinds::selector_text(s).ok()) {

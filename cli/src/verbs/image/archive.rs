@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io::{self, Cursor, IsTerminal, Read};
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::checked;
@@ -55,13 +54,11 @@ impl Archive {
 
     /// The copy has no name, so it disappears however the process ends.
     fn spool(self) -> Result<Self, CliError> {
-        // /tmp is often in memory.
-        let directory = std::env::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from);
         let failed = |error: io::Error| {
             let name = &self.name;
             CliError::Local(format!("cannot copy {name} to a temporary file: {error}; TMPDIR chooses the directory"))
         };
-        let mut copy = tempfile::tempfile_in(directory).or_else(|_| tempfile::tempfile()).map_err(failed)?;
+        let mut copy = crate::verbs::temporary_file().map_err(failed)?;
         let size = io::copy(&mut self.reader().take(MAX_BYTES + 1), &mut copy).map_err(failed)?;
         if size > MAX_BYTES {
             return Err(CliError::Local(format!("{}: the limit of an archive is {} GiB", self.name, MAX_BYTES >> 30)));

@@ -13,7 +13,7 @@ use crate::verbs::Failures;
 use crate::verbs::cluster::missing_images;
 
 #[derive(clap::Args, Debug)]
-pub(super) struct Args {
+pub struct Args {
     /// Node name (repeatable) [default: all nodes]
     #[arg(long)]
     node: Vec<String>,
@@ -50,10 +50,7 @@ pub(super) async fn run(session: &Session, args: Args) -> Result<(), CliError> {
                     removed.insert(image.id);
                 }
             }
-            Err(status) => {
-                eprintln!("node {node}:");
-                failures.add(&status.into());
-            }
+            Err(status) => failures.add_of(&status.into(), Some(&format!("node {node}"))),
         }
     }
     if removed.is_empty() && has_answer {

@@ -37,15 +37,8 @@ pub const EXAMPLES: &str = "Examples:
   trellis net suggest -n shop > policies.yaml         # policies that allow only the observed flows
   trellis net tunnels";
 
-/// Arguments of `net`.
-#[derive(clap::Args, Debug)]
-pub struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(clap::Subcommand, Debug)]
-enum Command {
+pub enum Command {
     /// Check whether a Pod may connect somewhere; exits 0 for yes and 1 for no
     CanReach(can_reach::Args),
     /// List the connections that policies allow, in the cluster or in manifests
@@ -71,7 +64,7 @@ struct Inputs {
 }
 
 #[derive(clap::Args, Debug)]
-struct Connectivity {
+pub struct Connectivity {
     #[command(flatten)]
     inputs: Inputs,
     /// Output format
@@ -80,9 +73,9 @@ struct Connectivity {
 }
 
 /// Runs the subcommand.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
+pub async fn run(global: &Global, command: Command) -> Result<(), CliError> {
     let session = Session::open(global);
-    match args.command {
+    match command {
         Command::CanReach(args) => can_reach::run(&session, &args).await,
         Command::Connectivity(args) => connectivity(&session, &args).await,
         Command::Diff(args) => diff::run(&session, &args).await,

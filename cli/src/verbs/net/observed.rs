@@ -12,6 +12,7 @@ use super::policies::{self, Policies, typed, with_defaults};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::session::{Query, Session};
+use crate::verbs::if_unimplemented;
 
 /// The flags that `flows` and `suggest` share.
 #[derive(clap::Args, Debug)]
@@ -40,10 +41,8 @@ impl Selection {
 
 /// Fails if no node answers, so that an empty list is evidence.
 pub(crate) async fn fetch(session: &Session, request: ListFlowsRequest) -> Result<Observed, CliError> {
-    let observed = flows::fetch(session.conn()?, request).await.map_err(|status| match status.code() {
-        Code::Unimplemented => CliError::Local("flows need a newer release on the control plane".into()),
-        _ => status.into(),
-    })?;
+    let explain = |status| if_unimplemented(status, "flows need a newer release on the control plane");
+    let observed = flows::fetch(session.conn()?, request).await.map_err(explain)?;
     if observed.window().is_none() {
         let why = observed.gaps(&[]).into_iter().next().unwrap_or_else(|| "the cluster has no nodes".to_owned());
         return Err(Status::unavailable(format!("no node reported flows; {why}")).into());

@@ -3,13 +3,13 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use tonic::Code;
 use trellis_model::policy::{PodView, Protocol};
 use trellis_proto::api::probes_client::ProbesClient;
 use trellis_proto::api::{ProbeOutcome, ProbeRequest};
 
 use crate::error::CliError;
 use crate::session::Session;
+use crate::verbs::if_unimplemented;
 
 /// The time that the call gets in addition to the probe's own.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -32,15 +32,8 @@ pub async fn send(
         udp: protocol == Protocol::Udp,
         timeout_millis: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX),
     };
-    let send = |chan| {
-        let request = request.clone();
-        async move { ProbesClient::new(chan).probe(request).await }
-    };
-    match session.conn()?.call_within(timeout.saturating_add(CALL_TIMEOUT), send).await {
-        Ok(reply) => Ok(reply.into_inner().outcome()),
-        Err(status) if status.code() == Code::Unimplemented => {
-            Err(CliError::Local("probing needs a newer release on the control plane and on the Pod's node".into()))
-        }
-        Err(status) => Err(status.into()),
-    }
+    let send = |chan| async { ProbesClient::new(chan).probe(request.clone()).await };
+    let reply = session.conn()?.call_within(timeout.saturating_add(CALL_TIMEOUT), send).await;
+    let remedy = "probing needs a newer release on the control plane and on the Pod's node";
+    Ok(reply.map_err(|status| if_unimplemented(status, remedy))?.into_inner().outcome())
 }

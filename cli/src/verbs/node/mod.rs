@@ -15,15 +15,8 @@ pub const EXAMPLES: &str = "Examples:
   sudo trellis node set-address --member n1=10.1.0.11    # after all machines have moved
   sudo trellis node reset         # undo `cluster init` or `cluster join` here";
 
-/// Arguments of `node`.
-#[derive(clap::Args, Debug)]
-pub struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
 #[derive(clap::Subcommand, Debug)]
-enum Action {
+pub enum Action {
     /// Check that this machine can be a node: kernel, cgroups, ports, clock, memory, disk, firewall and DNS
     Check(check::Args),
     /// Check that this machine can return to the previous release; exits with 4 if not, and 5 if that is unknown
@@ -35,8 +28,8 @@ enum Action {
 }
 
 /// Does what was asked.
-pub async fn run(args: Args) -> Result<(), CliError> {
-    match args.action {
+pub async fn run(action: Action) -> Result<(), CliError> {
+    match action {
         Action::Check(a) => check::run(&a).await,
         Action::CheckRollback(a) => check_rollback::run(&a).await,
         Action::Reset(a) => reset::run(&a),

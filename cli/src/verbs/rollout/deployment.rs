@@ -6,8 +6,8 @@ use trellis_model::apply::LAST_APPLIED;
 use super::Workload;
 use crate::kinds::Kind;
 use crate::session::identity;
-use crate::verbs::condition;
 use crate::verbs::edit::difference;
+use crate::verbs::{condition, count};
 
 /// The annotation with a Deployment's or ReplicaSet's revision.
 const REVISION: &str = "deployment.kubernetes.io/revision";
@@ -52,9 +52,8 @@ impl Workload for Deployment {
 
 fn progress(d: &Value) -> Result<(String, bool), String> {
     let name = identity(d).1;
-    let n = |v: &Value| v.as_i64().unwrap_or(0);
     let status = &d["status"];
-    if n(&d["metadata"]["generation"]) > n(&status["observedGeneration"]) {
+    if count(&d["metadata"]["generation"]) > count(&status["observedGeneration"]) {
         return Ok(("Waiting for deployment spec update to be observed...".to_owned(), false));
     }
     if condition(d, "Progressing").is_some_and(|c| c["reason"] == "ProgressDeadlineExceeded") {
@@ -62,7 +61,7 @@ fn progress(d: &Value) -> Result<(String, bool), String> {
     }
     let wanted = d["spec"]["replicas"].as_i64().unwrap_or(1);
     let (updated, total, available) =
-        (n(&status["updatedReplicas"]), n(&status["replicas"]), n(&status["availableReplicas"]));
+        (count(&status["updatedReplicas"]), count(&status["replicas"]), count(&status["availableReplicas"]));
     let waiting = format!("Waiting for deployment {name:?} rollout to finish:");
     Ok(if updated < wanted {
         (format!("{waiting} {updated} out of {wanted} new replicas have been updated..."), false)

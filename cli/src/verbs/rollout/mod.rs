@@ -61,15 +61,8 @@ fn workload(kind: Kind) -> Result<&'static dyn Workload, CliError> {
     }
 }
 
-/// Arguments of `rollout`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
-#[derive(clap::Args, Debug)]
-struct Which {
+pub struct Which {
     /// TYPE NAME… or TYPE/NAME…; TYPE alone means every such object in the namespace
     #[arg(value_name = "RESOURCE")]
     resources: Vec<String>,
@@ -95,7 +88,7 @@ impl Which {
 }
 
 #[derive(clap::Subcommand, Debug)]
-enum Action {
+pub enum Action {
     /// Show the status of a rollout, and wait until it is complete
     Status {
         #[command(flatten)]
@@ -108,20 +101,11 @@ enum Action {
         timeout: Duration,
     },
     /// Replace every Pod, following the update strategy
-    Restart {
-        #[command(flatten)]
-        which: Which,
-    },
+    Restart(Which),
     /// Stop rolling out changes to the Pod template
-    Pause {
-        #[command(flatten)]
-        which: Which,
-    },
+    Pause(Which),
     /// Resume a paused rollout
-    Resume {
-        #[command(flatten)]
-        which: Which,
-    },
+    Resume(Which),
     /// List revisions, or show one
     History {
         #[command(flatten)]
@@ -144,13 +128,13 @@ enum Action {
 }
 
 /// Runs the action on each workload.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
+pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
     let session = &Session::open(global);
-    let which = match &args.action {
+    let which = match &action {
         Action::Status { which, .. }
-        | Action::Restart { which }
-        | Action::Pause { which }
-        | Action::Resume { which }
+        | Action::Restart(which)
+        | Action::Pause(which)
+        | Action::Resume(which)
         | Action::History { which, .. }
         | Action::Undo { which, .. } => which,
     };
@@ -158,11 +142,11 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let mut failures = Failures::of(&unusable);
     for (kind, object) in select(session, &targets, &which.selector, &mut failures).await? {
         let rollout = Rollout { session, kind, workload: workload(kind)?, object };
-        let done = match &args.action {
+        let done = match &action {
             Action::Status { watch, timeout, .. } => rollout.status(*watch, *timeout).await,
-            Action::Restart { .. } => rollout.restart().await,
-            Action::Pause { .. } => rollout.pause(true).await,
-            Action::Resume { .. } => rollout.pause(false).await,
+            Action::Restart(_) => rollout.restart().await,
+            Action::Pause(_) => rollout.pause(true).await,
+            Action::Resume(_) => rollout.pause(false).await,
             Action::History { revision, output, .. } => rollout.history(*revision, *output).await,
             Action::Undo { to_revision, .. } => rollout.undo(*to_revision).await,
         };

@@ -6,7 +6,7 @@ use trellis_model::workload::revision_template;
 use super::Workload;
 use crate::kinds::Kind;
 use crate::session::identity;
-use crate::verbs::edit::difference;
+use crate::verbs::{count, edit::difference};
 
 /// The kinds differ only in how they report progress.
 pub struct Revisioned(fn(&Value) -> (String, bool));
@@ -45,10 +45,6 @@ impl Workload for Revisioned {
             "spec": {"template": difference(&object["spec"]["template"], &self.template(revision))?},
         }))
     }
-}
-
-fn count(value: &Value) -> i64 {
-    value.as_i64().unwrap_or(0)
 }
 
 fn is_observed(object: &Value) -> bool {

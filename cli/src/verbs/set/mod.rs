@@ -26,15 +26,8 @@ pub const EXAMPLES: &str = "Examples:
   trellis set env deploy/web --list
   trellis set resources deploy/web --requests=cpu=100m --limits=memory=256Mi";
 
-/// Arguments of `set`.
-#[derive(clap::Args, Debug)]
-pub struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
 #[derive(clap::Subcommand, Debug)]
-enum Action {
+pub enum Action {
     /// Change the images of containers
     Image(image::Args),
     /// Change or list the environment variables of containers
@@ -44,9 +37,9 @@ enum Action {
 }
 
 /// Runs the subcommand.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
+pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
     let session = Session::open(global);
-    match args.action {
+    match action {
         Action::Image(args) => image::run(session, args).await,
         Action::Env(args) => env::run(session, args).await,
         Action::Resources(args) => resources::run(session, args).await,

@@ -10,7 +10,7 @@ pub mod trash;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 use trellis_model::k8s_openapi::api::core::v1::PersistentVolume;
 use trellis_proto::api::volumes_client::VolumesClient;
 use trellis_proto::api::{InspectVolumeRequest, VolumeUsage};
@@ -36,15 +36,8 @@ pub const EXAMPLES: &str = "Examples:
 /// The server may have to walk a volume with millions of files.
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Arguments of `volume`.
-#[derive(clap::Args, Debug)]
-pub struct Args {
-    #[command(subcommand)]
-    action: Action,
-}
-
 #[derive(clap::Subcommand, Debug)]
-enum Action {
+pub enum Action {
     /// Save a volume as a tar archive; its Pods are frozen while the last changes are copied
     Export {
         /// PersistentVolumeClaim name
@@ -107,9 +100,9 @@ enum Action {
     Purge(trash::PurgeArgs),
 }
 
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
+pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
     let session = Session::open(global);
-    match args.action {
+    match action {
         Action::Export { claim, file } => contents::export(&session, claim_name(&claim), &file).await,
         Action::Import { claim, file, replace, node } => {
             contents::import(&session, claim_name(&claim), &file, replace, node).await
@@ -177,8 +170,5 @@ async fn call<R: Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
 }
 
 fn explain(error: Status) -> CliError {
-    match error.code() {
-        Code::Unimplemented => CliError::local("the control plane does not support volume operations; upgrade it"),
-        _ => error.into(),
-    }
+    super::if_unimplemented(error, "the control plane does not support volume operations; upgrade it")
 }

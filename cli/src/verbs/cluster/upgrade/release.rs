@@ -11,6 +11,7 @@ use sha2::{Digest, Sha256};
 use tar::{Builder, EntryType, Header};
 
 use super::plan::Version;
+use crate::verbs::temporary_file;
 
 /// Where the image has [`SCRIPT`].
 pub(super) const SCRIPT_PATH: &str = "/upgrade.sh";
@@ -147,12 +148,6 @@ fn parse_name(directory: &str) -> Option<(Version, &'static str)> {
         _ => return None,
     };
     Some((Version::parse(version)?, architecture))
-}
-
-/// `/tmp` is often in memory.
-fn temporary_file() -> io::Result<File> {
-    let directory = std::env::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from);
-    tempfile::tempfile_in(directory).or_else(|_| tempfile::tempfile())
 }
 
 fn header(kind: EntryType, size: u64) -> Header {

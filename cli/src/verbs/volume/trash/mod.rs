@@ -26,7 +26,7 @@ const UNDELETE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const HINT_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(clap::Args, Debug)]
-pub(super) struct ListArgs {
+pub struct ListArgs {
     /// Only the entries of this claim
     claim: Option<String>,
     /// List the entries of all namespaces
@@ -38,7 +38,7 @@ pub(super) struct ListArgs {
 }
 
 #[derive(clap::Args, Debug)]
-pub(super) struct UndeleteArgs {
+pub struct UndeleteArgs {
     /// An entry's ID, or a claim's name for its newest entry; several are brought back together
     #[arg(required = true, value_name = "ID|CLAIM")]
     names: Vec<String>,
@@ -51,7 +51,7 @@ pub(super) struct UndeleteArgs {
 }
 
 #[derive(clap::Args, Debug)]
-pub(super) struct PurgeArgs {
+pub struct PurgeArgs {
     /// An entry's ID, or a claim's name for all of its entries
     #[arg(required_unless_present = "all", value_name = "ID|CLAIM")]
     names: Vec<String>,
@@ -249,10 +249,7 @@ fn count(entries: usize) -> String {
 }
 
 fn explain(error: Status) -> CliError {
-    match error.code() {
-        Code::Unimplemented => CliError::local("the control plane has no volume trash; upgrade it"),
-        _ => error.into(),
-    }
+    crate::verbs::if_unimplemented(error, "the control plane has no volume trash; upgrade it")
 }
 
 #[cfg(test)]
