@@ -223,77 +223,10 @@ pub enum Command {
     },
     /// Run benchmarks in a separate, offline lab, with etcd, kube-apiserver, a kubelet, podman and Nomad for comparison
     #[command(after_help = "Example:\n  trellis-lab bench --only api-writes")]
-    Bench {
-        /// Run only the groups whose name contains this (repeatable): memory, idle, memory-with-pods, data-checker,
-        /// data-clients, single-node, kubelet, churn, leader-memory, earlier-release, rest-api, webhook, nomad,
-        /// manifest-check, pod-creates, unary-writes, api-writes, pod-start,
-        /// pod-start-beside-podman, job-beside-podman, pod-network, vxlan-throughput, service-throughput, dns,
-        /// service-scale, flow-recording, volume-move, backup, image-pull, snapshot, leader-failover, node-failover,
-        /// client-failover, image-failover, virtual-ip-failover
-        #[arg(long, value_delimiter = ',')]
-        only: Vec<String>,
-        /// Leave out the groups whose name contains this (repeatable)
-        #[arg(long, value_delimiter = ',')]
-        skip: Vec<String>,
-        /// Run a third of the rounds of the long groups
-        #[arg(long)]
-        quick: bool,
-        /// Stop, and report the figures so far, if a group takes longer
-        #[arg(long, default_value_t = 900, value_name = "SECONDS")]
-        deadline: u32,
-        /// Programs of an earlier release, to compare writes with (repeatable) [default: all of TRELLIS_OLD_BIN_DIR]
-        #[arg(long, value_name = "DIR")]
-        old_bin_dir: Vec<PathBuf>,
-        /// File for the results in JSON
-        #[arg(long, default_value = "target/bench/latest.json")]
-        output: PathBuf,
-        /// Number of runs of each failover benchmark; client-failover and image-failover have at most 10
-        #[arg(long, default_value_t = 20)]
-        failovers: usize,
-        /// Size of the volume in the backup benchmark, in MiB (1 to 102400)
-        #[arg(long, value_name = "MIB", default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=102_400))]
-        backup_size: u32,
-        /// Compressed size of the image in image-pull and image-failover, in MB (1 to 2000)
-        #[arg(long, value_name = "MB", default_value_t = 320, value_parser = clap::value_parser!(u32).range(1..=2000))]
-        image_size: u32,
-        /// How long Pods come and go in the churn benchmark (10 to 86400)
-        #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u32).range(10..=86_400))]
-        churn_duration: u32,
-    },
+    Bench(Bench),
     /// Benchmark the control plane with simulated nodes, with Kubernetes for comparison
     #[command(after_help = "Example:\n  trellis-lab bench-scale --nodes 100")]
-    BenchScale {
-        /// Cluster sizes, up to 5,000
-        #[arg(long, value_delimiter = ',', default_value = "100,1000", value_parser = clap::value_parser!(u16).range(1..=5000))]
-        nodes: Vec<u16>,
-        /// Pods on each node, up to 110
-        #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u8).range(1..=110))]
-        pods_per_node: u8,
-        /// Replicas of each Deployment, up to 10,000; the number of Pods stays the same [default: the number of nodes]
-        #[arg(long, value_parser = clap::value_parser!(u16).range(1..=10_000))]
-        replicas: Option<u16>,
-        /// Report the median of this many runs, up to 20 [default: 5; for Kubernetes 3, or 1 above 100 nodes]
-        #[arg(long, value_parser = clap::value_parser!(u8).range(1..=20))]
-        runs: Option<u8>,
-        /// Which workloads to run
-        #[arg(long, value_delimiter = ',', default_value = "plain,anti-affinity,services")]
-        workloads: Vec<crate::bench::scale::Variant>,
-        /// Which control planes to measure
-        #[arg(long, value_delimiter = ',', default_value = "trellis,kubernetes")]
-        systems: Vec<crate::bench::scale::System>,
-        /// Give up one run after this long, and report how far it came
-        #[arg(long, default_value_t = 3600, value_name = "SECONDS")]
-        deadline: u32,
-        /// Instead of --workloads: plain (false), anti-affinity (true), or both
-        #[arg(long, value_delimiter = ',', conflicts_with = "workloads", value_name = "BOOL", action = clap::ArgAction::Append)]
-        anti_affinity: Vec<bool>,
-        /// Send every Pod to every netd, as earlier releases do in a cluster with a NetworkPolicy
-        #[arg(long)]
-        all_pods: bool,
-        /// File for the results in JSON
-        #[arg(long, default_value = "target/bench/scale.json")]
-        output: PathBuf,
-    },
+    BenchScale(BenchScale),
     /// Stop, start, restart (SIGTERM) or crash (SIGKILL) a daemon of a node
     #[command(after_help = "Example:\n  trellis-lab daemon crash n2 node-agent")]
     Daemon {
@@ -414,6 +347,79 @@ impl Up {
             }),
         }
     }
+}
+
+#[derive(ClapArgs, Debug)]
+pub struct Bench {
+    /// Run only the groups whose name contains this (repeatable): memory, idle, memory-with-pods, data-checker,
+    /// data-clients, single-node, kubelet, churn, leader-memory, earlier-release, rest-api, webhook, nomad,
+    /// manifest-check, pod-creates, unary-writes, api-writes, pod-start,
+    /// pod-start-beside-podman, job-beside-podman, pod-network, vxlan-throughput, service-throughput, dns,
+    /// service-scale, flow-recording, volume-move, backup, image-pull, snapshot, leader-failover, node-failover,
+    /// client-failover, image-failover, virtual-ip-failover
+    #[arg(long, value_delimiter = ',')]
+    pub only: Vec<String>,
+    /// Leave out the groups whose name contains this (repeatable)
+    #[arg(long, value_delimiter = ',')]
+    pub skip: Vec<String>,
+    /// Run a third of the rounds of the long groups
+    #[arg(long)]
+    pub quick: bool,
+    /// Stop, and report the figures so far, if a group takes longer
+    #[arg(long, default_value_t = 900, value_name = "SECONDS")]
+    pub deadline: u32,
+    /// Programs of an earlier release, to compare writes with (repeatable) [default: all of TRELLIS_OLD_BIN_DIR]
+    #[arg(long, value_name = "DIR")]
+    pub old_bin_dir: Vec<PathBuf>,
+    /// File for the results in JSON
+    #[arg(long, default_value = "target/bench/latest.json")]
+    pub output: PathBuf,
+    /// Number of runs of each failover benchmark; client-failover and image-failover have at most 10
+    #[arg(long, default_value_t = 20)]
+    pub failovers: usize,
+    /// Size of the volume in the backup benchmark, in MiB (1 to 102400)
+    #[arg(long, value_name = "MIB", default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=102_400))]
+    pub backup_size: u32,
+    /// Compressed size of the image in image-pull and image-failover, in MB (1 to 2000)
+    #[arg(long, value_name = "MB", default_value_t = 320, value_parser = clap::value_parser!(u32).range(1..=2000))]
+    pub image_size: u32,
+    /// How long Pods come and go in the churn benchmark (10 to 86400)
+    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u32).range(10..=86_400))]
+    pub churn_duration: u32,
+}
+
+#[derive(ClapArgs, Debug)]
+pub struct BenchScale {
+    /// Cluster sizes, up to 5,000
+    #[arg(long, value_delimiter = ',', default_value = "100,1000", value_parser = clap::value_parser!(u16).range(1..=5000))]
+    pub nodes: Vec<u16>,
+    /// Pods on each node, up to 110
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u8).range(1..=110))]
+    pub pods_per_node: u8,
+    /// Replicas of each Deployment, up to 10,000; the number of Pods stays the same [default: the number of nodes]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    pub replicas: Option<u16>,
+    /// Report the median of this many runs, up to 20 [default: 5; for Kubernetes 3, or 1 above 100 nodes]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=20))]
+    pub runs: Option<u8>,
+    /// Which workloads to run
+    #[arg(long, value_delimiter = ',', default_value = "plain,anti-affinity,services")]
+    pub workloads: Vec<crate::bench::scale::Variant>,
+    /// Which control planes to measure
+    #[arg(long, value_delimiter = ',', default_value = "trellis,kubernetes")]
+    pub systems: Vec<crate::bench::scale::System>,
+    /// Give up one run after this long, and report how far it came
+    #[arg(long, default_value_t = 3600, value_name = "SECONDS")]
+    pub deadline: u32,
+    /// Instead of --workloads: plain (false), anti-affinity (true), or both
+    #[arg(long, value_delimiter = ',', conflicts_with = "workloads", value_name = "BOOL", action = clap::ArgAction::Append)]
+    pub anti_affinity: Vec<bool>,
+    /// Send every Pod to every netd, as earlier releases do in a cluster with a NetworkPolicy
+    #[arg(long)]
+    pub all_pods: bool,
+    /// File for the results in JSON
+    #[arg(long, default_value = "target/bench/scale.json")]
+    pub output: PathBuf,
 }
 
 #[derive(ClapArgs, Debug)]

@@ -97,10 +97,7 @@ fn list(at: &Position<'_>, lab: &str, kind: &str, namespace: &str) -> Option<Vec
         consistency: Consistency::Stale.into(),
         ..ListRequest::default()
     };
-    let send = |chan| {
-        let request = request.clone();
-        async move { ResourcesClient::new(chan).list(request).await }
-    };
+    let send = |chan| async { ResourcesClient::new(chan).list(request.clone()).await };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
     let reply = runtime.block_on(async {
         let connection = context.connect(&name).ok()?;

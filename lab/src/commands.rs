@@ -112,7 +112,7 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::Shell { node } => return shell(name, node),
         Command::Up(options) => up(args.name.clone(), options),
         Command::Down { all } => down(name, *all),
-        Command::Status { output } => show_status(name, output),
+        Command::Status { output } => open(name).and_then(|lab| print_status(&lab, lab.layout(), output)),
         Command::Kill(Nodes { nodes }) => kill(&open(name)?, nodes),
         Command::Lifecycle(command) => command.run(name),
         Command::Start { all: true, .. } => lifecycle_command::start_all(&open(name)?),
@@ -136,63 +136,46 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
             let lab = open(name)?;
             demo::run(&lab, lab.layout(), lab.bin_dir(), !no_kill)
         }
-        Command::Bench {
-            only,
-            skip,
-            quick,
-            deadline,
-            old_bin_dir,
-            output,
-            failovers,
-            backup_size,
-            image_size,
-            churn_duration,
-        } => {
+        Command::Bench(flags) => {
             let name = args.name.as_deref().unwrap_or(BENCH_NAME).to_owned();
             let listed = std::env::var_os("TRELLIS_OLD_BIN_DIR").unwrap_or_default();
             let from_environment = std::env::split_paths(&listed).filter(|path| !path.as_os_str().is_empty());
             let request = bench::Request {
                 name,
-                only: only.clone(),
-                skip: skip.clone(),
-                quick: *quick,
-                deadline: Duration::from_secs(u64::from(*deadline)),
-                old_bin_dirs: if old_bin_dir.is_empty() { from_environment.collect() } else { old_bin_dir.clone() },
-                output: output.clone(),
-                failovers: *failovers,
-                backup_mib: *backup_size,
-                image_megabytes: *image_size,
-                churn_duration: Duration::from_secs(u64::from(*churn_duration)),
+                only: flags.only.clone(),
+                skip: flags.skip.clone(),
+                quick: flags.quick,
+                deadline: Duration::from_secs(u64::from(flags.deadline)),
+                old_bin_dirs: if flags.old_bin_dir.is_empty() {
+                    from_environment.collect()
+                } else {
+                    flags.old_bin_dir.clone()
+                },
+                output: flags.output.clone(),
+                failovers: flags.failovers,
+                backup_mib: flags.backup_size,
+                image_megabytes: flags.image_size,
+                churn_duration: Duration::from_secs(u64::from(flags.churn_duration)),
             };
             let exe = own_exe()?;
             let programs = Programs::of(&exe)?;
             bench::run(exe, &programs, &request)
         }
-        Command::BenchScale {
-            nodes,
-            pods_per_node,
-            replicas,
-            runs,
-            workloads,
-            systems,
-            deadline,
-            anti_affinity,
-            all_pods,
-            output,
-        } => {
+        Command::BenchScale(flags) => {
             use bench::scale::Variant;
-            let by_flag = anti_affinity.iter().map(|with| if *with { Variant::AntiAffinity } else { Variant::Plain });
+            let by_flag =
+                flags.anti_affinity.iter().map(|with| if *with { Variant::AntiAffinity } else { Variant::Plain });
             let request = bench::scale::Request {
                 name: args.name.as_deref().unwrap_or(BENCH_NAME).to_owned(),
-                nodes: nodes.iter().copied().map(usize::from).collect(),
-                pods_per_node: usize::from(*pods_per_node),
-                replicas: replicas.and_then(|count| std::num::NonZeroUsize::new(count.into())),
-                runs: runs.map(usize::from),
-                workloads: if anti_affinity.is_empty() { workloads.clone() } else { by_flag.collect() },
-                systems: systems.clone(),
-                deadline: Duration::from_secs(u64::from(*deadline)),
-                all_pods: *all_pods,
-                output: output.clone(),
+                nodes: flags.nodes.iter().copied().map(usize::from).collect(),
+                pods_per_node: usize::from(flags.pods_per_node),
+                replicas: flags.replicas.and_then(|count| std::num::NonZeroUsize::new(count.into())),
+                runs: flags.runs.map(usize::from),
+                workloads: if flags.anti_affinity.is_empty() { flags.workloads.clone() } else { by_flag.collect() },
+                systems: flags.systems.clone(),
+                deadline: Duration::from_secs(u64::from(flags.deadline)),
+                all_pods: flags.all_pods,
+                output: flags.output.clone(),
             };
             let exe = own_exe()?;
             bench::scale::run(&exe, &Programs::of(&exe)?, &request)
@@ -427,9 +410,8 @@ fn remove(name: &str) -> Result<()> {
     Ok(())
 }
 
-fn show_status(name: &str, output: &str) -> Result<()> {
-    let lab = open(name)?;
-    let status = status::collect(&lab, lab.layout())?;
+pub(crate) fn print_status(lab: &dyn Backend, layout: &Layout, output: &str) -> Result<()> {
+    let status = status::collect(lab, layout)?;
     if output == "json" {
         let text = serde_json::to_string_pretty(&status)
             .map_err(|e| Error::Format { what: "the status".to_owned(), why: e.to_string() })?;
@@ -457,21 +439,16 @@ pub fn partition(lab: &impl Backend, words: &[String], one_way: bool) -> Result<
 
 /// `a,b / c` as separate words, as one, or without blanks.
 pub(crate) fn parse_groups(words: &[String]) -> Result<Vec<Vec<String>>> {
+    let invalid = |why: String| Err(Error::Format { what: format!("partition {:?}", words.join(" ")), why });
     let names = |group: &str| group.split([',', ' ']).filter(|n| !n.is_empty()).map(str::to_owned).collect();
     let groups: Vec<Vec<String>> = words.join(" ").split('/').map(names).collect();
     if groups.iter().any(Vec::is_empty) {
-        return Err(Error::Format {
-            what: format!("partition {:?}", words.join(" ")),
-            why: "a group is empty; write it as in `partition n1,n2 / n3`".to_owned(),
-        });
+        return invalid("a group is empty; write it as in `partition n1,n2 / n3`".to_owned());
     }
     let mut all: Vec<&String> = groups.iter().flatten().collect();
     all.sort();
     if let Some(twice) = all.windows(2).find(|w| w[0] == w[1]) {
-        return Err(Error::Format {
-            what: format!("partition {:?}", words.join(" ")),
-            why: format!("{} is listed twice", twice[0]),
-        });
+        return invalid(format!("{} is listed twice", twice[0]));
     }
     Ok(groups)
 }
@@ -495,16 +472,13 @@ fn run_outside(lab: &Namespaces, argv: &[String]) -> Result<()> {
 }
 
 fn shell(name: &str, node: &str) -> Result<ExitCode> {
-    let prompt = ("PS1".to_owned(), format!("[{name}] root@{node}:\\w# "));
-    let lab = open(name)?;
-    let init = lab.awake(node)?;
+    let prompt = format!("PS1=[{name}] root@{node}:\\w# ");
     let argv = if Path::new("/bin/bash").exists() {
         vec!["/bin/bash".to_owned(), "--norc".to_owned(), "-i".to_owned()]
     } else {
         vec!["/bin/sh".to_owned(), "-i".to_owned()]
     };
-    let status = enter::run(init.pid, &lab.cgroups_of(node)?, &argv, &[prompt])?;
-    Ok(ExitCode::from(enter::exit_code(status)))
+    exec(name, node, &[prompt], &argv)
 }
 
 fn logs(lab: &Namespaces, node: &str, daemon: &str, follow: bool) -> Result<()> {

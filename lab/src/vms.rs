@@ -15,11 +15,10 @@ use crate::{
     demo,
     fault::state::{parse_delay, parse_percent},
     outside::expose::Target,
-    status,
 };
 
 use crate::args::{Args, Command, Expose, Nodes};
-use crate::commands::{control_daemon, partition, resume};
+use crate::commands::{control_daemon, own_exe, partition, print_status, resume};
 
 /// Does what was asked.
 pub fn dispatch(args: &Args) -> Result<ExitCode> {
@@ -56,7 +55,7 @@ pub fn dispatch(args: &Args) -> Result<ExitCode> {
         Command::Daemon { action, node, daemon } => control_daemon(&lab, action, node, daemon),
         Command::Demo { no_kill } => {
             lab.fetch_context()?;
-            let exe = std::env::current_exe().map_err(Error::io("find this program"))?;
+            let exe = own_exe()?;
             demo::run(&lab, lab.layout(), exe.parent().unwrap_or(Path::new("/")), !no_kill)
         }
         Command::Chaos(command) => {
@@ -81,15 +80,7 @@ fn show_status(lab: &Vagrant, output: &str) -> Result<()> {
         // Without a context the status has the power of the nodes, and no more.
         let _ = lab.fetch_context();
     }
-    let found = status::collect(lab, lab.layout())?;
-    if output == "json" {
-        let text = serde_json::to_string_pretty(&found)
-            .map_err(|e| Error::Format { what: "the status".to_owned(), why: e.to_string() })?;
-        println!("{text}");
-    } else {
-        print!("{}", status::table(&found));
-    }
-    Ok(())
+    print_status(lab, lab.layout(), output)
 }
 
 fn exec(lab: &Vagrant, node: &str, env: &[String], command: &[String]) -> Result<ExitCode> {

@@ -4,7 +4,7 @@
 
 use std::{
     net::TcpListener,
-    path::Path,
+    path::{Path, PathBuf},
     process::{Child, Stdio},
     time::Duration,
 };
@@ -61,7 +61,7 @@ pub struct Etcd {
     members: Vec<Child>,
     cgroups: Vec<CgroupDir>,
     endpoints: Vec<String>,
-    data: tempdir::Folder,
+    data: PathBuf,
 }
 
 impl Drop for Etcd {
@@ -73,7 +73,8 @@ impl Drop for Etcd {
         }
         // What is left goes with the lab.
         drop(cgroup::remove(&self.cgroups));
-        self.data.remove();
+        // The lab's folder goes as a whole soon after.
+        drop(std::fs::remove_dir_all(&self.data));
     }
 }
 
@@ -89,7 +90,8 @@ impl Etcd {
                 how: "apt-get install etcd-server".to_owned(),
             });
         }
-        let data = tempdir::Folder::new(lab.layout().root.join("etcd"))?;
+        let data = lab.layout().root.join("etcd");
+        std::fs::create_dir_all(&data).map_err(Error::io(data.display().to_string()))?;
         let ports = free_ports(6)?;
         let urls: Vec<[String; 2]> =
             ports.chunks(2).map(|p| [0, 1].map(|i| format!("http://127.0.0.1:{}", p[i]))).collect();
@@ -101,7 +103,7 @@ impl Etcd {
             etcd.cgroups.extend(cgroups);
             let member = command
                 .args(["--name", &format!("e{i}"), "--data-dir"])
-                .arg(etcd.data.path().join(format!("e{i}")))
+                .arg(etcd.data.join(format!("e{i}")))
                 .args(["--listen-client-urls", client, "--advertise-client-urls", client])
                 .args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer])
                 .args(["--initial-cluster", &cluster.join(","), "--initial-cluster-state", "new"])
@@ -174,27 +176,4 @@ pub(super) fn free_ports(count: usize) -> Result<Vec<u16>> {
         .map(|_| TcpListener::bind("127.0.0.1:0").map_err(Error::io("find a free port")))
         .collect::<Result<_>>()?;
     listeners.iter().map(|l| l.local_addr().map(|a| a.port()).map_err(Error::io("find a free port"))).collect()
-}
-
-mod tempdir {
-    //! A folder that goes with its owner.
-    use std::path::{Path, PathBuf};
-
-    use crate::{Error, Result};
-
-    pub struct Folder(PathBuf);
-
-    impl Folder {
-        pub fn new(path: PathBuf) -> Result<Self> {
-            std::fs::create_dir_all(&path).map_err(Error::io(path.display().to_string()))?;
-            Ok(Self(path))
-        }
-        pub fn path(&self) -> &Path {
-            &self.0
-        }
-        pub fn remove(&self) {
-            // The lab's folder goes as a whole soon after.
-            drop(std::fs::remove_dir_all(&self.0));
-        }
-    }
 }

@@ -13,14 +13,14 @@ use std::{
 use serde_json::{Value, json};
 use tonic::Code;
 use trellis_proto::{
-    api::{CreateRequest, DeleteRequest},
+    api::DeleteRequest,
     client::{Connection, request_id},
 };
 
 use super::{
     Bench, load, memory,
     report::{Aim, Figure},
-    writes::connections,
+    writes::{connections, create_request},
 };
 use crate::{
     Error, Result,
@@ -68,12 +68,7 @@ pub(super) async fn create_pods(
         async move {
             // A selector that no node has: stored, judged unschedulable, not run.
             let pod = pod(&name, &json!({ "bench.trellis/none": "x" }));
-            let request = CreateRequest {
-                key: Some(key("Pod", "default", &name)),
-                json: pod.to_string().into(),
-                request_id: request_id(),
-                dry_run: false,
-            };
+            let request = create_request(key("Pod", "default", &name), pod.to_string());
             connection.chan().create(request).await.map(drop).map_err(|e| e.message().to_owned())
         }
     };

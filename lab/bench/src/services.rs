@@ -7,7 +7,6 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_proto::{api::CreateRequest, client::request_id};
 
 use super::{
     Bench, load,
@@ -16,6 +15,7 @@ use super::{
     pods,
     report::{Aim, Figure},
     traffic::Ends,
+    writes::create_request,
 };
 use crate::{
     Error, Result,
@@ -112,8 +112,7 @@ pub(super) fn create_many(api: &Api, count: usize, endpoint: SocketAddrV4) -> Re
         ]
     });
     api.runtime().block_on(load::each(objects, CREATED_AT_ONCE, |(key, object)| async move {
-        let request =
-            CreateRequest { key: Some(key), json: object.to_string().into(), request_id: request_id(), dry_run: false };
+        let request = create_request(key, object.to_string());
         let created = api.connection().call(|chan| chan.create(request.clone())).await;
         created.map(drop).map_err(|status| status.message().to_owned())
     }))

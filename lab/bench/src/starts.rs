@@ -15,14 +15,14 @@ use futures::future::try_join_all;
 use serde_json::{Value, json};
 use tokio::{runtime::Runtime, sync::mpsc};
 use trellis_proto::{
-    api::{CreateRequest, EventType, ObjectKey, WatchRequest},
-    client::{Connection, request_id},
+    api::{EventType, ObjectKey, WatchRequest},
+    client::Connection,
 };
 
 use super::{
-    Bench, pods,
+    Bench, load, pods,
     report::{Aim, Figure, percentile},
-    writes::connections,
+    writes::{connections, create_request},
 };
 use crate::{
     Error, Result,
@@ -111,11 +111,7 @@ fn tell(bench: &mut Bench<'_>, singles: &[Start], rounds: Vec<f64>) {
 impl Client {
     /// Connects and watches; returns when all that exists has been told.
     pub(super) fn open(lab: &Namespaces) -> Result<Self> {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .enable_all()
-            .build()
-            .map_err(Error::io("start a runtime"))?;
+        let runtime = load::runtime()?;
         // One that bears silence: a machine that podman keeps busy is late, not dead, and the watch must not end.
         let connection = connections(lab, 1)?[0].for_bulk();
         let (tx, sights) = mpsc::channel(QUEUE);
@@ -187,12 +183,7 @@ fn late(why: &str) -> Error {
 
 async fn create(connection: &Connection, pod: &Value) -> Result<()> {
     let name = name_of(pod);
-    let request = CreateRequest {
-        key: Some(key("Pod", "default", name)),
-        json: pod.to_string().into(),
-        request_id: request_id(),
-        dry_run: false,
-    };
+    let request = create_request(key("Pod", "default", name), pod.to_string());
     let created = connection.resources().create(request).await;
     created.map(drop).map_err(Error::api(format!("create Pod {name}")))
 }

@@ -6,7 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use http_body_util::{BodyExt as _, Full};
@@ -21,16 +21,12 @@ use trellis_proto::{identity::Identity, pki};
 use super::{
     Bench, load, pods,
     report::{Aim, Figure},
-    rest::{self, kubernetes, kubernetes::Kubernetes},
+    rest::{self, CLIENTS, PATH, PEER, START_LIMIT, kubernetes, kubernetes::Kubernetes},
 };
 use crate::{Error, Result, backend::Backend, netns, wait};
 
-const PEER: &str = "kube-apiserver and etcd, 3 members";
 const PODS: usize = 3_000;
 const ROUNDS: usize = 3;
-const CLIENTS: usize = 64;
-const START_LIMIT: Duration = Duration::from_secs(300);
-const PATH: &str = "/api/v1/namespaces/default/pods";
 const CONFIGURATIONS: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;

@@ -11,7 +11,7 @@ use std::{
 };
 
 use trellis_proto::{
-    api::CreateRequest,
+    api::{CreateRequest, ObjectKey},
     client::{Connection, request_id},
 };
 
@@ -161,10 +161,9 @@ fn request(name: &str) -> CreateRequest {
         r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{name}","namespace":"default"}},"data":{{"v":"{}"}}}}"#,
         "x".repeat(VALUE_BYTES)
     );
-    CreateRequest {
-        key: Some(key("ConfigMap", "default", name)),
-        json: json.into(),
-        request_id: request_id(),
-        dry_run: false,
-    }
+    create_request(key("ConfigMap", "default", name), json)
+}
+
+pub(super) fn create_request(key: ObjectKey, json: String) -> CreateRequest {
+    CreateRequest { key: Some(key), json: json.into(), request_id: request_id(), dry_run: false }
 }

@@ -24,15 +24,15 @@ use crate::{
 use client::Client;
 use kubernetes::Kubernetes;
 
-const PEER: &str = "kube-apiserver and etcd, 3 members";
+pub(super) const PEER: &str = "kube-apiserver and etcd, 3 members";
 /// Created in each round. `TRELLIS_BENCH_PODS` overrides it.
 const PODS: usize = 5_000;
 const CREATE_ROUNDS: usize = 3;
 const LIST_ROUNDS: usize = 9;
-const CLIENTS: usize = 64;
+pub(super) const CLIENTS: usize = 64;
 const CONNECTIONS: usize = 6;
-const START_LIMIT: Duration = Duration::from_secs(300);
-const PATH: &str = "/api/v1/namespaces/default/pods";
+pub(super) const START_LIMIT: Duration = Duration::from_secs(300);
+pub(super) const PATH: &str = "/api/v1/namespaces/default/pods";
 
 fn failed(why: String) -> Error {
     Error::Format { what: "a REST request".to_owned(), why }
