@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use trellis_proto::api::AddMemberRequest;
+use trellis_proto::api::{AddMemberRequest, MembersReply, cluster_client::ClusterClient};
 use trellis_proto::client::Connection;
 use trellis_proto::file;
 use trellis_proto::node_config::NodeConfig;
@@ -120,12 +120,15 @@ pub(super) fn refresh_endpoints(settings: &Settings, others: &Connection) {
     }
 }
 
-/// What this member asks the others for.
-pub(super) fn request(settings: &Settings, fresh: bool) -> AddMemberRequest {
+/// Asks the others to add this member. This is one round.
+pub(super) async fn add_self(settings: &Settings, others: &Connection, fresh: bool) -> tonic::Result<MembersReply> {
     let name = settings.node.node_name.clone();
     let (api_address, peer_address) =
         settings.me().map(|m| (m.api_address.clone(), m.peer_address.clone())).unwrap_or_default();
-    AddMemberRequest { name, api_address, peer_address, fresh, feature_level: settings.tuning.feature_level }
+    let feature_level = settings.tuning.feature_level;
+    let request = &AddMemberRequest { name, api_address, peer_address, fresh, feature_level };
+    let send = |channel| async move { ClusterClient::new(channel).add_member(request.clone()).await };
+    Ok(others.call_within(stretched(ASK_WITHIN), send).await?.into_inner())
 }
 
 /// Asks the others for an unused ID until they answer. Meanwhile `problem` is logged as an error.
@@ -140,17 +143,8 @@ pub(super) async fn ask(settings: &Settings, problem: Option<&str>) -> Result<u6
                 .to_owned(),
             Some(others) => {
                 refresh_endpoints(settings, others);
-                let request = request(settings, true);
-                let answer = others
-                    .call_within(stretched(ASK_WITHIN), |channel| {
-                        let request = request.clone();
-                        async move {
-                            trellis_proto::api::cluster_client::ClusterClient::new(channel).add_member(request).await
-                        }
-                    })
-                    .await;
-                match answer {
-                    Ok(answer) => return Ok(answer.into_inner().your_id),
+                match add_self(settings, others, true).await {
+                    Ok(answer) => return Ok(answer.your_id),
                     Err(refused) => refused.message().to_owned(),
                 }
             }

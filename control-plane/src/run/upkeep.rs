@@ -9,11 +9,10 @@ use trellis_management::pki::authority_for;
 use trellis_proto::address;
 use trellis_proto::identity::Identity;
 use trellis_proto::node_config::{MemberAddress, NodeConfig};
-use trellis_proto::patience::stretched;
 use trellis_proto::renewal::{self, Files};
 use trellis_store::raft::Consensus;
 
-use super::identity::{others, refresh_endpoints, request};
+use super::identity::{add_self, others, refresh_endpoints};
 use super::serving_names;
 use crate::config::Settings;
 
@@ -21,8 +20,6 @@ use crate::config::Settings;
 const LOOK_AT_MEMBERS: Duration = Duration::from_secs(2);
 /// A member that is not in the membership asks again after this long.
 const ASK_AGAIN: Duration = Duration::from_secs(15);
-/// How long asking may take.
-const ASK_WITHIN: Duration = Duration::from_secs(5);
 
 /// Signs this member's certificate anew when it is due. Members hold the CA's key, so nobody is
 /// asked.
@@ -110,16 +107,9 @@ pub(super) async fn stay_a_member(settings: &Settings, consensus: &Consensus) {
             continue;
         }
         refresh_endpoints(settings, &connection);
-        let request = request(settings, false);
-        let answer = connection
-            .call_within(stretched(ASK_WITHIN), |channel| {
-                let request = request.clone();
-                async move { trellis_proto::api::cluster_client::ClusterClient::new(channel).add_member(request).await }
-            })
-            .await;
-        match answer {
-            Ok(answer) if answer.get_ref().your_id != id => {
-                let now = answer.get_ref().your_id;
+        match add_self(settings, &connection, false).await {
+            Ok(answer) if answer.your_id != id => {
+                let now = answer.your_id;
                 tracing::error!(id, now, "another machine has replaced this member; stop this one");
             }
             Ok(_) => tracing::info!("asked again to be added"),

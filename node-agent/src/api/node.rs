@@ -2,6 +2,7 @@
 //! configuration, its status kept true: written when it changes and every 5 minutes.
 use super::{ApiError, create, decode, get, key, refused, renew::validity_annotation, update};
 use crate::disk_health::DiskHealth;
+use crate::evidence::node_architecture;
 use crate::pod::eviction::pressure::Pressure;
 use crate::pod::eviction::thresholds::{Condition, Conditions};
 use crate::pod::status::time;
@@ -252,10 +253,10 @@ impl NodeReporter {
         [
             ("kubernetes.io/hostname", self.config.node_name.as_str()),
             ("kubernetes.io/os", "linux"),
-            ("kubernetes.io/arch", architecture()),
+            ("kubernetes.io/arch", node_architecture()),
             // Deprecated, but many published manifests select them.
             ("beta.kubernetes.io/os", "linux"),
-            ("beta.kubernetes.io/arch", architecture()),
+            ("beta.kubernetes.io/arch", node_architecture()),
         ]
         .into_iter()
         .map(|(k, v)| (k.to_owned(), v.to_owned()))
@@ -436,20 +437,12 @@ fn same(a: &NodeStatus, b: &NodeStatus) -> bool {
     still(a) == still(b)
 }
 
-fn architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
-}
-
 fn node_info() -> NodeSystemInfo {
     let read = |path: &str| fs::read_to_string(path).map(|s| s.trim().to_owned()).unwrap_or_default();
     let release = read("/etc/os-release");
     let name = release.lines().find_map(|l| l.strip_prefix("PRETTY_NAME=")).unwrap_or("Linux");
     NodeSystemInfo {
-        architecture: architecture().into(),
+        architecture: node_architecture().into(),
         boot_id: read("/proc/sys/kernel/random/boot_id"),
         container_runtime_version: format!("trellis://{}", trellis_proto::version::program()),
         kernel_version: read("/proc/sys/kernel/osrelease"),
