@@ -268,6 +268,9 @@ impl Machine {
             None if exit.code == 0 => "Completed",
             None => "Error",
         };
+        if exit.oom_killed {
+            tracing::warn!(pod = %label, container, "a container was OOM-killed");
+        }
         let ran = match (&c.state, exit.started) {
             (State::Running { since }, _) => exit.finished.duration_since(*since),
             (_, Some(started)) => exit.finished.duration_since(started),
