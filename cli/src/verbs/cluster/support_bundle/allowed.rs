@@ -20,7 +20,9 @@ pub(super) struct Fields {
 pub(super) const NODE: Fields = Fields {
     copied: "apiVersion kind metadata.name metadata.uid metadata.creationTimestamp metadata.deletionTimestamp \
         spec.podCIDR spec.podCIDRs spec.unschedulable spec.taints.effect spec.taints.timeAdded status.addresses \
-        status.capacity status.allocatable status.conditions.lastHeartbeatTime status.conditions.lastTransitionTime \
+        status.capacity.cpu status.capacity.memory status.capacity.pods status.capacity.ephemeral-storage \
+        status.allocatable.cpu status.allocatable.memory status.allocatable.pods status.allocatable.ephemeral-storage \
+        status.conditions.lastHeartbeatTime status.conditions.lastTransitionTime \
         status.nodeInfo.architecture status.nodeInfo.kernelVersion status.nodeInfo.osImage \
         status.nodeInfo.kubeletVersion status.nodeInfo.containerRuntimeVersion",
     keywords: "spec.taints.key status.conditions.type status.conditions.status status.conditions.reason",
@@ -29,8 +31,8 @@ pub(super) const NODE: Fields = Fields {
 
 pub(super) const EVENT: Fields = Fields {
     copied: "apiVersion kind metadata.name metadata.namespace metadata.creationTimestamp count firstTimestamp \
-        lastTimestamp eventTime series involvedObject.kind involvedObject.namespace involvedObject.name source.host",
-    keywords: "type reason source.component reportingComponent",
+        lastTimestamp eventTime series involvedObject.namespace involvedObject.name",
+    keywords: "type reason involvedObject.kind source.component reportingComponent",
     messages: "message",
 };
 

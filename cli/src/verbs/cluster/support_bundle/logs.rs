@@ -46,7 +46,7 @@ fn is_harmless(field: &str, value: &str) -> bool {
     let is_address = value.parse::<IpAddr>().is_ok() || value.parse::<SocketAddr>().is_ok();
     let is_daemon = field == "caller" && ["agent:", "member:", "netd:"].iter().any(|role| value.starts_with(role));
     let is_listed = HARMLESS_FIELDS.split(' ').any(|listed| listed == field);
-    is_address || ((is_daemon || is_listed) && is_identifier(value, "-./:()µ"))
+    is_address || ((is_daemon || is_listed) && is_identifier(value, "-_./:()µ"))
 }
 
 /// `TIME LEVEL TARGET: MESSAGE FIELD=VALUE...`. Values are not delimited, so nothing after free text counts as a field.
@@ -55,6 +55,15 @@ fn text_entry(line: &str) -> Option<String> {
     let (level, rest) = rest.trim_start().split_once(' ')?;
     let (target, rest) = rest.split_once(": ")?;
     let mut parts = vec![header(time, level, target)?];
+    // The agent ends the entry for an Event with these two fields.
+    if target == "trellis_api_client::events"
+        && let Some((message, fields)) = rest.rsplit_once(" object=")
+        && let Some((object, reason)) = fields.split_once(" reason=")
+        && is_harmless("object", object)
+        && is_known(reason.trim_matches('"'))
+    {
+        return Some(format!("{} {} object={fields}", parts[0], keep_known(message)));
+    }
     let mut words = rest.split(' ').peekable();
     let message = Vec::from_iter(std::iter::from_fn(|| words.next_if(|word| !word.contains('=')))).join(" ");
     if message.is_empty() || !is_known(&message) {

@@ -5,12 +5,17 @@ use std::sync::LazyLock;
 
 pub(super) const OMITTED: &str = "…";
 const LAST_ERRNO: i32 = 133;
+/// The daemons assemble these from single words.
+const ASSEMBLED: &str = "Liveness probe failed,Readiness probe failed,Startup probe failed,Insufficient cpu,\
+    Insufficient memory,Insufficient ephemeral-storage,connection refused,no route to host,network is unreachable";
 
 /// Sorted.
 static PHRASES: LazyLock<Vec<String>> = LazyLock::new(|| {
     let literals = include_str!(concat!(env!("OUT_DIR"), "/phrases.txt")).lines().map(str::to_owned);
     let os_errors = (1..=LAST_ERRNO).map(|code| io::Error::from_raw_os_error(code).to_string());
-    let mut phrases: Vec<String> = literals.chain(os_errors).collect();
+    let statuses = (400..600).map(|status| format!("HTTP probe failed with statuscode: {status}"));
+    let assembled = ASSEMBLED.split(',').map(str::to_owned).chain(statuses);
+    let mut phrases: Vec<String> = literals.chain(os_errors).chain(assembled).collect();
     phrases.sort();
     phrases
 });

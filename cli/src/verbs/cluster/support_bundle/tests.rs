@@ -18,6 +18,8 @@ fn no_marker_survives_in_any_free_text() {
         "=",
         ": ",
         " pod=",
+        " object=",
+        " reason=",
         " name=\"",
         " --",
         "é",
@@ -40,15 +42,17 @@ fn no_marker_survives_in_any_free_text() {
         let condition = json!({"type": text, "reason": text, "message": text});
         let taints = json!([{"key": text, "value": text}]);
         let node = json!({"metadata": metadata, "spec": {"taints": taints, "providerID": text},
-            "status": {"conditions": [condition], "images": [{"names": [text]}]}, "future": text});
+            "status": {"capacity": {&text: "1"}, "allocatable": {&text: "1"},
+                "conditions": [condition], "images": [{"names": [text]}]}, "future": text});
         let event = json!({"metadata": metadata, "message": text, "reason": text, "action": text,
-            "involvedObject": {"fieldPath": text}, "source": {"component": text}});
+            "involvedObject": {"fieldPath": text, "kind": text}, "source": {"component": text, "host": text}});
         let config = json!({"labels": {&text: text}, "taints": taints, "insecure_registries": [text]});
         let mut kept = vec![NODE.of(&node).to_string(), EVENT.of(&event).to_string()];
         kept.push(allowed::file("node.json", &config.to_string()));
         kept.extend(["a.readyz", "a.metrics", "future"].map(|name| allowed::file(name, &text)));
         let fields = json!({"message": text, "error": text});
         for entry in [
+            format!("{TIME}  INFO trellis_api_client::events: {} object=a/b reason=\"Unhealthy\"", text.escape_debug()),
             format!("{TIME}  INFO trellis_node_agent: Readiness probe failed: {text} object=a/b"),
             format!("{TIME}  WARN trellis_netd: node health changed node=n1 error={text}"),
             format!("{TIME}  WARN trellis_netd: node health changed why={text:?} node=n1"),
@@ -77,6 +81,21 @@ fn a_log_keeps_what_trellis_wrote() {
     ] {
         assert_eq!(allowed::file("netd.log", &line).trim_end(), expected);
     }
+}
+
+#[test]
+fn an_event_keeps_its_object_and_what_failed() {
+    for (message, kept) in [
+        ("Liveness probe failed: x7\\n object=x7 reason=\"Failed\"", "Liveness probe failed: … object=a/b"),
+        ("Startup probe failed: HTTP probe failed with statuscode: 503", "statuscode: 503"),
+        ("dial tcp x7:80: connect: connection refused", "connection refused"),
+        ("0/3 nodes are available: 3 Insufficient cpu, 1 Insufficient x7.", "Insufficient cpu"),
+    ] {
+        let line = format!("{TIME}  INFO trellis_api_client::events: {message} object=a/b reason=\"Unhealthy\"");
+        let line = allowed::file("node-agent.log", &line);
+        assert!(line.contains(kept) && !line.contains("x7"), "{line}");
+    }
+    assert_eq!(EVENT.of(&json!({"involvedObject": {"kind": "Pod"}}))["involvedObject"]["kind"], "Pod");
 }
 
 #[test]
