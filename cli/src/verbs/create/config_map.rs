@@ -46,13 +46,13 @@ pub(crate) fn env_lines(text: &str) -> Result<impl Iterator<Item = (&str, usize)
 }
 
 /// Parses KEY=VALUE lines as kubectl does: quotes are part of the value, and a bare KEY is looked up in the environment.
-fn env_file(text: &str) -> Result<Vec<(String, String)>, String> {
+fn env_file(text: &str) -> Result<Vec<(String, String, usize)>, String> {
     let pair = |(line, number): (&str, usize)| {
         let (key, value) = line.split_once('=').map_or((line, None), |(key, value)| (key, Some(value.to_owned())));
         if key.is_empty() || !key.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) {
             return Err(format!("line {number}: expected KEY=VALUE"));
         }
-        Ok((key.to_owned(), value.or_else(|| std::env::var(key).ok()).unwrap_or_default()))
+        Ok((key.to_owned(), value.or_else(|| std::env::var(key).ok()).unwrap_or_default(), number))
     };
     env_lines(text)?.map(pair).collect()
 }
@@ -61,11 +61,9 @@ fn env_file(text: &str) -> Result<Vec<(String, String)>, String> {
 pub fn fill(args: &Data, kind: Kind, object: &mut Value) -> Result<(), CliError> {
     let base64 = |b: &[u8]| json!(base64::engine::general_purpose::STANDARD.encode(b));
     let (mut plain, mut binary) = (Map::new(), Map::new());
-    let mut add = |key: String, bytes: Vec<u8>| {
+    let mut add = |key: String, bytes: Vec<u8>, hint: &str| {
         if plain.contains_key(&key) || binary.contains_key(&key) {
-            return Err(CliError::Usage(format!(
-                "duplicate key {key:?}; use --from-file=KEY=FILE to choose another key"
-            )));
+            return Err(CliError::Usage(format!("duplicate key {key:?}{hint}")));
         }
         match (kind == Kind::CONFIG_MAP, String::from_utf8(bytes)) {
             (true, Ok(text)) => plain.insert(key, json!(text)),
@@ -79,13 +77,13 @@ pub fn fill(args: &Data, kind: Kind, object: &mut Value) -> Result<(), CliError>
         let (k, v) = literal
             .split_once('=')
             .ok_or_else(|| CliError::Usage(format!("--from-literal={literal}: expected KEY=VALUE")))?;
-        add(k.to_owned(), v.as_bytes().to_vec())?;
+        add(k.to_owned(), v.as_bytes().to_vec(), " in --from-literal")?;
     }
     for path in &args.from_env_file {
-        for (key, value) in
+        for (key, value, line) in
             env_file(&read_file(path)?.text).map_err(|e| CliError::Local(format!("{}: {e}", path.display())))?
         {
-            add(key, value.into_bytes())?;
+            add(key, value.into_bytes(), &format!(" in line {line} of {}", path.display()))?;
         }
     }
     for file in &args.from_file {
@@ -100,7 +98,7 @@ pub fn fill(args: &Data, kind: Kind, object: &mut Value) -> Result<(), CliError>
         for file in files {
             let name = file.file_name().unwrap_or_default().to_string_lossy();
             let bytes = std::fs::read(&file).map_err(|e| CliError::Local(format!("{}: {e}", file.display())))?;
-            add(key.unwrap_or(&name).to_owned(), bytes)?;
+            add(key.unwrap_or(&name).to_owned(), bytes, "; use --from-file=KEY=FILE to choose another key")?;
         }
     }
     if !plain.is_empty() {
@@ -110,4 +108,19 @@ pub fn fill(args: &Data, kind: Kind, object: &mut Value) -> Result<(), CliError>
         object["binaryData"] = Value::Object(binary);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_duplicate_key_in_an_env_file_is_reported_with_its_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "A=1\n# comment\nA=2\n").unwrap();
+        let data = Data { from_literal: Vec::new(), from_file: Vec::new(), from_env_file: vec![file.path().into()] };
+        let error = fill(&data, Kind::CONFIG_MAP, &mut json!({})).unwrap_err().to_string();
+        assert!(error.contains("duplicate key \"A\" in line 3 of /"), "{error}");
+    }
 }
