@@ -39,6 +39,7 @@ def lab(monkeypatch, tmp_path):
     try:
         run("trellis-lab up --control-planes 3 --workers 0")
         yield
+        subprocess.run(["trellis", "why"], check=False)  # pytest shows this if the test failed.
     finally:
         run("trellis-lab down")
 
