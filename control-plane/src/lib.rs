@@ -5,8 +5,6 @@
 
 pub mod api;
 pub mod config;
-#[path = "../../node-agent/src/log_fields.rs"]
-mod log_fields;
 mod program;
 pub mod run;
 

@@ -23,8 +23,6 @@ pub mod handoff;
 mod host;
 pub mod kernel;
 pub mod keys;
-#[path = "../../node-agent/src/log_fields.rs"]
-mod log_fields;
 mod lost;
 pub mod masquerade;
 pub mod member;

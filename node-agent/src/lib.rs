@@ -28,7 +28,6 @@ mod evidence;
 #[cfg(test)]
 mod fixture_tests;
 pub mod image;
-mod log_fields;
 mod monitoring;
 pub mod pod;
 pub mod probe;

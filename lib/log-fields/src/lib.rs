@@ -1,9 +1,11 @@
-//! Keeps each log entry on one line, so that quoted text cannot pass for another entry. All three daemons include this file.
+//! Keeps each log entry on one line, so that quoted text cannot pass for another entry.
+#![forbid(unsafe_code)]
 
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
-pub(super) struct EscapedFields;
+/// Formats fields as usual, but escapes control characters.
+pub struct EscapedFields;
 
 impl<'w> FormatFields<'w> for EscapedFields {
     fn format_fields<R: RecordFields>(&self, mut out: Writer<'w>, fields: R) -> std::fmt::Result {
