@@ -25,7 +25,7 @@ pub struct Cluster {
     /// Kill nodes by running `PROGRAM off|on|status NODE`; see examples/chaos/power
     #[arg(long, value_name = "PROGRAM", requires = "context", help_heading = HEADING)]
     power_command: Option<PathBuf>,
-    /// Let derived checks write, and send pages' links and forms. With --context, data checks need it too
+    /// Let the test follow links, submit forms and write to databases. With --context, data checks need it too
     #[arg(long)]
     pub(super) allow_writes: bool,
     /// Add this header to every check's requests, as for a login; reports do not show it (repeatable)
