@@ -413,8 +413,7 @@ fn remove(name: &str) -> Result<()> {
 pub(crate) fn print_status(lab: &dyn Backend, layout: &Layout, output: &str) -> Result<()> {
     let status = status::collect(lab, layout)?;
     if output == "json" {
-        let text = serde_json::to_string_pretty(&status)
-            .map_err(|e| Error::Format { what: "the status".to_owned(), why: e.to_string() })?;
+        let text = serde_json::to_string_pretty(&status).map_err(|e| Error::format("the status", e))?;
         println!("{text}");
     } else {
         print!("{}", status::table(&status));

@@ -23,19 +23,18 @@ use crate::commands::{control_daemon, own_exe, partition, print_status, resume};
 /// Does what was asked.
 pub fn dispatch(args: &Args) -> Result<ExitCode> {
     if let Command::Expose(Expose { service: Some(Target::Host(_)), .. }) = &args.command {
-        return Err(Error::Lacking {
-            what: "Pods in VMs cannot reach this machine's loopback interface".to_owned(),
-            how: "let the server listen on this machine's address in the VMs' network, and connect to that".to_owned(),
-        });
+        return Err(Error::lacking(
+            "Pods in VMs cannot reach this machine's loopback interface",
+            "let the server listen on this machine's address in the VMs' network, and connect to that",
+        ));
     }
     let folder = vagrant_dir(args.vagrant_dir.clone(), std::env::var_os("VAGRANT_CWD"));
     let folder = folder.canonicalize().map_err(Error::io(folder.display().to_string()))?;
     let lab = Vagrant::open(&folder)?;
     let done = match &args.command {
-        Command::Up(up) if up.restore.is_some() => Err(Error::Lacking {
-            what: "--restore does not work with --vagrant".to_owned(),
-            how: "run `sudo trellis cluster restore` on a VM".to_owned(),
-        }),
+        Command::Up(up) if up.restore.is_some() => {
+            Err(Error::lacking("--restore does not work with --vagrant", "run `sudo trellis cluster restore` on a VM"))
+        }
         Command::Up(up) => lab.prepare(&up.mount).and_then(|()| lab.create()).and_then(|()| lab.fetch_context()),
         Command::Down { .. } => lab.destroy().map(|()| kubeconfig::remove_merged(&lab.context(), &lab.cli())),
         Command::Status { output } => show_status(&lab, output),
@@ -62,10 +61,10 @@ pub fn dispatch(args: &Args) -> Result<ExitCode> {
             lab.fetch_context()?;
             return command.run(Some(&lab));
         }
-        _ => Err(Error::Lacking {
-            what: "this command is not available with --vagrant".to_owned(),
-            how: "use `vagrant ssh NODE` for a shell and logs, and a NodePort Service instead of expose".to_owned(),
-        }),
+        _ => Err(Error::lacking(
+            "this command is not available with --vagrant",
+            "use `vagrant ssh NODE` for a shell and logs, and a NodePort Service instead of expose",
+        )),
     };
     done.map(|()| ExitCode::SUCCESS)
 }

@@ -80,8 +80,8 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     test.args(["--name", &bench.request.name, "chaos", "run", "writes.toml", "--report", "report"]);
     output_of(test.current_dir(&directory), "the chaos test")?;
     let report = fs::read(directory.join("report/report.json")).map_err(failed())?;
-    let Report { faults, data: [data] } = serde_json::from_slice(&report)
-        .map_err(|error| Error::Format { what: "report.json".to_owned(), why: error.to_string() })?;
+    let Report { faults, data: [data] } =
+        serde_json::from_slice(&report).map_err(|error| Error::format("report.json", error))?;
     let rates =
         faults.iter().zip(data.evidence.faults).map(|(fault, writes)| writes.during / (fault.end - fault.start));
     bench.report.add(Figure::limit(
@@ -96,10 +96,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
 /// This machine's Redis, with its libraries.
 fn redis_image() -> Result<Image> {
     if !Path::new(REDIS).exists() {
-        return Err(Error::Lacking {
-            what: format!("{REDIS} is missing"),
-            how: "apt-get install redis-server".to_owned(),
-        });
+        return Err(Error::lacking(format!("{REDIS} is missing"), "apt-get install redis-server"));
     }
     let linked = output_of(Command::new("ldd").arg(REDIS), "ldd")?;
     let files: BTreeSet<&str> = linked.split_whitespace().chain([REDIS]).filter(|word| word.starts_with('/')).collect();

@@ -85,10 +85,7 @@ impl Etcd {
         let installed =
             std::env::var_os("PATH").is_some_and(|p| std::env::split_paths(&p).any(|d| d.join("etcd").exists()));
         if !installed {
-            return Err(Error::Lacking {
-                what: "no etcd on this machine".to_owned(),
-                how: "apt-get install etcd-server".to_owned(),
-            });
+            return Err(Error::lacking("no etcd on this machine", "apt-get install etcd-server"));
         }
         let data = lab.layout().root.join("etcd");
         std::fs::create_dir_all(&data).map_err(Error::io(data.display().to_string()))?;
@@ -130,7 +127,7 @@ impl Etcd {
             .map(|i| {
                 Endpoint::from_shared(self.endpoints[i % self.endpoints.len()].clone())
                     .map(|e| e.connect_lazy())
-                    .map_err(|e| Error::Format { what: "an etcd endpoint".to_owned(), why: e.to_string() })
+                    .map_err(|e| Error::format("an etcd endpoint", e))
             })
             .collect::<Result<_>>()?;
         let first = channels[0].clone();

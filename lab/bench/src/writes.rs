@@ -131,9 +131,7 @@ pub(super) fn connections(lab: &Namespaces, count: usize) -> Result<Arc<[Connect
             let mut context = context.clone();
             let members = context.endpoints.len().max(1);
             context.endpoints.rotate_left(i % members);
-            context
-                .connect("bench")
-                .map_err(|e| Error::Format { what: "the bench's context".to_owned(), why: e.to_string() })
+            context.connect("bench").map_err(|e| Error::format("the bench's context", e))
         })
         .collect::<Result<Vec<_>>>()
         .map(Into::into)

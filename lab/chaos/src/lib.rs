@@ -44,7 +44,7 @@ use trellis_chaos_verdict::{
     addresses, call_graph, causes, dependencies, history, impact, outages, record, report, resilience,
 };
 use trellis_lab_core::{
-    Error, Result, backend, cluster, fault, flood, layout, lifecycle, progress, topology, wait, workload,
+    Error, Result, backend, cluster, error, fault, flood, layout, lifecycle, progress, topology, wait, workload,
 };
 
 pub use credentials::set_headers;

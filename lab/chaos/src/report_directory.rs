@@ -134,7 +134,7 @@ fn is_pod_log(name: &str) -> bool {
 }
 
 fn remove(path: &Path) -> io::Result<()> {
-    fs::remove_file(path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    fs::remove_file(path).or_else(crate::error::ignore_missing)
 }
 
 /// Under sudo, the report belongs to the user who ran the command.

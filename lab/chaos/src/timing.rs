@@ -3,7 +3,7 @@
 //! The timing of Kubernetes is a set of cluster settings. Their previous values are written to the lab's directory before
 //! they change, so that the next test can restore them if this one is killed.
 
-use std::{collections::BTreeMap, fs, io::ErrorKind, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use trellis_model::{
@@ -24,6 +24,7 @@ use crate::{
     Error, Result, Timing,
     backend::ChaosBackend,
     cluster::Client,
+    error::ignore_missing,
     objects::{Metadata, items},
     wait,
 };
@@ -116,10 +117,7 @@ pub(crate) fn restore(lab: &dyn ChaosBackend) -> Result<()> {
     };
     let api = Client::open(lab)?;
     change(&api, &to_restore(saved.previous, &api.lab_api()?.settings()?))?;
-    match fs::remove_file(&path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(Error::io(path.display().to_string())(error)),
-        _ => Ok(()),
-    }
+    fs::remove_file(&path).or_else(ignore_missing).map_err(Error::io(path.display().to_string()))
 }
 
 fn saved_path(lab: &dyn ChaosBackend) -> PathBuf {
@@ -127,7 +125,7 @@ fn saved_path(lab: &dyn ChaosBackend) -> PathBuf {
 }
 
 fn unusable(lab: &dyn ChaosBackend, error: &file::FileError) -> Error {
-    Error::Format { what: format!("the saved settings of lab {}", lab.topology().name), why: error.to_string() }
+    Error::format(format!("the saved settings of lab {}", lab.topology().name), error)
 }
 
 fn kubernetes() -> Values {
@@ -155,9 +153,8 @@ fn to_restore(mut previous: Values, current: &Values) -> Values {
 
 /// An older member or netd would go on reacting quickly, and the report would claim a timing that the test did not have.
 fn require_support(settings: &Values, nodes: &[Node]) -> Result<()> {
-    let lacking = |who: String| Error::Lacking {
-        what: format!("{who} is too old for --timing kubernetes"),
-        how: "upgrade it, or create a new lab".to_owned(),
+    let lacking = |who: String| {
+        Error::lacking(format!("{who} is too old for --timing kubernetes"), "upgrade it, or create a new lab")
     };
     if !settings.contains_key(NODE_MONITOR_GRACE_PERIOD.name) {
         return Err(lacking("the control plane".to_owned()));

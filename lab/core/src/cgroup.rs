@@ -18,7 +18,7 @@ use nix::{
 use serde::{Deserialize, Serialize};
 use trellis_sandbox::mountinfo::{self, MountTable};
 
-use crate::{Error, Result, wait};
+use crate::{Error, Result, error::ignore_missing, wait};
 
 /// Emptying a cgroup takes as long as its processes need to die.
 const REMOVAL_LIMIT: Duration = Duration::from_secs(10);
@@ -299,10 +299,7 @@ pub fn remove(dirs: &[CgroupDir]) -> Result<()> {
 
 fn remove_tree(dir: &CgroupDir) -> Result<(), String> {
     for path in tree(&dir.path) {
-        match fs::remove_dir(&path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(format!("{}: {e}", path.display())),
-            _ => {}
-        }
+        fs::remove_dir(&path).or_else(ignore_missing).map_err(|e| format!("{}: {e}", path.display()))?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The lab's errors; each names what it was about and, where there is one, the way out.
 
-use std::{io, path::PathBuf};
+use std::{fmt::Display, io, path::PathBuf};
 
 /// Result with the lab's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -121,7 +121,22 @@ pub enum Error {
     },
 }
 
+/// For `or_else` after a removal: a file that does not exist counts as removed.
+pub fn ignore_missing(error: io::Error) -> io::Result<()> {
+    if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
+}
+
 impl Error {
+    /// `what` is invalid, for the reason `why`.
+    pub fn format(what: impl Display, why: impl Display) -> Self {
+        Self::Format { what: what.to_string(), why: why.to_string() }
+    }
+
+    /// `what` is missing, and `how` says how to get it.
+    pub fn lacking(what: impl Display, how: impl Display) -> Self {
+        Self::Lacking { what: what.to_string(), how: how.to_string() }
+    }
+
     /// For `map_err`: an I/O error about `what`.
     pub fn io(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let what = what.into();

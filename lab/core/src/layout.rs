@@ -30,7 +30,9 @@ use std::{
 use serde::{Deserialize, Serialize};
 use trellis_atomic_file::AtomicFile;
 
-use crate::{Error, Result, cgroup::CgroupDir, outside::Outbound, process::Process, topology::Topology};
+use crate::{
+    Error, Result, cgroup::CgroupDir, error::ignore_missing, outside::Outbound, process::Process, topology::Topology,
+};
 
 /// All labs of this machine; another place may be named in TRELLIS_LAB_DIR.
 const DEFAULT_BASE: &str = "/var/lib/trellis-lab";
@@ -166,12 +168,9 @@ impl Layout {
 
     /// Notes that it is up.
     pub fn finished(&self) -> Result<()> {
-        match fs::remove_file(self.unfinished()) {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                Err(Error::io(self.unfinished().display().to_string())(e))
-            }
-            _ => Ok(()),
-        }
+        fs::remove_file(self.unfinished())
+            .or_else(ignore_missing)
+            .map_err(Error::io(self.unfinished().display().to_string()))
     }
 
     /// Whether it is there, as a whole; an error while somebody is making it.
@@ -189,10 +188,7 @@ impl Layout {
     }
 
     fn being_made_by(&self, maker: Process) -> Error {
-        Error::Lacking {
-            what: format!("lab {} is being created by process {}", self.name, maker.pid),
-            how: "wait for it".to_owned(),
-        }
+        Error::lacking(format!("lab {} is being created by process {}", self.name, maker.pid), "wait for it")
     }
 
     /// Removes the folder of a lab whose maker was killed before `lab.json` was written, so that nothing else was
@@ -206,12 +202,7 @@ impl Layout {
             return Err(self.being_made_by(maker));
         }
         for file in [self.part(), self.unfinished()] {
-            match fs::remove_file(&file) {
-                Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(Error::io(format!("remove {}", file.display()))(e));
-                }
-                _ => {}
-            }
+            fs::remove_file(&file).or_else(ignore_missing).map_err(Error::io(format!("remove {}", file.display())))?;
         }
         // Whatever else lies in it is not the lab's: it stays, and is told of.
         fs::remove_dir(&self.root).map_err(Error::io(format!("remove {}", self.root.display())))?;
@@ -223,10 +214,7 @@ impl Layout {
     /// that is interrupted can be repeated.
     pub fn remove(&self) -> Result<()> {
         let what = || format!("remove {}", self.root.display());
-        let done = |result: std::io::Result<()>| match result {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(Error::io(what())(e)),
-            _ => Ok(()),
-        };
+        let done = |result: std::io::Result<()>| result.or_else(ignore_missing).map_err(Error::io(what()));
         let entries = match fs::read_dir(&self.root) {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
             entries => entries.map_err(Error::io(what()))?,
@@ -279,8 +267,7 @@ impl Layout {
     /// Replaces `lab.json` as a whole.
     pub fn store(&self, file: &LabFile) -> Result<()> {
         let shown = |p: &Path| p.display().to_string();
-        let text = serde_json::to_vec_pretty(file)
-            .map_err(|e| Error::Format { what: shown(&self.file()), why: e.to_string() })?;
+        let text = serde_json::to_vec_pretty(file).map_err(|e| Error::format(shown(&self.file()), e))?;
         let part = self.part();
         let mut replacement = AtomicFile::recreate(&part, 0o666).map_err(Error::io(shown(&part)))?;
         replacement.write_all(&text).and_then(|()| replacement.file().sync_all()).map_err(Error::io(shown(&part)))?;
@@ -290,7 +277,7 @@ impl Layout {
     /// Reads `lab.json`.
     pub fn load(&self) -> Result<LabFile> {
         let path = self.file();
-        let bad = |why: String| Error::Format { what: path.display().to_string(), why };
+        let bad = |why: String| Error::format(path.display(), why);
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => {

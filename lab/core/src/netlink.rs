@@ -33,9 +33,8 @@ pub(crate) async fn index_of(net: &Handle, name: &str) -> Result<Option<u32>> {
 }
 
 pub async fn must_index(net: &Handle, name: &str) -> Result<u32> {
-    let missing = || Error::Lacking {
-        what: format!("interface {name} does not exist"),
-        how: "recreate the lab with `trellis-lab down` and `up`".to_owned(),
+    let missing = || {
+        Error::lacking(format!("interface {name} does not exist"), "recreate the lab with `trellis-lab down` and `up`")
     };
     index_of(net, name).await?.ok_or_else(missing)
 }

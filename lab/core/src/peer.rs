@@ -7,6 +7,7 @@ use crate::{
     Error, Result,
     backend::Namespaces,
     cgroup::{self, CgroupDir},
+    text_file::read_json,
 };
 
 /// A program to be started in the lab's cgroup `name`; and the cgroup, to be removed when it has ended. `lab_exe`
@@ -15,8 +16,7 @@ pub fn command(lab: &Namespaces, lab_exe: &Path, name: &str, program: &str) -> R
     let cgroups = lab.cgroups_beside(name);
     cgroup::create(&cgroups)?;
     let path = lab.layout().root.join(format!("{name}.json"));
-    let bytes = serde_json::to_vec(&cgroups)
-        .map_err(|e| Error::Format { what: path.display().to_string(), why: e.to_string() })?;
+    let bytes = serde_json::to_vec(&cgroups).map_err(|e| Error::format(path.display(), e))?;
     fs::write(&path, bytes).map_err(Error::io(path.display().to_string()))?;
     let mut command = Command::new(lab_exe);
     command.arg("peer").arg(path).arg("--").arg(program);
@@ -25,11 +25,9 @@ pub fn command(lab: &Namespaces, lab_exe: &Path, name: &str, program: &str) -> R
 
 /// The body of `peer`: enters the cgroups and becomes the program.
 pub fn main(path: &Path, argv: &[String]) -> Result<()> {
-    let bytes = fs::read(path).map_err(Error::io(path.display().to_string()))?;
-    let cgroups: Vec<CgroupDir> = serde_json::from_slice(&bytes)
-        .map_err(|e| Error::Format { what: path.display().to_string(), why: e.to_string() })?;
+    let cgroups: Vec<CgroupDir> = read_json(path)?;
     let Some((program, args)) = argv.split_first() else {
-        return Err(Error::Format { what: "the command".to_owned(), why: "it is empty".to_owned() });
+        return Err(Error::format("the command", "it is empty"));
     };
     cgroup::enter(&cgroups)?;
     Err(Error::io(format!("run {program}"))(Command::new(program).args(args).exec()))

@@ -7,12 +7,11 @@
 use std::{
     collections::BTreeMap,
     fs::{self, Permissions},
-    io,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
 };
 
-use crate::{Error, Result, layout::Layout};
+use crate::{Error, Result, error::ignore_missing, layout::Layout};
 
 /// What needs to be there before anything is made.
 pub const NAMES: &[&str] = &["trellis", "trellis-control-plane", "trellis-netd", "trellis-node-agent", "trellis-shim"];
@@ -41,11 +40,10 @@ impl Programs {
         let missing: Vec<&str> = NAMES.iter().filter(|n| place(n).is_none()).copied().collect();
         if !missing.is_empty() {
             let looked: Vec<String> = folders.iter().map(|f| f.display().to_string()).collect();
-            return Err(Error::Lacking {
-                what: format!("cannot find {} in {}", missing.join(", "), looked.join(", ")),
-                how: "build them (`cargo build --bins`), install them, or pass their directory with --bin-dir"
-                    .to_owned(),
-            });
+            return Err(Error::lacking(
+                format!("cannot find {} in {}", missing.join(", "), looked.join(", ")),
+                "build them (`cargo build --bins`), install them, or pass their directory with --bin-dir",
+            ));
         }
         let found = NAMES.iter().filter_map(|n| {
             let path = place(n)?;
@@ -87,10 +85,7 @@ impl Programs {
         fs::create_dir_all(bin_dir).map_err(Error::io(bin_dir.display().to_string()))?;
         for (name, path) in &self.0 {
             let to = bin_dir.join(name);
-            match fs::remove_file(&to) {
-                Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(Error::io(to.display().to_string())(e)),
-                _ => {}
-            }
+            fs::remove_file(&to).or_else(ignore_missing).map_err(Error::io(to.display().to_string()))?;
             if !is_open(path) || fs::hard_link(path, &to).is_err() {
                 fs::copy(path, &to)
                     .and_then(|_| fs::set_permissions(&to, Permissions::from_mode(0o755)))

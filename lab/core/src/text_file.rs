@@ -1,4 +1,4 @@
-//! Reads a user's topology or scenario file.
+//! Reads a user's topology or scenario file, and the lab's own JSON files.
 
 use std::{fs::File, io::Read, path::Path};
 
@@ -50,6 +50,12 @@ impl LineIndex {
     pub fn line(&self, offset: usize) -> u64 {
         1 + self.newlines.partition_point(|at| *at < offset) as u64
     }
+}
+
+/// Reads a JSON file that the lab itself wrote.
+pub(crate) fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T> {
+    let bytes = std::fs::read(path).map_err(Error::io(path.display().to_string()))?;
+    serde_json::from_slice(&bytes).map_err(|error| Error::format(path.display(), error))
 }
 
 #[cfg(test)]

@@ -73,9 +73,7 @@ pub(super) enum Place<'a> {
 impl<'a> Place<'a> {
     pub fn backend(self) -> Result<&'a dyn ChaosBackend> {
         match self {
-            Self::FreshLabs => {
-                Err(Error::Lacking { what: "no lab".to_owned(), how: "run `trellis-lab up`".to_owned() })
-            }
+            Self::FreshLabs => Err(Error::lacking("no lab", "run `trellis-lab up`")),
             Self::Lab(lab) => Ok(lab),
             Self::Context(context) | Self::DryRun(context) => Ok(context),
         }

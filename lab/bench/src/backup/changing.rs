@@ -57,8 +57,7 @@ fn back_up(bench: &Bench<'_>, file: &Path) -> Result<Measured> {
     let ticks: Vec<f64> = in_pod(bench, "cat /dev/shm/ticks")?.lines().filter_map(|line| line.parse().ok()).collect();
     std::fs::remove_file(file).map_err(Error::io("remove the backup"))?;
     let longest = ticks.windows(2).map(|pair| pair[1] - pair[0]).reduce(f64::max);
-    let no_ticks =
-        || Error::Format { what: "measuring the pause".to_owned(), why: "the Pod logged no time".to_owned() };
+    let no_ticks = || Error::format("measuring the pause", "the Pod logged no time");
     Ok(Measured { seconds, pause_seconds: longest.ok_or_else(no_ticks)? })
 }
 

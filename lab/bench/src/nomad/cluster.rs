@@ -176,9 +176,8 @@ impl<'a> Nomad<'a> {
     fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>> {
         let server = self.server();
         let response = self.lab.http_get(&server.name, (server.address, HTTP_PORT).into(), path, REQUEST_LIMIT)?;
-        serde_json::from_str(&response.body).map_err(|error| Error::Format {
-            what: format!("Nomad's response to {path}, with status {}", response.status),
-            why: error.to_string(),
+        serde_json::from_str(&response.body).map_err(|error| {
+            Error::format(format!("Nomad's response to {path}, with status {}", response.status), error)
         })
     }
 

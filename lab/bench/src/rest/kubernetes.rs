@@ -128,8 +128,7 @@ impl Kubernetes {
 
 /// Uses the same kind of keys as Trellis. Returns a context without endpoints.
 fn write_certificates(directory: &Path) -> Result<ClusterContext> {
-    let failed =
-        |error: trellis_proto::pki::PkiError| Error::Format { what: "a certificate".into(), why: error.to_string() };
+    let failed = |error: trellis_proto::pki::PkiError| Error::format("a certificate", error);
     let authority = CertificateAuthority::create("kubernetes").map_err(failed)?;
     let server = authority.issue(&Identity::Member("kubernetes".into())).map_err(failed)?;
     let client = authority.issue(&Identity::Admin("bench".into())).map_err(failed)?;

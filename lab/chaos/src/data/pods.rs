@@ -174,10 +174,9 @@ fn resources(quotas: &[ResourceQuota]) -> ResourceRequirements {
 fn refuse_selected(client: &Pod, lookup: &impl Lookup) -> Result<()> {
     let services = lookup.list::<Service>("")?;
     match services.iter().find(|service| objects::selects(service, client)) {
-        Some(service) => Err(Error::Format {
-            what: "labels".to_owned(),
-            why: format!("Service {} would select the client Pods", service.name()),
-        }),
+        Some(service) => {
+            Err(Error::format("labels", format!("Service {} would select the client Pods", service.name())))
+        }
         None => Ok(()),
     }
 }

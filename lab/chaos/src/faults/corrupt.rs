@@ -111,8 +111,8 @@ impl Injector for Corrupt {
         Ok(())
     }
 
-    fn notes(&self) -> Vec<String> {
-        self.notes.clone()
+    fn conclude(&self, record: &mut FaultRecord) {
+        record.notes.clone_from(&self.notes);
     }
 
     fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {

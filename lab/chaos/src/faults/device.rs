@@ -1,6 +1,6 @@
 //! Makes one of a node's test devices unhealthy, as its plugin would after a hardware failure.
 
-use std::{collections::BTreeMap, fs, io::ErrorKind, path::PathBuf};
+use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use trellis_lab_core::devices::{self, RESOURCE};
 use trellis_model::{
@@ -9,7 +9,7 @@ use trellis_model::{
 };
 
 use super::{Context, Injector, Observation};
-use crate::{Error, Result, backend::ChaosBackend, objects, record::FaultRecord};
+use crate::{Error, Result, backend::ChaosBackend, error::ignore_missing, objects, record::FaultRecord};
 
 pub(super) struct DeviceFailure {
     /// The device of each node.
@@ -56,12 +56,9 @@ fn markers(lab: &dyn ChaosBackend, node: &str) -> PathBuf {
 
 /// Makes all of the node's test devices healthy.
 pub(super) fn heal(lab: &dyn ChaosBackend, node: &str) -> Result<()> {
-    match fs::remove_dir_all(markers(lab, node)) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(Error::io(format!("heal the devices of {node}"))(error))
-        }
-        _ => Ok(()),
-    }
+    fs::remove_dir_all(markers(lab, node))
+        .or_else(ignore_missing)
+        .map_err(Error::io(format!("heal the devices of {node}")))
 }
 
 impl Injector for DeviceFailure {

@@ -24,10 +24,7 @@ pub(crate) fn is_service(service: &Service) -> bool {
 pub(crate) fn server(objects: &Objects) -> Result<Ipv4Addr> {
     let mut services = Vec::from_iter(objects.of::<Service>().filter(|service| is_service(service)));
     services.sort_by_key(|one| (one.name() != "kube-dns", one.label("k8s-app") != Some("kube-dns"), one.name()));
-    let missing = || Error::Format {
-        what: "the cluster's DNS".to_owned(),
-        why: "no Service in kube-system has port 53".to_owned(),
-    };
+    let missing = || Error::format("the cluster's DNS", "no Service in kube-system has port 53");
     services.iter().find_map(|service| objects::cluster_ip(service).parse().ok()).ok_or_else(missing)
 }
 

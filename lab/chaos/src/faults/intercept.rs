@@ -29,7 +29,7 @@ use crate::{
         volumes::VolumePaths,
     },
     plan::{PodTarget, Targets},
-    record::{FaultRecord, Lapse, Reason},
+    record::{FaultRecord, Lapse, Proof, Reason},
 };
 
 /// The helpers that trace Pods, by node and Pod. A process can have only one tracer, so overlapping faults share it.
@@ -224,15 +224,15 @@ impl Injector for Intercept {
         self.victims.iter_mut().try_for_each(|victim| victim.release(cx, self.plan.fault.kind()))
     }
 
-    fn intercepted_calls(&self) -> Option<u64> {
-        Some(self.victims.iter().flat_map(|victim| &victim.hits).sum())
-    }
-
-    fn unmatched_pattern(&self) -> Option<&FilePattern> {
-        let (Interception::DiskError { file, .. } | Interception::DiskSlow { file, .. }) = &self.plan.fault else {
-            return None;
-        };
-        (self.intercepted_calls() == Some(0) && *file != FilePattern::default()).then_some(file)
+    fn conclude(&self, record: &mut FaultRecord) {
+        record.intercepted_calls = Some(self.victims.iter().flat_map(|victim| &victim.hits).sum());
+        // The probe ignores the pattern, so its proof would hide a wrong one.
+        if let Interception::DiskError { file, .. } | Interception::DiskSlow { file, .. } = &self.plan.fault
+            && record.intercepted_calls == Some(0)
+            && *file != FilePattern::default()
+        {
+            record.effect = Proof::Failed(format!("it affected no call on a file that matches {file}"));
+        }
     }
 
     fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {

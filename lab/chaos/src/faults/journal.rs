@@ -106,8 +106,7 @@ pub(super) fn heal(lab: &dyn ChaosBackend) -> Result<()> {
     let mut healed = Ok(());
     for file in files.iter().rev() {
         let undo = fs::read(file).ok().and_then(|bytes| serde_json::from_slice::<Undo>(&bytes).ok());
-        let failed =
-            |error: Error| Error::Format { what: "cannot undo an earlier fault".into(), why: error.to_string() };
+        let failed = |error: Error| Error::format("cannot undo an earlier fault", error);
         let was_reachable = is_reachable();
         let undone = undo.map_or(Ok(()), |undo| undo.run(lab)).map_err(failed);
         if undone.is_err() && !(was_reachable && is_reachable()) {

@@ -93,22 +93,7 @@ pub(crate) trait Injector {
 
     fn undo(&mut self, cx: &Context<'_>) -> Result<()>;
 
-    /// For a fault of system calls, how many it has affected.
-    fn intercepted_calls(&self) -> Option<u64> {
-        None
-    }
-
-    /// After `undo`: the user's file pattern, if the fault affected no call.
-    fn unmatched_pattern(&self) -> Option<&crate::fault::volume::FilePattern> {
-        None
-    }
-
-    /// After `undo`: findings that do not change the verdict.
-    fn notes(&self) -> Vec<String> {
-        Vec::new()
-    }
-
-    /// After `undo`: adds what it has counted to the record.
+    /// After `undo`: adds to the record what it has counted, and notes, which do not change the verdict.
     fn conclude(&self, _record: &mut FaultRecord) {}
 
     /// Like [`Injector::prove_effect`]. It may be called long after `undo`, and after other faults of its targets.

@@ -247,10 +247,7 @@ impl RestartWorkload {
 impl Injector for RestartWorkload {
     fn check_target(&self, cx: &Context<'_>) -> Result<()> {
         if self.pods(cx).is_empty() {
-            return Err(Error::Format {
-                what: self.workload.to_string(),
-                why: "not found, or without Pods".to_owned(),
-            });
+            return Err(Error::format(&self.workload, "not found, or without Pods"));
         }
         Ok(())
     }

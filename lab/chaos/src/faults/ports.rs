@@ -126,10 +126,10 @@ impl PortFault {
         let on_host_network =
             |backend: &&Backend| objects.pod(&backend.ports.uid).is_some_and(objects::uses_host_network);
         match backends.iter().find(on_host_network) {
-            Some(backend) => Err(Error::Lacking {
-                what: format!("Pod {} uses the node's network", backend.name),
-                how: "use a `loss`, `delay` or `partition` fault of its node".to_owned(),
-            }),
+            Some(backend) => Err(Error::lacking(
+                format!("Pod {} uses the node's network", backend.name),
+                "use a `loss`, `delay` or `partition` fault of its node",
+            )),
             None => Ok(backends),
         }
     }
@@ -283,10 +283,7 @@ impl Injector for PortFault {
             self.calls.check(&cx.observed.lock().history.objects)?;
         }
         if self.backends(cx)?.is_empty() {
-            return Err(Error::Format {
-                what: "its target".to_owned(),
-                why: "it has no Pod with an address".to_owned(),
-            });
+            return Err(Error::format("its target", "it has no Pod with an address"));
         }
         Ok(())
     }

@@ -71,14 +71,14 @@ impl Injector for RestartPod {
         Ok(())
     }
 
-    fn notes(&self) -> Vec<String> {
+    fn conclude(&self, record: &mut FaultRecord) {
         let overdue = self.terminations.iter().filter(|one| one.took.is_some_and(|took| took >= one.grace));
         let note = |Termination { pod, grace, .. }: &Termination| {
             format!(
                 "Pod {pod} took its whole grace period of {grace:?}, so it may have been killed before it had shut down."
             )
         };
-        overdue.map(note).collect()
+        record.notes = overdue.map(note).collect();
     }
 
     fn prove_undone(&mut self, _: &Context<'_>) -> Result<Observation> {

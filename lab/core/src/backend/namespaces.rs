@@ -497,10 +497,7 @@ fn check_root() -> Result<()> {
     if nix::unistd::geteuid().is_root() {
         return Ok(());
     }
-    Err(Error::Lacking {
-        what: "the lab needs root to create namespaces".to_owned(),
-        how: "run it with sudo".to_owned(),
-    })
+    Err(Error::lacking("the lab needs root to create namespaces", "run it with sudo"))
 }
 
 /// Gives a daemon that is not root what it must read and write: the node's configuration (the

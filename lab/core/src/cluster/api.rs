@@ -54,7 +54,7 @@ pub fn key(kind: &str, namespace: &str, name: &str) -> ObjectKey {
 impl Api {
     /// As the administrator whose context the file holds.
     pub fn open(context_file: &Path) -> Result<Self> {
-        let bad = |why: String| Error::Format { what: context_file.display().to_string(), why };
+        let bad = |why: String| Error::format(context_file.display(), why);
         let connection = contexts::read(context_file)?.connect("lab").map_err(|e| bad(e.to_string()))?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -151,8 +151,7 @@ impl Api {
             _ => manifest["metadata"]["namespace"].as_str().unwrap_or("default"),
         };
         let what = format!("apply {kind} {name}");
-        let json =
-            serde_json::to_vec(manifest).map_err(|e| Error::Format { what: what.clone(), why: e.to_string() })?;
+        let json = serde_json::to_vec(manifest).map_err(|e| Error::format(what.clone(), e))?;
         let request = ApplyRequest {
             key: Some(key(kind, namespace, name)),
             json: json.into(),
@@ -232,7 +231,7 @@ impl Api {
         let reply = self.call(LIMIT, request, |c, q| async move { AccessClient::new(c).request_token(q).await });
         let issued = parse(&what, &reply.map_err(Error::api(what.clone()))?.json)?;
         let token = issued["status"]["token"].as_str().map(str::to_owned);
-        token.ok_or(Error::Format { what, why: "the response has no token".to_owned() })
+        token.ok_or(Error::format(what, "the response has no token"))
     }
 
     /// Removes a member of the control plane.
@@ -281,5 +280,5 @@ pub fn is_lost(pod: &Value) -> bool {
 }
 
 fn parse(what: &str, json: &[u8]) -> Result<Value> {
-    serde_json::from_slice(json).map_err(|e| Error::Format { what: what.to_owned(), why: e.to_string() })
+    serde_json::from_slice(json).map_err(|e| Error::format(what, e))
 }

@@ -57,7 +57,7 @@ impl Wires {
     pub fn load(path: &Path) -> Result<Self> {
         let shown = path.display().to_string();
         match fs::read(path) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|e| Error::Format { what: shown, why: e.to_string() }),
+            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|e| Error::format(shown, e)),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(Self::default()),
             Err(e) => Err(Error::io(shown)(e)),
         }
@@ -66,7 +66,7 @@ impl Wires {
     /// Replaces the file as a whole.
     pub fn store(&self, path: &Path) -> Result<()> {
         let shown = path.display().to_string();
-        let json = serde_json::to_vec(self).map_err(|e| Error::Format { what: shown.clone(), why: e.to_string() })?;
+        let json = serde_json::to_vec(self).map_err(|e| Error::format(shown.clone(), e))?;
         let mut replacement = AtomicFile::recreate(&path.with_extension("new"), 0o666).map_err(Error::io(&shown))?;
         replacement.write_all(&json).and_then(|()| replacement.rename(path)).map_err(Error::io(shown))
     }
@@ -132,7 +132,7 @@ impl Wires {
 
 /// `10`, `0.5` or `12.25%` as a share of [`WHOLE`].
 pub fn parse_percent(text: &str) -> Result<u32> {
-    let bad = |why: &str| Error::Format { what: format!("percentage {text:?}"), why: why.to_owned() };
+    let bad = |why: &str| Error::format(format!("percentage {text:?}"), why);
     let number = text.strip_suffix('%').unwrap_or(text);
     let (whole, decimals) = number.split_once('.').unwrap_or((number, ""));
     let digits = |part: &str| part.bytes().all(|b| b.is_ascii_digit());
@@ -146,10 +146,8 @@ pub fn parse_percent(text: &str) -> Result<u32> {
 
 /// `250ms`, `1.5s`, `2s` or plain milliseconds.
 pub fn parse_delay(text: &str) -> Result<Duration> {
-    let bad = || Error::Format {
-        what: format!("delay {text:?}"),
-        why: "expected whole milliseconds up to 60s, as in `delay n2 100ms`".to_owned(),
-    };
+    let bad =
+        || Error::format(format!("delay {text:?}"), "expected whole milliseconds up to 60s, as in `delay n2 100ms`");
     let (number, unit) = match text.strip_suffix("ms") {
         Some(number) => (number, 1e-3),
         None => text.strip_suffix('s').map_or((text, 1e-3), |number| (number, 1.0)),

@@ -64,14 +64,13 @@ impl Snapshot {
         let path = directory.join(MANIFEST);
         let missing = || FileError::io(&path)(io::ErrorKind::NotFound.into());
         let manifest = file::read(&path, VERSION).and_then(|manifest| manifest.ok_or_else(missing));
-        let unreadable =
-            |error: FileError| Error::Format { what: "cannot read the snapshot".into(), why: error.to_string() };
+        let unreadable = |error: FileError| Error::format("cannot read the snapshot", error);
         Ok(Self { directory: directory.to_owned(), manifest: manifest.map_err(unreadable)? })
     }
 
     pub(crate) fn write_manifest(&self, directory: &Path) -> Result<()> {
         file::write(&directory.join(MANIFEST), &self.manifest)
-            .map_err(|error| Error::Format { what: "cannot write the snapshot".to_owned(), why: error.to_string() })
+            .map_err(|error| Error::format("cannot write the snapshot", error))
     }
 
     /// The name that the user gave it.
@@ -189,7 +188,7 @@ pub fn save(lab: &dyn Lifecycle, name: &str, if_exists: IfExists, progress: &Pro
     let target = root(lab.lab_layout()).join(name);
     if target.exists() && if_exists == IfExists::Refuse {
         let what = format!("lab {} already has a snapshot {name}", lab.topology().name);
-        return Err(Error::Lacking { what, how: "pass --replace to replace it".to_owned() });
+        return Err(Error::lacking(what, "pass --replace to replace it"));
     }
     discard_leftovers(lab)?;
     let saved = save_to(&exclusive, &target, progress);

@@ -33,8 +33,7 @@ pub(super) fn on_node(api: &Api, layout: &NodeLayout, node: &str) -> Result<Vec<
 
 fn list<T: Typed>(api: &Api, kind: &str) -> Result<Vec<T>> {
     let decode = |object: &Value| {
-        T::from_json(object.to_string().as_bytes())
-            .map_err(|error| Error::Format { what: format!("a {kind}"), why: error.to_string() })
+        T::from_json(object.to_string().as_bytes()).map_err(|error| Error::format(format!("a {kind}"), error))
     };
     api.list(kind, "", "")?.iter().map(decode).collect()
 }

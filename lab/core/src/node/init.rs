@@ -5,7 +5,6 @@
 
 use std::{
     fs,
-    io::Read,
     os::unix::process::CommandExt,
     path::Path,
     process::{Command, Stdio},
@@ -35,7 +34,7 @@ use super::{
     spawn,
     supervisor::Supervisor,
 };
-use crate::{Error, Result};
+use crate::{Error, Result, text_file::read_json};
 
 /// Who connects speaks at once; a stuck one must not hold the init.
 const REQUEST_LIMIT: Duration = Duration::from_secs(2);
@@ -47,12 +46,7 @@ const LOGS: &str = "/var/log/trellis";
 
 /// The body of `node-init`.
 pub fn main(spec_path: &Path) -> Result<()> {
-    let mut bytes = Vec::new();
-    fs::File::open(spec_path)
-        .and_then(|mut f| f.read_to_end(&mut bytes))
-        .map_err(Error::io(spec_path.display().to_string()))?;
-    let spec: NodeSpec = serde_json::from_slice(&bytes)
-        .map_err(|e| Error::Format { what: spec_path.display().to_string(), why: e.to_string() })?;
+    let spec: NodeSpec = read_json(spec_path)?;
     raise_open_files().map_err(Error::io("raise the limit of open files"))?;
     rootfs::enter(&spec)?;
     let runtime =

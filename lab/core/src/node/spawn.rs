@@ -17,15 +17,14 @@ use nix::{
 };
 
 use super::{NodeSpec, rootfs};
-use crate::{Error, Result, cgroup, layout::NodeLayout, process::Process};
+use crate::{Error, Result, cgroup, layout::NodeLayout, process::Process, text_file::read_json};
 
 /// Starts a node's init in fresh namespaces. `lab_exe` is this program. The caller notes who it is when the node is
 /// whole.
 pub fn spawn(lab_exe: &Path, spec: &NodeSpec) -> Result<Process> {
     let node = NodeLayout { root: spec.root.clone() };
     let path = node.path("lab").join("spec.json");
-    let bytes = serde_json::to_vec_pretty(spec)
-        .map_err(|e| Error::Format { what: path.display().to_string(), why: e.to_string() })?;
+    let bytes = serde_json::to_vec_pretty(spec).map_err(|e| Error::format(path.display(), e))?;
     fs::write(&path, bytes).map_err(Error::io(path.display().to_string()))?;
     run_spawner(lab_exe, &["node-spawn".as_ref(), path.as_os_str()], &node.log("init"))
 }
@@ -33,8 +32,7 @@ pub fn spawn(lab_exe: &Path, spec: &NodeSpec) -> Result<Process> {
 /// Starts the process that holds the underlay's namespace.
 pub fn spawn_underlay(lab_exe: &Path, cgroups: &[cgroup::CgroupDir], lab_root: &Path) -> Result<Process> {
     let path = lab_root.join("underlay.json");
-    let bytes = serde_json::to_vec(cgroups)
-        .map_err(|e| Error::Format { what: path.display().to_string(), why: e.to_string() })?;
+    let bytes = serde_json::to_vec(cgroups).map_err(|e| Error::format(path.display(), e))?;
     fs::write(&path, bytes).map_err(Error::io(path.display().to_string()))?;
     run_spawner(lab_exe, &["underlay-spawn".as_ref(), path.as_os_str()], &lab_root.join("underlay.log"))
 }
@@ -75,9 +73,7 @@ pub fn append(log: &Path) -> Result<File> {
 
 /// The body of `node-spawn`: must run before the process has a second thread.
 pub fn node_main(spec_path: &Path) -> Result<()> {
-    let bytes = fs::read(spec_path).map_err(Error::io(spec_path.display().to_string()))?;
-    let spec: NodeSpec = serde_json::from_slice(&bytes)
-        .map_err(|e| Error::Format { what: spec_path.display().to_string(), why: e.to_string() })?;
+    let spec: NodeSpec = read_json(spec_path)?;
     // Outside the lab's cgroups, because a process that waits for a share may be unkillable.
     let disks = rootfs::responsive_disks(&spec.labs)?;
     cgroup::enter(&spec.cgroups)?;
@@ -108,14 +104,9 @@ fn leave_v2_root(spec: &NodeSpec) -> Result<()> {
     Ok(())
 }
 
-fn underlay_cgroups(path: &Path) -> Result<Vec<cgroup::CgroupDir>> {
-    let bytes = fs::read(path).map_err(Error::io(path.display().to_string()))?;
-    serde_json::from_slice(&bytes).map_err(|e| Error::Format { what: path.display().to_string(), why: e.to_string() })
-}
-
 /// The body of `underlay-spawn`.
 pub fn underlay_main(path: &Path) -> Result<()> {
-    cgroup::enter(&underlay_cgroups(path)?)?;
+    cgroup::enter(&read_json::<Vec<cgroup::CgroupDir>>(path)?)?;
     unshare(CloneFlags::CLONE_NEWNET).map_err(Error::errno("unshare the underlay's network namespace"))?;
     start_child("underlay-hold", path, None)
 }
@@ -138,7 +129,7 @@ fn start_child(role: &str, path: &Path, variable: Option<(&str, OsString)>) -> R
 
 /// The body of `underlay-hold`. On SIGTERM it resumes the paused nodes, which would delay the host's shutdown.
 pub fn hold_underlay(path: &Path) -> Result<()> {
-    let mut lab = underlay_cgroups(path)?;
+    let mut lab = read_json::<Vec<cgroup::CgroupDir>>(path)?;
     lab.retain_mut(|switch| switch.path.pop());
     let terminate = SigSet::from(Signal::SIGTERM);
     terminate.thread_block().and_then(|()| terminate.wait()).map_err(Error::errno("wait for SIGTERM"))?;

@@ -23,6 +23,7 @@ use crate::{
     Error, Result,
     backend::{Backend, Namespaces},
     cluster::Api,
+    text_file::read_json,
 };
 
 const SUBCOMMAND: &str = "host-forward";
@@ -99,9 +100,7 @@ fn helper(lab: &Namespaces, node_port: u16) -> Helper<'_> {
 }
 
 fn load(lab: &Namespaces, node_port: u16) -> Result<HostPort> {
-    let path = helper(lab, node_port).file("json");
-    let bytes = fs::read(&path).map_err(Error::io(path.display().to_string()))?;
-    serde_json::from_slice(&bytes).map_err(|e| Error::Format { what: path.display().to_string(), why: e.to_string() })
+    read_json(&helper(lab, node_port).file("json"))
 }
 
 /// The ports that were exposed and not stopped.

@@ -11,7 +11,6 @@ use std::{
         unix::{ffi::OsStrExt, fs::MetadataExt},
     },
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
     thread,
     time::Duration,
 };
@@ -26,6 +25,7 @@ use rustix::{
 };
 
 use super::containers;
+use crate::clock::Shared;
 
 const POLL_PERIOD: Duration = Duration::from_millis(250);
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -34,13 +34,9 @@ const CHUNK_BYTES: u64 = 1 << 20;
 type Held = BTreeMap<(String, PathBuf), io::Result<File>>;
 
 #[derive(Clone, Default)]
-pub(super) struct WrittenFiles(Arc<Mutex<Held>>);
+pub(super) struct WrittenFiles(Shared<Held>);
 
 impl WrittenFiles {
-    fn held(&self) -> MutexGuard<'_, Held> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn watch_pod(&self, pod_uid: String, since: i64) -> io::Result<Option<String>> {
         let root = |pid: i32| PathBuf::from(format!("/proc/{pid}/root"));
         let (mut known, files) = (containers::running(&pod_uid), self.clone());
@@ -55,7 +51,7 @@ impl WrittenFiles {
                 }
             }
         });
-        Ok(self.held().keys().next().map(|(_, path)| format!("/{}", path.display())))
+        Ok(self.0.lock().keys().next().map(|(_, path)| format!("/{}", path.display())))
     }
 
     fn watch(&self, id: &str, root: &Path, since: i64) -> io::Result<()> {
@@ -64,14 +60,14 @@ impl WrittenFiles {
         watcher.visit(PathBuf::new())?;
         thread::spawn(move || {
             let Err(error) = watcher.follow();
-            watcher.files.held().insert((watcher.id.clone(), PathBuf::new()), Err(error));
+            watcher.files.0.lock().insert((watcher.id.clone(), PathBuf::new()), Err(error));
         });
         Ok(())
     }
 
     /// A file ends with an empty chunk. A container's error comes after its files.
     pub fn read_lost(&self, running: &BTreeMap<String, i32>) -> io::Result<Option<(String, String)>> {
-        let mut held = self.held();
+        let mut held = self.0.lock();
         let lost = held.keys().rfind(|(id, _)| !running.contains_key(id)).cloned();
         let Some(((id, path), file)) = lost.and_then(|key| held.remove_entry(&key)) else { return Ok(None) };
         let (name, file, mut chunk) = (format!("{id:.12}/{}", path.display()), file?, Vec::new());
@@ -109,7 +105,7 @@ impl Watcher {
                 self.directories.insert(inotify::add_watch(&self.inotify, &link, events)?, path.clone());
                 paths.extend(fs::read_dir(&link)?.flatten().map(|entry| path.join(entry.file_name())));
             } else if metadata.is_file() && metadata.ctime() >= self.since {
-                self.files.held().insert((self.id.clone(), path), Ok(File::open(&link)?));
+                self.files.0.lock().insert((self.id.clone(), path), Ok(File::open(&link)?));
             }
         }
         Ok(())
@@ -126,7 +122,7 @@ impl Watcher {
             let Some((directory, name)) = self.directories.get(&event.wd()).zip(event.file_name()) else { continue };
             let path = directory.join(OsStr::from_bytes(name.to_bytes()));
             if event.events().intersects(ReadFlags::DELETE | ReadFlags::MOVED_FROM) {
-                self.files.held().remove(&(self.id.clone(), path));
+                self.files.0.lock().remove(&(self.id.clone(), path));
             } else {
                 self.visit(path)?;
             }
@@ -154,14 +150,14 @@ mod tests {
         fs::rename(at("root/part"), at("root/www/new/upload")).unwrap();
         fs::write(at("root/zero"), "").unwrap();
         crate::wait::until("the files to be held", Duration::from_secs(30), || {
-            let held = Vec::from_iter(files.held().keys().map(|(_, path)| path.display().to_string()));
+            let held = Vec::from_iter(files.0.lock().keys().map(|(_, path)| path.display().to_string()));
             if held == ["www/new/upload", "zero"] { Ok(()) } else { Err(held.join(" ")) }
         })
         .unwrap();
         assert_eq!(files.read_lost(&[("c0de".to_owned(), 1)].into()).unwrap(), None);
 
         // A runtime deletes the upper directory of the overlay, which causes no event.
-        let files = WrittenFiles(Arc::new(Mutex::new(std::mem::take(&mut *files.held()))));
+        let files = WrittenFiles(Shared::new(std::mem::take(&mut *files.0.lock())));
         fs::remove_dir_all(at("root")).unwrap();
         let mut saved = BTreeMap::<String, Vec<u8>>::new();
         while let Some((name, chunk)) = files.read_lost(&[].into()).unwrap() {

@@ -47,8 +47,7 @@ struct Server {
 pub fn serve() -> Result<()> {
     let mut server = Server::default();
     for line in io::stdin().lines().map_while(Result::ok) {
-        let invalid =
-            |error: serde_json::Error| Error::Format { what: "the request".to_owned(), why: error.to_string() };
+        let invalid = |error: serde_json::Error| Error::format("the request", error);
         let reply = match serde_json::from_str(&line).map_err(invalid).and_then(|request| server.handle(request)) {
             Ok(value) => Reply::Done(value),
             Err(error) => Reply::Failed(error.to_string()),
@@ -144,7 +143,7 @@ impl Server {
             Request::CountTraced { pod_uid } => json!(intercept::count_traced(&pod_uid)),
             Request::WriteAndSync { directory } => json!(intercept::write_and_sync(&directory)?),
             Request::Corrupt { containers, volumes, corruption, seed } => {
-                let failed = |why: String| Error::Format { what: "cannot corrupt a file".to_owned(), why };
+                let failed = |why: String| Error::format("cannot corrupt a file", why);
                 if containers.count_frozen() == 0 {
                     return Err(failed("the Pod's containers have just stopped or restarted".to_owned()));
                 }
@@ -165,8 +164,7 @@ impl Server {
                 json!(is_restored)
             }
             Request::WatchLog { query, skip } => {
-                let invalid =
-                    |error: regex::Error| Error::Format { what: "pattern".to_owned(), why: error.to_string() };
+                let invalid = |error: regex::Error| Error::format("pattern", error);
                 let search = self.log_search.insert(LogSearch::new(query).map_err(invalid)?);
                 if let Some(pod_uid) = skip {
                     search.skip_to_end(&log_directory(&pod_uid));
@@ -181,10 +179,8 @@ impl Server {
 }
 
 fn pod_process(pod_uid: &str) -> Result<i32> {
-    containers::process_in_pod_network(pod_uid).ok_or_else(|| Error::Format {
-        what: format!("Pod {pod_uid}"),
-        why: "it has no process in a network namespace of its own".to_owned(),
-    })
+    containers::process_in_pod_network(pod_uid)
+        .ok_or_else(|| Error::format(format!("Pod {pod_uid}"), "it has no process in a network namespace of its own"))
 }
 
 pub fn kernel_boot_id() -> Result<String> {

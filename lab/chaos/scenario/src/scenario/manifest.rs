@@ -14,8 +14,7 @@ const MAX_MEBIBYTES: u64 = 64;
 pub fn read(path: &Path) -> Result<Vec<Value>> {
     let mut objects = Vec::new();
     for document in Reader::default().documents(&text_file::read_up_to(path, MAX_MEBIBYTES)?) {
-        let document =
-            document.map_err(|error| Error::Format { what: path.display().to_string(), why: error.to_string() })?;
+        let document = document.map_err(|error| Error::format(path.display(), error))?;
         flatten(document.value, &mut objects);
     }
     Ok(objects)

@@ -97,10 +97,7 @@ impl Scenario {
     pub fn check_manifests(&self) -> crate::Result<()> {
         for path in &self.manifests {
             if manifest::read(path)?.is_empty() {
-                return Err(crate::Error::Format {
-                    what: path.display().to_string(),
-                    why: "it has no object".to_owned(),
-                });
+                return Err(crate::Error::format(path.display(), "it has no object"));
             }
         }
         Ok(())

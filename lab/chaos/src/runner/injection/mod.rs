@@ -300,13 +300,7 @@ impl<'a> Runner<'a> {
         }
         batch.running[index].phase = Phase::Undone;
         self.faults[record].end = Some(self.clock.now());
-        self.faults[record].intercepted_calls = batch.running[index].injector.intercepted_calls();
-        self.faults[record].notes = batch.running[index].injector.notes();
         batch.running[index].injector.conclude(&mut self.faults[record]);
-        // The probe ignores the pattern, so its proof would hide a wrong one.
-        if let Some(pattern) = batch.running[index].injector.unmatched_pattern() {
-            self.faults[record].effect = Proof::Failed(format!("it affected no call on a file that matches {pattern}"));
-        }
         if fault.action.cuts_power() {
             for node in &nodes {
                 self.traffic.start_client(node)?;

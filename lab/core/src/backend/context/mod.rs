@@ -138,15 +138,12 @@ impl KubeContext {
 fn state_home() -> Result<PathBuf> {
     let directory = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let home = directory("XDG_STATE_HOME").or_else(|| Some(directory("HOME")?.join(".local/state")));
-    home.ok_or_else(|| Error::Lacking {
-        what: "there is no directory for the undo journal".to_owned(),
-        how: "set HOME or XDG_STATE_HOME".to_owned(),
-    })
+    home.ok_or_else(|| Error::lacking("there is no directory for the undo journal", "set HOME or XDG_STATE_HOME"))
 }
 
 fn machine_of(node: &Node) -> Result<topology::Node> {
     let name = node.metadata.name.clone().unwrap_or_default();
-    let refuse = |why: &str| Error::Format { what: format!("node {name:?}"), why: why.to_owned() };
+    let refuse = |why: &str| Error::format(format!("node {name:?}"), why);
     // It becomes a file name, and an argument of the power command.
     let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.');
     if !name.starts_with(|c: char| c.is_ascii_alphanumeric()) || !name.chars().all(is_valid) {

@@ -27,6 +27,7 @@ use super::{Backend, Output, Power};
 use crate::{
     Error, Result,
     cluster::up::in_parallel,
+    error::ignore_missing,
     fault::state::Wires,
     http::{self, Response},
     layout::Layout,
@@ -72,10 +73,10 @@ impl Vagrant {
     /// Those of the folder, which the same environment describes that the Vagrantfile reads.
     pub fn open(folder: &Path) -> Result<Self> {
         if !folder.join("Vagrantfile").is_file() {
-            return Err(Error::Lacking {
-                what: format!("{} has no Vagrantfile", folder.display()),
-                how: "run it in the repository, or pass that directory with --vagrant-dir".to_owned(),
-            });
+            return Err(Error::lacking(
+                format!("{} has no Vagrantfile", folder.display()),
+                "run it in the repository, or pass that directory with --vagrant-dir",
+            ));
         }
         let state = std::env::var_os("VAGRANT_DOTFILE_PATH").map_or_else(|| folder.join(".vagrant"), PathBuf::from);
         let topology = topology_with(environment, Options { mounts: mounts::recorded(&state)?, ..Options::default() })?;
@@ -261,10 +262,7 @@ fn execute(command: &mut Command, what: &str) -> Result<Output> {
     let output = match command.env("LC_ALL", "C.UTF-8").env_remove("LANGUAGE").stdin(Stdio::null()).output() {
         Ok(output) => output,
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            return Err(Error::Lacking {
-                what: format!("{what}: command not found"),
-                how: "install it; see docs/lab/vagrant.md".to_owned(),
-            });
+            return Err(Error::lacking(format!("{what}: command not found"), "install it; see docs/lab/vagrant.md"));
         }
         Err(e) => return Err(Error::io(what.to_owned())(e)),
     };
@@ -307,10 +305,9 @@ impl Backend for Vagrant {
     fn destroy(&self) -> Result<()> {
         self.vagrant(&["destroy", "--force"])?;
         self.forget_mounts()?;
-        match trellis_sandbox::cleanup::remove_tree(&self.layout.root) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(Error::io(self.layout.root.display().to_string())(e)),
-            _ => Ok(()),
-        }
+        trellis_sandbox::cleanup::remove_tree(&self.layout.root)
+            .or_else(ignore_missing)
+            .map_err(Error::io(self.layout.root.display().to_string()))
     }
 
     fn start(&self, node: &str) -> Result<()> {
@@ -486,7 +483,7 @@ impl Backend for Vagrant {
         if output.code != 0 {
             return Err(failed(&what, &output));
         }
-        http::parse(&output.stdout).ok_or_else(|| Error::Format { what, why: "no HTTP answer".to_owned() })
+        http::parse(&output.stdout).ok_or_else(|| Error::format(what, "no HTTP answer"))
     }
 
     fn log(&self, node: &str, daemon: &str) -> PathBuf {

@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, fmt::Write, fs};
 use super::Vagrant;
 use crate::{
     Error, Result,
+    error::ignore_missing,
     fault::state::{WHOLE, Wires},
 };
 
@@ -43,10 +44,7 @@ impl Vagrant {
             fs::create_dir_all(root).map_err(Error::io(root.display().to_string()))?;
             return wires.store(&file);
         }
-        match fs::remove_file(&file) {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(Error::io(file.display().to_string())(e)),
-            _ => Ok(()),
-        }
+        fs::remove_file(&file).or_else(ignore_missing).map_err(Error::io(file.display().to_string()))
     }
 
     /// Brings every running VM to the stored faults.

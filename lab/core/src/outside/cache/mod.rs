@@ -74,16 +74,15 @@ impl Cache {
     /// Nothing is created before the first download.
     pub fn from_env() -> Result<Self> {
         let gib = match std::env::var(SIZE_VARIABLE) {
-            Ok(text) => text.parse().map_err(|_| Error::Format {
-                what: format!("{SIZE_VARIABLE}={text:?}"),
-                why: "expected a whole number of GiB, or 0 for no cache".to_owned(),
+            Ok(text) => text.parse().map_err(|_| {
+                Error::format(format!("{SIZE_VARIABLE}={text:?}"), "expected a whole number of GiB, or 0 for no cache")
             })?,
             Err(_) => DEFAULT_GIB,
         };
         let dir = directory();
         if std::env::var_os(DIRECTORY_VARIABLE).is_some() && !dir.is_absolute() {
             let what = format!("{DIRECTORY_VARIABLE}={}", dir.display());
-            return Err(Error::Format { what, why: "expected an absolute path".to_owned() });
+            return Err(Error::format(what, "expected an absolute path"));
         }
         Ok(Self { store: Store::new(dir, u64::from(gib) << 30) })
     }

@@ -171,8 +171,5 @@ fn open(path: &Path) -> io::Result<Option<File>> {
 }
 
 pub(super) fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+    fs::remove_file(path).or_else(crate::error::ignore_missing)
 }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::Helper;
-use crate::{Error, Result, backend::Namespaces, cluster::Api};
+use crate::{Error, Result, backend::Namespaces, cluster::Api, text_file::read_json};
 
 /// The `PORT` argument: `LOCAL`, `LOCAL:SERVICE_PORT` or `:SERVICE_PORT`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -188,9 +188,7 @@ fn ready_file(lab: &Namespaces, local_port: u16) -> PathBuf {
 }
 
 fn load(lab: &Namespaces, local_port: u16) -> Result<Exposed> {
-    let path = helper(lab, local_port).file("json");
-    let bytes = fs::read(&path).map_err(Error::io(path.display().to_string()))?;
-    serde_json::from_slice(&bytes).map_err(|e| Error::Format { what: path.display().to_string(), why: e.to_string() })
+    read_json(&helper(lab, local_port).file("json"))
 }
 
 /// The published ports, in order.
