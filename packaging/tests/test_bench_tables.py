@@ -133,7 +133,7 @@ class Readme(unittest.TestCase):
         bench = report("nomad", tables.BENCH_OPTIONS)
         row = {**bench["results"][0], "name": "worker killed", "unit": "s"}
         bench["results"] = [{**row, "value": 3, "peer": "defaults", "peer_value": 30}]
-        with self.assertRaisesRegex(tables.Refused, "no figure.*tuned"):
+        with self.assertRaisesRegex(tables.Refused, "no figure.*short heartbeats"):
             tables.with_headlines(self.readme, tables.rewrite(self.page, bench))
         bench["results"].append({**row, "value": 4, "peer": "a | tuned", "peer_value": 5})
         readme = tables.with_headlines(self.readme, tables.rewrite(self.page, bench))
