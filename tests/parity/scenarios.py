@@ -158,7 +158,7 @@ def random_changes(base, server):
 def zero_values(base, server):
     collection, _ = server.resource(base)
     for path, value, changed in mutations.zeros(server, base):
-        code, reply, _ = server.send("POST", collection, named(changed, "zero"), dryRun="All")
+        code, reply, _ = server.send("POST", collection, named(changed, "zero-value"), dryRun="All")
         found = mutations.value_at(reply, path) if code < 300 else {}
         pointer = "".join(f"/{step}" for step in path)
         server.record(f"{pointer}={json.dumps(value)}", code, {path[-1]: found["value"]} if found else {})
