@@ -6,6 +6,7 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use trellis_model::s3::Url;
 use trellis_proto::backup::{self, Intact};
@@ -35,19 +36,21 @@ pub struct Source {
 
 #[derive(Clone)]
 enum Data {
-    File(Arc<File>),
+    /// With its modification time when it was opened.
+    File(Arc<File>, Option<SystemTime>),
     /// Downloaded again by each reader.
     Remote(Box<Object>),
 }
 
 impl Data {
     fn file(file: File) -> Self {
-        Self::File(Arc::new(file))
+        let opened = modified(&file);
+        Self::File(Arc::new(file), opened)
     }
 
     fn size(&self) -> io::Result<u64> {
         match self {
-            Self::File(file) => Ok(file.metadata()?.len()),
+            Self::File(file, _) => Ok(file.metadata()?.len()),
             Self::Remote(object) => Ok(object.size()),
         }
     }
@@ -76,6 +79,10 @@ impl Source {
     pub fn reader(&self) -> SourceReader {
         self.data.reader()
     }
+}
+
+fn modified(file: &File) -> Option<SystemTime> {
+    file.metadata().ok()?.modified().ok()
 }
 
 fn open_path(path: &Path) -> Result<File, backup::Error> {
@@ -181,7 +188,11 @@ pub struct SourceReader {
 impl Read for SourceReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         let length = match &mut self.data {
-            Data::File(file) => file.read_at(out, self.position)?,
+            // Otherwise the objects would be replaced before the damage to a volume's data is found.
+            Data::File(file, opened) if modified(file) != *opened => {
+                return Err(io::Error::other("the backup file was modified while it was being read"));
+            }
+            Data::File(file, _) => file.read_at(out, self.position)?,
             Data::Remote(object) => object.read_at(out, self.position)?,
         };
         self.position += length as u64;
@@ -225,6 +236,18 @@ mod tests {
         assert!(Intact::check(data.reader()).is_ok());
         first.read_exact(&mut magic).unwrap();
         assert_eq!(&magic, b"TRLBACK");
+    }
+
+    #[test]
+    fn a_change_after_verification_fails_the_next_read_of_any_part() {
+        let mut file = tempfile::tempfile().unwrap();
+        let length = io::copy(&mut fixture(), &mut file).unwrap();
+        file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        let data = Data::file(file.try_clone().unwrap());
+        assert!(Intact::check(data.reader()).is_ok());
+        file.write_all_at(b"x", length - 1).unwrap();
+        let error = data.reader().read_exact(&mut [0; 7]).unwrap_err();
+        assert!(error.to_string().contains("was modified"), "{error}");
     }
 
     #[test]
