@@ -193,7 +193,7 @@ async fn review_access(
     if !only_in.is_empty() && access.namespace() != only_in {
         return Err(ApiError::BadRequest(format!("spec.resourceAttributes.namespace must be {only_in:?}")));
     }
-    let reason = ops.decide(subject, &access).await;
+    let reason = ops.try_decide(subject, &access).await?;
     let allowed = reason.is_some();
     Ok(SubjectAccessReviewStatus { allowed, reason: reason.filter(|r| !r.is_empty()), ..Default::default() })
 }

@@ -103,17 +103,23 @@ impl Ops {
                 Token::Oidc(token) => token.check(self.store())?,
             }
         }
-        self.decide(caller, access).await.ok_or_else(|| refuse(self, caller, access))
+        self.try_decide(caller, access).await?.ok_or_else(|| refuse(self, caller, access))
     }
 
-    /// Why the access is allowed; `None` if it is not.
+    /// Why the access is allowed; `None` if it is not, or if this member cannot tell.
     pub async fn decide(&self, caller: &Caller, access: &Access<'_>) -> Option<String> {
+        self.try_decide(caller, access).await.ok()?
+    }
+
+    /// A member without quorum fails instead of denying, so that the client tries another.
+    pub(crate) async fn try_decide(&self, caller: &Caller, access: &Access<'_>) -> Result<Option<String>, ApiError> {
         let reason = self.decide_locally(caller, access);
         // The binding may be newer than this replica.
-        if reason.is_none() && matches!(caller, Caller::User(_)) && self.backend().read_barrier().await.is_ok() {
-            return self.decide_locally(caller, access);
+        if reason.is_none() && matches!(caller, Caller::User(_)) {
+            self.backend().read_barrier().await?;
+            return Ok(self.decide_locally(caller, access));
         }
-        reason
+        Ok(reason)
     }
 
     pub(crate) fn decide_locally(&self, caller: &Caller, access: &Access<'_>) -> Option<String> {

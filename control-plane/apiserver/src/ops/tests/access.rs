@@ -296,3 +296,30 @@ async fn an_agent_updates_only_the_events_of_its_node() {
         forbidden(bed.patch(&agent("n2"), &target, Part::Main, patch).await);
     }
 }
+
+#[tokio::test]
+async fn only_a_member_with_quorum_denies_a_user() {
+    use crate::auth::{User, UserInfo, access_to};
+
+    struct Isolated(InMemory);
+    impl Backend for Isolated {
+        fn store(&self) -> &Store {
+            self.0.store()
+        }
+        fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, ApiError>> {
+            self.0.propose(command)
+        }
+        fn read_barrier(&self) -> BoxFuture<'_, Result<(), ApiError>> {
+            Box::pin(std::future::ready(Err(ApiError::Unavailable { why: "no quorum".into(), leader: None })))
+        }
+    }
+    let user = Caller::User(User::new(UserInfo::authenticated("tenant".into(), Vec::new())));
+    let pods = target(Resource::Pod, "");
+    let access = access_to("list", &pods, "");
+    forbidden(Bed::new().await.ops.authorize(&user, &access).await);
+
+    let isolated = Ops::new(Arc::new(Isolated(InMemory::new())), Sealer::new(pki::Key::generate()));
+    let error = refused(isolated.authorize(&user, &access).await);
+    assert!(matches!(error, ApiError::Unavailable { .. }), "{error}");
+    assert_eq!(isolated.decide(&user, &access).await, None);
+}
