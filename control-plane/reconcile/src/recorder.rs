@@ -97,7 +97,8 @@ impl Recorder {
             return event;
         }
         self.sequence += 1;
-        let suffix = format!("{}{:05x}", self.prefix, self.sequence);
+        // Clients order the Events of one second by name, and Scheduled must precede those of the node.
+        let suffix = format!("0{}{:05x}", self.prefix, self.sequence);
         // The name of a ClusterRole, for example, is not valid in an Event's, which would fail the whole batch.
         let mut subject = text(&record.about.name);
         if !trellis_model::names::check_dns1123_subdomain(&subject).is_empty() {
@@ -148,6 +149,13 @@ mod tests {
             Write::Record(AnyObject::Event(e)) => e.count.unwrap(),
             other => panic!("{other:?}"),
         }
+    }
+
+    #[test]
+    fn names_sort_before_those_of_nodes_in_any_term() {
+        let name = Recorder::new("f".into()).event(event("a", "x"), "ns".into(), &Now::read()).metadata.name;
+        let nanoseconds = std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos();
+        assert!(name.unwrap() < event_name("a", &format!("{nanoseconds:x}")));
     }
 
     #[test]
