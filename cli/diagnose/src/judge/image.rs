@@ -11,6 +11,7 @@ use crate::report::{Code, Finding, Reason};
 use crate::text::quoted;
 
 const IMPORT: &str = "import the image with `trellis image import`";
+const COPY_FAILED: &str = "ImageCopyFailed";
 
 /// `reason` and `message` are those of the waiting container.
 pub(super) fn examine(container: &Suspect<'_>, reason: &str, message: &str) -> Finding {
@@ -34,7 +35,7 @@ pub(super) fn examine(container: &Suspect<'_>, reason: &str, message: &str) -> F
         None => Finding::unknown(Reason::ImagePull, symptom),
     };
     let error = container.warnings("Failed").into_iter().find(|warning| warning.contains(image)).unwrap_or(message);
-    finding.with([error.to_owned()])
+    finding.with([error.to_owned()]).with(container.warning(COPY_FAILED))
 }
 
 fn because(cause: impl Into<String>, fix: impl Into<String>) -> Finding {
@@ -60,6 +61,10 @@ fn on_node(container: &Suspect<'_>, pull: &Pull) -> Option<Finding> {
         let cause = "the node has it, but as a private image that was pulled with other credentials";
         let fix = "give the Pod the imagePullSecrets that pulled it; other credentials need the registry's answer";
         return Some(because(cause, fix).code(Code::PullSecret).likely());
+    }
+    // Other nodes have the image, so its name is right.
+    if container.warning(COPY_FAILED).is_some() {
+        return None;
     }
     let (full, written) = (without_tag(&pull.image), without_tag(text(&container.spec.image)));
     let is_meant = |other: &str| other.ends_with(&format!("/{written}")) || strsim::osa_distance(other, full) <= 2;

@@ -89,6 +89,24 @@ fn a_private_image_on_the_node_needs_credentials_and_no_import() {
 }
 
 #[test]
+fn an_image_that_another_node_failed_to_send_is_not_misspelt() {
+    use trellis_proto::evidence::{Pull, PullOutcome};
+
+    let image = "registry.test/app:1";
+    for (reason, words) in [("Other", "its name differs"), ("ImageCopyFailed", "the node lacks it")] {
+        let waiting = pod(json!({"image": image}), json!({"waiting": {"reason": "ErrImageNeverPull"}}));
+        let event = json!({"involvedObject": {"uid": "app"}, "type": "Warning", "reason": reason, "message": "m"});
+        let mut case = Case::of_pod(waiting, &[object(Resource::Event, "e", event)]);
+        let (outcome, similar_images) = (PullOutcome::NeverPull.into(), vec!["registry.test/api:1".into()]);
+        let pull = Pull { image: image.into(), outcome, similar_images, ..Pull::default() };
+        let containers = vec![ContainerFacts { name: "c".into(), pull: Some(pull), ..ContainerFacts::default() }];
+        let facts = PodFacts { uid: "app".into(), containers, ..PodFacts::default() };
+        case.facts.insert(Inspect::new(case.pod()), Ok(facts));
+        assert_says(&case.first(), words);
+    }
+}
+
+#[test]
 fn an_id_outside_the_user_namespace_is_traced_to_its_field() {
     let message = "user or group ID 70000 is outside the Pod's user namespace: hostUsers: false allows 0 to 65535";
     for (context, words) in

@@ -251,8 +251,8 @@ impl Progress {
             self.advised = true;
             let skip = matches!(status.key(), RotatedKey::GossipKey | RotatedKey::TokenKey);
             eprintln!(
-                "  Start these machines, or remove them (`trellis delete node`, `trellis cluster remove`){}. It is safe \
-                 to interrupt this command and run it again later.",
+                "  If machines are down, start or remove them (`trellis delete node`, `trellis cluster remove`){}. \
+                 It is safe to interrupt this command and run it again later.",
                 if skip { ", or name them with --skip" } else { "" }
             );
         }
