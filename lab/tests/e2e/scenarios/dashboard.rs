@@ -388,6 +388,8 @@ fn every_fault(cluster: &mut Cluster) -> Outcome {
         wait::until_true("the agent's restart", LIMIT, || restarts() > before).unwrap();
         browser.evaluate("window.confirm = () => true");
         browser.click("#details [data-action=wipe]");
+        // Until the page is drawn again, the button still looks idle.
+        browser.wait_for(&button("n5", "start"));
         browser.wait_for("#details [data-action=wipe][aria-disabled=false]");
         browser.click(&button("n5", "start"));
         browser.wait_for(&button("n5", "kill"));

@@ -87,7 +87,10 @@ pub fn removed_and_back(cluster: &mut Cluster) -> Outcome {
     let stale = trellis(cluster, &[&victim], &["get", "nodes"]);
     assert_eq!(stale.code, 5, "it serves nothing: {stale:?}");
     trellis(cluster, &rest, &["get", "nodes"]).ok();
-    assert_eq!(cluster.api.status().unwrap().members.len(), 2);
+    // The removed member may never have received the last membership entry.
+    let listed = trellis(cluster, &rest, &["cluster", "members", "-o", "json"]).stdout;
+    let listed: serde_json::Value = serde_json::from_str(&listed).unwrap();
+    assert_eq!(listed["members"].as_array().unwrap().len(), 2, "{listed}");
 
     // The machine is wiped, and joins as a new one.
     cluster.lab.wipe(&victim).unwrap();
