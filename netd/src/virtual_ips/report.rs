@@ -26,6 +26,9 @@ pub struct Reporter {
 impl Reporter {
     /// Runs until netd stops.
     pub async fn run(mut self, connection: Connection, node: String) {
+        // After a restart, the speaker resumes its addresses a moment after it learns of them.
+        drop(self.candidacies.wait_for(|candidacies| !candidacies.0.is_empty()).await);
+        drop(tokio::time::timeout(stretched(RETRY_DELAY), self.held.wait_for(|held| !held.is_empty())).await);
         loop {
             let reports = self.outstanding(&node);
             for report in &reports {
