@@ -1,17 +1,13 @@
 //! A simulated Trellis node. It joins, and then makes the calls of an agent and of a netd with their certificates.
 //! It runs no containers and takes no part in gossip.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
-use tokio::{runtime::Handle, sync::mpsc};
+use tokio::{runtime::Handle, sync::Semaphore, sync::mpsc};
 use tonic::{Code, IntoRequest, Request, Status};
 use trellis_api_client::pod::{request_token, write_status};
 use trellis_api_client::{Note, events::Recorder, get, update, watch};
@@ -40,6 +36,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(400);
 const CALL_LIMIT: Duration = Duration::from_secs(120);
 /// The agents of earlier releases send the whole Pod with its status, and their Events one at a time.
 const STATUS_ONLY_LEVEL: u32 = 7;
+/// All nodes share one thread. With 30,000 starts queued on it, their pings and TLS handshakes would time out.
+/// The default workloads for 100 nodes never wait here.
+static POD_STARTS: Semaphore = Semaphore::const_new(3_100);
 
 fn text(status: Status) -> String {
     status.message().to_owned()
@@ -122,6 +121,7 @@ struct Pods {
 impl Pods {
     /// Returns when the status and the Events are stored. Like an agent, it does not give up on a status.
     async fn start(&self, mut pod: Pod, status: Value) -> Result<(), String> {
+        let _permit = POD_STARTS.acquire().await;
         let source = pod.spec.iter().flat_map(tokens_of).next().ok_or("a Pod has no token volume")?;
         request_token(&self.agent, &pod, source, CALL_LIMIT).await.map_err(text)?;
         for (reason, message) in fleet::START_EVENTS {
