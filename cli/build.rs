@@ -1,4 +1,4 @@
-//! Lists the fixed parts of the daemons' string literals. They are the only prose that a support bundle may contain.
+//! Lists the text that a support bundle may contain: the fixed parts of the daemons' string literals, and `::MODULE`s.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -25,14 +25,14 @@ fn collect(path: &Path, phrases: &mut BTreeSet<String>) -> io::Result<()> {
     if name.contains("tests") || name.starts_with('.') {
         return Ok(());
     }
+    phrases.insert(format!("::{}", name.trim_end_matches(".rs").replace('-', "_")));
     if path.is_dir() {
         return path.read_dir()?.try_for_each(|entry| collect(&entry?.path(), phrases));
     }
     if !name.ends_with(".rs") {
         return Ok(());
     }
-    let source = fs::read_to_string(path)?;
-    let joined: String = source.split("\\\n").map(str::trim_start).collect();
+    let joined: String = fs::read_to_string(path)?.split("\\\n").map(str::trim_start).collect();
     let code = joined.lines().take_while(|line| *line != "mod tests {");
     for line in code.filter(|line| line.contains('"') && !line.trim_start().starts_with("//")) {
         // An escape ends a phrase, as a placeholder does.

@@ -21,10 +21,8 @@ pub(super) fn filter(log: &str) -> String {
 fn journal_line(line: &str) -> Option<String> {
     let [time, _, program, message] = line.splitn(4, ' ').collect::<Vec<_>>()[..] else { return None };
     let time: Timestamp = time.parse().ok().filter(|_| program.ends_with("]:"))?;
-    if program == "systemd[1]:" && message.starts_with("trellis-") {
-        return Some(format!("{time} systemd: {message}"));
-    }
-    Some(format!("{time} {}", entry(message)))
+    let is_unit = program == "systemd[1]:" && message.strip_prefix("trellis-")?.split('.').take(1).all(is_in_source);
+    Some(if is_unit { format!("{time} systemd: {message}") } else { format!("{time} {}", entry(message)) })
 }
 
 fn entry(line: &str) -> String {
@@ -35,10 +33,14 @@ fn is_identifier(text: &str, punctuation: &str) -> bool {
     text.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
 }
 
+/// Before 0.7.0, line breaks in quoted output were not escaped, so a log can have lines from a user's program.
+fn is_in_source(path: &str) -> bool {
+    path.replace('-', "_").replace("::", "/").split('/').all(|name| is_known(&format!("::{name}")))
+}
+
 fn header(time: &str, level: &str, target: &str) -> Option<String> {
-    let time: Timestamp = time.parse().ok()?;
-    let is_ours = target.starts_with("trellis_") || target.starts_with("openraft::");
-    (is_ours && is_identifier(target, "_:") && LEVELS.contains(&level)).then(|| format!("{time:.6} {level} {target}:"))
+    let time: Timestamp = time.parse().ok().filter(|_| LEVELS.contains(&level))?;
+    is_in_source(target.strip_prefix("trellis_")?).then(|| format!("{time:.6} {level} {target}:"))
 }
 
 fn is_harmless(field: &str, value: &str) -> bool {
@@ -93,7 +95,5 @@ fn json_entry(line: &str) -> Option<String> {
 fn panic_location(line: &str) -> Option<String> {
     let (file, position) = line.strip_prefix("thread '")?.split_once(" panicked at ")?.1.split_once(".rs:")?;
     let line_number: u16 = position.split(':').next()?.parse().ok()?;
-    let folders = ["control-plane/", "gossip/", "model/", "netd/", "node-agent/", "proto/"];
-    let file = if folders.iter().any(|folder| file.starts_with(folder)) { file } else { OMITTED };
-    Some(format!("panicked at {file}.rs:{line_number}"))
+    Some(format!("panicked at {}.rs:{line_number}", if is_in_source(file) { file } else { OMITTED }))
 }

@@ -66,6 +66,21 @@ fn no_marker_survives_in_any_free_text() {
 }
 
 #[test]
+fn another_programs_lines_do_not_pass_for_ours() {
+    let mut lines = vec![
+        format!("{TIME} n1 systemd[1]: trellis-x7.service: x7"),
+        "thread 'main' panicked at model/src/x7.rs:3:9:".to_owned(),
+    ];
+    for target in ["trellis_x7", "trellis_node_agent::x7", "openraft::x7"] {
+        lines.push(format!("{TIME}  WARN {target}: failed pod=x7"));
+        let fields = json!({"pod": "x7", "x7": 1});
+        lines.push(json!({"timestamp": TIME, "level": "WARN", "target": target, "fields": fields}).to_string());
+    }
+    let kept = allowed::file("node-agent.log", &lines.join("\n"));
+    assert!(!kept.contains("x7"), "{kept}");
+}
+
+#[test]
 fn a_log_keeps_what_trellis_wrote() {
     let entry = format!("{TIME} INFO trellis_controllers::node: node health changed node=\"n4\" health=Dead");
     let exit = "trellis-netd.service: Failed with result 'watchdog'.";
@@ -77,7 +92,7 @@ fn a_log_keeps_what_trellis_wrote() {
         ),
         (format!("2026-01-02T03:04:05+0000 n1 trellis-netd[7]: {entry}"), format!("2026-01-02T03:04:05Z {entry}")),
         (format!("2026-01-02T03:04:05+00:00 n1 systemd[1]: {exit}"), format!("2026-01-02T03:04:05Z systemd: {exit}")),
-        ("thread 'main' (7) panicked at netd/src/a.rs:3:9:".into(), "panicked at netd/src/a.rs:3".into()),
+        ("thread 'main' (7) panicked at netd/src/lib.rs:3:9:".into(), "panicked at netd/src/lib.rs:3".into()),
     ] {
         assert_eq!(allowed::file("netd.log", &line).trim_end(), expected);
     }
