@@ -102,8 +102,9 @@ impl Internet {
 
     /// Runs a script to its end.
     pub fn sh(&self, script: &str) -> Ran {
+        // The slowest script is a whole chaos run beside other labs.
+        let limit = stretched(LIMIT * 10);
         // The kill at the limit would miss the shell's children, which hold its output open.
-        let limit = stretched(LIMIT * 5);
         let mut command = self.shell(&format!("exec timeout {} sh -c \"$SCRIPT\"", limit.as_secs()));
         run(command.env("SCRIPT", script), limit + Duration::from_secs(5))
     }

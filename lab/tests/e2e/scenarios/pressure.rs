@@ -265,7 +265,9 @@ fn disk(cluster: &mut Cluster) -> Outcome {
     let neighbour = cluster.api.get("Pod", "default", "neighbour").unwrap().unwrap();
     assert_eq!(condition(&neighbour, "Ready"), Some("True"), "{neighbour}");
     let refused = cluster.trellis(&["create", "configmap", "while-full"]);
-    assert!(refused.code != 0 && refused.stderr.contains("is full"), "{refused:?}");
+    // The second applies if n1 leads and its agent has reclaimed some space.
+    let causes = ["is full", "no quorum of members with free disk space"];
+    assert!(refused.code != 0 && causes.iter().any(|cause| refused.stderr.contains(cause)), "{refused:?}");
 
     cluster.trellis(&["delete", "pod", "writer"]).ok();
     cluster.trellis(&["delete", "pvc", "filled"]).ok();
