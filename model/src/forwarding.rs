@@ -5,6 +5,8 @@ use serde::{Deserialize, Serialize};
 
 /// An earlier netd would leave the probe's interfaces and the host's rules behind after a rollback.
 pub const FEATURE_LEVEL: u32 = 7;
+/// An earlier netd would ignore [`crate::settings::PATH_PROBES`].
+pub const PROBE_SETTING_FEATURE_LEVEL: u32 = 8;
 /// Holds a Node's [`Forwarding`]. A node without it answers no probes.
 pub const NODE_ANNOTATION: &str = "trellis.dev/forwarding";
 /// Holds the [`Features`] as JSON, on [`crate::tunnel::MODE_NAMESPACE`], from [`FEATURE_LEVEL`] on.
@@ -59,4 +61,19 @@ pub struct Features {
     pub adjust_host_network: bool,
     /// See [`crate::settings::RESET_LOST_CONNECTIONS`].
     pub reset_lost_connections: bool,
+    /// Omitted unless it is set, because earlier releases do not write it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    no_path_probes: bool,
+}
+
+impl Features {
+    /// See [`crate::settings::PATH_PROBES`].
+    pub fn path_probes(self) -> bool {
+        !self.no_path_probes
+    }
+
+    /// Sets [`Self::path_probes`].
+    pub fn set_path_probes(&mut self, enabled: bool) {
+        self.no_path_probes = !enabled;
+    }
 }

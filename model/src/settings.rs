@@ -38,6 +38,7 @@ pub const ALL: &[&dyn Definition] = &[
     &RESET_LOST_CONNECTIONS,
     &POD_NETWORK,
     &ADJUST_HOST_NETWORK,
+    &PATH_PROBES,
     &BUILTIN_LOAD_BALANCER,
     &LOAD_BALANCER_POOL,
     &API_ADDRESS,
@@ -141,6 +142,14 @@ pub const ADJUST_HOST_NETWORK: Setting<bool> = Setting {
     name: "adjust-host-network",
     default: "true",
     help: "Whether nodes exempt Pod traffic from Docker's and Tailscale's rules, and keep forwarding on for their interface",
+    parse: |text| text.parse().map_err(|_| "must be true or false".to_owned()),
+};
+
+/// Whether netd sends and answers path probes.
+pub const PATH_PROBES: Setting<bool> = Setting {
+    name: "path-probes",
+    default: "true",
+    help: "Whether nodes probe the path of Pods' packets, and prefer the endpoints and nodes that answer",
     parse: |text| text.parse().map_err(|_| "must be true or false".to_owned()),
 };
 

@@ -83,6 +83,8 @@ pub mod ports {
     pub const AGENT: u16 = 10250;
     /// Gossip, UDP.
     pub const GOSSIP: u16 = 7946;
+    /// netd's path probes, UDP, on the first address of each Pod CIDR.
+    pub const PATH_PROBES: u16 = 7947;
     /// netd's DNS server, on the Pods' gateway address. Port 53 is left to the node's own resolver.
     pub const DNS_SERVER: u16 = 553;
     /// The control plane's metrics and health checks, on loopback by default.

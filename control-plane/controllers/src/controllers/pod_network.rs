@@ -8,7 +8,7 @@ use trellis_model::Resource;
 use trellis_model::forwarding::{FEATURE_LEVEL, FEATURES_ANNOTATION, Features};
 use trellis_model::node_loss::MONITOR_GRACE_PERIOD;
 use trellis_model::settings::{
-    ADJUST_HOST_NETWORK, NODE_MONITOR_GRACE_PERIOD, POD_NETWORK, RESET_LOST_CONNECTIONS, Settings,
+    ADJUST_HOST_NETWORK, NODE_MONITOR_GRACE_PERIOD, PATH_PROBES, POD_NETWORK, RESET_LOST_CONNECTIONS, Settings,
 };
 use trellis_model::tunnel::{MODE_ANNOTATION, MODE_NAMESPACE, Mode};
 
@@ -72,6 +72,7 @@ impl Controller for PodNetworkController {
         let mut features = Features::default();
         features.adjust_host_network = settings.get(&ADJUST_HOST_NETWORK);
         features.reset_lost_connections = settings.get(&RESET_LOST_CONNECTIONS);
+        features.set_path_probes(settings.get(&PATH_PROBES));
         if !self.settings_read || self.features != features || self.mode != mode || self.grace_period != grace_period {
             (self.mode, self.grace_period, self.features, self.settings_read) = (mode, grace_period, features, true);
             cx.enqueue(key());

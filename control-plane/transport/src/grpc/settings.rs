@@ -35,6 +35,7 @@ const LATER_SETTINGS: &[(&str, u32)] = &[
     (LOAD_BALANCER_POOL.name, 4),
     (API_ADDRESS.name, 4),
     (trellis_model::settings::ADJUST_HOST_NETWORK.name, trellis_model::forwarding::FEATURE_LEVEL),
+    (trellis_model::settings::PATH_PROBES.name, trellis_model::forwarding::PROBE_SETTING_FEATURE_LEVEL),
     (trellis_model::settings::VOLUME_TRASH_TTL.name, trellis_model::storage::trash::FEATURE_LEVEL),
     (trellis_model::settings::IMAGE_SHARING.name, trellis_management::images::FEATURE_LEVEL),
     (trellis_model::settings::SPARE_IMAGES.name, trellis_management::images::FEATURE_LEVEL),
