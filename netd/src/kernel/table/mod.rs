@@ -8,6 +8,8 @@ mod expr;
 pub(crate) mod foreign;
 mod read;
 mod set;
+#[cfg(test)]
+mod tag_tests;
 mod userdata;
 
 use std::collections::{BTreeMap, BTreeSet};
