@@ -94,6 +94,8 @@ pub enum Capability {
     PodLevelResize,
     /// See [`crate::evacuation::must_withdraw_stop`]. No Pod requires it.
     StopWithdrawal,
+    /// Obeys [`crate::node_loss::START_ALLOWED`]. No Pod requires it.
+    StartAllowed,
 }
 
 impl Capability {
@@ -125,6 +127,7 @@ impl Capability {
         Self::UserNamespaces,
         Self::PodLevelResize,
         Self::StopWithdrawal,
+        Self::StartAllowed,
     ];
 
     /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
@@ -155,6 +158,7 @@ impl Capability {
             Self::RecursiveReadOnlyMounts => "RecursiveReadOnlyMounts",
             Self::ImageSharing => "ImageSharing",
             Self::StopWithdrawal => "StopWithdrawal",
+            Self::StartAllowed => "StartAllowed",
             Self::NodeMonitorGracePeriod => "NodeMonitorGracePeriod",
         }
     }
@@ -164,7 +168,7 @@ impl Capability {
         match self {
             Self::Resize | Self::Fencing | Self::VolumeTransfer | Self::NodeMonitorGracePeriod => false,
             Self::VolumePaths | Self::SizeLimitedVolumes | Self::NodePathVolumes | Self::VolumeTrash => false,
-            Self::ImageSharing | Self::PodLevelResize | Self::StopWithdrawal => false,
+            Self::ImageSharing | Self::PodLevelResize | Self::StopWithdrawal | Self::StartAllowed => false,
             Self::PersistentVolumes => {
                 spec.volumes.iter().flatten().any(|v| v.persistent_volume_claim.is_some() || v.ephemeral.is_some())
             }

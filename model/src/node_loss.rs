@@ -17,6 +17,11 @@ pub const REPLACED: &str = "Replaced";
 pub const WAITING: &str = "WaitingForNode";
 /// The condition's reason, with the status `Unknown`, on a dead node while failover is paused.
 pub const PAUSED: &str = "FailoverPaused";
+/// The condition with which the node controller tells an agent whether to start a Pod that has, or is about to get, a
+/// replacement. It is written from feature level 8.
+pub const START_ALLOWED: &str = "trellis.dev/StartAllowed";
+/// The reason of [`START_ALLOWED`] while the Pod starts beside its replacement, and its status in `trellis get pods`.
+pub const RETURNING: &str = "Returning";
 /// The annotation of a Node whose Pods stay because failover is paused. Its value explains why.
 pub const FAILOVER_PAUSED: &str = "node.trellis.dev/failover-paused";
 /// The reason of `Ready=False` for a Pod that was ready when its agent fell silent on a live machine.
@@ -46,6 +51,12 @@ pub fn is_lost(pod: &Pod) -> bool {
 /// Whether the Pod is lost and counts neither as a replica nor against a quota.
 pub fn is_replaced(pod: &Pod) -> bool {
     condition(pod).is_some_and(|c| c.reason.as_deref() == Some(REPLACED))
+}
+
+/// The status of the Pod's [`START_ALLOWED`]; `None` if it has no such condition.
+pub fn start_allowed(pod: &Pod) -> Option<bool> {
+    let condition = conditions::find(pod.status.as_ref()?.conditions.as_ref(), START_ALLOWED)?;
+    Some(condition.status == "True")
 }
 
 /// The Node's [`FAILOVER_PAUSED`].

@@ -135,6 +135,9 @@ pub fn columns(pod: &Value, now: Timestamp) -> PodColumns {
     let over = matches!(text(&status["phase"]), "Succeeded" | "Failed");
     if let Some(loss) = condition(pod, node_loss::CONDITION).filter(|c| !over && c["status"] != "False") {
         reason = if loss["status"] == "True" { node_loss::NODE_LOST } else { node_loss::PAUSED }.to_owned();
+        if condition(pod, node_loss::START_ALLOWED).is_some_and(|c| c["status"] == "True") {
+            reason = node_loss::RETURNING.to_owned();
+        }
         tally.ready = 0;
     }
     if pod["metadata"]["deletionTimestamp"].is_string() {
