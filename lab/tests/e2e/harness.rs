@@ -51,9 +51,9 @@ pub fn main() -> ExitCode {
     };
     let chosen: Vec<&Scenario> = all.iter().copied().filter(is_chosen).collect();
     println!("\nrunning {} tests", chosen.len());
-    if chosen.is_empty() {
-        // Nothing ran, so nothing was shown: a scenario that was renamed must not pass for ever.
-        eprintln!("no scenario's name contains {}; --list names them", words.join(" or "));
+    let unknown = unknown_words(&words, &Vec::from_iter(all.iter().map(|scenario| scenario.name)));
+    if chosen.is_empty() || !unknown.is_empty() {
+        eprintln!("no scenario's name contains {}; --list names them", unknown.join(" or "));
         summary(0, 1, all.len());
         return ExitCode::FAILURE;
     }
@@ -159,6 +159,11 @@ fn words(args: &[String]) -> Vec<&str> {
         }
     }
     found
+}
+
+/// The words that are in no name. A suite fails on them, so that a renamed or misspelt scenario does not count as passed.
+pub fn unknown_words<'a>(words: &'a [impl AsRef<str>], names: &[&str]) -> Vec<&'a str> {
+    words.iter().map(AsRef::as_ref).filter(|word| !names.iter().any(|name| name.contains(word))).collect()
 }
 
 pub fn summary(passed: usize, failed: usize, filtered: usize) {

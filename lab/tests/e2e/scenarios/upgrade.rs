@@ -3,14 +3,17 @@
 mod canonical;
 mod installer;
 mod lab_files;
+mod releases;
 mod stateful;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, Permissions},
+    ops::RangeInclusive,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    sync::LazyLock,
 };
 
 use serde_json::{Value, json};
@@ -23,16 +26,18 @@ use trellis_lab::{
     wait,
     workload::web,
 };
+use trellis_proto::version::ROLLBACK_LEVEL;
 
+pub use self::releases::Release;
 use super::power_off;
 use crate::{
     cluster::{Cluster, EXE, LIMIT, Pod, Ran, run},
-    harness::{Outcome, Scenario},
+    harness::{Body, Outcome, Scenario},
 };
 
 const MEMBERS: [&str; 3] = ["n1", "n2", "n3"];
 /// The feature level of the current build.
-const LEVEL: u32 = trellis_proto::version::ROLLBACK_LEVEL + 1;
+const LEVEL: u32 = ROLLBACK_LEVEL + 1;
 /// A Deployment that names a RuntimeClass, from a release that had none.
 const GRANDFATHERED: &str = "grandfathered";
 const WORKER: &str = "n4";
@@ -40,75 +45,30 @@ const WORKER: &str = "n4";
 const NEW: &str = "new";
 
 /// Each scenario, with the release that it starts from.
-pub const SCENARIOS: &[(Release, Scenario)] = &[
-    (
-        Release::Level3,
-        Scenario { name: "an_upgrade_restarts_no_non_canonical_workload", body: canonical::restarts_nothing },
-    ),
-    (Release::Level2, Scenario { name: "a_level_2_lab_opens_with_its_files", body: lab_files::open_with_their_data }),
-    (Release::Level3, Scenario { name: "a_level_3_lab_opens_with_its_files", body: lab_files::open_with_their_data }),
-    (Release::Level1, Scenario { name: "a_rolling_upgrade_with_an_old_leader_keeps_pods_running", body: old_leader }),
-    (Release::Level1, Scenario { name: "a_rolling_upgrade_with_a_new_leader_keeps_pods_running", body: new_leader }),
-    (
-        Release::Level2,
-        Scenario { name: "an_upgrade_from_level_2_with_an_old_leader_keeps_data", body: stateful::old_leader },
-    ),
-    (
-        Release::Level2,
-        Scenario { name: "an_upgrade_from_level_2_with_a_new_leader_keeps_data", body: stateful::new_leader },
-    ),
-    (
-        Release::Level3,
-        Scenario { name: "an_upgrade_from_level_3_keeps_data_and_can_be_rolled_back", body: stateful::rollback },
-    ),
-    (
-        Release::Level3,
-        Scenario { name: "a_held_upgrade_from_level_3_is_rolled_back_and_finalized", body: installer::whole_cluster },
-    ),
-    (Release::Level4, Scenario { name: "a_level_4_lab_opens_with_its_files", body: lab_files::open_with_their_data }),
-    (
-        Release::Level4,
-        Scenario { name: "an_upgrade_from_level_4_keeps_data_and_can_be_rolled_back", body: stateful::rollback },
-    ),
-    (
-        Release::Level4,
-        Scenario { name: "a_held_upgrade_from_level_4_is_rolled_back_and_finalized", body: installer::whole_cluster },
-    ),
-    (Release::Level5, Scenario { name: "a_level_5_lab_opens_with_its_files", body: lab_files::open_with_their_data }),
-    (
-        Release::Level5,
-        Scenario { name: "an_upgrade_from_level_5_keeps_data_and_can_be_rolled_back", body: stateful::rollback },
-    ),
-    (
-        Release::Level5,
-        Scenario { name: "a_held_upgrade_from_level_5_is_rolled_back_and_finalized", body: installer::whole_cluster },
-    ),
-    (Release::Level6, Scenario { name: "a_level_6_lab_opens_with_its_files", body: lab_files::open_with_their_data }),
-    (
-        Release::Level6,
-        Scenario { name: "an_upgrade_from_level_6_keeps_data_and_can_be_rolled_back", body: stateful::rollback },
-    ),
-    (Release::Level6, Scenario { name: "a_held_upgrade_is_rolled_back_and_finalized", body: installer::whole_cluster }),
-    (Release::Level6, Scenario { name: "a_held_upgrade_works_with_one_member", body: installer::one_member }),
-    (Release::Level6, Scenario { name: "a_powered_off_level_6_agent_runs_no_pod_twice", body: old_agent_powers_off }),
-];
+pub static SCENARIOS: LazyLock<Vec<(Release, Scenario)>> = LazyLock::new(|| {
+    let scenarios_of = |release: Release| {
+        let applicable = TEMPLATES.iter().filter(move |(levels, ..)| levels.contains(&release.level));
+        applicable.map(move |&(_, name, body)| {
+            let name = name.replace("{level}", &release.level.to_string());
+            (release, Scenario { name: name.leak(), body })
+        })
+    };
+    Release::all().flat_map(scenarios_of).collect()
+});
 
-/// A release, by its feature level.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Release {
-    /// Commit 07edae4.
-    Level1,
-    /// Commit 9d31ef9.
-    Level2,
-    /// Commit 1df8cd4e.
-    Level3,
-    /// Release 0.4.0.
-    Level4,
-    /// Release 0.5.0.
-    Level5,
-    /// Release 0.6.0.
-    Level6,
-}
+/// The feature levels of the releases that a scenario starts from, its name, and its body.
+const TEMPLATES: &[(RangeInclusive<u32>, &str, Body)] = &[
+    (1..=1, "a_rolling_upgrade_with_an_old_leader_keeps_pods_running", old_leader),
+    (1..=1, "a_rolling_upgrade_with_a_new_leader_keeps_pods_running", new_leader),
+    (2..=2, "an_upgrade_from_level_2_with_an_old_leader_keeps_data", stateful::old_leader),
+    (2..=2, "an_upgrade_from_level_2_with_a_new_leader_keeps_data", stateful::new_leader),
+    (3..=3, "an_upgrade_restarts_no_non_canonical_workload", canonical::restarts_nothing),
+    (6..=6, "a_powered_off_level_6_agent_runs_no_pod_twice", old_agent_powers_off),
+    (2..=ROLLBACK_LEVEL, "a_level_{level}_lab_opens_with_its_files", lab_files::open_with_their_data),
+    (3..=ROLLBACK_LEVEL, "an_upgrade_from_level_{level}_keeps_data_and_can_be_rolled_back", stateful::rollback),
+    (3..=ROLLBACK_LEVEL, "a_held_upgrade_from_level_{level}_is_rolled_back_and_finalized", installer::whole_cluster),
+    (ROLLBACK_LEVEL..=ROLLBACK_LEVEL, "a_held_upgrade_works_with_one_member", installer::one_member),
+];
 
 /// A release's programs, with the current ones in a subdirectory. Every node mounts this directory.
 pub struct MixedPrograms {
@@ -117,24 +77,16 @@ pub struct MixedPrograms {
 }
 
 impl Release {
-    /// Each release added a verb to `trellis cluster`.
-    fn of(programs: &Path) -> Self {
-        let has = |verb| run(Command::new(programs.join("trellis")).args(["cluster", verb, "--help"]), LIMIT).code == 0;
-        let verbs = [
-            ("support-bundle", Self::Level6),
-            ("backups", Self::Level5),
-            ("upgrade", Self::Level4),
-            ("rotate", Self::Level3),
-            ("backup", Self::Level2),
-        ];
-        verbs.into_iter().find(|&(verb, _)| has(verb)).map_or(Self::Level1, |(_, release)| release)
-    }
-
     pub fn programs(self) -> Result<MixedPrograms, String> {
         let list = std::env::var_os("TRELLIS_OLD_BIN_DIR");
         let list = list.ok_or("TRELLIS_OLD_BIN_DIR is not set; use make test-upgrade")?;
-        let old = std::env::split_paths(&list).find(|programs| Self::of(programs) == self);
-        let old = old.ok_or_else(|| format!("SKIPPED: TRELLIS_OLD_BIN_DIR has no programs of release {self:?}"))?;
+        let directories: Vec<PathBuf> = std::env::split_paths(&list).collect();
+        if let Some(unknown) = directories.iter().find(|programs| Self::of(programs).is_none()) {
+            let hint = "the path of a release before 0.4.0 must contain its commit";
+            return Err(format!("{} has no release of tests/releases.txt; {hint}", unknown.display()));
+        }
+        let old = directories.into_iter().find(|programs| Self::of(programs) == Some(self));
+        let old = old.ok_or_else(|| format!("SKIPPED: TRELLIS_OLD_BIN_DIR has no programs of {}", self.commit))?;
         let dir = tempfile::tempdir().map_err(|e| e.to_string())?;
         let both =
             [(Programs::within(&old), dir.path().to_owned()), (Programs::of(Path::new(EXE)), dir.path().join(NEW))];
@@ -144,7 +96,7 @@ impl Release {
             fs::set_permissions(&to, Permissions::from_mode(0o755)).map_err(|e| e.to_string())?;
         }
         // The first release's `trellis-lab` has no offline mode.
-        let lab_exe = if self == Self::Level1 { EXE.into() } else { old.join("trellis-lab") };
+        let lab_exe = if self.level == 1 { EXE.into() } else { old.join("trellis-lab") };
         Ok(MixedPrograms { dir, lab_exe })
     }
 }

@@ -54,8 +54,9 @@ pub fn main() -> ExitCode {
     let mut cases = cases::all();
     cases.retain(|case| case.faults.iter().all(|fault| [Fault::Partition, Fault::Blackout].contains(fault)));
     cases.retain(|case| words.is_empty() || words.iter().any(|word| case.name.contains(word)));
-    if cases.is_empty() {
-        eprintln!("no case's name contains {}; see lab/tests/e2e/verdicts/cases.rs", words.join(" or "));
+    let unknown = crate::harness::unknown_words(&words, &Vec::from_iter(cases.iter().map(|case| &*case.name)));
+    if !unknown.is_empty() {
+        eprintln!("no case's name contains {}; see lab/tests/e2e/verdicts/cases.rs", unknown.join(" or "));
         return ExitCode::FAILURE;
     }
     let programs = bin_dir.unwrap_or_else(|| Path::new(EXE).with_file_name("")).canonicalize().unwrap();

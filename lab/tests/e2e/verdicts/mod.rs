@@ -54,8 +54,9 @@ pub fn main() -> ExitCode {
     let Options { words, seeds, jobs } = Options::parse_from(std::env::args().filter(|arg| arg != FLAG));
     let mut cases = cases::all();
     cases.retain(|case| words.is_empty() || words.iter().any(|word| case.name.contains(word)));
-    if cases.is_empty() {
-        eprintln!("no case's name contains {}; see lab/tests/e2e/verdicts/cases.rs", words.join(" or "));
+    let unknown = crate::harness::unknown_words(&words, &Vec::from_iter(cases.iter().map(|case| &*case.name)));
+    if !unknown.is_empty() {
+        eprintln!("no case's name contains {}; see lab/tests/e2e/verdicts/cases.rs", unknown.join(" or "));
         return ExitCode::FAILURE;
     }
     let mut rows = run(&batches(&cases, seeds), jobs.div_ceil(2));
