@@ -140,6 +140,20 @@ class Readme(unittest.TestCase):
         self.assertIn("| 3 s | 30 s (defaults) |", readme)
         self.assertIn(r"| 4 s | 5 s (a \| tuned) |", readme)
 
+    def test_ratios_are_written_as_people_say_them(self) -> None:
+        for figure, ratio, words in [
+            ("1.29 s", "0.0664", "15 times faster"),
+            ("3 s", "1,200", "1200 times slower"),
+            ("1,522/s", "4.98", "5 times faster"),
+            ("90 MB/s", "0.5", "2 times slower"),
+            ("27.4 MB", "0.169", "5.9 times smaller"),
+            ("2 GB", "1.36", "1.4 times larger"),
+            ("5 ms", "0.97", "about the same"),
+            ("34.2 MB", "", ""),
+        ]:
+            with self.subTest(figure):
+                self.assertEqual(tables.in_words({"Trellis": figure, "Ratio": ratio}), words)
+
 
 def bars(*rows):
     """The style, left edge and width of each bar, and the texts, in the chart of these (name, unit, ratio)."""
