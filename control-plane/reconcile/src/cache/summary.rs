@@ -50,6 +50,8 @@ pub struct PodSummary {
     pub lost: bool,
     /// See [`node_loss::is_replaced`].
     pub replaced: bool,
+    /// See [`node_loss::start_allowed`].
+    pub start_allowed: Option<bool>,
     /// False from when it is marked as lost until its agent writes its status again.
     pub reported: bool,
     /// It is marked with [`node_loss::PAUSED`].
@@ -164,6 +166,7 @@ impl PodSummary {
             last_exit: exits.max(),
             lost,
             replaced: node_loss::is_replaced(&pod),
+            start_allowed: node_loss::start_allowed(&pod),
             reported: status.and_then(|s| s.reason.as_deref()) != Some(node_loss::NODE_LOST),
             failover_paused: !lost && condition(node_loss::CONDITION).is_some(),
             serving: condition("Ready")
