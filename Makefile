@@ -258,4 +258,5 @@ artifacts: ## Build all files of a release page into target/artifacts (RELEASE_U
 publish: ## Upload target/artifacts as a draft release on GitHub (TAG=vVERSION; needs gh)
 	@test -e "$(TARGET)/artifacts/trellis-$${TAG#v}-x86_64-linux.tar.gz" || { echo "no artifacts for TAG=$$TAG: run make artifacts" >&2; exit 1; }
 	@cd $(TARGET)/artifacts && sha256sum --check --quiet SHA256SUMS
-	@gh release create "$$TAG" --draft --verify-tag --title "Trellis $${TAG#v}" --notes-file CHANGELOG.md $(TARGET)/artifacts/*
+	@scripts/release-notes "$${TAG#v}" >$(TARGET)/release-notes.md
+	@gh release create "$$TAG" --draft --verify-tag --title "Trellis $${TAG#v}" --notes-file $(TARGET)/release-notes.md $(TARGET)/artifacts/*

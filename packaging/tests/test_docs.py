@@ -1,7 +1,8 @@
-"""What `make docs` does before and after mdBook, which these tests do not need."""
+"""What `make docs` does before and after mdBook, which these tests do not need, and the notes of `make publish`."""
 
 import re
 import runpy
+import subprocess
 import tempfile
 import unittest
 from pathlib import Path
@@ -34,3 +35,21 @@ class Docs(unittest.TestCase):
             problems = [problem.removeprefix("index.html: ") for problem in docs.problems(Path(site))]
         expected = ["gone.html does not exist", "index.html#b has no such heading", "loads //b.example/x.js from another host"]
         self.assertEqual(problems, expected)
+
+
+class ReleaseNotes(unittest.TestCase):
+    CHANGELOG = "# Changelog\n## 0.11\n### Added\n## 0.10 (level 10)\n### Fixed\n- Ten\n\n## 0.1\n- One\n"
+
+    def notes(self, version):
+        command = [ROOT / "scripts/release-notes", version, "/dev/stdin"]
+        return subprocess.run(command, input=self.CHANGELOG, capture_output=True, text=True, check=False)
+
+    def test_a_release_gets_only_its_own_section(self):
+        self.assertEqual(self.notes("0.10").stdout, "### Fixed\n- Ten\n")
+        self.assertEqual(self.notes("0.1").stdout, "- One\n")
+
+    def test_a_missing_or_empty_section_is_an_error(self):
+        for version in ["0.11", "0.12"]:
+            refused = self.notes(version)
+            self.assertEqual((refused.returncode, refused.stdout), (1, ""))
+            self.assertIn(f"has no entries for {version}", refused.stderr)
