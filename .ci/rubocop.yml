@@ -1,0 +1,22 @@
+# RuboCop's defaults, adjusted to the style of packaging/vagrant.
+AllCops:
+  # Endless methods need 3.0.
+  TargetRubyVersion: 3.0
+  NewCops: disable
+  SuggestExtensions: false
+Layout/LineLength:
+  Max: 120
+Style/StringLiterals:
+  EnforcedStyle: double_quotes
+Style/StringLiteralsInInterpolation:
+  EnforcedStyle: double_quotes
+Style/FrozenStringLiteralComment:
+  Enabled: false
+Style/Documentation:
+  Enabled: false
+Layout/EmptyLineAfterGuardClause:
+  Enabled: false
+Layout/EmptyLineBetweenDefs:
+  AllowAdjacentOneLineDefs: true
+Metrics:
+  Enabled: false
