@@ -1,7 +1,6 @@
 # RuboCop's defaults, adjusted to the style of packaging/vagrant.
 AllCops:
-  # Endless methods need 3.0.
-  TargetRubyVersion: 3.0
+  TargetRubyVersion: 3.1
   NewCops: disable
   SuggestExtensions: false
 Layout/LineLength:
@@ -11,6 +10,10 @@ Style/StringLiterals:
 Style/StringLiteralsInInterpolation:
   EnforcedStyle: double_quotes
 Style/FrozenStringLiteralComment:
+  Enabled: false
+Style/HashSyntax:
+  EnforcedShorthandSyntax: either
+Style/ModuleFunction:
   Enabled: false
 Style/Documentation:
   Enabled: false
