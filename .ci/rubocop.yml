@@ -21,5 +21,7 @@ Layout/EmptyLineAfterGuardClause:
   Enabled: false
 Layout/EmptyLineBetweenDefs:
   AllowAdjacentOneLineDefs: true
+Naming/MethodParameterName:
+  MinNameLength: 2
 Metrics:
   Enabled: false
