@@ -1,44 +1,29 @@
-//! The pod network of one node: addresses, links, routes, policy; and its part in gossip.
+//! The Pod network of one node: addresses, links, routes, policy, Services and DNS; and its part in gossip.
 //!
-//! Each subsystem ([`pods`], [`routes`], [`tunnel`], [`policy`], [`masquerade`], [`services`]) has a pure planner,
-//! its own state and a dirty flag. The [`engine`] runs them on one thread against the [`cluster`]
-//! state, and they act through [`kernel`], the only code that speaks netlink or nftables. The engine's
-//! events come from API watches ([`api`]), gossip ([`member`]), the node's sockets ([`serve`],
-//! [`handoff`]) and kernel notifications ([`drift`]).
+//! An event passes through these layers from top to bottom. Each uses only those below it.
+//!
+//! | Layer | Holds |
+//! |---|---|
+//! | [`daemon`] | Start-up, shutdown, monitoring, and removal from the kernel |
+//! | [`sources`] | Where events come from: API watches, gossip, the agent's sockets, kernel notifications |
+//! | [`engine`] | One thread that applies events to the state, and runs the subsystems in order |
+//! | [`subsystems`] | Pods, routes, policy, Services and the rest; each plans its own part of the kernel |
+//! | [`state`] | The cluster as netd knows it, the inputs of a pass, and the files |
+//! | [`kernel`] | The only code that speaks netlink, nftables or eBPF |
 #![forbid(unsafe_code)]
 
-pub mod announce;
-pub mod api;
-pub mod cluster;
-mod daemon;
-pub mod dns;
-pub mod doorkeeper;
-pub mod drift;
+pub mod daemon;
 pub mod engine;
 #[cfg(test)]
 mod fixture_tests;
-pub mod flows;
-mod gossip_port;
-pub mod handoff;
-mod host;
 pub mod kernel;
-pub mod keys;
-mod lost;
-pub mod masquerade;
-pub mod member;
-pub mod monitoring;
-mod paths;
-pub mod pods;
-pub mod policy;
-pub mod relay;
-pub mod renew;
-pub mod routes;
-pub mod serve;
-pub mod services;
-pub mod store;
-pub mod tunnel;
-pub mod virtual_ips;
-pub mod withdraw;
+#[cfg(test)]
+mod layer_tests;
+mod released;
+pub mod sources;
+pub mod state;
+pub mod subsystems;
 
 pub use daemon::main;
-pub use pods::{ipam, links};
+#[doc(hidden)]
+pub use released::*;

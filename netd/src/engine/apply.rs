@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use super::{Engine, Host, Inputs};
-use crate::cluster::Kind;
-use crate::ipam::Ipam;
+use super::Engine;
 use crate::kernel::{KernelError, conntrack, sysctl};
+use crate::state::cluster::Kind;
+use crate::state::inputs::Inputs;
+use crate::state::interfaces::Host;
+use crate::state::ipam::Ipam;
 
 /// Borrows only the fields of [`Inputs`], so that a subsystem can be borrowed mutably at the same time.
 macro_rules! inputs {

@@ -6,8 +6,8 @@
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
-use crate::cluster::Cluster;
-use crate::store::{self, Saving, Store};
+use crate::state::cluster::Cluster;
+use crate::state::store::{self, Saving, Store};
 
 /// The shortest interval between writes of the whole state.
 const PERIOD: Duration = Duration::from_secs(2);
@@ -121,7 +121,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::{Incoming, Kind};
+    use crate::state::cluster::{Incoming, Kind};
 
     fn add(cluster: &mut Cluster, kind: Kind, name: &str) {
         let object = json!({"metadata": {"name": name, "namespace": "default", "uid": name}});

@@ -6,71 +6,11 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use ipnetwork::Ipv4Network;
-use thiserror::Error;
 use tokio::sync::{oneshot, watch};
 use trellis_gossip::View;
 
-use crate::cluster::{Incoming, Kind};
-use crate::ipam::IpamError;
-use crate::kernel::KernelError;
-use crate::store::StoreError;
-
-/// Why a request about a Pod cannot be carried out.
-#[derive(Debug, Error)]
-pub enum EngineError {
-    /// No descriptors were handed over.
-    #[error("pod {0}: its network namespace was not handed over; send it on handoff.sock first")]
-    NotHandedOver(String),
-    /// The API does not show the Pod to netd.
-    #[error("pod {0}: netd has not received it from the control plane yet; try again")]
-    UnknownPod(String),
-    /// The node has no pod CIDR.
-    #[error("pod {0}: the node has no pod CIDR yet; try again")]
-    NoPodCidr(String),
-    /// The node was given another pod CIDR, but has Pods in the old one.
-    #[error(
-        "pod {0}: the node has a new pod CIDR, which takes effect when its Pods with addresses of the old one are \
-         gone; drain the node, or wait"
-    )]
-    PodCidrChanged(String),
-    /// No address is free.
-    #[error(transparent)]
-    Address(#[from] IpamError),
-    /// The allocation cannot be stored.
-    #[error(transparent)]
-    Store(#[from] Arc<StoreError>),
-    /// The kernel refused.
-    #[error("pod {0}: {1}")]
-    Kernel(String, Arc<KernelError>),
-}
-
-/// What an attached Pod is told.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Attachment {
-    /// Its address.
-    pub address: Ipv4Addr,
-    /// Its gateway.
-    pub gateway: Ipv4Addr,
-    /// Bytes.
-    pub mtu: u32,
-    /// The revision whose policy is in force.
-    pub revision: u64,
-    /// Nodes whose ingress policies admit this Pod, and that must learn its address before it starts.
-    pub notify: Vec<Ipv4Addr>,
-}
-
-/// One attached Pod, for people.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AttachedPod {
-    /// The Pod.
-    pub uid: String,
-    /// Its address.
-    pub address: Ipv4Addr,
-    /// The node's side of its veth pair.
-    pub interface: String,
-    /// Is its namespace's socket held?
-    pub netns_held: bool,
-}
+use crate::state::cluster::{Incoming, Kind};
+use crate::subsystems::pods::{AttachedPod, Attachment, EngineError};
 
 /// The engine's state, for people.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -194,26 +134,13 @@ pub struct Outputs {
     /// What the Node should say about its tunnel, for as long as it says something else.
     pub tunnel: watch::Receiver<Option<trellis_model::tunnel::NodeTunnel>>,
     /// The virtual IPs, and how well this node would serve each.
-    pub virtual_ips: watch::Receiver<crate::virtual_ips::Candidacies>,
+    pub virtual_ips: watch::Receiver<crate::subsystems::virtual_ips::Candidacies>,
     /// What each `healthCheckNodePort` answers.
-    pub health_checks: watch::Receiver<crate::services::HealthChecks>,
+    pub health_checks: watch::Receiver<crate::subsystems::services::HealthChecks>,
     /// The host ports to relay from loopback addresses.
-    pub loopback_ports: watch::Receiver<crate::services::LoopbackPorts>,
+    pub loopback_ports: watch::Receiver<crate::subsystems::services::LoopbackPorts>,
     /// What the DNS server answers from.
-    pub zone: crate::dns::SharedZone,
+    pub zone: crate::subsystems::dns::SharedZone,
     /// The recent connections and DNS lookups of the node's Pods.
-    pub flows: crate::flows::Recorder,
-}
-
-/// Who this node is.
-#[derive(Clone, Debug)]
-pub struct Config {
-    /// Its Node's name.
-    pub node_name: String,
-    /// Its underlay address.
-    pub advertise: Ipv4Addr,
-    /// Packets of established connections may take the fast path.
-    pub short_path: bool,
-    /// Count allowed and denied connections.
-    pub record_flows: bool,
+    pub flows: crate::subsystems::flows::Recorder,
 }

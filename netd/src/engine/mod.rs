@@ -15,14 +15,13 @@
 mod apply;
 mod checkpoint;
 mod event;
-mod inputs;
-mod short;
 #[cfg(test)]
 mod tests;
 
-pub use crate::routes::Unrouted;
-pub use event::{AttachedPod, Attachment, Config, EngineError, Event, Outputs, Status};
-pub(crate) use inputs::{Host, Inputs, LOOPBACK_INDEX};
+pub use self::event::{Event, Outputs, Status};
+pub use crate::state::inputs::Config;
+pub use crate::subsystems::pods::{AttachedPod, Attachment, EngineError};
+pub use crate::subsystems::routes::Unrouted;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -34,24 +33,25 @@ use tokio::sync::{mpsc, oneshot, watch};
 use trellis_gossip::View;
 
 use self::checkpoint::CheckpointWriter;
-use crate::cluster::{Cluster, Incoming, Kind, ObjectError};
-use crate::dns::SharedZone;
-use crate::flows::Recorder;
-use crate::host::Adjuster;
-use crate::ipam::Ipam;
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
 use crate::kernel::rtnl::Rtnl;
-use crate::lost::Resetter;
-use crate::masquerade::Masquerader;
-use crate::paths::{self, Paths};
-use crate::pods::{PendingAttach, Pods};
-use crate::policy::Enforcer;
-use crate::routes::Routes;
-use crate::services::Proxy;
-use crate::store::{Store, StoreError};
-use crate::tunnel::Tunnel;
-use crate::virtual_ips;
+use crate::state::cluster::{Cluster, Incoming, Kind, ObjectError};
+use crate::state::ipam::Ipam;
+use crate::state::store::{Store, StoreError};
+use crate::subsystems::dns::SharedZone;
+use crate::subsystems::fast_path::FastPath;
+use crate::subsystems::flows::Recorder;
+use crate::subsystems::host::Adjuster;
+use crate::subsystems::lost::Resetter;
+use crate::subsystems::masquerade::Masquerader;
+use crate::subsystems::paths::{self, Paths};
+use crate::subsystems::pods::{PendingAttach, Pods};
+use crate::subsystems::policy::Enforcer;
+use crate::subsystems::routes::Routes;
+use crate::subsystems::services::Proxy;
+use crate::subsystems::tunnel::Tunnel;
+use crate::subsystems::virtual_ips;
 
 /// The capacity of the event queue.
 pub const QUEUE: usize = 1024;
@@ -91,7 +91,7 @@ pub struct Engine {
     virtual_ips: virtual_ips::Planner,
     zone: SharedZone,
     flows: Recorder,
-    fast_path: short::Short,
+    fast_path: FastPath,
 
     /// The next pass compares everything with the kernel.
     resync: bool,
@@ -135,6 +135,7 @@ impl Engine {
         let zone = SharedZone::default();
         zone.sync(&cluster.services, cluster.services.keys());
         let paths = Paths::default();
+        let netns = std::fs::File::open("/proc/thread-self/ns/net").map_err(StartError::Netns)?;
         let engine = Self {
             cluster,
             listed: BTreeSet::new(),
@@ -143,7 +144,7 @@ impl Engine {
             api_answered: None,
             rtnl: Rtnl::open()?,
             conntrack: Conntrack::open()?,
-            pods: Pods::open(config.clone(), store.clone())?,
+            pods: Pods::open(config.clone(), store.clone(), store.load_ipam()?, netns.into())?,
             routes: Routes::default(),
             tunnel: Tunnel::open(store.clone())?,
             policy: Enforcer::open()?,
@@ -155,7 +156,7 @@ impl Engine {
             virtual_ips: virtual_ips::Planner::default(),
             zone,
             flows: Recorder::open()?,
-            fast_path: short::Short::new(config.short_path),
+            fast_path: FastPath::new(config.short_path),
             checkpoint: CheckpointWriter::new(store),
             config,
             resync: true,

@@ -7,7 +7,7 @@ use serde_json::json;
 use std::net::Ipv4Addr;
 
 use super::*;
-use crate::pods::ATTACH_TIMEOUT;
+use crate::subsystems::pods::ATTACH_TIMEOUT;
 
 const OLD: &str = "10.244.1.0/24";
 const NEW: &str = "10.244.7.0/24";
@@ -171,7 +171,7 @@ fn new_pods_wait_while_the_node_has_another_pod_cidr_than_its_pods() {
         let mut late = attach(&mut engine, "late", now.checked_sub(ATTACH_TIMEOUT).unwrap());
         let admitted = |engine: &mut Engine| {
             let (ready, saving) = engine.pods.admit(&engine.cluster, 0);
-            saving.map_or(Ok(()), crate::store::finish).unwrap();
+            saving.map_or(Ok(()), crate::state::store::finish).unwrap();
             ready.into_iter().map(|attach| attach.uid).collect::<Vec<_>>()
         };
         assert_eq!(admitted(&mut engine), ["old"], "it has its address");
@@ -226,7 +226,7 @@ fn endpoint_churn_causes_no_kernel_pass() {
             assert!(!engine.resync && !engine.services.verify, "netd's own transaction is not drift");
         }
         assert_eq!(*engine.applied.borrow(), 1, "only the required kinds advance the applied revision");
-        crate::services::open_table().unwrap().delete().unwrap();
+        crate::subsystems::services::open_table().unwrap().delete().unwrap();
         engine.on_event(Event::NftablesChanged);
         assert!(engine.resync && engine.services.verify, "another program's is");
     });

@@ -9,7 +9,6 @@ use nix::sys::socket::SockProtocol;
 
 use super::socket::{NetlinkSocket, frame};
 use super::{KernelError, sysctl};
-use crate::policy::Connection;
 
 const NFPROTO_IPV4: u8 = 2;
 const NLM_F_REQUEST: u16 = 1;
@@ -51,6 +50,19 @@ const UNACKNOWLEDGED: u64 = 86_400;
 pub fn tune_for_gaps() {
     // Best effort, as above.
     let _ = sysctl::raise("netfilter/nf_conntrack_tcp_timeout_unacknowledged", UNACKNOWLEDGED);
+}
+
+/// A connection as conntrack has it: who opened it, to whom.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Connection {
+    /// Who opened it.
+    pub source: Ipv4Addr,
+    /// To whom.
+    pub destination: Ipv4Addr,
+    /// IANA protocol number.
+    pub protocol: u8,
+    /// Destination port; 0 for protocols without.
+    pub port: u16,
 }
 
 /// One end of a TCP connection, with the addresses that its packets have when they reach this node.

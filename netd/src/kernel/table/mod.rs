@@ -6,6 +6,7 @@
 mod batch;
 mod expr;
 pub(crate) mod foreign;
+mod ranges;
 mod read;
 mod set;
 #[cfg(test)]
@@ -15,8 +16,10 @@ mod userdata;
 use std::collections::{BTreeMap, BTreeSet};
 
 use nix::sys::socket::SockProtocol;
+use sha2::{Digest, Sha256};
 
 pub use expr::{Expr, Field, Verdict, ct_state, tcp_flag};
+pub use ranges::AddressRanges;
 pub(crate) use set::Counter;
 pub use set::{Contents, Element, Name, Set, SetFlags, Type, Value};
 
@@ -74,7 +77,12 @@ impl Chain {
 }
 
 pub(crate) fn tag(rule: &[Expr]) -> String {
-    crate::policy::short_hash(&format!("{rule:?}"))
+    short_hash(&format!("{rule:?}"))
+}
+
+/// 16 hexadecimal digits: 64 bits of SHA-256. A name needs no more; content is compared as well.
+pub(crate) fn short_hash(text: &str) -> String {
+    Sha256::digest(text.as_bytes()).iter().take(8).map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The table as the kernel has it.

@@ -1,0 +1,144 @@
+//! Names the chains and routes that are in a packet's way. This explains a lost probe, and never replaces one.
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
+
+use nix::libc::{NF_INET_FORWARD, NF_INET_LOCAL_IN, NF_INET_LOCAL_OUT, NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING};
+use serde::Serialize;
+use trellis_model::policy::Protocol;
+use trellis_model::tunnel::Device;
+use trellis_proto::ports::PATH_PROBES;
+
+use super::{has_dockers_policy, has_ufw, is_iptables};
+use crate::kernel::KernelError;
+use crate::kernel::rtnl::Rtnl;
+use crate::kernel::table::Family;
+use crate::kernel::table::foreign::{Firewall, Packet};
+use crate::state::interfaces::PROBE_INTERFACE;
+
+const FORWARDED: &[i32] = &[NF_INET_PRE_ROUTING, NF_INET_FORWARD, NF_INET_POST_ROUTING];
+const RECEIVED: &[i32] = &[NF_INET_PRE_ROUTING, NF_INET_LOCAL_IN];
+const SENT: &[i32] = &[NF_INET_LOCAL_OUT, NF_INET_POST_ROUTING];
+
+#[derive(Serialize)]
+pub(crate) struct DroppingChain {
+    /// The family, table and name of the base chain.
+    chain: String,
+    /// The chain of the rule; `None` if the policy drops.
+    rule_in: Option<String>,
+    owner: &'static str,
+    source: Ipv4Addr,
+    /// No earlier rule that cannot be evaluated could accept the packet.
+    is_certain: bool,
+}
+
+/// The arguments of `trellis-netd firewall`.
+#[derive(clap::Args)]
+pub(crate) struct Query {
+    destination: Ipv4Addr,
+    sources: Vec<Ipv4Addr>,
+    /// The input interface [default: that of the route to the source]
+    #[arg(long)]
+    input: Option<String>,
+    /// The packet is for this port of the machine, instead of being forwarded
+    #[arg(long)]
+    input_port: Option<u16>,
+    /// TCP instead of UDP
+    #[arg(long)]
+    tcp: bool,
+}
+
+impl Query {
+    pub(crate) fn run(&self) -> Result<Vec<DroppingChain>, KernelError> {
+        let destination = SocketAddrV4::new(self.destination, self.input_port.unwrap_or(PATH_PROBES));
+        let protocol = if self.tcp { Protocol::Tcp } else { Protocol::Udp }.number();
+        let (hooks, output) = if self.input_port.is_some() { (RECEIVED, "") } else { (FORWARDED, PROBE_INTERFACE) };
+        let (mut rtnl, mut firewall, mut found) = (Rtnl::open()?, Firewall::open()?, Vec::new());
+        for &source in &self.sources {
+            let input = &self.input.clone().or_else(|| interface_to(&mut rtnl, source)).unwrap_or_default();
+            found.extend(dropping(&mut firewall, hooks, &Packet { source, destination, protocol, input, output })?);
+        }
+        Ok(found)
+    }
+}
+
+fn interface_to(rtnl: &mut Rtnl, address: Ipv4Addr) -> Option<String> {
+    let name = nix::net::if_::if_indextoname(rtnl.route_of(address, None)?.interface?).ok()?;
+    name.into_string().ok().filter(|name| name != "lo")
+}
+
+fn dropping(firewall: &mut Firewall, hooks: &[i32], packet: &Packet<'_>) -> Result<Vec<DroppingChain>, KernelError> {
+    let (chains, mut found) = (firewall.chains()?, Vec::new());
+    for base in chains.iter().filter(|chain| chain.hook.is_some_and(|hook| hooks.contains(&hook.cast_signed()))) {
+        let (source, mut is_certain) = (packet.source, true);
+        let rule_in = match firewall.follow(base, packet, &mut is_certain)? {
+            Some((false, chain)) => Some(chain),
+            None if base.drops_by_default => None,
+            _ => continue,
+        };
+        let owner = match base.table.as_str() {
+            "firewalld" => "firewalld",
+            _ if rule_in.is_none() && has_dockers_policy(base, &chains) => "docker",
+            _ if is_iptables(base) && has_ufw(&chains) => "ufw",
+            _ => "other",
+        };
+        let family = if base.family == Family::Ip { "ip" } else { "inet" };
+        let chain = format!("{family} {} {}", base.table, base.name);
+        found.push(DroppingChain { chain, rule_in, owner, source, is_certain });
+    }
+    Ok(found)
+}
+
+/// For the packets between the probe address `own` and `peer`, those from `peer_node`, and those of a tunnel to it.
+pub(crate) fn describe(own: Ipv4Addr, peer: Ipv4Addr, peer_node: Option<Ipv4Addr>) -> Result<Vec<String>, KernelError> {
+    let (mut rtnl, mut firewall, mut found) = (Rtnl::open()?, Firewall::open()?, BTreeSet::new());
+    let links = rtnl.links()?;
+    let from = links.iter().find(|link| link.name == PROBE_INTERFACE).map(|link| (own, link.index));
+    // Reverse path filtering can discard a forwarded packet before its route is known.
+    let route = rtnl.route_of(peer, from).or_else(|| rtnl.route_of(peer, None));
+    let index = route.as_ref().and_then(|route| route.interface);
+    let uplink = links.iter().find(|link| Some(link.index) == index).map_or("", |link| &link.name);
+    found.extend(match route {
+        None => Some(format!("a route or routing rule discards the packets for {peer}; see `ip route` and `ip rule`")),
+        Some(route) if !route.is_ours => {
+            Some(format!("routing table {} sends the packets for {peer} to {uplink}; see `ip rule`", route.table))
+        }
+        Some(_) => None,
+    });
+    if rtnl.not_forwarding()?.into_iter().any(|off| Some(off) == index) {
+        found.insert(format!("forwarding is off: net.ipv4.conf.{uplink}.forwarding is 0"));
+    }
+    let udp = |source, to, port, [input, output]: [_; 2]| {
+        let destination = SocketAddrV4::new(to, port);
+        Packet { source, destination, protocol: Protocol::Udp.number(), input, output }
+    };
+    let underlay = &*peer_node.and_then(|node| interface_to(&mut rtnl, node)).unwrap_or_default();
+    let mut packets = vec![(FORWARDED, udp(own, peer, PATH_PROBES, [PROBE_INTERFACE, uplink]))];
+    packets.extend(
+        [peer]
+            .iter()
+            .chain(&peer_node)
+            .map(|from| (FORWARDED, udp(*from, own, PATH_PROBES, [uplink, PROBE_INTERFACE]))),
+    );
+    if let Some((tunnel, node)) = Device::ALL.into_iter().find(|tunnel| tunnel.interface() == uplink).zip(peer_node)
+        && let Ok(socket) = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))
+        && let Ok(SocketAddr::V4(local)) = socket.connect((node, PATH_PROBES)).and_then(|()| socket.local_addr())
+    {
+        packets.push((RECEIVED, udp(node, *local.ip(), tunnel.port(), [underlay, ""])));
+        packets.push((SENT, udp(*local.ip(), node, tunnel.port(), ["", underlay])));
+    }
+    for (hooks, packet) in packets {
+        let port = packet.destination.port();
+        for DroppingChain { chain, rule_in, owner, is_certain, .. } in dropping(&mut firewall, hooks, &packet)? {
+            let by = match rule_in {
+                Some(chain) => format!("a rule in {chain}"),
+                None if owner == "docker" => "Docker's policy; the setting adjust-host-network exempts Pods".into(),
+                None => "its policy".into(),
+            };
+            let packets = if port == PATH_PROBES { "packets".into() } else { format!("tunnel's packets ({port}/udp)") };
+            let drops = if is_certain || port == PATH_PROBES { "drops" } else { "may drop" };
+            found.insert(format!("the firewall chain `{chain}` {drops} the {packets} by {by}"));
+        }
+    }
+    Ok(found.into_iter().collect())
+}

@@ -1,0 +1,15 @@
+//! The parts of the Pod network. Each has a pure planner and its own state, and none knows the engine.
+
+pub mod dns;
+pub(crate) mod fast_path;
+pub mod flows;
+pub(crate) mod host;
+pub(crate) mod lost;
+pub mod masquerade;
+pub(crate) mod paths;
+pub mod pods;
+pub mod policy;
+pub mod routes;
+pub mod services;
+pub mod tunnel;
+pub mod virtual_ips;

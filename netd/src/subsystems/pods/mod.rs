@@ -1,0 +1,160 @@
+//! The Pods of this node: their addresses, their veth pairs ([`links`]), and the
+//! agent's requests to attach and detach them.
+
+mod attach;
+pub mod links;
+mod replies;
+mod veth;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ipnetwork::Ipv4Network;
+use tokio::sync::{oneshot, watch};
+
+#[cfg(test)]
+pub(crate) use attach::ATTACH_TIMEOUT;
+
+use self::links::{DesiredLinks, host_interface};
+pub use self::replies::{AttachedPod, Attachment, EngineError};
+use crate::kernel::KernelError;
+use crate::kernel::rtnl::Rtnl;
+use crate::state::inputs::Config;
+use crate::state::ipam::Ipam;
+use crate::state::store::Store;
+
+/// The descriptors that the agent handed over for one Pod.
+struct Sandbox {
+    /// Keeps the namespace alive until the Pod is detached.
+    _netns: OwnedFd,
+    rtnl: Rtnl,
+}
+
+/// An Attach request that has not been answered.
+pub(crate) struct PendingAttach {
+    pub(crate) uid: String,
+    pub(crate) since: Instant,
+    pub(crate) reply: oneshot::Sender<Result<Attachment, EngineError>>,
+}
+
+/// The state of this subsystem.
+pub(crate) struct Pods {
+    config: Config,
+    store: Store,
+    started: Instant,
+    /// The node's network namespace, and a socket in it.
+    netns: OwnedFd,
+    rtnl: Rtnl,
+    pub(crate) ipam: Option<Ipam>,
+    /// The allocator was created from scratch, and the cluster state has not synced since.
+    ipam_is_new: bool,
+    /// The allocator has changes that need not be on disk at once.
+    ipam_unsaved: bool,
+    /// A new pod CIDR that waits for the Pods of the old one to go; kept to log it once.
+    deferred_cidr: Option<Ipv4Network>,
+    pod_cidr: watch::Sender<Option<Ipv4Network>>,
+    sandboxes: BTreeMap<String, Sandbox>,
+    pub(crate) attaching: Vec<PendingAttach>,
+    detaching: Vec<oneshot::Sender<Result<(), EngineError>>>,
+    /// Interfaces and addresses of detached Pods, until they are gone from the kernel.
+    removed: BTreeMap<String, Ipv4Addr>,
+    /// Pods that the last pass could not connect.
+    pub(crate) failed: BTreeMap<String, Arc<KernelError>>,
+    /// Pods whose own namespace the next pass reads.
+    inspect: BTreeSet<String>,
+    mtu: u32,
+    applied: Option<DesiredLinks>,
+    /// The pod CIDR or the set of allocated addresses changed.
+    pub(crate) dirty: bool,
+    /// An address was allocated since the engine last cleared this flag.
+    pub(crate) allocated: bool,
+}
+
+impl Pods {
+    /// Opens a socket in the calling thread's network namespace, which must be `netns`.
+    pub(crate) fn open(
+        config: Config,
+        store: Store,
+        mut ipam: Option<Ipam>,
+        netns: OwnedFd,
+    ) -> Result<Self, KernelError> {
+        if let Some(ipam) = &mut ipam {
+            ipam.restarted(Duration::ZERO);
+        }
+        Ok(Self {
+            config,
+            store,
+            started: Instant::now(),
+            netns,
+            rtnl: Rtnl::open()?,
+            pod_cidr: watch::Sender::new(ipam.as_ref().map(Ipam::cidr)),
+            ipam,
+            ipam_is_new: false,
+            ipam_unsaved: false,
+            deferred_cidr: None,
+            sandboxes: BTreeMap::new(),
+            attaching: Vec::new(),
+            detaching: Vec::new(),
+            removed: BTreeMap::new(),
+            failed: BTreeMap::new(),
+            inspect: BTreeSet::new(),
+            mtu: 0,
+            applied: None,
+            dirty: true,
+            allocated: false,
+        })
+    }
+
+    pub(crate) fn watch_pod_cidr(&self) -> watch::Receiver<Option<Ipv4Network>> {
+        self.pod_cidr.subscribe()
+    }
+
+    /// The Pod's namespace is read with the Attach that follows, or at the next resync.
+    pub(crate) fn hand_over(&mut self, uid: String, netns: OwnedFd, rtnl: Rtnl) {
+        self.sandboxes.insert(uid.clone(), Sandbox { _netns: netns, rtnl });
+        self.inspect.insert(uid);
+    }
+
+    /// Makes the next pass read every Pod's namespace.
+    pub(crate) fn inspect_all(&mut self) {
+        self.inspect.extend(self.sandboxes.keys().cloned());
+    }
+
+    /// Schedules another try for the Pods that could not be connected. Returns whether there are any.
+    pub(crate) fn retry_failed(&mut self) -> bool {
+        self.inspect.extend(self.failed.keys().cloned());
+        !self.failed.is_empty()
+    }
+
+    pub(crate) fn needs_sync(&self) -> bool {
+        self.dirty || !self.detaching.is_empty()
+    }
+
+    /// The addresses of detached Pods whose interfaces still exist.
+    pub(crate) fn removed_addresses(&self) -> BTreeSet<Ipv4Addr> {
+        self.removed.values().copied().collect()
+    }
+
+    /// Writes the allocations if they have unsaved changes.
+    pub(crate) fn flush(&mut self) {
+        if let Some(ipam) = self.ipam.as_ref().filter(|_| self.ipam_unsaved) {
+            match self.store.save_ipam(ipam) {
+                Ok(()) => self.ipam_unsaved = false,
+                Err(error) => tracing::error!(%error, "cannot store the allocations"),
+            }
+        }
+    }
+
+    pub(crate) fn attached(&self) -> Vec<AttachedPod> {
+        let describe = |(uid, address): (&str, Ipv4Addr)| AttachedPod {
+            uid: uid.into(),
+            address,
+            interface: host_interface(uid),
+            netns_held: self.sandboxes.contains_key(uid),
+        };
+        self.ipam.iter().flat_map(Ipam::in_use).map(describe).collect()
+    }
+}

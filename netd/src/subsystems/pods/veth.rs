@@ -1,0 +1,235 @@
+//! Carries out the plan of [`super::links`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ipnetwork::Ipv4Network;
+use trellis_proto::pod_link::HIDDEN_POD_INTERFACE;
+
+use super::Pods;
+use super::links::{
+    ActualLinks, DesiredLinks, HOST_MAC, POD_INTERFACE, PodLink, PodSide, Step, host_interface, is_host_interface,
+    pod_mac,
+};
+use crate::kernel::rtnl::{Neighbour, ROUTE_PROTOCOL, Route, Rtnl, Target};
+use crate::kernel::{KernelError, short, sysctl};
+use crate::state::interfaces::{Host, LOOPBACK_INDEX};
+
+/// The kernel's link watcher runs at least once a second.
+const CARRIER_TIMEOUT: Duration = Duration::from_millis(1100);
+
+impl Pods {
+    /// Creates, repairs and deletes veth pairs, and updates `host.links`. Returns the number of repairs.
+    pub(crate) fn sync(&mut self, host: &mut Host, resync: bool) -> Result<u64, KernelError> {
+        self.mtu = host.mtu;
+        self.failed.clear();
+        let loopback = host.addresses.iter().filter(|address| address.index == LOOPBACK_INDEX);
+        let mut actual = ActualLinks {
+            host: host.links.drain(..).map(|link| (link.name.clone(), link)).collect(),
+            neighbours: self.rtnl.neighbours()?,
+            loopback: loopback.map(|address| address.network).collect(),
+            pods: BTreeMap::new(),
+        };
+        let mut repairs = self.sync_links(&mut actual)?;
+        if resync {
+            repairs += repair_rp_filter(&actual)?;
+        }
+        host.links = actual.host.into_values().collect();
+        self.inspect.clear();
+        self.dirty = false;
+        Ok(repairs)
+    }
+
+    fn sync_links(&mut self, actual: &mut ActualLinks) -> Result<u64, KernelError> {
+        let Some(ipam) = &self.ipam else { return Ok(0) };
+        let pods: Vec<PodLink> = ipam.in_use().map(|(uid, address)| PodLink { uid: uid.into(), address }).collect();
+        let gateway = ipam.gateway();
+        for pod in &pods {
+            // Both ends get a new MTU at once: the smaller one drops what the other lets through.
+            let changes = actual.host.get(&host_interface(&pod.uid)).is_none_or(|link| link.mtu != self.mtu);
+            if (changes || self.inspect.contains(&pod.uid))
+                && let Some(sandbox) = self.sandboxes.get_mut(&pod.uid)
+            {
+                match read_pod_side(&mut sandbox.rtnl) {
+                    Ok(side) => actual.pods.extend(side.map(|side| (pod.uid.clone(), side))),
+                    Err(error) => drop(self.failed.insert(pod.uid.clone(), Arc::new(error))),
+                }
+            }
+        }
+        let (node, gone) = (Some(self.config.advertise), self.removed.keys().cloned().collect());
+        let desired = DesiredLinks { pods, gateway: Some(gateway), node, mtu: self.mtu, gone };
+        let steps = super::links::plan(&desired, actual);
+        for step in &steps {
+            // One Pod's trouble must not keep the others from the network; its own further steps
+            // would only fail as well.
+            if step.pod().is_some_and(|uid| self.failed.contains_key(uid)) {
+                continue;
+            }
+            tracing::debug!(%step, "link");
+            match (self.execute(step, gateway), step.pod()) {
+                (Ok(()), _) => {}
+                (Err(error), Some(uid)) => {
+                    tracing::error!(pod = uid, %error, "cannot connect a Pod; trying again");
+                    self.failed.insert(uid.to_owned(), Arc::new(error));
+                }
+                (Err(error), None) => return Err(error),
+            }
+        }
+        if !steps.is_empty() {
+            actual.host = self.rtnl.links()?.into_iter().map(|link| (link.name.clone(), link)).collect();
+        }
+        self.removed.clear();
+        let desired = DesiredLinks { gone: BTreeSet::new(), ..desired };
+        let unchanged = self.applied.as_ref() == Some(&desired);
+        let repaired = steps.iter().filter(|step| !matches!(step, Step::PodNodeRoute(..)));
+        let repairs = if unchanged && self.failed.is_empty() { repaired.count() as u64 } else { 0 };
+        self.applied = self.failed.is_empty().then_some(desired);
+        Ok(repairs)
+    }
+
+    fn execute(&mut self, step: &Step, gateway: Ipv4Addr) -> Result<(), KernelError> {
+        match step {
+            Step::Delete(name) => self.rtnl.delete_link(name),
+            Step::GatewayAddress(ip) => {
+                self.rtnl.set_link(LOOPBACK_INDEX, true, None, None)?;
+                self.rtnl.add_address(LOOPBACK_INDEX, host_route(*ip))
+            }
+            Step::Create(pod) => self.create(pod),
+            Step::HostUp(pod) => self.host_up(pod),
+            Step::HostNeighbour(pod) => {
+                let index = index_of(&mut self.rtnl, &host_interface(&pod.uid))?;
+                self.rtnl.set_neighbour(Neighbour { index, address: pod.address, mac: pod_mac(pod.address) })
+            }
+            Step::PodLoopback(uid) => match self.sandboxes.get_mut(uid) {
+                Some(sandbox) => sandbox.rtnl.set_link(LOOPBACK_INDEX, true, None, None),
+                None => Ok(()),
+            },
+            Step::PodAddress(pod) => {
+                self.inside(&pod.uid, |rtnl, index, _| rtnl.add_address(index, host_route(pod.address)))
+            }
+            Step::PodUp(uid) => self.inside(uid, |rtnl, index, mtu| rtnl.set_link(index, true, Some(mtu), None)),
+            Step::PodNeighbour(uid) => self
+                .inside(uid, |rtnl, index, _| rtnl.set_neighbour(Neighbour { index, address: gateway, mac: HOST_MAC })),
+            Step::PodGatewayRoute(uid) => {
+                self.inside(uid, |rtnl, index, _| rtnl.set_route(&pod_route(host_route(gateway), Target::Link(index))))
+            }
+            Step::PodNodeRoute(uid, node) => self.inside(uid, |rtnl, index, _| {
+                rtnl.set_route(&pod_route(host_route(*node), Target::Gateway(gateway, index)))
+            }),
+            Step::PodDefaultRoute(uid) => self.inside(uid, |rtnl, index, _| {
+                rtnl.set_route(&pod_route(any_address(), Target::Gateway(gateway, index)))
+            }),
+        }
+    }
+
+    fn create(&mut self, pod: &PodLink) -> Result<(), KernelError> {
+        let Some(sandbox) = self.sandboxes.get_mut(&pod.uid) else { return Ok(()) };
+        let name = host_interface(&pod.uid);
+        sandbox.rtnl.add_veth(POD_INTERFACE, pod_mac(pod.address), &name, HOST_MAC, self.netns.as_fd(), self.mtu)
+    }
+
+    /// The node's side: no forged sources (RFC 3704, strict), no IPv6 on a network without it.
+    fn host_up(&mut self, pod: &PodLink) -> Result<(), KernelError> {
+        let name = host_interface(&pod.uid);
+        debug_assert!(is_host_interface(&name));
+        let index = index_of(&mut self.rtnl, &name)?;
+        sysctl::set(&format!("ipv4/conf/{name}/rp_filter"), "1")?;
+        sysctl::set(&format!("ipv4/conf/{name}/forwarding"), "1")?;
+        // A kernel without IPv6 has no such setting, and needs none.
+        let _ = sysctl::set(&format!("ipv6/conf/{name}/disable_ipv6"), "1");
+        if self.config.short_path {
+            short::prepare(&name);
+        }
+        self.rtnl.set_link(index, true, Some(self.mtu), Some(&pod.uid))?;
+        self.await_carrier(pod)
+    }
+
+    /// Both sides are up, but until the kernel's link watcher has run they drop what they are
+    /// given; a SYN lost so costs a second.
+    fn await_carrier(&mut self, pod: &PodLink) -> Result<(), KernelError> {
+        let name = host_interface(&pod.uid);
+        let Some(sandbox) = self.sandboxes.get_mut(&pod.uid) else { return Ok(()) };
+        let deadline = Instant::now() + CARRIER_TIMEOUT;
+        loop {
+            let host = self.rtnl.link(&name)?.is_some_and(|link| link.operational);
+            let inside = sandbox.rtnl.link(POD_INTERFACE)?.is_some_and(|link| link.operational);
+            if host && inside {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                tracing::warn!(pod = pod.uid, interface = name, "the veth pair has no carrier after 1 s");
+                return Ok(());
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    fn inside(
+        &mut self,
+        uid: &str,
+        act: impl FnOnce(&mut Rtnl, u32, u32) -> Result<(), KernelError>,
+    ) -> Result<(), KernelError> {
+        let Some(sandbox) = self.sandboxes.get_mut(uid) else { return Ok(()) };
+        let index = index_of(&mut sandbox.rtnl, POD_INTERFACE)?;
+        act(&mut sandbox.rtnl, index, self.mtu)
+    }
+}
+
+/// No kernel event reports a changed sysctl, so every resync checks it.
+fn repair_rp_filter(links: &ActualLinks) -> Result<u64, KernelError> {
+    let mut repairs = 0;
+    for link in links.host.values().filter(|link| is_host_interface(&link.name) && link.up) {
+        match sysctl::set(&format!("ipv4/conf/{}/rp_filter", link.name), "1") {
+            Ok(changed) => repairs += u64::from(changed),
+            // The interface was just deleted.
+            Err(error) if error.errno() == Some(nix::errno::Errno::ENOENT as i32) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(repairs)
+}
+
+/// `None` while the agent hides the interface from Multus.
+fn read_pod_side(rtnl: &mut Rtnl) -> Result<Option<PodSide>, KernelError> {
+    let links = rtnl.links()?;
+    if links.iter().any(|link| link.name == HIDDEN_POD_INTERFACE) {
+        return Ok(None);
+    }
+    let link = links.iter().find(|link| link.name == POD_INTERFACE).cloned();
+    let loopback_up = links.iter().any(|link| link.index == LOOPBACK_INDEX && link.up);
+    let index = link.as_ref().map(|link| link.index);
+    Ok(Some(PodSide {
+        addresses: rtnl
+            .addresses()?
+            .into_iter()
+            .filter(|address| Some(address.index) == index)
+            .map(|address| address.network)
+            .collect(),
+        neighbours: rtnl.neighbours()?,
+        routes: rtnl.routes()?,
+        link,
+        loopback_up,
+    }))
+}
+
+fn index_of(rtnl: &mut Rtnl, name: &str) -> Result<u32, KernelError> {
+    match rtnl.link(name)? {
+        Some(link) => Ok(link.index),
+        None => Err(KernelError::NoInterface { verb: "set up", name: name.into() }),
+    }
+}
+
+fn host_route(address: Ipv4Addr) -> Ipv4Network {
+    Ipv4Network::from(address)
+}
+
+fn any_address() -> Ipv4Network {
+    Ipv4Network::new(Ipv4Addr::UNSPECIFIED, 0).unwrap_or_else(|_| Ipv4Network::from(Ipv4Addr::UNSPECIFIED))
+}
+
+fn pod_route(destination: Ipv4Network, target: Target) -> Route {
+    Route { destination, target, source: None, metric: 0, protocol: ROUTE_PROTOCOL }
+}

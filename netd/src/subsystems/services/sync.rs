@@ -1,0 +1,337 @@
+//! Keeps the Service table in the kernel, and removes the state that points to former endpoints.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use trellis_gossip::Liveness;
+
+use super::frontends::{self, Claim, Frontend, Topology};
+use super::planner::{Owner, Planner};
+use super::ruleset::{self, AFFINITY, AFFINITY_TIMEOUTS};
+use super::{HealthChecks, LoopbackPorts, UDP, loopback};
+use crate::kernel::KernelError;
+use crate::kernel::conntrack::Conntrack;
+use crate::kernel::table::{Table, Update};
+use crate::state::cluster::{HostPort, PodRecord};
+use crate::state::inputs::Inputs;
+use crate::state::interfaces::Host;
+use crate::state::ipam::Ipam;
+
+/// After a crash the saved state can be older than the kernel's table. The table is left alone for this
+/// long, unless the control plane lists the Services sooner.
+const RESTART_GRACE: Duration = Duration::from_secs(3);
+/// The delay after a failure.
+const BACKOFF: Duration = Duration::from_secs(2);
+/// Listing conntrack takes 10 ms even if it is empty, and attaching Pods wait meanwhile. So changes of TCP frontends
+/// share a list if they come within this time of the last.
+const HANDSHAKE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Deleting affinity entries fails as a whole if one of them has just expired.
+const AFFINITY_ATTEMPTS: usize = 4;
+
+/// How the kernel's table relates to the planner's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kernel {
+    /// It has to be read and compared.
+    Unknown,
+    /// There is no table, and nothing has needed one.
+    Absent,
+    InSync,
+}
+
+/// The state of this subsystem.
+pub(crate) struct Proxy {
+    /// Nodes, their liveness or this node's addresses may have changed.
+    pub(crate) topology_dirty: bool,
+    /// The local Pods may have changed.
+    pub(crate) pods_dirty: bool,
+    /// Another program may have modified the table.
+    pub(crate) verify: bool,
+    pub(crate) table: Table,
+    pub(crate) avoided: Vec<ipnetwork::Ipv4Network>,
+    kernel: Kernel,
+    planner: Planner,
+    topology: Option<Topology>,
+    host_addresses: BTreeSet<Ipv4Addr>,
+    host_ports: BTreeMap<Ipv4Addr, Vec<HostPort>>,
+    /// Owners that were refused a reserved port; kept to log each once.
+    refused: BTreeSet<Owner>,
+    health_checks: watch::Sender<HealthChecks>,
+    loopback_ports: watch::Sender<LoopbackPorts>,
+    /// Frontends that changed since conntrack was last listed. A later call checks them, at the latest on a tick.
+    unchecked: BTreeSet<Frontend>,
+    flows_checked: Option<Instant>,
+    first_sync: Option<Instant>,
+    /// The last error, and when to try again.
+    failure: Option<(String, Instant)>,
+}
+
+impl Proxy {
+    pub(crate) fn open() -> Result<Self, KernelError> {
+        Ok(Self {
+            topology_dirty: true,
+            pods_dirty: true,
+            verify: false,
+            avoided: Vec::new(),
+            table: super::open_table()?,
+            kernel: Kernel::Unknown,
+            planner: Planner::default(),
+            topology: None,
+            host_addresses: BTreeSet::new(),
+            host_ports: BTreeMap::new(),
+            refused: BTreeSet::new(),
+            health_checks: watch::Sender::default(),
+            loopback_ports: watch::Sender::default(),
+            unchecked: BTreeSet::new(),
+            flows_checked: None,
+            first_sync: None,
+            failure: None,
+        })
+    }
+
+    pub(crate) fn watch_health_checks(&self) -> watch::Receiver<HealthChecks> {
+        self.health_checks.subscribe()
+    }
+
+    pub(crate) fn watch_loopback_ports(&self) -> watch::Receiver<LoopbackPorts> {
+        self.loopback_ports.subscribe()
+    }
+
+    /// Whether the kernel has the planned table.
+    pub(crate) fn is_in_sync(&self) -> bool {
+        self.kernel == Kernel::InSync
+    }
+
+    /// Takes the node's addresses from a kernel pass.
+    pub(crate) fn set_host(&mut self, host: &Host) {
+        let addresses = host.addresses.iter().map(|address| address.network.ip()).collect();
+        self.topology_dirty |= self.host_addresses != addresses;
+        self.host_addresses = addresses;
+    }
+
+    /// Applies the `changed` Services and whatever is dirty, and returns the number of repairs. `listed`
+    /// says whether Services were listed since the start. An error is only logged: Pods work without Services.
+    pub(crate) fn sync(
+        &mut self,
+        inputs: &Inputs<'_>,
+        changed: &BTreeSet<String>,
+        listed: bool,
+        conntrack: &mut Conntrack,
+    ) -> u64 {
+        let Some(ipam) = inputs.ipam else { return 0 };
+        let update = self.plan(inputs, ipam, changed);
+        if self.failure.as_ref().is_some_and(|(_, retry_at)| Instant::now() < *retry_at) {
+            return 0;
+        }
+        let in_grace = self.first_sync.get_or_insert_with(Instant::now).elapsed() < RESTART_GRACE && !listed;
+        match self.write(&update, in_grace, conntrack) {
+            Ok(repairs) => {
+                self.failure = None;
+                repairs
+            }
+            Err(error) => {
+                let error = error.to_string();
+                if self.failure.as_ref().is_none_or(|(last, _)| *last != error) {
+                    tracing::error!(
+                        error,
+                        "cannot update Services and host ports; trying again. The kernel needs nft_chain_nat, \
+                         nft_nat, nft_masq, nft_numgen and nft_reject_ipv4"
+                    );
+                }
+                (self.kernel, self.failure) = (Kernel::Unknown, Some((error, Instant::now() + BACKOFF)));
+                0
+            }
+        }
+    }
+
+    fn plan(&mut self, inputs: &Inputs<'_>, ipam: &Ipam, changed: &BTreeSet<String>) -> Update {
+        let previous = self.topology.take();
+        let (topology, all) = match previous {
+            Some(topology) if !self.topology_dirty => (topology, false),
+            previous => {
+                let topology = self.read_topology(inputs, ipam);
+                let differs = previous.as_ref() != Some(&topology);
+                (topology, differs)
+            }
+        };
+        self.topology_dirty = false;
+        let catalog = &inputs.cluster.services;
+        let unchanged = catalog.keys().take_while(|_| all).filter(|key| !changed.contains(*key));
+        for key in changed.iter().map(String::as_str).chain(unchanged) {
+            self.claim(Owner::Service(key.into()), frontends::of_service(key, catalog, &topology), &topology);
+            let check = frontends::health_check(key, catalog, &topology);
+            self.health_checks.send_if_modified(|checks| match check {
+                Some(check) => checks.insert(key.into(), check) != Some(check),
+                None => checks.remove(key).is_some(),
+            });
+        }
+        if all || !changed.is_empty() {
+            let closed = [catalog.cluster_ip_ranges(), frontends::virtual_ip_ranges(catalog, &topology)].concat();
+            self.planner.set_base(ruleset::base_chains(topology.pod_cidr, topology.gateway, &closed));
+        }
+        if std::mem::take(&mut self.pods_dirty) || all {
+            self.plan_pods(inputs, ipam, &topology);
+        }
+        self.topology = Some(topology);
+        self.planner.take_update()
+    }
+
+    fn read_topology(&self, inputs: &Inputs<'_>, ipam: &Ipam) -> Topology {
+        let (name, gateway) = (inputs.config.node_name.clone(), ipam.gateway());
+        let own = self.host_addresses.iter().copied().chain([inputs.config.advertise]);
+        let addresses: BTreeSet<Ipv4Addr> =
+            own.filter(|address| !address.is_loopback() && *address != gateway).collect();
+        // A control-plane machine need not have a Node, but it takes part in gossip.
+        let members = inputs.view.members.iter().filter_map(|member| match member.identity.address.ip() {
+            IpAddr::V4(address) => Some(address),
+            IpAddr::V6(_) => None,
+        });
+        let machines = inputs.cluster.nodes.values().filter_map(|node| node.address).chain(members);
+        let peers = machines.filter(|address| !addresses.contains(address)).collect();
+        let dead = inputs.view.members.iter().filter(|m| m.liveness == Liveness::Dead && m.identity.name != name);
+        let dead = dead.filter(|member| inputs.cluster.follows_gossip(&member.identity.name));
+        let is_heard = |name: &String| inputs.api_is_fresh && inputs.cluster.nodes.get(name).is_some_and(|n| n.heard);
+        let dead = dead.map(|member| (member.identity.name.clone(), is_heard(&member.identity.name))).collect();
+        Topology { name, pod_cidr: ipam.cidr(), gateway, addresses, peers, dead, avoided: self.avoided.clone() }
+    }
+
+    /// Costs O(local Pods).
+    fn plan_pods(&mut self, inputs: &Inputs<'_>, ipam: &Ipam, topology: &Topology) {
+        self.planner.set_pods(ipam.in_use().map(|(_, address)| address).collect());
+        let ports_of = |uid: &str| inputs.cluster.local.get(uid).map(PodRecord::host_ports).filter(|p| !p.is_empty());
+        let current: BTreeMap<_, _> =
+            ipam.in_use().filter_map(|(uid, ip)| Some((ip, ports_of(uid)?.to_vec()))).collect();
+        for address in std::mem::take(&mut self.host_ports).into_keys().filter(|ip| !current.contains_key(ip)) {
+            self.claim(Owner::Pod(address), Vec::new(), topology);
+        }
+        for (address, ports) in &current {
+            self.claim(Owner::Pod(*address), frontends::of_pod(*address, ports, topology), topology);
+        }
+        self.loopback_ports.send_replace(loopback::plan(&current));
+        self.host_ports = current;
+    }
+
+    /// Every claim passes through here, so that none can capture a reserved port.
+    fn claim(&mut self, owner: Owner, mut claims: Vec<Claim>, topology: &Topology) {
+        match claims.iter().map(|claim| claim.frontend).find(|frontend| topology.is_reserved(*frontend)) {
+            Some(Frontend { address, port, .. }) => {
+                if self.refused.insert(owner.clone()) {
+                    tracing::warn!(?owner, %address, port, "not serving an address and port that the cluster uses itself");
+                }
+                claims.retain(|claim| !topology.is_reserved(claim.frontend));
+            }
+            None => drop(self.refused.remove(&owner)),
+        }
+        self.planner.set_claims(&owner, claims);
+    }
+
+    fn write(&mut self, update: &Update, in_grace: bool, conntrack: &mut Conntrack) -> Result<u64, KernelError> {
+        if self.kernel == Kernel::InSync {
+            match self.table.commit(update) {
+                Ok(()) => self.remove_stale_state(update, false, conntrack)?,
+                Err(error) => {
+                    tracing::warn!(%error, "Service update refused; comparing the whole table");
+                    self.verify = true;
+                }
+            }
+        }
+        let is_needed = self.planner.frontends().next().is_some();
+        match self.kernel {
+            Kernel::InSync if !self.verify => return Ok(0),
+            Kernel::Absent if !is_needed => return Ok(0),
+            Kernel::Unknown if in_grace && self.table.exists()? && !self.table.is_restored()? => return Ok(0),
+            _ => self.verify = false,
+        }
+        let found = self.table.read()?;
+        if found.is_none() && !is_needed {
+            self.kernel = Kernel::Absent;
+            return Ok(0);
+        }
+        let mut repair = self.planner.repair(found.as_ref());
+        drop(found);
+        let was_in_sync = std::mem::replace(&mut self.kernel, Kernel::InSync) == Kernel::InSync;
+        if was_in_sync && repair.is_empty() {
+            return Ok(0);
+        }
+        if let Err(error) = self.table.commit(&repair) {
+            if repair.reset {
+                return Err(error);
+            }
+            tracing::warn!(%error, "Service table repair refused; rebuilding the table");
+            repair = self.planner.repair(None);
+            self.table.commit(&repair)?;
+        }
+        self.remove_stale_state(&repair, true, conntrack)?;
+        Ok(u64::from(was_in_sync))
+    }
+
+    /// Checks the frontends that `update` touched, or `all` of them.
+    fn remove_stale_state(&mut self, update: &Update, all: bool, conntrack: &mut Conntrack) -> Result<(), KernelError> {
+        let mut touched: BTreeSet<Frontend> =
+            update.remove.iter().chain(&update.add).filter_map(ruleset::frontend_of).collect();
+        touched.append(&mut self.planner.take_drained());
+        if all {
+            touched.extend(self.planner.frontends());
+        }
+        // Affinity comes first: it would send the next datagram back to the old endpoint.
+        if update.remove.iter().any(|element| element.set == AFFINITY_TIMEOUTS)
+            || touched.iter().any(|frontend| self.planner.is_sticky(*frontend))
+        {
+            (1..AFFINITY_ATTEMPTS)
+                .fold(self.remove_stale_affinity(), |result, _| result.or_else(|_| self.remove_stale_affinity()))?;
+        }
+        let can_wait = touched.iter().all(|frontend| frontend.protocol != UDP)
+            && self.flows_checked.is_some_and(|at| at.elapsed() < HANDSHAKE_CHECK_INTERVAL);
+        self.unchecked.append(&mut touched);
+        if can_wait || self.unchecked.is_empty() {
+            return Ok(());
+        }
+        self.remove_stale_flows(&self.unchecked, conntrack)?;
+        self.unchecked.clear();
+        self.flows_checked = Some(Instant::now());
+        Ok(())
+    }
+
+    fn endpoints(&self, client: Ipv4Addr, frontend: Frontend) -> Option<&[SocketAddrV4]> {
+        self.planner.endpoints(frontend, self.topology.as_ref()?.is_internal(client))
+    }
+
+    fn remove_stale_affinity(&mut self) -> Result<(), KernelError> {
+        let mut remove = self.table.elements(AFFINITY)?;
+        remove.retain(|element| {
+            !ruleset::parse_affinity(element).is_some_and(|(client, frontend, endpoint)| {
+                self.planner.is_sticky(frontend)
+                    && self.endpoints(client, frontend).is_some_and(|e| e.contains(&endpoint))
+            })
+        });
+        // A dump can return an element twice while packets resize the map.
+        remove.sort();
+        remove.dedup();
+        self.table.commit(&Update { remove, ..Update::default() })
+    }
+
+    /// A UDP flow never ends while its client keeps sending, so it would stay with an endpoint that is
+    /// gone, or stay untranslated if it began before its Service. Like a TCP connection, it stays with an endpoint that
+    /// still serves.
+    ///
+    /// An unanswered SYN keeps its endpoint for two minutes. Its retransmissions would go there too, and so would a new
+    /// connection that happens to get the same source port.
+    fn remove_stale_flows(&self, frontends: &BTreeSet<Frontend>, conntrack: &mut Conntrack) -> Result<(), KernelError> {
+        let has_udp = frontends.iter().any(|frontend| frontend.protocol == UDP);
+        let flows = if has_udp { conntrack.list()? } else { conntrack.list_unanswered()? };
+        for tracked in flows.into_iter().filter(|tracked| tracked.connection.protocol == UDP || !tracked.answered) {
+            let (connection, original) = (tracked.connection, tracked.original_destination);
+            let frontend = Frontend { address: *original.ip(), protocol: connection.protocol, port: original.port() };
+            let actual = SocketAddrV4::new(connection.destination, connection.port);
+            let is_valid = || {
+                self.planner.is_serving(frontend, actual)
+                    || self.endpoints(connection.source, frontend).unwrap_or(&[original]).contains(&actual)
+            };
+            if frontends.contains(&frontend) && !is_valid() {
+                conntrack.delete(&tracked)?;
+            }
+        }
+        Ok(())
+    }
+}
