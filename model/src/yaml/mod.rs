@@ -5,6 +5,7 @@
 //! the others.
 
 mod build;
+pub mod compose;
 pub mod encoding;
 mod json;
 mod scalar;

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 use trellis_model::Resource;
+use trellis_model::yaml::compose;
 
 use super::{Document, Inputs, is_encrypted, kustomization};
 use crate::charts::elements;
@@ -20,6 +21,17 @@ impl Inputs {
         let first = self.documents.all.len();
         self.split(origin, text);
         &mut self.documents.all[first..]
+    }
+
+    /// A Compose file may lie beside the manifests of a repository. It is an error only if there are none.
+    pub(super) fn report_compose_files(&mut self) {
+        for (origin, error) in std::mem::take(&mut self.compose_files) {
+            if self.documents.all.is_empty() {
+                self.fail(origin, error);
+            } else {
+                self.skip(origin, Reason::NotKubernetes, &error.to_string());
+            }
+        }
     }
 
     fn split(&mut self, origin: &str, text: &str) {
@@ -58,6 +70,12 @@ impl Inputs {
         let is_manifest = |item: &Value| item["apiVersion"].is_string() && item["metadata"].is_object();
         if value.as_array().is_some_and(|items| items.iter().any(is_manifest)) {
             return self.fail(origin, "this is an array of objects; separate them with `---`, or put them into a List");
+        }
+        if let Err(error) = compose::reject(&value) {
+            if self.budget.keep(&origin, &Value::Null).is_some() {
+                self.compose_files.push((origin, error));
+            }
+            return;
         }
         let text = |field: &str| value[field].as_str().unwrap_or_default().to_owned();
         let (api_version, kind) = (text("apiVersion"), text("kind"));

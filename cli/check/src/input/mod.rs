@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 use trellis_cli_core::error::CliError;
 use trellis_cli_core::manifest::{Input, build_kustomization, read_file};
+use trellis_model::yaml::compose::ComposeFile;
 
 use self::budget::Budget;
 use self::gitops::{Documents, text};
@@ -88,6 +89,8 @@ pub struct Inputs {
     pub(crate) charts: Vec<(String, Chart)>,
     pub(crate) skipped: Vec<Skipped>,
     pub(crate) errors: Vec<Unreadable>,
+    /// Their origins, until it is known whether the input has manifests too.
+    compose_files: Vec<(String, ComposeFile)>,
     budget: Budget,
 }
 
@@ -185,6 +188,7 @@ impl Inputs {
             api_versions: BTreeSet::new(),
         };
         reader.read(&files, sources)?;
+        self.report_compose_files();
         if let Some((origin, limit)) = self.budget.exceeded.take() {
             self.errors.push(Unreadable { origin, message: format!("{limit}; the rest was not read") });
         }

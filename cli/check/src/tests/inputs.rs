@@ -51,6 +51,19 @@ fn a_mistake_that_hides_objects_is_an_error() {
 }
 
 #[test]
+fn a_compose_file_is_an_error_unless_manifests_lie_beside_it() {
+    let compose = ("compose.yaml", "services: {web: {image: 'web:${TAG}'}}");
+    let report = checked_folder(folder(&[compose]).path());
+    assert!(matches!(&report.errors[..], [error] if error.message.contains("kompose")), "{report:?}");
+
+    let root = folder(&[compose, ("web.yaml", &deployment("", ""))]);
+    let report = checked_folder(root.path());
+    assert_eq!(skipped(&report, root.path()), [("compose.yaml", Reason::NotKubernetes)]);
+    assert_eq!(report.verdict(), Some(Verdict::Unchanged));
+    assert!(report.text(true).contains("Docker Compose file"), "{report:?}");
+}
+
+#[test]
 fn scripts_are_no_templates_and_a_broken_manifest_is_an_error() {
     let script = deployment("", "args: ['echo ${HOME} {{.Name}}']");
     assert_eq!(checked(&[&script]).verdict(), Some(Verdict::Unchanged));

@@ -181,6 +181,7 @@ fn kind_of(kinds: &Kinds, object: &Value) -> Result<Kind, String> {
         let found = if object.is_array() { "a sequence" } else { "a scalar" };
         return Err(format!("expected an object with apiVersion, kind and metadata, found {found}"));
     }
+    yaml::compose::reject(object).map_err(|error| error.to_string())?;
     let (version, kind) = (text_of(object, "apiVersion"), text_of(object, "kind"));
     kinds.of_manifest(&version, &kind).ok_or_else(|| {
         let why = match (version.as_str(), kind.as_str()) {
@@ -260,6 +261,8 @@ mod tests {
             ("{apiVersion: v1, kind: Secret, metadata: {name: a, namespace: 2024}}", "must be a string, not 2024"),
             ("{apiVersion: v1, kind: Secret, metadata: [a]}", "metadata must be a mapping"),
             ("{kind: Pod}", "apiVersion not set"),
+            ("services: {web: {image: a}}", "f: this is a Docker Compose file, not a Kubernetes manifest"),
+            ("{version: '3', services: {web: {build: .}}}", "kompose convert"),
             ("[a]", "found a sequence"),
             ("text", "found a scalar"),
         ] {

@@ -8,6 +8,7 @@ pub use trellis_diagnose::net::world::*;
 use trellis_model::AnyObject;
 use trellis_model::apply::LAST_APPLIED;
 use trellis_model::policy::PodView;
+use trellis_model::yaml::compose;
 
 use super::policies::{typed, validation_warnings, with_defaults};
 use crate::error::CliError;
@@ -82,6 +83,7 @@ impl Objects {
         }
         let Some(kind) = kinds().find(|kind| kind.name() == name) else {
             self.warnings.extend(unknown_kind(&object));
+            self.warnings.extend(compose::reject(&object).err().map(|error| format!("skipping a file: {error}")));
             return Ok(());
         };
         let version = object["apiVersion"].as_str().unwrap_or_default();
