@@ -70,7 +70,7 @@ pub enum Command {
     },
     #[command(flatten)]
     Lifecycle(crate::lifecycle_command::Command),
-    /// Show each node's power state, Ready condition and daemons
+    /// Show each node's power state, Ready condition and daemons, and the active faults
     #[command(after_help = "Examples:\n  trellis-lab status\n  trellis-lab status -o json")]
     Status {
         /// Output format: table or json

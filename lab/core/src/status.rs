@@ -6,6 +6,7 @@ use crate::{
     Result,
     backend::{Backend, Power},
     cluster::{Api, api::condition},
+    fault::active::{self, ActiveFault},
     layout::Layout,
     node::control::DaemonState,
 };
@@ -21,6 +22,11 @@ pub struct LabStatus {
     pub leader: Option<String>,
     /// Its nodes.
     pub nodes: Vec<NodeStatus>,
+    /// The faults that are in effect.
+    pub faults: Vec<ActiveFault>,
+    /// How the user calls `trellis-lab` for this lab.
+    #[serde(skip)]
+    command: String,
 }
 
 /// One node.
@@ -66,7 +72,9 @@ pub fn collect(backend: &dyn Backend, layout: &Layout) -> Result<LabStatus> {
         });
     }
     let leader = status.and_then(|s| s.members.into_iter().find(|m| m.id == s.leader_id).map(|m| m.name));
-    Ok(LabStatus { lab: topology.name.clone(), context: backend.context(), leader, nodes })
+    let faults = active::collect(topology, layout, &nodes)?;
+    let command = backend.command();
+    Ok(LabStatus { lab: topology.name.clone(), context: backend.context(), leader, nodes, faults, command })
 }
 
 /// A table for a person.
@@ -86,6 +94,15 @@ pub fn table(status: &LabStatus) -> String {
             node.ready.as_deref().unwrap_or("-"),
             daemons.join("  ")
         ));
+    }
+    if !status.faults.is_empty() {
+        text.push_str("\nActive faults:\n");
+    }
+    for fault in &status.faults {
+        match fault.remedy() {
+            Some(remedy) => text.push_str(&format!("  {fault}  (undo: {} {remedy})\n", status.command)),
+            None => text.push_str(&format!("  {fault}\n")),
+        }
     }
     text
 }

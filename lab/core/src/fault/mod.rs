@@ -1,6 +1,7 @@
 //! What can be broken between the nodes: ports moved off the switch ([`underlay`]), and wires
 //! that lose or hold up packets ([`state`] says which, the rest does it).
 
+pub mod active;
 #[doc(hidden)]
 pub mod calls;
 #[doc(hidden)]

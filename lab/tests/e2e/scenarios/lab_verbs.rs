@@ -1,6 +1,6 @@
 //! The lab's own verbs, through its program.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use trellis_lab::wait;
 
 use crate::{
@@ -13,6 +13,11 @@ fn node(cluster: &Cluster, name: &str) -> Value {
     let status: Value = serde_json::from_str(&cluster.lab_command(&["status", "-o", "json"]).ok()).unwrap();
     let nodes = status["nodes"].as_array().unwrap();
     nodes.iter().find(|n| n["name"] == name).unwrap_or_else(|| panic!("no {name}: {status}")).clone()
+}
+
+fn faults(cluster: &Cluster) -> Value {
+    let status: Value = serde_json::from_str(&cluster.lab_command(&["status", "-o", "json"]).ok()).unwrap();
+    status["faults"].clone()
 }
 
 /// Waits until `status` says of a node what is wanted.
@@ -56,7 +61,13 @@ pub fn through_the_program(cluster: &mut Cluster) -> Outcome {
         assert!(ran.stderr.contains(args[1]) || ran.stderr.contains(args[2]), "{args:?}: {ran:?}");
     }
 
+    assert_eq!(faults(cluster), json!([]));
+    cluster.lab_command(&["partition", "n5"]).ok();
+    let table = cluster.lab_command(&["status"]).ok();
+    assert!(table.contains("Active faults:\n  partition n5 / n1,n2,n3,n4  (undo: "), "{table}");
+    cluster.lab_command(&["heal"]).ok();
     cluster.lab_command(&["pause", "n5"]).ok();
+    assert_eq!(faults(cluster), json!([{"kind": "pause", "node": "n5"}]));
     assert_eq!(node(cluster, "n5")["power"], "paused");
     assert_eq!(node(cluster, "n5")["daemons"], Value::Array(Vec::new()), "who stands still does not answer");
     cluster.lab_command(&["resume", "n5"]).ok();
