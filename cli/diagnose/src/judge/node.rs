@@ -80,7 +80,7 @@ pub(super) fn examine(node: &Node, now: Timestamp) -> Report {
             }
             "MemoryPressure" => {
                 "find the largest users with `trellis top pods -A`, and give them memory requests and limits or move \
-                 them. Until then the node starts no BestEffort Pods"
+                 them. Until then only Pods that tolerate its taint are scheduled there"
             }
             "PIDPressure" => {
                 "stop the Pod that leaks processes or threads, or raise kernel.pid_max on the node. Until then it \

@@ -3,7 +3,6 @@
 
 use k8s_openapi::api::core::v1::Taint;
 use trellis_model::capabilities::Capability;
-use trellis_model::resources::qos_class;
 use trellis_model::taints;
 
 use super::node::NodeInfo;
@@ -106,11 +105,7 @@ pub fn fits(pod: &PodInfo, node: &NodeInfo) -> bool {
     ok
 }
 
-/// A Pod that is not BestEffort tolerates memory pressure without saying so.
 fn tolerates(pod: &PodInfo, taint: &Taint) -> bool {
-    if taint.key == taints::MEMORY_PRESSURE && pod.item.object.spec().map(qos_class) != Some("BestEffort") {
-        return true;
-    }
     pod.tolerations().iter().any(|toleration| taints::tolerates(toleration, taint))
 }
 

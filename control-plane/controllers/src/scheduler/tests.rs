@@ -144,16 +144,29 @@ fn nodes_to_be_avoided_are_taken_when_no_other_fits() {
     assert_eq!(decide(&mut s)[0].1, "avoided", "the emptier one, for whom the taint does not count");
 }
 
+/// Kubernetes 1.34 with its default admission plugins placed these Pods in the same way.
 #[test]
-fn memory_pressure_keeps_out_only_best_effort_pods() {
+fn a_pressure_taint_keeps_out_every_pod_without_its_toleration() {
     use trellis_model::taints::{DISK_PRESSURE, MEMORY_PRESSURE, PID_PRESSURE};
-    for (taint, takes_burstable) in [(MEMORY_PRESSURE, true), (DISK_PRESSURE, false), (PID_PRESSURE, false)] {
+    let mut guaranteed = wanting("guaranteed", "10m", "8Mi");
+    let resources = guaranteed.spec.as_mut().unwrap().containers[0].resources.as_mut().unwrap();
+    resources.limits = resources.requests.clone();
+    let mut critical = wanting("critical", "10m", "8Mi");
+    critical.spec.as_mut().unwrap().priority = Some(2_000_001_000);
+    let refused = [wanting("best-effort", "0", "0"), wanting("burstable", "10m", "8Mi"), guaranteed, critical];
+
+    for taint in [MEMORY_PRESSURE, DISK_PRESSURE, PID_PRESSURE] {
         let mut s = Scheduler::new();
         add_node(&mut s, tainted("a", taint, "NoSchedule"));
-        add(&mut s, wanting("best-effort", "0", "0"));
-        assert!(decide(&mut s)[0].1.contains("untolerated taint"), "{taint}");
-        add(&mut s, wanting("burstable", "0", "1Mi"));
-        assert_eq!(decide(&mut s).contains(&("burstable".into(), "a".into())), takes_burstable, "{taint}");
+        refused.iter().for_each(|p| add(&mut s, p.clone()));
+        add(&mut s, tolerating(wanting("tolerating", "0", "0"), taint, "NoSchedule", None));
+        let decisions = decide(&mut s);
+        assert_eq!(decisions.len(), refused.len() + 1, "{taint}");
+        for (name, decision) in decisions {
+            let expected =
+                if name == "tolerating" { "a" } else { "0/1 nodes are available: 1 node(s) had untolerated taint(s)." };
+            assert_eq!(decision, expected, "{taint}: {name}");
+        }
     }
 }
 

@@ -162,6 +162,14 @@ fn memory(cluster: &mut Cluster) -> Outcome {
     let why = cluster.trellis(&["why", "pod/above-request"]).stdout;
     assert!(why.contains("resources.requests.memory"), "{why}");
 
+    let mut burstable = pod("burstable", "", "sleep 600");
+    burstable["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": WORKER});
+    burstable["spec"]["containers"][0]["resources"] = json!({"requests": {"memory": "1Mi"}});
+    cluster.api.apply(&burstable).unwrap();
+    cluster.wait_pod("burstable", "refused", |pod| condition(pod, "PodScheduled") == Some("False"));
+    let why = cluster.trellis(&["why", "pod/burstable"]).stdout;
+    assert!(why.contains("has the taint node.kubernetes.io/memory-pressure"), "{why}");
+
     // Too fast for eviction: the kernel stops it at the limit of the Pods' cgroup.
     cluster.api.apply(&pod("best-effort", WORKER, "sleep 600")).unwrap();
     let mut sudden = holds_memory("sudden", 2000);
