@@ -1,5 +1,6 @@
 //! Why a node has stopped or rejected a whole Pod.
 
+use trellis_model::Quantity;
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 
 use crate::object::{Parts, text};
@@ -26,6 +27,10 @@ fn eviction_fix(message: &str, node: &str) -> String {
     let was_low_on = |resource| message.starts_with(&format!("The node was low on resource: {resource}."));
     let advice = if message.starts_with("Pod was rejected: The node had condition") {
         "wait until the node's pressure ends, or use another node"
+    } else if was_low_on("memory") && was_within_request(message) {
+        "the Pod stayed within its request, so a higher one would not help. Programs outside the cluster, the daemons \
+         or critical Pods took the node's memory: stop them, add memory, or reserve their share with the agent's \
+         --system-reserved"
     } else if was_low_on("memory") {
         "set resources.requests.memory to what the Pod needs: Pods above their request are evicted first"
     } else if was_low_on("pids") {
@@ -35,12 +40,27 @@ fn eviction_fix(message: &str, node: &str) -> String {
          `trellis volume move`. A StorageClass with enforceSize keeps a volume within its claim"
     } else if was_low_on("inodes") {
         "make the Pod create fewer files, or give the node's file system more inodes"
+    } else if was_low_on("ephemeral-storage") && was_within_request(message) {
+        "the Pod stayed within its request, so a higher one would not help. Something else has filled the node's disk: \
+         free space there, or enlarge it"
     } else if was_low_on("ephemeral-storage") {
         "make the Pod write less, or set resources.requests.ephemeral-storage to what it needs"
     } else {
         return "raise the limit or the request that the message names, then recreate the Pod".to_owned();
     };
     format!("{advice}. Then recreate the Pod; `trellis why node/{}` shows whether the pressure lasts", quoted(node))
+}
+
+fn was_within_request(message: &str) -> bool {
+    let amount = |label: &str| {
+        let (_, rest) = message.split_once(label)?;
+        let word = rest.split(' ').next()?;
+        Quantity::parse(word.trim_end_matches([',', '.'])).ok()
+    };
+    match (amount("The Pod was using "), amount(", request is ")) {
+        (Some(used), Some(requested)) => !requested.is_zero() && used <= requested,
+        _ => false,
+    }
 }
 
 #[cfg(test)]
@@ -60,6 +80,29 @@ mod tests {
         ] {
             let fix = eviction_fix(message, "n1");
             assert!(fix.contains(advice), "{message}: {fix}");
+        }
+    }
+
+    #[test]
+    fn a_higher_request_is_advised_only_to_a_pod_that_exceeded_its_own() {
+        for resource in ["memory", "ephemeral-storage"] {
+            for (used, requested, has_exceeded) in [
+                ("164516Ki", "200Mi", false),
+                ("200Mi", "200Mi", false),
+                ("900Mi", "1Gi", false),
+                ("204801Ki", "200Mi", true),
+                ("4Ki", "0", true),
+                ("0", "0", true),
+                ("much", "1Gi", true),
+            ] {
+                let message = format!(
+                    "The node was low on resource: {resource}. Threshold quantity: 100Mi, available: 9Mi. \
+                     The Pod was using {used}, request is {requested}."
+                );
+                let fix = eviction_fix(&message, "n1");
+                assert_eq!(fix.contains("set resources.requests"), has_exceeded, "{message}: {fix}");
+                assert_eq!(fix.contains("stayed within its request"), !has_exceeded, "{message}: {fix}");
+            }
         }
     }
 }
