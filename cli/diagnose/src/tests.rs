@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod advice;
+mod dependencies;
 mod devices;
 mod edits;
 mod failover;
@@ -12,6 +13,7 @@ mod logs;
 mod mesh;
 mod pod_network;
 mod safety;
+mod starting;
 mod symptoms;
 
 use std::sync::Arc;

@@ -87,6 +87,14 @@ pub(super) fn examine<'a>(cx: Context<'a>, pod: &'a Pod, all: &[Suspect<'a>], is
     causes
 }
 
+/// The faults of the Services that a Ready Pod with warnings uses. Its logs may be those of a run that failed long ago.
+pub(super) fn of_recovered<'a>(cx: Context<'a>, pod: &'a Pod, all: &[Suspect<'a>]) -> Vec<Finding> {
+    let without_logs: Vec<Suspect<'a>> = all.iter().map(|container| Suspect { log: &[], ..*container }).collect();
+    let mut findings = examine(cx, pod, &without_logs, false);
+    findings.retain(|finding| !finding.path.is_empty());
+    findings
+}
+
 impl<'a> Client<'_, 'a> {
     fn dns(&self, names_a_service: bool, lookups_fail: bool) -> Option<Finding> {
         let spec = self.pod.spec();
@@ -163,7 +171,7 @@ impl<'a> Client<'_, 'a> {
             }
             ports.retain(|port| port.number == number);
         }
-        if self.is_failing || host.evidence == Evidence::Unresolved {
+        if self.is_failing || servers.is_empty() || host.evidence == Evidence::Unresolved {
             let mut report = service::examine(there, service);
             // While some Pods serve, the trouble of others does not explain this one's.
             report.findings.retain(|finding| {

@@ -1,7 +1,9 @@
 //! Why a probe fails, from its results on the node and from what listened at the time.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 
+use jiff::SignedDuration;
 use trellis_model::k8s_openapi::api::core::v1::{Container, Probe};
 use trellis_model::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trellis_proto::evidence::{ProbeFacts, ProbeKind, ProbeResult, Run};
@@ -12,10 +14,14 @@ use crate::object::{Parts, items, text};
 use crate::report::{Code, Finding, Reason};
 use crate::text::some_of;
 
+/// A program may open its ports one after another, so they are not judged earlier.
+const START_UP: SignedDuration = SignedDuration::from_secs(60);
+
 struct Failing<'s, 'a> {
     container: &'s Suspect<'a>,
     kind: ProbeKind,
     probe: &'a Probe,
+    run: &'a Run,
     results: &'a ProbeFacts,
     was_killed: bool,
 }
@@ -45,8 +51,8 @@ fn examine<'a>(container: &Suspect<'a>, kind: ProbeKind, run: Option<&'a Run>, w
     let probe = definition(container.spec, kind)?;
     let results = run.and_then(|run| run.probes.iter().find(|results| results.kind() == kind));
     let events = container.warnings("Unhealthy");
-    let finding = match results.filter(|results| results.last() != ProbeResult::Succeeded) {
-        Some(results) => Failing { container, kind, probe, results, was_killed }.explain(),
+    let finding = match run.zip(results.filter(|results| results.last() != ProbeResult::Succeeded)) {
+        Some((run, results)) => Failing { container, kind, probe, run, results, was_killed }.explain(),
         None if was_killed || (run.is_none() && !events.is_empty()) => {
             Finding::unknown(Reason::ProbeFailing, symptom(container, kind, was_killed))
         }
@@ -254,14 +260,19 @@ impl Failing<'_, '_> {
             return self.unexplained(format!("port {port} refuses it"));
         };
         let others = sockets::own_ports(self.container, listeners);
-        let finding = if let Some(local) =
+        let is_starting = self.is_starting(port);
+        // Waiting does not help a container that its probe stops, so an undeclared port still counts against the probe.
+        let was_stopped_early = is_starting && others.is_subset(&self.declared_ports());
+        let finding = if is_starting && !self.was_killed {
+            self.still_starting(closed)
+        } else if let Some(local) =
             sockets::tcp(listeners).find(|socket| socket.port == port && sockets::is_loopback(socket))
         {
             let cause = format!("the program listens only on {}, and probes go to the Pod's address", local.address);
             self.because(cause, "make the program listen on 0.0.0.0").code(Code::LoopbackOnly)
         } else if listeners.sockets.iter().any(|socket| socket.udp && socket.port == port) && others.is_empty() {
             self.because(format!("port {port} is UDP, and probes use TCP"), "use an exec probe").code(Code::ProbePort)
-        } else if others.is_empty() || others.contains(&port) {
+        } else if others.is_empty() || others.contains(&port) || was_stopped_early {
             self.maybe_starting(closed)
         } else {
             let fix = format!("set the port of {} to where the program listens: {}", self.field(), some_of(&others));
@@ -269,6 +280,33 @@ impl Failing<'_, '_> {
             if self.container.pod.spec().containers.len() > 1 { finding.likely() } else { finding }
         };
         finding.with([sockets::describe(listeners)])
+    }
+
+    fn declared_ports(&self) -> BTreeSet<u32> {
+        items(&self.container.spec.ports).map(|port| port.container_port.unsigned_abs()).collect()
+    }
+
+    /// Whether the run is young and was never Ready, and the container declares the probe's port.
+    fn is_starting(&self, port: u32) -> bool {
+        let age = match self.run.kill.filter(|_| self.was_killed) {
+            Some(kill) => {
+                Some(SignedDuration::from_millis(kill.at_unix_millis.saturating_sub(self.run.started_unix_millis)))
+            }
+            None => self.container.running_since().map(|since| self.container.cx.now().duration_since(since)),
+        };
+        let was_ready = self.run.probes.iter().any(|probe| probe.kind() == ProbeKind::Readiness && probe.successes > 0);
+        age.is_some_and(|age| age < START_UP) && !was_ready && self.declared_ports().contains(&port)
+    }
+
+    fn still_starting(&self, observed: String) -> Finding {
+        let other = self.unexplained(observed);
+        if !other.is_unknown() {
+            return other;
+        }
+        let cause =
+            format!("container {:?} is still starting, and has not opened its probe's port", self.container.name);
+        let fix = format!("wait, then ask again; its ports are judged {} s after its start", START_UP.as_secs());
+        Finding::new(Reason::Starting, cause, fix).code(Code::SlowStart).likely().with(other.details)
     }
 
     /// A program that is stopped before its probe has ever passed may only need more time.
