@@ -17,7 +17,7 @@ fn report(level: u32) -> PathBuf {
 
 #[test]
 fn a_released_report_can_be_replayed() {
-    for report in [3, 4, 5, 6].map(report) {
+    for report in [3, 4, 5, 6, 7].map(report) {
         let mut run = EarlierRun::load(&report).unwrap();
         assert_eq!((run.verdict(), run.lab_size()), (Verdict::Failed, (1, 0)));
         assert_eq!(run.options("replay".into()).unwrap().seed, Some(7));
@@ -31,7 +31,12 @@ fn a_released_report_can_be_replayed() {
 
 #[test]
 fn a_released_run_on_a_context_can_be_replayed_and_cleaned_up() {
-    let report = report(6).join("context");
+    assert_context_run_opens(6);
+    assert_context_run_opens(7);
+}
+
+fn assert_context_run_opens(level: u32) {
+    let report = report(level).join("context");
     let mut run = EarlierRun::load(&report).unwrap();
     run.relocate(&report).unwrap();
     let scenario = run.scenario(&Topology::simple("fixtures", 1, 0).unwrap(), Targeting::ByNode).unwrap();
@@ -40,6 +45,22 @@ fn a_released_run_on_a_context_can_be_replayed_and_cleaned_up() {
     let released: serde_json::Value = serde_json::from_slice(&fs::read(report.join("created.json")).unwrap()).unwrap();
     let record: Record = serde_json::from_value(released.clone()).unwrap();
     assert_eq!(serde_json::to_value(&record).unwrap(), released);
+}
+
+#[test]
+fn released_runs_of_kill_nodes_and_explore_can_be_repeated() {
+    let topology = Topology::simple("fixtures", 1, 2).unwrap();
+    for (command, faults) in [("kill-nodes", 2), ("explore", 1)] {
+        let report = report(7).join(command);
+        let mut run = EarlierRun::load(&report).unwrap();
+        run.relocate(&report).unwrap();
+        let scenario = run.scenario(&topology, Targeting::ByNode).unwrap();
+        assert_eq!((run.verdict(), scenario.faults.len()), (Verdict::Passed, faults), "{command}");
+    }
+
+    let file = report(7).join("explore/scenario.toml");
+    let relocated = fs::read_to_string(&file).unwrap().replace("directory = \"/srv/chaos\"\n", "");
+    assert_eq!(crate::scenario::Scenario::parse(&relocated, &file, &topology).unwrap().faults.len(), 1);
 }
 
 #[test]
@@ -59,6 +80,11 @@ fn a_released_history_keeps_its_verdict() {
         (6, "queue", (Status::Passed, 83, 0)),
         (6, "registers", (Status::Passed, 76, 0)),
         (6, "deletes", (Status::Passed, 85, 0)),
+        (7, "values", (Status::Failed, 66, 28)),
+        (7, "transactions", (Status::Passed, 97, 0)),
+        (7, "queue", (Status::Passed, 81, 0)),
+        (7, "registers", (Status::Passed, 82, 0)),
+        (7, "deletes", (Status::Passed, 87, 0)),
     ] {
         let file = report(level).join(format!("logs/data-{name}.json"));
         let history: History = serde_json::from_slice(&fs::read(file).unwrap()).unwrap();

@@ -17,6 +17,7 @@ fn a_released_lab_opens() {
     assert_opens(4);
     assert_opens(5);
     assert_opens(6);
+    assert_opens(7);
 }
 
 #[test]

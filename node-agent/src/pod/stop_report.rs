@@ -68,3 +68,16 @@ async fn overwrite(step: &Step) -> Result<(), WithdrawalError> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// See `tests/fixtures/README.md`.
+    #[test]
+    fn a_released_record_is_found() {
+        let released = trellis_test_support::files::fixture("level-7/pod-records");
+        let record = file(&PodDir::new(&released, "uid"));
+        assert!(record.file_name().is_some_and(|name| released.join(name).exists()));
+    }
+}

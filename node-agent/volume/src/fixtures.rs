@@ -50,6 +50,7 @@ fn released_records_of_a_move_a_takeover_and_a_kubelet_directory_open() {
 fn a_released_trash_has_its_replaced_and_deleted_data() {
     assert_trash_opens(5, 1_798_714_294_057, 1_798_714_294_349);
     assert_trash_opens(6, 1_798_857_691_825, 1_798_857_692_130);
+    assert_trash_opens(7, 1_799_034_905_377, 1_799_034_907_278);
 }
 
 fn assert_trash_opens(level: u32, replaced_at_millis: u64, deleted_at_millis: u64) {

@@ -540,6 +540,7 @@ mod tests {
             (4, "volumes.backup", 1),
             (5, "volumes.backup", 1),
             (6, "volumes.backup", 1),
+            (7, "volumes.backup", 1),
         ] {
             let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/fixtures/level-{level}"));
             let dir = tempfile::tempdir().unwrap();

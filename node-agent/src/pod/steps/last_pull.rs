@@ -62,3 +62,16 @@ impl LastPull {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// See `tests/fixtures/README.md`.
+    #[test]
+    fn a_released_outcome_opens() {
+        let pod = trellis_test_support::files::fixture("level-7/pod-records");
+        let outcome = LastPull::new(&pod, &pod, "10.96.210.199:5000/private:1").outcome();
+        assert!(matches!(&outcome, Some(Outcome::Image(id)) if id.starts_with("sha256:")), "{outcome:?}");
+    }
+}
