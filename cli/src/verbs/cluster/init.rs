@@ -79,6 +79,7 @@ pub fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     check(args)?;
     let worker = args.role.is_empty() || args.role.iter().any(|r| r == "worker");
     let ip = m.address(&[])?;
+    m.warn_if_address_is_unassigned();
     check_subnet(args, subnet::of(ip))?;
     let mut config = m.config(&args.name, &node, ip, roles(true, worker))?;
     config.members.push(member_at(1, &node, ip));

@@ -85,6 +85,7 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
     let pending = pending(args, &node)?;
     let conn = Connection::new(args.server.iter().map(|s| endpoint(s)).collect(), tls);
     let address = m.address(&args.server)?;
+    m.warn_if_address_is_unassigned();
     let subnet = if args.allow_subnet_overlap { address.into() } else { subnet::of(address) };
     let subnet: AsciiMetadataValue = subnet.to_string().parse().map_err(CliError::local)?;
     let reply = conn

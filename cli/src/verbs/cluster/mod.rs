@@ -240,6 +240,16 @@ impl Machine {
         })
     }
 
+    /// It is not an error, because the interface may be configured later.
+    fn warn_if_address_is_unassigned(&self) {
+        if let Some(ip) = self.advertise_address.filter(|ip| !trellis_proto::address::is_assigned(*ip)) {
+            eprintln!(
+                "Warning: no interface of this machine has the advertised address {ip}; configure it, or change the \
+                 node's address with `sudo trellis node set-address`"
+            );
+        }
+    }
+
     fn labels(&self, control_plane: bool) -> Result<BTreeMap<String, String>, CliError> {
         let mut out = BTreeMap::new();
         for text in &self.labels {

@@ -141,6 +141,14 @@ fn unfit(cluster: &mut Cluster) -> Outcome {
             "drop; ip saddr 10.9.0.1 drop",
         ),
         (format!("{forward}; nft add rule inet t c drop; {check} --open-firewall"), 1, "sudo nft insert rule inet t c"),
+        (init.to_owned(), 0, "no interface of this machine has the advertised address 10.9.9.9"),
+        (
+            format!(
+                "ip link set lo up; ip address add 10.9.9.9 dev lo; echo warnings: $({init} 2>&1 | grep -c advertised)"
+            ),
+            0,
+            "warnings: 0",
+        ),
         (format!("{overlay}; {init}"), 1, "cannot mount a container's overlay"),
         (format!("fallocate -l 19M full; {check}"), 1, "evicts Pods below 2048Ki"),
         (format!("fallocate -l 19M full; TRELLIS_EVICTION_HARD='nodefs.available<1%' {check}"), 0, "MiB of disk free"),
