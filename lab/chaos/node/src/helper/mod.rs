@@ -139,7 +139,8 @@ pub enum Request {
     Work(load::Spec),
     /// Returns the wall-clock time of the kernel's boot, in seconds as an `f64`. Setting the clock shifts it.
     ClockBase,
-    /// Shifts the wall clock until the helper exits. It is refused on the kernel with this boot ID.
+    /// Shifts the wall clock and stops the time services until the helper exits. It is refused on the kernel with this
+    /// boot ID.
     JumpClock {
         millis: i64,
         protected_kernel: String,

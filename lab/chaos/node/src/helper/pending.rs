@@ -30,10 +30,19 @@ const PENDING: &str = "/run/trellis-chaos";
 #[derive(Serialize, Deserialize)]
 pub(super) enum Undo {
     Thaw(Containers),
-    Reconnect { pod_uid: String },
-    ReleaseNat { pod_uid: String },
+    Reconnect {
+        pod_uid: String,
+    },
+    ReleaseNat {
+        pod_uid: String,
+    },
     EndLoad(load::Spec),
-    RestoreClock { base: f64, protected_kernel: String },
+    RestoreClock {
+        base: f64,
+        protected_kernel: String,
+        #[serde(default)]
+        services: clock::TimeServices,
+    },
 }
 
 impl Undo {
@@ -49,7 +58,11 @@ impl Undo {
                 None => Ok(()),
             },
             Self::EndLoad(spec) => cgroup::destroy(&spec.cgroups()),
-            Self::RestoreClock { base, protected_kernel } => clock::set_base(*base, protected_kernel),
+            Self::RestoreClock { base, protected_kernel, services } => {
+                // The clock goes first, because systemd-timesyncd saves the time at which it starts.
+                let restored = clock::set_base(*base, protected_kernel);
+                restored.and(services.start())
+            }
         }
     }
 }

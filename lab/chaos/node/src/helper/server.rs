@@ -127,8 +127,14 @@ impl Server {
             Request::ClockBase => json!(clock::base()?),
             Request::JumpClock { millis, protected_kernel } => {
                 clock::require_own_kernel(&protected_kernel)?;
+                let services = clock::TimeServices::running()?;
                 let base = clock::base()?;
-                self.pending.remember(&Undo::RestoreClock { base, protected_kernel: protected_kernel.clone() })?;
+                self.pending.remember(&Undo::RestoreClock {
+                    base,
+                    protected_kernel: protected_kernel.clone(),
+                    services: services.clone(),
+                })?;
+                services.stop()?;
                 clock::set_base(base + millis as f64 / 1e3, &protected_kernel)?;
                 Value::Null
             }
