@@ -96,7 +96,7 @@ install-manifest: ## Regenerate the package behind `cargo install trellis`, afte
 	@scripts/install-manifest >packaging/cargo/Cargo.toml
 
 ##@ Slow test suites
-.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-parity test-node-parity test-chaos-context test-conformance test-vm test-vm-smoke test-vm-hosts test-vm-chaos test-arm64 test-image chaos fuzz
+.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-parity test-node-parity test-chaos-context test-conformance test-vagrant test-vm test-vm-smoke test-vm-hosts test-vm-chaos test-arm64 test-image chaos fuzz
 
 test-long: ## Run the long end-to-end scenarios, which make test leaves out
 	@scripts/need build
@@ -159,6 +159,10 @@ test-conformance: ## Run Kubernetes' conformance suite (E2E_TEST=, E2E_IMAGES=, 
 	@scripts/need lab
 	@$(CARGO) build --profile $(PROFILE) $(PROGRAM_PACKAGES) --bins
 	@$(if $(ROOT),$(ROOT) --preserve-env=$(CONFORMANCE_SETTINGS)) scripts/conformance $(BIN) $(TARGET)/conformance "$$FOCUS"
+
+test-vagrant: ## Run Vagrant through random commands and failures, with stand-ins for VirtualBox and the VMs (SEEDS=1-100)
+	@scripts/need test
+	@ruby packaging/tests/vagrant/sequences.rb named $(or $(SEEDS),1-100)
 
 test-vm: dist-static next ## Test the static release on emulated VMs; takes over an hour and can be resumed (see docs/develop/testing.md)
 	@scripts/need vm

@@ -34,18 +34,24 @@ Vagrant.configure("2") do |config|
       vm.box = node.box
       vm.box_url = ENV["TRELLIS_BOX_URL"] if ENV["TRELLIS_BOX_URL"] && node.box == Trellis::Box.default
       vm.hostname = node.name
-      vm.network :private_network, ip: node.address
+      vm.network :private_network, ip: node.address, netmask: Trellis::Topology.netmask
 
       vm.provider(:virtualbox) { |provider, override| Trellis::Providers.virtualbox(provider, override.vm, node) }
       vm.provider(:libvirt) { |provider, override| Trellis::Providers.libvirt(provider, override.vm, node) }
       vm.provider(:qemu) { |provider, override| Trellis::Providers.qemu(provider, override.vm, node) }
 
-      definition.trigger.before :up, :provision do |trigger|
-        trigger.name = "check the box and the release"
-        trigger.ruby do |_, machine|
-          Trellis::Preflight.check(machine, node)
-          Trellis::Members.starting(machine)
-        end
+      # At the end of `vagrant up`, Startup runs `trellis cluster init` on the first node and `join` on the others.
+      definition.trigger.before :up do |trigger|
+        trigger.name = "check the topology, the box and the release"
+        trigger.ruby { |_, machine| Trellis::Startup.before_up(machine, node) }
+      end
+      definition.trigger.before :provision do |trigger|
+        trigger.name = "check the release"
+        trigger.ruby { |_, machine| Trellis::Startup.before_provision(machine, node) }
+      end
+      definition.trigger.after :provision do |trigger|
+        trigger.name = "cluster"
+        trigger.ruby { |env, machine| Trellis::Startup.after_provision(env, machine) }
       end
 
       scripts = Trellis::Provisioners
@@ -55,15 +61,6 @@ Vagrant.configure("2") do |config|
       vm.provision :shell, name: "firewall", inline: scripts.firewall if scripts.firewall
       vm.provision :shell, name: "shared folders", inline: scripts.shared_folders if Trellis::Mounts.usable.any?
       vm.provision :shell, name: "install", inline: scripts.install
-
-      # `trellis cluster init` on the first node, and `trellis cluster join` on the others.
-      definition.trigger.after :up, :provision do |trigger|
-        trigger.name = "cluster"
-        trigger.ruby do |env, machine|
-          Trellis::Enrolment.new(env, machine).run
-          Trellis::Readiness.expect(machine)
-        end
-      end
     end
   end
 end

@@ -96,6 +96,23 @@ class UnpackedRelease(unittest.TestCase):
             file.write_bytes(content)
             self.assertIn(cause, self.load(TRELLIS_TOPOLOGY=file).stderr)
 
+    def test_it_accepts_the_same_topologies_as_trellis_lab(self):
+        command = ["ruby", ROOT / "packaging/tests/vagrant/topologies.rb"]
+        result = subprocess.run(command, env={"PATH": os.environ["PATH"]}, capture_output=True, text=True, check=False)
+        self.assertEqual((result.returncode, result.stdout), (0, ""), result.stderr)
+
+    def test_a_label_keeps_its_spelling(self):
+        file = self.folder / "lab.yaml"
+        file.write_text("nodes: [{name: a, roles: [control-plane], labels: {version: 1.10, ssd: yes}}]")
+        self.assertEqual(self.configuration(TRELLIS_TOPOLOGY=file)["labels"], {"version": "1.10", "ssd": "yes"})
+
+    def test_a_range_that_covers_the_providers_network_is_refused(self):
+        file = self.folder / "lab.yaml"
+        file.write_text("pod_cidr: 10.0.0.0/18")
+        self.configuration(TRELLIS_TOPOLOGY=file)
+        self.assertIn("10.0.2.0/24", self.load(TRELLIS_TOPOLOGY=file, PROVIDER="virtualbox").stderr)
+        self.assertIn("192.168.121.0/24", self.load(TRELLIS_SUBNET="192.168.120.0/22").stderr)
+
     def test_a_tarball_without_execute_bits_is_installed(self):
         named = shutil.make_archive(self.folder / "named", "gztar", self.folder, self.release.name)
         self.assertEqual(self.provision(TRELLIS_DIST=named)[0], "first")
@@ -165,7 +182,8 @@ class Up(unittest.TestCase):
     def test_it_reports_each_change_until_all_nodes_are_ready(self):
         answers = [None, None, [node("n1", boot="earlier")], [node("n1"), node("n2", "False")], [node("n1"), node("n2")]]
         expected = [
-            "Waiting for n1, n2 (the control plane does not answer)",
+            "Checking the nodes",
+            "Waiting for n1 (the control plane does not answer), n2 (the control plane does not answer)",
             "Waiting for n1 (no status since its boot), n2 (not registered)",
             "Waiting for n2 (no pod CIDR)",
             "Ready: n1, n2",
@@ -176,37 +194,57 @@ class Up(unittest.TestCase):
         code, lines = self.up(["n1", "n2"], [[node("n1")]], patience="2")
         self.assertEqual(code, 1)
         self.assertIn("Not Ready after 240 s: n2 (not registered).", lines[-1])
+        self.assertEqual(lines.count("Waiting for n2 (not registered)"), 12)
+
+    def test_it_gives_up_on_a_control_plane_that_runs_but_does_not_answer(self):
+        code, lines = self.up(["n1"], [None], silent=["n1"])
+        self.assertEqual(code, 1)
+        self.assertIn("The control plane has not answered for 120 s.", lines[-1])
 
     def test_it_does_not_wait_for_a_quorum_of_halted_members(self):
-        expected = "No node can be Ready without a quorum: run `vagrant up n2 n3`"
-        self.assertEqual(self.up(["n1"], [None], halted=["n2", "n3"]), (0, [expected]))
+        expected = "No node can be Ready without a quorum: run `vagrant up n1 n2 n3`"
+        self.assertEqual(self.up(["n1"], [None], silent=["n1"], halted=["n2", "n3"]), (0, ["Checking the nodes", expected]))
 
     def test_it_waits_only_for_the_workers_that_it_started(self):
         topology = "nodes: [{name: a, roles: [control-plane]}, {name: b}, {name: c}]"
-        self.assertEqual(self.up(["a", "b"], [[node("b")]], topology, halted=["c"]), (0, ["Ready: b"]))
+        self.assertEqual(self.up(["a", "b"], [[node("b")]], topology, halted=["c"]), (0, ["Checking the nodes", "Ready: b"]))
         self.assertEqual(self.up([], [None]), (0, []))
 
     def enrol(self, name, **nodes):
         """Returns the commands that ran on the VMs."""
-        self.assertEqual(self.up([name], [[node(name)]], **nodes), (0, [f"Ready: {name}"]))
+        self.assertEqual(self.up([name], [[node(name)]], **nodes), (0, ["Checking the nodes", f"Ready: {name}"]))
         return (self.home / "commands").read_text()
 
-    def test_a_member_that_is_being_set_up_is_not_contacted(self):
-        self.assertIn("cluster init", self.enrol("n1", new=["n1"], booting=["n2", "n3"]))
-        self.assertIn("join --token trellis.v1.from-n2", self.enrol("n3", new=["n3"], booting=["n1"], running=["n2"]))
-        code, lines = self.up(["n4"], [None], new=["n4"], booting=["n1"])
-        self.assertEqual((code, lines), (1, ["no control-plane node responds: run `vagrant up`"]))
+    def test_a_vm_that_is_not_set_up_is_not_enrolled(self):
+        for lack, advice in ("bare", "`vagrant provision n1`"), ("unplugged", "`vagrant destroy --force n1`"):
+            self.assertIn(advice, self.up(["n1"], [None], new=["n1"], **{lack: ["n1"]})[1][0])
+            self.assertNotIn("cluster init", (self.home / "commands").read_text())
 
     def test_a_new_first_node_never_creates_a_second_cluster(self):
         for unmarked in [], ["n2"]:
             self.assertIn("cluster join", self.enrol("n1", new=["n1"], running=["n2"], unmarked=unmarked))
-        self.assertIn("its cluster is halted", self.up(["n1"], [None], new=["n1"], halted=["n2"])[1][0])
+        self.assertIn("run `vagrant up n1 n2`", self.up(["n1"], [None], new=["n1"], halted=["n2"])[1][0])
 
     def test_an_interrupted_enrolment_is_finished(self):
         self.assertNotIn("cluster init", self.enrol("n1", unmarked=["n1"]))
         file = self.home / ".config/trellis/config.json"
         self.assertEqual(len(json.loads(file.read_text())["contexts"]["vagrant"]["endpoints"]), 3)
         self.assertEqual(file.stat().st_mode & 0o777, 0o600)
+
+
+def has_vagrant_library() -> bool:
+    """Debian's package has it. HashiCorp's hides its Ruby."""
+    command = ["ruby", "-e", 'Gem::Specification.find_by_name("vagrant")']
+    return shutil.which("ruby") is not None and subprocess.run(command, capture_output=True, check=False).returncode == 0
+
+
+@unittest.skipUnless(has_vagrant_library(), "Debian's package vagrant is not installed")
+class RealVagrant(unittest.TestCase):
+    def test_up_finishes_or_says_what_to_run(self):
+        """`make test-vagrant` runs more seeds."""
+        command = ["ruby", ROOT / "packaging/tests/vagrant/sequences.rb", "named", "1-3"]
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
 
 
 if __name__ == "__main__":

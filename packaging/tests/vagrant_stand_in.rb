@@ -1,14 +1,13 @@
 # vagrant_stand_in.rb VAGRANTFILE: loads it without Vagrant, runs the checks that precede a boot, and prints as JSON what
 # it configures. PROVIDER defaults to libvirt, and the box counts as installed unless NO_BOX is set.
 require "json"
+require "pathname"
 
 PROVIDER = ENV.fetch("PROVIDER", "libvirt").to_sym
 # For a Vagrantfile that was copied without its library.
 $LOAD_PATH << File.expand_path("../vagrant", __dir__)
 
 module Vagrant
-  class Machine; end
-
   class Environment
     def batch = yield
   end
@@ -42,7 +41,12 @@ load ARGV.shift
 return unless $PROGRAM_NAME == __FILE__
 
 ui = Class.new { def warn(_) = nil }.new
-machine = Struct.new(:name, :provider_name, :id, :box, :ui).new(:n1, PROVIDER, nil, (:installed unless ENV["NO_BOX"]), ui)
+new_vm = Struct.new(:name, :provider_name, :id, :box, :ui) do
+  def provider = self
+  def state = self
+  def data_dir = Pathname(Dir.home)
+end
+machine = new_vm.new(:n1, PROVIDER, nil, (:installed unless ENV["NO_BOX"]), ui)
 Vagrant.calls_of(:ruby).first.block.call(nil, machine)
 provisioners = Vagrant.calls_of(:provision).map(&:options)
 puts JSON.generate(
@@ -50,6 +54,7 @@ puts JSON.generate(
   upload: provisioners.find { |options| options[:source] },
   install: provisioners.find { |options| options[:name] == "install" }[:inline],
   box_urls: Vagrant.calls_of(:box_url=).flat_map(&:arguments).uniq,
+  labels: Trellis::Topology.nodes.first.labels,
   ssh_ports: Vagrant.calls_of(:network).map(&:options).select { |options| options[:id] == "ssh" },
   folders: Vagrant.calls_of(:synced_folder).reject { |call| call.options[:disabled] }.map(&:arguments).uniq,
   qemu_use_session: Vagrant.calls_of(:qemu_use_session=).flat_map(&:arguments).uniq

@@ -1,8 +1,10 @@
 # vagrant_up.rb VAGRANTFILE CASE: runs the end of `vagrant up` on stand-in machines, and logs their commands to ~/commands.
 # CASE is JSON with the successive `answers` of `trellis get nodes`, of which the last one repeats, and lists of nodes:
-#   started   brought up by this command      booting   likewise, but still in their own threads
-#   running   up before it                    halted    off
+#   started   brought up by this command      running   up before it
+#   halted    off                             silent    its control plane does not answer
 #   new       not in the cluster              unmarked  in it, but without the marker
+#   bare      without Trellis                 unplugged without its address
+# No VM is in the roster, like those that release 0.7.0 created.
 require "fileutils"
 require "pathname"
 require_relative "vagrant_stand_in"
@@ -10,23 +12,16 @@ require_relative "vagrant_stand_in"
 CASE = JSON.parse(ARGV.shift)
 def listed?(name, *lists) = CASE.values_at(*lists).flatten.include?(name.to_s)
 
-# Also its own provider, state, communicator, configuration and UI.
-Machine = Struct.new(:name, :insert_key) do
-  %i[provider state communicate config ssh ui].each { |part| define_method(part) { self } }
+# Also its own provider, communicator and UI.
+Machine = Struct.new(:name) do
+  %i[provider communicate ui].each { |part| define_method(part) { self } }
   def provider_name = :libvirt
+  def id = "vm-#{name}"
+  def data_dir = Pathname(Dir.home).join(name.to_s).tap(&:mkpath)
   def info(_) = nil
   def test(*, **) = !listed?(name, "new")
-
-  def ready?
-    abort "#{name} was contacted while it boots" if listed?(name, "booting")
-    abort "another thread could replace the key of #{name}" if insert_key
-    true
-  end
-
-  def id
-    return :shutoff if listed?(name, "halted")
-    listed?(name, "started", "booting", "running") ? :running : :not_created
-  end
+  def ready? = true
+  def state = Struct.new(:id).new(listed?(name, "started", "running") ? :running : :shutoff)
 
   def sudo(command, **)
     File.write(File.join(Dir.home, "commands"), "#{name}: #{command}\n", mode: "a")
@@ -38,18 +33,24 @@ Machine = Struct.new(:name, :insert_key) do
   def output_of(command)
     case command
     when /boot_id/ then "this-boot\n"
+    when /cluster status/ then "" unless listed?(name, "new", "silent")
+    when /command -v/ then "" unless listed?(name, "bare")
+    when /ip -o address/ then listed?(name, "unplugged") ? "" : command
     when /token create/ then "trellis.v1.from-#{name}\n"
     when /\Acat .*config.json/ then JSON.generate(current: "trellis", contexts: { trellis: {} })
-    when /get nodes/
-      items = CASE["answers"].size > 1 ? CASE["answers"].shift : CASE["answers"].first
-      items && JSON.generate(items: items)
+    when /get nodes/ then next_nodes
     else ""
     end
+  end
+
+  def next_nodes
+    items = CASE["answers"].size > 1 ? CASE["answers"].shift : CASE["answers"].first
+    items && JSON.generate(items: items)
   end
 end
 
 class Vagrant::Environment
-  def machine(name, *) = Machine.new(name.to_sym, true)
+  def machine(name, *) = Machine.new(name.to_sym)
   def local_data_path = Pathname(Dir.home)
   def ui = self
   def info(text) = puts(text)
@@ -59,17 +60,16 @@ end
 $now = 0
 def Trellis.now = $now
 def sleep(seconds) = $now += seconds
+%i[check check_release].each { |name| Trellis::Preflight.define_singleton_method(name) { |*| nil } }
 
 env = Vagrant::Environment.new
-Trellis::Topology.nodes.each do |node|
-  machine = env.machine(node.name)
-  marker = Trellis::Members.new(env, :libvirt).marker(node)
-  marker.dirname.mkpath
-  FileUtils.touch(marker) unless machine.id == :not_created || listed?(node.name, "new", "unmarked", "booting")
-  Trellis::Members.starting(machine) if listed?(node.name, "started", "booting")
+nodes = Trellis::Topology.nodes.to_h { |node| [node.name, node] }
+nodes.each_key do |name|
+  is_marked = listed?(name, "started", "running", "halted") && !listed?(name, "new", "unmarked")
+  FileUtils.touch(Trellis::Members.marker(env.machine(name))) if is_marked
 end
 begin
-  env.batch { CASE["started"].each { |name| Vagrant.calls_of(:ruby).last.block.call(env, env.machine(name)) } }
+  env.batch { CASE["started"].each { |name| Trellis::Startup.before_up(env.machine(name), nodes[name]) } }
 rescue Vagrant::Errors::VagrantError => error
   abort error.message
 end

@@ -26,6 +26,9 @@ module Trellis
       File.join(Trellis.target_dir, "box/#{format}#{"-arm64" if Guest.arm64?}.box")
     end
 
+    # Vagrant decodes escapes such as %20 in a box's path.
+    def local_url(provider) = local_file(provider).gsub("%", "%25")
+
     # nil for an unknown box.
     def glibc(box) = ENV["TRELLIS_BOX_GLIBC"] || GLIBC.find { |name, _| box.match?(name) }&.last
   end

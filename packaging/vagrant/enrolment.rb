@@ -1,23 +1,27 @@
 require "fileutils"
 require "json"
+require "shellwords"
 
 module Trellis
   # Makes an installed VM a node of the cluster. It is safe to repeat.
   class Enrolment
-    def initialize(env, machine)
+    def initialize(machine, members)
       @machine = machine
       @node = Topology.nodes.find { |node| node.name.to_sym == machine.name }
-      @members = Members.new(env, machine.provider_name)
-      @other_members = Topology.members - [@node]
+      @members = members
     end
 
     def run
-      if !@machine.communicate.test("test -e #{Guest::NODE_CONFIG}", sudo: true)
-        creates_cluster? ? init : join
-      elsif @node.member? && !@members.enrolled?(@node)
+      marker = Members.marker(@machine)
+      if !Guest.node?(@machine)
+        check_guest
+        # A recreated first node joins the cluster of the others, even if none of them responds.
+        first? && !@members.cluster_exists? ? init : join
+      elsif @node.member? && !marker.exist?
         finish_interrupted
       end
-      FileUtils.touch(@members.marker(@node))
+      @members.record(@node)
+      FileUtils.touch(marker)
     end
 
     private
@@ -28,27 +32,29 @@ module Trellis
     # A control plane that has just started, or is busy, may fail the first attempts.
     def with_retries(command) = "#{command} || { sleep 5; #{command}; } || { sleep 15; #{command}; }"
 
-    # A recreated first node joins the cluster of the others, even if none of them responds yet.
-    def creates_cluster?
-      return false if !first? || @members.find(@other_members)
-      enrolled = @other_members.select { |member| @members.enrolled?(member) }
-      # A VM with its own marker is not new: its node was reset.
-      return true if enrolled.empty? || @members.enrolled?(@node)
-      start = "`vagrant up #{enrolled.map(&:name).join(" ")}`"
-      if enrolled.none? { |member| %i[running inaccessible starting].include?(@members.state(member)) }
-        raise Refused, "#{@node.name} is new, and its cluster is halted: start the other members first: #{start}, then `vagrant up`"
+    def check_guest
+      name = @node.name
+      unless Guest.capture(@machine, "command -v trellis")
+        raise Refused, "Trellis is not installed on #{name}: run `vagrant provision #{name}`, then `vagrant up`"
       end
-      @machine.ui.info("waiting to join the existing cluster; if its members are halted, run #{start}")
-      false
+      return if Guest.capture(@machine, "ip -o address show to #{@node.address}").to_s.include?(@node.address)
+
+      # Vagrant configures the network at the end of a boot; with libvirt, only of the first.
+      repair = @machine.provider_name == :virtualbox ? "reload" : "destroy --force"
+      raise Refused, "#{name} lacks its address #{@node.address}, as after an interrupted boot: " \
+                     "run `vagrant #{repair} #{name}`, then `vagrant up`"
     end
 
     def node_flags
       labels = @node.labels.map { |key, value| "--labels #{key}=#{value}" }
-      registries = Array(Topology["insecure_registries"]).map { |registry| "--insecure-registries #{registry}" }
+      registries = Array(Topology["insecure_registries"]).map { |registry| "--insecure-registries #{registry.shellescape}" }
       ["--node-name #{@node.name}", "--advertise-address #{@node.address}", *labels, *registries]
     end
 
     def init
+      @machine.ui.info("Creating the cluster")
+      @members.forget_cluster
+      @members.record(@node)
       flags = node_flags
       flags << "--role control-plane" unless @node.worker?
       flags << "--pod-cidr #{Topology["pod_cidr"]}" if Topology["pod_cidr"]
@@ -58,18 +64,22 @@ module Trellis
     end
 
     def join
-      member = @members.wait_for(@other_members)
+      @machine.ui.info("Joining the cluster")
+      member = @members.wait_for_quorum(Wait.new(@machine.ui))
       # An earlier VM of this name was destroyed, and will not return.
       Guest.capture(member, "#{Guest.cli} cluster remove #{@node.name}")
       Guest.capture(member, "#{Guest.cli} delete node #{@node.name}")
-      flags = @other_members.map { |other| "--server #{other.address}" } + node_flags
+      flags = (Topology.members - [@node]).map { |other| "--server #{other.address}" } + node_flags
       flags << "--control-plane" if @node.member?
       flags << "--no-worker" unless @node.worker?
-      @machine.communicate.sudo(with_retries("#{Guest.cli} cluster join --token #{token(member)} #{flags.join(" ")}"))
+      command = "#{Guest.cli} cluster join --token #{token(member)} #{flags.join(" ")}"
+      @members.record(@node)
+      @machine.communicate.sudo(with_retries(command))
       copy_context(member) if @node.member?
+      add_host_context if first?
     end
 
-    # Without a quorum it only warns, so that Vagrant goes on to start the other members.
+    # Without a quorum it only warns, so that the other nodes are enrolled.
     def finish_interrupted
       if !Guest.capture(@machine, "test -s #{Guest::CONTEXT} || #{Guest.cli} cluster context")
         @machine.ui.warn("this member has no administrator's context: run `sudo trellis cluster context` on it")
@@ -81,7 +91,7 @@ module Trellis
     def token(member)
       create = "#{Guest.cli} cluster token create --ttl 15m#{" --control-plane" if @node.member?}"
       output = Guest.capture(member, with_retries(create))
-      output.to_s[/trellis\.v1\.\S+/] or raise Refused, "#{member.name} could not create a join token"
+      output.to_s[/trellis\.v1\.\S+/] or raise Refused, "#{member.name} could not create a join token. #{Startup::RETRY}"
     end
 
     # A member's context file, with the addresses of all members.

@@ -19,6 +19,8 @@ module Trellis
 
     def cli = ENV["TRELLIS_PATIENCE"] ? "TRELLIS_PATIENCE=#{ENV["TRELLIS_PATIENCE"]} trellis" : "trellis"
 
+    def node?(machine) = machine.communicate.test("test -e #{NODE_CONFIG}", sudo: true)
+
     # Runs a command as root and returns its output, or nil if it fails.
     def capture(machine, command)
       output = +""

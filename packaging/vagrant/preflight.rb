@@ -1,5 +1,3 @@
-require "ipaddr"
-
 module Trellis
   # Refuses, before a VM boots, what could only fail afterwards.
   module Preflight
@@ -8,13 +6,24 @@ module Trellis
     def check(machine, node)
       check_mounts(machine.provider_name)
       unless machine.id
-        check_subnet
+        TopologyRules.check(machine.provider_name)
         check_local_box(machine) if Box.local?(node.box)
       end
       if machine.provider_name == :qemu && !File.socket?(Providers.vmnet_socket)
         raise Refused, "#{Providers.vmnet_socket} is missing: start socket_vmnet, as in docs/lab/vagrant.md"
       end
-      check_release(machine, node.box)
+    end
+
+    def check_release(machine, box)
+      tarball = Release.tarball
+      unless tarball
+        raise Refused, "TRELLIS_DIST=#{ENV["TRELLIS_DIST"]}: no such file" if ENV["TRELLIS_DIST"]
+        raise Refused, "no release to install: run `make vagrant` or `#{CONTAINER_BUILD}`, or name one with TRELLIS_DIST"
+      end
+      needs = Release.requirements(tarball) or raise Refused, "#{tarball} is not a Trellis release tarball: it has no ARCH file"
+      architecture, glibc = needs.split.first, needs[/glibc ([0-9.]+)/, 1]
+      raise Refused, "#{tarball} is for #{architecture}, but the VMs are #{Guest.architecture}" if architecture != Guest.architecture
+      check_glibc(machine, box, tarball, glibc) if glibc
     end
 
     private
@@ -23,15 +32,6 @@ module Trellis
       Mounts.all.each do |mount|
         problem = provider == :qemu ? "that needs libvirt or VirtualBox" : Mounts.problem(mount)
         raise Refused, "cannot share #{mount.host.inspect} at #{mount.node.inspect}: #{problem}" if problem
-      end
-    end
-
-    def check_subnet
-      subnet = Topology.subnet
-      { "Pod" => Topology.pod_cidr, "Service" => "10.96.0.0/16" }.each do |kind, text|
-        range = IPAddr.new(text)
-        next unless range.include?(subnet) || subnet.include?(range)
-        raise Refused, "subnet: #{subnet}/#{subnet.prefix} overlaps the #{kind} range #{text}"
       end
     end
 
@@ -50,18 +50,6 @@ module Trellis
       return if File.size?(file)
       build = Release.unpacked? ? "`chmod -R +x scripts packaging/vm && sudo packaging/vm/make-user-box target/box` on Linux" : "`make box` or `#{CONTAINER_BUILD}`"
       raise Refused, "#{file} is missing or empty: build it with #{build}, or name another box with TRELLIS_BOX_URL"
-    end
-
-    def check_release(machine, box)
-      tarball = Release.tarball
-      unless tarball
-        raise Refused, "TRELLIS_DIST=#{ENV["TRELLIS_DIST"]}: no such file" if ENV["TRELLIS_DIST"]
-        raise Refused, "no release to install: run `make vagrant` or `#{CONTAINER_BUILD}`, or name one with TRELLIS_DIST"
-      end
-      needs = Release.requirements(tarball) or raise Refused, "#{tarball} is not a Trellis release tarball: it has no ARCH file"
-      architecture, glibc = needs.split.first, needs[/glibc ([0-9.]+)/, 1]
-      raise Refused, "#{tarball} is for #{architecture}, but the VMs are #{Guest.architecture}" if architecture != Guest.architecture
-      check_glibc(machine, box, tarball, glibc) if glibc
     end
 
     def check_glibc(machine, box, tarball, wanted)

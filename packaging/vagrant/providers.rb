@@ -56,7 +56,7 @@ module Trellis
 
     # Also if the file is missing: without a URL, Vagrant would look the name up in its registry.
     def use_local_box(vm, node, provider)
-      vm.box_url = Box.local_file(provider) if Box.local?(node.box)
+      vm.box_url = Box.local_url(provider) if Box.local?(node.box)
     end
 
     def libvirt_emulated(provider)

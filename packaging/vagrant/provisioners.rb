@@ -75,7 +75,7 @@ module Trellis
     def static_address(mac, address)
       <<~SHELL
         set -e
-        printf '[Match]\\nMACAddress=#{mac}\\n[Network]\\nAddress=#{address}/24\\n' >/etc/systemd/network/05-nodes.network
+        printf '[Match]\\nMACAddress=#{mac}\\n[Network]\\nAddress=#{address}/#{Topology.subnet.prefix}\\n' >/etc/systemd/network/05-nodes.network
         networkctl reload
         timeout 60 sh -c 'until ip -o address | grep -qF " #{address}/"; do sleep 1; done'
       SHELL

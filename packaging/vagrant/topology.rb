@@ -19,7 +19,9 @@ module Trellis
       @fields[key]
     end
 
-    def subnet = IPAddr.new(self["subnet"] || Trellis.setting("SUBNET", "192.168.56.0/24"))
+    def subnet_text = self["subnet"] || Trellis.setting("SUBNET", "192.168.56.0/24")
+    def subnet = IPAddr.new(subnet_text)
+    def netmask = IPAddr.new("255.255.255.255").mask(subnet.prefix).to_s
     def pod_cidr = self["pod_cidr"] || "10.244.0.0/16"
     def members = nodes.select(&:member?)
 
@@ -31,9 +33,14 @@ module Trellis
 
     private
 
+    def number(name, default)
+      text = Trellis.setting(name, default)
+      text.match?(/\A\d+\z/) ? text.to_i : abort("TRELLIS_#{name}=#{text}: not a number")
+    end
+
     def entries
-      control_planes = (self["control_planes"] || Trellis.setting("CONTROL_PLANES", 3)).to_i
-      workers = (self["workers"] || Trellis.setting("WORKERS", 3)).to_i
+      control_planes = self["control_planes"] || number("CONTROL_PLANES", 3)
+      workers = self["workers"] || number("WORKERS", 3)
       count = self["nodes"]&.size || control_planes + workers
       abort "#{self["nodes"] ? "nodes" : "workers"}: #{count} nodes; the limit is #{MAX_NODES}" if count > MAX_NODES
       self["nodes"] || (1..count).map do |number|
@@ -45,9 +52,9 @@ module Trellis
       address = entry["address"] || IPAddr.new(subnet.to_i + FIRST_HOST + index, subnet.family).to_s
       size = entry["memory"] || self["memory"] || Trellis.setting("MEMORY", 1024)
       memory = TopologyFile.mebibytes(size) or abort "TRELLIS_MEMORY=#{size}: expected MiB, or a size such as 2Gi"
-      cpus = entry["cpus"] || self["cpus"] || Trellis.setting("CPUS", 1).to_i
+      cpus = entry["cpus"] || self["cpus"] || number("CPUS", 1)
       box = entry["box"] || self["box"] || Box.default
-      Node.new(entry["name"], address, entry["roles"] || ["worker"], entry["labels"] || {}, memory, cpus, box)
+      Node.new(entry["name"].to_s, address, entry["roles"] || ["worker"], entry["labels"] || {}, memory, cpus, box)
     end
   end
 end

@@ -6,11 +6,21 @@ module Trellis
   # Reads and validates the file that TRELLIS_TOPOLOGY names, by the rules of trellis-lab.
   class TopologyFile
     MAX_BYTES = 1 << 20
-    KEYS = %w[
-      name subnet control_planes workers pod_cidr certificate_lifetime insecure_registries provider mounts nodes memory
-      cpus box
-    ].freeze
-    NODE_KEYS = %w[name roles address labels memory cpus box].freeze
+    # What the value of each field must match. VMs have no router, NAT or test devices, so those fields have one value.
+    COUNT = ->(value) { value.is_a?(Integer) && value >= 0 }
+    TEXTS = ->(value) { value.is_a?(Array) && value.all?(String) }
+    IPV4 = %r{\A[\d./]+\z}
+    MACHINE_FIELDS = { "name" => String, "memory" => Object, "cpus" => Object, "box" => /./ }.freeze
+    FIELDS = MACHINE_FIELDS.merge(
+      "subnet" => IPV4, "control_planes" => COUNT, "workers" => COUNT, "pod_cidr" => IPV4,
+      "certificate_lifetime" => String, "insecure_registries" => TEXTS, "provider" => /\A(libvirt|virtualbox|qemu)\z/,
+      "mounts" => TEXTS, "nodes" => Array, "subnets" => 1, "host_prefix" => false
+    ).freeze
+    NODE_FIELDS = MACHINE_FIELDS.merge(
+      "roles" => TEXTS, "address" => /\A[\d.]+\z/, "labels" => Hash, "nat" => false, "devices" => 0
+    ).freeze
+    # Below these keys, `010` and `yes` are text.
+    TEXT_KEYS = %w[name labels box].freeze
 
     # Parses a number of MiB, or a Kubernetes quantity such as 2Gi; nil for anything else.
     def self.mebibytes(size)
@@ -23,13 +33,10 @@ module Trellis
     def initialize(path) = @path = path
 
     def read
-      fields = @path.downcase.end_with?(".toml") ? parse_toml : YAML.safe_load(text) || {}
-      nodes = fields["nodes"] || []
-      unknown = (fields.keys - KEYS) | (nodes.flat_map(&:keys) - NODE_KEYS)
-      refuse "unknown field #{unknown.join(", ")}" unless unknown.empty?
-      normalize_size(fields, "")
-      nodes.each { |node| normalize_size(node, "node #{node["name"]}: ") }
-      fields
+      fields = @path.downcase.end_with?(".toml") ? parse_toml : parse_yaml
+      check_fields(fields, FIELDS, "")
+      fields["nodes"]&.each_with_index { |node, index| check_fields(node, NODE_FIELDS, "nodes[#{index}]: ") }
+      fields.reject { |_, value| value == [] }
     end
 
     private
@@ -45,6 +52,40 @@ module Trellis
       content
     rescue SystemCallError => error
       refuse error.class.new.message
+    end
+
+    def check_fields(fields, patterns, prefix)
+      refuse "#{prefix}expected a mapping" unless fields.is_a?(Hash)
+      fields.each do |key, value|
+        case value
+        when patterns.fetch(key) { refuse "#{prefix}unknown field #{key}" }, nil then next
+        else refuse "#{prefix}#{key}: the value is invalid, or not available with VMs"
+        end
+      end
+      normalize_size(fields, prefix)
+    end
+
+    def parse_yaml
+      stream = YAML.parse_stream(text)
+      stream.grep(Psych::Nodes::Mapping).each { |mapping| prepare_mapping(mapping) }
+      YAML.safe_load(stream.to_yaml, aliases: true) || {}
+    rescue Psych::Exception => e
+      refuse e.message
+    end
+
+    def prepare_mapping(mapping)
+      pairs = mapping.children.each_slice(2).select { |key, _| key.scalar? }
+      pairs.group_by { |key, _| key.value }.each do |key, entries|
+        refuse "duplicate key #{key.inspect}" if entries.size > 1
+        entries.first.last.grep(Psych::Nodes::Scalar).each { |scalar| quote(scalar) } if TEXT_KEYS.include?(key)
+      end
+    end
+
+    def quote(scalar)
+      return if ["", "~", "null"].include?(scalar.value)
+
+      scalar.quoted = true
+      scalar.style = Psych::Nodes::Scalar::DOUBLE_QUOTED
     end
 
     # Vagrant's Ruby has no TOML parser.
