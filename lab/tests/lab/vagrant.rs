@@ -2,6 +2,7 @@
 //! and log their calls. The VM tests in `packaging/vm` run the same commands on real VMs.
 
 use std::{
+    collections::BTreeMap,
     fs,
     net::TcpListener,
     os::unix::fs::PermissionsExt,
@@ -12,6 +13,7 @@ const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
 /// A file `fail-VERB-VM` makes that call fail, and `ignore-VERB-VM` makes it do nothing.
 const VIRSH: &str = r#"verb=$3 vm=$4 snapshot=$4.snapshot-$5
+[ -e $vm.state ] || { echo "error: failed to get domain '$vm'" >&2; exit 1; }
 [ "$verb" != domstate ] || exec cat $vm.state
 echo "$verb $vm" >> calls
 [ ! -e fail-$verb-$vm ] || exit 1
@@ -30,6 +32,7 @@ esac"#;
 /// `VM.transition` is a state that is reported once. After a power cut, the VM is locked for one more command.
 /// `startvm` fails although it works, as on some hosts.
 const VBOXMANAGE: &str = r#"vm=$2
+[ -e $vm.state ] || { echo "Details: code VBOX_E_OBJECT_NOT_FOUND (0x80bb0001)" >&2; exit 1; }
 if [ $1 = showvminfo ]; then
     echo "VMState=\"$(cat $vm.transition 2>/dev/null || cat $vm.state)\""
     [ ! -e $vm.port ] || echo "Forwarding(0)=\"ssh,tcp,127.0.0.1,$(cat $vm.port),,22\""
@@ -118,6 +121,10 @@ impl Vms {
         let mut command = Command::new(env!("CARGO_BIN_EXE_trellis-lab"));
         command.args(["--vagrant", "--vagrant-dir"]).arg(root).args(line.split(' ')).stdin(Stdio::null());
         command.env_clear().env("PATH", format!("{}:/usr/bin:/bin", root.display())).env("HOME", root);
+        let topology = root.join("lab.yaml");
+        if topology.exists() {
+            command.env("TRELLIS_TOPOLOGY", topology);
+        }
         let output = command.env("TRELLIS_CONTROL_PLANES", "1").env("TRELLIS_WORKERS", "2").output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
         if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
@@ -229,6 +236,36 @@ fn vagrant_starts_a_vm_whose_ssh_port_is_taken() {
     vms.write("n2.port", &other_vm.local_addr().unwrap().port().to_string());
     vms.run("start n2").unwrap();
     vms.assert_phases(&[("startvm", 0), ("vagrant-up", 1), ("vagrant-ssh-config", 1)]);
+}
+
+#[test]
+fn a_vm_that_was_deleted_without_vagrant_counts_as_not_created() {
+    for provider in ["libvirt", "virtualbox"] {
+        let vms = Vms::of_provider(provider);
+        fs::remove_file(vms.0.path().join("n2.state")).unwrap();
+        assert!(vms.run("kill n2").unwrap_err().contains("n2 has no VM"), "{provider}");
+        assert!(vms.run("exec n2 -- true").unwrap_err().contains("n2 is off"), "{provider}");
+        vms.run("start n2").unwrap();
+        vms.assert_phases(&[("vagrant-up", 1)]);
+    }
+}
+
+/// `packaging/tests/vagrant/topologies.rb` checks the Vagrantfile against the same list.
+#[test]
+fn the_topologies_of_the_vagrantfile_are_accepted() {
+    let list = include_str!("../../../packaging/tests/vagrant/topologies.json");
+    let topologies: BTreeMap<String, Vec<String>> = serde_json::from_str(list).unwrap();
+    let vms = Vms::new();
+    fs::remove_dir_all(vms.0.path().join(".vagrant/machines")).unwrap();
+    for (verdict, texts) in topologies {
+        for text in texts {
+            vms.write("lab.yaml", &text);
+            // The stand-ins have no context to fetch.
+            let error = vms.run("up").unwrap_err();
+            let calls = fs::read_to_string(vms.0.path().join("calls")).unwrap();
+            assert_eq!(calls.contains("vagrant-up"), verdict == "accepted", "{text}: {error}");
+        }
+    }
 }
 
 #[test]

@@ -17,7 +17,7 @@ use super::{Limits, Mount, lines::child};
 use crate::{Error, devices::MAX_PER_NODE};
 
 /// Those that the Vagrantfile knows.
-const PROVIDERS: [&str; 2] = ["libvirt", "virtualbox"];
+const PROVIDERS: [&str; 3] = ["libvirt", "virtualbox", "qemu"];
 /// As in `trellis cluster init`.
 const CERTIFICATE_SECONDS: std::ops::RangeInclusive<i64> = 10..=10 * 365 * 86_400;
 

@@ -80,7 +80,7 @@ impl Vagrant {
         }
         let state = std::env::var_os("VAGRANT_DOTFILE_PATH").map_or_else(|| folder.join(".vagrant"), PathBuf::from);
         let topology = topology_with(environment, Options { mounts: mounts::recorded(&state)?, ..Options::default() })?;
-        crate::sites::refuse(&topology, "--vagrant")?;
+        refuse_unsupported(&topology)?;
         let layout = layout(&topology.name, &state, std::env::var_os("TRELLIS_LAB_DIR").is_some());
         fs::create_dir_all(&layout.root).map_err(Error::io(layout.root.display().to_string()))?;
         Ok(Self { topology, folder: folder.to_owned(), state, layout })
@@ -233,6 +233,18 @@ fn layout(name: &str, state: &Path, labs_are_named: bool) -> Layout {
         return Layout::of(name);
     }
     Layout { root: state.join(STATE).join(name), name: name.to_owned() }
+}
+
+/// Refuses the fields that only a namespace lab implements, as the Vagrantfile does.
+fn refuse_unsupported(topology: &Topology) -> Result<()> {
+    crate::sites::refuse(topology, OPTION)?;
+    if topology.routing.is_routed() || topology.nodes.iter().any(|node| node.devices > 0) {
+        return Err(Error::lacking(
+            "VMs have no router and no test devices",
+            "remove `subnets`, `host_prefix` and `devices` from the topology file",
+        ));
+    }
+    Ok(())
 }
 
 fn environment(name: &str) -> Option<String> {
@@ -431,7 +443,7 @@ impl Backend for Vagrant {
     }
 
     fn power(&self, node: &str) -> Result<Power> {
-        self.machine(node)?.map_or(Ok(Power::Off), |vm| vm.power())
+        self.recorded_machine(node)?.map_or(Ok(Power::Off), |vm| vm.power())
     }
 
     fn run(&self, node: &str, argv: &[&str], env: &BTreeMap<String, String>) -> Result<Output> {

@@ -40,6 +40,7 @@ impl Vm {
     fn run(&self, act: Act<'_>) -> Result<String> {
         for _ in 0..self.provider.retries() {
             match self.run_once(act) {
+                Err(error) if act == Act::Ask && self.is_not_found(&error) => return Err(error),
                 Err(Error::Command { .. }) => thread::sleep(RETRY_DELAY),
                 result => return result,
             }
@@ -51,11 +52,23 @@ impl Vm {
         self.run_once(act)
     }
 
-    /// Waits out transitional states.
+    fn is_not_found(&self, error: &Error) -> bool {
+        matches!(error, Error::Command { output, .. } if output.contains(self.provider.not_found_message()))
+    }
+
+    /// Whether the VM was deleted without Vagrant, which then still has its ID.
+    fn is_deleted(&self) -> bool {
+        self.run_once(Act::Ask).is_err_and(|error| self.is_not_found(&error))
+    }
+
+    /// Waits out transitional states. A deleted VM is off.
     pub(super) fn power(&self) -> Result<Power> {
         let (start, limit) = (Instant::now(), stretched(TRANSITION_LIMIT));
         loop {
-            let printed = self.run(Act::Ask)?;
+            let printed = match self.run(Act::Ask) {
+                Err(error) if self.is_not_found(&error) => return Ok(Power::Off),
+                printed => printed?,
+            };
             if let Some(power) = self.provider.power(&printed) {
                 return Ok(power);
             }
@@ -88,8 +101,13 @@ impl Vm {
 }
 
 impl Vagrant {
-    /// `None` if the VM was never created, or was destroyed.
+    /// `None` if the VM was never created, or was destroyed or deleted.
     pub(super) fn machine(&self, node: &str) -> Result<Option<Vm>> {
+        Ok(self.recorded_machine(node)?.filter(|vm| !vm.is_deleted()))
+    }
+
+    /// The VM whose ID Vagrant has. The provider is not asked whether it exists.
+    pub(super) fn recorded_machine(&self, node: &str) -> Result<Option<Vm>> {
         self.topology.node(node)?;
         let folder = self.state.join("machines").join(node);
         let entries = match fs::read_dir(&folder) {

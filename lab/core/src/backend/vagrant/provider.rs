@@ -84,6 +84,14 @@ impl Provider {
         }
     }
 
+    /// What a failed [`Act::Ask`] prints if the provider has no such VM.
+    pub(super) fn not_found_message(self) -> &'static str {
+        match self {
+            Self::Libvirt => "failed to get domain",
+            Self::VirtualBox => "VBOX_E_OBJECT_NOT_FOUND",
+        }
+    }
+
     /// The state's name in the output of [`Act::Ask`].
     pub(super) fn state(self, printed: &str) -> &str {
         match self {
