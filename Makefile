@@ -96,7 +96,7 @@ install-manifest: ## Regenerate the package behind `cargo install trellis`, afte
 	@scripts/install-manifest >packaging/cargo/Cargo.toml
 
 ##@ Slow test suites
-.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-parity test-node-parity test-chaos-context test-conformance test-vagrant test-vm test-vm-smoke test-vm-hosts test-vm-chaos test-arm64 test-image chaos fuzz
+.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-wordpress test-parity test-node-parity test-chaos-context test-conformance test-vagrant test-vm test-vm-smoke test-vm-hosts test-vm-chaos test-arm64 test-image chaos fuzz
 
 test-long: ## Run the long end-to-end scenarios, which make test leaves out
 	@scripts/need build
@@ -134,6 +134,13 @@ test-shop: ## Score `chaos explore` on the example shop (CASES="no-timeout 1", L
 	@scripts/need lab
 	@$(CARGO) build $(PROGRAM_PACKAGES) --bins
 	@scripts/test-shop $(TARGET)/debug $(CASES)
+
+test-wordpress: ## Compare the verdicts of `chaos kill-nodes` on WordPress with a curl loop (FORMS=galera); writes target/wordpress
+	@scripts/need build
+	@scripts/need lab
+	@scripts/need image
+	@$(CARGO) build $(PROGRAM_PACKAGES) --bins
+	@tests/wordpress/run $(TARGET)/debug $(FORMS)
 
 test-parity: ## Compare the REST API with a real kube-apiserver; SCENARIO=word selects scenarios
 	@scripts/need build
