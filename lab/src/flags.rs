@@ -28,7 +28,7 @@ pub const RULES: &[Rule] = &[
     Rule::refuse("chaos run, chaos explore, chaos replay, chaos shrink", "--fresh --from-snapshot", ONLY_LABS)
         .when("--context"),
     Rule::refuse("chaos kill-nodes, chaos run, chaos explore", "--timing", ONLY_LABS).when("--context"),
-    Rule::refuse("chaos explore, chaos init", "--image", ONLY_LABS).when("--context"),
+    Rule::refuse("chaos kill-nodes, chaos explore, chaos init", "--image", ONLY_LABS).when("--context"),
     Rule::refuse("chaos run", "--check", "use --dry-run with --context").when("--context"),
     Rule::refuse("chaos kill-nodes, chaos run, chaos replay, chaos shrink", "--dry-run", "it needs --context")
         .unless("--context"),
@@ -52,7 +52,7 @@ pub const RULES: &[Rule] = &[
     Rule::warn("expose", "--namespace", "the published Services of all namespaces are listed").unless("service"),
     Rule::warn("chaos run, chaos explore, chaos replay, chaos shrink", "--name", "--fresh creates labs of its own")
         .when("--fresh"),
-    Rule::warn("chaos kill-nodes", "--interval --timeout", "it applies only to --url").unless("--url --namespace"),
+    Rule::warn("chaos kill-nodes", "--interval --timeout", "it applies only to --url").unless("--url --namespace files"),
 ];
 
 #[cfg(test)]

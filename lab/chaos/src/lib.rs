@@ -41,7 +41,7 @@ use trellis_chaos_node::{clock, driver, helper, job, payload, relay, reversal};
 pub use trellis_chaos_scenario::scenario;
 use trellis_chaos_scenario::{objects, plan};
 use trellis_chaos_verdict::{
-    addresses, call_graph, causes, dependencies, history, impact, outages, record, report, resilience,
+    addresses, call_graph, causes, dependencies, history, impact, outages, record, report, resilience, survival,
 };
 use trellis_lab_core::{
     Error, Result, backend, cluster, error, fault, flood, layout, lifecycle, progress, topology, wait, workload,

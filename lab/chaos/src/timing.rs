@@ -71,6 +71,9 @@ impl Reaction {
 
     /// Limits that the scenario states stay as they are.
     pub fn lengthen(self, scenario: &mut Scenario) {
+        if let Some(survival) = &mut scenario.survival {
+            survival.reaction = self.grace_period + self.toleration;
+        }
         let document = &scenario.document;
         let is_expected = |key: &str| document.0.get("expect").is_some_and(|expect| expect.get(key).is_some());
         if !is_expected("converge_within") {

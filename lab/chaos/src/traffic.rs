@@ -54,7 +54,8 @@ pub(crate) struct Recorded {
 
 impl Recorded {
     fn add(&mut self, node: Option<usize>, finished: Finished, now: Seconds) {
-        let Finished { check, latency, error, wrong_answer, oldest_pending, reconnections, .. } = finished;
+        let Finished { check, latency, error, wrong_answer, wrong_status, oldest_pending, reconnections, .. } =
+            finished;
         self.latest.insert((check, node), error.clone());
         let latency = latency.as_secs_f64();
         // A request from the setup may predate the check's first success. A command cannot, as its runs do not overlap.
@@ -72,7 +73,7 @@ impl Recorded {
             }
             _ => {}
         }
-        self.samples.push(Sample { check, node, start, latency, error, wrong_answer });
+        self.samples.push(Sample { check, node, start, latency, error, wrong_answer, wrong_status });
     }
 
     /// A success from before a node's restart does not show that its requests work now.
@@ -210,13 +211,14 @@ impl<'a> Traffic<'a> {
     }
 
     fn config(&self, node: Option<usize>) -> Config {
-        let nodes = &self.lab.topology().nodes;
+        let (nodes, checks) = (&self.lab.topology().nodes, self.scenario.checks.len() as f64);
         let stream = |(index, check): (usize, &Check)| match &check.probe {
             Probe::Request(request) => Some(Stream {
                 check: index,
                 request: credentials::add_to(request),
                 address: self.addresses.get(&index).copied(),
-                offset: check.interval.mul_f64(node.unwrap_or(0) as f64),
+                // The checks take turns too, so that an application gets no bursts.
+                offset: check.interval.mul_f64(node.unwrap_or(0) as f64 + index as f64 / checks),
                 interval: check.spec().round(nodes.len()),
                 timeout: check.timeout,
                 hang_limit: check.spec().hang_limit(nodes.len()),
@@ -234,8 +236,8 @@ impl<'a> Traffic<'a> {
         }
     }
 
-    /// Runs a check once, a request from the node with this index or from outside. Returns why it failed.
-    pub fn probe_once(&self, index: usize, node: usize) -> Result<Option<String>> {
+    /// Runs a check once, a request from the node with this index or from outside.
+    pub fn probe_once(&self, index: usize, node: usize) -> Result<Finished> {
         let check = &self.scenario.checks[index];
         match &check.probe {
             Probe::Command { argv, directory } => {
@@ -243,7 +245,7 @@ impl<'a> Traffic<'a> {
                 let run = command_check::run(&mut command, &check.name, self.clock.now(), check.timeout);
                 let run = self.runtime.block_on(run);
                 self.recorded.lock().outputs.add(run.clone());
-                Ok(run.error)
+                Ok(Finished { error: run.error, ..Finished::default() })
             }
             Probe::Request(request) => {
                 let (offset, interval) = (Duration::ZERO, NO_SECOND_REQUEST);
@@ -269,8 +271,8 @@ impl<'a> Traffic<'a> {
     }
 }
 
-/// Starts a client, and returns the error of its first request.
-async fn first_result(mut command: Command, config: &Config) -> std::io::Result<Option<String>> {
+/// Starts a client, and returns the result of its first request.
+async fn first_result(mut command: Command, config: &Config) -> std::io::Result<Finished> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0);
     let mut child = command.kill_on_drop(true).spawn()?;
     let (Some(mut stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
@@ -281,9 +283,17 @@ async fn first_result(mut command: Command, config: &Config) -> std::io::Result<
     drop(stdin);
     child.wait().await?;
     match line.map(|line| serde_json::from_str(&line)) {
-        Some(Ok(Event::Request(finished))) => Ok(finished.error),
+        Some(Ok(Event::Request(finished))) => Ok(redacted(finished)),
         _ => Err(std::io::Error::other("the client exited without a result")),
     }
+}
+
+/// The path of a redirect may repeat a credential.
+fn redacted(mut finished: Finished) -> Finished {
+    if let Some(error) = finished.error.as_mut().filter(|_| finished.wrong_status.is_some()) {
+        *error = credentials::redact(error, &credentials::secrets(&[]));
+    }
+    finished
 }
 
 /// The checks that run throughout the test, with their indexes.
@@ -353,7 +363,7 @@ impl Client {
                 if self.index.is_none() && now > 0.0 && now <= finished.latency.as_secs_f64() => {}
             Ok(Event::Request(finished)) => {
                 let delay = transit.delay(&finished, Instant::now());
-                recorded.add(self.index, finished, now - delay.as_secs_f64());
+                recorded.add(self.index, redacted(finished), now - delay.as_secs_f64());
             }
             Ok(Event::Pod(report)) => recorded.canaries.add(&self.node, &report, now),
             Err(_) => {}

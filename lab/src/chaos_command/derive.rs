@@ -7,7 +7,12 @@ use clap::Args;
 use super::{Cluster, Place};
 use crate::{
     Error, Result,
-    chaos::{Options, Timing, derive::Subject, scenario::Request, series},
+    chaos::{
+        Options, Timing,
+        derive::Subject,
+        scenario::{Request, parse_duration},
+        series,
+    },
 };
 
 #[derive(Args, Debug)]
@@ -16,7 +21,7 @@ pub struct Application {
     /// Derive the checks from the application in this namespace
     #[arg(long, value_name = "NAME", required_unless_present = "files")]
     namespace: Option<String>,
-    /// Also request http://SERVICE.NAMESPACE[:PORT]/PATH (repeatable)
+    /// A page to check: http://SERVICE.NAMESPACE[:PORT]/PATH (repeatable)
     #[arg(long, value_parser = Request::http)]
     url: Vec<Request>,
     /// An image archive to import before the manifests are applied (repeatable)
@@ -28,9 +33,12 @@ pub struct Application {
     /// Send the recorded requests for this host to this Service, as in localhost:3000=web (repeatable)
     #[arg(long, value_name = "HOST=SERVICE", requires = "har", value_parser = host_and_service)]
     har_host: Vec<(String, String)>,
-    /// Send no writes, and skip the faults that could delete an existing container's files
+    /// Send no writes. `explore` also skips the faults that could delete an existing container's files
     #[arg(long)]
     read_only: bool,
+    /// Time between two requests of a check [default: what the application's latency allows]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    interval: Option<Duration>,
 }
 
 fn host_and_service(text: &str) -> Result<(String, String), &'static str> {
@@ -45,6 +53,7 @@ impl Application {
             || !self.image.is_empty()
             || self.read_only
             || self.har.is_some()
+            || self.interval.is_some()
     }
 
     pub(super) fn subject(&self, manifests: &[PathBuf], cluster: &Cluster) -> Subject {
@@ -57,6 +66,7 @@ impl Application {
             allow_writes: cluster.allow_writes,
             har: self.har.clone(),
             har_hosts: self.har_host.clone(),
+            interval: self.interval,
         }
     }
 }
@@ -87,6 +97,6 @@ impl Init {
     }
 }
 
-pub(super) fn without_report() -> Options {
+fn without_report() -> Options {
     Options { seed: None, report: PathBuf::new(), keep: false, timing: Timing::default() }
 }

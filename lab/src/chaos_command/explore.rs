@@ -25,8 +25,8 @@ pub struct Explore {
     /// How long to search. A schedule that has started is finished, and shrinking takes further time
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
     budget: Duration,
-    /// Also corrupt files and fail syncs on one replica of three or more, delete emptyDir data, and erase nodes that
-    /// have no volumes
+    /// Allow the faults that can destroy data: corrupt files or fail syncs on one replica of three or more, erase a
+    /// node that has no volumes, and replace Pods that have no persistent volume or would share one
     #[arg(long)]
     destructive: bool,
     /// Pass although this workload, or this CALLER:CALLEE pair, was not tested (repeatable)
@@ -74,7 +74,7 @@ impl Explore {
         match self.files.iter().find(|file| !is_manifest(file)) {
             Some(file) if self.files.len() > 1 || self.application.has_flags() => refuse(
                 file.display().to_string(),
-                "a scenario cannot be combined with other files, --namespace, --url, --har, --image or --read-only",
+                "a scenario cannot be combined with other files, --namespace, --url, --har, --image, --interval or --read-only",
             ),
             Some(_) if self.common.cluster.dry_run && !matches!(place, Place::DryRun(_)) => {
                 refuse("--dry-run".to_owned(), "with a scenario, it needs --context")

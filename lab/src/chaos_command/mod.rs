@@ -4,77 +4,47 @@ mod context;
 mod derive;
 mod explore;
 mod judge;
+mod kill_nodes;
 mod repeat;
 
-use std::{io::Write, path::PathBuf, process::ExitCode, time::Duration};
+use std::{io::Write, path::PathBuf, process::ExitCode};
 
 use crate::{
     Error, Result,
     backend::Lifecycle,
     chaos::{
         Options, Report, Timing,
-        derive::Subject,
-        remote,
-        scenario::{KillNodes, Request, Scenario, data_table, parse_duration},
+        scenario::Scenario,
         series::{self, FreshLab, Venue},
     },
     lifecycle::snapshot::Snapshot,
     topology::{self, Topology},
 };
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, builder::Resettable};
 
 use self::{
     context::{Clean, Cluster, Place},
     derive::Init,
     explore::Explore,
     judge::Judge,
+    kill_nodes::KillNodes,
     repeat::{Replay, Shrink},
 };
 
 #[derive(Subcommand, Debug)]
 #[allow(rustdoc::broken_intra_doc_links, rustdoc::bare_urls, reason = "the comments are help text")]
 pub enum Chaos {
-    /// Kill and restart nodes, one at a time, while sending requests to an application
+    /// Cut the power of each node in turn, and say whether an application survives that
     ///
-    /// TRELLIS_PATIENCE multiplies the default durations.
-    #[command(after_help = "Example:\n  trellis-lab chaos kill-nodes --url http://web.default/ --rounds 5 --down 10s \
-                            --max-outage 5s --report report")]
+    /// It needs manifests, --namespace, --url or --data. TRELLIS_PATIENCE multiplies the default durations.
+    #[command(after_help = "Examples:\n  trellis-lab chaos kill-nodes k8s/\n  \
+                            trellis-lab chaos kill-nodes --namespace blog --accept deployment/db\n  \
+                            trellis-lab chaos kill-nodes --url http://web.default/ --rounds 5 --max-outage 5s")]
     #[command(mut_arg("context", |context| context.requires("power_command")))]
-    KillNodes {
-        /// http://SERVICE.NAMESPACE[:PORT]/PATH, requested from every node (repeatable)
-        #[arg(long, required_unless_present_any = ["data", "namespace"], value_parser = Request::http)]
-        url: Vec<Request>,
-        /// A database to check for lost writes: postgres://SERVICE.NAMESPACE/DB, or mysql, mongodb, redis, etcd, nats, rabbitmq (repeatable)
-        // Not parsed by clap, which would repeat a URL with a password in its error.
-        #[arg(long, value_name = "URL")]
-        data: Vec<String>,
-        /// Derive the checks from the application in this namespace, as `chaos explore` does
-        #[arg(long, value_name = "NAME")]
-        namespace: Option<String>,
-        /// Derive no check that submits a form or writes to a database
-        #[arg(long, requires = "namespace")]
-        read_only: bool,
-        /// Number of kills; each node is killed once before any repeats [default: the number of nodes]
-        #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
-        rounds: Option<u32>,
-        /// How long a node stays off [default: 10s]
-        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-        down: Option<Duration>,
-        /// How long requests may fail after one kill [default: 5s]
-        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-        max_outage: Option<Duration>,
-        /// Time between two requests [default: 50ms]
-        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-        interval: Option<Duration>,
-        /// A request that takes longer has failed [default: 1s]
-        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-        timeout: Option<Duration>,
-        /// How long the cluster may take to converge, at the start and after each restart [default: 90s]
-        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-        converge_within: Option<Duration>,
-        #[command(flatten)]
-        common: Common,
-    },
+    #[command(mut_arg("namespace", |namespace| namespace.required_unless_present(Resettable::Reset)))]
+    #[command(mut_arg("read_only", |flag| flag.requires("application")))]
+    #[command(mut_arg("har", |flag| flag.requires("application")))]
+    KillNodes(KillNodes),
     /// Run a scenario file: manifests, checks, faults and expectations
     #[command(after_help = "Examples:\n  trellis-lab chaos run examples/chaos/leader-kill.toml --seed 7\n  \
                             trellis-lab chaos run --fresh --seeds 3 examples/chaos/redis-sentinel.toml\n  \
@@ -202,7 +172,7 @@ impl Chaos {
     /// Whether the command creates its own labs.
     pub fn is_fresh(&self) -> bool {
         match self {
-            Self::KillNodes { .. } | Self::Init(_) | Self::Judge(_) | Self::Clean(_) => false,
+            Self::KillNodes(_) | Self::Init(_) | Self::Judge(_) | Self::Clean(_) => false,
             Self::Run { fresh, .. } | Self::Explore(Explore { fresh, .. }) => fresh.fresh,
             Self::Replay(Replay { source, .. }) | Self::Shrink(Shrink { source, .. }) => source.fresh.fresh,
         }
@@ -210,9 +180,9 @@ impl Chaos {
 
     fn cluster(&self) -> Option<&Cluster> {
         match self {
-            Self::KillNodes { common, .. } | Self::Run { common, .. } | Self::Explore(Explore { common, .. }) => {
-                Some(&common.cluster)
-            }
+            Self::KillNodes(KillNodes { common, .. })
+            | Self::Run { common, .. }
+            | Self::Explore(Explore { common, .. }) => Some(&common.cluster),
             Self::Replay(Replay { source, .. }) | Self::Shrink(Shrink { source, .. }) => Some(&source.cluster),
             Self::Init(init) => Some(&init.cluster),
             Self::Judge(_) | Self::Clean(_) => None,
@@ -265,50 +235,7 @@ impl Chaos {
                     None => Ok(run_once(&venue, &scenario, &options)?.verdict()),
                 })?
             }
-            Self::KillNodes {
-                url,
-                data,
-                namespace,
-                read_only,
-                rounds,
-                down,
-                max_outage,
-                interval,
-                timeout,
-                converge_within,
-                common,
-            } => {
-                let mut test = KillNodes {
-                    checks: Vec::new(),
-                    requests: url.clone(),
-                    data: data.iter().map(|url| data_table(url)).collect::<Result<_>>()?,
-                    rounds: *rounds,
-                    down: *down,
-                    max_outage: *max_outage,
-                    interval: *interval,
-                    timeout: *timeout,
-                    converge_within: *converge_within,
-                };
-                if namespace.is_some() {
-                    let subject = place.restrict(Subject {
-                        namespace: namespace.clone(),
-                        requests: url.clone(),
-                        read_only: *read_only,
-                        allow_writes: common.cluster.allow_writes,
-                        ..Subject::default()
-                    })?;
-                    if let Place::DryRun(context) = place {
-                        let scenario = test.scenario(place.backend()?.topology())?;
-                        remote::dry_run(context, &scenario, Some(&subject), &mut std::io::stdout())?;
-                        return Ok(ExitCode::SUCCESS);
-                    }
-                    subject.add_checks(place.backend()?, &derive::without_report(), &mut test)?;
-                }
-                let venue = Fresh::default().venue(place)?;
-                let mut scenario = test.scenario(venue.topology())?;
-                let options = common.options(place, &mut scenario, false);
-                place.test(&scenario, || Ok(run_once(&venue, &scenario, &options)?.verdict()))?
-            }
+            Self::KillNodes(test) => test.run(place)?,
         };
         Ok(ExitCode::from(verdict.exit_code()))
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Candidate,
+    Candidate, Trial,
     pages::{self, Page},
     ports::Port,
 };
@@ -20,21 +20,22 @@ use crate::{
 const MAX_PAGES: usize = 3;
 const MAX_REDIRECTS: usize = 5;
 const MAX_PORTS: usize = 64;
-/// A server may accept connections long before its workers have started.
-const HOME_ATTEMPTS: usize = 5;
 const DESTRUCTIVE: &str = "its wording says that it deletes or changes something; to send it, use --url or --har";
 
 /// The running application.
 pub(super) trait Prober {
     fn get(&self, port: &Port, path: &str) -> Option<Fetched>;
-    /// Why the check fails.
-    fn error_of(&self, candidate: &Candidate) -> Option<String>;
+    /// Runs the check several times.
+    fn sample(&self, candidate: &Candidate) -> Result<Vec<Trial>, Refusal>;
 }
+
+/// Why a check fails without a fault.
+pub(super) struct Refusal(pub String);
 
 /// A port of a workload that may still be starting. The test would leave it out, and pass without it.
 /// A NetworkPolicy drops connections instead of refusing them.
 pub(super) fn not_started<'a>(ports: &'a [Port], prober: &dyn Prober) -> Option<&'a Port> {
-    let refuses = |port: &Port| prober.error_of(&port.tcp()).is_some_and(|error| error.contains("refused"));
+    let refuses = |port: &Port| prober.sample(&port.tcp()).is_err_and(|Refusal(error)| error.contains("refused"));
     let mut workloads = ports[..ports.len().min(MAX_PORTS)].chunk_by(|a, b| a.workload == b.workload);
     workloads.find(|own| own.iter().all(|port| port.is_unprobed() && refuses(port)))?.first()
 }
@@ -42,14 +43,27 @@ pub(super) fn not_started<'a>(ports: &'a [Port], prober: &dyn Prober) -> Option<
 pub(super) fn entries(graph: &Graph, candidates: &[Candidate]) -> BTreeMap<Workload, Reach> {
     let mut entries = Vec::new();
     for one in candidates.iter().filter(|one| one.is_used()) {
-        let target = ["http", "grpc", "tcp", "service"].iter().find_map(|key| one.table.get(*key)?.as_str());
-        // A path may contain another Service's name.
-        let host = target.map_or("", |target| target.split('/').nth(2).unwrap_or(target));
-        entries.extend(graph.of_host(host).direct.into_iter().map(|workload| (workload, one.reach)));
+        entries.extend(graph.of_host(one.authority()).direct.into_iter().map(|workload| (workload, one.reach)));
     }
     // The map keeps the last of each workload.
     entries.sort();
     entries.into_iter().collect()
+}
+
+/// The servers that no page leads to. A database beside a site does not count, because a Secret may name it.
+pub(super) fn health_only(graph: &Graph, candidates: &[Candidate]) -> BTreeSet<Workload> {
+    let used = candidates.iter().filter(|one| one.is_used());
+    let (shallow, deep): (Vec<&Candidate>, Vec<&Candidate>) =
+        used.partition(|one| one.reach == Reach::Port && one.key == "check");
+    let reached = BTreeSet::from_iter(deep.iter().flat_map(|one| graph.of_host(one.authority()).into_all()));
+    let has_refused_page = |one: &Candidate| {
+        let is_page = |other: &&Candidate| other.table.contains_key("http");
+        let server = graph.of_host(one.authority()).direct;
+        candidates.iter().filter(is_page).any(|other| graph.of_host(other.authority()).direct == server)
+    };
+    let servers =
+        shallow.into_iter().filter(|one| deep.is_empty() || !one.table.contains_key("tcp") || has_refused_page(one));
+    servers.flat_map(|one| graph.of_host(one.authority()).direct).filter(|one| !reached.contains(one)).collect()
 }
 
 /// What may be sent.
@@ -80,6 +94,9 @@ impl Chooser<'_> {
             let (working, others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(Candidate::is_used);
             ranked.extend(working.into_iter().chain(others).enumerate());
         }
+        let too_many = format!("the limit is {MAX_PORTS} ports");
+        ranked
+            .extend(ports.iter().skip(MAX_PORTS).take(MAX_PORTS).map(|port| (usize::MAX, port.tcp().omit(&too_many))));
         ranked.sort_by_key(|(rank, _)| *rank);
         let mut chosen: Vec<Candidate> = Vec::new();
         for (_, mut candidate) in ranked {
@@ -96,8 +113,10 @@ impl Chooser<'_> {
     }
 
     fn tried(&self, candidate: Candidate) -> Candidate {
-        let error = self.prober.error_of(&candidate);
-        Candidate { omitted: error.map(|error| format!("it fails without a fault: {error}")), ..candidate }
+        match self.prober.sample(&candidate) {
+            Ok(trials) => candidate.expecting(&trials),
+            Err(Refusal(error)) => candidate.omit(&format!("it fails without a fault: {error}")),
+        }
     }
 
     pub fn tried_with(&self, needed: Permission, candidate: Candidate) -> Candidate {
@@ -126,20 +145,22 @@ impl Chooser<'_> {
         if !connect.is_used() {
             return vec![connect];
         }
-        let routes = port.ingress_routes(self.graph).into_iter().take(MAX_PAGES);
-        let mut found: Vec<Candidate> = routes.map(|route| self.tried(route)).collect();
-        let get_home = || self.prober.get(port, "/");
-        let working = (1..HOME_ATTEMPTS).find_map(|_| get_home().filter(|home| home.status < 500));
-        let home = working.or_else(get_home);
-        if let Some(home) = &home {
+        let routes = port.ingress_routes(self.graph).into_iter().enumerate();
+        let too_many = format!("the limit is {MAX_PAGES} Ingress routes of one port");
+        let try_route = |(index, route): (usize, Candidate)| {
+            if index < MAX_PAGES { self.tried(route) } else { route.omit(&too_many) }
+        };
+        let mut found: Vec<Candidate> = routes.map(try_route).collect();
+        let home = self.find_site(port, "/");
+        if let Some((site, answer)) = &home {
             let reach = if port.is_published() { Reach::Route } else { Reach::Page };
-            found.extend(self.of_home(port, home.clone()).into_iter().map(|page| Candidate { reach, ..page }));
+            found.extend(self.of_home(site, answer.clone()).into_iter().map(|page| Candidate { reach, ..page }));
         }
         found.extend(port.probe().map(|probe| self.tried(probe.shallow())));
         if !found.iter().any(Candidate::is_used) {
-            found.push(match home.filter(|home| matches!(home.status, 401..=405)) {
-                Some(home) => {
-                    self.tried(port.http("/", "The only known answer").shallow().with("status", i64::from(home.status)))
+            found.push(match home.filter(|(_, home)| matches!(home.status, 401..=405)) {
+                Some((site, home)) => {
+                    self.tried(site.http("/", "The only known answer").shallow().with("status", i64::from(home.status)))
                 }
                 None => connect,
             });
@@ -155,15 +176,23 @@ impl Chooser<'_> {
             let Some(answer) = self.prober.get(port, &next).filter(|answer| answer.status < 400) else { break };
             (path, response) = (next, answer);
         }
-        let mut found = Vec::new();
-        if !(400..500).contains(&response.status) {
-            found.push(self.tried(port.http(&path, "The home page").logged_in(response.status)));
+        let home = port.http(&path, "The home page");
+        let mut found = vec![match response.status {
+            status @ 400..500 => home.omit(&format!("it answers {status} without a fault; name a page with --url")),
+            _ => self.tried(home),
+        }];
+        // An application that has lost its data may redirect elsewhere, while the old target still works.
+        if path != "/" {
+            found.push(self.tried(port.http("/", "The redirect to the home page")));
         }
         found.extend(self.crawl(port, &path, &response.body));
         // A page may repeat a credential in a link or a form.
         let secrets = credentials::secrets(&[]);
         let has_secret = |text: &str| secrets.iter().any(|secret| text.contains(secret));
-        found.retain(|one| !one.table.values().filter_map(toml::Value::as_str).any(has_secret));
+        for one in found.iter_mut().filter(|one| one.table.values().filter_map(toml::Value::as_str).any(has_secret)) {
+            let unnamed = Candidate::check(one.reason.clone()).with("name", format!("a page of {}", port.workload));
+            *one = unnamed.omit("its address or its form repeats a value of --header");
+        }
         found
     }
 
@@ -188,7 +217,7 @@ impl Chooser<'_> {
         let unseen = links.iter().filter(|link| seen.insert(pages::route(link)));
         for (link, page) in unseen.filter_map(|link| Some((link, fetch(link)?))).take(MAX_PAGES) {
             posts.extend(page.posts);
-            linked.push(port.http(link, "A linked page").logged_in(200));
+            linked.push(port.http(link, "A linked page"));
         }
         seen.clear();
         let posts = posts.into_iter().filter(|post| seen.insert(pages::route(&post.path))).take(MAX_PAGES);

@@ -1,9 +1,13 @@
 //! Derives a scenario's checks from a running application, for the commands that take `--namespace` or manifests.
 
 mod checks;
+mod healthy;
+mod kill_nodes;
+mod live;
 mod pages;
 mod ports;
 pub(crate) mod preview;
+mod site;
 #[cfg(test)]
 mod tests;
 mod visit;
@@ -12,43 +16,33 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use toml::{Table, Value};
 use trellis_proto::patience::stretched;
 
+pub(crate) use self::healthy::Trial;
 use self::{
-    checks::{Chooser, Permission, Prober},
+    checks::{Chooser, Permission, Prober, Refusal},
+    live::Live,
     ports::Port,
 };
 use crate::{
-    Error, Options, Result,
+    Error, Result,
     backend::ChaosBackend,
     call_graph::Reach,
-    client::Fetched,
-    credentials,
     dependencies::{Graph, belongs_to_test},
     interrupt,
-    objects::{self, Objects, PodState, Workload},
+    objects::{Objects, PodState, Workload},
     report::printable,
-    runner::{self, Inspector},
-    scenario::{
-        KillNodes, Request, Scenario,
-        document::{Document, duration_value},
-        har, manifest,
-    },
-    series::say,
+    runner::Inspector,
+    scenario::{RESILIENCE_INTERVAL, Request, Scenario, document::Document, har, manifest},
     topology::Topology,
 };
 
 /// A Pod without a readiness probe is Ready before it listens.
 const START_LIMIT: Duration = Duration::from_secs(60);
-/// A server may be Ready before it works, and leaving out its check would hide that.
-const WARM_UP: Duration = Duration::from_secs(20);
-const RETRY_PERIOD: Duration = Duration::from_millis(500);
-const ATTEMPTS: u32 = 5;
 
 /// An application that no scenario describes.
 #[derive(Clone, Debug, Default)]
@@ -69,6 +63,8 @@ pub struct Subject {
     pub har: Option<PathBuf>,
     /// The `SERVICE[:PORT]` for a `HOST[:PORT]` of the recording.
     pub har_hosts: Vec<(String, String)>,
+    /// The time between two requests of a check. Without it, that follows the healthy latency.
+    pub interval: Option<Duration>,
 }
 
 /// A `[[check]]` or `[[data]]` table.
@@ -80,6 +76,8 @@ pub(crate) struct Candidate {
     /// Why it is not used.
     pub omitted: Option<String>,
     pub reach: Reach,
+    /// Of the healthy application.
+    pub latency: Duration,
 }
 
 pub(crate) struct Derived {
@@ -88,21 +86,33 @@ pub(crate) struct Derived {
     pub candidates: Vec<Candidate>,
     pub workloads: BTreeSet<Workload>,
     pub entries: BTreeMap<Workload, Reach>,
+    /// The workloads of which the checks see only a health endpoint or a port.
+    pub health_only: BTreeSet<Workload>,
 }
 
 impl Candidate {
     fn check(reason: String) -> Self {
-        Self { key: "check", table: Table::new(), reason, omitted: None, reach: Reach::Entry }
+        Self { key: "check", table: Table::new(), reason, omitted: None, reach: Reach::Entry, latency: Duration::ZERO }
+    }
+
+    fn given(request: &Request) -> Self {
+        Self::check("From --url".to_owned()).with("http", request.to_string())
+    }
+
+    fn with_headers<'h>(self, headers: impl IntoIterator<Item = (&'h String, &'h String)>) -> Self {
+        let headers: Table = headers.into_iter().map(|(name, value)| (name.clone(), value.as_str().into())).collect();
+        if headers.is_empty() { self } else { self.with("headers", headers) }
+    }
+
+    /// `HOST[:PORT]`. A path may contain another Service's name.
+    fn authority(&self) -> &str {
+        let target = ["http", "grpc", "tcp", "service"].iter().find_map(|key| self.table.get(*key)?.as_str());
+        target.map_or("", |target| target.split('/').nth(2).unwrap_or(target))
     }
 
     fn with(mut self, key: &str, value: impl Into<Value>) -> Self {
         self.table.insert(key.to_owned(), value.into());
         self
-    }
-
-    /// A redirect to the login page must not count as a success.
-    fn logged_in(self, status: u16) -> Self {
-        if credentials::are_set() && status < 300 { self.with("status", i64::from(status)) } else { self }
     }
 
     fn shallow(self) -> Self {
@@ -131,7 +141,7 @@ impl Candidate {
 
 impl Subject {
     /// A scenario that only deploys.
-    pub(crate) fn deployment(&self, topology: &Topology) -> Result<Scenario> {
+    pub fn deployment(&self, topology: &Topology) -> Result<Scenario> {
         self.har.as_deref().map(har::read).transpose()?;
         let stem = self.manifests.first().and_then(|path| path.file_stem()?.to_str());
         let mut document = Document::default();
@@ -148,19 +158,32 @@ impl Subject {
         scenario.check_manifests().map(|()| scenario)
     }
 
+    /// The checks for `explore`.
     pub(crate) fn derive(
         &self,
         deployment: &Scenario,
         inspector: &Inspector<'_>,
         lab: &dyn ChaosBackend,
     ) -> Result<Derived> {
-        let topology = lab.topology();
-        let workloads = self.workloads(deployment, &inspector.objects, &inspector.older)?;
-        let prober = Live { inspector, topology, start: Instant::now() };
+        let mut derived = self.examine(deployment, &Live::new(inspector, lab.topology()), lab)?;
         let graph = Graph(inspector.objects.clone());
+        healthy::pace(&graph, &mut derived.candidates, self.interval, RESILIENCE_INTERVAL);
+        let mut document = deployment.document.clone();
+        for key in ["check", "data"] {
+            let used = derived.candidates.iter().filter(|candidate| candidate.key == key && candidate.is_used());
+            document.set(key, Vec::from_iter(used.map(|candidate| candidate.table.clone())));
+        }
+        Ok(Derived { scenario: document.generated(lab.topology())?, ..derived })
+    }
+
+    /// The result's scenario has no checks yet.
+    fn examine(&self, deployment: &Scenario, prober: &Live<'_>, lab: &dyn ChaosBackend) -> Result<Derived> {
+        let Inspector { objects, older, .. } = prober.inspector;
+        let workloads = self.workloads(deployment, objects, older)?;
+        let graph = Graph(objects.clone());
         let ports = ports::all(&graph, |workload| workloads.contains(workload));
-        prober.wait_for(ports.iter().map(Port::tcp));
-        if let Some(port) = checks::not_started(&ports, &prober) {
+        prober.wait_for(ports.iter().map(Port::tcp), stretched(START_LIMIT));
+        if let Some(port) = checks::not_started(&ports, prober) {
             let why = format!(
                 "it is Ready, but {} still refuses connections after {} s; if it starts slowly, give it a readiness probe, \
                  and otherwise correct the Service's targetPort",
@@ -169,10 +192,10 @@ impl Subject {
             );
             return Err(Error::Format { what: port.workload.to_string(), why });
         }
-        let permission = self.permission(lab, &workloads, &graph, &inspector.older);
-        let candidates = self.candidates(&Chooser { graph: &graph, prober: &prober, permission }, &ports)?;
+        let permission = self.permission(lab, &workloads, &graph, older);
+        let candidates = self.candidates(&prober.chooser(&graph, permission), &ports)?;
         for candidate in candidates.iter().filter(|one| one.is_used() && one.table.contains_key("status")) {
-            if let Some(error) = prober.attempt(candidate).err().and_then(|_| prober.error_of(candidate)) {
+            if let Some(Refusal(error)) = prober.attempt(candidate).err().and_then(|_| prober.sample(candidate).err()) {
                 let why = format!("it worked at first, but no longer ({error}); did another request log out?");
                 return Err(Error::Format { what: printable(&candidate.name()), why: printable(&why) });
             }
@@ -185,13 +208,8 @@ impl Subject {
             });
             return Err(self.error(&why));
         }
-        let mut document = deployment.document.clone();
-        for key in ["check", "data"] {
-            let used = candidates.iter().filter(|candidate| candidate.key == key && candidate.is_used());
-            document.set(key, Vec::from_iter(used.map(|candidate| candidate.table.clone())));
-        }
-        let entries = checks::entries(&graph, &candidates);
-        Ok(Derived { scenario: document.generated(topology)?, candidates, workloads, entries })
+        let (entries, health_only) = (checks::entries(&graph, &candidates), checks::health_only(&graph, &candidates));
+        Ok(Derived { scenario: deployment.clone(), candidates, workloads, entries, health_only })
     }
 
     fn error(&self, why: &str) -> Error {
@@ -217,15 +235,22 @@ impl Subject {
         if !self.read_only && (self.allow_writes || is_own) { Permission::Writes } else { Permission::Reads }
     }
 
-    fn candidates(&self, chooser: &Chooser<'_>, ports: &[Port]) -> Result<Vec<Candidate>> {
+    /// The checks of `--url`. Each must work.
+    fn given(&self, chooser: &Chooser<'_>, ports: &[Port]) -> Result<Vec<Candidate>> {
         let mut given = Vec::new();
         for request in &self.requests {
-            let candidate = Candidate::check("From --url".to_owned()).with("http", request.to_string());
-            if let Some(error) = chooser.prober.error_of(&candidate) {
-                return Err(Error::Format { what: format!("--url {request}"), why: printable(&error) });
-            }
-            given.push(candidate);
+            let port = ports.iter().find(|port| port.serves(request));
+            let site = port.zip(request.http.as_ref()).and_then(|(port, http)| chooser.find_site(port, &http.path));
+            let candidate = Candidate::given(request).with_headers(site.iter().flat_map(|(site, _)| site.headers()));
+            let invalid = |why: Refusal| Error::Format { what: format!("--url {request}"), why: printable(&why.0) };
+            let trials = chooser.prober.sample(&candidate).map_err(invalid)?;
+            given.push(candidate.expecting(&trials));
         }
+        Ok(given)
+    }
+
+    fn candidates(&self, chooser: &Chooser<'_>, ports: &[Port]) -> Result<Vec<Candidate>> {
+        let mut given = self.given(chooser, ports)?;
         if let Some(file) = &self.har {
             given.extend(visit::checks(file, &self.har_hosts, chooser, ports)?);
         }
@@ -254,29 +279,6 @@ impl Subject {
         }
         Ok(workloads)
     }
-
-    /// Adds the derived checks to `test`.
-    pub fn add_checks(&self, lab: &dyn ChaosBackend, options: &Options, test: &mut KillNodes) -> Result<()> {
-        let deployment = self.deployment(lab.topology())?;
-        let inspect = |inspector: &Inspector<'_>| {
-            let Derived { scenario, candidates, workloads, .. } = self.derive(&deployment, inspector, lab)?;
-            test.checks.extend(scenario.document.tables("check").cloned());
-            if test.data.is_empty() {
-                test.data.extend(scenario.document.tables("data").cloned());
-            }
-            for candidate in &candidates {
-                candidate.omitted.iter().for_each(|why| say(&format!("not checking {}: {why}", candidate.name())));
-            }
-            let replicas = |workload: &Workload| objects::ready_pods(&inspector.objects, workload).count();
-            let single = Vec::from_iter(workloads.iter().filter(|one| replicas(one) == 1).map(Workload::to_string));
-            if !single.is_empty() && test.max_outage.is_none() {
-                say(&format!("the checks only have to recover, because these have one replica: {}", single.join(", ")));
-                test.allow_outages();
-            }
-            Ok(())
-        };
-        runner::with_application(lab, &deployment, self.namespace.as_deref(), options, inspect, Ok)
-    }
 }
 
 /// The file itself, or the manifests directly in a directory.
@@ -300,66 +302,4 @@ fn files(path: &Path) -> Result<Vec<PathBuf>> {
 pub fn is_manifest(path: &Path) -> bool {
     path.is_dir()
         || path.extension().is_some_and(|end| ["yaml", "yml", "json"].iter().any(|own| end.eq_ignore_ascii_case(own)))
-}
-
-struct Live<'a> {
-    inspector: &'a Inspector<'a>,
-    topology: &'a Topology,
-    start: Instant,
-}
-
-impl Live<'_> {
-    fn wait_for(&self, candidates: impl Iterator<Item = Candidate>) {
-        let is_early = || self.start.elapsed() < stretched(START_LIMIT);
-        for candidate in candidates {
-            while is_early() && !interrupt::received() && self.attempt(&candidate).is_err() {
-                thread::sleep(RETRY_PERIOD);
-            }
-        }
-    }
-
-    fn attempt(&self, candidate: &Candidate) -> Result<()> {
-        interrupt::check()?;
-        let mut document = Document::default();
-        let mut table = candidate.table.clone();
-        if table.contains_key("http") {
-            table.insert("timeout".to_owned(), "5s".into());
-        }
-        document.set(candidate.key, vec![table]);
-        document.expect("cluster_checks", false);
-        document.expect("converge_within", duration_value(stretched(START_LIMIT)));
-        self.inspector.try_check(&document.generated(self.topology)?)
-    }
-}
-
-impl Prober for Live<'_> {
-    fn get(&self, port: &Port, path: &str) -> Option<Fetched> {
-        interrupt::check().ok()?;
-        let request = Request::http(&format!("http://{}{path}", port.authority())).ok()?;
-        let response = self.inspector.fetch(port.address, &request);
-        if response.as_ref().is_none_or(|response| response.status >= 500) {
-            // Gives a starting server time before the next request.
-            thread::sleep(RETRY_PERIOD);
-        }
-        response
-    }
-
-    /// A request must succeed twice in a row, because a form may accept the same values only once. It has several
-    /// attempts, because leaving out a check for a slow moment would hide weaknesses. A data check retries by itself.
-    fn error_of(&self, candidate: &Candidate) -> Option<String> {
-        let mut result = self.attempt(candidate);
-        if candidate.key == "check" {
-            for _ in (0..).take_while(|count| *count < ATTEMPTS || self.start.elapsed() < WARM_UP) {
-                result = self.attempt(candidate).and_then(|()| self.attempt(candidate));
-                if result.is_ok() || interrupt::received() {
-                    break;
-                }
-                thread::sleep(RETRY_PERIOD);
-            }
-        }
-        result.err().map(|error| match error {
-            Error::Format { why, .. } => why,
-            other => other.to_string(),
-        })
-    }
 }

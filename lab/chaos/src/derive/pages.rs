@@ -113,7 +113,8 @@ impl Page {
 
     fn add_link(&mut self, base: &str, reference: &str) {
         let Some(link) = resolve(base, reference) else { return };
-        let extension = route(&link).rsplit('/').next().and_then(|file| Some(file.rsplit_once('.')?.1.to_owned()));
+        let path = route(link.split('?').next().unwrap_or_default());
+        let extension = path.rsplit('/').next().and_then(|file| Some(file.rsplit_once('.')?.1.to_owned()));
         let is_page = extension.is_none_or(|extension| ["html", "php", "jsp", "aspx"].contains(&extension.as_str()));
         let is_new = self.links.iter().all(|other| route(other) != route(&link));
         if is_page && is_new && self.links.len() < MAX_LINKS && !sounds_destructive(&link) {
@@ -122,11 +123,14 @@ impl Page {
     }
 }
 
-/// The same for paths that differ only in an identifier or a query.
-pub(super) fn route(path: &str) -> String {
-    let segments = path.split('?').next().unwrap_or_default().split('/');
-    let general = segments.map(|segment| if segment.contains(|c: char| c.is_ascii_digit()) { "*" } else { segment });
-    general.collect::<Vec<_>>().join("/")
+/// The same for addresses that differ only in an identifier. `/?p=1` is another page than `/`.
+pub(super) fn route(address: &str) -> String {
+    let general = |part: &str| if part.contains(|c: char| c.is_ascii_digit()) { "*" } else { part }.to_owned();
+    let (path, query) = address.split_once('?').unwrap_or((address, ""));
+    let path = Vec::from_iter(path.split('/').map(general)).join("/");
+    let parameter = |pair: &str| Vec::from_iter(pair.split('=').map(general)).join("=");
+    let parameters = Vec::from_iter(query.split('&').filter(|pair| !pair.is_empty()).map(parameter));
+    if parameters.is_empty() { path } else { format!("{path}?{}", parameters.join("&")) }
 }
 
 /// `None` for another server, and for unusual characters.

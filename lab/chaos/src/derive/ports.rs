@@ -1,6 +1,9 @@
 //! The ports of an application's Services, and the checks that its objects suggest for them.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use toml::Table;
 use trellis_model::k8s_openapi::{
@@ -24,6 +27,7 @@ use crate::{
 const READ_ONLY: [&str; 9] = ["r", "ro", "read", "readonly", "repl", "replica", "replicas", "slave", "follower"];
 
 /// A TCP port of a workload, and the Service through which it is checked.
+#[derive(Clone)]
 pub(super) struct Port {
     pub workload: Workload,
     pub service: String,
@@ -34,6 +38,8 @@ pub(super) struct Port {
     target: u16,
     is_headless: bool,
     containers: Vec<Container>,
+    /// What its pages need.
+    headers: BTreeMap<String, String>,
 }
 
 /// A port that several Services lead to is listed once.
@@ -76,7 +82,37 @@ impl Port {
             target,
             is_headless,
             containers,
+            headers: BTreeMap::new(),
         })
+    }
+
+    pub fn headers(&self) -> &BTreeMap<String, String> {
+        &self.headers
+    }
+
+    pub fn with_headers(&self, headers: BTreeMap<String, String>) -> Self {
+        Self { headers, ..self.clone() }
+    }
+
+    /// The hosts that its probes send, and those of its Ingresses.
+    pub fn host_names(&self, graph: &Graph) -> Vec<String> {
+        let probes =
+            self.containers.iter().flat_map(|one| [&one.readiness_probe, &one.liveness_probe, &one.startup_probe]);
+        let headers =
+            probes.flatten().flat_map(|probe| &probe.http_get).flat_map(|get| objects::items(&get.http_headers));
+        let probed =
+            headers.filter(|header| header.name.eq_ignore_ascii_case("host")).map(|header| header.value.clone());
+        let routed = self.routes(graph).into_iter().filter_map(|(host, _)| host);
+        let mut seen = BTreeSet::new();
+        routed.chain(probed).filter(|host| seen.insert(host.clone())).collect()
+    }
+
+    /// Whether the request names its Service and its port. A name without a Namespace is in `default`.
+    pub fn serves(&self, request: &Request) -> bool {
+        let mut labels = request.host.split('.');
+        let (service, namespace) = (labels.next(), labels.next().unwrap_or("default"));
+        let is_named = service == Some(&self.service) && namespace == self.workload.namespace;
+        request.port == self.address.port() && (is_named || request.host == self.address.ip().to_string())
     }
 
     pub fn is_read_only(&self) -> bool {
@@ -95,11 +131,16 @@ impl Port {
     pub fn http(&self, path: &str, reason: &str) -> Candidate {
         let authority = self.authority();
         let url = format!("http://{}{path}", authority.strip_suffix(":80").unwrap_or(&authority));
-        Candidate::check(format!("{reason} of {}", self.workload)).with("http", url)
+        Candidate::check(format!("{reason} of {}", self.workload)).with("http", url).with_headers(&self.headers)
     }
 
     /// The path of a `Location` on the same server, which may know only its container's port.
     pub fn redirection(&self, from: &str, location: &str) -> Option<String> {
+        let own_host = self.headers.get("Host");
+        let on_own_host = own_host.and_then(|host| location.split_once("://")?.1.strip_prefix(host.as_str()));
+        if let Some(path) = on_own_host.filter(|path| path.starts_with('/')) {
+            return pages::resolve(from, path);
+        }
         let Ok(url) = Request::http(location) else { return pages::resolve(from, location) };
         let is_same = url.host == format!("{}.{}", self.service, self.workload.namespace);
         url.http.filter(|_| is_same && (url.port == 80 || self.has_number(url.port))).map(|http| http.path)
@@ -152,20 +193,24 @@ impl Port {
         Some(if headers.is_empty() { candidate } else { candidate.with("headers", headers) })
     }
 
-    pub fn ingress_routes(&self, graph: &Graph) -> Vec<Candidate> {
+    /// The host and the path of each Ingress route that leads to it.
+    fn routes<'g>(&self, graph: &'g Graph) -> Vec<(Option<String>, &'g str)> {
         let own = graph.0.of::<Ingress>().filter(|ingress| ingress.namespace() == self.workload.namespace);
         let mut routes = Vec::new();
         for rule in own.filter_map(|ingress| ingress.spec.as_ref()?.rules.as_ref()).flatten() {
-            for route in rule.http.iter().flat_map(|http| &http.paths).filter(|route| self.is(&route.backend)) {
-                let candidate = self.http(route.path.as_deref().unwrap_or("/"), "An Ingress route");
-                let candidate = Candidate { reach: crate::call_graph::Reach::Route, ..candidate };
-                routes.push(match &rule.host {
-                    Some(host) => candidate.with("headers", BTreeMap::from([("Host", host.replace('*', "www"))])),
-                    None => candidate,
-                });
-            }
+            let host = rule.host.as_ref().map(|host| host.replace('*', "www"));
+            let paths = rule.http.iter().flat_map(|http| &http.paths).filter(|route| self.is(&route.backend));
+            routes.extend(paths.map(|route| (host.clone(), route.path.as_deref().unwrap_or("/"))));
         }
         routes
+    }
+
+    pub fn ingress_routes(&self, graph: &Graph) -> Vec<Candidate> {
+        let check = |(host, path): (Option<String>, &str)| {
+            let site = self.with_headers(host.map(|host| ("Host".to_owned(), host)).into_iter().collect());
+            Candidate { reach: crate::call_graph::Reach::Route, ..site.http(path, "An Ingress route") }
+        };
+        self.routes(graph).into_iter().map(check).collect()
     }
 
     fn is(&self, backend: &IngressBackend) -> bool {

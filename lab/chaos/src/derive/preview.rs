@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 use trellis_model::{AnyObject, Resource};
 
 use super::{
-    Candidate, Subject,
-    checks::{Chooser, Permission, Prober},
+    Candidate, Subject, Trial,
+    checks::{Chooser, Permission, Prober, Refusal},
     ports::{self, Port},
 };
 use crate::{
@@ -28,8 +28,8 @@ impl Prober for Assumed {
         Some(Fetched { status: 200, ..Fetched::default() })
     }
 
-    fn error_of(&self, _: &Candidate) -> Option<String> {
-        None
+    fn sample(&self, _: &Candidate) -> Result<Vec<Trial>, Refusal> {
+        Ok(Vec::new())
     }
 }
 

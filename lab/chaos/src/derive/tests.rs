@@ -3,6 +3,10 @@
 use serde_json::{Value as Json, json};
 
 use super::{pages::Page, *};
+use crate::{
+    client::{Answer, Fetched},
+    credentials,
+};
 
 /// Serves its pages on port 80, and fails every check whose name contains "broken" or "closed".
 struct Site(&'static [(&'static str, &'static str)]);
@@ -17,10 +21,11 @@ impl Prober for Site {
         (port.address.port() == 80).then(|| Fetched { status, location, body: body.to_owned() })
     }
 
-    fn error_of(&self, candidate: &Candidate) -> Option<String> {
+    fn sample(&self, candidate: &Candidate) -> Result<Vec<Trial>, Refusal> {
         assert!(!candidate.name().contains("forbidden"), "{candidate:?}");
         let errors = [("broken", "HTTP status 500"), ("closed", "Connection refused")];
-        errors.iter().find(|(word, _)| candidate.name().contains(word)).map(|(_, error)| (*error).to_owned())
+        let error = errors.iter().find(|(word, _)| candidate.name().contains(word));
+        error.map_or(Ok(Vec::new()), |(_, error)| Err(Refusal((*error).to_owned())))
     }
 }
 
@@ -157,7 +162,12 @@ fn only_the_home_page_and_its_redirects_are_sent_unasked() {
     let objects = [pod("web", &json!({})), service("web", "web", 80, 8080)];
     const PAGE: &str = "<a href=/forbidden>Notes</a><form method=post action=/forbidden/add></form>";
     let site = Site(&[("/", "-> /en"), ("/en", "-> http://web.shop:8080/en/"), ("/en/", PAGE)]);
-    let expected = ["http://web.shop/en/", "# POST http://web.shop/forbidden/add", "# http://web.shop/forbidden"];
+    let expected = [
+        "http://web.shop/en/",
+        "http://web.shop/",
+        "# POST http://web.shop/forbidden/add",
+        "# http://web.shop/forbidden",
+    ];
     assert_eq!(choose(&objects, &site, true), expected);
     for site in [Site(&[("/", "-> http://login.example/forbidden")]), Site(&[("/", "-> /")])] {
         assert_eq!(choose(&objects, &site, true), ["http://web.shop/"]);
@@ -174,7 +184,7 @@ fn a_recording_reaches_only_the_application_and_its_credentials_are_not_printed(
     let entries = [
         entry("GET", "https://login.example/forbidden", "text/html"),
         entry("GET", "http://localhost:3000/notes/1;jsessionid=secret-path?key=secret-query", "text/html"),
-        entry("GET", "http://localhost:3000/notes/2", "text/html"),
+        entry("GET", "http://localhost:3000/notes/2?key=secret-query", "text/html"),
         entry("GET", "http://localhost:3000/main.js", "text/javascript"),
         entry("PUT", "http://localhost:3000/forbidden", ""),
     ];
@@ -233,4 +243,88 @@ fn a_link_that_fails_once_is_tried_again() {
     let objects = [pod("web", &json!({})), service("web", "web", 80, 80)];
     let site = Site(&[("/", "<a href=/late>a</a><a href=/absent>b</a>"), ("/late", "503")]);
     assert_eq!(choose(&objects, &site, false), ["http://web.shop/", "http://web.shop/late"]);
+}
+
+/// Answers every other host than `www.example` with this status and location.
+struct VirtualHost(u16, Option<&'static str>);
+
+impl Prober for VirtualHost {
+    fn get(&self, port: &Port, _: &str) -> Option<Fetched> {
+        let is_own = port.headers().get("Host").is_some_and(|host| host == "www.example");
+        let other = Fetched { status: self.0, location: self.1.map(str::to_owned), ..Fetched::default() };
+        Some(if is_own { Fetched { status: 200, ..Fetched::default() } } else { other })
+    }
+
+    fn sample(&self, _: &Candidate) -> Result<Vec<Trial>, Refusal> {
+        Ok(Vec::new())
+    }
+}
+
+#[test]
+fn a_page_gets_the_host_that_it_needs_or_is_reported() {
+    let host = json!([{"name": "Host", "value": "www.example"}]);
+    let probed = json!({"livenessProbe": {"httpGet": {"path": "/health", "port": 80, "httpHeaders": host}}});
+    let anonymous = json!({"livenessProbe": {"httpGet": {"path": "/health", "port": 80}}});
+    for (container, site, has_host, is_used) in [
+        (&probed, VirtualHost(400, None), true, true),
+        (&anonymous, VirtualHost(301, Some("http://www.example/")), true, true),
+        (&anonymous, VirtualHost(302, Some("https://login.example/")), false, true),
+        (&anonymous, VirtualHost(400, None), false, false),
+    ] {
+        let graph = Graph(Objects::with([pod("web", container), service("web", "web", 80, 80)]));
+        let chooser = Chooser { graph: &graph, prober: &site, permission: Permission::Reads };
+        let chosen = chooser.choose(Vec::new(), &ports::all(&graph, |_| true));
+        let home = chosen.iter().find(|one| one.name() == "http://web.shop/").unwrap();
+        assert_eq!((home.table.contains_key("headers"), home.is_used()), (has_host, is_used), "{chosen:?}");
+        assert_eq!(checks::health_only(&graph, &chosen).is_empty(), is_used);
+    }
+}
+
+#[test]
+fn a_check_expects_only_what_was_stable() {
+    let expected = |answers: [(u16, Option<&str>); 2]| {
+        let answer = |(status, path): (u16, Option<&str>)| Answer { status, redirect: path.map(str::to_owned) };
+        let trials = answers.map(|one| Trial { answer: Some(answer(one)), ..Trial::default() });
+        let candidate = Candidate::check(String::new()).expecting(&trials);
+        Vec::from_iter(Document(candidate.table).to_toml().lines()).join(", ")
+    };
+    assert_eq!(expected([(200, None); 2]), "status = 200");
+    assert_eq!(expected([(302, Some("/login")); 2]), "redirect = \"/login\", status = 302");
+    assert_eq!(expected([(302, Some("/a1")), (302, Some("/b2"))]), "status = 302");
+    assert_eq!(expected([(201, None), (200, None)]), "redirect = false");
+    assert_eq!(expected([(302, Some("/a")), (200, None)]), "");
+}
+
+#[test]
+fn the_checks_of_a_workload_share_one_budget() {
+    let objects = ["web", "api"].map(|name| [pod(name, &json!({})), service(name, name, 80, 80)]);
+    let graph = Graph(Objects::with(objects.concat()));
+    let intervals = |milliseconds: u64, chosen| {
+        let mut candidates = ["web.shop/a", "web.shop/b", "api.shop/"].map(|page| Candidate {
+            latency: Duration::from_millis(milliseconds),
+            ..Candidate::check(String::new()).with("http", format!("http://{page}"))
+        });
+        healthy::pace(&graph, &mut candidates, chosen, RESILIENCE_INTERVAL);
+        candidates.map(|one| one.table.get("interval").and_then(Value::as_str).unwrap_or("-").to_owned()).join(" ")
+    };
+    assert_eq!(intervals(5, None), "- - -");
+    assert_eq!(intervals(100, None), "0.6s 0.6s 0.3s");
+    assert_eq!(intervals(1000, None), "2s 2s 1s");
+    assert_eq!(intervals(1000, Some(Duration::from_millis(50))), "0.05s 0.05s 0.05s");
+}
+
+#[test]
+fn a_visit_goes_to_the_only_web_server_and_keeps_pages_that_differ_in_their_query() {
+    let entry = |query| json!({"request": {"method": "GET", "url": format!("http://localhost:9000/{query}")}, "response": {"status": 200}});
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let entries = ["", "?p=1", "?p=2"].map(entry);
+    fs::write(&file, json!({"log": {"entries": entries}}).to_string()).unwrap();
+    let names = |other: &str| json!({"env": [{"name": "NAME", "value": other}]});
+    let services = [service("blog", "blog", 80, 80), service("ssh", "blog", 22, 22), service("db", "db", 3306, 3306)];
+    let graph =
+        Graph(Objects::with([pod("blog", &names("db")), pod("db", &names("blog"))].into_iter().chain(services)));
+    let chooser = Chooser { graph: &graph, prober: &Site(&[]), permission: Permission::Reads };
+    let found = visit::checks(file.path(), &[], &chooser, &ports::all(&graph, |_| true)).unwrap();
+    let expected = ["GET http://blog.shop/ (entry 0)", "GET http://blog.shop/ (entry 1)"];
+    assert_eq!(Vec::from_iter(found.iter().map(Candidate::name)), expected);
 }

@@ -16,6 +16,7 @@ use crate::{
     Error, Result,
     dependencies::Graph,
     ingress,
+    objects::Workload,
     report::printable,
     scenario::{Request, har},
 };
@@ -33,15 +34,18 @@ pub(super) fn checks(
 ) -> Result<Vec<Candidate>> {
     let entries = har::read(file)?;
     let site = entries.iter().filter_map(har::Entry::url).find(is_local).map(|url| origin(&url));
-    let router = Router { graph: chooser.graph, ports, hosts, site };
+    let ports = Vec::from_iter(ports.iter().filter(|port| port.database.is_none()));
+    // A first request may be slow.
+    let speaks_http = |port: &&Port| (0..2).any(|_| chooser.prober.get(port, "/").is_some());
+    let web_servers = if ports.len() > 1 { ports.iter().copied().filter(speaks_http).collect() } else { Vec::new() };
+    let router = Router { graph: chooser.graph, ports, web_servers, hosts, site };
     let (mut found, mut seen, mut foreign) = (Vec::<Candidate>::new(), BTreeSet::new(), BTreeSet::new());
     for (entry, index) in entries.iter().zip(0_i64..) {
         let (Some(url), Some(status), method) = (entry.url(), entry.expected_status(), entry.method()) else {
             continue;
         };
-        if method == "OPTIONS"
-            || !seen.insert((origin(&url), method, pages::route(har::printable_path(&url)), entry.body(), status))
-        {
+        let route = pages::route(&format!("{}?{}", har::printable_path(&url), url.query().unwrap_or_default()));
+        if method == "OPTIONS" || !seen.insert((origin(&url), method, route, entry.body(), status)) {
             continue;
         }
         let Some(port) = router.port_of(&url) else {
@@ -88,21 +92,34 @@ fn is_local(url: &Uri) -> bool {
 
 struct Router<'a> {
     graph: &'a Graph,
-    ports: &'a [Port],
+    /// Without those of databases.
+    ports: Vec<&'a Port>,
+    /// Those that answer HTTP, if there is a choice.
+    web_servers: Vec<&'a Port>,
     hosts: &'a [(String, String)],
     /// The first local origin, which stands for the only front end.
     site: Option<String>,
 }
 
+/// Keeps the ports that pass the test, unless none does.
+fn narrow(ports: &mut Vec<&Port>, test: impl Fn(&Port) -> bool) {
+    if ports.iter().any(|port| test(port)) {
+        ports.retain(|port| test(port));
+    }
+}
+
 impl Router<'_> {
     fn port_of(&self, url: &Uri) -> Option<&Port> {
         let (origin, graph) = (origin(url), self.graph);
-        let mut ports = Vec::from_iter(self.ports.iter().filter(|port| port.database.is_none()));
+        let mut ports = self.ports.clone();
+        let is_web_server = |port: &Port| self.web_servers.iter().any(|one| one.authority() == port.authority());
         if let Some((_, service)) = self.hosts.iter().find(|(host, _)| *host == origin) {
             let is_named = |port: &&Port| {
                 port.service == *service || format!("{}:{}", port.service, port.address.port()) == *service
             };
-            return ports.into_iter().find(is_named);
+            ports.retain(is_named);
+            narrow(&mut ports, is_web_server);
+            return ports.first().copied();
         }
         let ingresses = Vec::from_iter(graph.0.of::<Ingress>().cloned());
         let request = Request::http(&format!("http://{origin}{}", url.path())).ok();
@@ -115,11 +132,11 @@ impl Router<'_> {
         };
         if ports.iter().any(is_host) {
             ports.retain(is_host);
+            narrow(&mut ports, is_web_server);
         } else if self.site == Some(origin) {
-            let calls = |caller: &Port, port: &Port| {
-                caller.workload != port.workload && graph.named_by(&caller.workload).contains(&port.workload)
-            };
-            ports.retain(|port| !self.ports.iter().any(|caller| calls(caller, port)));
+            narrow(&mut ports, is_web_server);
+            let called = BTreeSet::from_iter(ports.iter().flat_map(|caller| self.callees(caller)));
+            narrow(&mut ports, |port| !called.contains(&port.workload));
         } else {
             return None;
         }
@@ -127,5 +144,9 @@ impl Router<'_> {
             ports.retain(|port| port.has_number(url.port_u16().unwrap_or(80)));
         }
         ports.pop().filter(|_| ports.is_empty())
+    }
+
+    fn callees(&self, caller: &Port) -> impl Iterator<Item = Workload> {
+        self.graph.named_by(&caller.workload).into_iter().filter(|callee| *callee != caller.workload)
     }
 }

@@ -11,10 +11,11 @@ use crate::{
     application::Application,
     backend::{ChaosBackend, chaos_lock},
     call_graph::CallGraph,
-    client::Fetched,
+    client::{Fetched, Finished},
     cluster::Client,
     credentials,
-    dependencies::{self, Graph},
+    dependencies::Graph,
+    derive::Trial,
     faults, helper,
     objects::{self, Metadata, Objects, Workload},
     remote::{self, Visible},
@@ -82,14 +83,10 @@ impl<'a> Inspector<'a> {
 
     /// The calls that the workloads' configuration names, and those for which their Pods have connections.
     pub fn call_graph(&self, workloads: &BTreeSet<Workload>) -> CallGraph {
-        let Runner { lab, api, .. } = &self.runner;
+        let lab = &self.runner.lab;
         let pods = Vec::from_iter(workloads.iter().filter_map(|one| objects::ready_pods(&self.objects, one).next()));
         let mut graph = Graph(self.objects.clone());
-        // A database's URL is often in a Secret. The user need not have access to it.
-        let secrets = pods.iter().flat_map(|pod| dependencies::secret_names(pod).map(|name| (pod.namespace(), name)));
-        for (namespace, name) in BTreeSet::from_iter(secrets) {
-            graph.0.extend(api.get_any(Resource::Secret, namespace, name).ok().flatten());
-        }
+        graph.0.extend(self.runner.secrets_of(pods.iter().copied()));
         let mut calls = CallGraph::default();
         for pod in pods {
             let request = helper::Request::Servers { pod_uid: pod.uid().to_owned() };
@@ -110,8 +107,8 @@ impl<'a> Inspector<'a> {
         helper::ask(lab, &lab.topology().nodes[0].name, &fetch).ok()?
     }
 
-    /// Runs the scenario's only `[[check]]` or `[[data]]` once.
-    pub fn try_check(&self, scenario: &Scenario) -> Result<()> {
+    /// Runs the scenario's only `[[data]]` once, or its only `[[check]]` from two nodes.
+    pub fn try_check(&self, scenario: &Scenario) -> Result<Vec<Trial>> {
         let Runner { lab, runtime, clock, .. } = &self.runner;
         if scenario.checks.is_empty() {
             let mut runner = Runner::new(*lab, scenario, self.options)?;
@@ -119,20 +116,23 @@ impl<'a> Inspector<'a> {
             let started = runner.application.deploy().and_then(|()| runner.start_data_checks());
             runner.data.stop();
             runner.clean_up(true);
-            return started;
+            return started.map(|()| Vec::new());
         }
         let mut traffic = Traffic::new(*lab, scenario, runtime.handle().clone(), clock.clone());
         traffic.dns = faults::dns_server(&self.objects).ok();
         // A NetworkPolicy always admits the Pod's own node.
+        let mut trials = Vec::new();
         for node in 0..lab.topology().nodes.len().min(2) {
-            if let Some(mut why) = traffic.probe_once(0, node)? {
+            let Finished { error, answer, latency, .. } = traffic.probe_once(0, node)?;
+            trials.push(Trial { answer, latency });
+            if let Some(mut why) = error {
                 if why.starts_with("connecting timed out") {
                     why += "; if a NetworkPolicy denies the nodes, admit them, or check the Ingress with --url";
                 }
                 return Err(Error::Format { what: scenario.checks[0].name.clone(), why });
             }
         }
-        Ok(())
+        Ok(trials)
     }
 }
 

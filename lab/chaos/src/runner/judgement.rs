@@ -91,7 +91,8 @@ impl Runner<'_> {
 
         self.add_causes(&mut data, &mut cluster);
         let targets = self.faults.iter().flat_map(|fault| &fault.impacts).map(|impact| &impact.workload);
-        let profiled = BTreeSet::from_iter(targets.chain(&self.scope.application).filter(|_| scenario.resilience));
+        let is_profiled = scenario.resilience || scenario.survival.is_some();
+        let profiled = BTreeSet::from_iter(targets.chain(&self.scope.application).filter(|_| is_profiled));
         let mut run = Run {
             duration,
             error: error.map(|error| error.to_string()),
@@ -105,6 +106,7 @@ impl Runner<'_> {
             cluster,
             replacement_p99: scenario.replacement_p99,
             resilience: scenario.resilience.then(|| scenario.accepted.clone()),
+            survival: self.scope.survival.clone(),
             ..Run::default()
         };
         let events = self.add_logs_and_events(&mut run);

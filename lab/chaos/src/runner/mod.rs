@@ -10,6 +10,7 @@ mod phases;
 mod recovery;
 mod scope;
 mod setup;
+mod survival;
 mod waiting;
 
 use std::{

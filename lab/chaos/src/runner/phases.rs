@@ -61,7 +61,7 @@ impl<'a> Runner<'a> {
         loop {
             self.check_interrupt()?;
             attempts.count += 1;
-            attempts.error = self.traffic.probe_once(index, 0)?;
+            attempts.error = self.traffic.probe_once(index, 0)?.error;
             if attempts.error.is_none() || check.invariant || Instant::now() + check.interval >= deadline {
                 return Ok(attempts);
             }

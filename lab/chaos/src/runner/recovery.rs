@@ -8,7 +8,7 @@ use crate::{
     checks::activity::Activity,
     clock::Seconds,
     outages::recovery::{self, Unrecovered},
-    scenario::{Check, When},
+    scenario::{Check, CheckSpec, When},
 };
 
 impl Runner<'_> {
@@ -41,9 +41,15 @@ impl Runner<'_> {
         self.wait_for_checks(undecided, self.clock.now())
     }
 
+    /// Only a check that has had the time to recover can be called changed.
+    fn recovery_spec(&self, check: &Check) -> CheckSpec {
+        let patience = self.scenario.survival.as_ref().map(|_| self.scenario.converge_within);
+        CheckSpec { max_outage: check.max_outage.max(patience.unwrap_or_default()), ..check.spec() }
+    }
+
     fn wait_for_checks(&mut self, checks: Vec<(usize, &Check)>, through: Seconds) -> Result<()> {
         let (start, healed, nodes) = (Instant::now(), self.healed(), self.lab.topology().nodes.len());
-        let limit = |check: &Check| recovery::limit(&check.spec(), nodes, self.scenario.converge_within);
+        let limit = |check: &Check| recovery::limit(&self.recovery_spec(check), nodes, self.scenario.converge_within);
         let longest = checks.iter().map(|(_, check)| limit(check)).max().unwrap_or(Duration::ZERO);
         let mut results = vec![Err(Unrecovered::NotAwaited); checks.len()];
         let _ = self.poll(longest, || {
@@ -53,8 +59,12 @@ impl Runner<'_> {
                     continue;
                 }
                 let latest = self.traffic.latest(*index);
-                if result.is_err() {
+                if result.is_err() || self.scenario.survival.is_some() {
+                    *result = recovery::assess(&self.recovery_spec(check), &latest, healed, through);
+                }
+                if self.has_changed(*index, healed) {
                     *result = recovery::assess(&check.spec(), &latest, healed, through);
+                    continue;
                 }
                 if let Err(why) = result {
                     awaited = Some(format!("check {:?}: {why}", check.name));

@@ -4,18 +4,22 @@ use std::{borrow::Cow, collections::BTreeSet, fs::File, io::Read, path::Path};
 
 use trellis_model::{
     AnyObject, Resource,
-    k8s_openapi::api::{core::v1::PersistentVolume, networking::v1::Ingress},
+    k8s_openapi::api::{
+        core::v1::{PersistentVolume, Pod},
+        networking::v1::Ingress,
+    },
 };
 
 use super::Runner;
 use crate::{
     Result,
-    dependencies::{Dependencies, Graph},
+    dependencies::{self, Dependencies, Graph},
     faults, host_paths, ingress,
-    objects::{Objects, Workload},
+    objects::{Metadata, Objects, Workload},
     record::OffDiskPath,
     remote::guard,
-    scenario::{Fault, Probe, document, manifest},
+    scenario::{Fault, Probe, Survival, document, manifest},
+    survival::Rules,
 };
 
 /// Only the start of a manifest or a script is searched for names.
@@ -28,6 +32,8 @@ pub(super) struct Scope {
     /// In the order of the scenario's checks.
     pub checks: Vec<Dependencies>,
     pub off_disk_paths: BTreeSet<OffDiskPath>,
+    pub volumes: Vec<PersistentVolume>,
+    pub survival: Option<Rules>,
 }
 
 /// The running application, from which faults can be planned.
@@ -91,6 +97,10 @@ impl Runner<'_> {
         let scenario = self.scenario;
         let mut graph = Graph(self.observed.lock().history.objects.clone());
         graph.0.extend(self.api.list_any(Resource::ConfigMap, "", "")?);
+        if scenario.survival.is_some() {
+            let secrets = self.secrets_of(graph.0.pods());
+            graph.0.extend(secrets);
+        }
         let ingresses = self.api.list::<Ingress>("", "")?;
         let of_probe = |probe: &Probe| match probe {
             Probe::Request(request) => match ingress::backend(&ingresses, request) {
@@ -108,14 +118,27 @@ impl Runner<'_> {
         let data = scenario.document.0.get("data").map(document::strings).unwrap_or_default();
         let mut application = graph.of_texts(manifests.iter().map(String::as_str).chain(data)).into_all();
         application.extend(checks.iter().cloned().flat_map(Dependencies::into_all));
-        if application.is_empty() {
+        if let Some(survival) = scenario.survival.as_ref().filter(|survival| !survival.workloads.is_empty()) {
+            // A word of a manifest may be the name of an unrelated workload.
+            application = checks.iter().cloned().flat_map(Dependencies::into_all).collect();
+            let is_listed = |one: &Workload| survival.workloads.iter().any(|name| Survival::names(name, one));
+            application.extend(graph.0.pods().map(Workload::of).filter(is_listed));
+        } else if application.is_empty() {
             application = graph.user_workloads();
         } else if scenario.resilience {
             application = graph.neighbors(&application);
         }
         let pods = graph.0.pods().filter(|pod| application.contains(&Workload::of(pod)));
-        let off_disk_paths = host_paths::find(self.lab, pods, &self.api.list::<PersistentVolume>("", "")?);
-        Ok(Scope { graph, application, checks, off_disk_paths })
+        let volumes = self.api.list::<PersistentVolume>("", "")?;
+        let off_disk_paths = host_paths::find(self.lab, pods, &volumes);
+        Ok(Scope { graph, application, checks, off_disk_paths, volumes, survival: None })
+    }
+
+    /// A database's URL is often in a Secret. The user need not have access to it.
+    pub(super) fn secrets_of<'p>(&self, pods: impl Iterator<Item = &'p Pod>) -> Vec<AnyObject> {
+        let names = pods.flat_map(|pod| dependencies::secret_names(pod).map(|name| (pod.namespace(), name)));
+        let get = |(namespace, name)| self.api.get_any(Resource::Secret, namespace, name).ok().flatten();
+        BTreeSet::from_iter(names).into_iter().filter_map(get).collect()
     }
 }
 

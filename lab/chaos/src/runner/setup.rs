@@ -66,6 +66,7 @@ impl Runner<'_> {
         self.start_data_checks()?;
         self.wait_until_healthy()?;
         self.scope = self.find_scope()?;
+        self.scope.survival = self.survival_rules()?;
         self.check_targets(&scenario.faults)?;
         let (reader, workloads) = (self.api.logs(), self.scope.application.clone());
         self.pod_logs = Some(PodLogs::follow(self.runtime.handle(), reader, self.observed.clone(), workloads));

@@ -103,15 +103,25 @@ impl Graph {
     /// The workloads behind the Services that this one's configuration names.
     pub fn named_by(&self, workload: &Workload) -> BTreeSet<Workload> {
         let pod = self.pods().find(|pod| Workload::of(pod) == *workload);
-        pod.map(|pod| self.behind_services(&Words::new(&workload.namespace, self.configuration(pod))))
-            .unwrap_or_default()
+        let Some(pod) = pod else { return BTreeSet::new() };
+        let mut named = self.behind_services(&Words::new(&workload.namespace, self.configuration(pod)));
+        named.extend(self.addressed_in(pod, self.secrets(pod)));
+        named
     }
 
     /// Like [`Graph::named_by`], for only the names that are written like an address.
-    pub(crate) fn addressed_by(&self, pod: &Pod) -> BTreeSet<Workload> {
+    pub fn addressed_by(&self, pod: &Pod) -> BTreeSet<Workload> {
+        self.addressed_in(pod, [self.configuration(pod), self.secrets(pod)].concat())
+    }
+
+    /// The values of those of the Pod's Secrets that the graph has.
+    fn secrets(&self, pod: &Pod) -> Vec<&str> {
         let secrets = secret_names(pod).filter_map(|name| self.0.get::<Secret>(pod.namespace(), name)?.data.as_ref());
-        let secrets = secrets.flat_map(|data| data.values()).filter_map(|value| str::from_utf8(&value.0).ok());
-        let lines = self.configuration(pod).into_iter().chain(secrets).flat_map(str::lines);
+        secrets.flat_map(|data| data.values()).filter_map(|value| str::from_utf8(&value.0).ok()).collect()
+    }
+
+    fn addressed_in(&self, pod: &Pod, texts: Vec<&str>) -> BTreeSet<Workload> {
+        let lines = texts.into_iter().flat_map(str::lines);
         let lines = lines.map(str::trim).filter(|line| !line.starts_with('#') && !line.starts_with("//"));
         let hosts =
             lines.flat_map(|line| HOST.captures_iter(line)).filter_map(|found| found.iter().skip(1).flatten().next());

@@ -16,10 +16,12 @@ use super::{
     history::{History, PodRecord},
     objects::{self, Metadata, Objects, PodState, Workload, items, text},
 };
-use crate::{Seconds, record::FaultRecord};
+use crate::{Seconds, record::FaultRecord, survival::Fate};
 
 /// Covers the rounding of times that are added and subtracted.
 const TOLERANCE: Seconds = 1e-6;
+/// The value of `pinned_by` for a Pod with any claim, also one that other nodes can mount.
+pub(crate) const CLAIM: &str = "PersistentVolumeClaim";
 
 /// A workload that had Ready Pods on the nodes of a fault.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -51,6 +53,9 @@ pub struct Impact {
     pub recreated_after: Option<Seconds>,
     /// What a replacement last waited for.
     pub obstacle: Option<String>,
+    /// With `[survival]`, its state just before the nodes returned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fate: Option<Fate>,
 }
 
 /// Where a Pod writes, which decides what advice is safe. Of several volumes, the one that comes last here counts.
@@ -146,6 +151,7 @@ fn assess_where(all: &Objects, nodes: &[String], is_hit: impl Fn(&Pod) -> bool) 
             detected_after: None,
             recreated_after: None,
             obstacle: None,
+            fate: None,
             workload,
         })
     };
@@ -182,7 +188,7 @@ fn pinned_by(pod: &Pod, all: &Objects, lost: &[String]) -> Option<&'static str> 
     } else if terms.is_some_and(|terms| none_has(&|node| terms.iter().any(|term| may_match(term, node)))) {
         Some("node affinity")
     } else if has_claim(pod) {
-        Some("PersistentVolumeClaim")
+        Some(CLAIM)
     } else {
         None
     }
@@ -193,7 +199,7 @@ pub fn has_claim(pod: &Pod) -> bool {
 }
 
 /// Evaluates only the operator `In`, which is the one that pins. For the rest, the scheduler's message is reported.
-fn may_match(term: &NodeSelectorTerm, node: &Node) -> bool {
+pub(crate) fn may_match(term: &NodeSelectorTerm, node: &Node) -> bool {
     let allows = |rule: &NodeSelectorRequirement, value: Option<&str>| {
         rule.operator != "In" || items(&rule.values).any(|allowed| Some(allowed.as_str()) == value)
     };

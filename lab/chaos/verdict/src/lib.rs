@@ -1,7 +1,7 @@
 //! Judges what a chaos test recorded, and renders the report. It uses no runtime, lab, file or clock.
 //!
 //! ```text
-//! run (record, history) -> outages, impact, causes, resilience -> report
+//! run (record, history) -> outages, impact, causes, resilience, survival -> report
 //! ```
 #![forbid(unsafe_code)]
 #![allow(missing_docs, reason = "its items are public only for the other chaos crates")]
@@ -18,6 +18,7 @@ pub mod recording;
 pub mod report;
 pub mod resilience;
 pub mod run;
+pub mod survival;
 
 use trellis_lab_history::{Seconds, outcome};
 use trellis_lab_model::{Durability, check, counts::Counts, objects, preset, weakness};

@@ -73,6 +73,9 @@ pub struct Availability {
     pub excused_samples: Vec<(Excuse, Sample)>,
     #[serde(skip)]
     pub unrecovered: Option<Unrecovered>,
+    /// The faults whose outages the rules of `[survival]` allow, or cannot judge.
+    #[serde(skip)]
+    pub waived: Vec<usize>,
     #[serde(skip)]
     silence: Option<Silence>,
     #[serde(skip)]
@@ -186,6 +189,9 @@ impl Availability {
         for index in [None].into_iter().chain((0..faults.len()).map(Some)) {
             let total = self.outage_of(index);
             longest = longest.max(total);
+            if !check.invariant && index.is_some_and(|index| self.waived.contains(&index)) {
+                continue;
+            }
             let outages: Vec<&Outage> = self.outages.iter().filter(|outage| outage.fault == index).collect();
             let Some(first) = outages.first().filter(|_| check.invariant || total > limit) else { continue };
             let when = index.map_or("before the first fault".to_owned(), |i| format!("after {}", faults[i].label));
@@ -236,10 +242,9 @@ impl Availability {
         let mut summary = if check.invariant {
             format!("invariant, checked {} times, failed {} times", self.requests, self.failures)
         } else {
-            format!(
-                "{} requests, {percent:.2}% succeeded, longest outage {longest:.1} s (limit {limit} s)",
-                self.requests
-            )
+            let is_waived = longest > limit && violations.is_empty();
+            let rule = if is_waived { "judged with its kill".to_owned() } else { format!("limit {limit} s") };
+            format!("{} requests, {percent:.2}% succeeded, longest outage {longest:.1} s ({rule})", self.requests)
         };
         match (check.latency_p99, self.latency) {
             (Some(limit), Some(latency)) => summary += &format!(", p99 {:.1} ms (limit {limit:?})", latency.p99 * 1e3),
@@ -354,7 +359,7 @@ pub(crate) mod tests {
             start: i as f64 / 10.0,
             latency: 0.002,
             error: fails(i).then(|| "refused".to_owned()),
-            wrong_answer: false,
+            ..Sample::default()
         };
         (0..1000).map(sample).collect()
     }

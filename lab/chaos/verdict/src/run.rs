@@ -15,6 +15,7 @@ use crate::{
     record::{ContainerLog, Event, FaultRecord, Sample},
     report::{Figures, data::DataResult, judge_proofs},
     resilience::{self, Profile, Weakness},
+    survival,
 };
 
 /// It borrows the kinds of faults from the text that it is read from.
@@ -37,6 +38,8 @@ pub struct Run {
     pub replacement_p99: Option<Duration>,
     /// The accepted weaknesses, if the test looks for any.
     pub resilience: Option<Vec<Weakness>>,
+    #[serde(default)]
+    pub survival: Option<survival::Rules>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -55,16 +58,18 @@ impl Run {
     /// Data checks have saved histories and checkers of their own.
     pub fn judge(self, data: Vec<DataResult>) -> Report {
         let (faults, duration) = (&self.faults, self.duration);
-        let (mut availability, mut application) = (Vec::new(), Vec::new());
-        for CheckRecord { spec, dependencies, samples, unrecovered, one_time, notes } in &self.checks {
-            let mut outcome = one_time.clone().unwrap_or_else(|| {
-                let senders = Senders::new(faults, &self.node_readiness, &self.nodes, duration, spec.timeout_scale);
-                let mut measured = Availability::of(spec, samples.clone(), &senders, faults);
-                measured.unrecovered.clone_from(unrecovered);
-                let outcome = measured.judge(spec, dependencies, faults, &self.nodes);
-                availability.push(measured);
-                outcome
-            });
+        let mut availability = Vec::new();
+        for CheckRecord { spec, samples, unrecovered, .. } in self.checks.iter().filter(|one| one.one_time.is_none()) {
+            let senders = Senders::new(faults, &self.node_readiness, &self.nodes, duration, spec.timeout_scale);
+            let mut measured = Availability::of(spec, samples.clone(), &senders, faults);
+            measured.unrecovered.clone_from(unrecovered);
+            availability.push(measured);
+        }
+        let kills = survival::judge(&self, &mut availability, &data);
+        let (mut measured, mut application) = (availability.iter(), Vec::new());
+        for CheckRecord { spec, dependencies, one_time, notes, .. } in &self.checks {
+            let repeated = || Some(measured.next()?.judge(spec, dependencies, faults, &self.nodes));
+            let Some(mut outcome) = one_time.clone().or_else(repeated) else { continue };
             outcome.notes.extend_from_slice(notes);
             application.push(outcome);
         }
@@ -74,6 +79,7 @@ impl Run {
             duration,
             error: self.error.clone(),
             figures: Figures::of(faults, &availability, duration),
+            kills,
             application,
             data,
             cluster: self.cluster.clone(),

@@ -19,7 +19,7 @@ use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
 
 use super::{
     grpc,
-    request::{self, Failure, no_answer},
+    request::{self, Answer, Failure, no_answer},
     websocket::WebSocket,
 };
 use crate::scenario::request::{Http, Protocol, Request, Trust};
@@ -66,11 +66,16 @@ impl Connection {
         }
     }
 
-    pub async fn exchange(&mut self, authority: &str, http: &Http, deadline: Instant) -> Result<(), Failure> {
+    pub async fn exchange(
+        &mut self,
+        authority: &str,
+        http: &Http,
+        deadline: Instant,
+    ) -> Result<Option<Answer>, Failure> {
         match self {
-            Self::Http(sender) => request::exchange(sender, authority, http).await,
-            Self::Grpc(sender) => grpc::check_health(sender, authority, http).await,
-            Self::WebSocket(socket) => socket.exchange(http, deadline).await,
+            Self::Http(sender) => request::exchange(sender, authority, http).await.map(Some),
+            Self::Grpc(sender) => grpc::check_health(sender, authority, http).await.map(|()| None),
+            Self::WebSocket(socket) => socket.exchange(http, deadline).await.map(|()| None),
         }
     }
 }

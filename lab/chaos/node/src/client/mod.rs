@@ -28,8 +28,8 @@ use tokio::{
     time::{MissedTickBehavior, interval_at, timeout},
 };
 
-pub use self::request::Fetched;
 pub(crate) use self::request::fetch;
+pub use self::request::{Answer, Fetched};
 use self::{dns::Resolver, pool::Pool};
 use super::{clock::Shared, scenario::Request};
 use crate::{Error, Result, backend::context::helpers::node::HelperPod, relay};
@@ -83,6 +83,9 @@ pub struct Finished {
     pub latency: Duration,
     pub error: Option<String>,
     pub wrong_answer: bool,
+    /// That of an HTTP request that succeeded.
+    pub answer: Option<Answer>,
+    pub wrong_status: Option<u16>,
     /// The age of the sender's oldest request of this check that is still in flight.
     pub oldest_pending: Duration,
     /// The kept-alive connections that were found closed since the sender's last result.
@@ -167,14 +170,17 @@ async fn send_requests(stream: Stream, dns: Option<Ipv4Addr>, epoch: Option<Inst
             let (resolver, pool, stream) = &*shared;
             let start = Instant::now();
             pending.lock().insert(start);
-            let failure = request::send(&stream.request, resolver, pool, stream.timeout).await.err();
+            let result = request::send(&stream.request, resolver, pool, stream.timeout).await;
+            let failure = result.as_ref().err();
             let mut pending = pending.lock();
             pending.remove(&start);
             emit(&Event::Request(Finished {
                 check: stream.check,
                 latency: start.elapsed(),
-                error: failure.as_ref().map(ToString::to_string),
-                wrong_answer: failure.is_some_and(|failure| failure.is_wrong_answer()),
+                error: failure.map(ToString::to_string),
+                wrong_answer: failure.is_some_and(request::Failure::is_wrong_answer),
+                wrong_status: failure.and_then(request::Failure::status),
+                answer: result.ok().flatten(),
                 oldest_pending: pending.first().map_or(Duration::ZERO, Instant::elapsed),
                 reconnections: pool.take_closed_count(),
                 finished_at: epoch.as_ref().map(Instant::elapsed),

@@ -123,7 +123,7 @@ mod tests {
             let mut request = Request::http(&format!("http://{}/", self.listener.local_addr().unwrap())).unwrap();
             request.http.as_mut().unwrap().keep_alive = true;
             let pool = self.pool.clone();
-            tokio::spawn(async move { send(&request, &Resolver::new(None, &request), &pool, limit).await })
+            tokio::spawn(async move { send(&request, &Resolver::new(None, &request), &pool, limit).await.map(drop) })
         }
 
         async fn send_on_new_connection(&self) -> (Result<(), Failure>, TcpStream) {

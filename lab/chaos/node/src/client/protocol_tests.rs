@@ -25,7 +25,7 @@ use crate::scenario::request::{Protocol, Request, Trust};
 const LIMIT: Duration = Duration::from_secs(60);
 
 async fn probe(request: &Request) -> Result<(), Failure> {
-    send(request, &Resolver::new(None, request), &Pool::new(LIMIT), LIMIT).await
+    send(request, &Resolver::new(None, request), &Pool::new(LIMIT), LIMIT).await.map(drop)
 }
 
 #[tokio::test]

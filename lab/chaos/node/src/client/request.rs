@@ -18,8 +18,48 @@ use super::{
 };
 use crate::{
     http as client,
-    scenario::{Http, Request},
+    scenario::{Http, Request, request::Redirect},
 };
+
+const MAX_PATH_CHARS: usize = 200;
+
+/// What a check can expect of an HTTP response, apart from its body.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Answer {
+    pub status: u16,
+    /// The path to which it redirects, without the parameters and the query, which may hold credentials.
+    pub redirect: Option<String>,
+}
+
+impl Answer {
+    fn of<B>(response: &hyper::Response<B>) -> Self {
+        let location = response.headers().get(header::LOCATION).filter(|_| response.status().is_redirection());
+        let redirect = location.map(|location| {
+            let location = String::from_utf8_lossy(location.as_bytes());
+            let address = location.split(['?', '#', ';']).next().unwrap_or_default();
+            let path = match address.split_once("//") {
+                Some((scheme, rest)) if !scheme.contains('/') => rest.find('/').map_or("/", |at| &rest[at..]),
+                _ => address,
+            };
+            path.chars().take(MAX_PATH_CHARS).collect()
+        });
+        Self { status: response.status().as_u16(), redirect }
+    }
+
+    fn check(&self, http: &Http) -> Result<(), Failure> {
+        let has_status = http.status.map_or((200..400).contains(&self.status), |expected| expected == self.status);
+        let has_redirect = match &http.redirect {
+            None => true,
+            Some(Redirect::Any(expected)) => self.redirect.is_some() == *expected,
+            Some(Redirect::To(path)) => self.redirect.as_ref() == Some(path),
+        };
+        match &self.redirect {
+            _ if has_status && has_redirect => Ok(()),
+            Some(path) => Err(Failure::Redirect { status: self.status, path: path.clone() }),
+            None => Err(Failure::Status(self.status)),
+        }
+    }
+}
 
 /// Why a probe failed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -28,6 +68,8 @@ pub enum Failure {
     NoAnswer(String),
     #[error("HTTP status {0}")]
     Status(u16),
+    #[error("HTTP status {status}, a redirect to {path}")]
+    Redirect { status: u16, path: String },
     #[error("gRPC status {0:?}")]
     Grpc(Code),
     #[error("the response does not contain {0:?}")]
@@ -37,6 +79,13 @@ pub enum Failure {
 }
 
 impl Failure {
+    pub fn status(&self) -> Option<u16> {
+        match self {
+            Self::Status(status) | Self::Redirect { status, .. } => Some(*status),
+            _ => None,
+        }
+    }
+
     /// Whether the application answered, other than to say that it is unavailable.
     pub fn is_wrong_answer(&self) -> bool {
         !matches!(
@@ -62,14 +111,19 @@ async fn within<T>(deadline: Instant, step: &str, work: impl Future<Output = T>)
 }
 
 /// Only a request with `keep_alive` uses the pool.
-pub(super) async fn send(request: &Request, resolver: &Resolver, pool: &Pool, limit: Duration) -> Result<(), Failure> {
+pub(super) async fn send(
+    request: &Request,
+    resolver: &Resolver,
+    pool: &Pool,
+    limit: Duration,
+) -> Result<Option<Answer>, Failure> {
     let deadline = Instant::now() + limit;
     let connect = async {
         let address = within(deadline, "the DNS lookup", resolver.resolve()).await?.map_err(no_answer)?;
         let connected = within(deadline, "connecting", TcpStream::connect((address, request.port))).await?;
         connected.map_err(|error| no_answer(error.kind()))
     };
-    let Some(http) = &request.http else { return connect.await.map(drop) };
+    let Some(http) = &request.http else { return connect.await.map(|_| None) };
     let open = async { within(deadline, "the handshake", Connection::open(connect.await?, request, http)).await? };
     let authority = request.authority();
     if !http.keep_alive {
@@ -91,7 +145,7 @@ pub(super) async fn send(request: &Request, resolver: &Resolver, pool: &Pool, li
         result
     });
     match timeout_at(deadline, &mut response).await {
-        Ok(Ok(())) if pool.is_hanging() => Err(Failure::Hanging),
+        Ok(Ok(_)) if pool.is_hanging() => Err(Failure::Hanging),
         Ok(result) => result,
         Err(_) => {
             pool.keep_waiting(response);
@@ -104,17 +158,15 @@ pub(super) async fn exchange(
     sender: &mut http1::SendRequest<Full<Bytes>>,
     authority: &str,
     http: &Http,
-) -> Result<(), Failure> {
+) -> Result<Answer, Failure> {
     let request = build(authority, http).map_err(no_answer)?;
     let response = sender.send_request(request).await.map_err(no_answer)?;
-    let status = response.status().as_u16();
-    if !http.status.map_or((200..400).contains(&status), |expected| expected == status) {
-        return Err(Failure::Status(status));
-    }
+    let answer = Answer::of(&response);
+    answer.check(http)?;
     let body = client::text(response).await.map_err(no_answer)?;
     match &http.contains {
         Some(expected) if !body.contains(expected) => Err(Failure::Body(expected.clone())),
-        _ => Ok(()),
+        _ => Ok(answer),
     }
 }
 
@@ -177,7 +229,26 @@ mod tests {
             assert!(connection.read(&mut [0; 1024]).await.unwrap() > 0);
             connection.write_all(response.as_bytes()).await.unwrap();
         });
-        send(&request, &Resolver::new(None, &request), &Pool::new(Duration::ZERO), Duration::from_secs(60)).await
+        send(&request, &Resolver::new(None, &request), &Pool::new(Duration::ZERO), Duration::from_secs(60))
+            .await
+            .map(drop)
+    }
+
+    #[test]
+    fn a_redirect_is_compared_by_its_path_alone() {
+        let answer = |status: u16, location: &str| {
+            Answer::of(&hyper::Response::builder().status(status).header("location", location).body(()).unwrap())
+        };
+        let expecting = |redirect| Http { redirect: Some(redirect), ..Http::default() };
+        let login = expecting(Redirect::To("/login".to_owned()));
+        for location in ["/login", "/login?next=a//b", "https://a.example/login;jsessionid=1", "//a.example/login#x"] {
+            assert_eq!(answer(302, location).check(&login), Ok(()), "{location}");
+        }
+        let failure = answer(302, "http://a.example/install?token=secret").check(&login).unwrap_err();
+        assert_eq!(failure.to_string(), "HTTP status 302, a redirect to /install");
+        assert_eq!(answer(200, "/login").check(&login), Err(Failure::Status(200)));
+        assert_eq!(answer(201, "/items/1").check(&expecting(Redirect::Any(false))), Ok(()));
+        assert!(answer(303, "/login").check(&expecting(Redirect::Any(false))).is_err());
     }
 
     #[test]

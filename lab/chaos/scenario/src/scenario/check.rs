@@ -20,7 +20,7 @@ use super::{
     DEFAULT_INTERVAL, DEFAULT_MAX_OUTAGE, DEFAULT_TIMEOUT, Http, Request,
     file::ExpectTable,
     har,
-    request::{Protocol, Trust},
+    request::{Protocol, Redirect, Trust},
     source::{Source, Time, time_or},
 };
 use crate::Result;
@@ -112,6 +112,7 @@ pub(super) struct CheckTable {
     headers: Option<Spanned<BTreeMap<String, String>>>,
     body: Option<Spanned<String>>,
     status: Option<Spanned<u16>>,
+    redirect: Option<Spanned<Redirect>>,
     contains: Option<Spanned<String>>,
     keep_alive: Option<Spanned<bool>>,
     har: Option<Spanned<Recorded>>,
@@ -235,6 +236,7 @@ impl Source<'_> {
             ("method", table.method.as_ref().map(Spanned::span), http),
             ("har", table.har.as_ref().map(Spanned::span), http),
             ("status", table.status.as_ref().map(Spanned::span), http),
+            ("redirect", table.redirect.as_ref().map(Spanned::span), http),
             ("body", table.body.as_ref().map(Spanned::span), with_body),
             ("contains", table.contains.as_ref().map(Spanned::span), with_body),
             ("headers", table.headers.as_ref().map(Spanned::span), any),
@@ -312,6 +314,7 @@ impl Source<'_> {
         }
         http.body = table.body.clone().map(Spanned::into_inner);
         http.status = table.status.clone().map(Spanned::into_inner);
+        http.redirect = table.redirect.clone().map(Spanned::into_inner);
         http.contains = table.contains.clone().map(Spanned::into_inner);
         if let Some(recorded) = &table.har {
             let Recorded { file, entry } = recorded.get_ref();

@@ -10,12 +10,13 @@ use toml::Spanned;
 use trellis_lab_core::{text_file::LineIndex, toml_file};
 
 use super::{
-    DEFAULT_CONVERGENCE, DEFAULT_SETTLE, Probe, Scenario,
+    Action, DEFAULT_CONVERGENCE, DEFAULT_SETTLE, Probe, RESILIENCE_INTERVAL, Scenario, Survival, Timing, When,
     check::CheckTable,
     data::DataTable,
     document::Document,
-    fault::{FaultTable, refuse_overlaps},
+    fault::{Fault, FaultTable, refuse_overlaps},
     source::{Source, Time, time_or},
+    survival::MAX_ENTRIES,
 };
 use crate::{
     Error, Result,
@@ -23,7 +24,6 @@ use crate::{
     weakness::{HANG, Weakness},
 };
 
-const RESILIENCE_INTERVAL: Duration = Duration::from_millis(200);
 /// Added to the default `max_outage`: a check may fail during a fault, and until a cache or a backoff expires.
 const RESILIENCE_OUTAGE: Duration = Duration::from_secs(40);
 
@@ -42,6 +42,7 @@ struct ScenarioTable {
     data: Vec<Spanned<DataTable>>,
     fault: Vec<Spanned<FaultTable>>,
     expect: ExpectTable,
+    survival: Option<Spanned<Survival>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -100,6 +101,18 @@ impl Scenario {
         }
     }
 
+    fn obstacle_to(&self, survival: &Survival) -> Option<String> {
+        let is_single_kill = |fault: &Fault| fault.action == Action::Kill && !matches!(fault.timing, Timing::At(_));
+        if self.faults.is_empty() || self.resilience || !self.faults.iter().all(is_single_kill) {
+            return Some("[survival] needs faults of the kind `kill` without `at`, and no `resilience`".to_owned());
+        }
+        if !self.checks.iter().any(|check| check.when == When::During) {
+            return Some("[survival] needs a check that runs during the faults".to_owned());
+        }
+        let (key, _) = survival.lists().into_iter().find(|(_, list)| list.len() > MAX_ENTRIES)?;
+        Some(format!("`{key}` can have at most {MAX_ENTRIES} entries"))
+    }
+
     pub(super) fn parse_tables(text: &str, path: &Path, topology: &Topology) -> Result<Self> {
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let source = Source { path, base: parent, lines: &LineIndex::new(text), topology };
@@ -135,6 +148,7 @@ impl Scenario {
             cluster_checks: table.expect.cluster_checks.unwrap_or(true),
             resilience: table.expect.resilience,
             accepted: table.expect.accept.clone().map(Spanned::into_inner).unwrap_or_default(),
+            survival: None,
             shuffle: table.shuffle.unwrap_or(true),
             document,
         };
@@ -142,6 +156,12 @@ impl Scenario {
             scenario.apply_resilience_defaults(&table.expect);
         } else if let Some(accept) = &table.expect.accept {
             return Err(source.error(accept.span(), "`accept` applies only with resilience = true"));
+        }
+        if let Some(survival) = &table.survival {
+            if let Some(why) = scenario.obstacle_to(survival.get_ref()) {
+                return Err(source.error(survival.span(), why));
+            }
+            scenario.survival.insert(survival.get_ref().clone()).fixed_limit |= table.expect.max_outage.is_some();
         }
         let invalid = |why: String| Error::Format { what: path.display().to_string(), why };
         scenario.validate_size().map_err(invalid)?;

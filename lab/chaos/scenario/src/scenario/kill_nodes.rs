@@ -5,7 +5,7 @@ use std::time::Duration;
 use toml::{Table, Value};
 
 use super::{
-    DEFAULT_CONVERGENCE, DEFAULT_DURATION, MAX_FAULTS, Request, Scenario,
+    DEFAULT_CONVERGENCE, DEFAULT_DURATION, MAX_FAULTS, Request, Scenario, Survival,
     document::{Document, duration_value},
     or_default,
 };
@@ -34,6 +34,10 @@ pub struct KillNodes {
     pub timeout: Option<Duration>,
     /// The deadline for convergence.
     pub converge_within: Option<Duration>,
+    /// The rules that give each kill an outcome.
+    pub survival: Option<Survival>,
+    /// A scenario whose `manifests` and `images` the test has too.
+    pub deployment: Document,
 }
 
 impl KillNodes {
@@ -75,8 +79,13 @@ impl KillNodes {
         fault.insert("node".to_owned(), "any".into());
         fault.insert("count".to_owned(), Value::Integer(rounds.into()));
 
-        let mut document = Document::default();
-        document.set("description", format!("Kills one node at a time, for {down:?} each."));
+        let mut document = self.deployment;
+        document.0.retain(|key, _| matches!(key, "manifests" | "images"));
+        let at_least = if self.survival.as_ref().is_some_and(|survival| survival.wait) { "at least " } else { "" };
+        document.set("description", format!("Kills one node at a time, for {at_least}{down:?} each."));
+        if let Some(survival) = self.survival.filter(|_| !checks.is_empty()) {
+            document.set("survival", survival.to_table());
+        }
         document.set("fault", vec![fault]);
         document
             .set("expect", durations(&[("max_outage", self.max_outage), ("converge_within", self.converge_within)]));

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 use trellis_lab_core::text_file;
-use trellis_model::yaml::Reader;
+use trellis_model::yaml::{Reader, compose};
 
 use crate::{Error, Result, objects::Workload};
 
@@ -15,6 +15,7 @@ pub fn read(path: &Path) -> Result<Vec<Value>> {
     let mut objects = Vec::new();
     for document in Reader::default().documents(&text_file::read_up_to(path, MAX_MEBIBYTES)?) {
         let document = document.map_err(|error| Error::format(path.display(), error))?;
+        compose::reject(&document.value).map_err(|error| Error::format(path.display(), error))?;
         flatten(document.value, &mut objects);
     }
     Ok(objects)

@@ -10,6 +10,7 @@ mod kill_nodes;
 pub mod manifest;
 pub mod request;
 mod source;
+mod survival;
 #[cfg(test)]
 mod tests;
 mod values;
@@ -17,6 +18,7 @@ mod values;
 use std::{path::PathBuf, time::Duration};
 
 use trellis_lab_history::guarantee;
+pub use trellis_lab_model::check::CheckSpec;
 use trellis_lab_model::check::IN_FLIGHT_WINDOW;
 use trellis_proto::patience::stretched;
 
@@ -39,6 +41,7 @@ pub use self::{
 pub use self::{
     kill_nodes::KillNodes,
     request::{AddressError, Request},
+    survival::Survival,
     values::parse_duration,
 };
 
@@ -48,8 +51,12 @@ const MAX_FAULTS: u32 = 10_000;
 const MAX_FAULT_TIME: Duration = Duration::from_secs(6 * 3600);
 
 const DEFAULT_DURATION: Duration = Duration::from_secs(10);
-const DEFAULT_INTERVAL: Duration = Duration::from_millis(50);
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
+pub const DEFAULT_INTERVAL: Duration = Duration::from_millis(50);
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The default interval with `resilience`.
+pub const RESILIENCE_INTERVAL: Duration = Duration::from_millis(200);
+/// However rarely a check is sent, enough of its requests can hang to show that.
+const MIN_IN_FLIGHT: u128 = 3;
 const DEFAULT_MAX_OUTAGE: Duration = Duration::from_secs(5);
 const DEFAULT_CONVERGENCE: Duration = Duration::from_secs(90);
 const DEFAULT_SETTLE: Duration = Duration::from_secs(2);
@@ -73,6 +80,8 @@ pub struct Scenario {
     /// Whether the common weaknesses of services fail the test, except the `accepted` ones.
     pub resilience: bool,
     pub accepted: Vec<crate::weakness::Weakness>,
+    /// The rules that give each kill an outcome.
+    pub survival: Option<Survival>,
     /// Whether the faults without `at` run in a seeded order, instead of the listed one.
     pub shuffle: bool,
     /// What it was read from, with an absolute `directory`.
@@ -90,6 +99,7 @@ impl Scenario {
     pub fn max_in_flight(&self, check: &Check, nodes: usize) -> Option<usize> {
         let counts_retries = |one: &Fault| matches!(&one.action, Action::Http { fault, .. } if fault.delay.is_none());
         let limit = IN_FLIGHT_WINDOW.as_millis().div_ceil(check.spec().round(nodes).as_millis());
+        let limit = limit.max(MIN_IN_FLIGHT.div_ceil(nodes.max(1) as u128));
         limit.try_into().ok().filter(|_| self.resilience && !self.faults.iter().any(counts_retries))
     }
 

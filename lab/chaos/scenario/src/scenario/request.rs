@@ -26,10 +26,21 @@ pub struct Http {
     pub body: Option<String>,
     /// Without it, 200 to 399 are successes.
     pub status: Option<u16>,
+    pub redirect: Option<Redirect>,
     pub contains: Option<String>,
     pub keep_alive: bool,
     /// Set for a request from a HAR file. It follows the path, and is never printed.
     pub recorded_query: Option<String>,
+}
+
+/// What a check expects of the response's `Location`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged, expecting = "`redirect` must be a path, true or false")]
+pub enum Redirect {
+    /// Whether there is one.
+    Any(bool),
+    /// Its path, without the query.
+    To(String),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

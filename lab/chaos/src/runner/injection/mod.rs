@@ -112,8 +112,9 @@ impl<'a> Runner<'a> {
             // Proving only now keeps the proofs out of the measured time until convergence.
             (0..batch.running.len()).try_for_each(|index| self.require_proof(&mut batch, index))?;
             let callers_resumed = self.follow_dependents()?;
-            if !callers_resumed || !self.unconverged.is_empty() || (scenario.resilience && !self.unrecovered.is_empty())
-            {
+            // These tests would blame a later fault for a check that still fails.
+            let is_broken = (scenario.resilience || scenario.survival.is_some()) && !self.unrecovered.is_empty();
+            if !callers_resumed || !self.unconverged.is_empty() || is_broken {
                 break;
             }
             self.wait_out_pressure()?;
@@ -199,7 +200,9 @@ impl<'a> Runner<'a> {
         impact::assess_fault(&self.observed.lock().history.objects, &mut record);
         record.lost_quorum = self.loses_quorum(batch, &record);
         let label = printable(&record.label);
-        self.progress.done(&format!("[{}/{total}] {label} for {:.1} s", index + 1, record.planned));
+        let may_last = self.scenario.survival.as_ref().is_some_and(|survival| survival.wait);
+        let at_least = if may_last { "at least " } else { "" };
+        self.progress.done(&format!("[{}/{total}] {label} for {at_least}{:.1} s", index + 1, record.planned));
         self.progress.now(&label);
         record.start = self.clock.now();
         let planned_end = record.planned + if fault.trigger.is_some() { record.start } else { step.planned_start() };
@@ -280,12 +283,14 @@ impl<'a> Runner<'a> {
         self.require_proof(batch, index)?;
         if batch.running.len() == 1 {
             self.probe_dependents(batch.running[index].record);
+            self.await_outcome(batch.running[index].record)?;
         }
         // The other faults too, so that they notice even the shortest power cut.
         (0..batch.running.len()).for_each(|index| self.maintain(batch, index));
         let Running { fault, record, .. } = batch.running[index];
         let (nodes, label) = (self.faults[record].nodes.clone(), printable(&self.faults[record].label));
         self.progress.now(&format!("undoing {label}"));
+        self.faults[record].undo_started = Some(self.clock.now());
         let cx = self.context(batch, record);
         let injector = &mut batch.running[index].injector;
         let undone = if fault.action == Action::Wipe {

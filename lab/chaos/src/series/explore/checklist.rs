@@ -9,6 +9,7 @@ use trellis_model::k8s_openapi::api::core::v1::{Pod, Service};
 use super::{
     Explore,
     aim::Aim,
+    pace,
     strategy::Strategy,
     survey::{Calls, Component},
 };
@@ -47,6 +48,17 @@ pub(super) struct Item {
     pub faults: Vec<Table>,
     /// The `[[data]]` tables to run with it. They slow a run down, so only a crash of their database has them.
     pub data: Vec<Table>,
+}
+
+impl Item {
+    /// Its faults, with durations that suit the scenario's checks.
+    pub fn faults_for(&self, scenario: &Scenario) -> Vec<Table> {
+        let mut faults = self.faults.clone();
+        if self.strategy.needs_callers() {
+            pace::lengthen(&mut faults, scenario);
+        }
+        faults
+    }
 }
 
 #[derive(Default)]

@@ -5,6 +5,7 @@
 mod aim;
 mod checklist;
 mod file_guard;
+mod pace;
 mod planner;
 mod strategy;
 mod survey;

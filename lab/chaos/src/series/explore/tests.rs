@@ -174,6 +174,7 @@ fn checklist(volume: &Value, existed: bool, read_only: bool) -> (checklist::Chec
         candidates: Vec::new(),
         workloads: graph.user_workloads(),
         entries: [].into(),
+        health_only: [].into(),
     };
     let older = if existed { graph.0.clone() } else { Objects::default() };
     let surroundings = checklist::Surroundings {

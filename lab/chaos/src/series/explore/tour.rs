@@ -13,6 +13,7 @@ use super::{
     Explore, SCHEDULE_FILE,
     checklist::{self, Checklist, Item, Surroundings},
     file_guard::FileGuard,
+    pace,
     planner::Schedule,
     strategy::Strategy,
     write_schedule,
@@ -33,13 +34,15 @@ use crate::{
         exploration::{Exploration, ExploredRun, Omission},
         printable,
     },
-    resilience::{self, Attempts},
+    resilience::{self, Attempts, Weakness},
     runner::{self, Inspector},
     scenario::{Scenario, document::Document},
     series::{Venue, say},
 };
 
 const NODE_FAULTS: &str = "the loss of a node, partitions and disk faults";
+/// Repeats halve the rate of requests, down to this fraction of the first run's.
+const MAX_SLOWDOWN: u32 = 4;
 
 impl Explore {
     /// Derives the checks, and runs the schedules that show the common weaknesses of services.
@@ -76,10 +79,22 @@ impl Explore {
             let plan = |inspector: &Inspector<'_>| self.plan(lab, inspector, base, subject, seed);
             let namespace = subject.and_then(|subject| subject.namespace.as_deref());
             runner::with_application(lab, base, namespace, options, plan, |(derived, list)| {
-                let (started, confirmed, broken, stuck, used) = Default::default();
-                let (derived, result, calls) = (&derived, &mut result, list.calls.clone());
-                Tour { settings: self, lab, options, derived, result, started, confirmed, broken, stuck, calls, used }
-                    .run(&list);
+                let mut tour = Tour {
+                    settings: self,
+                    lab,
+                    options,
+                    derived: &derived,
+                    is_paced: subject.is_some_and(|subject| subject.interval.is_none()),
+                    result: &mut result,
+                    started: 0,
+                    confirmed: BTreeSet::new(),
+                    broken: BTreeSet::new(),
+                    stuck: BTreeSet::new(),
+                    worn: BTreeSet::new(),
+                    calls: list.calls.clone(),
+                    used: BTreeMap::new(),
+                };
+                tour.run(&list);
                 Ok(())
             })
         })?;
@@ -104,7 +119,13 @@ impl Explore {
             None => {
                 let workloads = graph.neighbors(&covered);
                 let entries = covered.iter().map(|workload| (workload.clone(), Reach::Entry)).collect();
-                Derived { scenario: base.clone(), candidates: Vec::new(), workloads, entries }
+                Derived {
+                    scenario: base.clone(),
+                    candidates: Vec::new(),
+                    workloads,
+                    entries,
+                    health_only: BTreeSet::new(),
+                }
             }
         };
         let read_only = subject.is_some_and(|subject| subject.read_only);
@@ -125,6 +146,8 @@ struct Tour<'a> {
     lab: &'a dyn ChaosBackend,
     options: &'a Options,
     derived: &'a Derived,
+    /// Whether the test chooses the intervals of the checks, and not the user.
+    is_paced: bool,
     result: &'a mut Exploration,
     /// The number of runs, including those that had to be repeated.
     started: u64,
@@ -134,6 +157,8 @@ struct Tour<'a> {
     broken: BTreeSet<Workload>,
     /// The workloads that the last run left broken.
     stuck: BTreeSet<Workload>,
+    /// The workloads whose Pods have been through an earlier schedule.
+    worn: BTreeSet<Workload>,
     calls: CallGraph,
     /// The Services that carry calls, each with the callers that no hang has met yet.
     used: BTreeMap<String, BTreeSet<Workload>>,
@@ -145,6 +170,10 @@ impl Tour<'_> {
         let data = scenario.data.iter().map(|data| data.name.clone());
         self.result.checks = scenario.checks.iter().map(|check| check.name.clone()).chain(data).collect();
         self.result.risks.clone_from(&list.notes);
+        self.result.risks.extend(pace::longest_interval(scenario).map(|interval| {
+            format!("A check was sent only every {interval:.1?}, so a shorter failure can go unseen; see --interval.")
+        }));
+        self.result.health_only.clone_from(&self.derived.health_only);
         self.result.not_covered.clone_from(&list.omissions);
         for candidate in candidates {
             candidate.omitted.iter().for_each(|why| self.omit(&candidate.name(), why));
@@ -169,7 +198,7 @@ impl Tour<'_> {
                     self.result.error = Some("not all schedules fit into --budget; raise it".to_owned());
                 }
                 Ok(guards) => {
-                    let mut finished = self.run_item(item);
+                    let mut finished = self.run_item(item, list);
                     for guard in guards {
                         finished = guard.finish(&self.options.report).and(finished);
                     }
@@ -187,7 +216,7 @@ impl Tour<'_> {
     /// One missing kernel feature must not end the other schedules.
     fn check_support(&self, item: &Item) -> Result<()> {
         // The run reports an invalid schedule.
-        let faults = self.schedule(item).map(|schedule| schedule.scenario.faults).unwrap_or_default();
+        let faults = self.schedule(item, 1).map(|schedule| schedule.scenario.faults).unwrap_or_default();
         faults.iter().try_for_each(|fault| faults::check_support(self.lab, fault))
     }
 
@@ -213,11 +242,13 @@ impl Tour<'_> {
         }
     }
 
-    fn schedule(&self, item: &Item) -> Result<Schedule> {
-        let mut document = self.derived.scenario.document.clone();
+    /// The checks are sent `slowdown` times less often than at first.
+    fn schedule(&self, item: &Item, slowdown: u32) -> Result<Schedule> {
+        let mut document = pace::slowed(&self.derived.scenario, slowdown);
+        let faults = item.faults_for(&document.generated(self.lab.topology())?);
         document.set("shuffle", false);
         document.0.entry("settle").or_insert_with(|| "1s".into());
-        document.set("fault", item.faults.clone());
+        document.set("fault", faults);
         document.set("data", item.data.clone());
         // The application is deployed already. The document still names its files, for a later run.
         let scenario =
@@ -239,14 +270,22 @@ impl Tour<'_> {
         Ok((directory, report))
     }
 
-    fn run_item(&mut self, item: &Item) -> Result<()> {
-        let schedule = self.schedule(item)?;
+    fn run_item(&mut self, item: &Item, list: &Checklist) -> Result<()> {
+        let (mut schedule, mut slowdown) = (self.schedule(item, 1)?, 1);
         let mut attempts = Attempts::default();
         let mut suspicions = Vec::new();
         let (directory, report) = loop {
             let (directory, mut report) = self.run_once(&schedule)?;
-            if attempts.conclude(&mut report, &self.confirmed) || interrupt::received() {
+            let is_refreshed = !interrupt::received() && self.refresh_suspects(item, list, &report)?;
+            if is_refreshed {
+                attempts.suspect(&report);
+            } else if attempts.conclude(&mut report, &self.confirmed) || interrupt::received() {
                 break (directory, report);
+            }
+            // The test's own requests may have overloaded the application.
+            if report.verdict() == Verdict::Incomplete && self.is_paced && slowdown < MAX_SLOWDOWN {
+                slowdown *= 2;
+                schedule = self.schedule(item, slowdown)?;
             }
             let undecided = report.outcomes().find(|outcome| outcome.status == Status::NotRun);
             let why = report.error.as_deref().or(undecided.map(|outcome| outcome.summary.as_str()));
@@ -271,12 +310,38 @@ impl Tour<'_> {
             self.result.recording = report.recording.clone();
         }
         self.learn(item, &report);
+        self.worn.clone_from(&self.derived.workloads);
         Ok(())
     }
 
+    /// A new finding may be the damage of an earlier schedule. Returns whether a repeat will meet fresh Pods.
+    fn refresh_suspects(&mut self, item: &Item, list: &Checklist, report: &Report) -> Result<bool> {
+        // New Pods would not bring lost data back.
+        let has_lost_data = report.findings.iter().any(|finding| finding.weakness == Weakness::LostState);
+        let stuck = stuck_in(report);
+        if has_lost_data || !stuck.is_subset(&list.replaceable) {
+            return Ok(false);
+        }
+        let new = report.findings.iter().filter(|finding| !self.confirmed.contains(&finding.cause));
+        let mut suspects: BTreeSet<Workload> = new.map(|finding| finding.workload.clone()).collect();
+        suspects.retain(|workload| self.worn.remove(workload));
+        let was_replaced = item.strategy == Strategy::Replace && suspects.remove(&item.workload);
+        for workload in suspects.difference(&list.replaceable) {
+            let note = format!("{workload} keeps its Pods, so an earlier schedule may have caused its finding.");
+            self.result.risks.push(note);
+        }
+        let replaceable = &suspects & &list.replaceable;
+        if replaceable.is_empty() && !was_replaced {
+            return Ok(false);
+        }
+        for workload in replaceable.union(&stuck) {
+            self.replace_pods(workload, "to confirm a finding on new ones")?;
+        }
+        Ok(true)
+    }
+
     fn learn(&mut self, item: &Item, report: &Report) {
-        let stuck = report.findings.iter().filter(|finding| finding.weakness.needs_restart());
-        self.stuck = stuck.map(|finding| finding.workload.clone()).collect();
+        self.stuck = stuck_in(report);
         let dependencies = report.faults.iter().filter_map(|fault| fault.dependency.as_ref());
         let contacts = BTreeMap::from_iter(dependencies.flat_map(|dependency| dependency.contacts.clone()));
         let disturbance = match item.strategy {
@@ -303,15 +368,26 @@ impl Tour<'_> {
                 let why = "it stays broken, and is not restarted because that could lose data".to_owned();
                 return Err(Error::Format { what: workload.to_string(), why });
             }
-            say(&format!("replacing the Pods of {workload}, which did not recover"));
-            let api = Client::open(self.lab)?;
-            for pod in api.list::<Pod>(&workload.namespace, "")?.iter().filter(|pod| Workload::of(pod) == *workload) {
-                crate::remote::guard::check_pod(self.lab, pod)?;
-                api.delete::<Pod>(&workload.namespace, pod.name(), None)?;
-            }
+            self.replace_pods(workload, "which did not recover")?;
         }
         Ok(())
     }
+
+    fn replace_pods(&self, workload: &Workload, why: &str) -> Result<()> {
+        say(&format!("replacing the Pods of {workload}, {why}"));
+        let api = Client::open(self.lab)?;
+        for pod in api.list::<Pod>(&workload.namespace, "")?.iter().filter(|pod| Workload::of(pod) == *workload) {
+            crate::remote::guard::check_pod(self.lab, pod)?;
+            api.delete::<Pod>(&workload.namespace, pod.name(), None)?;
+        }
+        Ok(())
+    }
+}
+
+/// The workloads that stay broken until they restart.
+fn stuck_in(report: &Report) -> BTreeSet<Workload> {
+    let stuck = report.findings.iter().filter(|finding| finding.weakness.needs_restart());
+    stuck.map(|finding| finding.workload.clone()).collect()
 }
 
 pub(super) fn scenario_text(derived: &Derived, list: &Checklist) -> String {
@@ -344,7 +420,7 @@ pub(super) fn scenario_text(derived: &Derived, list: &Checklist) -> String {
         }
     }
     for item in list.items.iter().filter(|item| !item.is_fallback) {
-        let mut faults = item.faults.clone();
+        let mut faults = item.faults_for(&derived.scenario);
         // A run must not pass without a known call. With several Services, it is unknown which one carries that.
         let resets =
             list.items.iter().filter(|one| one.workload == item.workload && one.strategy == Strategy::ResetCalls);

@@ -12,6 +12,7 @@ const QUIET_INTERVALS: u32 = 10;
 const MAX_QUIET: Duration = Duration::from_secs(5);
 /// With one broken replica of three, a streak this long has a chance of one in ten million.
 const CONFIRMING_INTERVALS: u32 = 40;
+const MAX_CONFIRMING: Duration = Duration::from_secs(20);
 
 /// The latest results of one check from one sender.
 #[derive(Clone, Debug, Default)]
@@ -72,7 +73,7 @@ pub fn assess(
 
 /// Whether a recovery may be a lucky streak. The test then goes on measuring, up to the [`limit`].
 pub fn is_doubtful(check: &CheckSpec, senders: &[(&str, Latest)], healed: Seconds) -> bool {
-    let streak = (check.interval * CONFIRMING_INTERVALS).as_secs_f64();
+    let streak = (check.interval * CONFIRMING_INTERVALS).min(MAX_CONFIRMING * check.timeout_scale).as_secs_f64();
     let failed_lately =
         |latest: &Latest| latest.failure.as_ref().is_some_and(|(at, _)| *at > healed && latest.settled < at + streak);
     senders.iter().any(|(_, latest)| failed_lately(latest))

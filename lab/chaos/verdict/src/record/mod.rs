@@ -26,9 +26,17 @@ pub struct Sample {
     pub error: Option<String>,
     /// The application answered the request, other than to say that it is unavailable.
     pub wrong_answer: bool,
+    /// That of an HTTP response which the check did not expect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wrong_status: Option<u16>,
 }
 
 impl Sample {
+    /// Whether it failed with a status that is not a server error, such as a redirect to a login page.
+    pub fn is_other_answer(&self) -> bool {
+        self.wrong_status.is_some_and(|status| status < 500)
+    }
+
     pub fn overlaps(&self, time: &Range<Seconds>) -> bool {
         self.start + self.latency >= time.start && self.start < time.end
     }

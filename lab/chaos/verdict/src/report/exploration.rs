@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::{
     Group, Report, Verdict, calls, escape,
     html::{self, cells, table},
-    junit, printable,
+    junit, kills, printable,
 };
 use crate::{
     Seconds, Timing,
@@ -38,6 +38,9 @@ pub struct Exploration {
     /// The names of the checks. This and the next three are filled in only with `resilience`.
     pub checks: Vec<String>,
     pub calls: Vec<Edge>,
+    /// The workloads of which the checks see only a health endpoint or a port.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub health_only: BTreeSet<Workload>,
     pub findings: Vec<ExploredFinding>,
     /// What the objects show without a fault, and what only one run showed.
     pub risks: Vec<String>,
@@ -245,8 +248,11 @@ impl Exploration {
     fn headline(&self) -> String {
         let Self { seed, duration, .. } = self;
         let (passed, runs, omitted) = (self.count(Verdict::Passed), self.runs.len(), self.not_covered.len());
-        let line =
+        let mut line =
             format!("seed {seed}, {passed} of {runs} schedules passed in {duration:.0} s, {omitted} not covered");
+        if let Some(names) = kills::list(self.health_only.iter().map(Workload::to_string)) {
+            line += &format!("; {}", kills::health_only(names));
+        }
         match self.calls.iter().filter(|edge| matches!(edge.status, Coverage::NotTested | Coverage::Accepted)).count() {
             0 => line,
             count => format!("{line}; calls or workloads not tested: {count}"),

@@ -14,7 +14,8 @@ impl Report {
     /// Data checks come first, then the application's other checks, then Trellis' own.
     pub fn failures(&self) -> Vec<Failure> {
         let mut failures: Vec<Failure> = self.data.iter().flat_map(|data| self.failures_of_data(data)).collect();
-        for (outcomes, cluster) in [(&self.application, false), (&self.cluster, true)] {
+        let kills = self.answer().map(|answer| answer.outcomes()).unwrap_or_default();
+        for (outcomes, cluster) in [(&self.application, false), (&kills, false), (&self.cluster, true)] {
             for outcome in outcomes {
                 let mut limits: Vec<Option<&str>> = outcome.violations.iter().map(|found| found.limit).collect();
                 limits.dedup();

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 
-use super::{Report, Verdict, printable};
+use super::{Report, Verdict, kills::Answer, printable};
 use crate::record::Sample;
 
 #[derive(Serialize)]
@@ -14,6 +14,8 @@ struct Document<'a> {
     verdict: Verdict,
     /// `checked` or `not checked`.
     application_data: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    survival: Option<Answer<'a>>,
     notes: Vec<String>,
     #[serde(flatten)]
     report: &'a Report,
@@ -21,7 +23,8 @@ struct Document<'a> {
 
 pub fn json(report: &Report) -> String {
     let application_data = if report.data.is_empty() { "not checked" } else { "checked" };
-    let document = Document { version: 1, verdict: report.verdict(), application_data, notes: report.notes(), report };
+    let (verdict, survival, notes) = (report.verdict(), report.answer(), report.notes());
+    let document = Document { version: 1, verdict, application_data, survival, notes, report };
     serde_json::to_string_pretty(&document).unwrap_or_default()
 }
 

@@ -1,6 +1,8 @@
 //! The report as one HTML page, without scripts or external resources.
 
-use super::{Group, Report, SeedResult, Verdict, cycle, dependencies, escape, evidence, timeline, worst_outage};
+use super::{
+    Group, Report, SeedResult, Verdict, cycle, dependencies, escape, evidence, kills::Answer, timeline, worst_outage,
+};
 use crate::{Seconds, outages::Percentiles, outcome::Outcome, record::Proof};
 
 /// Tells a report's page from any other `index.html`.
@@ -26,7 +28,9 @@ pub fn render(report: &Report) -> String {
     }
     let caveats: String = report.caveats().iter().map(|caveat| format!("; <b>{caveat}</b>")).collect();
     let (description, lab, headline) = (escape(&report.description), escape(&report.lab), report.headline());
+    let answer = report.answer();
     let body = [
+        answer.as_ref().map(Answer::html).unwrap_or_default(),
         format!("<p class=\"dim\">{description} Lab {lab}, {headline}{caveats}.</p>"),
         error.collect(),
         violations(report),
@@ -41,7 +45,8 @@ pub fn render(report: &Report) -> String {
         evidence::render(report),
         FILES.to_owned(),
     ];
-    page(&report.scenario, report.verdict(), &body.join("\n"))
+    let title = answer.as_ref().map_or(&report.scenario, |answer| &answer.headline);
+    page(title, report.verdict(), &body.join("\n"))
 }
 
 /// The page of `chaos judge`. `notes` are HTML.

@@ -8,6 +8,9 @@ pub fn render(report: &Report) -> String {
     if let (Some(error), Some(run)) = (&report.error, groups.iter_mut().find(|group| group.id == "run")) {
         run.outcomes.push(Outcome::not_run("The test ran to its end", error));
     }
+    if let Some(answer) = report.answer() {
+        groups.insert(0, Group { id: "kills", title: "Kills", outcomes: answer.outcomes(), unchecked: Vec::new() });
+    }
     document(report, &groups)
 }
 
@@ -46,6 +49,9 @@ fn suite(report: &Report, group: &Group) -> String {
     for what in &group.unchecked {
         let name = format!("{}: not checked", what.name);
         xml += &case(&name, format!("<skipped message=\"{}\"/>", escape(what.advice)));
+    }
+    if let Some(answer) = report.answer().filter(|_| id == "kills") {
+        xml += &format!("<system-out>{}: {}</system-out>\n", report.verdict().word(), escape(&answer.headline));
     }
     if id == "application" {
         let notes: Vec<String> = report.notes().iter().map(|note| escape(note)).collect();

@@ -9,6 +9,7 @@ mod failures;
 pub mod files;
 pub mod html;
 pub mod junit;
+mod kills;
 mod lanes;
 mod notes;
 mod proofs;
@@ -88,6 +89,9 @@ pub struct Report {
     /// Why the test ended early.
     pub error: Option<String>,
     pub figures: Figures,
+    /// With `[survival]`. The JSON has them under `survival`, with their texts.
+    #[serde(skip)]
+    pub kills: Vec<crate::survival::Kill>,
     pub application: Vec<Outcome>,
     pub data: Vec<data::DataResult>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -204,7 +208,8 @@ impl Report {
     /// A check that could not run never lets the test pass.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
-        let any = |status| self.outcomes().any(|outcome| outcome.status == status);
+        let statuses = || self.outcomes().map(|one| one.status).chain(self.kills.iter().map(|kill| kill.status));
+        let any = |status| statuses().any(|found| found == status);
         match self.error {
             None if any(Status::Failed) => Verdict::Failed,
             None if !any(Status::NotRun) => Verdict::Passed,

@@ -35,7 +35,8 @@ impl Report {
     }
 
     pub(super) fn notes(&self) -> Vec<String> {
-        let mut notes = Vec::new();
+        let left_out = self.input.survival.iter().flat_map(|rules| &rules.left_out);
+        let mut notes: Vec<String> = left_out.map(|check| format!("Not checked: {check}")).collect();
         for outcome in self.outcomes() {
             notes.extend(outcome.notes.iter().map(|note| format!("{}: {note}", outcome.name)));
         }
@@ -58,7 +59,7 @@ impl Report {
         notes.extend(late.take(MAX_NAMED_FAULTS));
         let missed: Vec<String> =
             self.missed().map(|(index, f)| format!("{} (fault {})", f.label, index + 1)).collect();
-        if !missed.is_empty() {
+        if !missed.is_empty() && self.kills.is_empty() {
             let more = match missed.len().saturating_sub(MAX_NAMED_FAULTS) {
                 0 => String::new(),
                 more => format!(" and {more} more"),

@@ -3,7 +3,10 @@
 use std::fmt::Write;
 
 use super::{Report, dependencies, printable};
-use crate::{outages::Percentiles, outcome::Outcome};
+use crate::{
+    outages::Percentiles,
+    outcome::{Outcome, Status, Violation},
+};
 
 /// The summary shows this many violations of each check.
 const MAX_VIOLATIONS: usize = 5;
@@ -16,8 +19,17 @@ impl Report {
     /// The results for a terminal.
     #[must_use]
     pub fn summary(&self) -> String {
-        let mut lines = Vec::new();
-        for group in self.groups() {
+        let mut lines = vec![String::new()];
+        lines.extend(self.answer().iter().flat_map(|answer| answer.lines(self.verdict())));
+        // The lines of the kills should stay on the screen.
+        let is_brief = !self.kills.is_empty();
+        for mut group in self.groups() {
+            if is_brief && group.id != "application" {
+                group.outcomes.retain(|outcome| outcome.status != Status::Passed);
+                if group.outcomes.is_empty() {
+                    continue;
+                }
+            }
             lines.extend([String::new(), group.title.to_owned()]);
             for outcome in &group.outcomes {
                 self.describe(outcome, &mut lines);
@@ -26,7 +38,7 @@ impl Report {
         }
         lines.extend(dependencies::lines(self));
         lines.push(String::new());
-        for (label, Percentiles { count, p50, p99, max }) in self.figures.rows() {
+        for (label, Percentiles { count, p50, p99, max }) in self.figures.rows().into_iter().filter(|_| !is_brief) {
             lines.push(format!("{label:<39} median {p50:.2} s, p99 {p99:.2} s, max {max:.2} s (n = {count})"));
         }
         lines.push(String::new());
@@ -44,13 +56,15 @@ impl Report {
     /// The last line of the summary, which also says what a pass leaves open.
     #[must_use]
     pub fn verdict_line(&self) -> String {
-        let line = format!("{}: {}, {}", self.verdict().word(), self.scenario, self.headline());
+        let mut line = format!("{}: {}, {}", self.verdict().word(), self.scenario, self.headline());
+        line.extend(self.answer().map(|answer| format!("; {}", answer.headline)));
         printable(&self.caveats().iter().fold(line, |line, caveat| format!("{line}; {caveat}")))
     }
 
     fn describe(&self, outcome: &Outcome, lines: &mut Vec<String>) {
         lines.push(format!("{:<8}{}: {}", outcome.status.word(), outcome.name, outcome.summary));
-        for violation in outcome.violations.iter().take(MAX_VIOLATIONS) {
+        let is_unexplained = |violation: &&Violation| self.kills.is_empty() || violation.limit != Some("max_outage");
+        for violation in outcome.violations.iter().filter(is_unexplained).take(MAX_VIOLATIONS) {
             lines.push(format!("          {}", violation.message));
             lines.extend(violation.causes.iter().map(|cause| format!("            Likely cause: {cause}")));
         }
@@ -60,7 +74,9 @@ impl Report {
                 lines.extend(stream.lines().skip(skipped).map(|line| format!("          | {line}")));
             }
         }
-        lines.extend(shorten(&outcome.evidence).iter().map(|line| format!("          {line}")));
+        if self.kills.is_empty() {
+            lines.extend(shorten(&outcome.evidence).iter().map(|line| format!("          {line}")));
+        }
     }
 }
 

@@ -22,6 +22,11 @@ pub struct Attempts {
 }
 
 impl Attempts {
+    /// Takes the findings of a run that does not count, because its Pods may have been damaged before.
+    pub fn suspect(&mut self, report: &Report) {
+        self.suspected.extend(report.findings.iter().map(|finding| finding.cause.clone()));
+    }
+
     /// Whether `report` is the schedule's result. If the last attempt decides nothing, it becomes incomplete.
     ///
     /// `confirmed` has the causes that other schedules have shown.

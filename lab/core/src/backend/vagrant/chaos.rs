@@ -22,9 +22,9 @@ const COPY: &str = "/usr/local/lib/trellis-lab-chaos";
 
 impl Vagrant {
     fn client_program(&self, node: &str) -> Result<String> {
-        let script = format!(
-            "for p in trellis-lab {COPY}; do if $p {CLIENT_SUBCOMMAND} --faults --help >/dev/null 2>&1; then echo $p; break; fi; done"
-        );
+        // Another release's client would ignore the fields of a check that it does not know.
+        let is_current = format!("$p --version 2>/dev/null | grep -qF ' {}'", env!("CARGO_PKG_VERSION"));
+        let script = format!("for p in trellis-lab {COPY}; do if {is_current}; then echo $p; break; fi; done");
         let found = self.as_root(node, &script)?;
         if !found.trim().is_empty() {
             return Ok(found.trim().to_owned());

@@ -1,0 +1,102 @@
+//! Completes `chaos kill-nodes` with what the healthy application shows: its checks, their answers and its workloads.
+
+use std::time::Duration;
+
+use trellis_proto::patience::stretched;
+
+use super::{Candidate, Derived, Live, Subject, checks::Permission, healthy, ports};
+use crate::{
+    Options, Result,
+    backend::ChaosBackend,
+    dependencies::Graph,
+    report_directory::ReportDirectory,
+    runner::{self, Inspector},
+    scenario::{DEFAULT_INTERVAL, DEFAULT_TIMEOUT, KillNodes, Scenario, Survival, document::duration_value},
+    series::say,
+};
+
+/// There are many derived checks. This is still short enough to see a failover of one second.
+const DERIVED_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Subject {
+    /// Deploys the manifests, calls `run` with the completed `test`, and removes them.
+    ///
+    /// Without a Namespace or manifests, the checks are only the subject's requests.
+    pub fn with_checks<T>(
+        &self,
+        lab: &dyn ChaosBackend,
+        options: &Options,
+        mut test: KillNodes,
+        run: impl FnOnce(KillNodes) -> Result<T>,
+    ) -> Result<T> {
+        if !options.report.as_os_str().is_empty() {
+            // If the application does not start, no earlier verdict may remain.
+            ReportDirectory::create(&options.report)?;
+        }
+        test.clone().scenario(lab.topology())?;
+        let mut deployment = self.deployment(lab.topology())?;
+        deployment.converge_within = test.converge_within.unwrap_or(deployment.converge_within);
+        let inspect = |inspector: &Inspector<'_>| {
+            self.complete(&mut test, &deployment, inspector, lab)?;
+            Ok(test)
+        };
+        runner::with_application(lab, &deployment, self.namespace.as_deref(), options, inspect, run)
+    }
+
+    /// Adds the derived checks of an application that is deployed to `test`.
+    pub fn add_checks(&self, lab: &dyn ChaosBackend, options: &Options, test: &mut KillNodes) -> Result<()> {
+        *test = self.with_checks(lab, options, test.clone(), Ok)?;
+        Ok(())
+    }
+
+    fn complete(
+        &self,
+        test: &mut KillNodes,
+        deployment: &Scenario,
+        inspector: &Inspector<'_>,
+        lab: &dyn ChaosBackend,
+    ) -> Result<()> {
+        let mut prober = Live::new(inspector, lab.topology()).with_timeout(test.timeout);
+        let graph = Graph(inspector.objects.clone());
+        let mut survival = test.survival.take().unwrap_or_default();
+        let mut candidates = if self.namespace.is_none() && self.manifests.is_empty() {
+            survival.application = self.requests.first().map(|request| request.host.clone());
+            survival.fixed_limit = true;
+            prober.warm_up = deployment.converge_within;
+            self.given(&prober.chooser(&graph, Permission::Reads), &ports::all(&graph, |_| true))?
+        } else {
+            let derived = self.examine(deployment, &prober, lab)?;
+            describe(&derived, &mut survival);
+            survival.wait = test.down.is_none();
+            derived.candidates
+        };
+        let fastest = stretched(if survival.fixed_limit { DEFAULT_INTERVAL } else { DERIVED_INTERVAL });
+        healthy::pace(&graph, &mut candidates, test.interval, fastest);
+        test.interval.get_or_insert(fastest);
+        let has_own_data = !test.data.is_empty();
+        for mut candidate in candidates.into_iter().filter(Candidate::is_used) {
+            if candidate.key == "check" {
+                let timeout = candidate.timeout(stretched(DEFAULT_TIMEOUT)).filter(|_| test.timeout.is_none());
+                candidate.table.extend(timeout.map(|timeout| ("timeout".to_owned(), duration_value(timeout))));
+                test.checks.push(candidate.table);
+            } else if !has_own_data {
+                test.data.push(candidate.table);
+            }
+        }
+        test.requests.retain(|request| !self.requests.contains(request));
+        test.deployment = deployment.document.clone();
+        test.survival = Some(survival);
+        Ok(())
+    }
+}
+
+fn describe(derived: &Derived, survival: &mut Survival) {
+    survival.application = Some(derived.scenario.name.clone());
+    survival.workloads = derived.workloads.iter().map(Survival::full_name).collect();
+    survival.health_only = derived.health_only.iter().map(Survival::full_name).collect();
+    for candidate in &derived.candidates {
+        let Some(why) = &candidate.omitted else { continue };
+        say(&format!("not checking {}: {why}", candidate.name()));
+        survival.left_out.push(format!("{}: {why}", candidate.name()));
+    }
+}

@@ -1,0 +1,108 @@
+//! The runner's part in `[survival]`: it keeps a node off until the outcome is known, and records each workload's fate.
+
+use std::{collections::BTreeSet, thread, time::Duration};
+
+use trellis_proto::patience::stretched;
+
+use super::Runner;
+use crate::{
+    Error, Result,
+    clock::Seconds,
+    objects::Workload,
+    report::printable,
+    scenario::{Survival, When},
+    survival::{Fate, Rules, Seen},
+};
+
+/// How long a lab may take from a kill until it has created a replacement.
+const REACTION: Duration = Duration::from_secs(5);
+/// Each look goes through the recent requests.
+const LOOK_PERIOD: Duration = Duration::from_millis(200);
+/// A look considers the requests of this many seconds, which is more than any rule needs.
+const WINDOW: Seconds = 60.0;
+
+impl Runner<'_> {
+    /// Resolves the scenario's names of workloads. An accepted one must be exactly one of the application's.
+    pub(super) fn survival_rules(&self) -> Result<Option<Rules>> {
+        let Some(survival) = &self.scenario.survival else { return Ok(None) };
+        let named = |name: &str| -> Vec<Workload> {
+            self.scope.application.iter().filter(|workload| Survival::names(name, workload)).cloned().collect()
+        };
+        let mut accepted = BTreeSet::new();
+        for name in &survival.accept {
+            let found = named(name);
+            if found.len() != 1 {
+                let all = Vec::from_iter(self.scope.application.iter().map(Survival::full_name)).join(", ");
+                let why = printable(&format!("it must name exactly one of the application's workloads: {all}"));
+                return Err(Error::Format { what: format!("cannot accept {name:?}"), why });
+            }
+            accepted.extend(found);
+        }
+        Ok(Some(Rules {
+            application: survival.application.clone().unwrap_or_else(|| "the application".to_owned()),
+            accepted,
+            health_only: survival.health_only.iter().flat_map(|name| named(name)).collect(),
+            left_out: survival.left_out.clone(),
+            fixed_limit: survival.fixed_limit,
+            patience: self.scenario.converge_within.as_secs_f64(),
+            reaction: (stretched(REACTION) + survival.reaction).as_secs_f64(),
+        }))
+    }
+
+    /// Call it when the duration of the kill with this record is over.
+    pub(super) fn await_outcome(&mut self, record: usize) -> Result<()> {
+        let Some(survival) = &self.scenario.survival else { return Ok(()) };
+        let deadline = self.faults[record].start + self.scenario.converge_within.as_secs_f64();
+        self.begin_wait();
+        loop {
+            self.check_interrupt()?;
+            self.record_fates(record);
+            let may_wait = survival.wait && !self.faults[record].lost_quorum && self.clock.now() < deadline;
+            let Some(awaited) = self.undecided(record).filter(|_| may_wait) else { return Ok(()) };
+            self.announce_wait(&format!("{} stays off for {awaited}", self.faults[record].nodes.join(", ")));
+            thread::sleep(LOOK_PERIOD);
+        }
+    }
+
+    fn record_fates(&mut self, record: usize) {
+        let observed = self.observed.lock();
+        for impact in &mut self.faults[record].impacts {
+            impact.fate = Some(Fate::of(impact, &observed.history.objects, &self.scope.volumes));
+        }
+    }
+
+    /// What could still change the outcome.
+    fn undecided(&self, record: usize) -> Option<String> {
+        let fault = &self.faults[record];
+        let own = fault.impacts.iter().filter(|impact| self.scope.application.contains(&impact.workload));
+        // A replacement may never become Ready while something that it needs is down.
+        let is_blocked = own.clone().any(|impact| impact.fate.as_ref().is_some_and(Fate::is_stuck));
+        if let Some(starting) = own.clone().find(|impact| impact.fate == Some(Fate::Starting) && !is_blocked) {
+            return Some(format!("the replacement of {}", starting.workload));
+        }
+        let mut checks = self.checks_of(When::During).into_iter();
+        let is_decided =
+            |index: usize| self.look_at(index, fault.start, |seen| seen.is_decided(fault, &self.scope.checks[index]));
+        let (_, check) = checks.find(|(index, _)| !is_decided(*index))?;
+        Some(format!("check {:?} to work again", check.name))
+    }
+
+    /// Whether the check has got a different answer for so long since `healed` that waiting is pointless.
+    pub(super) fn has_changed(&self, check: usize, healed: Seconds) -> bool {
+        self.scenario.survival.is_some() && self.look_at(check, healed, |seen| seen.has_changed())
+    }
+
+    /// Leaves out the requests of a node that is off.
+    fn look_at(&self, check: usize, since: Seconds, judge: impl FnOnce(&Seen<'_>) -> bool) -> bool {
+        let (spec, now) = (self.scenario.checks[check].spec(), self.clock.now());
+        let window = WINDOW * f64::from(spec.timeout_scale) + 4.0 * spec.interval.as_secs_f64();
+        let span = since.max(now - window)..now;
+        let active = self.faults.iter().filter(|fault| fault.end.is_none());
+        let off =
+            Vec::from_iter(active.flat_map(|fault| &fault.nodes).flat_map(|node| self.lab.topology().index(node)));
+        let recorded = self.traffic.recorded.lock();
+        let recent = recorded.samples.iter().rev().take_while(|one| one.start + one.latency >= span.start);
+        let own = recent.filter(|one| one.check == check && one.node.is_none_or(|node| !off.contains(&node)));
+        judge(&Seen::of(&spec, own, span.clone()))
+    }
+}

@@ -1,0 +1,255 @@
+//! The answer of a test with `[survival]`: a headline, and one line for each kill.
+
+use std::collections::BTreeSet;
+
+use serde::Serialize;
+
+use super::{
+    Report, Verdict,
+    html::{cells, table},
+};
+use crate::{
+    objects::Workload,
+    outcome::{Outcome, Status, Violation},
+    survival::{Cause, Kill, KillOutcome, Rules},
+};
+
+/// A headline names this many nodes or workloads of one kind, and counts the rest.
+const MAX_NAMED: usize = 5;
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Answer<'a> {
+    /// It follows the verdict's word.
+    pub headline: String,
+    pub kills: Vec<Line<'a>>,
+    /// The workloads whose failover no kill has tested.
+    untested: BTreeSet<&'a Workload>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Line<'a> {
+    #[serde(flatten)]
+    kill: &'a Kill,
+    summary: String,
+    /// The causes and their remedies.
+    why: String,
+    /// What the checks saw, and the flags that change the result.
+    detail: String,
+}
+
+struct Writer<'a> {
+    report: &'a Report,
+    rules: &'a Rules,
+}
+
+impl Report {
+    pub(super) fn answer(&self) -> Option<Answer<'_>> {
+        let writer = Writer { report: self, rules: self.input.survival.as_ref()? };
+        let tested = self.kills.iter().filter(|kill| kill.outcome != KillOutcome::NoQuorum);
+        let tested: BTreeSet<&Workload> = tested.flat_map(|kill| &kill.workloads).collect();
+        let untested = self.workloads.iter().filter(|one| one.kind != "Job" && !tested.contains(one)).collect();
+        let line = |kill| Line { kill, summary: summary(kill), why: writer.why(kill), detail: writer.detail(kill) };
+        Some(Answer { headline: writer.headline(&untested), kills: self.kills.iter().map(line).collect(), untested })
+    }
+}
+
+impl Answer<'_> {
+    pub fn lines(&self, verdict: Verdict) -> Vec<String> {
+        let node_width = self.kills.iter().map(|line| line.kill.node.len()).max().unwrap_or(0);
+        let summary_width = self.kills.iter().map(|line| line.summary.len()).max().unwrap_or(0);
+        let mut lines = vec![format!("{}: {}", verdict.word(), self.headline)];
+        for Line { kill, summary, why, detail } in &self.kills {
+            let (first, second) = if why.is_empty() { (detail, why) } else { (why, detail) };
+            let line = format!("  {:node_width$}  {summary:summary_width$}   {first}", kill.node);
+            lines.push(line.trim_end().to_owned());
+            if !second.is_empty() {
+                lines.push(format!("  {:node_width$}    {second}", ""));
+            }
+        }
+        lines
+    }
+
+    pub fn html(&self) -> String {
+        let row = |line @ Line { kill, summary, .. }: &Line<'_>| {
+            let is_plain = kill.outcome <= KillOutcome::FailedOver && kill.unobserved.is_empty();
+            let class = match kill.status {
+                Status::Passed if is_plain => "Passed",
+                Status::Failed => "Failed",
+                Status::Passed | Status::NotRun => "NotRun",
+            };
+            format!("{}<td class=\"{class}\">{summary}</td>{}", cells(&[&kill.node]), cells(&[&line.explanation()]))
+        };
+        table("kills", &["Node", "Outcome", "Why"], self.kills.iter().map(row))
+    }
+
+    pub fn outcomes(&self) -> Vec<Outcome> {
+        let outcome = |line @ Line { kill, summary, .. }: &Line<'_>| {
+            let detail = line.explanation();
+            let name = format!("kill {} of {}", kill.fault + 1, kill.node);
+            let text = if detail.is_empty() { summary.clone() } else { format!("{summary}: {detail}") };
+            let violation = Violation { fault: Some(kill.fault), ..Violation::new(text.clone()) };
+            match kill.status {
+                Status::Passed => Outcome::new(&name, text, Vec::new()),
+                Status::Failed => Outcome::new(&name, text, vec![violation]),
+                Status::NotRun => Outcome::not_run(&name, text),
+            }
+        };
+        self.kills.iter().map(outcome).collect()
+    }
+}
+
+impl Line<'_> {
+    fn explanation(&self) -> String {
+        format!("{} {}", self.why, self.detail).trim().to_owned()
+    }
+}
+
+fn summary(kill: &Kill) -> String {
+    match kill.outcome {
+        KillOutcome::NotAffected => "not affected".to_owned(),
+        KillOutcome::FailedOver => format!("failed over in {:.1} s", kill.outage_while_off),
+        KillOutcome::NoQuorum => "cannot fail over".to_owned(),
+        KillOutcome::TooShort => "too short to tell".to_owned(),
+        KillOutcome::DownUntilReturned => "down until the node returned".to_owned(),
+        KillOutcome::ChangedAfterwards => "changed afterwards".to_owned(),
+    }
+}
+
+pub(super) fn health_only(names: String) -> String {
+    format!("only the health endpoint or port of {names} was checked")
+}
+
+pub(super) fn list(names: impl IntoIterator<Item = String>) -> Option<String> {
+    let mut names = Vec::from_iter(BTreeSet::from_iter(names));
+    if names.len() > MAX_NAMED {
+        let more = names.split_off(MAX_NAMED).len();
+        names.push(format!("{more} more"));
+    }
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+impl Writer<'_> {
+    /// Empty if all workloads are in one Namespace.
+    fn prefix(&self, workload: &Workload) -> String {
+        let is_only = self.report.workloads.iter().all(|other| other.namespace == workload.namespace);
+        if is_only { String::new() } else { format!("{}/", workload.namespace) }
+    }
+
+    fn name(&self, workload: &Workload) -> String {
+        format!("{} {}{}", workload.kind, self.prefix(workload), workload.name)
+    }
+
+    fn names<'w>(&self, workloads: impl IntoIterator<Item = &'w Workload>) -> Option<String> {
+        list(workloads.into_iter().map(|workload| self.name(workload)))
+    }
+
+    fn nodes(&self, is_wanted: impl Fn(&Kill) -> bool) -> BTreeSet<String> {
+        let kills = self.report.kills.iter().filter(|kill| is_wanted(kill));
+        kills.flat_map(|kill| self.report.faults[kill.fault].nodes.clone()).collect()
+    }
+
+    fn why(&self, kill: &Kill) -> String {
+        let reason = |cause: &Cause| format!("{}: {}.", self.name(&cause.workload), cause.reason);
+        let mut sentences = Vec::from_iter(kill.causes.iter().map(reason));
+        if kill.status == Status::Failed {
+            sentences.extend(BTreeSet::from_iter(kill.causes.iter().map(|cause| cause.remedy.to_owned())));
+        }
+        sentences.join(" ")
+    }
+
+    fn detail(&self, kill: &Kill) -> String {
+        let mut sentences = Vec::new();
+        if kill.outcome > KillOutcome::FailedOver || kill.status == Status::Failed {
+            sentences.push(kill.evidence.clone());
+        }
+        sentences.push(self.advice(kill));
+        if let Some(names) = self.names(&kill.unobserved) {
+            sentences.push(format!("{names} had no Ready Pod meanwhile, which no check noticed."));
+        }
+        sentences.retain(|sentence| !sentence.is_empty());
+        sentences.join(" ")
+    }
+
+    fn advice(&self, kill: &Kill) -> String {
+        let unaccepted =
+            kill.causes.iter().map(|cause| &cause.workload).filter(|one| !self.rules.accepted.contains(one));
+        let flag = |one: &Workload| format!("--accept {}{}/{}", self.prefix(one), one.kind.to_lowercase(), one.name);
+        let flags = Vec::from_iter(BTreeSet::from_iter(unaccepted.map(flag)));
+        match kill.outcome {
+            KillOutcome::NotAffected if kill.workloads.is_empty() => "It ran no Pod of the application.".to_owned(),
+            KillOutcome::FailedOver if kill.outage_after_return >= 0.05 => {
+                format!("Requests also failed for {:.1} s after the node had returned.", kill.outage_after_return)
+            }
+            KillOutcome::NoQuorum => format!(
+                "The control plane has no quorum without {}, so it moves no Pod. That is no fault of the \
+                 application; test with three control-plane nodes.",
+                kill.node
+            ),
+            KillOutcome::TooShort if self.report.error.is_none() => {
+                "Keep the node off for longer, with --down or --converge-within.".to_owned()
+            }
+            KillOutcome::DownUntilReturned if kill.accepted => {
+                format!("This outage of {:.1} s is accepted.", kill.outage)
+            }
+            KillOutcome::DownUntilReturned if kill.status == Status::Passed => {
+                format!("Its {:.1} s are within the limit, but a longer loss would not be.", kill.outage)
+            }
+            KillOutcome::DownUntilReturned if !flags.is_empty() => {
+                format!("To allow this outage, pass {}.", flags.join(" "))
+            }
+            _ if kill.status == Status::Failed && kill.causes.is_empty() => {
+                "No workload of the application explains it; see the report's requests and logs.".to_owned()
+            }
+            _ => String::new(),
+        }
+    }
+
+    fn headline(&self, untested: &BTreeSet<&Workload>) -> String {
+        let (report, application) = (self.report, &self.rules.application);
+        let total = report.nodes.len();
+        let failed = self.nodes(|kill| kill.status == Status::Failed);
+        let doubtful = self.nodes(|kill| kill.outcome > KillOutcome::FailedOver);
+        let killed = self.nodes(|_| true);
+        let other = report.outcomes().find(|outcome| outcome.status == Status::Failed);
+        let start = match (report.verdict(), other) {
+            _ if !failed.is_empty() && failed.is_disjoint(&doubtful) => {
+                format!("{application} fails over too slowly after the loss of {} of {total} nodes", failed.len())
+            }
+            _ if !failed.is_empty() => {
+                format!("{application} does not survive the loss of {} of {total} nodes", (&failed & &doubtful).len())
+            }
+            (Verdict::Passed, _) => {
+                format!("{application} survives the loss of {} of {total} nodes", killed.difference(&doubtful).count())
+            }
+            (Verdict::Failed, Some(other)) => format!("the check {:?} failed in the test of {application}", other.name),
+            _ => format!("cannot tell whether {application} survives the loss of a node"),
+        };
+        let clauses = [start].into_iter().chain(self.qualifications(untested));
+        clauses.collect::<Vec<_>>().join("; ")
+    }
+
+    fn qualifications(&self, untested: &BTreeSet<&Workload>) -> Vec<String> {
+        let kills = &self.report.kills;
+        let passed_as = |outcome| list(self.nodes(|kill| kill.outcome == outcome && kill.status == Status::Passed));
+        let failovers = kills.iter().filter(|kill| kill.outcome == KillOutcome::FailedOver);
+        let slowest = failovers.map(|kill| kill.outage).reduce(f64::max);
+        let slowest = slowest.filter(|_| self.report.verdict() == Verdict::Passed);
+        let killed = self.nodes(|_| true);
+        let spared = self.report.nodes.iter().filter(|node| !killed.contains(*node)).cloned();
+        let members = self.nodes(|kill| self.report.faults[kill.fault].lost_quorum);
+        let unobserved = kills.iter().flat_map(|kill| &kill.unobserved);
+        let clauses = [
+            passed_as(KillOutcome::DownUntilReturned).map(|nodes| format!("it is DOWN without {nodes}")),
+            slowest.map(|seconds| format!("requests fail for up to {seconds:.1} s")),
+            passed_as(KillOutcome::TooShort).map(|nodes| format!("too short to tell: {nodes}")),
+            list(members).map(|nodes| format!("no Pod can fail over without {nodes}, which the control plane needs")),
+            list(spared).map(|nodes| format!("not killed: {nodes}")),
+            self.names(untested.iter().copied()).map(|names| format!("untested: {names}")),
+            self.names(unobserved).map(|names| format!("down, but not checked: {names}")),
+            self.names(&self.rules.health_only).map(health_only),
+        ];
+        clauses.into_iter().flatten().collect()
+    }
+}

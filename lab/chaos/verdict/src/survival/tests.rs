@@ -1,0 +1,249 @@
+//! Applications that survive a kill and ones that do not, and the line that each must get.
+#![allow(clippy::unwrap_used)]
+
+use std::{ops::Range, time::Duration};
+
+use serde_json::{Value, json};
+
+use super::*;
+use crate::{
+    Report, Verdict,
+    dependencies::Dependencies,
+    impact,
+    objects::{
+        Objects,
+        fixtures::{node, pod, typed},
+    },
+    outages::tests::{check, kill, nodes, samples},
+    record::{Proof, Sample},
+    report::{files, html, junit},
+};
+
+fn named(name: &str) -> Workload {
+    Workload::new("Deployment", "default", name)
+}
+
+fn pod_of(workload: &str, name: &str, node: &str) -> Value {
+    let mut pod = pod(name, node);
+    pod["metadata"]["ownerReferences"][0]["name"] = json!(format!("{workload}-abc"));
+    pod
+}
+
+fn volume() -> Fate {
+    Fate::Stuck(Anchor::Volume("data".to_owned()))
+}
+
+/// n1 is off from 10 s to 20 s. The check of `web`, which uses `db`, may fail for 2 s.
+struct Case(Run);
+
+fn case() -> Case {
+    let proven = || Proof::Proven(String::new());
+    let fault =
+        FaultRecord { undo_started: Some(20.0), converged: Some(25.0), effect: proven(), undone: proven(), ..kill() };
+    let dependencies = Dependencies { direct: [named("web")].into(), indirect: [named("db")].into() };
+    let (spec, samples) = (check(), samples(|_| false));
+    let check = CheckRecord { spec, dependencies, samples, unrecovered: None, one_time: None, notes: Vec::new() };
+    let rules = Rules { application: "blog".to_owned(), patience: 90.0, reaction: 5.0, ..Rules::default() };
+    let (checks, faults, survival) = (vec![check], vec![fault], Some(rules));
+    Case(Run { duration: 100.0, checks, faults, nodes: nodes(), survival, ..Run::default() })
+}
+
+impl Case {
+    fn hits(mut self, workload: &str, fate: Fate) -> Self {
+        let survivor = (fate == Fate::Reduced || fate == Fate::Unnoticed).then(|| pod_of(workload, "b", "n2"));
+        let pods = Objects::with([pod_of(workload, "a", "n1")].into_iter().chain(survivor));
+        let mut impact = impact::assess(&pods, &["n1".to_owned()]).remove(0);
+        impact.replaced_after = (fate == Fate::Replaced).then_some(1.0);
+        impact.fate = Some(fate);
+        self.0.faults[0].impacts.push(impact);
+        self.0.workloads.insert(named(workload));
+        self
+    }
+
+    fn answers(mut self, during: Range<Seconds>, status: u16) -> Self {
+        for sample in self.0.checks[0].samples.iter_mut().filter(|sample| during.contains(&sample.start)) {
+            (sample.error, sample.wrong_status) = (Some(format!("HTTP status {status}")), Some(status));
+        }
+        self
+    }
+
+    fn fails(self, during: Range<Seconds>) -> Self {
+        self.answers(during, 500)
+    }
+
+    fn with(mut self, change: impl FnOnce(&mut Run)) -> Self {
+        change(&mut self.0);
+        self
+    }
+
+    fn rules(self, change: impl FnOnce(&mut Rules)) -> Self {
+        self.with(|run| change(run.survival.as_mut().unwrap()))
+    }
+
+    fn accepts(self, workload: &str) -> Self {
+        self.rules(|rules| rules.accepted.extend([named(workload)]))
+    }
+
+    fn limit(self, seconds: u64) -> Self {
+        let case = self.with(|run| run.checks[0].spec.max_outage = Duration::from_secs(seconds));
+        case.rules(|rules| rules.fixed_limit = true)
+    }
+
+    /// The headline and the kill's line must have the texts.
+    #[track_caller]
+    fn is(self, verdict: Verdict, texts: &[&str]) -> Report {
+        let report = self.0.judge(Vec::new());
+        let summary = report.summary();
+        let answer = Vec::from_iter(summary.trim_start().lines().take(3)).join("\n");
+        assert_eq!(report.verdict(), verdict, "{summary}");
+        assert!(answer.starts_with(verdict.word()) && texts.iter().all(|text| answer.contains(text)), "{summary}");
+        report
+    }
+}
+
+#[test]
+fn a_failover_passes_within_the_limit() {
+    case().is(Verdict::Passed, &["n1  not affected", "ran no Pod", "not killed: n2, n3"]);
+    let replicated = || case().hits("web", Fate::Reduced);
+    replicated().fails(10.0..11.5).is(Verdict::Passed, &["failed over in 1.4 s", "requests fail for up to 1.4 s"]);
+    replicated()
+        .fails(10.0..15.0)
+        .is(Verdict::Failed, &["fails over too slowly", "failed over in 4.9 s", "The limit is 2 s", "Deployment web"]);
+    replicated().fails(30.1..30.5).is(Verdict::Passed, &["also failed for 0.4 s after the node had returned"]);
+}
+
+#[test]
+fn a_single_replica_may_start_slowly_but_excuses_no_other_workload() {
+    let slow = |workload| case().hits("db", Fate::Reduced).hits(workload, Fate::Replaced).fails(10.0..17.0);
+    slow("web").is(Verdict::Passed, &["failed over in 6.9 s"]);
+    slow("web").limit(5).is(Verdict::Failed, &["failed over in 6.9 s", "The limit is 5 s"]);
+    slow("unrelated").is(Verdict::Failed, &["Deployment db: 1 of its 2 Pods ran on n1"]);
+}
+
+#[test]
+fn an_outage_until_the_return_needs_every_cause_accepted() {
+    let down = || case().hits("db", volume()).hits("web", Fate::Starting).fails(10.0..24.0);
+    let line = "n1  down until the node returned   Deployment db: its volume data is on n1.";
+    let texts = ["blog does not survive the loss of 1 of 5 nodes", line, "replication", "--accept deployment/db"];
+    down().is(Verdict::Failed, &texts);
+    down().accepts("web").is(Verdict::Failed, &[line]);
+    down().accepts("db").is(Verdict::Passed, &[line, "DOWN without n1", "13.9 s is accepted"]);
+    down().accepts("db").limit(5).is(Verdict::Passed, &["DOWN without n1"]);
+    down().limit(60).is(Verdict::Passed, &["DOWN without n1", "within the limit"]);
+    let both = case().hits("db", volume()).hits("web", volume()).fails(10.0..24.0);
+    both.accepts("db").is(Verdict::Failed, &["pass --accept deployment/web."]);
+    let crashing = case().hits("cache", volume()).hits("web", Fate::Failing("exit 1".to_owned())).fails(10.0..24.0);
+    crashing.accepts("cache").is(Verdict::Failed, &["Deployment web: its replacement did not start"]);
+}
+
+#[test]
+fn a_short_outage_that_only_the_return_ends_fails_too() {
+    let brief = case().with(|run| run.faults[0].undo_started = Some(11.0)).hits("db", volume()).fails(10.0..11.5);
+    brief.is(Verdict::Failed, &["down until the node returned"]);
+}
+
+#[test]
+fn a_kill_can_be_too_short_to_tell() {
+    let down = |fate| case().hits("web", fate).fails(10.0..24.0);
+    down(Fate::Starting).is(Verdict::Incomplete, &["too short to tell", "still starting", "--down"]);
+    down(Fate::Starting).accepts("web").is(Verdict::Incomplete, &[]);
+    down(Fate::Starting).limit(5).is(Verdict::Failed, &["too short to tell", "The limit is 5 s"]);
+    down(Fate::Awaited).is(Verdict::Failed, &["down until the node returned", "it was not replaced"]);
+    down(Fate::Awaited).rules(|rules| rules.reaction = 355.0).is(Verdict::Incomplete, &["too short to tell"]);
+    // Requests that still go to the lost Pod can miss it for a while.
+    case().hits("web", Fate::Unnoticed).fails(10.0..11.0).is(Verdict::Incomplete, &["had not noticed"]);
+}
+
+#[test]
+fn the_only_member_qualifies_a_pass_and_hides_no_volume() {
+    let down = |fate| case().with(|run| run.faults[0].lost_quorum = true).hits("web", fate).fails(10.0..24.0);
+    let texts = ["no Pod can fail over without n1", "untested: Deployment web", "no fault of the application"];
+    down(Fate::Unnoticed).is(Verdict::Passed, &texts);
+    down(volume()).is(Verdict::Failed, &["its volume data is on n1"]);
+}
+
+#[test]
+fn a_site_must_come_back_the_same_also_after_an_accepted_outage() {
+    let error = "HTTP status 302, a redirect to /install".to_owned();
+    let failing = Unrecovered::Failing { sender: "n2".to_owned(), at: 99.0, error };
+    let changed = |fate| {
+        let case = case().hits("db", fate).answers(12.0..100.0, 302);
+        case.with(|run| run.checks[0].unrecovered = Some(failing.clone()))
+    };
+    let texts = ["n1  changed afterwards", "redirect to /install", "Deployment db: it has no persistent volume"];
+    changed(Fate::Replaced).is(Verdict::Failed, &texts);
+    changed(volume()).accepts("db").limit(600).is(Verdict::Failed, &["changed afterwards"]);
+}
+
+#[test]
+fn a_pass_names_what_it_does_not_cover() {
+    let case = case().hits("worker", volume()).with(|run| run.workloads.extend([named("db")]));
+    let texts = ["untested: Deployment db", "down, but not checked: Deployment worker", "health endpoint or port of"];
+    case.rules(|rules| rules.health_only.extend([named("web")])).is(Verdict::Passed, &texts);
+}
+
+#[test]
+fn a_waived_outage_still_needs_evidence() {
+    let silent = |run: &mut Run| run.checks[0].samples.retain(|one| one.node != Some(2) || one.start < 30.0);
+    case().hits("web", Fate::Replaced).fails(10.0..17.0).with(silent).is(Verdict::Incomplete, &["cannot tell"]);
+}
+
+#[test]
+fn every_format_has_the_lines() {
+    let down = case().hits("db", volume()).fails(10.0..24.0).rules(|rules| rules.application = "<b>".to_owned());
+    let report = down.accepts("db").is(Verdict::Passed, &[]);
+    let json: Value = serde_json::from_str(&files::json(&report)).unwrap();
+    let kill = &json["survival"]["kills"][0];
+    assert_eq!((&kill["outcome"], &kill["accepted"]), (&json!("down-until-returned"), &json!(true)));
+    assert_eq!(kill["causes"][0]["workload"]["name"], "db");
+    assert!(junit::render(&report).contains("name=\"kill 1 of n1\"><system-out>down until the node returned"));
+    let page = html::render(&report);
+    let heading = page.lines().find(|line| line.starts_with("<h1>")).unwrap();
+    assert!(heading.contains("PASSED</span> &lt;b&gt; survives") && heading.contains("DOWN without n1"), "{heading}");
+}
+
+#[test]
+fn a_node_stays_off_only_while_the_outcome_is_open() {
+    for (fate, failing, status, is_decided) in [
+        (Fate::Reduced, 10.0..12.0, 500, true),
+        (Fate::Unnoticed, 10.0..12.0, 500, false),
+        (Fate::Reduced, 10.0..48.0, 500, false),
+        (Fate::Replaced, 10.0..50.0, 500, false),
+        (Fate::Replaced, 10.0..50.0, 302, true),
+        (Fate::Starting, 10.0..50.0, 404, false),
+        (volume(), 10.0..50.0, 500, true),
+    ] {
+        let Case(Run { checks, faults, .. }) = case().hits("db", fate.clone()).answers(failing, status);
+        let samples = checks[0].samples.iter().filter(|one: &&Sample| one.node != Some(0));
+        let seen = Seen::of(&checks[0].spec, samples, 10.0..50.0);
+        assert_eq!(seen.is_decided(&faults[0], &checks[0].dependencies), is_decided, "{fate:?} {status}");
+    }
+}
+
+#[test]
+fn only_a_volume_on_the_lost_node_keeps_a_pod_from_moving() {
+    let mut lost = pod("a", "n1");
+    lost["spec"]["volumes"] = json!([{"persistentVolumeClaim": {"claimName": "data"}}]);
+    let mut dead = node("n1");
+    dead["status"] = json!({});
+    let fate = |hosts: &[&str], status: Option<Value>, node_name: &str| {
+        let mut all = Objects::with([dead.clone(), node("n2"), lost.clone()]);
+        let impact = impact::assess(&all, &["n1".to_owned()]).remove(0);
+        let mut new = pod("b", node_name);
+        new["status"] = status.clone().unwrap_or_default();
+        all.0.extend(Objects::with(status.map(|_| new)).0);
+        let term = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": hosts}]});
+        let spec = json!({"claimRef": {"namespace": "default", "name": "data"},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}});
+        Fate::of(&impact, &all, &[typed(&json!({"spec": spec}))])
+    };
+    let condition = |kind, status| Some(json!({"conditions": [{"type": kind, "status": status, "reason": "Full"}]}));
+    assert_eq!(fate(&["n1"], None, ""), volume());
+    assert_eq!(fate(&["n1", "n2"], None, ""), Fate::Awaited);
+    assert_eq!(fate(&["n1", "n2"], condition("Ready", "False"), "n2"), Fate::Starting);
+    assert_eq!(fate(&["n1", "n2"], condition("Ready", "True"), "n2"), Fate::Replaced);
+    assert!(matches!(
+        fate(&["n1", "n2"], condition("PodScheduled", "False"), ""),
+        Fate::Stuck(Anchor::Unschedulable(_))
+    ));
+}
