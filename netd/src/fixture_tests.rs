@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use trellis_test_support::files;
 
-use crate::store::Store;
+use crate::state::store::Store;
 
 const POD_UID: &str = "132bb8a5-0e7f-4f93-b03d-a0f079e5be8f";
 const POD_IP: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 2);
@@ -76,7 +76,7 @@ fn released_state_opens_during_a_key_rotation() {
     assert_eq!(store.load_heard().unwrap().iter().map(|heard| heard.counter).sum::<u64>(), 177 + 391);
 
     let etc = files::fixture("level-3/etc");
-    assert_eq!(crate::keys::GossipKeys::load(&etc).unwrap().secondary.len(), 1);
+    assert_eq!(crate::sources::keys::GossipKeys::load(&etc).unwrap().secondary.len(), 1);
 }
 
 #[test]
@@ -84,6 +84,17 @@ fn released_state_keeps_its_virtual_ips() {
     assert_keeps_virtual_ips(4, "4f58c8d9-1887-4dc0-8602-c3433f9f479b", 3, 1_798_588_377_930);
     assert_keeps_virtual_ips(5, "42297472-a5fe-4071-809f-583250682f03", 2, 1_798_714_267_646);
     assert_keeps_virtual_ips(6, "4b3974e9-48a9-4930-8290-bc7e9794bfc1", 2, 1_798_857_667_565);
+    assert_keeps_virtual_ips(7, "4bc3c2f6-db49-4cc9-b275-90affef4d3d6", 2, 1_799_034_848_500);
+}
+
+#[test]
+fn released_state_keeps_the_network_features_and_the_probes_verdicts() {
+    let dir = fixture(7);
+    let cluster = Store::open(dir.path()).unwrap().load_cluster().unwrap().unwrap();
+    let features = cluster.features().unwrap();
+    assert_eq!((features.adjust_host_network, features.reset_lost_connections), (false, true));
+    assert!(features.path_probes());
+    assert_eq!(cluster.nodes["n3"].forwarding, Some(trellis_model::forwarding::Forwarding::Working));
 }
 
 fn assert_keeps_virtual_ips(level: u32, uid: &str, subnet: u8, epoch: u64) {

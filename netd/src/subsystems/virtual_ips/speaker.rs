@@ -263,3 +263,22 @@ fn send(socket: &PacketSocket, frames: impl IntoIterator<Item = Vec<u8>>) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use trellis_test_support::files;
+
+    use super::*;
+
+    /// See `tests/fixtures/README.md`.
+    #[tokio::test]
+    async fn the_addresses_of_a_released_netd_are_inherited() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let file = dir.path().join("virtual-ips.json");
+        std::fs::copy(files::fixture("level-7/virtual-ips.json"), &file)?;
+        let (_engine, candidacies) = watch::channel(Candidacies::default());
+        let speaker = Speaker::resume(candidacies, &file).await?;
+        assert!(speaker.shared.inherited.borrow().contains_key(&Ipv4Addr::new(172, 30, 0, 200)));
+        Ok(())
+    }
+}
