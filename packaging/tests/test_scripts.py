@@ -1,4 +1,4 @@
-"""The prerequisite checks on hosts without apt, the test summary, and the package behind `cargo install trellis`."""
+"""The prerequisite checks on hosts without apt, the test runners, and the package behind `cargo install trellis`."""
 
 import shutil
 import subprocess
@@ -51,6 +51,75 @@ class Summary(unittest.TestCase):
         self.assertEqual(slowest, ["broken"] + [f"t{seconds}" for seconds in range(29, 10, -1)])
         self.assertTrue(result.stdout.endswith("FAILED:  broken\n30 passed, 1 failed, 0 skipped\n"), result.stdout)
         self.assertEqual(result.returncode, 1)
+
+    def test_a_suite_passes_only_if_a_test_does(self):
+        running = "     Running lab/e2e (e2e)\n"
+        skipped = "SKIPPED: e2e a: a lab needs root\n"
+        result = "test result: ok. {} passed; 0 failed; 0 ignored\n".format
+        for log, code in [
+            (running + skipped + result(2), 0),
+            ("step: 0 shellcheck\nnot run: make test-long: slow\n", 0),
+            (running + skipped + result(1), 1),
+            (running + skipped + result(1) + "step: 0 the released CLI compiles\n", 1),
+            (running + "test a ... ignored\n" + result(0), 1),
+            (running + result(0), 1),
+            ("SKIPPED: VMs: no QEMU\nstep: 77 VMs\n", 1),
+            ("not run: make test-long: slow\n", 1),
+        ]:
+            with self.subTest(log), tempfile.NamedTemporaryFile("w") as file:
+                print(log + "exit: 0", file=file, flush=True)
+                summary = subprocess.run([ROOT / "scripts/test-summary", file.name], capture_output=True, text=True)
+                self.assertEqual(summary.returncode, code, summary.stdout)
+
+
+class VmRunner(unittest.TestCase):
+    """packaging/vm/test, with scenarios that need no VM."""
+
+    def setUp(self):
+        self.root = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        (self.root / "scenarios").mkdir()
+        shutil.copy(ROOT / "packaging/vm/test", self.root)
+        for name, text in [
+            ("settings", (ROOT / "packaging/vm/settings").read_text() + "need_root() { :; }\n"),
+            ("lab", '#!/bin/sh\necho "$*" >>"$0.calls"\n'),
+            ("scenarios/words", ""),
+            ("scenarios/10-works", "true\n"),
+            ("scenarios/20-skips", "exit 77\n"),
+        ]:
+            (self.root / name).write_text(text)
+        (self.root / "lab").chmod(0o755)
+
+    def run_suite(self, *words):
+        variables = {"PATH": "/usr/bin:/bin", "TRELLIS_VM_DIR": str(self.root / "vms")}
+        return subprocess.run([self.root / "test", *words], env=variables, capture_output=True, text=True)
+
+    def test_passes_only_if_a_scenario_does(self):
+        for words, code in [(["skips"], 1), (["works", "skips"], 0), (["works"], 0), (["--list"], 0)]:
+            self.assertEqual(self.run_suite(*words).returncode, code, words)
+
+    def test_refuses_an_unknown_name_before_it_touches_a_vm(self):
+        result = self.run_suite("--fresh", "works", "wroks")
+        self.assertEqual((result.returncode, (self.root / "lab.calls").exists()), (1, False))
+        self.assertIn("there is no scenario wroks", result.stderr)
+
+
+class Releases(unittest.TestCase):
+    def setUp(self):
+        lines = (ROOT / "tests/releases.txt").read_text().splitlines()
+        self.rows = [line.split() for line in lines if not line.startswith("#")]
+
+    def test_the_last_row_is_the_release_to_roll_back_to(self):
+        self.assertIn(f"ROLLBACK_LEVEL: u32 = {self.rows[-1][2]};", (ROOT / "proto/src/version.rs").read_text())
+
+    def test_each_has_fixtures_and_is_in_the_upgrade_guide(self):
+        guide = (ROOT / "docs/operate/upgrade.md").read_text()
+        for version, commit, level in self.rows:
+            self.assertTrue((ROOT / f"tests/fixtures/level-{level}").is_dir(), level)
+            self.assertIn(f"| {commit} | `{version}", guide)
+
+    def test_the_script_lists_the_commits_from_a_level_on(self):
+        commits = subprocess.check_output([ROOT / "scripts/releases", "2"], text=True).split()
+        self.assertEqual(commits, [commit for _, commit, level in self.rows if level != "1"])
 
 
 class CargoInstall(unittest.TestCase):
