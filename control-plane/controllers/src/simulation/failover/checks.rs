@@ -8,7 +8,9 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use trellis_model::evacuation::Evacuation;
 use trellis_model::lost_pods::LostPods;
 
-use super::history::{App, Fault};
+use super::app::{App, Behavior};
+use super::baseline;
+use super::history::{Fault, Versions};
 use super::machine::{Local, Machine};
 use super::run::Run;
 use crate::reconcile::builtin::{is_dead, ready_status};
@@ -28,12 +30,38 @@ pub(super) enum Violation {
     DeadPodReady,
     NotRecovered,
     DataLeftBehind,
-    ReplicasStacked,
+    OriginalNotBack,
+    BystanderStopped,
+    ExclusiveRanTwice,
+    RanTwiceAfterShutdown,
+    AffinityBroken,
+    ProtectedPodStopped,
+    NewConditionBelowLevel8,
+}
+
+impl Violation {
+    pub const ALL: [Self; 16] = [
+        Self::WorseThanWaiting,
+        Self::RanTwice,
+        Self::StoppedWithoutSuccessor,
+        Self::ResetWithoutSuccessor,
+        Self::LastEndpointDropped,
+        Self::UnknownPodPreferred,
+        Self::DeadPodReady,
+        Self::NotRecovered,
+        Self::DataLeftBehind,
+        Self::OriginalNotBack,
+        Self::BystanderStopped,
+        Self::ExclusiveRanTwice,
+        Self::RanTwiceAfterShutdown,
+        Self::AffinityBroken,
+        Self::ProtectedPodStopped,
+        Self::NewConditionBelowLevel8,
+    ];
 }
 
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Downtime {
-    pub total: Duration,
     /// Without the time that is down to luck: after a fault hit the node that a Pod had moved to, the workload waits
     /// as Kubernetes would have, if it is slow to move or most nodes are gone.
     pub comparable: Duration,
@@ -44,11 +72,13 @@ pub(super) struct Downtime {
 pub(super) struct Observer {
     /// With the time of the first occurrence.
     pub violations: BTreeMap<(Violation, App), Duration>,
+    /// The assertions whose precondition has held.
+    pub applied: BTreeSet<Violation>,
     pub downtime: BTreeMap<App, Downtime>,
-    /// A reboot ends at a fixed time, so a longer wait for replacements makes it shorter.
-    pub shutdown_waits: Duration,
-    /// The workloads of each node before the first fault.
-    homes: BTreeSet<(App, usize)>,
+    /// By UID: the Pods from before the first fault, and their nodes. Each has data in an `emptyDir`.
+    pub originals: BTreeMap<String, (App, usize)>,
+    /// By UID: the replacements that a disruption budget protects.
+    pub protected: BTreeMap<String, App>,
     /// UIDs, so that each deletion and reset is judged when it happens.
     deleted: BTreeSet<String>,
     reset: BTreeSet<String>,
@@ -57,11 +87,15 @@ pub(super) struct Observer {
 }
 
 impl Run<'_> {
+    fn machine(&self, name: Option<&str>) -> Option<&Machine> {
+        self.machines.iter().find(|machine| name == Some(&*machine.name))
+    }
+
     fn node(&self, machine: &Machine) -> &Node {
         &self.sim.engine.cache().get::<Node>("", &machine.name).unwrap().object
     }
 
-    fn pods(&self, app: App) -> Vec<&Item<PodSummary>> {
+    pub(super) fn pods(&self, app: App) -> Vec<&Item<PodSummary>> {
         let name = app.name();
         self.sim
             .engine
@@ -72,10 +106,10 @@ impl Run<'_> {
             .collect()
     }
 
-    fn processes(&self, app: App) -> impl Iterator<Item = (&Machine, &String, &Local)> {
+    pub(super) fn processes(&self, app: App) -> impl Iterator<Item = (&Machine, &String, &Local)> {
         let all =
             self.machines.iter().flat_map(|machine| machine.pods.iter().map(move |(uid, pod)| (machine, uid, pod)));
-        all.filter(move |(.., pod)| pod.app == app && pod.ready_at.is_some())
+        all.filter(move |(.., pod)| pod.app == app && pod.started.is_some())
     }
 
     /// The endpoints that netd uses, and whether they are ready.
@@ -88,19 +122,27 @@ impl Run<'_> {
         if ready.is_empty() { (others, false) } else { (ready, true) }
     }
 
-    fn is_available(&self, app: App) -> bool {
+    pub(super) fn is_available(&self, app: App) -> bool {
         let (endpoints, _) = self.endpoints(app);
         let is_used = |uid| endpoints.iter().any(|e| e.target_ref.as_ref().unwrap().uid.as_ref() == Some(uid));
-        self.processes(app).any(|(machine, uid, pod)| machine.is_reachable && pod.is_ready(self.at) && is_used(uid))
+        self.processes(app).any(|(machine, uid, pod)| machine.is_reachable && pod.serves(self.at) && is_used(uid))
     }
 
     fn is_troubled(&self, node: usize) -> bool {
-        self.history.on(node).any(|incident| incident.during.contains(&self.at))
+        self.history.is_troubled(node, self.at)
     }
 }
 
 impl Observer {
-    fn require(&mut self, holds: bool, violation: Violation, app: App, run: &Run<'_>) {
+    pub fn new(run: &Run<'_>) -> Self {
+        let processes = run.history.apps.keys().flat_map(|app| run.processes(*app));
+        let originals = processes.map(|(machine, uid, pod)| (uid.clone(), (pod.app, machine.index))).collect();
+        Self { originals, ..Self::default() }
+    }
+
+    /// Call it only when the assertion's precondition holds.
+    pub fn require(&mut self, holds: bool, violation: Violation, app: App, run: &Run<'_>) {
+        self.applied.insert(violation);
         if !holds {
             self.violations.entry((violation, app)).or_insert(run.at);
         }
@@ -108,84 +150,127 @@ impl Observer {
 
     /// Call it before the agents act on the controllers' writes.
     pub fn check_deletions(&mut self, run: &Run<'_>) {
-        for &app in &run.history.apps {
+        for &app in run.history.apps.keys() {
             let pods = run.pods(app);
             for (machine, uid, process) in run.processes(app) {
-                if pods.iter().any(|pod| pod.uid() == uid && !pod.deleting()) || !self.deleted.insert(uid.clone()) {
+                let is_deleted = !pods.iter().any(|pod| pod.uid() == uid && !pod.deleting());
+                self.check_bystander(run, uid, machine, is_deleted);
+                if !is_deleted || !self.deleted.insert(uid.clone()) {
                     continue;
                 }
                 let has_successor = match app {
-                    App::Fenced => true,
+                    App::Fenced | App::Filler => continue,
                     App::Recreate | App::Stateful | App::Quorum | App::Job => {
                         run.machines.iter().any(|other| ready_status(run.node(other)) == Some("True"))
                     }
                     _ => pods.iter().any(|pod| pod.object.serving && !pod.deleting()),
                 };
                 let is_early = run.history.is_brief(machine.index, Some(Fault::FailedDisk));
-                let serves = process.is_ready(run.at) && machine.silent_since.is_none();
-                self.require(has_successor || !(is_early && serves), Violation::StoppedWithoutSuccessor, app, run);
+                let serves = process.serves(run.at) && machine.silent_since.is_none();
+                // A replacement that is not Ready yet may give way to an original that is not either.
+                let is_ready = pods.iter().any(|pod| pod.uid() == uid && pod.object.serving);
+                if is_early && serves && (is_ready || self.originals.contains_key(uid)) {
+                    self.require(has_successor, Violation::StoppedWithoutSuccessor, app, run);
+                }
             }
+        }
+    }
+
+    /// While another node has a fault, an original on a node that has had none keeps running.
+    fn check_bystander(&mut self, run: &Run<'_>, uid: &str, machine: &Machine, is_deleted: bool) {
+        let Some(&(app, _)) = self.originals.get(uid) else { return };
+        let is_unharmed = run.history.on(machine.index).all(|incident| run.at < incident.during.start);
+        let is_left_alone = is_unharmed && !baseline::may_have_evicted(run.history, run.at);
+        if is_left_alone && (is_deleted || run.history.count_troubled(run.at) > 0) {
+            self.require(!is_deleted, Violation::BystanderStopped, app, run);
         }
     }
 
     /// The present state lasts for `span`.
     pub fn watch(&mut self, run: &Run<'_>, span: Duration) {
-        let history = run.history;
-        if run.machines.iter().any(|machine| machine.shutdown_by.is_some()) {
-            self.shutdown_waits += span;
-        }
-        let edges = history.incidents.iter().flat_map(|incident| [incident.during.start, incident.during.end]);
-        let quiet = run.at + span - edges.filter(|edge| *edge <= run.at).max().unwrap_or_default();
-        let troubled = (0..history.nodes).filter(|node| run.is_troubled(*node)).count();
-        let kubernetes_evicts = troubled < history.nodes && (troubled < 3 || troubled * 100 < history.nodes * 55);
-        for &app in &history.apps {
+        let quiet = run.at + span - run.history.edges().filter(|edge| *edge <= run.at).max().unwrap_or_default();
+        for &app in run.history.apps.keys() {
             let pods = run.pods(app);
             self.check_processes(run, app, &pods);
-            let (endpoints, has_ready) = run.endpoints(app);
-            let host = |name: Option<&str>| run.machines.iter().find(|machine| name == Some(&*machine.name));
-            let hosts = || endpoints.iter().filter_map(|endpoint| host(endpoint.node_name.as_deref()));
-            let is_mixed = hosts().any(|on| on.silent_since.is_some()) && hosts().any(|on| !run.is_troubled(on.index));
-            self.require(!is_mixed || quiet < Duration::from_secs(60), Violation::UnknownPodPreferred, app, run);
-            let mut downtime = self.downtime.get(&app).copied().unwrap_or_default();
-            for (pod, machine) in pods.iter().filter_map(|pod| Some((pod, host(pod.object.node.as_deref())?))) {
-                let node = run.node(machine);
-                let is_stale = is_dead(node) && pod.object.ready && quiet > Duration::from_secs(5);
-                self.require(!is_stale, Violation::DeadPodReady, app, run);
-                let is_leaving =
-                    pod.deleting() || is_dead(node) || Evacuation::of(node) == Some(Evacuation::ShuttingDown);
-                self.require(has_ready || is_leaving || !pod.object.serving, Violation::LastEndpointDropped, app, run);
-                self.homes.extend(run.at.is_zero().then_some((app, machine.index)));
-                downtime.is_unlucky |= !self.homes.contains(&(app, machine.index)) && run.is_troubled(machine.index);
+            self.check_endpoints(run, app, &pods, quiet);
+            self.check_budget(run, app, &pods);
+            self.count_downtime(run, app, &pods, span);
+            if run.history.versions == Versions::Level7 {
+                let is_readable = pods.iter().all(|pod| pod.object.start_allowed.is_none());
+                self.require(is_readable, Violation::NewConditionBelowLevel8, app, run);
             }
-            if !run.is_available(app) {
-                let is_quick = matches!(app, App::Single | App::Replicated | App::Recreate | App::Fenced);
-                let has_stopped = !history.old_agents && pods.iter().any(|pod| pod.object.stopped_by_shutdown);
-                let has_stopped =
-                    has_stopped || pods.iter().any(|pod| pod.object.is_finished() && app == App::Stateful);
-                let can_move = is_quick || (has_stopped && matches!(app, App::Stateful | App::Job));
-                self.require(!(can_move && kubernetes_evicts && quiet > RECOVERY), Violation::NotRecovered, app, run);
-                downtime.total += span;
-                assert!(!run.at.is_zero(), "{app:?} has not started");
-                let is_fair = !downtime.is_unlucky || (is_quick && troubled * 2 <= history.nodes);
-                if is_fair && !history.looks_rebooted(run.at) {
-                    downtime.comparable += span;
-                }
+            if quiet > RECOVERY && baseline::evicts(run.history, run.at) && can_move(run, app, &pods) {
+                self.require(run.is_available(app), Violation::NotRecovered, app, run);
             }
-            self.downtime.insert(app, downtime);
         }
+        self.check_exclusive(run);
         if std::env::var_os(super::SEED).is_some() {
             self.trace.push((run.at, describe(run)));
             self.trace.dedup_by(|later, earlier| later.1 == earlier.1);
         }
     }
 
+    fn check_endpoints(&mut self, run: &Run<'_>, app: App, pods: &[&Item<PodSummary>], quiet: Duration) {
+        let (endpoints, has_ready) = run.endpoints(app);
+        let hosts = || endpoints.iter().filter_map(|endpoint| run.machine(endpoint.node_name.as_deref()));
+        let has_silent_replica = run.processes(app).any(|(machine, ..)| machine.silent_since.is_some());
+        if has_silent_replica && hosts().any(|on| !run.is_troubled(on.index)) && quiet >= Duration::from_secs(60) {
+            self.require(hosts().all(|on| on.silent_since.is_none()), Violation::UnknownPodPreferred, app, run);
+        }
+        for (pod, machine) in pods.iter().filter_map(|pod| Some((pod, run.machine(pod.object.node.as_deref())?))) {
+            let node = run.node(machine);
+            if is_dead(node) && quiet > Duration::from_secs(5) {
+                self.require(!pod.object.ready, Violation::DeadPodReady, app, run);
+            }
+            let is_leaving = pod.deleting() || is_dead(node) || Evacuation::of(node) == Some(Evacuation::ShuttingDown);
+            if pod.object.serving && !is_leaving {
+                self.require(has_ready, Violation::LastEndpointDropped, app, run);
+            }
+        }
+    }
+
+    /// A replacement that has served for a while keeps its place if its budget allows no disruption.
+    fn check_budget(&mut self, run: &Run<'_>, app: App, pods: &[&Item<PodSummary>]) {
+        if run.history.traits(app).budget != Some(0) || !run.history.are_all_brief() {
+            return;
+        }
+        for (machine, uid, process) in run.processes(app) {
+            let is_ready = pods.iter().any(|pod| pod.uid() == uid && pod.object.ready);
+            let is_unharmed = run.history.on(machine.index).next().is_none();
+            if is_ready && is_unharmed && process.serves(run.at) && !self.originals.contains_key(uid) {
+                self.protected.insert(uid.clone(), app);
+            }
+        }
+    }
+
+    fn count_downtime(&mut self, run: &Run<'_>, app: App, pods: &[&Item<PodSummary>], span: Duration) {
+        let history = run.history;
+        let is_home = |node: usize| self.originals.values().any(|home| *home == (app, node));
+        let mut hosts = pods.iter().filter_map(|pod| run.machine(pod.object.node.as_deref()));
+        let is_unlucky = hosts.any(|machine| !is_home(machine.index) && run.is_troubled(machine.index));
+        let downtime = self.downtime.entry(app).or_default();
+        downtime.is_unlucky |= is_unlucky;
+        if run.is_available(app) {
+            return;
+        }
+        assert!(!run.at.is_zero(), "{app:?} has not started");
+        let is_fair =
+            !downtime.is_unlucky || (is_quick(run, app) && history.count_troubled(run.at) * 2 <= history.nodes);
+        if is_fair && !history.looks_rebooted(run.at) {
+            downtime.comparable += span;
+        }
+    }
+
     fn check_processes(&mut self, run: &Run<'_>, app: App, pods: &[&Item<PodSummary>]) {
         let mut identities = BTreeSet::new();
         for (machine, uid, process) in run.processes(app) {
-            let identity = if app == App::Job { "" } else { &process.name };
-            self.require(identities.insert(identity), Violation::RanTwice, app, run);
-            let must_stay = app == App::HostData && run.history.is_brief(0, Some(Fault::FailedDisk));
-            self.require(!must_stay || machine.index == 0, Violation::DataLeftBehind, app, run);
+            if matches!(app, App::Stateful | App::Quorum | App::Fenced | App::Job) {
+                let identity = if app == App::Job { "" } else { &process.name };
+                self.require(identities.insert(identity), Violation::RanTwice, app, run);
+            }
+            if app == App::HostData && run.history.is_brief(0, Some(Fault::FailedDisk)) {
+                self.require(machine.index == 0, Violation::DataLeftBehind, app, run);
+            }
             let address = pods.iter().find(|pod| pod.uid() == uid && !pod.deleting()).and_then(|pod| pod.object.ip);
             let lost = LostPods::of(&run.node(machine).metadata);
             let is_reset = address.zip(lost).is_some_and(|(address, lost)| !lost.awaited.contains(&address));
@@ -196,15 +281,43 @@ impl Observer {
         }
     }
 
-    pub fn finish(&mut self, run: &Run<'_>) {
-        for &app in &run.history.apps {
-            let is_marked = run.pods(app).iter().any(|pod| pod.object.lost || pod.object.failover_paused);
-            self.require(run.is_available(app) && !is_marked, Violation::NotRecovered, app, run);
+    /// A `Recreate` Pod overlaps only with one on a node that is not heard, or, as in Kubernetes, with an evicted one.
+    fn check_exclusive(&mut self, run: &Run<'_>) {
+        let (history, app) = (run.history, App::Recreate);
+        if !history.apps.contains_key(&app) || history.versions != Versions::Current || !history.are_all_brief() {
+            return;
         }
-        let mut hosts = BTreeSet::new();
-        let is_spread = run.processes(App::Replicated).all(|(machine, ..)| hosts.insert(machine.index));
-        let were_brief = (0..run.history.nodes).all(|node| run.history.is_brief(node, None));
-        self.require(is_spread || !were_brief, Violation::ReplicasStacked, App::Replicated, run);
+        let copies = run.processes(app).count();
+        if !history.includes(Fault::Partition) && !history.includes(Fault::Silence) {
+            self.require(copies <= 1, Violation::ExclusiveRanTwice, app, run);
+        }
+        let mut known = run.machines.iter().flat_map(|machine| machine.pods.values());
+        if known.any(|pod| pod.app == app && pod.follows_shutdown) {
+            let has_restarted = run.processes(app).any(|(.., pod)| pod.follows_shutdown);
+            // A copy on a node that has lost contact for another reason is out of the control plane's reach.
+            let is_accountable =
+                |(machine, _, pod): &(&Machine, _, &Local)| pod.follows_shutdown || machine.silent_since.is_none();
+            let accountable = run.processes(app).filter(is_accountable).count();
+            self.require(!has_restarted || accountable <= 1, Violation::RanTwiceAfterShutdown, app, run);
+        }
+    }
+}
+
+/// Whether a replacement serves within seconds.
+fn is_quick(run: &Run<'_>, app: App) -> bool {
+    matches!(app, App::Single | App::Replicated | App::Recreate | App::Fenced)
+        && run.history.traits(app).elsewhere == Behavior::Works
+}
+
+fn can_move(run: &Run<'_>, app: App, pods: &[&Item<PodSummary>]) -> bool {
+    let has_reported_stop =
+        run.history.versions != Versions::OldAgents && pods.iter().any(|pod| pod.object.stopped_by_shutdown);
+    match app {
+        App::Stateful => has_reported_stop || pods.iter().any(|pod| pod.object.is_finished()),
+        App::Job => has_reported_stop,
+        // It preempts once it is evicted, and a failed disk evicts no Pod without a successor.
+        App::Important => !run.history.includes(Fault::FailedDisk),
+        _ => is_quick(run, app),
     }
 }
 
@@ -216,8 +329,15 @@ fn describe(run: &Run<'_>) -> String {
         format!("{:.1}{}", ready_status(node).unwrap_or_default(), if is_lost { "!" } else { "" })
     });
     let pods = run.sim.engine.cache().all::<PodSummary>().map(|pod| {
-        let PodSummary { serving, lost, replaced, ref node, .. } = pod.object;
-        let flags = [(serving, "+serving"), (lost, "+lost"), (replaced, "+replaced"), (pod.deleting(), "+deleted")];
+        let PodSummary { serving, lost, replaced, start_allowed, ref node, .. } = pod.object;
+        let flags = [
+            (serving, "+serving"),
+            (lost, "+lost"),
+            (replaced, "+replaced"),
+            (start_allowed == Some(true), "+returning"),
+            (start_allowed == Some(false), "+held"),
+            (pod.deleting(), "+deleted"),
+        ];
         let flags: String = flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
         format!("{}@{}{flags}", pod.name(), node.as_deref().unwrap_or("-"))
     });

@@ -1,16 +1,18 @@
 //! A seeded history: a cluster, its workloads, and the faults that hit it.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
-use serde_json::{Value, json};
-use trellis_model::merge;
-use trellis_model::node_loss::FENCE_AFTER;
+
+use super::app::{App, Behavior, Traits};
 
 /// The longest that a shutdown waits for replacements.
 pub(super) const SHUTDOWN_WAIT: Duration = Duration::from_secs(20);
 pub(super) const FENCE: Duration = Duration::from_secs(15);
+/// No toleration runs out on a node whose faults add up to less.
+const BRIEF: Duration = Duration::from_secs(250);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
@@ -30,61 +32,118 @@ pub(super) struct Incident {
     pub during: Range<Duration>,
 }
 
-/// `Replicated` and `Quorum` have up to three Pods. The others have one, which starts on n0.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum App {
-    Single,
-    Recreate,
-    Pinned,
-    LocalVolume,
-    HostData,
-    Stateful,
-    Fenced,
-    Job,
-    Replicated,
-    Quorum,
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Versions {
+    Current,
+    /// An upgrade has not raised the feature level yet.
+    Level7,
+    /// They ignore `StartAllowed`, and restart a stopped Job's Pod without the control plane.
+    OldAgents,
 }
 
 #[derive(Debug)]
 pub(super) struct History {
     pub nodes: usize,
-    pub apps: Vec<App>,
+    pub apps: BTreeMap<App, Traits>,
     /// A site's power cut is one fault with an incident on each node.
     pub faults: u32,
     pub incidents: Vec<Incident>,
-    /// The agents are those of 0.6.0, which restart a stopped Job's Pod without the control plane.
-    pub old_agents: bool,
+    pub versions: Versions,
     pub start_delay: Duration,
+}
+
+fn about(rng: &mut StdRng, seconds: &[u64]) -> Duration {
+    Duration::from_secs(seconds.choose(rng).unwrap() * rng.random_range(80..=120) / 100)
+}
+
+fn choose_apps(rng: &mut StdRng) -> BTreeMap<App, Traits> {
+    use App::*;
+    let common: &[&[App]] =
+        &[&[Single], &[Recreate], &[Recreate], &[Single, Companion], &[Recreate, Companion], &[Important, Filler]];
+    let other = [Single, Pinned, LocalVolume, HostData, Stateful, Fenced, Job, Replicated, Replicated, Quorum];
+    let mut apps = common.choose(rng).unwrap().to_vec();
+    apps.push(*other.choose(rng).unwrap());
+    apps.into_iter().map(|app| (app, choose_traits(app, rng))).collect()
+}
+
+fn choose_traits(app: App, rng: &mut StdRng) -> Traits {
+    use Behavior::*;
+    if !matches!(app, App::Single | App::Recreate | App::Replicated) {
+        return Traits::default();
+    }
+    let behaviors: &[Behavior] =
+        if app == App::Replicated { &[Works] } else { &[Works, Works, Works, Works, Crashes, Crashes, Hangs] };
+    let elsewhere = *behaviors.choose(rng).unwrap();
+    let budget = *[None, None, None, Some(0), Some(0), Some(1)].choose(rng).unwrap();
+    Traits { lacks_probe: elsewhere != Hangs && rng.random_bool(0.3), elsewhere, budget }
 }
 
 impl History {
     pub fn generate(seed: u64) -> Self {
-        use {App::*, Fault::*};
+        use {Fault::*, Versions::*};
         let rng = &mut StdRng::seed_from_u64(seed);
-        let about = |rng: &mut StdRng, seconds: &[u64]| {
-            Duration::from_secs(seconds.choose(rng).unwrap() * rng.random_range(80..=120) / 100)
-        };
         let nodes = *[2, 3, 3, 3, 4, 5, 6, 7].choose(rng).unwrap();
-        let all = [Single, Recreate, Pinned, LocalVolume, HostData, Stateful, Fenced, Job, Replicated, Quorum];
-        let mut apps = vec![*all.choose(rng).unwrap(), *all.choose(rng).unwrap()];
-        apps.sort();
-        apps.dedup();
-        let (faults, mut incidents, mut at) = (rng.random_range(2..=5), Vec::new(), Duration::from_secs(1));
-        let lengths: &[u64] = if rng.random_bool(0.3) { &[4, 10, 30, 70] } else { &[4, 30, 90, 200, 500, 800] };
-        for _ in 0..faults {
-            let kinds = [PowerCut, PowerCut, Reboot, Reboot, Partition, Silence, FailedDisk, Drain, LeaderChange];
+        let apps = choose_apps(rng);
+        let (mut faults, mut incidents, mut at) = (0, Vec::new(), Duration::from_secs(1));
+        let lengths: &[u64] = if rng.random_bool(0.6) { &[4, 10, 30, 70] } else { &[4, 30, 90, 200, 500, 800] };
+        for _ in 0..rng.random_range(2..=4) {
+            let kinds = [
+                PowerCut,
+                PowerCut,
+                PowerCut,
+                Reboot,
+                Reboot,
+                Reboot,
+                Partition,
+                Silence,
+                FailedDisk,
+                Drain,
+                LeaderChange,
+            ];
             let fault = *kinds.choose(rng).unwrap();
-            let first = if rng.random_bool(0.3) { 0 } else { rng.random_range(0..nodes) };
+            let first = if rng.random_bool(0.4) { 0 } else { rng.random_range(0..nodes) };
             let hit = if fault == PowerCut && rng.random_bool(0.15) { 0..nodes } else { first..first + 1 };
             for node in hit {
                 let wait = if fault == Reboot { SHUTDOWN_WAIT } else { Duration::ZERO };
-                let length = wait + about(rng, lengths);
-                incidents.push(Incident { fault, node, during: at..at + length });
+                let end = at + wait + about(rng, lengths);
+                incidents.push(Incident { fault, node, during: at..end });
+                if fault == Reboot && rng.random_bool(0.3) {
+                    // The link to the control plane comes up late.
+                    incidents.push(Incident { fault: Partition, node, during: end..end + about(rng, &[30]) });
+                    faults += 1;
+                }
             }
+            faults += 1;
             at += about(rng, &[0, 3, 10, 30, 70, 300]);
         }
-        let (old_agents, start_delay) = (rng.random_bool(0.2), about(rng, &[0, 0, 5]));
-        Self { nodes, apps, faults, incidents, old_agents, start_delay }
+        let versions = *[Current, Current, Current, Current, Current, Current, Level7, OldAgents].choose(rng).unwrap();
+        Self { nodes, apps, faults, incidents, versions, start_delay: about(rng, &[0, 0, 5]) }
+    }
+
+    pub fn traits(&self, app: App) -> Traits {
+        self.apps[&app]
+    }
+
+    /// The app that `Companion` must be near.
+    pub fn partner(&self) -> App {
+        if self.apps.contains_key(&App::Single) { App::Single } else { App::Recreate }
+    }
+
+    /// The times at which a fault begins or ends.
+    pub fn edges(&self) -> impl Iterator<Item = Duration> {
+        self.incidents.iter().flat_map(|incident| [incident.during.start, incident.during.end])
+    }
+
+    pub fn includes(&self, fault: Fault) -> bool {
+        self.incidents.iter().any(|incident| incident.fault == fault)
+    }
+
+    pub fn is_troubled(&self, node: usize, at: Duration) -> bool {
+        self.on(node).any(|incident| incident.during.contains(&at))
+    }
+
+    pub fn count_troubled(&self, at: Duration) -> usize {
+        (0..self.nodes).filter(|node| self.is_troubled(*node, at)).count()
     }
 
     pub fn on(&self, node: usize) -> impl Iterator<Item = &Incident> {
@@ -108,64 +167,25 @@ impl History {
     pub fn is_brief(&self, node: usize, ignored: Option<Fault>) -> bool {
         let counted = self.on(node).filter(|incident| Some(incident.fault) != ignored);
         let total: Duration = counted.map(|incident| incident.during.end - incident.during.start).sum();
-        total < Duration::from_secs(250) && self.on(node).all(|incident| incident.fault != Fault::Drain)
-    }
-}
-
-impl App {
-    pub fn name(self) -> String {
-        format!("{self:?}").to_lowercase()
+        total < BRIEF && self.on(node).all(|incident| incident.fault != Fault::Drain)
     }
 
-    pub fn manifests(self, nodes: usize) -> Vec<Value> {
-        let name = self.name();
-        let object = |version: &str, kind: &str, spec: Value| {
-            let namespace = (kind != "PersistentVolume").then_some("default");
-            json!({"apiVersion": version, "kind": kind, "metadata": {"namespace": namespace, "name": name}, "spec": spec})
-        };
-        let pod = |spec: Value| json!({"template": {"spec": spec}});
-        let mounting = |volume: Value| {
-            let mounts = json!([{"name": "v", "mountPath": "/v"}]);
-            pod(json!({"volumes": [volume], "containers": [{"name": "c", "image": "v1", "volumeMounts": mounts}]}))
-        };
-        let (kind, patch) = match self {
-            Self::Single => ("ReplicaSet", json!({})),
-            Self::Replicated => ("ReplicaSet", json!({"replicas": nodes.min(3)})),
-            Self::Recreate => ("Deployment", json!({"strategy": {"type": "Recreate"}})),
-            Self::Pinned => ("ReplicaSet", pod(json!({"nodeSelector": {"kubernetes.io/hostname": "n0"}}))),
-            Self::LocalVolume => {
-                ("ReplicaSet", mounting(json!({"name": "v", "persistentVolumeClaim": {"claimName": name}})))
-            }
-            Self::HostData => ("ReplicaSet", mounting(json!({"name": "v", "hostPath": {"path": "/srv"}}))),
-            Self::Stateful => ("StatefulSet", json!({})),
-            Self::Quorum => ("StatefulSet", json!({"replicas": 2, "podManagementPolicy": "Parallel"})),
-            Self::Fenced => {
-                ("StatefulSet", json!({"template": {"metadata": {"annotations": {FENCE_AFTER: format!("{FENCE:?}")}}}}))
-            }
-            Self::Job => {
-                let template = json!({"spec": {"restartPolicy": "OnFailure"}});
-                (
-                    "Job",
-                    json!({"selector": null, "podReplacementPolicy": "Failed", "backoffLimit": 99, "template": template}),
-                )
-            }
-        };
-        let mut spec = json!({"selector": {"matchLabels": {"app": name}}, "template": {"metadata": {"labels": {"app": name}},
-            "spec": {"automountServiceAccountToken": false, "containers": [{"name": "c", "image": "v1"}]}}});
-        merge::rfc7386(&mut spec, &patch);
-        let mut all = vec![
-            object(if kind == "Job" { "batch/v1" } else { "apps/v1" }, kind, spec),
-            object("v1", "Service", json!({"clusterIP": "None", "selector": {"app": name}})),
-        ];
-        if self == Self::LocalVolume {
-            let (modes, size) = (["ReadWriteOnce"], json!({"storage": "1Gi"}));
-            let term =
-                json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["n0"]}]});
-            let volume = json!({"accessModes": modes, "capacity": size, "local": {"path": "/srv"},
-                "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}});
-            let claim = json!({"accessModes": modes, "storageClassName": "", "resources": {"requests": size}});
-            all.extend([object("v1", "PersistentVolume", volume), object("v1", "PersistentVolumeClaim", claim)]);
-        }
-        all
+    pub fn are_all_brief(&self) -> bool {
+        (0..self.nodes).all(|node| self.is_brief(node, None))
+    }
+
+    /// Whether some node may die twice without announcing it. A reboot is unannounced if the agent is not heard.
+    pub fn loses_a_node_twice(&self) -> bool {
+        (0..self.nodes).any(|node| {
+            let is_unheard = |at| [Fault::Partition, Fault::Silence].iter().any(|fault| self.has(*fault, node, at));
+            let follows_reboot = |at| self.on(node).any(|other| other.fault == Fault::Reboot && other.during.end == at);
+            let losses = self.on(node).filter(|Incident { fault, during, .. }| match fault {
+                Fault::PowerCut => true,
+                Fault::Partition => !follows_reboot(during.start),
+                Fault::Reboot => is_unheard(during.start) || is_unheard(during.start + SHUTDOWN_WAIT),
+                _ => false,
+            });
+            losses.count() >= 2
+        })
     }
 }

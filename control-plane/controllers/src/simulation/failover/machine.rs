@@ -1,15 +1,18 @@
 //! A simulated machine: what really runs on it, and what its agent tells the control plane.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, NodeCondition};
+use k8s_openapi::api::core::v1::{Node, NodeCondition, PodCondition, PodIP};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 use trellis_model::conditions;
 use trellis_model::evacuation::{Evacuation, STOPPED_BY_SHUTDOWN};
 
-use super::history::{App, FENCE, Fault, History, SHUTDOWN_WAIT};
+use super::app::{App, Behavior};
+use super::history::{FENCE, Fault, History, SHUTDOWN_WAIT, Versions};
 use crate::controllers::pods;
 use crate::reconcile::builtin::ready_status;
 use crate::reconcile::{Item, PodSummary};
@@ -17,20 +20,117 @@ use crate::simulation::Sim;
 
 /// How long an agent holds back a replaced Pod, and the Pods of its disk cache.
 const BOOT_DELAY: Duration = Duration::from_secs(15);
+/// How long a program runs before it crashes.
+const CRASH_AFTER: Duration = Duration::from_secs(5);
+/// How long a `Recreate` Pod takes to stop. The others stop at once.
+const STOP_TIME: Duration = Duration::from_secs(3);
+
+/// What an agent reports of a Pod.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Report {
+    Stopped,
+    StoppedByShutdown,
+    Running { since: Duration, is_ready: bool },
+    Crashed,
+}
 
 /// A Pod that the agent knows.
 pub(super) struct Local {
     pub app: App,
     pub name: String,
-    /// `Some` while its process runs.
-    pub ready_at: Option<Duration>,
-    stop_reported: bool,
+    /// `Some` while it has a sandbox.
+    pub started: Option<Duration>,
+    /// A shutdown has reported it as stopped, and no other fault has hit it since it started again.
+    pub follows_shutdown: bool,
+    behavior: Behavior,
+    lacks_probe: bool,
+    serves_at: Duration,
+    starts: i32,
+    reported: Option<Report>,
+    /// Its copy on disk says that it must not start.
+    is_forbidden: bool,
     fence_at: Option<Duration>,
+    stops_at: Option<Duration>,
 }
 
 impl Local {
-    pub fn is_ready(&self, at: Duration) -> bool {
-        self.ready_at.is_some_and(|ready| ready <= at)
+    fn new(pod: &Item<PodSummary>, node: usize, history: &History) -> Self {
+        let (&app, traits) = history.apps.iter().find(|(app, _)| pod.label("app") == Some(&app.name())).unwrap();
+        Self {
+            app,
+            name: pod.name().to_owned(),
+            started: None,
+            follows_shutdown: false,
+            behavior: if node == 0 { Behavior::Works } else { traits.elsewhere },
+            lacks_probe: traits.lacks_probe,
+            serves_at: Duration::ZERO,
+            starts: 0,
+            reported: None,
+            is_forbidden: false,
+            fence_at: None,
+            stops_at: None,
+        }
+    }
+
+    pub fn serves(&self, at: Duration) -> bool {
+        self.started.is_some() && self.behavior == Behavior::Works && self.serves_at <= at
+    }
+
+    pub fn skip_start_delay(&mut self) {
+        self.serves_at = Duration::ZERO;
+    }
+
+    fn start(&mut self, history: &History, at: Duration) {
+        if self.started.is_none() && !self.is_forbidden {
+            self.started = Some(at);
+            self.serves_at = at + history.start_delay;
+            self.starts += 1;
+        }
+    }
+
+    fn crashes_at(&self) -> Option<Duration> {
+        self.started.filter(|_| self.behavior == Behavior::Crashes).map(|since| since + CRASH_AFTER)
+    }
+
+    fn state(&self, at: Duration) -> Report {
+        match self.started {
+            None => Report::Stopped,
+            Some(_) if self.crashes_at().is_some_and(|crash| crash <= at) => Report::Crashed,
+            Some(since) => Report::Running { since, is_ready: self.lacks_probe || self.serves(at) },
+        }
+    }
+
+    fn read_condition(&mut self, pod: &Item<PodSummary>, history: &History) {
+        self.is_forbidden = history.versions != Versions::OldAgents && pod.object.start_allowed == Some(false);
+    }
+
+    fn report(&mut self, report: Report, sim: &mut Sim, pod: &Item<PodSummary>, at: Duration) {
+        self.reported = Some(report);
+        let waiting = |reason: &str| json!({"waiting": {"reason": reason}});
+        let state = match report {
+            Report::Stopped => waiting("ContainerCreating"),
+            Report::StoppedByShutdown => waiting(STOPPED_BY_SHUTDOWN),
+            Report::Crashed => waiting("CrashLoopBackOff"),
+            Report::Running { since, .. } => json!({"running": {"startedAt": Time(sim.now.wall - (at - since))}}),
+        };
+        let restarts = (self.starts - 1).max(0) + i32::from(report == Report::Crashed);
+        let container = json!({"name": "c", "state": state, "restartCount": restarts});
+        // As in the real report, a shutdown leaves this condition as it was.
+        let status = if report == Report::Stopped { "False" } else { "True" }.to_owned();
+        let sandbox = PodCondition { type_: "PodReadyToStartContainers".into(), status, ..PodCondition::default() };
+        sim.pod_ips += 1;
+        let ip = Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 244, 0, 1)) + sim.pod_ips).to_string();
+        let (is_ready, now) = (matches!(report, Report::Running { is_ready: true, .. }), sim.now.time());
+        sim.report(&pod.key(), if is_ready { "Running" } else { "Pending" }, |pod| {
+            let status = pod.status.as_mut().unwrap();
+            if self.starts > 0 {
+                let ip = status.pod_ip.get_or_insert(ip).clone();
+                status.pod_ips = Some(vec![PodIP { ip }]);
+                status.phase = Some("Running".into());
+            }
+            status.container_statuses = Some(vec![serde_json::from_value(container).unwrap()]);
+            conditions::set(&mut status.conditions, sandbox, now);
+        });
     }
 }
 
@@ -54,7 +154,11 @@ impl Machine {
     }
 
     pub fn deadlines(&self) -> impl Iterator<Item = Duration> {
-        let of_pods = self.pods.values().flat_map(|pod| [pod.ready_at, pod.fence_at]).flatten();
+        let of_pods = self
+            .pods
+            .values()
+            .flat_map(|pod| [Some(pod.serves_at), pod.crashes_at(), pod.fence_at, pod.stops_at])
+            .flatten();
         of_pods.chain(self.shutdown_by).chain([self.booted + BOOT_DELAY])
     }
 
@@ -72,19 +176,23 @@ impl Machine {
         self.is_reachable = !is_off && !has(Fault::Partition);
         self.silent_since = (is_off || !is_heard).then(|| self.silent_since.unwrap_or(at));
         let starts_offline = has(Fault::Partition) && !has(Fault::Silence) && at >= self.booted + BOOT_DELAY;
+        let falls_silent = before.1.is_none() && self.silent_since.is_some();
         for pod in self.pods.values_mut() {
+            if pod.started.is_some() && (falls_silent || is_off) {
+                pod.follows_shutdown = false;
+            }
             if pod.app == App::Fenced && self.silent_since.is_some() {
                 pod.fence_at.get_or_insert(at + FENCE);
             }
             let needs_control_plane = match pod.app {
                 App::Stateful | App::Quorum | App::Fenced => true,
-                App::Job => pod.stop_reported && !history.old_agents,
+                App::Job => pod.reported == Some(Report::StoppedByShutdown) && history.versions != Versions::OldAgents,
                 _ => false,
             };
-            if is_off || pod.fence_at.is_some_and(|deadline| deadline <= at) {
-                pod.ready_at = None;
-            } else if starts_offline && !needs_control_plane && !has(Fault::FailedDisk) {
-                pod.ready_at.get_or_insert(at + history.start_delay);
+            if is_off || [pod.fence_at, pod.stops_at].into_iter().flatten().any(|deadline| deadline <= at) {
+                pod.started = None;
+            } else if starts_offline && !needs_control_plane && !has(Fault::FailedDisk) && pod.stops_at.is_none() {
+                pod.start(history, at);
             }
         }
         before != (self.is_reachable, self.silent_since)
@@ -100,7 +208,7 @@ impl Machine {
         let (said, has_failed_disk) = (Evacuation::of(&node.object), history.has(Fault::FailedDisk, self.index, at));
         if let Some(deadline) = self.shutdown_by {
             if said == Some(Evacuation::ShuttingDown) || at >= deadline {
-                self.power_off(sim, &bound);
+                self.power_off(sim, &bound, history, at);
             } else if said != Some(Evacuation::ShutdownPending) {
                 self.announce(sim, Some(Evacuation::ShutdownPending));
             }
@@ -110,8 +218,15 @@ impl Machine {
         if said != evacuation || (evacuation.is_none() && ready_status(&node.object) != Some("True")) {
             self.announce(sim, evacuation);
         }
-        self.pods.retain(|uid, _| bound.iter().any(|pod| pod.uid() == uid && !pod.deleting()));
+        self.pods.retain(|uid, local| {
+            let Some(pod) = bound.iter().find(|pod| pod.uid() == uid) else { return false };
+            let stops_slowly = local.app == App::Recreate && local.started.is_some();
+            !pod.deleting() || (stops_slowly && at < *local.stops_at.get_or_insert(at + STOP_TIME))
+        });
         for pod in bound.iter().filter(|pod| !pod.object.is_finished() || (pod.deleting() && !has_failed_disk)) {
+            if pod.deleting() && self.pods.contains_key(pod.uid()) {
+                continue;
+            }
             if pod.deleting() {
                 // It deletes a Pod only after it has removed the Pod's files.
                 if has_failed_disk {
@@ -121,21 +236,18 @@ impl Machine {
                 }
                 continue;
             }
-            let local = self.pods.entry(pod.uid().to_owned()).or_insert_with(|| {
-                let app = *history.apps.iter().find(|app| pod.label("app") == Some(&app.name())).unwrap();
-                Local { app, name: pod.name().to_owned(), ready_at: None, stop_reported: false, fence_at: None }
-            });
+            let local = self.pods.entry(pod.uid().to_owned()).or_insert_with(|| Local::new(pod, self.index, history));
+            local.read_condition(pod, history);
             let is_unconfirmed = local.app == App::Fenced && pod.object.lost;
             local.fence_at = is_unconfirmed.then(|| local.fence_at.unwrap_or(at + FENCE));
-            let is_held = is_unconfirmed || (pod.object.replaced && at < self.booted + BOOT_DELAY);
-            if !is_held && !has_failed_disk {
-                local.ready_at.get_or_insert(at + history.start_delay);
+            let is_told = history.versions != Versions::OldAgents && pod.object.start_allowed.is_some();
+            let awaits_decision = pod.object.replaced && !is_told && at < self.booted + BOOT_DELAY;
+            if !is_unconfirmed && !awaits_decision && !has_failed_disk {
+                local.start(history, at);
             }
-            let is_ready = local.is_ready(at);
-            if std::mem::take(&mut local.stop_reported) || (!is_ready && (pod.object.serving || !pod.object.reported)) {
-                report_waiting(sim, pod, "ContainerCreating");
-            } else if is_ready && !(pod.object.serving && pod.object.reported) {
-                sim.agent(&pod.key());
+            let state = local.state(at);
+            if local.reported != Some(state) || !pod.object.reported {
+                local.report(state, sim, pod, at);
             }
         }
     }
@@ -151,11 +263,12 @@ impl Machine {
         }
     }
 
-    fn power_off(&mut self, sim: &mut Sim, bound: &[Arc<Item<PodSummary>>]) {
+    fn power_off(&mut self, sim: &mut Sim, bound: &[Arc<Item<PodSummary>>], history: &History, at: Duration) {
         for pod in bound {
-            if let Some(local) = self.pods.get_mut(pod.uid()).filter(|local| local.ready_at.is_some()) {
-                (local.ready_at, local.stop_reported) = (None, true);
-                report_waiting(sim, pod, STOPPED_BY_SHUTDOWN);
+            if let Some(local) = self.pods.get_mut(pod.uid()).filter(|local| local.started.is_some()) {
+                (local.started, local.follows_shutdown) = (None, true);
+                local.read_condition(pod, history);
+                local.report(Report::StoppedByShutdown, sim, pod, at);
             }
         }
         self.is_off = true;
@@ -169,15 +282,4 @@ impl Machine {
             conditions::set(&mut node.status.get_or_insert_default().conditions, ready, now);
         });
     }
-}
-
-fn report_waiting(sim: &mut Sim, pod: &Item<PodSummary>, reason: &str) {
-    sim.report(&pod.key(), "Pending", |pod| {
-        let status = pod.status.as_mut().unwrap();
-        if status.pod_ip.is_some() {
-            status.phase = Some("Running".into());
-        }
-        let container = json!({"name": "c", "state": {"waiting": {"reason": reason}}});
-        status.container_statuses = Some(vec![serde_json::from_value(container).unwrap()]);
-    });
 }

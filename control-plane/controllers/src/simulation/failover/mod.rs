@@ -1,14 +1,18 @@
-//! Failover is never worse than waiting: seeded histories of faults, played with Trellis' timing and with Kubernetes'.
+//! Failover is compared with waiting: seeded histories of faults, played against the controllers and against a
+//! [`baseline`] that shares no code with them.
 
+mod app;
+mod baseline;
 mod checks;
 mod history;
 mod machine;
+mod outcome;
 mod run;
 
-use std::time::Duration;
+use std::collections::BTreeMap;
 
-use self::checks::Violation;
-use self::history::{App, FENCE, History};
+use self::checks::{Observer, Violation};
+use self::history::History;
 use self::run::Run;
 use super::rounds;
 
@@ -16,55 +20,45 @@ use super::rounds;
 const SEED: &str = "TRELLIS_TEST_SEED";
 /// Plays the histories `FIRST..END`.
 const SEEDS: &str = "TRELLIS_TEST_SEEDS";
-/// The settings of `--timing kubernetes`.
-const KUBERNETES: [(&str, &str); 5] = [
-    ("node-monitor-grace-period", "50s"),
-    ("node-failover-delay", "1h"),
-    ("node-not-ready-grace", "5s"),
-    ("node-flap-backoff", "0s"),
-    ("reset-lost-connections", "false"),
-];
-/// The detection of a death, and the hold after a mass failure.
-const FAILOVER: Duration = Duration::from_secs(7);
+/// The least share of histories, in percent, to which each assertion must apply.
+const MIN_COVERAGE: usize = 4;
+/// Fewer histories say nothing about coverage.
+const MIN_SAMPLE: usize = 100;
 
-fn is_sound(seed: u64) -> bool {
+fn judge(seed: u64) -> Observer {
     let history = History::generate(seed);
-    let mut trellis = Run::play(&history, &[]);
-    let mut kubernetes = None;
-    for (app, downtime) in &trellis.downtime {
-        let failover = FAILOVER + history.start_delay + if *app == App::Fenced { FENCE } else { Duration::ZERO };
-        // Within its allowance, a workload passes whatever the replay would show.
-        let Some(excess) = downtime.comparable.checked_sub(failover * history.faults) else { continue };
-        let replay = kubernetes.get_or_insert_with(|| Run::play(&history, &KUBERNETES));
-        let waiting = replay.downtime[app].total + replay.shutdown_waits;
-        if excess > waiting {
-            trellis.violations.insert((Violation::WorseThanWaiting, *app), downtime.comparable - waiting);
-        }
-    }
-    for (at, state) in trellis.trace.iter().chain(kubernetes.iter().flat_map(|replay| &replay.trace)) {
+    let observer = Run::play(&history);
+    for (at, state) in &observer.trace {
         println!("{at:>8.1?} {state}");
     }
-    if !trellis.violations.is_empty() {
-        println!("{SEED}={seed}: {:?} in {history:?}", trellis.violations);
+    if !observer.violations.is_empty() {
+        println!("{SEED}={seed}: {:?} in {history:?}", observer.violations);
     }
-    trellis.violations.is_empty()
+    observer
 }
 
 #[test]
-fn failover_is_never_worse_than_waiting() {
+fn failover_is_no_worse_than_waiting() {
     let number = |text: &str| text.parse::<u64>().unwrap();
     let seeds = match (std::env::var(SEED), std::env::var(SEEDS)) {
         (Ok(seed), _) => number(&seed)..number(&seed) + 1,
         (_, Ok(range)) => range.split_once("..").map(|(first, end)| number(first)..number(end)).unwrap(),
-        _ => 0..rounds(100, 10_000),
+        _ => 0..rounds(150, 10_000),
     };
-    let failed: Vec<u64> = seeds.filter(|seed| !is_sound(*seed)).collect();
-    assert_eq!(failed, [0_u64; 0]);
-}
-
-#[test]
-fn late_taints_and_chains_of_replacements_do_no_harm() {
-    for seed in [6388, 7297, 7799, 7934, 9391, 9657] {
-        assert!(is_sound(seed), "{SEED}={seed}");
+    let played = seeds.clone().count();
+    let mut applied = BTreeMap::from(Violation::ALL.map(|assertion| (assertion, 0)));
+    let mut failed: BTreeMap<Violation, Vec<u64>> = BTreeMap::new();
+    for seed in seeds {
+        let observer = judge(seed);
+        for assertion in observer.applied {
+            *applied.get_mut(&assertion).unwrap() += 1;
+        }
+        for (violation, _) in observer.violations.into_keys() {
+            failed.entry(violation).or_default().push(seed);
+        }
     }
+    println!("of {played} histories, the assertions applied to {applied:?}");
+    assert_eq!(failed, BTreeMap::new());
+    applied.retain(|_, count| played >= MIN_SAMPLE && *count * 100 < played * MIN_COVERAGE);
+    assert_eq!(applied, BTreeMap::new(), "these assertions are rarely reached");
 }

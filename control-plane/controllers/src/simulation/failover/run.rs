@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use trellis_model::capabilities::{Capabilities, Capability};
 
+use super::app::{App, Behavior, Traits};
 use super::checks::Observer;
-use super::history::{App, Fault, History};
+use super::history::{Fault, History, Versions};
 use super::machine::Machine;
 use crate::nodes::health::Signals;
 use crate::nodes::leases::lease_ttl;
@@ -29,6 +30,8 @@ const CONTROLLERS: [&str; 9] = [
 ];
 /// Outlasts the backoff of a flapping node.
 const AFTERMATH: Duration = Duration::from_secs(150);
+/// How long the controller waits for a Pod that never becomes Ready.
+const TOLERATION: Duration = Duration::from_secs(300);
 
 pub(super) struct Run<'a> {
     pub history: &'a History,
@@ -39,17 +42,23 @@ pub(super) struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    pub fn play(history: &'a History, settings: &[(&str, &str)]) -> Observer {
-        let (mut run, mut observer) = (Self::deploy(history, settings), Observer::default());
-        let edges = || history.incidents.iter().flat_map(|incident| [incident.during.start, incident.during.end]);
-        let end = edges().max().unwrap() + AFTERMATH;
+    pub fn play(history: &'a History) -> Observer {
+        let mut run = Self::deploy(history);
+        let mut observer = Observer::new(&run);
+        let never_starts = |(app, traits): (&App, &Traits)| match traits.elsewhere {
+            Behavior::Works => false,
+            Behavior::Hangs if *app == App::Recreate => true,
+            _ => !history.are_all_brief(),
+        };
+        let patience = if history.apps.iter().any(never_starts) { TOLERATION } else { Duration::ZERO };
+        let end = history.edges().max().unwrap() + AFTERMATH + patience;
         while run.at < end {
             run.administer();
             run.step(&mut observer);
             let engine = &run.sim.engine;
             let timers = [engine.next_deadline(&run.sim.now), engine.input_deadline(TypeId::of::<NodeInput>())];
             let timers = timers.into_iter().flatten().map(|at| at - run.origin);
-            let deadlines = timers.chain(edges()).chain(run.machines.iter().flat_map(Machine::deadlines));
+            let deadlines = timers.chain(history.edges()).chain(run.machines.iter().flat_map(Machine::deadlines));
             let next = deadlines.filter(|at| *at > run.at).fold(end, Duration::min);
             observer.watch(&run, next - run.at);
             run.sim.pass(next - run.at);
@@ -59,13 +68,14 @@ impl<'a> Run<'a> {
         observer
     }
 
-    fn deploy(history: &'a History, settings: &[(&str, &str)]) -> Self {
-        let mut sim = Sim::with_controllers(latest_level(), |name| CONTROLLERS.iter().any(|part| name.contains(part)));
-        settings.iter().for_each(|(name, value)| sim.set(name, value));
-        sim.read_inputs();
+    fn deploy(history: &'a History) -> Self {
+        let level = if history.versions == Versions::Level7 { 7 } else { latest_level() };
+        let sim = Sim::with_controllers(level, |name| CONTROLLERS.iter().any(|part| name.contains(part)));
         let mut run = Self { history, origin: sim.now.mono, sim, machines: Vec::new(), at: Duration::ZERO };
-        let all = Capabilities::supported();
-        let capabilities = if history.old_agents { all.without(Capability::StopWithdrawal) } else { all };
+        let mut capabilities = Capabilities::supported();
+        if history.versions == Versions::OldAgents {
+            capabilities = capabilities.without(Capability::StopWithdrawal).without(Capability::StartAllowed);
+        }
         for (joining, is_spread) in [(0..1, false), (1..history.nodes, true)] {
             for machine in joining.map(Machine::new) {
                 let mut node = node(&machine.name, "4", "8Gi");
@@ -74,15 +84,15 @@ impl<'a> Run<'a> {
                 run.sim.create(node);
                 run.machines.push(machine);
             }
-            let apps = history.apps.iter().filter(|app| (**app >= App::Replicated) == is_spread);
-            for manifest in apps.flat_map(|app| app.manifests(history.nodes).into_iter().rev()) {
+            let apps = history.apps.keys().filter(|app| (**app >= App::Replicated) == is_spread);
+            for manifest in apps.flat_map(|app| app.manifests(history)) {
                 run.sim.apply(manifest);
                 run.settle();
             }
         }
         run.step(&mut Observer::default());
         for pod in run.machines.iter_mut().flat_map(|machine| machine.pods.values_mut()) {
-            pod.ready_at = Some(Duration::ZERO);
+            pod.skip_start_delay();
         }
         run
     }

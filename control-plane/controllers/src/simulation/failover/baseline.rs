@@ -1,0 +1,90 @@
+//! What the same faults do to a cluster that only waits, as Kubernetes does by default. It reads nothing but the history.
+
+use std::time::Duration;
+
+use super::app::App;
+use super::history::{Fault, History, Incident};
+
+/// A node that is unheard for this long is not Ready, and its Pods get no traffic.
+const GRACE_PERIOD: Duration = Duration::from_secs(50);
+const TOLERATION: Duration = Duration::from_secs(300);
+/// Faults begin and end on whole seconds.
+const STEP: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+struct Pod {
+    /// `None` while it is pending.
+    node: Option<usize>,
+    /// `Some` while its process runs.
+    serves_at: Option<Duration>,
+    unheard_for: Duration,
+    tolerated_for: Duration,
+}
+
+impl Pod {
+    fn serves(&mut self, app: App, history: &History, at: Duration) -> bool {
+        let is_replaceable = !matches!(app, App::Stateful | App::Quorum | App::Fenced | App::Job);
+        let is_expired = is_replaceable && self.tolerated_for >= TOLERATION;
+        // Any other Pod moves only once its node has confirmed the stop.
+        let is_drained = |node| history.has(Fault::Drain, node, at) && (is_replaceable || is_heard(history, node, at));
+        if is_expired || self.node.is_none_or(is_drained) {
+            let candidates = if matches!(app, App::Pinned | App::LocalVolume) { 0..1 } else { 0..history.nodes };
+            let node = candidates.into_iter().find(|node| !history.is_troubled(*node, at));
+            *self = Self { node, ..Self::default() };
+        }
+        let Some(node) = self.node else { return false };
+        let has = |fault| history.has(fault, node, at);
+        let is_off = has(Fault::PowerCut) || has(Fault::Reboot);
+        let is_heard = is_heard(history, node, at);
+        self.unheard_for = if is_heard { Duration::ZERO } else { self.unheard_for + STEP };
+        // A new leader starts the tolerations again, and so does the end of a mass failure.
+        let elects = |incident: &Incident| incident.fault == Fault::LeaderChange && incident.during.start == at;
+        if history.incidents.iter().any(elects) || !evicts(history, at) {
+            self.tolerated_for = Duration::ZERO;
+        } else {
+            self.tolerated_for =
+                if self.unheard_for > GRACE_PERIOD { self.tolerated_for + STEP } else { Duration::ZERO };
+        }
+        if is_off {
+            self.serves_at = None;
+        } else if is_heard && !has(Fault::FailedDisk) {
+            self.serves_at.get_or_insert(at + history.start_delay);
+        }
+        let is_reachable = !has(Fault::Partition) && self.unheard_for <= GRACE_PERIOD;
+        is_reachable && self.serves_at.is_some_and(|since| since <= at)
+    }
+}
+
+fn is_heard(history: &History, node: usize, at: Duration) -> bool {
+    let faults = [Fault::PowerCut, Fault::Reboot, Fault::Partition, Fault::Silence];
+    !faults.iter().any(|fault| history.has(*fault, node, at))
+}
+
+/// How long no Pod of the app serves until `end`, if its Pods begin on the nodes `homes`.
+pub(super) fn downtime(history: &History, app: App, homes: &[usize], end: Duration) -> Duration {
+    let running = |node: &usize| Pod { node: Some(*node), serves_at: Some(Duration::ZERO), ..Pod::default() };
+    let mut pods: Vec<Pod> = homes.iter().map(running).collect();
+    let mut total = Duration::ZERO;
+    for at in (0..end.as_secs()).map(Duration::from_secs) {
+        let serving = pods.iter_mut().map(|pod| pod.serves(app, history, at)).filter(|serves| *serves).count();
+        if serving == 0 {
+            total += STEP;
+        }
+    }
+    total
+}
+
+/// Kubernetes evicts nothing while all nodes, or at least three and 55%, are in trouble.
+pub(super) fn evicts(history: &History, at: Duration) -> bool {
+    let troubled = history.count_troubled(at);
+    troubled < history.nodes && (troubled < 3 || troubled * 100 < history.nodes * 55)
+}
+
+/// Whether a drain has begun, or a toleration may have ended. Until then no Pod is deleted, and so none is preempted.
+pub(super) fn may_have_evicted(history: &History, at: Duration) -> bool {
+    (0..history.nodes).any(|node| {
+        let begun = || history.on(node).filter(|incident| incident.during.start <= at);
+        let total: Duration = begun().map(|incident| incident.during.end.min(at) - incident.during.start).sum();
+        total >= TOLERATION || begun().any(|incident| incident.fault == Fault::Drain)
+    })
+}
