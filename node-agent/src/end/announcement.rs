@@ -95,14 +95,23 @@ impl Announcement {
         let key = api::key("Pod", namespace, name);
         let report = async {
             if must_withdraw_stop(pod) {
+                let dir = dir.clone();
                 tokio::task::spawn_blocking(move || stop_report::record(&dir)).await??;
             }
+            let mut is_saved_as_held = false;
             loop {
                 let mut current = match api::get::<Pod>(&self.conn, &key).await {
                     Ok(current) if current.metadata.uid == pod.uid => current,
                     Ok(_) | Err(ApiError::NotFound(_)) => return Ok(()),
                     Err(error) => return Err(error.into()),
                 };
+                // A Pod that is handed over must know it before its replacement starts: the node may boot offline.
+                let is_held = node_loss::start_allowed(&current) == Some(false);
+                if is_held != is_saved_as_held {
+                    let (dir, object) = (dir.clone(), current.clone());
+                    tokio::task::spawn_blocking(move || dir.save_object(&object)).await??;
+                    is_saved_as_held = is_held;
+                }
                 set_stopped(current.status.get_or_insert_default());
                 match api::update(&self.conn, &key, &current, "status").await {
                     Err(ApiError::Conflict(_)) => {}

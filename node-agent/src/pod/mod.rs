@@ -7,6 +7,7 @@ pub(crate) mod clock;
 pub(crate) mod devices;
 pub mod event;
 pub mod eviction;
+mod handback;
 mod heap;
 mod identity;
 pub mod keeper;

@@ -66,7 +66,7 @@ impl Rules {
         Self::parse(&pod.metadata, pod.spec.as_ref())
     }
 
-    pub(super) fn parse(pod: &ObjectMeta, spec: Option<&PodSpec>) -> Self {
+    pub(crate) fn parse(pod: &ObjectMeta, spec: Option<&PodSpec>) -> Self {
         let mut rules = Self::default();
         let Some(spec) = spec else { return rules };
         let required = |terms: &Option<Vec<PodAffinityTerm>>| terms.iter().flatten().map(|t| term(pod, t)).collect();

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, cluster::api::is_lost, wait, workload::web};
+use trellis_lab::{backend::Backend, wait, workload::web};
 
 use crate::{
     cluster::{Cluster, LIMIT, Pod},
@@ -55,6 +55,7 @@ pub fn pause_keeps_pods(cluster: &mut Cluster) -> Outcome {
     };
     pause();
     assert_eq!(cluster.wait_settled("app=web", 1), std::slice::from_ref(&original));
+    assert_eq!(cluster.trellis(&["exec", &original.name, "--", "cat", "/scratch/file"]).ok(), "kept\n");
 
     // The second failure makes the node a flapping one, which is held back until the setting is changed again.
     cluster.trellis(&["cluster", "settings", "set", "node-flap-backoff=2m", "node-flap-window=10m"]).ok();
@@ -62,12 +63,10 @@ pub fn pause_keeps_pods(cluster: &mut Cluster) -> Outcome {
     eventually("the flapping taint", || {
         cluster.trellis(&["describe", "node", NODE]).stdout.contains("trellis.dev/flapping")
     });
-    let held = cluster.wait_pod(&original.name, "is reported by its agent", |pod| pod["status"]["reason"].is_null());
-    assert!(is_lost(&held), "{held}");
+    assert_ne!(cluster.wait_settled("app=web", 1)[0].node, NODE);
+    eventually("the Event", || cluster.trellis(&["get", "events"]).stdout.contains("lost twice in ten minutes"));
     cluster.trellis(&["cluster", "settings", "reset", "node-flap-window"]).ok();
     cluster.restore_settings().unwrap();
-    assert_eq!(cluster.wait_settled("app=web", 1), std::slice::from_ref(&original));
-    assert_eq!(cluster.trellis(&["exec", &original.name, "--", "cat", "/scratch/file"]).ok(), "kept\n");
     Outcome::Passed
 }
 

@@ -1,4 +1,4 @@
-//! A node is powered off cleanly, and returns without access to the API. No StatefulSet or Job Pod may run twice.
+//! A node is powered off cleanly, and returns without access to the API. No StatefulSet, Job or `Recreate` Pod may run twice.
 
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,8 @@ const NODE: &str = "n4";
 /// Each workload's name, kind and restart policy.
 const EXCLUSIVE: [(&str, &str, &str); 3] =
     [("db", "StatefulSet", "Always"), ("retried", "Job", "OnFailure"), ("once", "Job", "Never")];
+/// Earlier agents start it again without the API.
+const RECREATE: (&str, &str, &str) = ("single", "Deployment", "Always");
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Agent {
@@ -40,6 +42,10 @@ fn deploy(cluster: &Cluster, (name, kind, restart_policy): (&str, &str, &str)) {
         "containers": [{"name": "c", "image": web::IMAGE, "command": ["sh", "-c", "sleep 9000; exit", format!("workload={name}")]}]}});
     let (version, spec) = match kind {
         "Job" => ("batch/v1", json!({"podReplacementPolicy": "Failed", "template": template})),
+        "Deployment" => {
+            let (selector, strategy) = (json!({"matchLabels": {"app": name}}), json!({"type": "Recreate"}));
+            ("apps/v1", json!({"selector": selector, "strategy": strategy, "template": template}))
+        }
         _ => ("apps/v1", json!({"selector": {"matchLabels": {"app": name}}, "template": template})),
     };
     cluster.api.apply(&json!({"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec})).unwrap();
@@ -57,7 +63,7 @@ fn hosts(cluster: &Cluster, name: &str) -> Vec<String> {
 fn watch(cluster: &Cluster, what: &str, seconds: u64, holds: impl Fn() -> bool) {
     let mut since = Instant::now();
     let is_done = || {
-        for (name, ..) in EXCLUSIVE {
+        for (name, ..) in EXCLUSIVE.into_iter().chain([RECREATE]) {
             let nodes = hosts(cluster, name);
             assert!(nodes.len() <= 1, "{name} runs on {nodes:?}");
         }
@@ -72,6 +78,9 @@ fn watch(cluster: &Cluster, what: &str, seconds: u64, holds: impl Fn() -> bool) 
 pub(super) fn run(cluster: &Cluster, agent: Agent) -> Outcome {
     cluster.import_web_image();
     EXCLUSIVE.into_iter().for_each(|workload| deploy(cluster, workload));
+    if agent == Agent::Current {
+        deploy(cluster, RECREATE);
+    }
     // It shows when the agent has given up waiting for the API.
     let witness =
         json!({"name": "c", "image": web::IMAGE, "command": ["sh", "-c", "sleep 9000; exit", "workload=witness"]});
@@ -86,7 +95,9 @@ pub(super) fn run(cluster: &Cluster, agent: Agent) -> Outcome {
 
     cluster.lab.shut_down(NODE, LIMIT).unwrap();
     match agent {
-        Agent::Current => watch(cluster, "the Pods to move", 1, || running() == EXCLUSIVE.len()),
+        Agent::Current => watch(cluster, "the Pods to move", 1, || {
+            running() == EXCLUSIVE.len() && !hosts(cluster, RECREATE.0).is_empty()
+        }),
         Agent::Level6 => watch(cluster, "the Pods to wait for their node", 25, || running() == 0),
     }
     cluster.lab.partition(&[vec![NODE.to_owned()]]).unwrap();

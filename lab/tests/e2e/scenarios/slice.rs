@@ -62,9 +62,8 @@ fn power_cut(cluster: &Cluster, victim: &str, before: &[Pod]) -> Outcome {
     }
     cluster.start(victim);
     cluster.wait_all_nodes_ready();
-    // Either the original or its replacement goes.
     let after = cluster.wait_settled("app=web", count);
-    assert!(before.iter().all(|b| b.node == victim || after.iter().any(|p| p.uid == b.uid)), "{after:?}");
+    assert!(before.iter().all(|b| after.iter().any(|p| p.uid == b.uid)), "the originals are back: {after:?}");
     Outcome::Passed
 }
 

@@ -68,6 +68,7 @@ impl Worker {
             refresher: None,
             limits: Default::default(),
             volume_pulls: None,
+            sandbox_wait: None,
             late_volumes: watch::Sender::default(),
             images: HashMap::new(),
             ids,

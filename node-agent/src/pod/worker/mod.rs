@@ -29,11 +29,11 @@ use std::{
     time::{Duration, Instant},
 };
 use tokio::{
-    sync::{Mutex, mpsc, watch},
+    sync::{Mutex, mpsc, oneshot, watch},
     task::{AbortHandle, JoinSet},
 };
 use trellis_image::Image;
-use trellis_model::node_loss::{is_replaced, replaces};
+use trellis_model::node_loss::{is_replaced, replaces, start_allowed};
 use trellis_model::resources::Amounts;
 
 pub use super::clock::Clock;
@@ -67,6 +67,8 @@ pub struct Worker {
     limits: limits::LiveLimits,
     /// Sending retries failed pulls of image volumes at once; dropping it cancels them.
     volume_pulls: Option<watch::Sender<()>>,
+    /// Dropping it ends a replaced Pod's wait for its turn.
+    sandbox_wait: Option<oneshot::Sender<()>>,
     late_volumes: watch::Sender<std::collections::BTreeSet<String>>,
     /// The object for whoever keeps volumes fresh: they may show its labels and annotations.
     object: watch::Sender<Arc<Pod>>,
@@ -248,7 +250,8 @@ impl Worker {
         self.machine.unmet_gates = unmet_gates;
         let is_edited = old.spec != self.pod.spec || was.labels != is.labels || was.annotations != is.annotations;
         let is_released = is_replaced(&old) && !is_replaced(&self.pod);
-        if gates_changed || is_edited || is_released {
+        let has_new_order = start_allowed(&old) != start_allowed(&self.pod);
+        if gates_changed || is_edited || is_released || has_new_order {
             self.save_object();
         }
         self.object.send_replace(self.pod.clone());
@@ -335,6 +338,7 @@ impl Worker {
         }
         if self.machine.is_ending() {
             self.volume_pulls = None;
+            self.sandbox_wait = None;
         }
         let is_stopping = self.machine.running().any(|(container, _)| container.is_stopping());
         self.ctx.registry.transfers.set_stopping(&self.machine.plan.uid, is_stopping);

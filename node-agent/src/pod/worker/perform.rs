@@ -3,6 +3,7 @@ use super::{
     super::{
         devices,
         event::{Effect, Event, ProbeKind, Retry, StopKind},
+        handback,
         machine::{Phase, State},
         metrics::Operation,
         steps::{self, hooks::Instance, probe, runtime_class::Handler, volumes},
@@ -11,15 +12,7 @@ use super::{
     Message, Worker,
 };
 use k8s_openapi::api::core::v1::Container;
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
-use trellis_model::node_loss::is_replaced;
-use trellis_proto::patience::stretched;
-
-/// How long a Pod that was replaced while its node was off waits for the control plane to delete or release it.
-const REPLACED_POD_DELAY: Duration = Duration::from_secs(15);
+use std::{sync::Arc, time::Instant};
 
 /// Starts timing an operation. The result records its outcome and passes it on.
 fn recorder(step: &steps::Step, operation: Operation) -> impl FnOnce(Event) -> Event + use<> {
@@ -166,11 +159,15 @@ impl Worker {
     fn create_sandbox(&mut self) {
         // A Pod that has run here must be able to start again without the control plane.
         let (has_run, was_refused) = (self.machine.has_run(), self.machine.missing_handler.is_some());
-        let mut object = self.object.subscribe();
+        let turn = handback::wait_for_turn(self.object.subscribe());
+        let (waiting, cancelled) = tokio::sync::oneshot::channel();
+        self.sandbox_wait = Some(waiting);
         self.step(move |s| {
             Box::pin(async move {
-                let decided = object.wait_for(|pod| !is_replaced(pod) || pod.metadata.deletion_timestamp.is_some());
-                drop(tokio::time::timeout(stretched(REPLACED_POD_DELAY), decided).await);
+                tokio::select! {
+                    () = turn => {}
+                    _ = cancelled => {}
+                }
                 if let Err(error) = stop_report::withdraw(&s).await {
                     return Event::SandboxFailed { message: error.to_string() };
                 }

@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, ReplicationController, Taint};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use trellis_model::evacuation::is_shutting_down;
 use trellis_model::settings::{NODE_MONITOR_GRACE_PERIOD, NODE_NOT_READY_GRACE, Settings};
@@ -86,6 +87,7 @@ impl Controller for NodeController {
             Watch::observed::<PersistentVolume>().optional(),
             Watch::observed::<VolumeAttachment>().optional(),
             Watch::observed::<ReplicationController>().optional(),
+            Watch::observed::<PodDisruptionBudget>().optional(),
         ]
     }
 
@@ -238,6 +240,7 @@ impl NodeController {
             && let Some(node) = node_of(pod)
             && (marked.is_some()
                 || pod.object.failover_paused
+                || pod.object.start_allowed.is_some()
                 || self.taints_seen.contains_key(node)
                 || self.health(node) >= NodeHealth::Silent)
         {
@@ -359,6 +362,7 @@ impl NodeController {
             cache: cx.cache,
             settings: &self.settings,
             held_until: self.flapping.held_until(node.name(), &self.settings, cx.now.mono),
+            is_unreliable: self.flapping.is_unreliable(node.name(), &self.settings, cx.now.mono),
             kubernetes_taints_at: self.absences.kubernetes_taints_at(node.name(), self.monitor.lead()),
             vacated_at: self.vacated_at,
             marked_at: &|pod| self.marked_at.get(pod.uid()).copied(),

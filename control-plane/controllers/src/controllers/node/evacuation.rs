@@ -6,17 +6,26 @@
 //! ```
 //!
 //! The node limits its own wait for that answer.
+//!
+//! An exclusive Pod that another node can run is *handed over*: it gets `StartAllowed=False`, which its node saves before
+//! it reports the stop. Any other starts again after the boot, also without the control plane, and so is not replaced.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use trellis_model::evacuation::Evacuation;
+use trellis_model::evacuation::{Evacuation, is_shutting_down};
+use trellis_model::node_loss::START_ALLOWED;
 use trellis_proto::patience::stretched;
 
-use super::decision::{Cause, Successor};
+use super::decision::{Cause, Successor, Workload};
+use super::evict::toleration;
 use super::lost_pods::Planner;
-use super::situation::progress;
+use super::release::{Order, remove_condition};
+use super::situation::{Subject, progress};
 use super::{READY, set_condition};
+use crate::controllers::pods;
 use crate::reconcile::{Item, Plan, PodSummary};
+use crate::scheduler::machine::Vacancies;
 
 /// How often a pending shutdown looks at the replacements, which are other nodes' Pods.
 const RECHECK: Duration = Duration::from_millis(250);
@@ -38,6 +47,35 @@ impl Planner<'_> {
         let reason = Evacuation::ShuttingDown.reason();
         set_condition(&mut node, READY, "False", reason, "the node is shutting down, and stops its Pods", self.now);
         plan.writes.push(self.input.node.update(node));
+    }
+
+    /// Whether the Pod is exclusive, and a shutdown is about to stop it.
+    pub(super) fn may_hand_over(&self, pod: &Item<PodSummary>) -> bool {
+        let is_stopping = is_shutting_down(&self.input.node.object) && !self.lease_expired();
+        let is_replica = pods::active(pod) && self.subject(pod).workload() == Workload::Exclusive;
+        is_stopping && is_replica && self.agent_obeys()
+    }
+
+    pub(super) fn hand_over(&self, pod: &Arc<Item<PodSummary>>, vacancies: &mut Vacancies<'_>, plan: &mut Plan) {
+        // The other nodes may begin to shut down too.
+        plan.requeue(self.now.mono + RECHECK);
+        let subject = self.subject(pod);
+        let fails_over =
+            !self.input.suspended && self.loss_taint().is_some_and(|taint| toleration(pod, taint).is_some());
+        if fails_over && !subject.has_host_data() && subject.is_rescheduled() && vacancies.reserve(pod) {
+            self.tell(pod, Order::Hold, plan);
+        } else if pod.object.start_allowed.is_some() {
+            let mut kept = pod.object.decode();
+            remove_condition(&mut kept, START_ALLOWED);
+            plan.writes.push(pod.update(kept));
+        }
+    }
+
+    /// Whether a shutdown has stopped an exclusive Pod without handing it over.
+    pub(super) fn starts_after_boot(&self, subject: Subject<'_>) -> bool {
+        let pod = &subject.pod.object;
+        let is_kept = pod.stopped_by_shutdown && pod.start_allowed.is_none();
+        is_kept && self.agent_obeys() && subject.workload() == Workload::Replica && subject.is_exclusive()
     }
 
     fn awaits_replacement(&self, pod: &Item<PodSummary>) -> bool {

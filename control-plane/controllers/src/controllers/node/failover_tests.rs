@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod evacuation;
+mod handback;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -226,9 +227,9 @@ fn pods_that_tolerate_a_lost_node_do_not_multiply() {
 }
 
 #[test]
-fn a_flapping_node_is_held_back_unless_it_has_the_only_replica() {
+fn a_flapping_node_is_tainted_and_gets_back_only_pods_that_run_nowhere_else() {
     let pinned = pod_spec(json!({"nodeSelector": {"kubernetes.io/hostname": "n1"}}));
-    for (replicas, patch, is_held) in [(3, json!({}), true), (1, pinned, false)] {
+    for (replicas, patch, is_needed) in [(3, json!({}), false), (1, pinned, true)] {
         let mut sim = cluster();
         run(&mut sim, "Deployment", replicas, patch);
         let before = uids(&sim);
@@ -238,11 +239,11 @@ fn a_flapping_node_is_held_back_unless_it_has_the_only_replica() {
             if backoff > 0 {
                 wait(&mut sim, backoff - 2);
                 assert!(super::taints::is_flapping(&sim.get_node("n1")));
-                assert_eq!(sim.pods().iter().any(node_loss::is_lost), is_held, "{backoff}");
                 wait(&mut sim, 3);
             }
             assert!(!super::taints::is_flapping(&sim.get_node("n1")));
-            assert_eq!(uids(&sim), before, "{backoff}");
+            assert_eq!(uids(&sim) == before, is_needed || backoff == 0, "{backoff}");
+            assert_eq!(statuses(&sim), vec!["Running"; replicas as usize], "{backoff}");
         }
     }
 }

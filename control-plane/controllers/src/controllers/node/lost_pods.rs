@@ -1,7 +1,7 @@
 //! Carries out what [`decide`] says about the Pods of a troubled node, and fences them.
 //!
 //! ```text
-//! running ── node lost ──> marked ── its agent reports, and the node is healthy ──> running (see `release`)
+//! running ── node lost ──> marked ── its agent reports ──> running, or deleted (see `handback`)
 //!                            ├── tolerationSeconds ──> evicted (see `evict`)
 //!                            └── fence-after and the margin ──> removed
 //! ```
@@ -20,13 +20,14 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{PodCondition, Taint};
 use trellis_model::capabilities::{Capabilities, Capability};
 use trellis_model::evacuation::{Evacuation, is_shutting_down, must_withdraw_stop};
-use trellis_model::node_loss::{self, AGENT_SILENT, CONDITION, NODE_LOST, PAUSED, REPLACED, WAITING};
+use trellis_model::node_loss::{self, AGENT_SILENT, CONDITION, NODE_LOST, PAUSED, REPLACED, START_ALLOWED, WAITING};
 use trellis_model::settings::{FENCE_MARGIN, NODE_FAILOVER_DELAY, NODE_NOT_READY_GRACE, Settings};
 use trellis_model::{Resource, conditions};
 use trellis_proto::patience::stretched;
 
 use super::decision::{Action, Cause, Elapsed, Successor, Workload, decide};
 use super::evict::toleration;
+use super::release::{Order, remove_condition};
 use super::situation::{self, Subject};
 use super::{COMPONENT, FAILOVER_LEVEL, evict};
 use crate::controllers::{pods, volume};
@@ -51,6 +52,8 @@ pub struct Planner<'a> {
     pub settings: &'a Settings,
     /// When the node's backoff ends, if it is flapping.
     pub held_until: Option<Instant>,
+    /// The node was lost twice in a short time.
+    pub is_unreliable: bool,
     /// When Kubernetes would taint the node; `None` while it would evict nothing.
     pub kubernetes_taints_at: Option<Instant>,
     /// When a Pod last left a node that is not Ready. Its successor takes a moment to claim its room.
@@ -66,13 +69,16 @@ impl<'a> Planner<'a> {
     pub fn plan(&self) -> Plan {
         let mut plan = Plan::default();
         let evictor = evict::Evictor::new(self.input, self.now);
-        let (mut vacancies, mut returning) = (Vacancies::new(self.cache, self.now.mono), Vec::new());
+        let mut vacancies = Vacancies::new(self.cache, self.now.mono);
         // Those that are leaving already have the first claim on other nodes' room.
         let (leaving, staying): (Vec<_>, Vec<_>) = self.input.pods.iter().partition(|pod| pod.deleting());
         for pod in leaving.into_iter().chain(staying) {
             if plan.writes.len() >= evict::BURST {
                 plan.requeue(self.now.mono);
                 break;
+            }
+            if is_written(pod, &plan) {
+                continue;
             }
             let action = self.action(pod, &mut vacancies, &mut plan);
             let writes = plan.writes.len();
@@ -81,11 +87,13 @@ impl<'a> Planner<'a> {
                 continue;
             }
             if self.is_back() || (action != Action::Replace && self.is_mark_outdated(pod)) {
-                self.release(pod, &mut returning, &mut plan);
+                self.release(pod, &mut plan);
             } else if (pod.object.is_finished() && !pod.object.awaits_stop) || self.fence(pod, &mut plan) {
                 continue;
             } else if action == Action::Stop && !pod.deleting() {
                 self.stop(pod, &mut plan);
+            } else if self.may_hand_over(pod) {
+                self.hand_over(pod, &mut vacancies, &mut plan);
             } else {
                 self.mark(pod, action, &mut plan);
             }
@@ -111,7 +119,7 @@ impl<'a> Planner<'a> {
         situation::loss_taint(&self.input.node.object)
     }
 
-    fn lease_expired(&self) -> bool {
+    pub(super) fn lease_expired(&self) -> bool {
         matches!(self.input.health, NodeHealth::Silent | NodeHealth::Dead)
     }
 
@@ -140,9 +148,10 @@ impl<'a> Planner<'a> {
             Workload::Other if !keeps_data && self.is_known_stopped(pod) => Workload::Stopped,
             workload => workload,
         };
+        let waits_for_node = subject.has_host_data() || self.starts_after_boot(subject);
         let elapsed = match self.elapsed(pod, cause, taint, plan) {
             _ if workload == Workload::Stopped && pod.deleting() => Elapsed::Toleration,
-            elapsed if !subject.has_host_data() || pod.deleting() || pod.object.replaced => elapsed,
+            elapsed if !waits_for_node || pod.deleting() || pod.object.replaced => elapsed,
             Elapsed::Toleration if keeps_data && !self.has_kubernetes_evicted(plan) => Elapsed::Nothing,
             Elapsed::Toleration => Elapsed::Toleration,
             _ => Elapsed::Nothing,
@@ -197,7 +206,7 @@ impl<'a> Planner<'a> {
             && !volume::holds_attachment(pod, self.input.node, self.cache)
     }
 
-    fn node_supports(&self, capability: Capability) -> bool {
+    pub(super) fn node_supports(&self, capability: Capability) -> bool {
         Capabilities::of_node(&self.input.node.object).contains(capability)
     }
 
@@ -268,6 +277,11 @@ impl<'a> Planner<'a> {
         // Only "True" starts the fencing clock.
         let is_lost = if reason == PAUSED { "Unknown" } else { "True" };
         conditions::set(&mut status.conditions, condition(CONDITION, is_lost, reason), self.now.time());
+        if reason == REPLACED && self.subject(pod).is_exclusive() {
+            self.set_order(&mut marked, Order::Hold);
+        } else if pod.object.start_allowed == Some(true) {
+            remove_condition(&mut marked, START_ALLOWED);
+        }
         plan.writes.push(pod.update(marked));
         plan.events.extend((!pod.object.lost).then(|| event(pod, NODE_LOST, message).warning()));
     }
@@ -303,6 +317,11 @@ impl<'a> Planner<'a> {
         }
         true
     }
+}
+
+/// A transaction can change a Pod only once, and an original's plan may delete its replacement.
+pub(super) fn is_written(pod: &Item<PodSummary>, plan: &Plan) -> bool {
+    plan.writes.iter().any(|write| write.key() == pod.key())
 }
 
 pub(super) fn event(pod: &Item<PodSummary>, reason: &'static str, message: String) -> EventRecord {

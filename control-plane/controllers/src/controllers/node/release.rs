@@ -1,120 +1,260 @@
-//! The marked Pods of a node that has returned. A released original counts as a replica again, and its ReplicaSet
-//! deletes the Pod that it misses least, which is the replacement if both are ready.
+//! The marked Pods of a node that has returned: reads the [`Facts`] about each replaced one, and carries out the [`Step`].
 //!
-//! After a reboot the original is not ready. If it would improve the spread, it stays marked until its agent has started
-//! it and it is available. That creates no Pod and never lowers readiness, so quotas and disruption budgets hold.
+//! An original stays marked while it starts, and one transaction restores it and deletes its replacement. That creates
+//! no Pod and never lowers readiness, so quotas and disruption budgets hold.
 
-use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, Taint};
-use trellis_model::node_loss::{self, CONDITION};
-use trellis_model::taints;
+use k8s_openapi::api::core::v1::{Container, Node, Pod, PodCondition, Taint};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use trellis_model::capabilities::Capability;
+use trellis_model::node_loss::{self, CONDITION, RETURNING, START_ALLOWED};
+use trellis_model::{conditions, taints};
 
-use super::decision::Successor;
+use super::decision::{Cause, Successor};
 use super::evict::toleration;
-use super::lost_pods::{Planner, RECHECK, event};
-use super::ready_status;
-use super::situation::{Subject, loss_taint, progress};
+use super::handback::{Facts, Original, Protection, Replacement, Step, decide};
+use super::lost_pods::{Planner, RECHECK, event, is_written};
+use super::protection::{Swap, has_affinity};
+use super::situation::{Subject, cause};
+use super::{READY, ready_status};
 use crate::controllers::pods;
+use crate::controllers::replicaset::replacement::{Chains, REPLACEMENT_STOPPING};
 use crate::nodes::NodeHealth;
 use crate::reconcile::builtin::node_of;
-use crate::reconcile::{Item, Plan, PodSummary};
-use crate::scheduler::rules::Rules;
-use crate::scheduler::topology::HOSTNAME;
+use crate::reconcile::{Item, Phase, Plan, PodSummary, pod_deletion};
+
+/// From this feature level, Pods get the condition [`START_ALLOWED`].
+const START_ALLOWED_LEVEL: u32 = 8;
+/// A container without a probe is Ready before it listens or crashes, so it must first run for this long.
+const UNPROBED_UPTIME: Duration = Duration::from_secs(20);
 
 type Replica = Arc<Item<PodSummary>>;
 
+/// What [`START_ALLOWED`] tells an agent.
+#[derive(Clone, Copy)]
+pub(super) enum Order {
+    Start,
+    Hold,
+    HoldUntilStopped,
+}
+
 impl Planner<'_> {
-    /// `returning` has the replicas that this plan's earlier originals will take over from.
-    pub(super) fn release(&self, pod: &Item<PodSummary>, returning: &mut Vec<Replica>, plan: &mut Plan) {
-        if !(pod.object.lost || pod.object.failover_paused) || !pod.object.reported {
+    pub(super) fn release(&self, pod: &Item<PodSummary>, plan: &mut Plan) {
+        let is_marked = pod.object.lost || pod.object.failover_paused || pod.object.start_allowed.is_some();
+        if !is_marked || !pod.object.reported {
             return;
         }
-        if pod.object.replaced && !pod.deleting() && !pod.object.is_finished() {
-            let subject = self.subject(pod);
-            // An unreliable replica is better than none.
-            let is_covered = subject.successor() >= Successor::Ready;
-            if is_covered
-                && let Some(crowded) = self.crowded_sibling(subject, returning)
-                && (!self.is_available(subject) || self.would_outlast_a_sibling(&crowded, subject))
-            {
-                returning.push(crowded);
-                return self.hold(pod, is_covered, plan);
+        if !pod.object.replaced || pod.deleting() || pod.object.is_finished() {
+            return self.unmark(pod, plan);
+        }
+        let subject = self.subject(pod);
+        let owned = subject.owned();
+        let chains = Chains::new(&owned);
+        let candidates = chains.replacements(pod).into_iter().map(|other| (self.progress(other), other));
+        let best = candidates.max_by_key(|(progress, _)| *progress);
+        let replacement = best.map(|(_, other)| other).filter(|other| pods::active(other));
+        plan.requeue(self.now.mono + RECHECK);
+        if replacement.is_some_and(|other| is_written(other, plan)) {
+            return;
+        }
+        let facts = self.facts(subject, best, &chains);
+        match decide(facts) {
+            Step::Wait if facts.is_exclusive => self.tell(pod, Order::Hold, plan),
+            Step::Wait => {}
+            Step::StartOriginal => self.tell(pod, Order::Start, plan),
+            Step::StopReplacement => {
+                self.tell(pod, Order::HoldUntilStopped, plan);
+                self.dismiss(replacement, subject, plan);
             }
-            if is_superseded(subject) {
-                return plan.writes.extend(pods::delete(pod, self.now));
+            Step::Restore => {
+                self.unmark(pod, plan);
+                self.dismiss(replacement, subject, plan);
             }
-            let is_usable =
-                self.input.health == NodeHealth::Healthy && ready_status(&self.input.node.object) == Some("True");
-            if !is_usable || (self.held_until.is_some() && is_covered) {
-                return self.hold(pod, is_covered, plan);
+            Step::KeepReplacement(why) => {
+                plan.writes.extend(pods::delete(pod, self.now));
+                let message = format!("Stays in place of Pod {} on node {}: {why}", pod.name(), self.input.node.name());
+                plan.events.extend(replacement.map(|other| event(other, "ReplacementKept", message)));
             }
         }
+    }
+
+    fn facts(&self, subject: Subject<'_>, best: Option<(Replacement, &Replica)>, chains: &Chains<'_>) -> Facts {
+        let (original, is_exclusive) = (self.original(subject), subject.is_exclusive());
+        let protection = match best.filter(|(progress, _)| *progress >= Replacement::Ready) {
+            None => Protection::None,
+            // A Pod with a required affinity goes where its partners do.
+            Some(_) if self.is_unreliable && !has_affinity(subject.pod) => {
+                Protection::Lasting("that node was lost twice in ten minutes")
+            }
+            Some((_, replacement)) => {
+                let swap = Swap { original: subject, replacement };
+                let affinity = if original == Original::Available { swap.affinity() } else { Protection::None };
+                swap.protection().max(affinity)
+            }
+        };
+        let successor = subject.successor();
+        let is_usable = self.input.health == NodeHealth::Healthy && self.has_ready_node(subject.pod);
+        // An unreliable replica is better than none.
+        let is_held_back = self.held_until.is_some() && successor >= Successor::Ready;
+        let must_be_alone = is_exclusive && original == Original::Stopped;
+        // In a chain, the first original wins.
+        let is_back = |earlier: &&Replica| earlier.object.reported && self.has_ready_node(earlier);
+        let defers = must_be_alone && chains.originals(subject.pod).iter().any(is_back);
+        let has_enough = successor == Successor::Complete || (must_be_alone && subject.has_all_replicas());
+        Facts {
+            original,
+            replacement: best.map_or(Replacement::Missing, |(progress, _)| progress),
+            protection,
+            is_exclusive,
+            agent_obeys: self.agent_obeys(),
+            may_take_over: is_usable && !is_held_back && !defers,
+            is_overdue: !defers && self.is_overdue(subject),
+            is_full: has_enough && subject.pod.controller().is_some(),
+        }
+    }
+
+    fn original(&self, subject: Subject<'_>) -> Original {
+        let pod = subject.pod;
+        if !pod.object.serving {
+            return if has_sandbox(pod) { Original::Started } else { Original::Stopped };
+        }
+        if self.is_available(subject) { Original::Available } else { Original::Ready }
+    }
+
+    fn progress(&self, pod: &Item<PodSummary>) -> Replacement {
+        let has_restarted = pod.object.restarts > 0;
+        if !pods::active(pod) {
+            if self.may_run(pod) { Replacement::Stopping } else { Replacement::Missing }
+        } else if node_of(pod).is_none() {
+            Replacement::Unscheduled
+        } else if !self.has_ready_node(pod) {
+            Replacement::Failing
+        } else if pod.object.ready && self.is_available(Subject { pod, cache: self.cache }) {
+            Replacement::Available
+        } else if pod.object.ready && (!has_restarted || self.has_proven_itself(pod)) {
+            Replacement::Ready
+        } else if pod.object.phase == Phase::Running && !has_restarted && pod.object.last_exit.is_none() {
+            Replacement::Starting
+        } else {
+            Replacement::Failing
+        }
+    }
+
+    /// For a Pod that its agent reports as Ready.
+    fn is_available(&self, subject: Subject<'_>) -> bool {
+        let needed = subject.replica_spec().and_then(|spec| u64::try_from(spec.min_ready_seconds).ok()).unwrap_or(0);
+        let ready_since = subject.pod.object.ready_changed.as_ref();
+        ready_since.is_none_or(|since| self.now.since(since).as_secs() >= needed) && self.has_proven_itself(subject.pod)
+    }
+
+    /// Whether each container has a probe, has run for [`UNPROBED_UPTIME`], or has run throughout its node's absence.
+    fn has_proven_itself(&self, pod: &Item<PodSummary>) -> bool {
+        let pod = pod.object.decode();
+        let lost_at = node_loss::condition(&pod).and_then(|condition| condition.last_transition_time.as_ref());
+        let is_old = |started: &Time| Some(started) < lost_at || self.now.since(started) >= UNPROBED_UPTIME;
+        let is_unprobed =
+            |container: &&Container| container.readiness_probe.is_none() && container.startup_probe.is_none();
+        let mut unprobed = pod.spec.iter().flat_map(|spec| &spec.containers).filter(is_unprobed);
+        unprobed.all(|container| started_at(&pod, &container.name).is_none_or(is_old))
+    }
+
+    /// Whether a Pod that is no replica may still have a process. As in a failover, one on a lost node does not count.
+    fn may_run(&self, pod: &Item<PodSummary>) -> bool {
+        let is_heard = |node: &Node| !matches!(cause(node), Some(Cause::Dead | Cause::NotReady));
+        let has_stopped = pod.object.is_finished() || pod.object.stopped_by_shutdown;
+        self.host(pod).is_some_and(is_heard)
+            && !has_stopped
+            && (pod.deleting() || (pod.object.reported && has_sandbox(pod)))
+    }
+
+    fn host(&self, pod: &Item<PodSummary>) -> Option<&Node> {
+        Some(&self.cache.get::<Node>("", node_of(pod)?)?.object)
+    }
+
+    fn has_ready_node(&self, pod: &Item<PodSummary>) -> bool {
+        self.host(pod).and_then(ready_status) == Some("True")
+    }
+
+    /// An exclusive replacement has until the original's toleration ends. An original has as long from its node's return.
+    fn is_overdue(&self, subject: Subject<'_>) -> bool {
+        let lost = Taint { key: taints::UNREACHABLE.into(), effect: taints::NO_EXECUTE.into(), ..Taint::default() };
+        let (Some(toleration), Some(marked_at)) = (toleration(subject.pod, &lost), (self.marked_at)(subject.pod))
+        else {
+            return false;
+        };
+        let node_conditions = self.input.node.object.status.as_ref().and_then(|status| status.conditions.as_ref());
+        let returned = conditions::find(node_conditions, READY).and_then(|ready| ready.last_transition_time.as_ref());
+        let has_had_time = subject.is_exclusive() || returned.is_none_or(|at| self.now.since(at) >= toleration);
+        has_had_time && self.now.mono >= marked_at + toleration
+    }
+
+    pub(super) fn agent_obeys(&self) -> bool {
+        self.cache.feature_level() >= START_ALLOWED_LEVEL && self.node_supports(Capability::StartAllowed)
+    }
+
+    pub(super) fn tell(&self, pod: &Item<PodSummary>, order: Order, plan: &mut Plan) {
+        let mut told = pod.object.decode();
+        if self.set_order(&mut told, order) {
+            plan.writes.push(pod.update(told));
+        }
+    }
+
+    /// Returns whether that has changed the Pod.
+    pub(super) fn set_order(&self, pod: &mut Pod, order: Order) -> bool {
+        let (status, reason, message) = match order {
+            Order::Start => ("True", RETURNING, "The Pod starts again, to take over from its replacement"),
+            Order::Hold => ("False", "ReplacementMayRun", "The Pod must not run beside its replacement"),
+            Order::HoldUntilStopped => {
+                ("False", REPLACEMENT_STOPPING, "The Pod starts once its replacement has stopped")
+            }
+        };
+        let condition = PodCondition {
+            type_: START_ALLOWED.to_owned(),
+            status: status.to_owned(),
+            reason: Some(reason.to_owned()),
+            message: Some(message.to_owned()),
+            ..PodCondition::default()
+        };
+        self.agent_obeys()
+            && conditions::set(&mut pod.status.get_or_insert_default().conditions, condition, self.now.time())
+    }
+
+    fn unmark(&self, pod: &Item<PodSummary>, plan: &mut Plan) {
         let mut released = pod.object.decode();
-        released.status.iter_mut().flat_map(|s| &mut s.conditions).for_each(|all| all.retain(|c| c.type_ != CONDITION));
+        remove_condition(&mut released, CONDITION);
+        remove_condition(&mut released, START_ALLOWED);
         plan.writes.push(pod.update(released));
         plan.events.push(event(pod, "NodeReturned", format!("Node {} is back", self.input.node.name())));
     }
 
-    fn is_available(&self, subject: Subject<'_>) -> bool {
-        let needed = subject.replica_spec().and_then(|spec| u64::try_from(spec.min_ready_seconds).ok()).unwrap_or(0);
-        let pod = &subject.pod.object;
-        pod.serving && pod.ready_changed.as_ref().is_none_or(|since| self.now.since(since).as_secs() >= needed)
-    }
-
-    /// Whether the ReplicaSet would keep `crowded`, and delete a replica whose node is not Ready for the moment.
-    fn would_outlast_a_sibling(&self, crowded: &Replica, subject: Subject<'_>) -> bool {
-        let is_troubled = |replica: &Replica| {
-            let node = node_of(replica).and_then(|name| self.cache.get::<Node>("", name));
-            node.is_some_and(|node| ready_status(&node.object) != Some("True") && loss_taint(&node.object).is_none())
-        };
-        crowded.object.ready && !is_troubled(crowded) && subject.siblings().iter().any(is_troubled)
-    }
-
-    /// A replica whose node has at least two more than the original's, or its domain in one of the Pod's spread rules.
-    fn crowded_sibling(&self, subject: Subject<'_>, returning: &[Replica]) -> Option<Replica> {
-        if subject.is_exclusive() || subject.is_in_rollout() {
-            return None;
-        }
-        let (here, siblings) = (self.input.node.name(), subject.siblings());
-        let rules = Rules::of(&subject.pod.object.template);
-        let apart = rules.preferred.iter().filter(|(weight, _)| *weight < 0).map(|(_, term)| term);
-        let keys = rules.spread.iter().map(|spread| &spread.term).chain(apart).map(|term| term.topology_key.as_str());
-        [HOSTNAME].into_iter().chain(keys).find_map(|key| {
-            let domain_of = |replica: &Replica| {
-                let is_returning = returning.iter().any(|other| Arc::ptr_eq(other, replica));
-                self.cache.get::<Node>("", if is_returning { here } else { node_of(replica)? })?.label(key)
-            };
-            let mut domains: HashMap<&str, Vec<&Replica>> = HashMap::new();
-            for (domain, replica) in siblings.iter().filter_map(|replica| Some((domain_of(replica)?, replica))) {
-                domains.entry(domain).or_default().push(replica);
-            }
-            let own = domains.get(self.input.node.label(key)?).map_or(0, Vec::len);
-            let fullest = domains.into_values().max_by_key(Vec::len).filter(|replicas| replicas.len() >= own + 2)?;
-            fullest.first().copied().cloned()
-        })
-    }
-
-    /// Keeps a replaced Pod marked. While another serves, that lasts no longer than it would on a lost node.
-    fn hold(&self, pod: &Item<PodSummary>, is_covered: bool, plan: &mut Plan) {
-        plan.requeue(self.now.mono + RECHECK);
-        let lost = Taint { key: taints::UNREACHABLE.into(), effect: taints::NO_EXECUTE.into(), ..Taint::default() };
-        if let (Some(toleration), Some(at), true) = (toleration(pod, &lost), (self.marked_at)(pod), is_covered)
-            && self.now.mono >= at + toleration
-        {
-            plan.writes.extend(pods::delete(pod, self.now));
-        }
+    fn dismiss(&self, replacement: Option<&Replica>, original: Subject<'_>, plan: &mut Plan) {
+        let Some(pod) = replacement else { return };
+        let must_confirm = original.is_exclusive() && node_of(pod).is_some();
+        let deletion =
+            if must_confirm { pod_deletion::delete_once_stopped(pod, self.now) } else { pods::delete(pod, self.now) };
+        plan.writes.extend(deletion);
+        let message = format!("Gives way to Pod {}: node {} is back", original.pod.name(), self.input.node.name());
+        plan.events.push(event(pod, "OriginalReturned", message));
     }
 }
 
-/// Whether a replaced Pod has returned unready, as after a reboot, and a replacement has taken over. Its agent
-/// waits before it starts a marked Pod, so deleting it now keeps the two from running together.
-fn is_superseded(subject: Subject<'_>) -> bool {
-    let needed = if subject.is_exclusive() { Successor::Running } else { Successor::Ready };
-    let has_taken_over = |replica: &Replica| {
-        node_loss::replaces(&replica.object.metadata) == Some(subject.pod.name()) && progress(replica) >= needed
-    };
-    !subject.pod.object.serving
-        && (subject.successor() == Successor::Complete || subject.siblings().iter().any(has_taken_over))
+pub(super) fn remove_condition(pod: &mut Pod, type_: &str) {
+    if let Some(all) = pod.status.as_mut().and_then(|status| status.conditions.as_mut()) {
+        all.retain(|condition| condition.type_ != type_);
+    }
+}
+
+/// An agent restarts the containers of such a Pod without asking.
+fn has_sandbox(pod: &Item<PodSummary>) -> bool {
+    let decoded = pod.object.decode();
+    let condition = pods::condition(&decoded, "PodReadyToStartContainers");
+    !pod.object.stopped_by_shutdown && condition.is_some_and(|condition| condition.status == "True")
+}
+
+fn started_at<'a>(pod: &'a Pod, container: &str) -> Option<&'a Time> {
+    let statuses = pod.status.as_ref()?.container_statuses.as_ref()?;
+    let status = statuses.iter().find(|status| status.name == container)?;
+    status.state.as_ref()?.running.as_ref()?.started_at.as_ref()
 }

@@ -10,6 +10,7 @@ use trellis_model::{Resource, Typed, host_data, node_loss, taints};
 
 use super::decision::{Cause, Decision, Elapsed, Successor, Workload, decide};
 use super::{is_dead, ready_status};
+use crate::controllers::deployment::revision;
 use crate::controllers::{pods, volume};
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Cache, Item, Phase, PodSummary};
@@ -75,16 +76,29 @@ impl<'a> Subject<'a> {
         }
     }
 
+    /// The Pods of the same owner, this one included.
+    pub(super) fn owned(self) -> Vec<Arc<Item<PodSummary>>> {
+        let Some(owner) = self.pod.controller() else { return Vec::new() };
+        let mut owned = self.cache.owned_by::<PodSummary>(&owner.uid);
+        owned.retain(|pod| pod.namespace() == self.pod.namespace());
+        owned
+    }
+
     /// The active Pods of the same owner, except on nodes that are dead or shut down.
     pub(super) fn siblings(self) -> Vec<Arc<Item<PodSummary>>> {
-        let Some(owner) = self.pod.controller() else { return Vec::new() };
-        let mut replicas = self.cache.owned_by::<PodSummary>(&owner.uid);
+        let mut replicas = self.owned();
         replicas.retain(|replica| {
             let node = node_of(replica).and_then(|name| self.cache.get::<Node>("", name));
             let is_leaving = node.is_some_and(|node| is_shutting_down(&node.object) || is_dead(&node.object));
-            replica.namespace() == self.pod.namespace() && pods::active(replica) && !is_leaving
+            pods::active(replica) && !is_leaving
         });
         replicas
+    }
+
+    /// Whether the owner has as many active Pods as it wants, ready or not.
+    pub(super) fn has_all_replicas(self) -> bool {
+        let (Some(owner), Some(spec)) = (self.pod.controller(), self.replica_spec()) else { return false };
+        self.cache.pod_counts(self.pod.namespace(), &owner.uid).active >= spec.replicas
     }
 
     /// Whether a controller would create it again, and leave the choice of its node to the scheduler.
@@ -135,9 +149,11 @@ impl<'a> Subject<'a> {
         Some(ReplicaSpec { replicas: replicas.unwrap_or(1), min_ready_seconds: min_ready_seconds.unwrap_or(0) })
     }
 
-    pub(super) fn is_in_rollout(self) -> bool {
-        let status = self.deployment().and_then(|deployment| deployment.status.as_ref());
-        status.is_some_and(|status| status.updated_replicas < status.replicas)
+    /// Whether the Pod's Deployment has a newer ReplicaSet.
+    pub(super) fn is_outdated(self) -> bool {
+        let (Some(own), Some(deployment)) = (self.owner::<ReplicaSet>(), self.deployment()) else { return false };
+        let sets = self.cache.owned_by::<ReplicaSet>(deployment.metadata.uid.as_deref().unwrap_or_default());
+        sets.iter().any(|set| revision::number(&set.object) > revision::number(&own.object))
     }
 
     fn is_recreated(self) -> bool {

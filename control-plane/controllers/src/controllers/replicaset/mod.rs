@@ -9,7 +9,7 @@
 
 mod controller;
 pub mod rank;
-mod replacement;
+pub(crate) mod replacement;
 mod replication;
 pub mod status;
 #[cfg(test)]
@@ -26,6 +26,7 @@ use trellis_model::selector::LabelSelector;
 use trellis_model::{AnyObject, Resource, defaults, names, node_loss};
 use trellis_store::MAX_OBJECT_BYTES;
 
+use self::replacement::Chains;
 use super::pods;
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::cache::OwnerCounts;
@@ -164,6 +165,11 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
     let redundant = replacement::redundant(&active);
     let unscheduled = active.iter().filter(|pod| node_of(pod).is_none() && redundant.contains(pod.name()));
     let obsolete: Vec<Write> = unscheduled.filter_map(|pod| pods::delete(pod, now)).take(BURST).collect();
+    let chains = Chains::new(&owned);
+    let is_returning = |pod: &Item<PodSummary>| {
+        chains.awaits_stop(pod) && node_of(pod).is_some_and(|node| !input.related.is_lost(node))
+    };
+    let present = present + owned.iter().filter(|pod| is_returning(pod)).count();
     if !obsolete.is_empty() {
         plan.writes.extend(obsolete);
         tell(input, plan, "SuccessfulDelete", "Deleted pod");
@@ -178,7 +184,7 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
             return Some(message);
         }
         let missing = (wanted - present).min(BURST);
-        let mut originals = replacement::missing(&owned).into_iter();
+        let mut originals = chains.uncovered().into_iter().filter(|pod| !is_returning(pod)).map(|pod| pod.name());
         let mut new = || Write::Create(new_pod(input.kind, input.set, originals.next(), random()));
         let first = new();
         // They are all of one size.

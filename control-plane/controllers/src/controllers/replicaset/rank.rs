@@ -4,8 +4,6 @@ use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use trellis_model::node_loss;
-
 use crate::controllers::pods;
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Item, Now, Phase, PodSummary};
@@ -19,7 +17,7 @@ struct Rank<'a> {
     phase: u8,
     /// Of one on a lost node the last word is that it was.
     ready: bool,
-    /// It replaces a Pod that has returned, or is a replacement on a more crowded node than such a Pod.
+    /// It replaces a Pod that has returned.
     redundant: bool,
     cost: i32,
     /// Pods of the same Deployment on the same node.
@@ -50,27 +48,12 @@ pub fn victims<'a>(
     let mut ranked: Vec<_> = active.iter().map(|p| (rank(p, &per_node, lost, now), *p)).collect();
     ranked.iter_mut().for_each(|(rank, _)| rank.redundant = redundant.contains(rank.name));
     ranked.sort_by(|a, b| compare(&a.0, &b.0));
-    if !redundant.is_empty() {
-        prefer_crowded_replacements(&mut ranked, per_node);
-        ranked.sort_by(|a, b| compare(&a.0, &b.0));
-    }
     ranked.into_iter().take(count).map(|(_, p)| p).collect()
 }
 
-/// Replacements form chains, so the one that stands in for a returned Pod need not be the one that crowds a node.
-fn prefer_crowded_replacements(ranked: &mut [(Rank<'_>, &Arc<Item<PodSummary>>)], mut per_node: HashMap<&str, usize>) {
-    let is_replacement = |pod: &Item<PodSummary>| node_loss::replaces(&pod.object.metadata).is_some();
-    let mut replacements: Vec<_> = ranked.iter_mut().filter(|(_, pod)| is_replacement(pod)).collect();
-    // Each deletion leaves the next replacement on that node with one neighbour less.
-    for (rank, pod) in &mut replacements {
-        if let Some(left) = node_of(pod).and_then(|node| per_node.get_mut(node)) {
-            (rank.neighbours, *left) = (*left, left.saturating_sub(1));
-        }
-    }
-    let fewest = replacements.iter().filter(|(rank, _)| rank.redundant).map(|(rank, _)| rank.neighbours).min();
-    for (rank, _) in replacements {
-        rank.redundant |= fewest.is_some_and(|fewest| rank.neighbours > fewest);
-    }
+pub(crate) fn deletion_cost(pod: &Item<PodSummary>) -> i32 {
+    let annotation = pod.object.metadata.annotations.as_ref().and_then(|all| all.get(DELETION_COST));
+    annotation.and_then(|cost| cost.parse().ok()).unwrap_or(0)
 }
 
 fn rank<'a>(
@@ -90,14 +73,7 @@ fn rank<'a>(
         },
         ready: pod.object.ready && !node.is_some_and(lost),
         redundant: false,
-        cost: pod
-            .object
-            .metadata
-            .annotations
-            .as_ref()
-            .and_then(|a| a.get(DELETION_COST))
-            .and_then(|c| c.parse().ok())
-            .unwrap_or(0),
+        cost: deletion_cost(pod),
         neighbours: node.and_then(|n| per_node.get(n)).copied().unwrap_or(0),
         ready_age: pod.object.ready_changed.as_ref().map(|t| log2(now.since(t).as_secs())),
         restarts: pod.object.max_restarts,

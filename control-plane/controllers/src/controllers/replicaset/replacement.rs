@@ -1,26 +1,92 @@
-//! Links each replacement to the lost Pod that it stands in for, so that it goes first if the original returns.
+//! Links each replacement to the lost Pod that it stands in for. A replacement that is lost in turn makes a chain.
 
+use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_model::node_loss;
 
 use crate::controllers::pods;
 use crate::reconcile::{Item, PodSummary};
 
-/// The names of the replaced Pods that have no replacement yet.
-pub(super) fn missing(owned: &[Arc<Item<PodSummary>>]) -> Vec<&str> {
-    let mut newest = HashMap::new();
-    for meta in owned.iter().filter(|pod| pods::active(pod)).map(|pod| &pod.object.metadata) {
-        let created = newest.entry(node_loss::replaces(meta)).or_default();
-        *created = meta.creation_timestamp.as_ref().max(*created);
+type Replica = Arc<Item<PodSummary>>;
+
+/// The reason of [`node_loss::START_ALLOWED`] while an original waits for its replacement to stop.
+pub(crate) const REPLACEMENT_STOPPING: &str = "ReplacementStopping";
+
+/// The chains among the Pods of one owner.
+pub(crate) struct Chains<'a> {
+    owned: &'a [Replica],
+    by_original: HashMap<&'a str, Vec<&'a Replica>>,
+}
+
+impl<'a> Chains<'a> {
+    pub fn new(owned: &'a [Replica]) -> Self {
+        let mut by_original: HashMap<_, Vec<_>> = HashMap::new();
+        for pod in owned {
+            if let Some(original) = node_loss::replaces(&pod.object.metadata) {
+                by_original.entry(original).or_default().push(pod);
+            }
+        }
+        Self { owned, by_original }
     }
-    // A replacement that has stayed from an earlier loss does not cover this one.
-    let lost_at = |pod: &PodSummary| pods::condition(&pod.decode(), node_loss::CONDITION)?.last_transition_time.clone();
-    let is_covered = |pod: &Item<PodSummary>| {
-        newest.get(&Some(pod.name())).is_some_and(|created| *created >= lost_at(&pod.object).as_ref())
-    };
-    owned.iter().filter(|pod| pod.object.replaced && !is_covered(pod)).map(|pod| pod.name()).collect()
+
+    /// The Pods that were created for a lost Pod, and for those in turn.
+    pub fn replacements(&self, original: &Item<PodSummary>) -> Vec<&'a Replica> {
+        let mut found: Vec<&Replica> = Vec::new();
+        let mut unvisited = vec![original];
+        while let Some(lost) = unvisited.pop() {
+            for &pod in self.by_original.get(lost.name()).into_iter().flatten() {
+                if !found.iter().any(|other| Arc::ptr_eq(other, pod)) {
+                    found.push(pod);
+                    unvisited.push(pod);
+                }
+            }
+        }
+        found
+    }
+
+    /// The lost Pods that may still take this one's place.
+    pub fn originals(&self, replacement: &Item<PodSummary>) -> Vec<&'a Replica> {
+        let is_replaced_by_it =
+            |pod: &&Replica| self.replacements(pod).iter().any(|other| other.uid() == replacement.uid());
+        self.owned.iter().filter(|pod| may_return(pod)).filter(is_replaced_by_it).collect()
+    }
+
+    /// Whether a replaced Pod starts as soon as its deleted replacement has stopped, and so needs no other.
+    pub(super) fn awaits_stop(&self, pod: &Item<PodSummary>) -> bool {
+        if !may_return(pod) || !pod.object.reported || pod.object.start_allowed != Some(false) {
+            return false;
+        }
+        let decoded = pod.object.decode();
+        let reason = pods::condition(&decoded, node_loss::START_ALLOWED).and_then(|order| order.reason.as_deref());
+        reason == Some(REPLACEMENT_STOPPING) && !self.replacements(pod).iter().any(|other| pods::active(other))
+    }
+
+    /// The replaced Pods that need a replacement, the most likely cause of a missing Pod first.
+    pub(super) fn uncovered(&self) -> Vec<&'a Replica> {
+        let mut found = Vec::new();
+        for pod in self.owned.iter().filter(|pod| pod.object.replaced) {
+            let live = self.replacements(pod).into_iter().filter(|other| pods::active(other) || may_return(other));
+            let newest = live.filter_map(|other| other.object.metadata.creation_timestamp.clone()).max();
+            let lost_at = lost_at(pod);
+            // A replacement that has stayed from an earlier loss does not cover this one.
+            if newest < lost_at {
+                found.push(((newest.is_some(), pod.deleting(), Reverse(lost_at)), pod));
+            }
+        }
+        found.sort_by(|(a, _), (b, _)| a.cmp(b));
+        found.into_iter().map(|(_, pod)| pod).collect()
+    }
+}
+
+fn may_return(pod: &Item<PodSummary>) -> bool {
+    pod.object.replaced && !pod.deleting() && !pod.object.is_finished()
+}
+
+fn lost_at(pod: &Item<PodSummary>) -> Option<Time> {
+    node_loss::condition(&pod.object.decode())?.last_transition_time.clone()
 }
 
 /// The names of the replacements whose original is active again.

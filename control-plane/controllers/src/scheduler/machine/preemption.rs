@@ -35,8 +35,15 @@ impl Scheduler {
         self.better.extend(self.nominations.remove(key).map(|(_, node)| node));
     }
 
+    /// Whether the Pod replaces one that may still return. Kubernetes would not have created it yet.
+    fn is_provisional(&self, pod: &PodInfo) -> bool {
+        // A StatefulSet's replacement has the name of its original.
+        let original = pod.replaces.as_ref().filter(|key| **key != pod.key).and_then(|key| self.pods.get(key));
+        original.is_some_and(|entry| entry.info.counts && !entry.info.item.deleting())
+    }
+
     fn best_victims(&mut self, pod: &PodInfo) -> Option<(Arc<str>, Victims)> {
-        if !pod.may_preempt() || self.priorities.range(..pod.priority).next().is_none() {
+        if !pod.may_preempt() || self.is_provisional(pod) || self.priorities.range(..pod.priority).next().is_none() {
             return None;
         }
         // Trying victims would update every ranking for each of them.

@@ -55,7 +55,7 @@ fn endpoints(sim: &Sim) -> (usize, usize) {
 }
 
 #[test]
-fn the_last_replica_serves_until_its_replacement_is_ready_and_does_not_return() {
+fn the_last_replica_serves_until_its_replacement_is_ready_and_then_returns() {
     let mut sim = cluster();
     sim.set("node-failover-delay", "3600s");
     run(&mut sim, "Deployment", 1, json!({}));
@@ -70,8 +70,8 @@ fn the_last_replica_serves_until_its_replacement_is_ready_and_does_not_return() 
     assert_eq!(endpoints(&sim), (1, 1));
     announce(&mut sim, &node, None);
     sim.run();
-    assert_eq!(statuses(&sim), ["Running"]);
-    assert_ne!(first_node(&sim), node);
+    assert_eq!(uids(&sim), BTreeSet::from_iter(original.metadata.uid));
+    assert_eq!(endpoints(&sim), (1, 1));
 }
 
 #[test]

@@ -152,14 +152,14 @@ impl<'a> CsiVolume<'a> {
 
     /// A replaced Pod that never mounted the volume does not keep it from its replacement.
     fn keeps(&self, node: &str) -> bool {
-        self.is_in_use(node) || self.pods_on(node).any(|pod| !pod.object.replaced)
+        self.is_in_use(node) || self.pods_on(node).any(|pod| !is_parked(pod))
     }
 
     /// The Pods that may be given the volume.
     fn waiting(&self) -> impl Iterator<Item = User<'a>> {
         self.pods.iter().copied().filter(|user| {
             let has_node = self.cache.get::<Node>("", user.node).is_some();
-            has_node && !user.pod.deleting() && !user.pod.object.replaced
+            has_node && !user.pod.deleting() && !is_parked(user.pod)
         })
     }
 
@@ -282,4 +282,9 @@ impl<'a> CsiVolume<'a> {
             Some(vec![node.update(new)])
         })
     }
+}
+
+/// Whether the Pod is replaced, and has not been told to start again.
+fn is_parked(pod: &Item<PodSummary>) -> bool {
+    pod.object.replaced && pod.object.start_allowed != Some(true)
 }

@@ -1,0 +1,136 @@
+//! Who keeps the place when a node returns, in the cases that the simulation's histories lack.
+
+use k8s_openapi::api::core::v1::Event;
+
+use super::*;
+
+const COST: &str = "controller.kubernetes.io/pod-deletion-cost";
+
+fn key(pod: &Pod) -> ObjectKey {
+    ObjectKey::of(Resource::Pod, &pod.metadata)
+}
+
+/// Kills the node of the only Pod. Returns that node, the Pod and its replacement.
+fn fail_over(sim: &mut Sim) -> (String, Pod, Pod) {
+    let (node, original) = (first_node(sim), sim.pods().remove(0));
+    kill(sim, &node);
+    let replacement = sim.pods().into_iter().find(pods::ready).unwrap();
+    (node, original, replacement)
+}
+
+/// The node returns from a power cut. From now on, no agent starts a replaced Pod or a replacement.
+fn boot(sim: &mut Sim, node: &str, original: &Pod) {
+    sim.stuck = |pod| node_loss::is_replaced(pod) || node_loss::replaces(&pod.metadata).is_some();
+    sim.revive_node(node);
+    sim.report(&key(original), "Pending", |_| {});
+    sim.settle();
+}
+
+fn kept_because(sim: &mut Sim) -> String {
+    wait(sim, 2);
+    let events = sim.list::<Event>().into_iter().filter(|event| event.reason.as_deref() == Some("ReplacementKept"));
+    events.filter_map(|event| event.message).collect()
+}
+
+#[test]
+fn a_higher_deletion_cost_keeps_a_replacement() {
+    for (cost, stays) in [("1", true), ("0", false), ("-1", false)] {
+        let mut sim = cluster();
+        run(&mut sim, "Deployment", 1, json!({}));
+        let (node, _, replacement) = fail_over(&mut sim);
+        sim.update("default", &key(&replacement).name, |pod: &mut Pod| {
+            pod.metadata.annotations.get_or_insert_default().insert(COST.into(), cost.into());
+        });
+        revive(&mut sim, &node);
+        assert_eq!(kept_because(&mut sim).contains("deletion cost"), stays, "{cost}");
+        assert_eq!((sim.pods().len(), first_node(&sim) != node), (1, stays), "{cost}");
+    }
+}
+
+#[test]
+fn an_original_of_an_earlier_template_loses_during_a_stuck_rollout() {
+    let mut sim = cluster();
+    run(&mut sim, "Deployment", 1, json!({}));
+    let (node, ..) = fail_over(&mut sim);
+    sim.stuck = |pod| pod.spec.as_ref().unwrap().containers[0].image.as_deref() == Some("v2");
+    set_image(&mut sim);
+    revive(&mut sim, &node);
+    assert!(kept_because(&mut sim).contains("out of date"));
+    assert_eq!(statuses(&sim), ["Pending", "Running"]);
+}
+
+#[test]
+fn an_original_has_a_whole_toleration_to_become_available() {
+    let mut sim = cluster();
+    run(&mut sim, "Deployment", 1, json!({}));
+    let (node, original, _) = fail_over(&mut sim);
+    wait(&mut sim, 280);
+    boot(&mut sim, &node, &original);
+    wait(&mut sim, 290);
+    assert_eq!(statuses(&sim), ["Returning", "Running"]);
+    wait(&mut sim, 15);
+    assert!(kept_because(&mut sim).contains("has not become available"));
+    assert_eq!(statuses(&sim), ["Running"]);
+}
+
+#[test]
+fn a_restarted_original_without_a_probe_must_run_for_twenty_seconds() {
+    let mut sim = cluster();
+    run(&mut sim, "Deployment", 1, json!({}));
+    let (node, original, _) = fail_over(&mut sim);
+    boot(&mut sim, &node, &original);
+    for _restart in 0..2 {
+        let container = json!({"name": "c", "state": {"running": {"startedAt": sim.now.time()}}});
+        sim.report(&key(&original), "Running", |pod| {
+            pod.status.as_mut().unwrap().container_statuses = Some(vec![serde_json::from_value(container).unwrap()]);
+        });
+        wait(&mut sim, 15);
+        assert_eq!(statuses(&sim), ["Returning", "Running"]);
+    }
+    wait(&mut sim, 6);
+    assert_eq!(uids(&sim), BTreeSet::from_iter(original.metadata.uid));
+}
+
+#[test]
+fn an_exclusive_original_starts_only_after_its_unready_replacement_has_stopped() {
+    for seed in 0..rounds(3, 20) {
+        let mut sim = cluster();
+        run(&mut sim, "Deployment", 1, json!({"strategy": {"type": "Recreate"}}));
+        let (node, original, replacement) = fail_over(&mut sim);
+        sim.report(&key(&replacement), "Pending", |_| {});
+        boot(&mut sim, &node, &original);
+        sim.chaos(seed, 60, |sim| {
+            let may_run = sim.pods().into_iter().filter(|pod| node_loss::start_allowed(pod) != Some(false));
+            assert!(may_run.count() <= 1);
+        });
+        wait(&mut sim, 2);
+        assert_eq!(uids(&sim), BTreeSet::from_iter(original.metadata.uid));
+    }
+}
+
+#[test]
+fn an_event_says_that_an_exclusive_replacement_stays() {
+    let mut sim = cluster();
+    run(&mut sim, "Deployment", 1, json!({"strategy": {"type": "Recreate"}}));
+    let (node, original, replacement) = fail_over(&mut sim);
+    boot(&mut sim, &node, &original);
+    assert!(kept_because(&mut sim).contains("must not run together"));
+    assert_eq!(uids(&sim), BTreeSet::from_iter(replacement.metadata.uid));
+}
+
+#[test]
+fn the_first_original_of_a_chain_wins_whichever_returns_first() {
+    for first_returns_first in [true, false] {
+        let mut sim = Sim::with_nodes(5);
+        run(&mut sim, "Deployment", 1, json!({}));
+        let (first, original, replacement) = fail_over(&mut sim);
+        let second = replacement.spec.unwrap().node_name.unwrap();
+        kill(&mut sim, &second);
+        assert_eq!(statuses(&sim), ["NodeLost", "NodeLost", "Running"]);
+        for node in if first_returns_first { [first, second] } else { [second, first] } {
+            revive(&mut sim, &node);
+            wait(&mut sim, 2);
+        }
+        assert_eq!(uids(&sim), BTreeSet::from_iter(original.metadata.uid));
+    }
+}

@@ -1,0 +1,128 @@
+//! Who keeps the place when the node of a replaced Pod returns. A replacement is provisional: it gives way once the
+//! original is available. `docs/decisions/0060-replace-early-delete-late.md` has the reasons.
+
+/// How far the original has come, in order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Original {
+    /// It has no sandbox, as after a reboot.
+    Stopped,
+    Started,
+    Ready,
+    Available,
+}
+
+/// How far the replacement has come, in order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Replacement {
+    Missing,
+    /// It is no replica any more, but may still run.
+    Stopping,
+    Unscheduled,
+    /// It is not running, has crashed, or is on a node that is not Ready.
+    Failing,
+    /// It runs, and has not restarted.
+    Starting,
+    Ready,
+    Available,
+}
+
+/// What keeps a Ready replacement in its place, in order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Protection {
+    None,
+    /// It depends on other Pods that are starting.
+    Temporary(&'static str),
+    Lasting(&'static str),
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Facts {
+    pub original: Original,
+    pub replacement: Replacement,
+    pub protection: Protection,
+    pub is_exclusive: bool,
+    /// The original's agent obeys `StartAllowed`. Any other starts it after a timeout.
+    pub agent_obeys: bool,
+    /// The original's node can do its work, and it is this original's turn.
+    pub may_take_over: bool,
+    /// The time for a start is over.
+    pub is_overdue: bool,
+    /// The workload needs no further Pod.
+    pub is_full: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    Wait,
+    /// Start the original beside its replacement.
+    StartOriginal,
+    /// Stop the replacement, and create no other.
+    StopReplacement,
+    /// Make the original a replica again, and delete the replacement.
+    Restore,
+    /// Delete the original, for this reason.
+    KeepReplacement(&'static str),
+}
+
+const EXCLUSIVE: &str = "the two must not run together, and this one runs already";
+
+pub(super) fn decide(facts: Facts) -> Step {
+    let Facts { original, replacement, .. } = facts;
+    if replacement == Replacement::Missing && facts.is_full {
+        Step::KeepReplacement("the workload has enough replicas")
+    } else if !facts.is_exclusive {
+        decide_overlapping(facts)
+    } else if original == Original::Stopped && facts.agent_obeys {
+        decide_exclusive(facts)
+    } else {
+        end_overlap(facts)
+    }
+}
+
+fn decide_overlapping(facts: Facts) -> Step {
+    let Facts { original, replacement, .. } = facts;
+    if replacement < Replacement::Ready {
+        let is_race = replacement > Replacement::Unscheduled && original < Original::Ready && facts.agent_obeys;
+        return match (facts.is_overdue, facts.may_take_over) {
+            (false, false) => Step::Wait,
+            (false, true) if is_race => Step::StartOriginal,
+            _ => Step::Restore,
+        };
+    }
+    let keep = |why| if replacement == Replacement::Available { Step::KeepReplacement(why) } else { Step::Wait };
+    match facts.protection {
+        Protection::Lasting(why) => keep(why),
+        Protection::None if original == Original::Available && facts.may_take_over => Step::Restore,
+        Protection::Temporary(why) if facts.is_overdue => keep(why),
+        _ if facts.is_overdue => keep("the original has not become available"),
+        _ if facts.may_take_over => Step::StartOriginal,
+        _ => Step::Wait,
+    }
+}
+
+/// The original does not start until it is restored.
+fn decide_exclusive(facts: Facts) -> Step {
+    match facts.replacement {
+        Replacement::Available => Step::KeepReplacement(EXCLUSIVE),
+        Replacement::Ready => Step::Wait,
+        Replacement::Starting if !facts.is_overdue => Step::Wait,
+        _ if !facts.may_take_over && !facts.is_overdue => Step::Wait,
+        Replacement::Missing => Step::Restore,
+        _ => Step::StopReplacement,
+    }
+}
+
+/// An exclusive original runs already, or is about to, so there is no time to wait for either Pod.
+fn end_overlap(facts: Facts) -> Step {
+    let Facts { original, replacement, .. } = facts;
+    let is_ready = replacement >= Replacement::Ready;
+    match facts.protection {
+        Protection::Lasting(why) if is_ready => Step::KeepReplacement(why),
+        _ if is_ready && original < Original::Available => Step::KeepReplacement(EXCLUSIVE),
+        _ if replacement == Replacement::Starting && original == Original::Stopped => Step::KeepReplacement(EXCLUSIVE),
+        _ if facts.may_take_over => Step::Restore,
+        _ if !facts.is_overdue => Step::Wait,
+        _ if is_ready => Step::KeepReplacement("the original's node is not usable"),
+        _ => Step::Restore,
+    }
+}
