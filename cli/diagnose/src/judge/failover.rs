@@ -1,13 +1,69 @@
-//! Warns of a healthy workload that would take a node's failure badly.
+//! Explains the Pods of a failover, and warns of a healthy workload that would take a node's failure badly.
 
 use std::collections::BTreeSet;
 
 use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
-use trellis_model::{AnyObject, images, node_affinity, taints};
+use trellis_model::resources::is_finished;
+use trellis_model::{AnyObject, conditions, images, node_affinity, node_loss, taints};
 
 use super::{node, pod_info};
 use crate::context::Context;
 use crate::object::{Named, Parts, items, template, text};
+use crate::report::{Finding, Reason};
+
+/// A replacement that became unready within this time of its creation has never worked.
+const STARTUP_SECONDS: i64 = 60;
+/// Without a probe, a crashing replacement is Ready now and then. For this long, the failover may still be the cause.
+const RECENT_SECONDS: i64 = 3600;
+
+/// A replaced Pod whose node is back, unless it fails for a reason of its own.
+pub(super) fn returning(cx: Context<'_>, pod: &Pod) -> Option<Finding> {
+    if !node_loss::is_replaced(pod) || pod_info::is_ready(pod) || pod.is_deleted() || is_finished(pod) {
+        return None;
+    }
+    let replaced = format!("it was replaced while node {} was away", text(&pod.spec().node_name));
+    if node_loss::start_allowed(pod) == Some(false) {
+        let cause = format!("{replaced}, and must not run beside its replacement");
+        let fix = "wait: it starts again unless the replacement becomes Ready. To start it now, delete the replacement";
+        return Some(Finding::new(Reason::Starting, cause, fix));
+    }
+    let order = conditions::find(pod.status().conditions.as_ref(), node_loss::START_ALLOWED);
+    let told_at = order.and_then(|condition| condition.last_transition_time.as_ref());
+    let is_late = told_at.is_some_and(|time| cx.now().duration_since(time.0).as_secs() > STARTUP_SECONDS);
+    let cause = format!("{replaced}, and is starting there again");
+    let fix = "wait: it takes over from its replacement once it is available";
+    (!is_late).then(|| Finding::new(Reason::Starting, cause, fix))
+}
+
+/// Whether the Pod is an original that starts on its returned node, or a replacement that gives way.
+pub(super) fn is_moving_back(cx: Context<'_>, pod: &Pod) -> bool {
+    let is_stopping = pod.is_deleted() && node_loss::replaces(&pod.metadata).is_some();
+    let is_reachable = || cx.get::<Node>(text(&pod.spec().node_name)).object().is_none_or(node::is_ready);
+    (is_stopping || returning(cx, pod).is_some()) && is_reachable()
+}
+
+/// Names the failover that created a Pod, if the Pod has not worked since.
+pub(super) fn add_to(cx: Context<'_>, pod: &Pod, finding: &mut Finding) {
+    let (Some(name), Some(created)) = (node_loss::replaces(&pod.metadata), &pod.metadata.creation_timestamp) else {
+        return;
+    };
+    let ready = conditions::find(pod.status().conditions.as_ref(), "Ready");
+    let unready_since = ready.and_then(|condition| condition.last_transition_time.as_ref()).unwrap_or(created);
+    let has_never_worked = unready_since.0.duration_since(created.0).as_secs() <= STARTUP_SECONDS;
+    let is_recent = cx.now().duration_since(created.0).as_secs() <= RECENT_SECONDS;
+    if pod.is_deleted() || node_loss::is_lost(pod) || !(has_never_worked || is_recent) {
+        return;
+    }
+    let original = cx.get::<Pod>(name).object().filter(|original| node_loss::is_replaced(original));
+    let place = original.map_or("another node".to_owned(), |pod| format!("node {}", text(&pod.spec().node_name)));
+    let outcome = if has_never_worked { ", and it has not worked since" } else { "" };
+    let time = created.0;
+    finding.details.push(format!("a failover at {time} created this Pod in place of {name} on {place}{outcome}"));
+    let may_return = original.is_some_and(|original| !original.is_deleted());
+    if may_return && finding.reason == Reason::Unschedulable && pod.spec().priority.unwrap_or(0) > 0 {
+        finding.details.push(format!("it preempts no Pod until the toleration of {name} ends"));
+    }
+}
 
 /// Warns if all replicas of a Deployment are on one node, although another could run them.
 pub(super) fn stacked(cx: Context<'_>, workload: &AnyObject, pods: &[&Pod]) -> Option<String> {

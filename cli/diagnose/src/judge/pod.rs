@@ -14,8 +14,8 @@ use super::pod_info::{controller, controller_uid, data_loss_warning, is_ready, s
 use super::references::Need;
 use super::suspect::Suspect;
 use super::{
-    access, claim, cni, csi, deletion, dependencies, devices, environment, eviction, mounts, node, precautions,
-    program, references, revision, scheduling, stateful_set,
+    access, addresses, claim, cni, csi, deletion, dependencies, devices, environment, eviction, failover, mounts, node,
+    precautions, program, references, revision, scheduling, stateful_set,
 };
 use crate::context::Context;
 use crate::facts::Extent;
@@ -55,6 +55,7 @@ pub(super) fn examine<'a>(cx: Context<'a>, pod: &'a Pod) -> Report {
     }
     if let Some(first) = findings.first_mut().filter(|first| first.reason != Reason::Starting && !is_ready(pod)) {
         revision::compare_pod(cx, pod, first);
+        failover::add_to(cx, pod, first);
     }
     let step = step_after_edit(cx, pod).unwrap_or_default();
     // A finding with a path is about another object.
@@ -110,12 +111,13 @@ pub(super) fn examine_all<'a>(cx: Context<'a>, pods: &[&'a Pod]) -> Vec<Finding>
     counted.into_iter().map(|(finding, _)| finding).chain(outside_mesh(pods)).collect()
 }
 
-/// While `needed` Pods are Ready, others that terminate on time are no failure.
+/// While `needed` Pods are Ready, others that terminate on time are no failure, and a move back is not even a warning.
 pub(super) fn examine_replicas<'a>(cx: Context<'a>, pods: &[&'a Pod], needed: usize) -> Vec<Finding> {
     let mut deadlines = pods.iter().filter_map(|pod| pod.metadata.deletion_timestamp.as_ref());
     let is_routine = pods.iter().filter(|pod| is_ready(pod)).count() >= needed
         && deadlines.all(|deadline| cx.now().duration_since(deadline.0).as_secs() < REMOVAL_SECONDS);
-    let mut findings = examine_all(cx, pods);
+    let is_examined = |pod: &&Pod| !is_routine || !failover::is_moving_back(cx, pod);
+    let mut findings = examine_all(cx, &pods.iter().copied().filter(is_examined).collect::<Vec<_>>());
     for finding in &mut findings {
         finding.latent |= is_routine && finding.reason == Reason::Terminating && finding.path.len() == 1;
     }
@@ -189,13 +191,8 @@ fn findings<'a>(cx: Context<'a>, pod: &'a Pod) -> Vec<Finding> {
         let volumes = claim::examine_all(cx, pod);
         return if volumes.is_empty() { node::examine(node, cx.now()).into_causes() } else { volumes };
     }
-    if trellis_model::node_loss::is_replaced(pod) && !is_ready(pod) && !pod.is_deleted() && phase != "Failed" {
-        let cause = format!("it was replaced while node {node_name} was away, and is starting there again");
-        return vec![Finding::new(
-            Reason::Starting,
-            cause,
-            "wait: it takes over from its replacement once it is Ready",
-        )];
+    if let Some(finding) = failover::returning(cx, pod) {
+        return vec![finding];
     }
     let is_waiting = phase == "Pending" || waiting_reason(pod).is_some();
     if !node_name.is_empty()
@@ -250,12 +247,16 @@ fn on_node<'a>(cx: Context<'a>, pod: &'a Pod, subjects: &[Suspect<'a>]) -> Vec<F
         ));
     }
     let is_open = |finding: &Finding| {
-        matches!(finding.reason, Reason::Crash | Reason::ProbeFailing | Reason::InitNotFinished)
+        let is_slow_start = finding.code == Some(Code::SlowStart);
+        (is_slow_start || matches!(finding.reason, Reason::Crash | Reason::ProbeFailing | Reason::InitNotFinished))
             && finding.certainty != Certainty::Observed
             && !finding.past
             && !matches!(finding.code, Some(Code::UnsetVariable | Code::MissingCapability | Code::NeedsRoot))
     };
     let is_failing = own.iter().any(is_open);
+    if !cx.is_dependency && is_ready(pod) && !is_failing && !own.is_empty() && own.iter().all(Finding::is_warning) {
+        own.extend(dependencies::of_recovered(cx, pod, subjects));
+    }
     if cx.is_dependency || !(is_failing || (own.is_empty() && is_ready(pod))) {
         return own;
     }
@@ -289,7 +290,8 @@ fn not_ready(cx: Context<'_>, pod: &Pod) -> Finding {
             return mounts::failed(pod, message);
         }
         if let Some(message) = cx.warning(pod.uid(), &["FailedCreatePodSandBox"]) {
-            return Finding::unknown(Reason::CannotStart, message);
+            return addresses::exhausted(pod, message)
+                .unwrap_or_else(|| Finding::unknown(Reason::CannotStart, message));
         }
         if let Some(message) = cx.warning(pod.uid(), &["VolumeBusy"]) {
             return Finding::new(Reason::Starting, message, "wait until it has finished");

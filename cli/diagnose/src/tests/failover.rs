@@ -1,4 +1,4 @@
-use trellis_model::node_loss::{CONDITION, FAILOVER_PAUSED, REPLACED};
+use trellis_model::node_loss::{CONDITION, FAILOVER_PAUSED, REPLACED, REPLACES, START_ALLOWED};
 
 use super::*;
 
@@ -41,4 +41,52 @@ fn a_reboot_is_not_blamed_on_the_original_that_returns() {
     let mut pod = crashed(json!({}));
     pod["status"]["conditions"] = json!([{"type": CONDITION, "status": "True", "reason": REPLACED}]);
     assert_says(&Case::of_pod(pod, &[]).first(), "was replaced while node n1 was away");
+}
+
+#[test]
+fn an_original_that_is_held_or_fails_to_return_says_so() {
+    for (status, since, expected) in [
+        ("False", TIME, "must not run beside its replacement"),
+        ("True", TIME, "is starting there again"),
+        ("True", "2025-12-31T23:58:00Z", "code 1"),
+    ] {
+        let mut pod = crashed(json!({}));
+        pod["status"]["conditions"] = json!([{"type": CONDITION, "status": "True", "reason": REPLACED},
+            {"type": START_ALLOWED, "status": status, "lastTransitionTime": since}]);
+        assert_says(&Case::of_pod(pod, &[]).first(), expected);
+    }
+}
+
+#[test]
+fn a_failover_is_named_unless_its_replacement_has_worked_for_long() {
+    const DAY_AGO: &str = "2025-12-31T00:00:00Z";
+    let original = json!({"spec": {"nodeName": "n2", "containers": []},
+        "status": {"conditions": [{"type": CONDITION, "status": "True", "reason": REPLACED}]}});
+    for (unready_since, is_named) in [(DAY_AGO, true), (TIME, false)] {
+        let mut pod = crashed(json!({}));
+        pod["metadata"] = json!({"creationTimestamp": DAY_AGO, "annotations": {REPLACES: "old"}});
+        pod["status"]["conditions"] =
+            json!([{"type": "Ready", "status": "False", "lastTransitionTime": unready_since}]);
+        let finding = Case::of_pod(pod, &[object(Resource::Pod, "old", original.clone())]).first().to_string();
+        assert_eq!(finding.contains("in place of old on node n2, and it has not worked since"), is_named, "{finding}");
+    }
+}
+
+#[test]
+fn a_replacement_that_stops_on_time_gets_no_warning() {
+    for (deadline, is_reported) in [(TIME, false), ("2025-12-31T23:59:00Z", true)] {
+        let original = json!({"metadata": {"ownerReferences": owner("ReplicaSet", "web")},
+            "spec": {"nodeName": "n1", "containers": []},
+            "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}});
+        let mut replacement = original.clone();
+        replacement["metadata"]["annotations"] = json!({REPLACES: "old"});
+        replacement["metadata"]["deletionTimestamp"] = deadline.into();
+        let case = Case::new(&[
+            object(Resource::ReplicaSet, "web", json!({"spec": {"replicas": 1, "selector": {}}})),
+            object(Resource::Pod, "old", original),
+            object(Resource::Pod, "new", replacement),
+        ]);
+        let report = judge(&case.facts, &case.subject).0.unwrap().to_string();
+        assert_eq!(report.contains("was deleted"), is_reported, "{report}");
+    }
 }
