@@ -30,8 +30,9 @@ pub const RULES: &[Rule] = &[
     Rule::refuse("chaos kill-nodes, chaos run, chaos explore", "--timing", ONLY_LABS).when("--context"),
     Rule::refuse("chaos kill-nodes, chaos explore, chaos init", "--image", ONLY_LABS).when("--context"),
     Rule::refuse("chaos run", "--check", "use --dry-run with --context").when("--context"),
-    Rule::refuse("chaos kill-nodes, chaos run, chaos replay, chaos shrink", "--dry-run", "it needs --context")
-        .unless("--context"),
+    Rule::refuse("chaos run, chaos replay, chaos shrink", "--dry-run", "it needs --context").unless("--context"),
+    Rule::refuse("chaos kill-nodes", "--dry-run", "it needs manifests, --namespace or --context")
+        .unless("--context --namespace files"),
     Rule::refuse("chaos explore", "--fresh --from-snapshot", "a dry run reads the lab as it is").when("--dry-run"),
     Rule::warn("chaos run, chaos replay, chaos shrink", "--allow-writes", "in a lab, a scenario may always write")
         .unless("--context"),
@@ -52,7 +53,8 @@ pub const RULES: &[Rule] = &[
     Rule::warn("expose", "--namespace", "the published Services of all namespaces are listed").unless("service"),
     Rule::warn("chaos run, chaos explore, chaos replay, chaos shrink", "--name", "--fresh creates labs of its own")
         .when("--fresh"),
-    Rule::warn("chaos kill-nodes", "--interval --timeout", "it applies only to --url").unless("--url --namespace files"),
+    Rule::warn("chaos kill-nodes", "--interval --timeout", "it applies only to --url")
+        .unless("--url --namespace files"),
 ];
 
 #[cfg(test)]

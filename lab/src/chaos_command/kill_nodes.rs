@@ -79,6 +79,9 @@ impl KillNodes {
             remote::dry_run(context, &scenario, Some(&subject).filter(|_| is_derived), &mut std::io::stdout())?;
             return Ok(Verdict::Passed);
         }
+        if self.common.cluster.dry_run {
+            return place.preview(&subject).map(|()| Verdict::Passed);
+        }
         let run = |test: scenario::KillNodes| {
             // The application is deployed already. The report still names its files, for a replay.
             let mut scenario = Scenario { manifests: Vec::new(), images: Vec::new(), ..test.scenario(lab.topology())? };

@@ -8,6 +8,7 @@ use super::Runner;
 use crate::{
     Error, Result,
     clock::Seconds,
+    impact::Impact,
     objects::Workload,
     report::printable,
     scenario::{Survival, When},
@@ -77,7 +78,13 @@ impl Runner<'_> {
         let own = fault.impacts.iter().filter(|impact| self.scope.application.contains(&impact.workload));
         // A replacement may never become Ready while something that it needs is down.
         let is_blocked = own.clone().any(|impact| impact.fate.as_ref().is_some_and(Fate::is_stuck));
-        if let Some(starting) = own.clone().find(|impact| impact.fate == Some(Fate::Starting) && !is_blocked) {
+        let reaction = self.scope.survival.as_ref().map_or(0.0, |rules| rules.reaction);
+        let is_on_its_way = |impact: &&Impact| match impact.fate {
+            Some(Fate::Starting) => true,
+            Some(Fate::Unnoticed | Fate::Awaited) => self.clock.now() < fault.start + reaction,
+            _ => false,
+        };
+        if let Some(starting) = own.clone().find(is_on_its_way).filter(|_| !is_blocked) {
             return Some(format!("the replacement of {}", starting.workload));
         }
         let mut checks = self.checks_of(When::During).into_iter();

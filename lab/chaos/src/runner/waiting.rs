@@ -68,14 +68,21 @@ impl Runner<'_> {
     }
 
     fn ask_why(&self) -> Option<Job> {
-        if self.lab.kubectl().is_some() {
+        // It would advise starting the node that the test keeps off.
+        let is_node_off = self.faults.iter().any(|fault| fault.kind == "kill" && fault.end.is_none());
+        if self.lab.kubectl().is_some() || is_node_off {
             return None;
         }
         let unready = convergence::workload_problems(&self.watched(&self.observed.lock().history.objects));
         let command = match unready.as_slice() {
             // Examining everything probes healthy Pods too, which must not disturb a running test.
             [] | [_, _, ..] if self.faults.is_empty() && (!unready.is_empty() || self.data.stages().is_empty()) => {
-                host::cli(self.lab, &["why", "-A"])
+                // The test's own Pods have faults on purpose.
+                let listed = self.scenario.survival.as_ref().and_then(|survival| survival.workloads.first());
+                match listed.and_then(|workload| workload.split_once('/')) {
+                    Some((namespace, _)) if unready.is_empty() => host::cli(self.lab, &["why", "-n", namespace]),
+                    _ => host::cli(self.lab, &["why", "-A"]),
+                }
             }
             [] => return None,
             [(Workload { kind, namespace, name }, _), ..] => {

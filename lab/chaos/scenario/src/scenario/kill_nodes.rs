@@ -12,6 +12,8 @@ use super::{
 use crate::{Error, Result, topology::Topology};
 
 const NAME: &str = "kill-nodes";
+/// For a test that keeps a node off until the outcome is known.
+const SHORTEST_KILL: Duration = Duration::from_secs(5);
 
 /// The options of `chaos kill-nodes`. `None` selects the default.
 #[derive(Clone, Debug, Default)]
@@ -64,7 +66,8 @@ impl KillNodes {
 
     fn document(self, topology: &Topology) -> Document {
         let rounds = self.rounds.unwrap_or(u32::try_from(topology.nodes.len()).unwrap_or(MAX_FAULTS));
-        let down = or_default(self.down, DEFAULT_DURATION);
+        let waits = self.survival.as_ref().is_some_and(|survival| survival.wait);
+        let down = or_default(self.down, if waits { SHORTEST_KILL } else { DEFAULT_DURATION });
         let mut checks = Vec::new();
         let requested = self.requests.iter().map(|url| Table::from_iter([("http".to_owned(), url.to_string().into())]));
         for table in requested.chain(self.checks) {
@@ -81,7 +84,7 @@ impl KillNodes {
 
         let mut document = self.deployment;
         document.0.retain(|key, _| matches!(key, "manifests" | "images"));
-        let at_least = if self.survival.as_ref().is_some_and(|survival| survival.wait) { "at least " } else { "" };
+        let at_least = if waits { "at least " } else { "" };
         document.set("description", format!("Kills one node at a time, for {at_least}{down:?} each."));
         if let Some(survival) = self.survival.filter(|_| !checks.is_empty()) {
             document.set("survival", survival.to_table());

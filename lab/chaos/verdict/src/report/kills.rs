@@ -187,6 +187,9 @@ impl Writer<'_> {
                  application; test with three control-plane nodes.",
                 kill.node
             ),
+            KillOutcome::ChangedAfterwards if kill.fault + 1 == self.report.kills.len() => {
+                "The test ended with this kill.".to_owned()
+            }
             KillOutcome::TooShort if self.report.error.is_none() => {
                 "Keep the node off for longer, with --down or --converge-within.".to_owned()
             }

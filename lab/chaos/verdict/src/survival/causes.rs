@@ -70,7 +70,10 @@ impl Cause {
                 "Keep all of its state on its volume, sync it, and make its callers reconnect.",
             )
         } else {
-            ("it has no persistent volume, so its data was lost", "Keep its data on a PersistentVolumeClaim.")
+            (
+                "it has no persistent volume, so its data was lost",
+                "Keep its data on a PersistentVolumeClaim, and replicate it.",
+            )
         };
         Self::new(impact, (reason.to_owned(), remedy))
     }
