@@ -8,6 +8,7 @@ use crate::state::cluster::Kind;
 use crate::state::inputs::Inputs;
 use crate::state::interfaces::Host;
 use crate::state::ipam::Ipam;
+use crate::subsystems::Change;
 
 /// Borrows only the fields of [`Inputs`], so that a subsystem can be borrowed mutably at the same time.
 macro_rules! inputs {
@@ -52,17 +53,15 @@ impl Engine {
         self.pods.answer(admitted, &pass, *self.applied.borrow(), notify);
     }
 
-    /// Every other subsystem depends on the pod CIDR or on the local Pods.
     fn propagate_pod_changes(&mut self) {
         if std::mem::take(&mut self.pods.allocated) {
             self.checkpoint.urgent = true;
             self.resync_at_tick = true;
         }
-        if self.pods.dirty {
-            (self.policy.dirty, self.routes.dirty, self.masquerade.dirty) = (true, true, true);
-            (self.services.pods_dirty, self.services.topology_dirty, self.tunnel.dirty) = (true, true, true);
+        if self.pods.has_changed() {
+            self.notify(Change::LocalPods);
         }
-        if self.policy.dirty {
+        if self.policy.is_dirty() {
             self.cluster.remember_local(self.pods.ipam.iter().flat_map(Ipam::in_use).map(|(uid, _)| uid));
         }
     }
@@ -132,15 +131,17 @@ impl Engine {
     /// Runs apart from the kernel pass, so that endpoint churn lists no links and flushes no flows.
     fn sync_services(&mut self) {
         if let Some(avoided) = self.paths.sync(inputs!(self), &self.tunnel) {
-            (self.services.avoided, self.services.topology_dirty) = (avoided.cidrs.clone(), true);
-            (self.virtual_ips.avoided, self.virtual_ips.dirty) = (avoided, true);
+            self.services.set_avoided(avoided.cidrs.clone());
+            self.virtual_ips.set_avoided(avoided);
         }
         let changed = self.cluster.services.take_changed();
         let listed = super::has_listed(&self.listed, &Kind::OPTIONAL);
         let repairs = self.services.sync(inputs!(self), &changed, listed, &mut self.conntrack);
         // After the rules, so that a name never resolves to a ClusterIP that does not work yet.
         self.zone.sync(&self.cluster.services, changed.iter().map(String::as_str));
-        self.virtual_ips.dirty |= !changed.is_empty();
+        if !changed.is_empty() {
+            self.notify(Change::Catalog);
+        }
         self.virtual_ips.sync(inputs!(self), self.services.is_in_sync());
         self.count_repairs(repairs);
     }

@@ -7,8 +7,8 @@
 //!   handoff.sock ┤                 ├── services ─► probes of connections to lost Pods
 //!   kernel events, ticks           └── answers, applied revision
 //! ```
-//! An event only updates state and marks the subsystems that depend on it as dirty; `work` then
-//! recomputes their desired state. Nothing is planned until every required kind has been listed, in
+//! An event only updates state and tells the subsystems what has changed. `work` then recomputes the desired
+//! state of those that depend on it. Nothing is planned until every required kind has been listed, in
 //! this run or an earlier one. Until they have been listed in this run the engine is not synced: the
 //! saved state may be older than the kernel, so policy is only added.
 
@@ -51,7 +51,7 @@ use crate::subsystems::policy::Enforcer;
 use crate::subsystems::routes::Routes;
 use crate::subsystems::services::Proxy;
 use crate::subsystems::tunnel::Tunnel;
-use crate::subsystems::virtual_ips;
+use crate::subsystems::{Change, Subsystem, virtual_ips};
 
 /// The capacity of the event queue.
 pub const QUEUE: usize = 1024;
@@ -232,22 +232,22 @@ impl Engine {
             }
             Event::Changed { kind, revision, object } => {
                 let result = self.cluster.upsert(kind, &object);
-                self.on_change(kind, revision, result);
+                self.on_object(kind, revision, result);
             }
             Event::Removed { kind, revision, object } => {
                 let result = self.cluster.remove(kind, &object);
-                self.on_change(kind, revision, result);
+                self.on_object(kind, revision, result);
             }
             Event::Bookmark { revision } => self.cluster.seen(revision),
             Event::MinApplied(revision) => {
                 self.min_applied = revision;
                 if self.api_answered.replace(Instant::now()).is_none() {
-                    self.liveness_changed();
+                    self.notify(Change::Liveness);
                 }
             }
             Event::View(view) => {
                 if *view != *self.view {
-                    self.liveness_changed();
+                    self.notify(Change::Liveness);
                 }
                 self.view = view;
             }
@@ -264,7 +264,7 @@ impl Engine {
             }
             Event::PodAnnounced { uid, address, node, applied } => {
                 if self.cluster.announce(&uid, address, node) {
-                    self.policy.dirty = true;
+                    self.notify(Change::Pods);
                     self.announcements.push(applied);
                 }
             }
@@ -283,16 +283,11 @@ impl Engine {
 
     /// Schedules a resync if another program has changed nftables since the last call.
     fn check_nftables(&mut self) {
-        let own = [
-            self.policy.nft.commits(),
-            self.masquerade.nft.commits(),
-            self.services.table.commits(),
-            self.tunnel.table.commits(),
-            self.lost.table.commits(),
-        ];
+        let own = self.subsystems().map(|subsystem| subsystem.commits());
         let foreign = self.policy.nft.generation().ok().map(|all| own.into_iter().fold(all, u32::wrapping_sub));
         if std::mem::replace(&mut self.foreign_generation, foreign) != foreign || foreign.is_none() {
-            (self.resync, self.services.verify, self.lost.verify, self.adjuster.verify) = (true, true, true, true);
+            self.resync = true;
+            self.notify(Change::Nftables);
             self.nftables_drift.send_replace(());
         }
     }
@@ -307,7 +302,7 @@ impl Engine {
         self.resync |= std::mem::take(&mut self.resync_at_tick);
         self.resync |= self.pods.retry_failed() || self.routes.needs_retry() || self.fast_path.is_ready();
         if self.api_answered.take_if(|at| at.elapsed() >= API_FRESH).is_some() {
-            self.liveness_changed();
+            self.notify(Change::Liveness);
         }
         self.pods.flush();
     }
@@ -318,25 +313,23 @@ impl Engine {
         }
         // Rules that were preserved until the state synced can now be removed.
         self.resync |= self.listed.insert(kind) && self.is_synced();
-        self.mark_dirty(kind);
+        self.on_kind_changed(kind);
     }
 
-    fn on_change(&mut self, kind: Kind, revision: u64, result: Result<(), ObjectError>) {
+    fn on_object(&mut self, kind: Kind, revision: u64, result: Result<(), ObjectError>) {
         if let Err(error) = result {
             tracing::error!(%error, "cannot decode an object");
         }
         if kind.is_required() {
             self.cluster.seen(revision);
         }
-        self.mark_dirty(kind);
+        self.on_kind_changed(kind);
     }
 
-    /// The catalog itself tracks which Services changed.
-    fn mark_dirty(&mut self, kind: Kind) {
+    fn on_kind_changed(&mut self, kind: Kind) {
         match kind {
             Kind::Node => {
-                (self.masquerade.dirty, self.tunnel.dirty) = (true, true);
-                self.liveness_changed();
+                self.notify(Change::Nodes);
                 let nodes = self.cluster.nodes.values();
                 let addresses: Vec<IpAddr> = nodes.filter_map(|node| node.address).map(IpAddr::V4).collect();
                 if *self.node_addresses.borrow() != addresses {
@@ -344,33 +337,50 @@ impl Engine {
                 }
             }
             Kind::Namespace => {
-                (self.policy.dirty, self.tunnel.dirty) = (true, true);
+                self.notify(Change::Namespaces);
                 // `kube-system` says whether gossip counts.
-                self.liveness_changed();
+                self.notify(Change::Liveness);
                 // After a reboot, an outdated mode could send unencrypted packets.
                 if self.cluster.take_mode_changed() {
                     (self.checkpoint.urgent, self.resync) = (true, true);
                 }
                 self.checkpoint.policy_changed = true;
             }
-            Kind::NetworkPolicy => (self.policy.dirty, self.checkpoint.policy_changed) = (true, true),
+            Kind::NetworkPolicy => {
+                self.notify(Change::NetworkPolicies);
+                self.checkpoint.policy_changed = true;
+            }
             Kind::Pod => {
-                (self.policy.dirty, self.services.pods_dirty) = (true, true);
+                self.notify(Change::Pods);
                 if self.cluster.gossip_port_claims.contains(&self.config.node_name) {
                     self.gossip_port_claimed.send_replace(true);
                 }
             }
-            // ClusterIPs are routed, and policy depends on the DNS address.
-            Kind::Service => (self.routes.dirty, self.policy.dirty) = (true, true),
-            // Policy also depends on the endpoints of a user's own DNS server.
-            Kind::EndpointSlice => self.policy.dirty |= self.cluster.services.has_custom_dns(),
+            Kind::Service => self.notify(Change::Services),
+            Kind::EndpointSlice if self.cluster.services.has_custom_dns() => self.notify(Change::DnsServers),
+            // The catalog itself tracks which Services changed.
+            Kind::EndpointSlice => {}
         }
     }
 
-    /// Whether a node counts as alive depends on gossip, on its Node, and on whether the API is reachable.
-    fn liveness_changed(&mut self) {
-        (self.routes.dirty, self.services.topology_dirty, self.virtual_ips.dirty) = (true, true, true);
-        (self.lost.dirty, self.paths.dirty) = (true, true);
+    fn subsystems(&mut self) -> [&mut dyn Subsystem; 9] {
+        [
+            &mut self.policy,
+            &mut self.tunnel,
+            &mut self.masquerade,
+            &mut self.adjuster,
+            &mut self.routes,
+            &mut self.paths,
+            &mut self.services,
+            &mut self.virtual_ips,
+            &mut self.lost,
+        ]
+    }
+
+    fn notify(&mut self, change: Change) {
+        for subsystem in self.subsystems() {
+            subsystem.on_change(change);
+        }
     }
 
     fn status(&self) -> Status {

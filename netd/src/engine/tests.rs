@@ -8,6 +8,7 @@ use std::net::Ipv4Addr;
 
 use super::*;
 use crate::subsystems::pods::ATTACH_TIMEOUT;
+use crate::subsystems::services;
 
 const OLD: &str = "10.244.1.0/24";
 const NEW: &str = "10.244.7.0/24";
@@ -215,19 +216,21 @@ fn endpoint_churn_causes_no_kernel_pass() {
         engine.check_nftables();
         engine.work();
         for n in 1..5 {
-            let commits = engine.services.table.commits();
+            let commits = engine.services.commits();
             let slice = json!({"metadata": {"labels": {"kubernetes.io/service-name": "web"}}, "addressType": "IPv4",
                                "ports": [{"port": 80}], "endpoints": [{"addresses": [format!("10.244.2.{n}")]}]});
             change(&mut engine, Kind::EndpointSlice, slice);
             assert!(!engine.resync && !engine.needs_pass());
             engine.work();
-            assert_eq!(engine.services.table.commits(), commits + 1);
+            assert_eq!(engine.services.commits(), commits + 1);
             engine.on_event(Event::NftablesChanged);
-            assert!(!engine.resync && !engine.services.verify, "netd's own transaction is not drift");
+            assert!(!engine.resync, "netd's own transaction is not drift");
         }
         assert_eq!(*engine.applied.borrow(), 1, "only the required kinds advance the applied revision");
-        crate::subsystems::services::open_table().unwrap().delete().unwrap();
+        services::open_table().unwrap().delete().unwrap();
         engine.on_event(Event::NftablesChanged);
-        assert!(engine.resync && engine.services.verify, "another program's is");
+        assert!(engine.resync, "another program's is");
+        engine.work();
+        assert!(services::open_table().unwrap().exists().unwrap(), "repaired");
     });
 }

@@ -13,6 +13,7 @@ use crate::kernel::{KernelError, sysctl};
 use crate::state::inputs::Inputs;
 use crate::state::interfaces::{Host, is_own_link};
 use crate::state::node_events::NodeEvents;
+use crate::subsystems::{Change, Subsystem};
 
 const COMMENT_PREFIX: &str = "trellis-netd: ";
 const TAILSCALE_TABLE: u32 = 52;
@@ -20,13 +21,19 @@ const TAILSCALE_TABLE: u32 = 52;
 /// The state of this subsystem.
 pub(crate) struct Adjuster {
     /// Another program may have changed nftables.
-    pub(crate) verify: bool,
+    verify: bool,
     /// Docker's policy drops the forwarded packets that have no Pod address.
     pub(crate) forwards_only_pods: bool,
     firewall: Firewall,
     /// The ranges of the last successful pass over the firewall.
     exempted: Vec<Ipv4Network>,
     events: NodeEvents,
+}
+
+impl Subsystem for Adjuster {
+    fn on_change(&mut self, change: Change) {
+        self.verify |= change == Change::Nftables;
+    }
 }
 
 impl Adjuster {
@@ -65,7 +72,7 @@ pub(crate) fn withdraw(rtnl: &mut Rtnl) -> Result<(), KernelError> {
 }
 
 /// Describes what was changed, if anything.
-type Change = Result<Option<String>, KernelError>;
+type Adjustment = Result<Option<String>, KernelError>;
 
 fn listed(ranges: &[Ipv4Network]) -> String {
     ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
@@ -91,7 +98,7 @@ fn has_dockers_policy(chain: &ForeignChain, all: &[ForeignChain]) -> bool {
 }
 
 /// The rules stay last, so that explicit ones win. They match only addresses: what iptables cannot parse breaks Docker.
-fn sync_firewall(firewall: &mut Firewall, chains: &[ForeignChain], ranges: &[Ipv4Network]) -> Change {
+fn sync_firewall(firewall: &mut Firewall, chains: &[ForeignChain], ranges: &[Ipv4Network]) -> Adjustment {
     let Some(forward) = chains.iter().find(|chain| is_iptables(chain) && chain.name == "FORWARD") else {
         return Ok(None);
     };
@@ -120,7 +127,7 @@ fn sync_firewall(firewall: &mut Firewall, chains: &[ForeignChain], ranges: &[Ipv
 }
 
 /// A rule that matched the source would let Pods bypass the VPN.
-fn sync_routing_rules(rtnl: &mut Rtnl, ranges: &[Ipv4Network]) -> Change {
+fn sync_routing_rules(rtnl: &mut Rtnl, ranges: &[Ipv4Network]) -> Adjustment {
     let rules = rtnl.rules()?;
     let wanted = if rules.iter().any(|rule| rule.table == TAILSCALE_TABLE) { ranges } else { &[] };
     let ours: Vec<_> = rules.iter().filter(|rule| rule.is_ours).filter_map(|rule| rule.destination).collect();
@@ -139,7 +146,7 @@ fn sync_routing_rules(rtnl: &mut Rtnl, ranges: &[Ipv4Network]) -> Change {
     }))
 }
 
-fn repair_forwarding(rtnl: &mut Rtnl, host: &Host, underlay: Option<u32>) -> Change {
+fn repair_forwarding(rtnl: &mut Rtnl, host: &Host, underlay: Option<u32>) -> Adjustment {
     let mut repaired = Vec::new();
     for index in rtnl.not_forwarding()? {
         let Some(link) = host.links.iter().find(|link| link.index == index) else { continue };

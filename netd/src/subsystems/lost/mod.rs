@@ -22,22 +22,33 @@ use crate::kernel::table::Table;
 use crate::kernel::tcp_probe::ProbeSocket;
 use crate::kernel::{KernelError, sock_diag};
 use crate::state::inputs::Inputs;
+use crate::subsystems::{Change, Subsystem};
 
 /// The delay after the kernel has refused the table.
 const BACKOFF: Duration = Duration::from_secs(2);
 
 /// The state of this subsystem. Errors are only logged: Pods work without it.
 pub(crate) struct Resetter {
-    /// Nodes or their liveness may have changed.
-    pub(crate) dirty: bool,
+    dirty: bool,
     /// The kernel's table may differ from `written`.
-    pub(crate) verify: bool,
-    pub(crate) table: Table,
+    verify: bool,
+    table: Table,
     written: Vec<Loss>,
     retry_at: Option<Instant>,
     outages: Outages,
     /// The last gossip epoch of each node.
     epochs: BTreeMap<String, u64>,
+}
+
+impl Subsystem for Resetter {
+    fn on_change(&mut self, change: Change) {
+        self.dirty |= matches!(change, Change::Nodes | Change::Liveness);
+        self.verify |= change == Change::Nftables;
+    }
+
+    fn commits(&self) -> u32 {
+        self.table.commits()
+    }
 }
 
 impl Resetter {

@@ -9,20 +9,30 @@ use crate::kernel::table::Table;
 use crate::state::cluster::NodeRecord;
 use crate::state::inputs::Inputs;
 use crate::subsystems::tunnel::Tunnel;
+use crate::subsystems::{Change, Subsystem};
 
 /// The delay after a refusal. Each try makes the kernel search for modules.
 const BACKOFF: Duration = Duration::from_secs(60);
 
 /// The state of this subsystem.
 pub(crate) struct Masquerader {
-    /// Nodes or the pod CIDR may have changed.
-    pub(crate) dirty: bool,
+    dirty: bool,
     pub(crate) nft: Table,
     /// What the last pass tried to write.
     attempted: Option<Masquerade>,
     /// The error that was logged last.
     error: Option<String>,
     pub(crate) retry_at: Option<Instant>,
+}
+
+impl Subsystem for Masquerader {
+    fn on_change(&mut self, change: Change) {
+        self.dirty |= matches!(change, Change::Nodes | Change::LocalPods);
+    }
+
+    fn commits(&self) -> u32 {
+        self.nft.commits()
+    }
 }
 
 impl Masquerader {

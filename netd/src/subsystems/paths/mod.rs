@@ -30,6 +30,7 @@ use crate::state::inputs::Inputs;
 use crate::state::interfaces::{Host, PROBE_INTERFACE};
 use crate::state::node_events::NodeEvents;
 use crate::subsystems::tunnel::Tunnel;
+use crate::subsystems::{Change, Subsystem};
 
 const FAR_INTERFACE: &str = "trl-probe-pod";
 
@@ -100,11 +101,16 @@ impl Channels {
 /// The state of this subsystem.
 #[derive(Default)]
 pub(crate) struct Paths {
-    /// Nodes or their liveness may have changed.
-    pub(crate) dirty: bool,
+    dirty: bool,
     pub(crate) channels: Channels,
     local: Option<Local>,
     verdict: Option<Verdict>,
+}
+
+impl Subsystem for Paths {
+    fn on_change(&mut self, change: Change) {
+        self.dirty |= matches!(change, Change::Nodes | Change::Liveness);
+    }
 }
 
 impl Paths {

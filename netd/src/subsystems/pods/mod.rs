@@ -68,7 +68,7 @@ pub(crate) struct Pods {
     mtu: u32,
     applied: Option<DesiredLinks>,
     /// The pod CIDR or the set of allocated addresses changed.
-    pub(crate) dirty: bool,
+    dirty: bool,
     /// An address was allocated since the engine last cleared this flag.
     pub(crate) allocated: bool,
 }
@@ -127,6 +127,11 @@ impl Pods {
     pub(crate) fn retry_failed(&mut self) -> bool {
         self.inspect.extend(self.failed.keys().cloned());
         !self.failed.is_empty()
+    }
+
+    /// Whether the pod CIDR or the set of allocated addresses has changed since the last pass.
+    pub(crate) fn has_changed(&self) -> bool {
+        self.dirty
     }
 
     pub(crate) fn needs_sync(&self) -> bool {

@@ -16,6 +16,7 @@ use crate::state::cluster::Cluster;
 use crate::state::inputs::Inputs;
 use crate::state::interfaces::Host;
 use crate::state::ipam::Ipam;
+use crate::subsystems::{Change, Subsystem};
 
 /// The policy of each local Pod, and the table that enforces it.
 #[derive(Debug, PartialEq, Eq)]
@@ -33,8 +34,7 @@ struct Cache {
 
 /// The state of this subsystem.
 pub(crate) struct Enforcer {
-    /// Policies, Namespaces, Pods or the DNS address may have changed.
-    pub(crate) dirty: bool,
+    dirty: bool,
     pub(crate) nft: Table,
     /// The kernel's table, as last read or written.
     table: Option<ActualTable>,
@@ -45,6 +45,24 @@ pub(crate) struct Enforcer {
     pub(crate) connections_checked: bool,
     /// The kernel refused the rules that count flows, and accepted the table without them.
     cannot_record: bool,
+}
+
+impl Subsystem for Enforcer {
+    fn on_change(&mut self, change: Change) {
+        self.dirty |= matches!(
+            change,
+            Change::Namespaces
+                | Change::NetworkPolicies
+                | Change::Pods
+                | Change::LocalPods
+                | Change::Services
+                | Change::DnsServers
+        );
+    }
+
+    fn commits(&self) -> u32 {
+        self.nft.commits()
+    }
 }
 
 impl Enforcer {
@@ -58,6 +76,10 @@ impl Enforcer {
             connections_checked: false,
             cannot_record: false,
         })
+    }
+
+    pub(crate) fn is_dirty(&self) -> bool {
+        self.dirty
     }
 
     /// Whether the compiled policies differ from the applied ones. Does not ask the kernel.

@@ -13,6 +13,7 @@ use crate::kernel::rtnl::Rtnl;
 use crate::state::inputs::Inputs;
 use crate::state::interfaces::{Host, PROBE_INTERFACE};
 use crate::subsystems::tunnel::Tunnel;
+use crate::subsystems::{Change, Subsystem};
 
 /// The most unrouted nodes that are reported to the control plane.
 const MAX_PEERS: usize = 64;
@@ -29,13 +30,18 @@ pub struct Unrouted {
 /// The state of this subsystem.
 #[derive(Default)]
 pub(crate) struct Routes {
-    /// Nodes, their liveness, the local Pods or the ClusterIPs may have changed.
-    pub(crate) dirty: bool,
+    dirty: bool,
     /// `None` unless the last pass succeeded completely.
     applied: Option<DesiredRoutes>,
     /// Pod CIDRs and addresses of the live nodes that neither a direct route nor the tunnel reaches.
     pathless: BTreeMap<Ipv4Network, Ipv4Addr>,
     unrouted: watch::Sender<Unrouted>,
+}
+
+impl Subsystem for Routes {
+    fn on_change(&mut self, change: Change) {
+        self.dirty |= matches!(change, Change::Nodes | Change::Liveness | Change::LocalPods | Change::Services);
+    }
 }
 
 impl Routes {

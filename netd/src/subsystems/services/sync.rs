@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::time::{Duration, Instant};
 
+use ipnetwork::Ipv4Network;
 use tokio::sync::watch;
 use trellis_gossip::Liveness;
 
@@ -18,6 +19,7 @@ use crate::state::cluster::{HostPort, PodRecord};
 use crate::state::inputs::Inputs;
 use crate::state::interfaces::Host;
 use crate::state::ipam::Ipam;
+use crate::subsystems::{Change, Subsystem};
 
 /// After a crash the saved state can be older than the kernel's table. The table is left alone for this
 /// long, unless the control plane lists the Services sooner.
@@ -42,14 +44,12 @@ enum Kernel {
 
 /// The state of this subsystem.
 pub(crate) struct Proxy {
-    /// Nodes, their liveness or this node's addresses may have changed.
-    pub(crate) topology_dirty: bool,
-    /// The local Pods may have changed.
-    pub(crate) pods_dirty: bool,
+    topology_dirty: bool,
+    pods_dirty: bool,
     /// Another program may have modified the table.
-    pub(crate) verify: bool,
-    pub(crate) table: Table,
-    pub(crate) avoided: Vec<ipnetwork::Ipv4Network>,
+    verify: bool,
+    table: Table,
+    avoided: Vec<Ipv4Network>,
     kernel: Kernel,
     planner: Planner,
     topology: Option<Topology>,
@@ -65,6 +65,18 @@ pub(crate) struct Proxy {
     first_sync: Option<Instant>,
     /// The last error, and when to try again.
     failure: Option<(String, Instant)>,
+}
+
+impl Subsystem for Proxy {
+    fn on_change(&mut self, change: Change) {
+        self.topology_dirty |= matches!(change, Change::Nodes | Change::Liveness | Change::LocalPods);
+        self.pods_dirty |= matches!(change, Change::Pods | Change::LocalPods);
+        self.verify |= change == Change::Nftables;
+    }
+
+    fn commits(&self) -> u32 {
+        self.table.commits()
+    }
 }
 
 impl Proxy {
@@ -108,6 +120,12 @@ impl Proxy {
         let addresses = host.addresses.iter().map(|address| address.network.ip()).collect();
         self.topology_dirty |= self.host_addresses != addresses;
         self.host_addresses = addresses;
+    }
+
+    /// Takes the pod CIDRs that probes do not reach.
+    pub(crate) fn set_avoided(&mut self, cidrs: Vec<Ipv4Network>) {
+        self.avoided = cidrs;
+        self.topology_dirty = true;
     }
 
     /// Applies the `changed` Services and whatever is dirty, and returns the number of repairs. `listed`

@@ -21,6 +21,7 @@ use crate::state::cluster::Hop;
 use crate::state::inputs::Inputs;
 use crate::state::interfaces::Host;
 use crate::state::store::{Store, StoreError};
+use crate::subsystems::{Change, Subsystem};
 
 /// The delay after the kernel lacked a feature. Each try makes it search for modules.
 const BACKOFF: Duration = Duration::from_secs(30);
@@ -48,9 +49,8 @@ struct Ready {
 
 /// The state of this subsystem.
 pub(crate) struct Tunnel {
-    /// Nodes, the mode or the Pod CIDR may have changed.
-    pub(crate) dirty: bool,
-    pub(crate) table: Table,
+    dirty: bool,
+    table: Table,
     store: Store,
     on_link: OnLink,
     /// The kernel has a WireGuard device, which may be newer than the saved mode.
@@ -62,6 +62,16 @@ pub(crate) struct Tunnel {
     error: Option<String>,
     retry_at: Option<Instant>,
     unpublished: watch::Sender<Option<NodeTunnel>>,
+}
+
+impl Subsystem for Tunnel {
+    fn on_change(&mut self, change: Change) {
+        self.dirty |= matches!(change, Change::Nodes | Change::Namespaces | Change::LocalPods);
+    }
+
+    fn commits(&self) -> u32 {
+        self.table.commits()
+    }
 }
 
 impl Tunnel {

@@ -15,6 +15,7 @@ use crate::state::catalog::{EndpointRecord, ServiceRecord};
 use crate::state::inputs::Inputs;
 use crate::state::interfaces::Host;
 use crate::subsystems::paths::Avoided;
+use crate::subsystems::{Change, Subsystem};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Interface {
@@ -39,14 +40,19 @@ pub struct Candidacies(pub(super) BTreeMap<Ipv4Addr, Candidacy>);
 /// The engine's part of this subsystem.
 #[derive(Default)]
 pub(crate) struct Planner {
-    /// Services, Nodes, their liveness or the interfaces may have changed.
-    pub(crate) dirty: bool,
-    pub(crate) avoided: Avoided,
+    dirty: bool,
+    avoided: Avoided,
     forwards_only_pods: bool,
     has_rules: bool,
     subnets: Vec<(Ipv4Network, Interface)>,
     handover: Handover,
     output: watch::Sender<Candidacies>,
+}
+
+impl Subsystem for Planner {
+    fn on_change(&mut self, change: Change) {
+        self.dirty |= matches!(change, Change::Nodes | Change::Liveness | Change::Catalog);
+    }
 }
 
 impl Planner {
@@ -66,6 +72,11 @@ impl Planner {
         subnets.sort_by_key(|(network, _)| Some(*network) != host.underlay_network());
         self.dirty |= self.subnets != subnets;
         self.subnets = subnets;
+    }
+
+    pub(crate) fn set_avoided(&mut self, avoided: Avoided) {
+        self.avoided = avoided;
+        self.dirty = true;
     }
 
     pub(crate) fn set_forwards_only_pods(&mut self, only: bool) {
