@@ -129,7 +129,7 @@ pub fn main(version: &'static str) -> anyhow::Result<()> {
     }
     // Two threads: the agent's calls must not wait behind a large list being decoded.
     let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(2).max_blocking_threads(4).enable_all().build()?;
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).max_blocking_threads(6).enable_all().build()?;
     let done = runtime.block_on(run(arguments));
     runtime.shutdown_timeout(Duration::from_millis(200));
     done
@@ -349,11 +349,8 @@ async fn member(
     let address = SocketAddr::new(node.advertise_address, trellis_proto::ports::GOSSIP);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let clock = u64::try_from(now.as_millis())?;
+    // The member saves it in the background. If it is lost and the clock has gone back, the peers correct it.
     let epoch = clock.max(store.load_epoch()?.saturating_add(1));
-    if let Err(error) = store.save_epoch(epoch) {
-        // A full disk is no reason to take the network from Pods, or to keep those that fill it from being detached.
-        tracing::error!(%error, "cannot store the gossip epoch; continuing");
-    }
     let own_api = node.members.iter().find(|member| member.name == node.node_name);
     let api_addresses: Vec<String> = own_api.map(|member| member.api_address.clone()).into_iter().collect();
     let identity = NodeIdentity {
@@ -457,8 +454,8 @@ async fn follow_api(
     let watches = Connection::for_daemon(known.clone(), tls.clone());
     let reports = Connection::for_daemon(known, tls);
     tokio::spawn(api::follow_for(watches.clone(), Some(node.node_name.clone()), events.clone()));
-    tokio::spawn(keys.run(reports.clone(), credentials.clone(), node.node_name.clone()));
-    tokio::spawn(renew::keep_valid(reports.clone(), credentials, pki, node.node_name.clone()));
+    spawn_disk_writer(keys.run(reports.clone(), credentials.clone(), node.node_name.clone()));
+    spawn_disk_writer(renew::keep_valid(reports.clone(), credentials, pki, node.node_name.clone()));
     tokio::spawn(api::publish_tunnel(reports.clone(), node.node_name.clone(), outputs.tunnel));
     tokio::spawn(gossip_port::release_when_claimed(reports.clone(), outputs.gossip_port_claimed, release_gossip_port));
     tokio::spawn(paths.report(reports.clone(), node.node_name.clone()));
@@ -483,6 +480,12 @@ async fn follow_api(
         watches.set_endpoints(known.clone());
         reports.set_endpoints(known);
     }
+}
+
+/// Spawns a task that syncs files between its awaits. Other tasks move to another thread whenever it runs.
+fn spawn_disk_writer(task: impl Future<Output = ()> + Send + 'static) {
+    let mut task = Box::pin(task);
+    tokio::spawn(std::future::poll_fn(move |context| tokio::task::block_in_place(|| task.as_mut().poll(context))));
 }
 
 /// The members to dial: this machine's own first, then those that gossip shows alive, then those

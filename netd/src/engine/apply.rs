@@ -28,8 +28,8 @@ impl Engine {
     /// Allocates addresses, updates the kernel, and answers the requests that waited for it.
     pub(super) fn work(&mut self) {
         let synced = self.is_synced();
-        self.pods.update_allocator(&self.cluster, synced);
-        let (mut admitted, saving) = self.pods.admit(&self.cluster, self.min_applied);
+        self.pods.update_allocator(&mut self.cluster, synced);
+        let admitted = self.pods.admit(&self.cluster, self.min_applied);
         self.propagate_pod_changes();
         let mut pass = Ok(());
         if self.cluster.is_complete() {
@@ -48,7 +48,6 @@ impl Engine {
             }
         }
         self.announcements.clear();
-        self.pods.await_saved(&mut admitted, saving);
         let notify = |uid: &str| self.cluster.nodes_admitting(uid, &self.config.node_name, &self.view);
         self.pods.answer(admitted, &pass, *self.applied.borrow(), notify);
     }

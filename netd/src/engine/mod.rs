@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   API watches ─┐
-//!   gossip view ─┤                 ┌── address allocation (on disk before the answer)
+//!   gossip view ─┤                 ┌── address allocation (saved in the background, before the answer)
 //!   attach.sock ─┼─ Event ─► work ─┼── kernel pass: policy ─► tunnel ─► masquerade ─► pods ─► routes
 //!   handoff.sock ┤                 ├── services ─► probes of connections to lost Pods
 //!   kernel events, ticks           └── answers, applied revision
@@ -11,6 +11,8 @@
 //! state of those that depend on it. Nothing is planned until every required kind has been listed, in
 //! this run or an earlier one. Until they have been listed in this run the engine is not synced: the
 //! saved state may be older than the kernel, so policy is only added.
+//!
+//! This thread never waits for a write to the disk, except when it stops.
 
 mod apply;
 mod checkpoint;
@@ -26,6 +28,7 @@ pub use crate::subsystems::routes::Unrouted;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
 use thiserror::Error;
@@ -195,7 +198,7 @@ impl Engine {
         self.check_nftables();
         self.work();
         while !self.stopping
-            && let Some(event) = events.blocking_recv()
+            && let Some(event) = self.next_event(&mut events)
         {
             self.on_event(event);
             for _ in 1..BATCH {
@@ -208,10 +211,26 @@ impl Engine {
             // After the work, so that the file is never newer than the kernel.
             self.checkpoint.poll(&self.cluster);
         }
-        self.checkpoint.wait();
         if self.stopping {
-            self.checkpoint.flush(&self.cluster);
             self.pods.flush();
+            self.checkpoint.flush(&self.cluster);
+        }
+        self.pods.wait();
+        self.checkpoint.wait();
+    }
+
+    /// Blocks until an event arrives. Meanwhile it answers the Pods whose addresses have reached the disk.
+    fn next_event(&mut self, events: &mut mpsc::Receiver<Event>) -> Option<Event> {
+        let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+        let mut context = Context::from_waker(&waker);
+        loop {
+            while let Poll::Ready(result) = self.pods.poll_saved(&mut context) {
+                self.pods.on_saved(result);
+            }
+            match events.poll_recv(&mut context) {
+                Poll::Ready(event) => return event,
+                Poll::Pending => std::thread::park(),
+            }
         }
     }
 
@@ -304,7 +323,7 @@ impl Engine {
         if self.api_answered.take_if(|at| at.elapsed() >= API_FRESH).is_some() {
             self.notify(Change::Liveness);
         }
-        self.pods.flush();
+        self.pods.on_tick();
     }
 
     fn on_list(&mut self, kind: Kind, revision: u64, objects: &[Incoming]) {
@@ -391,6 +410,14 @@ impl Engine {
             repairs: self.repairs,
             cluster_dns: self.zone.read().server_address(),
         }
+    }
+}
+
+struct Unpark(std::thread::Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
     }
 }
 

@@ -171,8 +171,7 @@ fn new_pods_wait_while_the_node_has_another_pod_cidr_than_its_pods() {
         let _new = attach(&mut engine, "new", now);
         let mut late = attach(&mut engine, "late", now.checked_sub(ATTACH_TIMEOUT).unwrap());
         let admitted = |engine: &mut Engine| {
-            let (ready, saving) = engine.pods.admit(&engine.cluster, 0);
-            saving.map_or(Ok(()), crate::state::store::finish).unwrap();
+            let ready = engine.pods.admit(&engine.cluster, 0);
             ready.into_iter().map(|attach| attach.uid).collect::<Vec<_>>()
         };
         assert_eq!(admitted(&mut engine), ["old"], "it has its address");

@@ -1,5 +1,6 @@
 //! Drives the gossip machine: one UDP socket, one timer.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -18,9 +19,10 @@ use crate::state::store::Store;
 
 /// Packets read before the timer is looked at again.
 const BURST: usize = 64;
-/// How far the others were heard is written this often, and at a clean end: the file is not to be
-/// synced for every packet, and what a death costs is little.
+/// How far the others were heard is written when a node has joined or restarted, but at most this often.
 const HEARD_PERIOD: Duration = Duration::from_secs(10);
+/// Their counters alone are written this often, and at a clean end. After a crash, newer packets can be replayed once.
+const COUNTERS_PERIOD: Duration = Duration::from_secs(600);
 
 /// What the driver follows and tells.
 pub struct Member {
@@ -56,7 +58,8 @@ impl Member {
         let mut timer = Duration::ZERO;
         let mut epoch = 0;
         let mut saving = None;
-        let mut heard_saved = Instant::now();
+        let (mut heard_checked, mut heard_saved) = (Instant::now(), Instant::now());
+        let mut saved_epochs = BTreeMap::new();
         let mut saving_heard = None;
         let effects = self.machine.announce(self.started.elapsed(), seeds);
         self.carry_out(effects, &mut timer).await;
@@ -104,9 +107,14 @@ impl Member {
                     }
                 }));
             }
-            if heard_saved.elapsed() >= HEARD_PERIOD && saving_heard.as_ref().is_none_or(JoinHandle::is_finished) {
-                heard_saved = Instant::now();
-                saving_heard = Some(self.save_heard());
+            if heard_checked.elapsed() >= HEARD_PERIOD && saving_heard.as_ref().is_none_or(JoinHandle::is_finished) {
+                heard_checked = Instant::now();
+                let epochs: BTreeMap<_, _> =
+                    self.machine.heard().iter().map(|heard| (heard.source, heard.epoch)).collect();
+                if saved_epochs != epochs || heard_saved.elapsed() >= COUNTERS_PERIOD {
+                    (saved_epochs, heard_saved) = (epochs, heard_checked);
+                    saving_heard = Some(self.save_heard());
+                }
             }
         }
         // One after the other here as well; each tells of its error itself.

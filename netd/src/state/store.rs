@@ -67,20 +67,24 @@ impl Store {
         Ok(Self { folder: folder.into() })
     }
 
+    pub(crate) fn ipam_path(&self) -> PathBuf {
+        self.folder.join("ipam.json")
+    }
+
     /// The allocations; None on the first start, and when they cannot be understood.
     pub fn load_ipam(&self) -> Result<Option<Ipam>, StoreError> {
-        read_or_set_aside(&self.folder.join("ipam.json"))
+        read_or_set_aside(&self.ipam_path())
     }
 
     /// Writes the allocations; when this returns they are on disk.
     pub fn save_ipam(&self, ipam: &Ipam) -> Result<(), StoreError> {
-        file::write_compact(&self.folder.join("ipam.json"), ipam)
+        file::write_compact(&self.ipam_path(), ipam)
     }
 
     /// Writes the allocations on a thread of its own: while the disk works, the kernel can be worked
     /// on. They are on disk when the thread has ended with `Ok`.
     pub fn save_ipam_beside(&self, ipam: &Ipam) -> Result<Saving, StoreError> {
-        write_beside(self.folder.join("ipam.json"), ipam.clone())
+        write_beside(self.ipam_path(), ipam.clone())
     }
 
     /// What was last known of the cluster; None on the first start, and when it cannot be understood.
@@ -128,13 +132,21 @@ impl Store {
 
     /// The node's private WireGuard key, generated on first use. Only netd's user can read the file.
     pub fn wireguard_key(&self) -> Result<Key, StoreError> {
-        let path = self.folder.join("wireguard-key.json");
-        if let Some(KeyFile { key, .. }) = read_or_set_aside(&path)? {
+        if let Some(key) = self.load_wireguard_key()? {
             return Ok(key);
         }
         let key = rand::random();
-        file::write(&path, &KeyFile { version: VERSION, key })?;
+        finish(self.save_wireguard_key_in_background(key)?)?;
         Ok(key)
+    }
+
+    pub(crate) fn load_wireguard_key(&self) -> Result<Option<Key>, StoreError> {
+        let file: Option<KeyFile> = read_or_set_aside(&self.folder.join("wireguard-key.json"))?;
+        Ok(file.map(|file| file.key))
+    }
+
+    pub(crate) fn save_wireguard_key_in_background(&self, key: Key) -> Result<Saving, StoreError> {
+        write_beside(self.folder.join("wireguard-key.json"), KeyFile { version: VERSION, key })
     }
 
     /// How far gossip heard the other nodes; empty on the first start, and when it cannot be understood.

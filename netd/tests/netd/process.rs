@@ -314,3 +314,64 @@ fn probes_name_the_chain_the_route_and_the_packet_size() {
         ["`inet wall base` drops the packets by a rule in zone", "table 7 sends the packets for 10.244.1.0 to lo"];
     expect(&n2, "both obstacles", &|path| named.iter().all(|text| path.obstacles.concat().contains(text)));
 }
+
+/// Makes every sync of a process hang, until it is dropped.
+struct HangingSyncs(Child);
+
+impl HangingSyncs {
+    /// `None` without strace.
+    fn of(daemon: &Daemon) -> Option<Self> {
+        let pid = daemon.child.as_ref().unwrap().id().to_string();
+        let inject = "inject=fsync,fdatasync:delay_enter=600s";
+        let arguments = ["-fqq", "-o", "/dev/null", "-e", "trace=fsync,fdatasync", "-e", inject, "-p", &pid];
+        let strace = Self(Command::new("strace").args(arguments).spawn().ok()?);
+        let is_traced = |thread: std::fs::DirEntry| {
+            !std::fs::read_to_string(thread.path().join("status")).unwrap_or_default().contains("TracerPid:\t0")
+        };
+        let threads = || std::fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
+        eventually("strace", Duration::from_secs(30), || threads().all(is_traced));
+        Some(strace)
+    }
+}
+
+impl Drop for HangingSyncs {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn only_a_new_pod_waits_for_a_hanging_disk() {
+    if cannot_run("only_a_new_pod_waits_for_a_hanging_disk") {
+        return;
+    }
+    let limit = Duration::from_secs(30);
+    let [n1, mut n2] = two();
+    eventually("gossip", limit, || sees(&n1, "n2") == Some(Liveness::Alive));
+    let Some(hanging) = HangingSyncs::of(&n1) else {
+        return eprintln!("SKIPPED: only_a_new_pod_waits_for_a_hanging_disk: strace is not installed");
+    };
+    let pod = Netns::new();
+    let try_attach = || {
+        assert_eq!(hand_over(&n1, "pod-of-n1", &[pod.fd(), pod.route_socket()]), "ok");
+        attach(&n1, "pod-of-n1")
+    };
+    let refused = try_attach().unwrap_err();
+    assert!(refused.message().contains("the disk is too slow"), "{refused}");
+
+    runtime().block_on(async {
+        let mut client = PodNetworkClient::new(dial(&n1.run_dir().join("netd/attach.sock")).await);
+        let detach = client.detach(DetachRequest { pod_uid: "pod-of-n1".into() });
+        tokio::time::timeout(limit, detach).await.unwrap().unwrap();
+    });
+    // Gossip, the engine and the kernel still work together.
+    n2.stop(Signal::SIGKILL);
+    let routes = || shell(&n1.netns, "ip route show 10.244.2.0/24");
+    eventually("no route to the dead node", limit, || !routes().contains("via"));
+
+    drop(hanging);
+    eventually("an address", limit, || try_attach().is_ok());
+    let saved = Store::open(&n1.folder.path().join("data")).unwrap().load_ipam().unwrap().unwrap();
+    assert!(saved.address_of("pod-of-n1").is_some());
+}

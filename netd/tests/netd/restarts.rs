@@ -417,3 +417,24 @@ fn without_the_allocations_file_a_freed_address_rests_all_the_same() {
         assert_eq!(n1.try_attach("b").unwrap().address, b_ip);
     }
 }
+
+#[test]
+fn an_address_is_freed_if_its_detach_never_reached_the_disk() {
+    if cannot_run("an_address_is_freed_if_its_detach_never_reached_the_disk") {
+        return;
+    }
+    let (mut n1, _n2) = TestNode::two();
+    let (_a, _) = n1.attach("a", json!({}));
+    let (_b, _) = n1.attach("b", json!({}));
+    let file = n1.folder.path().join("ipam.json");
+    let before = std::fs::read(&file).unwrap();
+    n1.detach("b");
+    n1.stop();
+    std::fs::write(&file, before).unwrap();
+    n1.start();
+    assert_eq!(n1.status().attached.len(), 2, "the saved state decides nothing");
+    n1.send(Event::Listed { revision: 9, objects: Kind::REQUIRED.map(|kind| (kind, Vec::new())).into() });
+    n1.settled(9);
+    let attached: Vec<_> = n1.status().attached.into_iter().map(|pod| pod.uid).collect();
+    assert_eq!(attached, ["a"], "a Pod that has its interface keeps its address");
+}

@@ -15,20 +15,20 @@ use crate::kernel::rtnl::Target;
 use crate::state::cluster::Cluster;
 use crate::state::interfaces::LOOPBACK_INDEX;
 use crate::state::ipam::Ipam;
-use crate::state::store::{self, Saving};
 
-/// How long an Attach waits for the API to show the Pod or the node's pod CIDR. It is checked every
+/// How long an Attach waits for the API to show the Pod or the node's pod CIDR, and for the disk. It is checked every
 /// tick, and the answer must arrive before the agent gives up.
 pub(crate) const ATTACH_TIMEOUT: Duration =
     trellis_proto::patience::ATTACH_LIMIT.saturating_sub(Duration::from_millis(1500));
 
 impl Pods {
     /// Brings the allocator up to date with the cluster state.
-    pub(crate) fn update_allocator(&mut self, cluster: &Cluster, synced: bool) {
+    pub(crate) fn update_allocator(&mut self, cluster: &mut Cluster, synced: bool) {
         self.ensure_ipam(cluster);
         // The saved state may be older than a Pod.
         if synced {
             self.quarantine_known_addresses(cluster);
+            self.release_vanished(cluster);
             self.note_deleted_pods(cluster);
         }
     }
@@ -42,11 +42,23 @@ impl Pods {
             Ok(links) => links,
             Err(error) => return tracing::error!(%error, "cannot look for orphaned interfaces"),
         };
+        let has_link = |uid: &str| links.iter().any(|link| link.name == host_interface(uid));
+        let uids = ipam.in_use().map(|(uid, _)| uid);
+        self.vanished = uids.filter(|uid| !has_link(uid)).map(str::to_owned).collect();
         for link in links.iter().filter(|link| is_host_interface(&link.name) && !known.contains(&link.name)) {
             tracing::info!(interface = link.name, "removing an interface that belongs to no allocation");
             if let Err(error) = self.rtnl.delete_link(&link.name) {
                 tracing::error!(interface = link.name, %error, "cannot remove it");
             }
+        }
+    }
+
+    /// A Detach is answered before it is saved, so after a crash the file can name Pods that nobody will detach again.
+    fn release_vanished(&mut self, cluster: &mut Cluster) {
+        let ended: Vec<String> = self.vanished.extract_if(.., |uid| !cluster.shows_pod(uid)).collect();
+        for uid in ended {
+            cluster.forget_local(&uid);
+            self.release(&uid);
         }
     }
 
@@ -78,10 +90,7 @@ impl Pods {
                 for (uid, address) in cluster.shown_addresses() {
                     ipam.rest(uid, address, now);
                 }
-                if let Err(error) = self.store.save_ipam(&ipam) {
-                    tracing::error!(%error, "cannot store the allocations");
-                    return;
-                }
+                self.writer.save(&ipam);
                 tracing::info!(cidr = %wanted, "the node has a pod CIDR");
                 if let Some(before) = self.ipam.replace(ipam)
                     && let Err(error) = self.rtnl.delete_address(LOOPBACK_INDEX, before.gateway().into())
@@ -122,7 +131,6 @@ impl Pods {
         for (uid, address) in cluster.shown_addresses() {
             if ipam.rest(uid, address, now) {
                 tracing::info!(pod = uid, %address, "quarantined the address of a Pod that is not attached");
-                self.ipam_unsaved = true;
             }
         }
     }
@@ -131,17 +139,14 @@ impl Pods {
     /// reused only after every node has applied that revision.
     fn note_deleted_pods(&mut self, cluster: &Cluster) {
         let revision = cluster.revision();
-        if let Some(ipam) = &mut self.ipam
-            && ipam.note_gone(revision, |uid| cluster.shows_pod(uid))
-        {
-            // If this is lost it is recorded again at a later revision, so no Attach waits for the write.
-            self.ipam_unsaved = true;
+        if let Some(ipam) = &mut self.ipam {
+            // If this is lost it is recorded again at a later revision, so it is saved only at the next tick.
+            ipam.note_gone(revision, |uid| cluster.shows_pod(uid));
         }
     }
 
-    /// Allocates addresses for waiting Pods and refuses those that cannot have one. The addresses of the
-    /// returned requests are on disk once the returned write has finished.
-    pub(crate) fn admit(&mut self, cluster: &Cluster, min_applied: u64) -> (Vec<PendingAttach>, Option<Saving>) {
+    /// Allocates addresses for waiting Pods, starts saving them, and refuses the Pods that cannot have one.
+    pub(crate) fn admit(&mut self, cluster: &Cluster, min_applied: u64) -> Vec<PendingAttach> {
         let now = self.started.elapsed();
         // Other nodes have no route to the old pod CIDR. With new Pods in it, it would never be left.
         let moving =
@@ -181,56 +186,40 @@ impl Pods {
             }
         }
         self.attaching = waiting;
-        let mut saving = None;
         // One write covers the whole batch.
-        let unsaved = allocated || (self.ipam_unsaved && !(ready.is_empty() && self.detaching.is_empty()));
-        if unsaved && let Some(ipam) = &self.ipam {
-            match self.store.save_ipam_beside(ipam) {
-                Ok(begun) => (saving, self.ipam_unsaved) = (Some(begun), false),
-                Err(error) => {
-                    self.ipam_unsaved = true;
-                    let error = Arc::new(error);
-                    let store = |attach| (attach, EngineError::Store(Arc::clone(&error)));
-                    refused.extend(ready.drain(..).map(store));
-                }
-            }
+        if !ready.is_empty() || !self.detaching.is_empty() {
+            self.save();
         }
         self.dirty |= allocated;
         self.allocated |= allocated;
         for (attach, error) in refused {
             let _ = attach.reply.send(Err(error));
         }
-        (ready, saving)
+        ready
     }
 
-    /// Frees the Pod's address. The reply is sent after the next pass.
+    /// Frees the Pod's address. The reply is sent after the next pass, even if the disk is slow or full: a Pod's files
+    /// are deleted only after it is detached.
     pub(crate) fn detach(&mut self, uid: &str, reply: oneshot::Sender<Result<(), EngineError>>) {
-        let now = self.started.elapsed();
         self.sandboxes.remove(uid);
         self.inspect.remove(uid);
-        if let Some(address) = self.ipam.as_mut().and_then(|ipam| ipam.release(uid, now)) {
-            self.removed.insert(host_interface(uid), address);
-            self.dirty = true;
-            self.ipam_unsaved = true;
+        for (attach, _) in self.unsaved.extract_if(.., |(attach, _)| attach.uid == uid) {
+            let _ = attach.reply.send(Err(EngineError::NotHandedOver(attach.uid)));
         }
+        self.release(uid);
         self.detaching.push(reply);
     }
 
-    /// Waits for the write that [`Pods::admit`] started. If it failed, refuses the admitted requests.
-    ///
-    /// Detach requests still succeed: refusing them would keep a full disk full, because a Pod's files
-    /// are deleted after it is detached.
-    pub(crate) fn await_saved(&mut self, admitted: &mut Vec<PendingAttach>, saving: Option<Saving>) {
-        if let Err(error) = saving.map_or(Ok(()), store::finish).map_err(Arc::new) {
-            tracing::error!(%error, "cannot store the allocations");
-            self.ipam_unsaved = true;
-            for attach in admitted.drain(..) {
-                let _ = attach.reply.send(Err(EngineError::Store(Arc::clone(&error))));
-            }
+    fn release(&mut self, uid: &str) {
+        let now = self.started.elapsed();
+        if let Some(address) = self.ipam.as_mut().and_then(|ipam| ipam.release(uid, now)) {
+            self.removed.insert(host_interface(uid), address);
+            self.dirty = true;
         }
     }
 
-    /// Answers the admitted Attach requests and all Detach requests with the result of a pass.
+    /// Answers the admitted Attach requests and all Detach requests with the result of a pass. A successful Attach
+    /// also waits for its address to be saved.
     pub(crate) fn answer(
         &mut self,
         admitted: Vec<PendingAttach>,
@@ -238,8 +227,8 @@ impl Pods {
         revision: u64,
         notify: impl Fn(&str) -> Vec<Ipv4Addr>,
     ) {
-        for PendingAttach { uid, since, reply } in admitted {
-            tracing::debug!(pod = uid, micros = since.elapsed().as_micros(), "attached");
+        for attach in admitted {
+            let uid = attach.uid.clone();
             let answer = match (self.failed.get(&uid).or(pass.as_ref().err()), &self.ipam) {
                 (Some(error), _) => Err(EngineError::Kernel(uid, Arc::clone(error))),
                 (None, None) => Err(EngineError::NoPodCidr(uid)),
@@ -251,8 +240,12 @@ impl Pods {
                     None => Err(EngineError::NotHandedOver(uid)),
                 },
             };
-            let _ = reply.send(answer);
+            match answer {
+                Ok(attachment) => self.unsaved.push((attach, attachment)),
+                Err(error) => drop(attach.reply.send(Err(error))),
+            }
         }
+        self.answer_saved();
         for reply in self.detaching.drain(..) {
             let _ = reply.send(pass.clone().map_err(|error| EngineError::Kernel("being detached".into(), error)));
         }

@@ -4,7 +4,9 @@
 mod attach;
 pub mod links;
 mod replies;
+mod saving;
 mod veth;
+mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -20,6 +22,7 @@ pub(crate) use attach::ATTACH_TIMEOUT;
 
 use self::links::{DesiredLinks, host_interface};
 pub use self::replies::{AttachedPod, Attachment, EngineError};
+use self::writer::AllocationWriter;
 use crate::kernel::KernelError;
 use crate::kernel::rtnl::Rtnl;
 use crate::state::inputs::Config;
@@ -43,7 +46,7 @@ pub(crate) struct PendingAttach {
 /// The state of this subsystem.
 pub(crate) struct Pods {
     config: Config,
-    store: Store,
+    writer: AllocationWriter,
     started: Instant,
     /// The node's network namespace, and a socket in it.
     netns: OwnedFd,
@@ -51,13 +54,15 @@ pub(crate) struct Pods {
     pub(crate) ipam: Option<Ipam>,
     /// The allocator was created from scratch, and the cluster state has not synced since.
     ipam_is_new: bool,
-    /// The allocator has changes that need not be on disk at once.
-    ipam_unsaved: bool,
     /// A new pod CIDR that waits for the Pods of the old one to go; kept to log it once.
     deferred_cidr: Option<Ipv4Network>,
     pod_cidr: watch::Sender<Option<Ipv4Network>>,
     sandboxes: BTreeMap<String, Sandbox>,
     pub(crate) attaching: Vec<PendingAttach>,
+    /// Connected Pods, whose answer waits for their address to be saved.
+    unsaved: Vec<(PendingAttach, Attachment)>,
+    /// Pods that had an address but no interface at the start, and that the agent has not handed over since.
+    vanished: BTreeSet<String>,
     detaching: Vec<oneshot::Sender<Result<(), EngineError>>>,
     /// Interfaces and addresses of detached Pods, until they are gone from the kernel.
     removed: BTreeMap<String, Ipv4Addr>,
@@ -86,17 +91,18 @@ impl Pods {
         }
         Ok(Self {
             config,
-            store,
+            writer: AllocationWriter::new(store, ipam.clone()),
             started: Instant::now(),
             netns,
             rtnl: Rtnl::open()?,
             pod_cidr: watch::Sender::new(ipam.as_ref().map(Ipam::cidr)),
             ipam,
             ipam_is_new: false,
-            ipam_unsaved: false,
             deferred_cidr: None,
             sandboxes: BTreeMap::new(),
             attaching: Vec::new(),
+            unsaved: Vec::new(),
+            vanished: BTreeSet::new(),
             detaching: Vec::new(),
             removed: BTreeMap::new(),
             failed: BTreeMap::new(),
@@ -115,6 +121,7 @@ impl Pods {
     /// The Pod's namespace is read with the Attach that follows, or at the next resync.
     pub(crate) fn hand_over(&mut self, uid: String, netns: OwnedFd, rtnl: Rtnl) {
         self.sandboxes.insert(uid.clone(), Sandbox { _netns: netns, rtnl });
+        self.vanished.remove(&uid);
         self.inspect.insert(uid);
     }
 
@@ -141,16 +148,6 @@ impl Pods {
     /// The addresses of detached Pods whose interfaces still exist.
     pub(crate) fn removed_addresses(&self) -> BTreeSet<Ipv4Addr> {
         self.removed.values().copied().collect()
-    }
-
-    /// Writes the allocations if they have unsaved changes.
-    pub(crate) fn flush(&mut self) {
-        if let Some(ipam) = self.ipam.as_ref().filter(|_| self.ipam_unsaved) {
-            match self.store.save_ipam(ipam) {
-                Ok(()) => self.ipam_unsaved = false,
-                Err(error) => tracing::error!(%error, "cannot store the allocations"),
-            }
-        }
     }
 
     pub(crate) fn attached(&self) -> Vec<AttachedPod> {

@@ -4,6 +4,7 @@
 //! packet filter exist, and sends through the tunnel only to nodes that have published the same kind.
 
 mod guard;
+mod key;
 mod sync;
 
 pub(crate) use guard::open_table;

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use trellis_model::tunnel::{Device, Mode, NodeTunnel};
 
 use super::guard::{self, Local};
+use super::key::PrivateKey;
 use super::{OnLink, Peer, Plan};
 use crate::kernel::rtnl::Rtnl;
 use crate::kernel::table::Table;
@@ -51,7 +52,7 @@ struct Ready {
 pub(crate) struct Tunnel {
     dirty: bool,
     table: Table,
-    store: Store,
+    private_key: PrivateKey,
     on_link: OnLink,
     /// The kernel has a WireGuard device, which may be newer than the saved mode.
     found_wireguard: bool,
@@ -79,7 +80,7 @@ impl Tunnel {
         Ok(Self {
             dirty: true,
             table: guard::open_table()?,
-            store,
+            private_key: PrivateKey::new(store),
             on_link: OnLink::default(),
             found_wireguard: false,
             plan: None,
@@ -267,7 +268,7 @@ impl Tunnel {
                 None
             }
             Device::Wireguard => {
-                let key = self.store.wireguard_key()?;
+                let key = self.private_key.get()?;
                 Some(WireGuard::open()?.configure(index, &key, device.port(), &wireguard_peers(plan))?)
             }
         };
