@@ -9,6 +9,7 @@ use crate::state::inputs::Inputs;
 use crate::state::interfaces::Host;
 use crate::state::ipam::Ipam;
 use crate::subsystems::Change;
+use crate::subsystems::pods::{self, ReuseEvent};
 
 /// Borrows only the fields of [`Inputs`], so that a subsystem can be borrowed mutably at the same time.
 macro_rules! inputs {
@@ -50,6 +51,22 @@ impl Engine {
         self.announcements.clear();
         let notify = |uid: &str| self.cluster.nodes_admitting(uid, &self.config.node_name, &self.view);
         self.pods.answer(admitted, &pass, *self.applied.borrow(), notify);
+    }
+
+    pub(super) fn on_reuse(&mut self, event: ReuseEvent) {
+        let applied = *self.applied.borrow();
+        match event {
+            ReuseEvent::Propose(reply) => {
+                let proposal = self.pods.propose_reuse(inputs!(self), self.min_applied, applied, &mut self.conntrack);
+                if let Some(proposal) = proposal {
+                    let _ = reply.send(proposal);
+                }
+            }
+            ReuseEvent::Confirm(freed, reply) => {
+                let _ = reply.send(pods::forgotten(freed, inputs!(self), applied, &mut self.conntrack));
+            }
+            ReuseEvent::Reclaim(freed) => self.pods.reclaim(&freed),
+        }
     }
 
     fn propagate_pod_changes(&mut self) {

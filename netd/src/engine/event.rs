@@ -10,7 +10,7 @@ use tokio::sync::{oneshot, watch};
 use trellis_gossip::View;
 
 use crate::state::cluster::{Incoming, Kind};
-use crate::subsystems::pods::{AttachedPod, Attachment, EngineError};
+use crate::subsystems::pods::{AttachedPod, Attachment, EngineError, ReuseEvent};
 
 /// The engine's state, for people.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -101,6 +101,8 @@ pub enum Event {
         /// Completed when the policy table has the address; dropped if the announcement is not accepted.
         applied: oneshot::Sender<()>,
     },
+    /// About reusing freed addresses early.
+    Reuse(ReuseEvent),
     /// Tell how it stands.
     Status {
         /// The answer.

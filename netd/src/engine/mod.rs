@@ -287,6 +287,7 @@ impl Engine {
                     self.announcements.push(applied);
                 }
             }
+            Event::Reuse(event) => self.on_reuse(event),
             Event::Status { reply } => drop(reply.send(self.status())),
             Event::KernelChanged => {
                 // While Pods are being attached, most events are netd's own, and a resync costs O(local Pods).

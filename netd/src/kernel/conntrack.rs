@@ -96,6 +96,13 @@ pub struct Tracked {
     id: Option<u32>,
 }
 
+impl Tracked {
+    /// Whether it is a TCP connection that both ends have closed. Its entry then admits no more data.
+    pub(crate) fn is_closed(&self) -> bool {
+        i32::from(self.connection.protocol) == nix::libc::IPPROTO_TCP && self.answered && self.tcp.is_none()
+    }
+}
+
 /// The door to conntrack.
 #[derive(Debug)]
 pub struct Conntrack {

@@ -131,8 +131,13 @@ impl PodNetworkService {
 impl PodNetwork for PodNetworkService {
     async fn attach(&self, request: Request<AttachRequest>) -> Result<Response<AttachReply>, Status> {
         let uid = required(request.into_inner().pod_uid)?;
-        let attachment =
-            self.ask(|reply| Event::Attach { uid: uid.clone(), reply }).await?.map_err(|error| status(&error))?;
+        let attach = || self.ask(|reply| Event::Attach { uid: uid.clone(), reply });
+        let mut answer = attach().await?;
+        if matches!(answer, Err(EngineError::Address(_))) {
+            self.announcer.reclaim_addresses().await;
+            answer = attach().await?;
+        }
+        let attachment = answer.map_err(|error| status(&error))?;
         self.announcer.announce(&uid, attachment.address, &attachment.notify).await;
         Ok(Response::new(AttachReply {
             addresses: vec![attachment.address.to_string()],

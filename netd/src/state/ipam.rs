@@ -9,10 +9,11 @@
 //! ```
 //! An address that some other node still lets through as the old Pod must not become another's:
 //! that is what the two conditions are for. When nothing is free, the second one ends after
-//! [`LONG_COOLING`]. Pure: time is a duration since the process started, and after a restart every
+//! [`LONG_COOLING`], and the first as soon as every node, alive or not, confirms that it has forgotten the address.
+//! Pure: time is a duration since the process started, and after a restart every
 //! cooling address cools from the beginning.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -26,6 +27,15 @@ pub const COOLING: Duration = Duration::from_secs(60);
 /// address is free. One that is dead or hangs beside a living agent would otherwise use up the
 /// addresses of all nodes. An update or a restart of netd takes far less.
 pub const LONG_COOLING: Duration = Duration::from_secs(600);
+/// The shortest rest, even if every node confirms. The flow recorder reads the old Pod's last counters meanwhile.
+const MIN_COOLING: Duration = Duration::from_secs(6);
+
+/// Addresses whose Pods had all left the API, or finished, by one revision.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Freed {
+    pub(crate) revision: u64,
+    pub(crate) addresses: BTreeSet<Ipv4Addr>,
+}
 
 /// No address can be given.
 #[derive(Debug, Error, PartialEq, Eq)]
@@ -156,6 +166,29 @@ impl Ipam {
         Some(ip)
     }
 
+    /// The cooling addresses that every live node should have forgotten.
+    pub(crate) fn reclaimable(&self, now: Duration, min_applied_revision: u64) -> Freed {
+        let mut freed = Freed::default();
+        for (address, entry) in &self.entries {
+            if let Some(Released { since, gone_revision: Some(gone) }) = entry.released
+                && gone <= min_applied_revision
+                && now.saturating_sub(since) >= MIN_COOLING
+            {
+                freed.revision = freed.revision.max(gone);
+                freed.addresses.insert(*address);
+            }
+        }
+        freed
+    }
+
+    /// Ends the rest of addresses that every node has forgotten. One that has had another Pod since is left alone.
+    pub(crate) fn reclaim(&mut self, freed: &Freed) {
+        self.entries.retain(|address, entry| {
+            let gone = entry.released.as_ref().and_then(|released| released.gone_revision);
+            !(freed.addresses.contains(address) && gone.is_some_and(|gone| gone <= freed.revision))
+        });
+    }
+
     /// Takes back an address that a Pod was found to have (the state file was lost).
     pub fn adopt(&mut self, pod_uid: &str, ip: Ipv4Addr) -> bool {
         self.enter(ip, Entry { pod_uid: pod_uid.into(), released: None })
@@ -217,6 +250,29 @@ mod tests {
 
     fn s(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn a_confirmation_ends_only_the_rest_that_it_was_asked_for() {
+        let mut ipam = small();
+        let given: Vec<_> = (0..5).map(|n| ipam.allocate(&format!("p{n}"), s(0), 0).unwrap()).collect();
+        ipam.release("p0", s(0));
+        ipam.release("p1", s(0));
+        ipam.note_gone(7, |uid| uid != "p0");
+        assert_eq!(ipam.reclaimable(s(5), 7), Freed::default(), "too early");
+        assert_eq!(ipam.reclaimable(s(6), 6), Freed::default(), "a live node is behind");
+        let freed = ipam.reclaimable(s(6), 7);
+        assert_eq!(freed, Freed { revision: 7, addresses: [given[0]].into() }, "the API still shows p1");
+        assert!(ipam.allocate("new", s(6), 7).is_err());
+
+        ipam.reclaim(&freed);
+        assert_eq!(ipam.allocate("new", s(6), 7), Ok(given[0]));
+        ipam.reclaim(&freed);
+        assert_eq!(ipam.address_of("new"), Some(given[0]));
+        ipam.release("new", s(7));
+        ipam.note_gone(9, |uid| uid == "p1");
+        ipam.reclaim(&freed);
+        assert!(ipam.allocate("newer", s(8), 9).is_err(), "the confirmation was for the earlier Pod");
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! Advice needs evidence. A judge that sees only a symptom returns [`Finding::unknown`].
 
 mod access;
+mod addresses;
 mod admission;
 mod autoscaler;
 mod binding;

@@ -70,7 +70,7 @@ impl Leases {
         reassigned
     }
 
-    /// The kernel forgets a flow before its address can be reused, so a counter is always of the latest owner.
+    /// An address rests for longer than the time between two polls, so a counter is always of the latest owner.
     pub(super) fn latest(&self, address: Ipv4Addr) -> Option<LeaseId> {
         self.latest.get(&address).copied()
     }

@@ -4,6 +4,7 @@
 mod attach;
 pub mod links;
 mod replies;
+mod reuse;
 mod saving;
 mod veth;
 mod writer;
@@ -22,6 +23,8 @@ pub(crate) use attach::ATTACH_TIMEOUT;
 
 use self::links::{DesiredLinks, host_interface};
 pub use self::replies::{AttachedPod, Attachment, EngineError};
+pub(crate) use self::reuse::forgotten;
+pub use self::reuse::{Proposal, ReuseEvent};
 use self::writer::AllocationWriter;
 use crate::kernel::KernelError;
 use crate::kernel::rtnl::Rtnl;

@@ -3,6 +3,7 @@
 mod custom_dns;
 pub(crate) mod fixture;
 mod lost_pods;
+mod reuse;
 mod saved_ruleset;
 mod selection;
 mod tunnels;

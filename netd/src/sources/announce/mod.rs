@@ -7,6 +7,8 @@
 //! The datagrams go to the gossip port and are authenticated with a key derived from the gossip key.
 //! They are only a shortcut: the API remains the source of truth, and a lost one costs the old delay.
 
+mod reuse;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -14,7 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::UdpSocket;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc, oneshot};
+use trellis_gossip::MAX_PACKET_BYTES;
 use trellis_proto::ports::GOSSIP;
 
 use crate::engine::Event;
@@ -25,7 +28,6 @@ use crate::state::signer::Signer;
 pub(crate) const ANNOUNCEMENT: u8 = 0xa1;
 pub(crate) const ACKNOWLEDGEMENT: u8 = 0xa2;
 const TAG_BYTES: usize = 32;
-const MAX_MESSAGE_BYTES: usize = 256;
 /// A node does not answer until its own watch has shown it the Pod.
 const RESEND_PERIOD: Duration = Duration::from_millis(10);
 /// Waiting longer would cost more than the retransmission that it avoids.
@@ -37,12 +39,16 @@ pub struct Announcer {
     signer: Signer,
     address: Ipv4Addr,
     events: mpsc::Sender<Event>,
+    /// Held while this node asks the others about its freed addresses.
+    asking: Arc<Mutex<()>>,
+    /// Held while it answers such a question.
+    answering: Arc<Mutex<()>>,
 }
 
 impl Announcer {
     /// `address` is this node's underlay address.
     pub fn new(gossip_key: &[u8; 32], address: Ipv4Addr, events: mpsc::Sender<Event>) -> Self {
-        Self { signer: Signer::new(gossip_key), address, events }
+        Self { signer: Signer::new(gossip_key), address, events, asking: Arc::default(), answering: Arc::default() }
     }
 
     /// Follows a rotation of the gossip key.
@@ -60,30 +66,40 @@ impl Announcer {
         if waiting.is_empty() {
             return;
         }
-        match tokio::time::timeout(TIMEOUT, self.exchange(uid, pod, &mut waiting)).await {
+        let message = self.seal(ANNOUNCEMENT, uid, pod);
+        let exchange =
+            self.exchange(&message, RESEND_PERIOD, &mut waiting, |text, address| (text, address) == (uid, pod));
+        match tokio::time::timeout(TIMEOUT, exchange).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(pod = uid, %error, "cannot announce a Pod's address"),
             Err(_) => tracing::info!(pod = uid, nodes = ?waiting, "nodes did not acknowledge a Pod's address"),
         }
     }
 
-    async fn exchange(&self, uid: &str, pod: Ipv4Addr, waiting: &mut BTreeSet<Ipv4Addr>) -> io::Result<()> {
+    /// Repeats `message` until each node in `waiting` has sent an acknowledgement that `accept` takes.
+    async fn exchange(
+        &self,
+        message: &[u8],
+        resend_period: Duration,
+        waiting: &mut BTreeSet<Ipv4Addr>,
+        mut accept: impl FnMut(&str, Ipv4Addr) -> bool,
+    ) -> io::Result<()> {
         let socket = UdpSocket::bind((self.address, 0)).await?;
-        let message = self.seal(ANNOUNCEMENT, uid, pod);
-        let mut resend = tokio::time::interval(RESEND_PERIOD);
+        let mut resend = tokio::time::interval(resend_period);
         resend.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut buffer = [0; MAX_MESSAGE_BYTES];
+        let mut buffer = vec![0; MAX_PACKET_BYTES];
         while !waiting.is_empty() {
             tokio::select! {
                 _ = resend.tick() => {
                     for node in waiting.iter() {
                         // One unreachable node must not keep the others from hearing.
-                        let _ = socket.send_to(&message, (*node, GOSSIP)).await;
+                        let _ = socket.send_to(message, (*node, GOSSIP)).await;
                     }
                 }
                 received = socket.recv_from(&mut buffer) => {
                     if let (length, SocketAddr::V4(from)) = received?
-                        && self.open(ACKNOWLEDGEMENT, *from.ip(), &buffer[..length]) == Some((uid, pod))
+                        && let Some((text, address)) = self.open(ACKNOWLEDGEMENT, *from.ip(), &buffer[..length])
+                        && accept(text, address)
                     {
                         waiting.remove(from.ip());
                     }
@@ -97,6 +113,10 @@ impl Announcer {
     pub fn receive(&self, socket: &Arc<UdpSocket>, from: SocketAddr, datagram: &[u8]) -> bool {
         let IpAddr::V4(node) = from.ip() else { return false };
         let Some((uid, address)) = self.open(ANNOUNCEMENT, node, datagram) else { return false };
+        if address == reuse::NO_POD {
+            self.answer_question(socket, from, uid);
+            return true;
+        }
         let (applied, done) = oneshot::channel();
         // Gossip must not wait for the engine, and the sender repeats. The queue also bounds the number of tasks.
         if self.events.try_send(Event::PodAnnounced { uid: uid.into(), address, node, applied }).is_ok() {
