@@ -122,7 +122,8 @@ pub async fn run_monitored(
     let pki = settings.config_dir.join("pki");
     api::renew::start(ctx.conn.clone(), credentials.clone(), pki, config.node_name.clone());
     let projected = ctx.projected.clone();
-    tokio::spawn(api::keys::follow(ctx.conn.clone(), credentials.clone(), config.node_name.clone(), projected));
+    let keys = api::keys::follow(ctx.conn.clone(), credentials.clone(), config.node_name.clone(), projected);
+    crate::disk_writer::spawn(keys);
     let (config_dir, run_dir) = (settings.config_dir.clone(), settings.run_dir.clone());
     tokio::spawn(api::members::follow(config_dir, run_dir, config.clone(), ctx.conn.clone()));
     if !config.is_control_plane() {

@@ -5,10 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 use trellis_image::Image;
 use trellis_proto::api::SharedImage;
@@ -39,22 +38,20 @@ impl Imports {
         Self { file, applied: Mutex::new(applied.unwrap_or_default()), missed: watch::Sender::new(None), first_sync_by }
     }
 
-    fn applied(&self) -> MutexGuard<'_, Applied> {
-        self.applied.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes the catalog's imports. `is_done` tells whether one needs no copy.
-    pub fn update(&self, imports: &[SharedImage], is_done: impl Fn(&SharedImage) -> bool) {
-        let mut applied = self.applied();
+    pub async fn update(&self, imports: &[SharedImage], is_done: impl Fn(&SharedImage) -> bool) {
+        let mut applied = self.applied.lock().await;
         let (next, missed) = classify(&applied, imports, is_done);
-        if next != *applied {
-            let json = serde_json::to_vec(&next).unwrap_or_default();
-            if let Err(error) = trellis_atomic_file::write(&self.file, &json, 0o600) {
-                tracing::warn!(file = %self.file.display(), %error, "cannot record which imports this node has");
-            }
-            *applied = next;
-        }
         self.missed.send_replace(Some(missed));
+        if next == *applied {
+            return;
+        }
+        let (file, json) = (self.file.clone(), serde_json::to_vec(&next).unwrap_or_default());
+        let write = move || trellis_atomic_file::write(&file, &json, 0o600);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
+            tracing::warn!(file = %self.file.display(), %error, "cannot record which imports this node has");
+        }
+        *applied = next;
     }
 
     /// For a cluster that does not share images.
@@ -117,7 +114,10 @@ mod tests {
     #[test]
     fn a_released_import_stays_applied() {
         let images = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/level-5/node-agent/images");
-        assert_eq!(Imports::open(&images).applied().get("trellis.local/fixture:1"), Some(&1_798_714_279_397));
+        assert_eq!(
+            Imports::open(&images).applied.into_inner().get("trellis.local/fixture:1"),
+            Some(&1_798_714_279_397)
+        );
     }
 
     #[test]

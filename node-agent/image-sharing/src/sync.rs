@@ -67,7 +67,7 @@ impl Sharing {
             self.store.summary(&import.name).is_some_and(|own| own.id == import.id && own.imported)
         };
         if reply.sharing {
-            self.imports.update(&reply.imports, |import| overridden.contains(&import.name) || is_here(import));
+            self.imports.update(&reply.imports, |import| overridden.contains(&import.name) || is_here(import)).await;
         } else {
             self.imports.clear_missed();
         }

@@ -96,9 +96,12 @@ async fn ask_members(
     if config.roles.contains(&Role::ControlPlane) || config.members == *stored {
         return;
     }
-    match NodeConfig::store_members(config_dir, &config.members) {
-        Ok(()) => stored.clone_from(&config.members),
-        Err(error) => tracing::warn!(%error, "cannot update the member list in node.json"),
+    let (config_dir, members) = (config_dir.to_owned(), config.members.clone());
+    match tokio::task::spawn_blocking(move || NodeConfig::store_members(&config_dir, &members)).await {
+        Ok(Ok(())) => stored.clone_from(&config.members),
+        Ok(Err(error)) => tracing::warn!(%error, "cannot update the member list in node.json"),
+        // The agent is stopping.
+        Err(_) => {}
     }
 }
 
