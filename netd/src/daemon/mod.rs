@@ -250,8 +250,9 @@ fn start_engine(arguments: &Arguments, node: &NodeConfig) -> anyhow::Result<Runn
     drift::watch(&events)?;
     let resolvers = dns::Resolvers::of_node();
     let paths = engine.path_channels();
+    let has_features = engine.watch_has_features();
     let dns =
-        dns::spawn(outputs.zone.clone(), resolvers, outputs.flows.lookups(), outputs.pod_cidr.clone(), paths.clone())
+        dns::spawn(outputs.zone.clone(), resolvers, outputs.flows.lookups(), outputs.pod_cidr.clone(), has_features)
             .context("cannot start the DNS server")?;
     let thread = std::thread::Builder::new().name("engine".into()).spawn(move || engine.run(queue))?;
     let ending = watch::Sender::new(false);

@@ -111,6 +111,7 @@ pub struct Engine {
     node_addresses: watch::Sender<Vec<IpAddr>>,
     gossip_port_claimed: watch::Sender<bool>,
     nftables_drift: watch::Sender<()>,
+    has_features: watch::Sender<bool>,
 }
 
 /// The engine cannot start.
@@ -140,6 +141,7 @@ impl Engine {
         let paths = Paths::default();
         let netns = std::fs::File::open("/proc/thread-self/ns/net").map_err(StartError::Netns)?;
         let engine = Self {
+            has_features: watch::Sender::new(cluster.features().is_some()),
             cluster,
             listed: BTreeSet::new(),
             view: Arc::default(),
@@ -236,6 +238,11 @@ impl Engine {
 
     pub(crate) fn path_channels(&self) -> paths::Channels {
         self.paths.channels.clone()
+    }
+
+    /// Becomes true once the cluster can no longer be rolled back below feature level 7.
+    pub(crate) fn watch_has_features(&self) -> watch::Receiver<bool> {
+        self.has_features.subscribe()
     }
 
     fn is_synced(&self) -> bool {
@@ -363,6 +370,7 @@ impl Engine {
                 // After a reboot, an outdated mode could send unencrypted packets.
                 if self.cluster.take_mode_changed() {
                     (self.checkpoint.urgent, self.resync) = (true, true);
+                    self.has_features.send_replace(self.cluster.features().is_some());
                 }
                 self.checkpoint.policy_changed = true;
             }

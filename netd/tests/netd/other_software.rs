@@ -63,3 +63,18 @@ fn pods_are_exempt_from_defaults_but_not_from_deliberate_rules() {
         "{left}"
     );
 }
+
+#[test]
+fn the_setting_removes_and_restores_the_probes() {
+    let Some(pair) = Pair::new("the_setting_removes_and_restores_the_probes") else { return };
+    for is_off in [false, true, false] {
+        let features = json!({"noPathProbes": is_off}).to_string();
+        let namespace = edited(kube_system(true), |json| {
+            json["metadata"]["annotations"]["trellis.dev/network-features"] = features.into()
+        });
+        pair.put(Kind::Namespace, &namespace);
+        let found = shell(&pair.n1.netns, "ip link; ip route");
+        assert_eq!(found.contains("trl-probe"), !is_off, "{found}");
+        assert_eq!(found.contains("10.244.1.255"), !is_off, "{found}");
+    }
+}

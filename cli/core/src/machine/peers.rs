@@ -7,6 +7,7 @@ use tonic::transport::{Channel, Endpoint};
 use trellis_proto::api::{TestPathsRequest, paths_client::PathsClient};
 use trellis_proto::netd::{MemberState, WatchRequest, membership_client::MembershipClient};
 use trellis_proto::patience::stretched;
+use trellis_proto::ports::PATH_PROBES;
 
 use super::facts::{Grade, Line};
 use crate::output::escaped;
@@ -41,7 +42,9 @@ pub async fn check_paths(run_dir: &Path) -> Line {
         }
         Some(worst) => {
             let (node, causes) = (&worst.node, String::from_iter(worst.obstacles.iter().flat_map(|text| [text, "; "])));
-            let text = format!("probes to the Pods on {node} are lost; {causes}see `trellis why node/{node}`");
+            let text = format!(
+                "probes to the Pods on {node} ({PATH_PROBES}/udp) are lost; {causes}see `trellis why node/{node}`"
+            );
             Line::new(Grade::Fail, escaped(&text))
         }
     }

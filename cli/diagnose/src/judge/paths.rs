@@ -3,6 +3,7 @@
 use trellis_model::forwarding::Forwarding;
 use trellis_model::k8s_openapi::api::core::v1::Node;
 use trellis_proto::api::{PathResult, TestPathsReply};
+use trellis_proto::ports::PATH_PROBES;
 
 use crate::context::Context;
 use crate::gather::node::TestPaths;
@@ -57,10 +58,18 @@ fn explained(cause: String, obstacles: &[Obstacle<'_>], other_fix: String) -> Fi
     Finding::new(Reason::PodNetworkBroken, cause, fix).with(details)
 }
 
+/// A lost probe does not prove that other packets are lost.
+fn filtered_port() -> String {
+    format!(
+        "if the Pods' own traffic works, a filter drops only the probes: allow {PATH_PROBES}/udp to the Pod range, or \
+         run `trellis cluster settings set path-probes=false`"
+    )
+}
+
 fn blocked(node: &str, reply: &TestPathsReply) -> Option<Finding> {
     let local = reply.local.as_ref().filter(|local| local.largest_packet == 0)?;
     let cause = format!("node {node} does not forward the packets of its Pods");
-    Some(explained(cause, &obstacles_of(node, [local]), host_fix(node)))
+    Some(explained(cause, &obstacles_of(node, [local]), host_fix(node)).with([filtered_port()]))
 }
 
 /// The most severe problem of the paths from `node`.
@@ -72,11 +81,11 @@ fn broken(node: &str, reply: &TestPathsReply, obstacles: &[Obstacle<'_>]) -> Opt
     if let Some(unreached) = peers(&|path| path.largest_packet == 0) {
         let cause = format!("Pods on node {node} cannot reach the Pods on {unreached}, although the nodes are Ready");
         let working = peers(&|path| path.largest_packet > 0).map(|names| format!("they reach the Pods on {names}"));
-        return Some(explained(cause, obstacles, UNDERLAY_FIX.into()).with(working));
+        return Some(explained(cause, obstacles, UNDERLAY_FIX.into()).with(working).with([filtered_port()]));
     }
     if let Some(unreached) = peers(&|path| !path.masqueraded) {
         let cause = format!("the node ports and load balancers of node {node} cannot reach the Pods on {unreached}");
-        return Some(explained(cause, obstacles, host_fix(&unreached)));
+        return Some(explained(cause, obstacles, host_fix(&unreached)).with([filtered_port()]));
     }
     let narrow = peers(&|path| path.largest_packet < reply.mtu)?;
     let largest = reply.peers.iter().map(|path| path.largest_packet).min()?;

@@ -45,6 +45,11 @@ impl Cluster {
         self.tunnels.features
     }
 
+    /// Whether the feature level and the setting `path-probes` allow probes.
+    pub(crate) fn has_path_probes(&self) -> bool {
+        self.features().is_some_and(Features::path_probes)
+    }
+
     /// What a Node has published.
     pub fn tunnel_of(&self, node: &str) -> Option<&NodeTunnel> {
         self.tunnels.nodes.get(node)

@@ -40,7 +40,6 @@ pub use self::resolvers::Resolvers;
 use self::server::{Server, Sockets};
 use self::zone::{Service, Zone};
 use crate::state::ipam::Ipam;
-use crate::subsystems::paths::Channels;
 use crate::subsystems::services::DNS_SERVER_PORT;
 
 /// The delay between attempts to bind.
@@ -72,7 +71,7 @@ pub fn start(
     lookups: Lookups,
     pod_cidr: watch::Receiver<Option<Ipv4Network>>,
 ) -> io::Result<()> {
-    spawn(zone, resolvers, lookups, pod_cidr, Channels::default()).map(drop)
+    spawn(zone, resolvers, lookups, pod_cidr, watch::channel(false).1).map(drop)
 }
 
 pub(crate) fn spawn(
@@ -80,20 +79,20 @@ pub(crate) fn spawn(
     resolvers: Resolvers,
     lookups: Lookups,
     pod_cidr: watch::Receiver<Option<Ipv4Network>>,
-    paths: Channels,
+    may_store_sockets: watch::Receiver<bool>,
 ) -> io::Result<std::thread::JoinHandle<()>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (server, inherited) = (Server::new(zone, resolvers, lookups), socket_store::inherit()?);
     std::thread::Builder::new()
         .name("dns".into())
-        .spawn(move || runtime.block_on(run(server, pod_cidr, inherited, paths)))
+        .spawn(move || runtime.block_on(run(server, pod_cidr, inherited, may_store_sockets)))
 }
 
 async fn run(
     server: Arc<Server>,
     mut pod_cidr: watch::Receiver<Option<Ipv4Network>>,
     mut inherited: Vec<OwnedFd>,
-    paths: Channels,
+    mut may_store_sockets: watch::Receiver<bool>,
 ) {
     loop {
         let current = *pod_cidr.borrow_and_update();
@@ -103,8 +102,9 @@ async fn run(
             let descriptors = [sockets.udp.as_raw_fd(), sockets.tcp.as_raw_fd()];
             let store = async {
                 // After a rollback, the stored sockets would keep an earlier netd from binding.
-                paths.enabled().await;
-                if let Err(error) = socket_store::store(descriptors) {
+                if may_store_sockets.wait_for(|may| *may).await.is_ok()
+                    && let Err(error) = socket_store::store(descriptors)
+                {
                     tracing::warn!(%error, "cannot store the DNS sockets; queries will fail while netd restarts");
                 }
                 std::future::pending().await

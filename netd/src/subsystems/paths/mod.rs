@@ -11,6 +11,8 @@ mod detector;
 mod echo;
 mod prober;
 mod report;
+#[cfg(test)]
+mod tests;
 mod trial;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,7 +77,7 @@ struct Verdict {
 /// What Services and virtual IPs make of the probes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Avoided {
-    /// The pod CIDRs whose endpoints come last. Those on a host's network take another path.
+    /// The pod CIDRs whose endpoints come after the other ready ones. Those on a host's network take another path.
     pub cidrs: Vec<Ipv4Network>,
     /// This node cannot forward.
     pub is_cut_off: bool,
@@ -90,14 +92,6 @@ pub(crate) struct Channels {
     pub events: NodeEvents,
 }
 
-impl Channels {
-    /// Completes once the cluster can no longer be rolled back to a netd without probes.
-    pub(crate) async fn enabled(&self) {
-        // `self` has the sender, so this cannot fail.
-        let _ = self.plan.subscribe().wait_for(|plan| plan.local.is_some()).await;
-    }
-}
-
 /// The state of this subsystem.
 #[derive(Default)]
 pub(crate) struct Paths {
@@ -109,17 +103,24 @@ pub(crate) struct Paths {
 
 impl Subsystem for Paths {
     fn on_change(&mut self, change: Change) {
-        self.dirty |= matches!(change, Change::Nodes | Change::Liveness);
+        self.dirty |= matches!(change, Change::Nodes | Change::Namespaces | Change::Liveness);
     }
 }
 
 impl Paths {
-    /// Keeps the veth pair, and updates `host.links`. Pods work without it.
+    /// Keeps the veth pair while probes are on, and updates `host.links`. Pods work without it.
     pub(crate) fn sync_link(&mut self, inputs: &Inputs<'_>, host: &mut Host, rtnl: &mut Rtnl) {
         let Some(ipam) = inputs.ipam.filter(|_| inputs.cluster.features().is_some()) else { return };
-        let warn = |error| self.channels.events.warning("ProbesUnavailable", format!("Cannot {error}"));
-        let local =
-            set_up(host, rtnl).map_err(warn).ok().map(|index| Local { index, cidr: ipam.cidr(), mtu: host.mtu });
+        let index = if inputs.cluster.has_path_probes() {
+            set_up(host, rtnl).map(Some)
+        } else {
+            remove(host, rtnl).map(|()| None)
+        };
+        let index = index.unwrap_or_else(|error| {
+            self.channels.events.warning("ProbesUnavailable", format!("Cannot {error}"));
+            None
+        });
+        let local = index.map(|index| Local { index, cidr: ipam.cidr(), mtu: host.mtu });
         self.dirty |= std::mem::replace(&mut self.local, local) != local;
     }
 
@@ -135,8 +136,6 @@ impl Paths {
         let mut plan = Plan { local: self.local, peers: Peers::new(), is_stalled: !inputs.view.healthy, published };
         let is_cut_off = verdict.forwarding.is_some_and(|state| state != Forwarding::Working);
         let mut avoided = Avoided { cidrs: Vec::new(), is_cut_off };
-        let trusts_reports =
-            inputs.api_is_fresh && !Forwarding::most_fail(nodes.values().filter_map(|node| node.forwarding));
         let is_quarantined = nodes.get(own).is_some_and(|node| node.quarantined);
         for (name, node) in nodes.iter().filter(|(name, node)| *name != own && !node.quarantined && !is_quarantined) {
             let (Some(state), Some(address), Some(cidr)) = (node.forwarding, node.address, node.pod_cidrs.first())
@@ -146,7 +145,8 @@ impl Paths {
             let is_alive = inputs.view.member(name).is_some_and(|member| member.liveness != Liveness::Dead);
             let is_excused = state == Forwarding::Blocked || tunnel.hop(address).is_none();
             plan.peers.insert(cidr.network(), Peer { name: name.clone(), address, is_alive, is_excused });
-            let is_failing = verdict.unreachable.contains(name) || (trusts_reports && state != Forwarding::Working);
+            let is_failing =
+                verdict.unreachable.contains(name) || (inputs.api_is_fresh && state != Forwarding::Working);
             if is_failing && inputs.cluster.follows_gossip(name) {
                 avoided.cidrs.push(*cidr);
             }
@@ -154,8 +154,19 @@ impl Paths {
         if *self.channels.plan.borrow() != plan {
             self.channels.plan.send_replace(plan);
         }
-        Some(avoided)
+        // If the probes of most nodes fail, a filter probably drops only them.
+        let most_fail = Forwarding::most_fail(nodes.values().filter_map(|node| node.forwarding));
+        let is_ignored = most_fail || !inputs.cluster.has_path_probes();
+        Some(if is_ignored { Avoided::default() } else { avoided })
     }
+}
+
+fn remove(host: &mut Host, rtnl: &mut Rtnl) -> Result<(), KernelError> {
+    if host.links.iter().any(|link| link.name == PROBE_INTERFACE) {
+        rtnl.delete_link(PROBE_INTERFACE)?;
+        host.links = rtnl.links()?;
+    }
+    Ok(())
 }
 
 /// Returns the index of the far end. Without ARP, frames arrive there with a foreign address, so the host ignores them.

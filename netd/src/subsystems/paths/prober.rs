@@ -48,7 +48,7 @@ impl Prober {
                 }
             }
             // The peers must not wait for answers.
-            if published.is_some() {
+            if published.is_some() || self.channels.verdict.borrow().is_some() {
                 self.conclude(Verdict::default());
             }
             // `self` has the sender, so this cannot fail.

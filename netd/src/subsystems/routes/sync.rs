@@ -147,7 +147,7 @@ fn desired(
         // Packets to unallocated addresses must not leave by a default route.
         routes.insert(ipam.cidr(), Hop::Nowhere);
         for address in
-            [ipam.cidr().network(), ipam.cidr().broadcast()].into_iter().filter(|_| inputs.cluster.features().is_some())
+            [ipam.cidr().network(), ipam.cidr().broadcast()].into_iter().filter(|_| inputs.cluster.has_path_probes())
         {
             routes.insert(address.into(), Hop::Interface(PROBE_INTERFACE.into()));
         }

@@ -103,17 +103,27 @@ impl Topology {
         (endpoint.serving || endpoint.ready) && !is_lost
     }
 
-    /// Only the endpoints with the lowest value get traffic, and those with `None` never do.
-    fn preference(&self, endpoint: &EndpointRecord) -> Option<u8> {
-        let demotion = if self.avoided.iter().any(|cidr| cidr.contains(endpoint.address)) { 3 } else { 0 };
-        match endpoint.node.as_ref().and_then(|node| self.dead.get(node)) {
-            None if endpoint.ready => Some(demotion),
-            None if endpoint.serving && endpoint.terminating => Some(demotion + 1),
-            // Probably only its netd is restarting. Trying is better than rejecting.
-            Some(true) if endpoint.ready => Some(demotion + 2),
-            _ => None,
-        }
+    /// Only the endpoints with the lowest value get traffic, and those with `None` never do. The flag says that probes
+    /// do not reach the endpoint, which only orders those of one rank: the probes alone may be filtered.
+    fn preference(&self, endpoint: &EndpointRecord) -> Option<(Rank, bool)> {
+        let rank = match endpoint.node.as_ref().and_then(|node| self.dead.get(node)) {
+            None if endpoint.ready => Rank::Ready,
+            None if endpoint.serving && endpoint.terminating => Rank::Terminating,
+            Some(true) if endpoint.ready => Rank::MissedByGossip,
+            _ => return None,
+        };
+        let is_avoided = self.avoided.iter().any(|cidr| cidr.contains(endpoint.address));
+        Some((rank, is_avoided))
     }
+}
+
+/// The endpoints that can get traffic, from the best to the worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    Ready,
+    Terminating,
+    /// Probably only its node's netd is restarting. Trying is better than rejecting.
+    MissedByGossip,
 }
 
 /// The frontends of one Service on this node.
@@ -196,7 +206,9 @@ fn dns_target(service: &ServiceRecord, protocol: u8, catalog: &Catalog, topology
     if let Some(port) = port.filter(|_| service.custom_dns.is_some()) {
         let mut pods = endpoints(DNS_SERVICE, port, catalog);
         // The ClusterIP is still listed for a moment after the selector is added.
-        pods.retain(|(pod, _)| topology.preference(pod) == Some(0) && Some(pod.address) != service.cluster_ip);
+        pods.retain(|(pod, _)| {
+            matches!(topology.preference(pod), Some((Rank::Ready, _))) && Some(pod.address) != service.cluster_ip
+        });
         let (target, _) = targets(service, &pods, topology);
         if matches!(target.any, Some(Action::Forward(_))) {
             return target;

@@ -130,15 +130,15 @@ fn endpoints_are_preferred_by_readiness_and_by_the_liveness_of_their_node() {
         addresses: BTreeSet::new(),
         peers: BTreeSet::new(),
         dead: BTreeMap::from([("dead".into(), false), ("restarting".into(), true)]),
-        avoided: [3, 4].map(|n| (*endpoint(n).ip()).into()).into(),
+        avoided: [1, 3].map(|n| (*endpoint(n).ip()).into()).into(),
     };
     // Node, ready, serving, terminating; from the most to the least preferred.
     let states = [
         ("n2", true, true, false),
-        ("n2", false, true, true),
-        ("restarting", true, true, false),
         ("avoided", true, true, false),
+        ("n2", false, true, true),
         ("avoided", false, true, true),
+        ("restarting", true, true, false),
         ("dead", true, true, false),
         ("n2", false, false, true),
         ("n2", false, false, false),
