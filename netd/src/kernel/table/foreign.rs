@@ -53,6 +53,22 @@ impl ForeignRule {
         std::ffi::CStr::from_bytes_until_nul(bytes).ok()?.to_str().ok()
     }
 
+    /// Whether it matches by source address, or by an input interface other than loopback, as bans and allow-lists do.
+    pub(crate) fn matches_by_origin(&self) -> bool {
+        let is_loopback = |value: &[u8]| value.starts_with(b"lo\0") || value == 1_u32.to_ne_bytes();
+        let mut comparisons = self.expressions().filter(|(name, _)| *name == "cmp");
+        let names_loopback =
+            comparisons.any(|(_, data)| data.nested(3).and_then(|value| value.get(1)).is_some_and(is_loopback));
+        self.expressions().any(|(name, data)| match (name, data.number(2), data.number(3)) {
+            // The source address, or any part of the Ethernet header.
+            ("payload", Some(1), Some(12)) | ("payload", Some(0), _) => true,
+            // iif or iifname
+            ("meta", Some(4 | 6), None) => !names_loopback,
+            ("match", ..) => matches!(data.string(1), Some("set" | "iprange" | "mac" | "recent")),
+            _ => false,
+        })
+    }
+
     /// `None` if the rule does not match, or has an expression that is not known here, such as a set. If such a rule
     /// could let the packet pass, `is_certain` is cleared.
     fn verdict(&self, packet: &Packet<'_>, is_certain: &mut bool) -> Option<Verdict> {

@@ -13,7 +13,7 @@ use super::{has_dockers_policy, has_ufw, is_iptables};
 use crate::kernel::KernelError;
 use crate::kernel::rtnl::Rtnl;
 use crate::kernel::table::Family;
-use crate::kernel::table::foreign::{Firewall, Packet};
+use crate::kernel::table::foreign::{Firewall, ForeignChain, ForeignRule, Packet};
 use crate::state::interfaces::PROBE_INTERFACE;
 
 const FORWARDED: &[i32] = &[NF_INET_PRE_ROUTING, NF_INET_FORWARD, NF_INET_POST_ROUTING];
@@ -30,6 +30,8 @@ pub(crate) struct DroppingChain {
     source: Ipv4Addr,
     /// No earlier rule that cannot be evaluated could accept the packet.
     is_certain: bool,
+    /// No rule of any firewall is a ban or part of an allow-list, so opening this chain to all sources voids none.
+    treats_sources_alike: bool,
 }
 
 /// The arguments of `trellis-netd firewall`.
@@ -84,9 +86,19 @@ fn dropping(firewall: &mut Firewall, hooks: &[i32], packet: &Packet<'_>) -> Resu
         };
         let family = if base.family == Family::Ip { "ip" } else { "inet" };
         let chain = format!("{family} {} {}", base.table, base.name);
-        found.push(DroppingChain { chain, rule_in, owner, source, is_certain });
+        let treats_sources_alike = treats_sources_alike(firewall, &chains)?;
+        found.push(DroppingChain { chain, rule_in, owner, source, is_certain, treats_sources_alike });
     }
     Ok(found)
+}
+
+fn treats_sources_alike(firewall: &mut Firewall, chains: &[ForeignChain]) -> Result<bool, KernelError> {
+    for chain in chains {
+        if firewall.rules(chain)?.iter().any(ForeignRule::matches_by_origin) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// For the packets between the probe address `own` and `peer`, those from `peer_node`, and those of a tunnel to it.
