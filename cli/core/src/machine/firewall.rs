@@ -1,7 +1,9 @@
 //! Finds the firewalls that drop a node's traffic, and the commands that admit it.
 //!
 //! A real packet decides whether the machine forwards. netd, which can read nftables, then names the chain, and evaluates
-//! the rules for what other nodes send.
+//! the rules for what other nodes send. Only the cluster's own traffic is required; `clients` decides about the rest.
+
+mod clients;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -20,7 +22,7 @@ use trellis_proto::ports::{AGENT, PEER};
 use trellis_proto::tls::{ClientTls, Credentials};
 
 use super::facts::{Grade, Line};
-use super::forwarding::{self, OUTSIDE, ProbeError};
+use super::forwarding::{self, Forwarded, OUTSIDE, POD_INTERFACE, ProbeError};
 use super::ufw::{self, DNS_PORT, Ufw};
 use super::{firewalld, ports, services};
 use crate::error::CliError;
@@ -30,6 +32,10 @@ use crate::session::Session;
 
 /// firewall-cmd's exit code for a policy that exists already.
 const NAME_CONFLICT: i32 = 26;
+pub(super) const ANYONE: Ipv4Network = match Ipv4Network::new_checked(Ipv4Addr::UNSPECIFIED, 0) {
+    Some(network) => network,
+    None => panic!("invalid prefix length"),
+};
 
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 #[serde(rename_all = "lowercase")]
@@ -59,8 +65,21 @@ struct Blocker {
     owner: Owner,
     /// The chain of the rule that drops; `None` if the policy does.
     rule_in: Option<String>,
+    /// The machine has no ban and no allow-list.
+    #[serde(default)]
+    treats_sources_alike: bool,
     #[serde(skip)]
-    is_input: bool,
+    traffic: Traffic,
+}
+
+/// What a [`Blocker`] drops.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Traffic {
+    #[default]
+    BetweenPods,
+    /// From other nodes, or from the clients that the user has named.
+    ToPods,
+    ToNode,
 }
 
 /// The traffic that a node's firewall must admit.
@@ -72,6 +91,7 @@ pub struct Firewall<'a> {
     address: Ipv4Addr,
     has_netd: bool,
     peers: &'a [MemberState],
+    clients: &'a [Ipv4Network],
 }
 
 impl<'a> Firewall<'a> {
@@ -79,13 +99,19 @@ impl<'a> Firewall<'a> {
     pub fn new(roles: &'a [Role], pods: Ipv4Network, address: Option<IpAddr>) -> Self {
         let pods = Ipv4Network::new(pods.network(), pods.prefix()).unwrap_or(pods);
         let address = if let Some(IpAddr::V4(address)) = address { address } else { OUTSIDE };
-        Self { roles, pods, address, has_netd: false, peers: &[] }
+        Self { roles, pods, address, has_netd: false, peers: &[], clients: &[] }
     }
 
     /// With a running netd, Docker's drop policy counts as a failure, and so does a rule against one of `peers`.
     #[must_use]
     pub fn with_netd(self, has_netd: bool, peers: &'a [MemberState]) -> Self {
         Self { has_netd, peers, ..self }
+    }
+
+    /// Also requires that `clients` reach node ports, load balancers and host ports.
+    #[must_use]
+    pub fn with_clients(self, clients: &'a [Ipv4Network]) -> Self {
+        Self { clients, ..self }
     }
 
     /// Tests forwarding and the node's ports. The last problem lists the commands for all.
@@ -120,13 +146,19 @@ impl<'a> Firewall<'a> {
         if commands.iter().any(|command| command.starts_with("nft") || command.starts_with("iptables")) {
             eprintln!("Warning: add these rules to your firewall's configuration, or a reload or reboot removes them");
         }
+        if !commands.is_empty() {
+            eprintln!("Note: {}", self.describe_clients(self.probe().ok()));
+        }
         Ok(())
     }
 
     fn examine(&self) -> (Vec<Line>, Vec<String>) {
-        let (forwarding, mut blockers) = self.forwarding();
+        let probed = self.probe();
+        let (forwarding, mut blockers) = self.forwarding(probed.as_ref());
+        let probed = probed.ok();
         let mut lines = vec![forwarding];
-        for (blocker, line) in self.inbound() {
+        lines.extend(self.egress(probed));
+        for (blocker, line) in self.inbound().into_iter().chain(self.dropped_clients(probed)) {
             lines.extend(blockers.insert(blocker).then_some(line));
         }
         let mut commands = firewalld::missing_bans().unwrap_or_default();
@@ -134,56 +166,82 @@ impl<'a> Firewall<'a> {
             lines.push(Line::new(Grade::Warn, "sources that firewalld bans can reach Pods and node ports"));
         }
         for blocker in &blockers {
-            if blocker.owner != Owner::Other || blocker.rule_in.is_none() {
-                commands.extend(self.commands(blocker));
+            let own_commands = self.commands(blocker);
+            if blocker.owner != Owner::Other || blocker.rule_in.is_none() || own_commands.is_empty() {
+                commands.extend(own_commands);
                 continue;
             }
             let mut text = format!(
                 "--open-firewall does not override the explicit rule in {}. These commands do, and also precede your other rules:",
                 blocker.name()
             );
-            text.extend(self.commands(blocker).iter().map(|command| format!("\n        sudo {command}")));
+            text.extend(own_commands.iter().map(|command| format!("\n        sudo {command}")));
             lines.push(Line::new(Grade::Warn, text));
         }
         if commands.iter().any(|command| command.starts_with("firewall-cmd")) {
             commands.push("firewall-cmd --reload".to_owned());
         }
-        let ufw = Ufw::of_this_machine();
-        match ufw.as_ref().map(|ufw| ufw.missing(&self.needed(), self.pods)).as_deref() {
-            None => {}
-            Some([]) if blockers.iter().any(|blocker| blocker.owner == Owner::Ufw) => {
+        if let Some(ufw) = Ufw::of_this_machine() {
+            let has_blocker = blockers.iter().any(|blocker| blocker.owner == Owner::Ufw);
+            commands.extend(self.examine_ufw(ufw, has_blocker, &mut lines));
+        }
+        lines.push(Line::new(Grade::Ok, self.describe_clients(probed)));
+        let mut seen = BTreeSet::new();
+        commands.retain(|command| seen.insert(command.clone()));
+        (lines, commands)
+    }
+
+    /// Returns the commands.
+    fn examine_ufw(&self, ufw: Ufw, has_blocker: bool, lines: &mut Vec<Line>) -> Vec<String> {
+        let sources = self.sources_for_ufw(&ufw);
+        let mut commands = ufw.missing_bans(self.pods, &self.cluster_addresses(), &sources);
+        if !commands.is_empty() {
+            lines.push(Line::new(Grade::Warn, "ufw's bans do not cover Pods and node ports"));
+        }
+        match &ufw.missing_for(&self.needed(), self.pods, &sources)[..] {
+            [] if has_blocker => {
                 lines.push(Line::new(Grade::Warn, "correct the rule for that source: `sudo ufw status numbered`"));
             }
-            Some([]) => lines.push(Line::new(Grade::Ok, "ufw allows Pods, DNS, and some source on each port")),
-            Some(missing) => {
+            [] => lines.push(Line::new(Grade::Ok, "ufw allows Pods, DNS, and some source on each port")),
+            missing => {
                 for ufw::Missing { traffic, command } in missing {
                     lines.push(Line::new(Grade::Warn, format!("ufw has no rule for {traffic}: run `{command}`")));
                 }
                 let tunnels =
                     Device::ALL.map(|tunnel| ports::Needed { port: tunnel.port(), udp: true, what: "a tunnel" });
                 let needed = [&ports::needed(self.roles)[..], &tunnels].concat();
-                commands.extend(ufw.into_iter().flat_map(|ufw| ufw.additions(&needed, self.pods)));
+                commands.extend(ufw.additions(&needed, self.pods, &sources));
             }
         }
-        let mut seen = BTreeSet::new();
-        commands.retain(|command| seen.insert(command.clone()));
-        (lines, commands)
+        commands
     }
 
-    fn forwarding(&self) -> (Line, BTreeSet<Blocker>) {
-        // No Pod gets the last address of a node's range.
-        let (pods, pod) = (self.pods, self.pods.broadcast());
+    /// No Pod gets the first or the last address of a node's /24. The last two nodes are the least likely to exist.
+    fn unused_addresses(&self) -> [Ipv4Addr; 2] {
+        let last = self.pods.broadcast();
+        let other = Ipv4Addr::from_bits(last.to_bits().saturating_sub(256));
+        [last, other.max(self.pods.network())]
+    }
+
+    fn probe(&self) -> Result<Forwarded, ProbeError> {
+        forwarding::probe(self.unused_addresses())
+    }
+
+    fn forwarding(&self, probed: Result<&Forwarded, &ProbeError>) -> (Line, BTreeSet<Blocker>) {
+        let (pods, [pod, other_pod]) = (self.pods, self.unused_addresses());
         let only = |grade, text: String| (Line::new(grade, text), BTreeSet::new());
-        let untested = match forwarding::probe(pod) {
-            Ok(true) => return only(Grade::Ok, format!("forwards packets from and to {pods} on test interfaces")),
-            Ok(false) => None,
+        let untested = match probed {
+            Ok(Forwarded { between_pods: true, .. }) => {
+                return only(Grade::Ok, format!("forwards packets within {pods} on test interfaces"));
+            }
+            Ok(_) => None,
             Err(error @ ProbeError::Veth(_)) => {
                 return only(Grade::Fail, format!("{error}; it needs CAP_NET_ADMIN and the kernel's module veth"));
             }
             Err(error) => Some(error),
         };
-        let found = [(pod, OUTSIDE), (OUTSIDE, pod)].map(|(from, to)| ask_netd(&[from], to, "--input=tcheck0"));
-        let mut blockers: BTreeSet<_> = found.into_iter().flatten().map(|found| found.blocker).collect();
+        let found = ask_netd(&[pod], other_pod, &format!("--input={POD_INTERFACE}"));
+        let mut blockers: BTreeSet<_> = found.into_iter().map(|found| found.blocker).collect();
         let has_docker = blockers.iter().any(|blocker| blocker.owner == Owner::Docker);
         blockers.retain(|blocker| self.has_netd || blocker.owner != Owner::Docker);
         if untested.is_none() && blockers.is_empty() {
@@ -193,28 +251,29 @@ impl<'a> Firewall<'a> {
                     format!("Docker drops forwarded packets; netd will add rules that admit {pods}"),
                 );
             }
-            let legacy_tables = std::fs::read_to_string("/proc/net/ip_tables_names").unwrap_or_default();
-            if legacy_tables.lines().any(|table| table == "filter") {
-                let owner = if Ufw::of_this_machine().is_some() { Owner::Ufw } else { Owner::Legacy };
-                blockers.insert(Blocker {
-                    chain: "ip filter FORWARD".to_owned(),
-                    owner,
-                    rule_in: None,
-                    is_input: false,
-                });
-            }
+            blockers.extend(Blocker::legacy(Traffic::BetweenPods));
         }
         let names = blockers.iter().map(Blocker::name).collect::<Vec<_>>().join(" and ");
         let (grade, text) = match (untested, names.is_empty()) {
             (Some(why), true) => (Grade::Warn, format!("forwarding was not tested: {why}")),
             (Some(why), false) => (Grade::Warn, format!("forwarding was not tested: {why}; {names} may drop {pods}")),
-            (None, false) => (Grade::Fail, format!("forwarding: packets from or to {pods} are dropped by {names}")),
+            (None, false) => (Grade::Fail, format!("forwarding: packets within {pods} are dropped by {names}")),
             (None, true) => {
                 let remedy = "find the firewall's rule with `sudo nft list ruleset`, and admit that range";
-                (Grade::Fail, format!("forwarding: packets from or to {pods} are dropped; {remedy}"))
+                (Grade::Fail, format!("forwarding: packets within {pods} are dropped; {remedy}"))
             }
         };
         (Line::new(grade, text), blockers)
+    }
+
+    /// Limiting it is the administrator's decision, so there is no command for it.
+    fn egress(&self, probed: Option<Forwarded>) -> Option<Line> {
+        probed.filter(|probed| probed.between_pods && !probed.to_outside)?;
+        let text = format!(
+            "the firewall may drop connections from {} to other addresses; Pods need at least the nodes' addresses",
+            self.pods
+        );
+        Some(Line::new(Grade::Warn, text))
     }
 
     fn needed(&self) -> Vec<ports::Needed> {
@@ -225,10 +284,11 @@ impl<'a> Firewall<'a> {
     /// Evaluates the rules for connections that others open. Only a certain drop of a known peer's packet is a failure.
     fn inbound(&self) -> BTreeMap<Blocker, Line> {
         let (pod, mut lines) = (self.pods.broadcast(), BTreeMap::new());
-        let mut evaluate = |peers: Vec<Ipv4Addr>, stand_in, to, flags: &str, what: &str| {
+        let mut evaluate = |peers: Vec<Ipv4Addr>, stand_in, traffic: Traffic, flags: &str, what: &str| {
+            let to = if traffic == Traffic::ToNode { self.address } else { pod };
             let sources = if peers.is_empty() { &[stand_in] } else { &peers[..] };
             for Dropped { blocker, source, is_certain } in ask_netd(sources, to, flags) {
-                let (name, blocker) = (blocker.name(), Blocker { is_input: to != pod, ..blocker });
+                let (name, blocker) = (blocker.name(), Blocker { traffic, ..blocker });
                 if is_certain && !peers.is_empty() {
                     lines.insert(
                         blocker,
@@ -242,7 +302,6 @@ impl<'a> Firewall<'a> {
                 }
             }
         };
-        let address = |text: &str| text.split([':', '/']).next()?.parse::<Ipv4Addr>().ok();
         let nodes = |only_members: bool| {
             let peers = self.peers.iter().filter(|peer| !only_members || !peer.api_addresses.is_empty());
             peers.filter_map(|peer| address(&peer.address)).collect::<Vec<_>>()
@@ -252,13 +311,20 @@ impl<'a> Firewall<'a> {
             // Not every peer uses the tunnel, so the probes decide.
             let is_tunnel = Device::ALL.map(Device::port).contains(&port);
             let peers = if is_tunnel { Vec::new() } else { nodes(matches!(port, AGENT | PEER)) };
-            evaluate(peers, self.address, self.address, &flags, &format!("port {port} ({what})"));
+            evaluate(peers, self.address, Traffic::ToNode, &flags, &format!("port {port} ({what})"));
         }
-        evaluate(Vec::new(), pod, self.address, &format!("--input-port={DNS_PORT} --input=trl-probe"), "cluster DNS");
-        evaluate(self.peers.iter().filter_map(|peer| address(&peer.pod_cidr)).collect(), pod, pod, "--tcp", "Pods");
+        evaluate(
+            Vec::new(),
+            pod,
+            Traffic::ToNode,
+            &format!("--input-port={DNS_PORT} --input=trl-probe"),
+            "cluster DNS",
+        );
+        let remote_pods = self.peers.iter().filter_map(|peer| address(&peer.pod_cidr)).collect();
+        evaluate(remote_pods, pod, Traffic::BetweenPods, "--tcp", "Pods");
         // Node ports send with the node's address. In a tunnel, its route does not tell the interface.
         if active_tunnel().is_none() {
-            evaluate(nodes(false), self.address, pod, "--tcp", "Pods");
+            evaluate(nodes(false), self.address, Traffic::ToPods, "--tcp", "Pods");
         }
         lines
     }
@@ -279,32 +345,67 @@ impl<'a> Firewall<'a> {
                 let ports: String =
                     self.ports().map(|(port, protocol)| format!(" --add-port={port}/{protocol}")).collect();
                 let policy = "firewall-cmd --permanent --policy=trellis";
-                vec![
+                let mut commands = vec![
                     format!("firewall-cmd --permanent{ports}"),
                     format!("firewall-cmd --permanent --zone=trusted --add-source={pods}"),
                     "firewall-cmd --permanent --new-policy=trellis".to_owned(),
                     format!("{policy} --add-ingress-zone=ANY"),
                     format!("{policy} --add-egress-zone=ANY"),
-                    format!("{policy} --add-rich-rule='rule family=ipv4 destination address={pods} accept'"),
-                ]
+                ];
+                for source in self.sources_for_firewalld() {
+                    let from = if source == ANYONE { String::new() } else { format!(" source address={source}") };
+                    let rule = format!("rule family=ipv4{from} destination address={pods} accept");
+                    commands.push(format!("{policy} --add-rich-rule='{rule}'"));
+                }
+                commands
             }
-            _ if blocker.is_input => {
-                let to =
+            _ if blocker.traffic == Traffic::ToNode => {
+                let port =
                     |(port, protocol)| (format!("{protocol} dport {port}"), format!("-p {protocol} --dport {port}"));
-                let dns = ["udp", "tcp"].map(|protocol| to((DNS_PORT, protocol)));
-                let dns =
-                    dns.map(|(nft, iptables)| (format!("ip saddr {pods} {nft}"), format!("-s {pods} {iptables}")));
-                self.ports().map(to).chain(dns).filter_map(|(nft, iptables)| blocker.accept(&nft, &iptables)).collect()
+                let mut sources = self.peer_addresses();
+                if sources.is_empty() || blocker.treats_sources_alike {
+                    sources = vec![ANYONE];
+                }
+                let own = sources.iter().flat_map(|source| self.ports().map(move |own| (*source, port(own))));
+                let dns = ["udp", "tcp"].map(|protocol| (pods, port((DNS_PORT, protocol))));
+                own.chain(dns)
+                    .filter_map(|(source, (nft, iptables))| blocker.accept_from(source, &nft, &iptables))
+                    .collect()
             }
             _ => {
-                let accept = |end| blocker.accept(&format!("ip {end}addr {pods}"), &format!("-{end} {pods}"));
-                ['s', 'd'].into_iter().filter_map(accept).collect()
+                let mut commands = Vec::new();
+                if blocker.traffic == Traffic::BetweenPods {
+                    commands.extend(blocker.accept(&format!("ip saddr {pods}"), &format!("-s {pods}")));
+                }
+                for source in self.sources(blocker.treats_sources_alike, Vec::new()) {
+                    commands.extend(blocker.accept_from(source, &format!("ip daddr {pods}"), &format!("-d {pods}")));
+                }
+                commands
             }
         }
     }
 }
 
 impl Blocker {
+    /// The suspect when netd, which cannot read the rules of `iptables-legacy`, names no chain.
+    fn legacy(traffic: Traffic) -> Option<Self> {
+        let tables = std::fs::read_to_string("/proc/net/ip_tables_names").ok()?;
+        tables.lines().any(|table| table == "filter").then(|| Self {
+            chain: "ip filter FORWARD".to_owned(),
+            owner: if Ufw::of_this_machine().is_some() { Owner::Ufw } else { Owner::Legacy },
+            rule_in: None,
+            treats_sources_alike: false,
+            traffic,
+        })
+    }
+
+    fn accept_from(&self, source: Ipv4Network, nft: &str, iptables: &str) -> Option<String> {
+        if source == ANYONE {
+            return self.accept(nft, iptables);
+        }
+        self.accept(&format!("ip saddr {source} {nft}"), &format!("-s {source} {iptables}"))
+    }
+
     fn name(&self) -> String {
         let owner = match self.owner {
             Owner::Docker => "Docker's",
@@ -334,6 +435,11 @@ impl Blocker {
             _ => None,
         }
     }
+}
+
+/// The address in `ADDRESS:PORT` or in a CIDR.
+fn address(text: &str) -> Option<Ipv4Addr> {
+    text.split([':', '/']).next()?.parse().ok()
 }
 
 fn active_tunnel() -> Option<Device> {
@@ -377,7 +483,13 @@ mod tests {
     #[test]
     fn a_chain_name_never_becomes_code() {
         for chain in ["inet a;reboot b", "inet $(id) b", "inet a b drop", "inet a \x1b[2J"] {
-            let blocker = Blocker { chain: chain.to_owned(), owner: Owner::Other, rule_in: None, is_input: false };
+            let blocker = Blocker {
+                chain: chain.to_owned(),
+                owner: Owner::Other,
+                rule_in: None,
+                treats_sources_alike: false,
+                traffic: Traffic::ToPods,
+            };
             assert_eq!(blocker.accept("", ""), None, "{chain}");
             assert!(!blocker.name().contains('\x1b'));
         }

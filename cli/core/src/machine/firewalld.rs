@@ -5,6 +5,8 @@
 
 use std::{fs, process::Command};
 
+use ipnetwork::Ipv4Network;
+
 /// netd's `BAN_MARK`.
 const MARK: &str = "mark set=0x20001000";
 
@@ -13,8 +15,26 @@ pub(super) fn missing_bans() -> Option<Vec<String>> {
     let settings =
         fs::metadata("/run/firewalld").and_then(|_| fs::read_to_string("/etc/firewalld/firewalld.conf")).ok()?;
     let default = settings.lines().find_map(|line| line.strip_prefix("DefaultZone=")).unwrap_or("public");
+    Some(commands(&list_zones()?, default))
+}
+
+pub(super) fn list_zones() -> Option<String> {
     let zones = Command::new("firewall-cmd").args(["--permanent", "--list-all-zones"]).output().ok()?;
-    Some(commands(&String::from_utf8_lossy(&zones.stdout), default))
+    Some(String::from_utf8_lossy(&zones.stdout).into_owned())
+}
+
+/// The sources of the zones that admit anything. `None` if neither a zone nor a rich rule admits by source.
+pub(super) fn allow_list(zones: &str, pods: Ipv4Network) -> Option<Vec<Ipv4Network>> {
+    let (mut sources, mut has_rule) = (Vec::<&str>::new(), false);
+    for (_, text) in sections(zones).filter(|(zone, _)| !matches!(*zone, "drop" | "block")) {
+        for line in text.lines().map(str::trim) {
+            sources.extend(line.strip_prefix("sources:").into_iter().flat_map(str::split_whitespace));
+            has_rule |= line.starts_with("rule ") && line.contains(" source ") && line.contains(" accept");
+        }
+    }
+    sources.retain(|source| source.parse::<Ipv4Network>().ok() != Some(pods));
+    let networks = sources.iter().filter_map(|source| source.parse::<Ipv4Network>().ok());
+    (has_rule || !sources.is_empty()).then(|| networks.collect())
 }
 
 fn commands(zones: &str, default_zone: &str) -> Vec<String> {
@@ -69,6 +89,16 @@ public (default)
     rule family="ipv4" source address="192.0.2.2" log prefix="no drop" accept
     rule priority="9" family="ipv4" source address="0.0.0.0/0" drop
 "#;
+
+    #[test]
+    fn a_zone_or_a_rule_for_some_sources_is_an_allow_list() -> Result<(), ipnetwork::IpNetworkError> {
+        let pods = "10.244.0.0/16".parse()?;
+        let default = "drop\n  sources: 192.0.2.9\n\ntrusted\n  sources: 10.244.0.0/16\n\npublic\n  sources:";
+        assert_eq!(allow_list(default, pods), None);
+        assert_eq!(allow_list(&format!("{default} 192.0.2.0/28 ipset:x"), pods), Some(vec!["192.0.2.0/28".parse()?]));
+        assert_eq!(allow_list(ZONES, pods), Some(Vec::new()));
+        Ok(())
+    }
 
     #[test]
     fn only_bans_are_marked_and_only_once() {

@@ -1,6 +1,6 @@
-//! Sends packets through this machine's forward hook, between two temporary network namespaces.
+//! Sends packets through this machine's forward hook, between temporary network namespaces.
 //!
-//! The machine gets two veth pairs with a host route each. They vanish with the namespaces, even after SIGKILL.
+//! The machine gets three veth pairs with a host route each. They vanish with the namespaces, even after SIGKILL.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
@@ -17,6 +17,8 @@ use trellis_sandbox::{SandboxError, netns};
 
 /// Stands for another machine. It is reserved for documentation (RFC 5737).
 pub(super) const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 254);
+/// It has the prefix of Pods' interfaces, which firewalls may match.
+pub(super) const POD_INTERFACE: &str = "trl-check0";
 /// A link without ARP sends to its own address, so both ends have the same.
 const MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 const ATTEMPTS: usize = 5;
@@ -40,21 +42,33 @@ pub(super) enum ProbeError {
     Io(#[from] io::Error),
 }
 
-/// Whether the machine forwards new connections both from and to `pod`, an address that nothing uses.
-pub(super) fn probe(pod: Ipv4Addr) -> Result<bool, ProbeError> {
+/// Which new connections the machine forwards.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Forwarded {
+    pub between_pods: bool,
+    pub to_outside: bool,
+    pub from_outside: bool,
+}
+
+/// `pods` are two addresses of the Pod range that nothing uses.
+pub(super) fn probe(pods: [Ipv4Addr; 2]) -> Result<Forwarded, ProbeError> {
     super::block_on(async || {
         let (connection, host, _) = rtnetlink::new_connection()?;
         tokio::spawn(connection);
-        let (pod, outside) = (Peer::new(pod)?, Peer::new(OUTSIDE)?);
+        let (pod, other_pod, outside) = (Peer::new(pods[0])?, Peer::new(pods[1])?, Peer::new(OUTSIDE)?);
         let mut links = Vec::new();
         let result = async {
-            for (peer, name) in [(&pod, "tcheck0"), (&outside, "tcheck1")] {
+            for (peer, name) in [(&pod, POD_INTERFACE), (&other_pod, "trl-check1"), (&outside, "tcheck0")] {
                 let index = peer.add_veth(&host, name).await?;
                 links.push(index);
                 fs::write(format!("/proc/sys/net/ipv4/conf/{name}/forwarding"), "1")?;
                 peer.add_routes(&host, index).await?;
             }
-            Ok(pod.reaches(&outside)? && outside.reaches(&pod)?)
+            Ok(Forwarded {
+                between_pods: pod.reaches(&other_pod)?,
+                to_outside: pod.reaches(&outside)?,
+                from_outside: outside.reaches(&pod)?,
+            })
         }
         .await;
         // The kernel removes a namespace's links only some time later.

@@ -1,10 +1,13 @@
 //! Finds the rules that a node needs and an active ufw lacks, from ufw's files. Only root can read them.
 
+mod sources;
+
 use std::fs;
 use std::net::Ipv4Addr;
 
 use ipnetwork::Ipv4Network;
 
+use super::firewall::ANYONE;
 use super::ports::Needed;
 
 /// netd's DNS server, to which the cluster's DNS address is redirected.
@@ -19,6 +22,7 @@ struct Rule {
     ports: String,
     destination: Ipv4Network,
     source: Ipv4Network,
+    has_interface: bool,
 }
 
 /// Traffic that must pass. `None` stands for addresses that are not known here, which any rule may mean.
@@ -28,6 +32,12 @@ struct Flow {
     port: Option<(u16, &'static str)>,
     destination: Option<Ipv4Network>,
     source: Option<Ipv4Network>,
+}
+
+impl Flow {
+    fn forwarded(source: Ipv4Network, pods: Ipv4Network) -> Self {
+        Self { routed: true, port: None, destination: Some(pods), source: Some(source) }
+    }
 }
 
 /// A rule to add.
@@ -69,6 +79,11 @@ impl Ufw {
 
     /// `pods` is the Pod CIDR.
     pub fn missing(&self, ports: &[Needed], pods: Ipv4Network) -> Vec<Missing> {
+        self.missing_for(ports, pods, &[ANYONE])
+    }
+
+    /// `sources` must reach the Pods.
+    pub(super) fn missing_for(&self, ports: &[Needed], pods: Ipv4Network, sources: &[Ipv4Network]) -> Vec<Missing> {
         let mut missing = Vec::new();
         let mut require = |flows: &[Flow], traffic, rule: String| {
             if !flows.iter().all(|flow| self.passes(flow)) {
@@ -86,16 +101,21 @@ impl Ufw {
         let from_pods = Flow { source: Some(pods), ..Flow::default() };
         let dns = ["udp", "tcp"].map(|protocol| Flow { port: Some((DNS_PORT, protocol)), ..from_pods });
         require(&dns, "cluster DNS", dns_rule(pods));
-        require(&[Flow { routed: true, ..from_pods }], "traffic from Pods", format!("route allow from {pods}"));
-        let to_pods = Flow { routed: true, destination: Some(pods), ..Flow::default() };
-        require(&[to_pods], "traffic to Pods", format!("route allow to {pods}"));
+        // A rule for Pods that names a destination limits their egress on purpose.
+        let has_rule = self.rules.iter().any(|rule| rule.routed && rule.allows && rule.source == pods);
+        let egress = Flow { routed: true, destination: has_rule.then_some(pods), ..from_pods };
+        require(&[egress], "traffic from Pods", format!("route allow from {pods}"));
+        for &source in sources {
+            let from = if source == ANYONE { String::new() } else { format!(" from {source}") };
+            require(&[Flow::forwarded(source, pods)], "traffic to Pods", format!("route allow{from} to {pods}"));
+        }
         missing
     }
 
     /// The commands, without sudo, for what only a default policy drops. ufw would turn an equal `deny` rule into `allow`.
-    pub(super) fn additions(self, ports: &[Needed], pods: Ipv4Network) -> Vec<String> {
-        let mut missing = self.missing(ports, pods);
-        let denied = Self { accepts_incoming: true, accepts_routed: true, ..self }.missing(ports, pods);
+    pub(super) fn additions(self, ports: &[Needed], pods: Ipv4Network, sources: &[Ipv4Network]) -> Vec<String> {
+        let mut missing = self.missing_for(ports, pods, sources);
+        let denied = Self { accepts_incoming: true, accepts_routed: true, ..self }.missing_for(ports, pods, sources);
         missing.retain(|rule| !denied.contains(rule));
         missing.iter().map(|rule| rule.command.trim_start_matches("sudo ").to_owned()).collect()
     }
@@ -126,6 +146,7 @@ impl Rule {
             ports: ports.to_owned(),
             destination: destination.parse().ok()?,
             source: source.parse().ok()?,
+            has_interface: direction.contains("in_"),
         })
     }
 

@@ -45,6 +45,9 @@ pub struct Args {
     /// First run the firewall commands that the check would print
     #[arg(long)]
     open_firewall: bool,
+    /// Clients that must reach node ports, load balancers and host ports (repeatable; 0.0.0.0/0 is anyone)
+    #[arg(long, value_name = "CIDR")]
+    publish_to: Vec<Ipv4Network>,
     /// For install.sh: a firewall or a full disk must not prevent an installation or an upgrade
     #[arg(long, hide = true, env = "TRELLIS_INSTALLING")]
     installing: bool,
@@ -71,7 +74,8 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
     let pods = range.unwrap_or_else(|| pod_range(status.as_ref()));
     let address = known.as_ref().map(|node| node.advertise_address);
     let peers = peers::list(&args.run_dir, known.as_ref().map(|node| node.node_name.as_str())).await;
-    let firewall = Firewall::new(roles, pods, address).with_netd(status.is_some(), &peers);
+    let firewall =
+        Firewall::new(roles, pods, address).with_netd(status.is_some(), &peers).with_clients(&args.publish_to);
     if args.open_firewall {
         if known.is_some() && range.is_none() {
             return Err(CliError::Usage("cannot read the cluster's Pod range; use sudo, or pass --pod-cidr".into()));

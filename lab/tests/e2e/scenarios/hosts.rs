@@ -78,8 +78,9 @@ fn ufw(_: &mut Cluster) -> Outcome {
     let broken = node_check(&cluster, "n2", "FAIL  cluster DNS");
     assert!(broken.code == 1 && broken.stdout.contains(&format!("(with ufw: `sudo {}`)", dns[0])), "{broken:?}");
 
-    let deny = "ufw insert 1 deny 51820/udp; trellis node check --open-firewall --skip-dns";
-    shell(&cluster, "n1", &format!("{deny}; ufw status | grep '^51820/udp *DENY'")).ok();
+    let deny = "ufw insert 1 deny 51820/udp; ufw deny from 203.0.113.9; trellis node check --open-firewall --skip-dns";
+    let opened = shell(&cluster, "n1", &format!("{deny}; ufw status | grep '^51820/udp *DENY'")).ok();
+    assert!(opened.contains("host ports, except 203.0.113.9"), "{opened}");
     shell(&cluster, "n2", dns[0]).ok();
     let healthy = node_check(&cluster, "n2", "ok    cluster DNS answers");
     assert!(healthy.stdout.contains("ok    ufw allows"), "{healthy:?}");
@@ -128,9 +129,13 @@ fn unfit(cluster: &mut Cluster) -> Outcome {
     let overlay = "mkdir l u w; mount -t overlay -o lowerdir=l,upperdir=u,workdir=w none $PWD";
     let check = "trellis node check";
     let ban = "nft add rule inet t c ip saddr 10.9.0.1 drop";
+    let strict = "nft add rule inet t c ip saddr 10.244.0.0/16 accept";
     let cases = [
         (format!("{check}; echo left: $(ls -A; ip -o link show type veth; ip route)."), 0, "left: ."),
-        (format!("{forward}; nft add rule inet t c ip saddr 10.244.0.0/16 accept; {check}"), 1, "chain \"inet t c\""),
+        (format!("{forward}; {check}"), 1, "chain \"inet t c\""),
+        (format!("{forward}; {check} --open-firewall"), 0, "host ports admit anyone"),
+        (format!("{forward}; {strict}; {check} --open-firewall"), 0, "host ports admit only the sources"),
+        (format!("{forward}; {strict}; {check} --publish-to 10.8.0.0/24"), 0, "saddr 10.8.0.0/24 ip daddr 10.244"),
         (format!("{forward}; TRELLIS_INSTALLING=true {check}"), 0, "warn  forwarding"),
         (format!("{forward}; {init}; {check} --pod-cidr 10.7.0.0/16"), 1, "Warning: forwarding"),
         (format!("{forward}; {init} --open-firewall; {check} --pod-cidr 10.7.0.0/16"), 0, "ok    forwards"),
