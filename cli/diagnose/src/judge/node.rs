@@ -87,7 +87,8 @@ pub(super) fn examine(node: &Node, now: Timestamp) -> Report {
                  starts only critical Pods"
             }
             "NetworkUnavailable" if text(&problem.reason) == trellis_model::forwarding::PROBES_FAILED => {
-                "repair its Pod traffic; the condition then ends by itself. Until then it takes no new Pods"
+                "repair its Pod traffic, or allow the probes' port 7947/udp; the condition then ends by itself. Until \
+                 then other nodes are preferred"
             }
             "NetworkUnavailable" => "`trellis net tunnels` shows which node lacks its tunnel, and why",
             _ => continue,

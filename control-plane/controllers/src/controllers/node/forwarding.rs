@@ -1,10 +1,15 @@
-//! Takes a node out of use whose own probes fail, unless those of most nodes do. A broken pair blames neither end.
+//! Marks a node whose own probes fail, unless those of most nodes do. A broken pair blames neither end.
+//!
+//! A filter may drop the probes alone, so the scheduler and load balancers only prefer other nodes.
 
 use k8s_openapi::api::core::v1::Node;
 use trellis_model::forwarding::Forwarding;
 
 use super::reach::{self, Finding};
 use crate::reconcile::{Cache, Change, Context, Item};
+
+/// An earlier leader would never remove the `PreferNoSchedule` taint.
+const FEATURE_LEVEL: u32 = 8;
 
 fn state(node: &Item<Node>) -> Option<Forwarding> {
     Forwarding::of(&node.object.metadata)
@@ -30,7 +35,7 @@ pub(super) fn refine(routes: Finding, node: &Item<Node>, cache: &Cache) -> Findi
         _ => return routes,
     };
     let all = cache.all::<Node>().filter_map(|node| state(node));
-    if matches!(routes, Finding::CutOff(_)) || Forwarding::most_fail(all) {
+    if matches!(routes, Finding::CutOff(_)) || Forwarding::most_fail(all) || cache.feature_level() < FEATURE_LEVEL {
         return routes;
     }
     Finding::ProbesFail(format!("The node {symptom}. `trellis why node/{}` shows the cause.", node.name()))

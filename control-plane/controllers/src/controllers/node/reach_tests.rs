@@ -64,7 +64,7 @@ fn the_message_names_the_peers_and_says_what_to_do() {
 }
 
 #[test]
-fn failing_probes_take_only_a_minority_out_of_use() {
+fn failing_probes_make_only_a_minority_the_last_choice() {
     let mut sim = crate::simulation::Sim::with_nodes(3).with_live_nodes();
     let names: Vec<String> = sim.list::<Node>().into_iter().filter_map(|node| node.metadata.name).collect();
     for (states, expected) in [
@@ -81,5 +81,10 @@ fn failing_probes_take_only_a_minority_out_of_use() {
         }
         sim.run();
         assert_eq!(sim.list::<Node>().iter().map(is_cut_off).collect::<Vec<_>>(), expected, "{states:?}");
+        for (node, is_failing) in sim.list::<Node>().into_iter().zip(expected) {
+            let taints = node.spec.unwrap().taints.unwrap_or_default();
+            let effects: Vec<&str> = taints.iter().map(|taint| taint.effect.as_str()).collect();
+            assert_eq!(effects.concat(), if is_failing { "PreferNoSchedule" } else { "" }, "{states:?}");
+        }
     }
 }

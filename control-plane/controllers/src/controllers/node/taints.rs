@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{Node, Taint};
 use trellis_model::evacuation::Evacuation;
 use trellis_model::{conditions, taints as keys};
 
-use super::{Input, NETWORK_UNAVAILABLE, Timing, ready_status};
+use super::{Input, NETWORK_UNAVAILABLE, Timing, reach, ready_status};
 use crate::nodes::NodeHealth;
 use crate::reconcile::Now;
 
@@ -58,7 +58,11 @@ pub(super) fn wanted(node: &Node, input: &Input<'_>, timing: Timing) -> Vec<(&'s
         ("PIDPressure", keys::PID_PRESSURE),
     ];
     let pressed = by_condition.into_iter().filter(|(type_, _)| conditions::is_true(list, type_));
-    out.extend(pressed.map(|(_, key)| (key, keys::NO_SCHEDULE)));
+    for (type_, key) in pressed {
+        // A filter may drop only the probes, so the node remains a choice.
+        let is_preference = type_ == NETWORK_UNAVAILABLE && reach::has_failed_probes(node);
+        out.push((key, if is_preference { keys::PREFER_NO_SCHEDULE } else { keys::NO_SCHEDULE }));
+    }
     out
 }
 
@@ -68,8 +72,8 @@ pub(super) fn apply(node: &mut Node, wanted: Vec<(&'static str, &'static str)>, 
     let spec = node.spec.get_or_insert_default();
     let mut taints = spec.taints.take().unwrap_or_default();
     taints.retain(|t| {
-        let managed =
-            t.key == keys::FLAPPING || (MANAGED.contains(&t.key.as_str()) && t.effect != keys::PREFER_NO_SCHEDULE);
+        let has_preference = t.key == keys::FLAPPING || t.key == keys::NETWORK_UNAVAILABLE;
+        let managed = has_preference || (MANAGED.contains(&t.key.as_str()) && t.effect != keys::PREFER_NO_SCHEDULE);
         !managed || wanted.iter().any(|(k, e)| t.key == *k && t.effect == *e)
     });
     for (key, effect) in wanted {

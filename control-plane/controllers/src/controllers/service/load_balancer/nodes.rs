@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use k8s_openapi::api::core::v1::{ContainerPort, Node, Service};
+use trellis_model::conditions;
+use trellis_model::forwarding::PROBES_FAILED;
 use trellis_model::virtual_ip::EXCLUDE_LABEL;
 
 use super::{ingress, ports};
-use crate::controllers::node::{AGENT_READY, reach};
+use crate::controllers::node::{AGENT_READY, NETWORK_UNAVAILABLE, reach};
 use crate::controllers::service::backends::HEADLESS_LABEL;
 use crate::controllers::service::slices;
 use crate::reconcile::builtin::{is_dead, node_of, ready_status};
@@ -24,6 +26,8 @@ pub(super) struct Candidate {
     reported_ready: bool,
     /// It has no route to most other nodes' Pods.
     cut_off: bool,
+    /// Only its probes say that it is cut off.
+    probes_fail: bool,
 }
 
 impl Candidate {
@@ -34,10 +38,12 @@ impl Candidate {
         }
         let internal = object.status.as_ref()?.addresses.iter().flatten().filter(|a| a.type_ == "InternalIP");
         let last_report = object.metadata.annotations.as_ref().and_then(|all| all.get(AGENT_READY));
+        let network = conditions::find(object.status.as_ref()?.conditions.as_ref(), NETWORK_UNAVAILABLE);
         Some(Self {
             address: internal.filter_map(|a| a.address.parse().ok()).find(|ip| is_routable(*ip))?,
             reported_ready: last_report.map(String::as_str).or(ready_status(object)) == Some("True"),
             cut_off: reach::is_cut_off(object),
+            probes_fail: network.is_some_and(|condition| condition.reason.as_deref() == Some(PROBES_FAILED)),
         })
     }
 }
@@ -48,20 +54,23 @@ pub(super) fn addresses(service: &Item<Service>, cache: &Cache) -> BTreeSet<Ipv4
     let listed: BTreeSet<Ipv4Addr> =
         ingress(&service.object).iter().filter_map(|entry| entry.ip.as_ref()?.parse().ok()).collect();
     let with_endpoints = nodes_with_endpoints(service, cache);
-    let mut addresses = BTreeSet::new();
+    let (mut addresses, mut last_choice) = (BTreeSet::new(), BTreeSet::new());
     for node in cache.all::<Node>() {
-        let Some(Candidate { address, reported_ready, cut_off }) = Candidate::of(node) else { continue };
+        let Some(Candidate { address, reported_ready, cut_off, probes_fail }) = Candidate::of(node) else { continue };
         // The rules stay in the kernel while a node is not Ready, as when its netd restarts.
         let forwards = reported_ready || listed.contains(&address);
         let reaches_pods = !(is_local || cut_off) || with_endpoints.contains(node.name());
         if forwards && reaches_pods {
             addresses.insert(address);
+        } else if forwards && probes_fail && !is_local {
+            last_choice.insert(address);
         }
     }
     for address in taken_by_host_ports(service, cache) {
         addresses.remove(&address);
+        last_choice.remove(&address);
     }
-    addresses
+    if addresses.is_empty() { last_choice } else { addresses }
 }
 
 /// A terminating endpoint counts while it serves, so that its flows can finish.

@@ -154,6 +154,7 @@ fn a_node_is_listed_for_as_long_as_it_forwards() {
         (vec![ready("Unknown", "NodeStatusUnknown")], Some("True"), [false, false]),
         (unavailable("GossipUnreachable"), None, [true, true]),
         (unavailable("NoRouteCreated"), None, [false, false]),
+        (unavailable("PodTrafficDropped"), None, [true, true]),
     ] {
         let mut object = node("n0", "4", "8Gi");
         set_address(&mut object, ALL[0]);
