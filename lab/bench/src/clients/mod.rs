@@ -58,7 +58,8 @@ pub(crate) fn run(bench: &mut Bench<'_>) -> Result<()> {
             rounds: bench.request.failovers.min(MAX_ROUNDS),
         };
         setup.power_cuts(bench)?;
-        setup.reboots(bench)
+        setup.reboots(bench, 2)?;
+        setup.reboots(bench, 1)
     })
 }
 
@@ -75,11 +76,15 @@ fn require_programs() -> Result<()> {
 
 impl Setup<'_> {
     /// Starts new servers and clients. Returns the node that is to go down, once the clients are connected to its Pod.
-    fn connect(&self, bench: &Bench<'_>, round: usize, kinds: &[Client]) -> Result<(String, Clients)> {
+    fn connect(&self, bench: &Bench<'_>, round: usize, kinds: &[Client], replicas: usize) -> Result<(String, Clients)> {
         servers::remove(bench.api)?;
         let (leader, worker) = (failover::leader_of(bench.api)?, self.worker.to_owned());
         let (node, other) = if round.is_multiple_of(2) { (leader, worker) } else { (worker, leader) };
-        let placement = if kinds == IN_REBOOTS { Placement::Only(&other) } else { Placement::Avoid(self.client_node) };
+        let placement = match replicas {
+            1 => Placement::Single(&other),
+            _ if kinds == IN_REBOOTS => Placement::Only(&other),
+            _ => Placement::Avoid(self.client_node),
+        };
         let victim = servers::deploy(bench.api, &node, placement)?;
         let mut clients = Clients::start(self.client_pod, self.service, victim, kinds)?;
         clients.record(LIMIT, |log| kinds.iter().all(|kind| log.was_connected(*kind, Instant::now())))?;
@@ -97,7 +102,7 @@ impl Setup<'_> {
         let mut times = IN_POWER_CUTS.map(|kind| (kind, Vec::new()));
         for round in 1..=self.rounds {
             bench.progress.now(&format!("power cut with connected clients, {round} of {}", self.rounds));
-            let (node, mut clients) = self.connect(bench, round, &IN_POWER_CUTS)?;
+            let (node, mut clients) = self.connect(bench, round, &IN_POWER_CUTS, 2)?;
             let cut = Instant::now();
             bench.lab.kill(&node)?;
             // The node stays off meanwhile, because its return could end the connections too.
@@ -121,15 +126,17 @@ impl Setup<'_> {
         Ok(())
     }
 
-    fn reboots(&self, bench: &mut Bench<'_>) -> Result<()> {
+    /// Each round ends when the original has taken its place back, and its replacement is gone.
+    fn reboots(&self, bench: &mut Bench<'_>, replicas: usize) -> Result<()> {
+        let reboots = if replicas == 1 { "reboots of a single replica" } else { "reboots" };
         let mut results = IN_REBOOTS.map(|kind| (kind, Vec::new()));
         for round in 1..=self.rounds {
             bench.progress.now(&format!("reboot with connected clients, {round} of {}", self.rounds));
-            let (node, mut clients) = self.connect(bench, round, &IN_REBOOTS)?;
+            let (node, mut clients) = self.connect(bench, round, &IN_REBOOTS, replicas)?;
             let begin = Instant::now();
             let stopped = bench.lab.shut_down(&node, LIMIT);
             stopped.and(failover::revive(bench, &node))?;
-            servers::wait_for_replica(bench.api, &node)?;
+            servers::wait_for_replica(bench.api, &node, replicas)?;
             // Any Pod's answer counts now, and the restarted one may have its former address.
             clients.log.victim = Ipv4Addr::UNSPECIFIED;
             let back = Instant::now();
@@ -147,7 +154,7 @@ impl Setup<'_> {
                 bench.progress.done(&format!("{}: the last error in a reboot was: {error}", kind.label()));
             }
             let unit = if kind == Client::GrpcStream { "messages" } else { "requests" };
-            let name = format!("{}: failures in {} reboots, {} {unit}", kind.label(), self.rounds, results.len());
+            let name = format!("{}: failures in {} {reboots}, {} {unit}", kind.label(), self.rounds, results.len());
             bench.report.add(failures(name, errors.len()));
         }
         Ok(())

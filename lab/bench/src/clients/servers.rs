@@ -1,4 +1,4 @@
-//! Two replicas of `server.py` and Redis behind a Service.
+//! Replicas of `server.py` and Redis behind a Service.
 
 use std::{net::Ipv4Addr, path::Path};
 
@@ -15,7 +15,6 @@ use crate::{
 
 const NAME: &str = "servers";
 const SELECTOR: &str = "app=servers";
-const REPLICAS: usize = 2;
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const HTTP_PORT: u16 = 8080;
 const GRPC_PORT: u16 = 9090;
@@ -31,31 +30,39 @@ pub(super) fn create_service(api: &Api) -> Result<Ipv4Addr> {
     services::cluster_ip(&api.get("Service", NAMESPACE, NAME)?.unwrap_or_default())
 }
 
-/// Where the replica runs whose node stays up.
+/// Where the replicas run.
 #[derive(Clone, Copy)]
 pub(super) enum Placement<'a> {
-    /// Each replica needs a node of its own, other than this one.
+    /// Each of two needs a node of its own, other than this one.
     Avoid(&'a str),
-    /// The replacement must share this node, so the replica has to move back afterwards.
+    /// The second of two runs on this node, which the replacement must share.
     Only(&'a str),
+    /// There is one, and its replacement runs on this node.
+    Single(&'a str),
+}
+
+impl Placement<'_> {
+    fn replicas(self) -> usize {
+        if matches!(self, Self::Single(_)) { 1 } else { 2 }
+    }
 }
 
 /// Starts one replica on `victim`, and returns its address.
 pub(super) fn deploy(api: &Api, victim: &str, placement: Placement<'_>) -> Result<Ipv4Addr> {
     api.apply(&deployment(victim, placement))?;
-    wait_for_replica(api, victim)
+    wait_for_replica(api, victim, placement.replicas())
 }
 
-pub(super) fn wait_for_replica(api: &Api, victim: &str) -> Result<Ipv4Addr> {
-    wait::until(&format!("two Ready servers, one of them on {victim}"), LIMIT, || {
+pub(super) fn wait_for_replica(api: &Api, victim: &str, replicas: usize) -> Result<Ipv4Addr> {
+    wait::until(&format!("{replicas} Ready servers, one of them on {victim}"), LIMIT, || {
         let pods = api.list("Pod", NAMESPACE, SELECTOR).map_err(|error| error.to_string())?;
         let ready = pods.iter().filter(|pod| condition(pod, "Ready") == Some("True")).count();
-        if (ready, pods.len()) != (REPLICAS, REPLICAS) {
+        if (ready, pods.len()) != (replicas, replicas) {
             return Err(format!("{ready} of {} are Ready", pods.len()));
         }
         let pod = pods.iter().find(|pod| pod["spec"]["nodeName"] == victim);
         let address = pod.and_then(|pod| pod["status"]["podIP"].as_str()?.parse().ok());
-        address.ok_or_else(|| "both are on other nodes".to_owned())
+        address.ok_or_else(|| "none is on that node".to_owned())
     })
 }
 
@@ -102,10 +109,14 @@ fn deployment(victim: &str, placement: Placement<'_>) -> Value {
         }),
         Placement::Only(other) => json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {
             "nodeSelectorTerms": [node("In", victim), node("In", other)]}}}),
+        Placement::Single(other) => json!({"nodeAffinity": {
+            "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [node("In", victim), node("In", other)]},
+            "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": node("In", victim)}],
+        }}),
     };
     json!({
         "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": NAME, "namespace": NAMESPACE},
-        "spec": {"replicas": REPLICAS, "selector": selector, "template": {
+        "spec": {"replicas": placement.replicas(), "selector": selector, "template": {
             "metadata": {"labels": {"app": NAME}},
             "spec": {"affinity": affinity, "volumes": volumes, "containers": containers},
         }},
