@@ -124,13 +124,11 @@ pub(crate) fn deploy(api: &Client) -> Result<()> {
             "ingress": [{"from": [{"podSelector": {"matchLabels": {"app": ALLOWED}}}]}]},
     });
     apply(api, decode::<NetworkPolicy>(&policy)?)?;
-    apply(api, decode::<Service>(&web::service("protected"))?)?;
-    let mut server: Deployment = decode(&web::deployment("protected", 2))?;
-    // Without a probe a new Pod receives connections from its first moment.
-    if let Some(pod) = server.spec.as_mut().and_then(|spec| spec.template.spec.as_mut()) {
-        pod.containers.iter_mut().for_each(|container| container.readiness_probe = None);
-    }
-    apply(api, server)?;
+    let mut service: Service = decode(&web::service("protected"))?;
+    // A new Pod then receives connections from its first moment.
+    service.spec.get_or_insert_default().publish_not_ready_addresses = Some(true);
+    apply(api, service)?;
+    apply(api, decode::<Deployment>(&web::deployment("protected", 2))?)?;
     let service = api.get::<Service>(NAMESPACE, "protected")?.unwrap_or_default();
     let address = objects::cluster_ip(&service);
     apply(api, stateful_set(FORBIDDEN, address, &json!({}))?)?;

@@ -8,6 +8,7 @@ use super::{Candidate, Derived, Live, Subject, checks::Permission, healthy, port
 use crate::{
     Options, Result,
     backend::ChaosBackend,
+    credentials,
     dependencies::Graph,
     report_directory::ReportDirectory,
     runner::{self, Inspector},
@@ -65,11 +66,14 @@ impl Subject {
             prober.warm_up = deployment.converge_within;
             self.given(&prober.chooser(&graph, Permission::Reads), &ports::all(&graph, |_| true))?
         } else {
-            let derived = self.examine(deployment, &prober, lab)?;
+            let mut derived = self.examine(deployment, &prober, lab)?;
+            omit_peer_addresses(&mut derived.candidates);
             describe(&derived, &mut survival);
             survival.wait = test.down.is_none();
             derived.candidates
         };
+        survival.left_out.extend(candidates.iter().filter(|one| one.is_used()).filter_map(refused_login));
+        survival.left_out.iter().for_each(|check| say(&format!("not checking {check}")));
         let fastest = stretched(if survival.fixed_limit { DEFAULT_INTERVAL } else { DERIVED_INTERVAL });
         healthy::pace(&graph, &mut candidates, test.interval, fastest);
         test.interval.get_or_insert(fastest);
@@ -90,13 +94,28 @@ impl Subject {
     }
 }
 
+/// Such a Service is for a database's own members, and its clients pass over one that is down.
+fn omit_peer_addresses(candidates: &mut [Candidate]) {
+    if candidates.iter().any(|one| one.is_used() && one.key == "check" && !one.reaches_unready) {
+        for one in candidates.iter_mut().filter(|one| one.reaches_unready) {
+            one.omitted.get_or_insert_with(|| "its Service also lists Pods that are not Ready".to_owned());
+        }
+    }
+}
+
+fn refused_login(check: &Candidate) -> Option<String> {
+    let status = check.table.get("status")?.as_integer().filter(|status| *status >= 300)?;
+    let is_read = !check.table.contains_key("body") && !check.table.contains_key("har");
+    let why = format!("it answers {status} with --header, so the login may not work");
+    (credentials::are_set() && is_read).then(|| format!("what is behind {}: {why}", check.name()))
+}
+
 fn describe(derived: &Derived, survival: &mut Survival) {
     survival.application = Some(derived.scenario.name.clone());
     survival.workloads = derived.workloads.iter().map(Survival::full_name).collect();
     survival.health_only = derived.health_only.iter().map(Survival::full_name).collect();
     for candidate in &derived.candidates {
         let Some(why) = &candidate.omitted else { continue };
-        say(&format!("not checking {}: {why}", candidate.name()));
         survival.left_out.push(format!("{}: {why}", candidate.name()));
     }
 }

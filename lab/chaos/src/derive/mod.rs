@@ -76,6 +76,8 @@ pub(crate) struct Candidate {
     /// Why it is not used.
     pub omitted: Option<String>,
     pub reach: Reach,
+    /// Its Service also leads to Pods that are not Ready.
+    pub reaches_unready: bool,
     /// Of the healthy application.
     pub latency: Duration,
 }
@@ -92,7 +94,15 @@ pub(crate) struct Derived {
 
 impl Candidate {
     fn check(reason: String) -> Self {
-        Self { key: "check", table: Table::new(), reason, omitted: None, reach: Reach::Entry, latency: Duration::ZERO }
+        Self {
+            key: "check",
+            table: Table::new(),
+            reason,
+            omitted: None,
+            reach: Reach::Entry,
+            reaches_unready: false,
+            latency: Duration::ZERO,
+        }
     }
 
     fn given(request: &Request) -> Self {

@@ -37,6 +37,7 @@ pub(super) struct Port {
     spec: ServicePort,
     target: u16,
     is_headless: bool,
+    publishes_unready: bool,
     containers: Vec<Container>,
     /// What its pages need.
     headers: BTreeMap<String, String>,
@@ -51,7 +52,9 @@ pub(super) fn all(graph: &Graph, is_included: impl Fn(&Workload) -> bool) -> Vec
         let Some(pod) = included.min_by_key(|pod| pod.name()) else { continue };
         let Some(service) = &object.spec else { continue };
         let tcp = service.ports.iter().flatten().filter(|port| port.protocol.as_deref().unwrap_or("TCP") == "TCP");
-        ports.extend(tcp.filter_map(|port| Port::of(object.name(), service.cluster_ip.as_deref()?, port, pod)));
+        let found = tcp.filter_map(|port| Port::of(object.name(), service.cluster_ip.as_deref()?, port, pod));
+        let publishes_unready = service.publish_not_ready_addresses == Some(true);
+        ports.extend(found.map(|port| Port { publishes_unready, ..port }));
     }
     ports.sort_by_key(|port| {
         (port.workload.clone(), port.target, port.is_read_only(), port.is_headless, port.service.clone())
@@ -81,6 +84,7 @@ impl Port {
             spec: spec.clone(),
             target,
             is_headless,
+            publishes_unready: false,
             containers,
             headers: BTreeMap::new(),
         })
@@ -155,9 +159,8 @@ impl Port {
     }
 
     pub fn tcp(&self) -> Candidate {
-        Candidate::check(format!("A port of {}; this only connects", self.workload))
-            .with("tcp", self.authority())
-            .shallow()
+        let check = Candidate::check(format!("A port of {}; this only connects", self.workload));
+        Candidate { reaches_unready: self.publishes_unready, ..check.with("tcp", self.authority()).shallow() }
     }
 
     pub fn data(&self, preset: PresetKind) -> Candidate {

@@ -208,8 +208,7 @@ impl Search<'_> {
 }
 
 fn judge(report: &Report, failure: &Failure) -> Trial {
-    let has_result = report.outcomes().any(|outcome| outcome.name == failure.check && outcome.status != Status::NotRun);
-    if report.error.is_some() || !has_result {
+    if report.error.is_some() || !report.has_result(&failure.check) {
         Trial::Unfinished
     } else if report.recording.failures.iter().any(|found| found.is_same_as(failure)) {
         Trial::Fails

@@ -2,20 +2,25 @@
 
 use super::{Report, data::DataResult};
 use crate::{
-    outcome::{Outcome, Violation},
+    outcome::{Outcome, Status, Violation},
     recording::Failure,
 };
 
 /// A violation may seem to start this long before its fault, because a request in flight fails too.
 const LEAD_SECONDS: f64 = 1.0;
 const MAX_SUSPECTS: usize = 10;
+/// The check that a failed kill belongs to, whichever node it hit.
+const SURVIVAL: &str = "Survival";
 
 impl Report {
     /// Data checks come first, then the application's other checks, then Trellis' own.
     pub fn failures(&self) -> Vec<Failure> {
         let mut failures: Vec<Failure> = self.data.iter().flat_map(|data| self.failures_of_data(data)).collect();
-        let kills = self.answer().map(|answer| answer.outcomes()).unwrap_or_default();
-        for (outcomes, cluster) in [(&self.application, false), (&kills, false), (&self.cluster, true)] {
+        for kill in self.kills.iter().filter(|kill| kill.status == Status::Failed) {
+            let (check, kind) = (SURVIVAL.to_owned(), kill.outcome.words().to_owned());
+            failures.push(Failure { check, kind, cluster: false, suspects: vec![kill.fault] });
+        }
+        for (outcomes, cluster) in [(&self.application, false), (&self.cluster, true)] {
             for outcome in outcomes {
                 let mut limits: Vec<Option<&str>> = outcome.violations.iter().map(|found| found.limit).collect();
                 limits.dedup();
@@ -28,6 +33,14 @@ impl Report {
             }
         }
         failures
+    }
+
+    /// Whether the check of a [`Failure`] has passed or failed.
+    pub fn has_result(&self, check: &str) -> bool {
+        let outcomes = self.outcomes().filter(|outcome| outcome.name == check).map(|outcome| outcome.status);
+        let kills = self.kills.iter().filter(|_| check == SURVIVAL).map(|kill| kill.status);
+        let statuses: Vec<Status> = outcomes.chain(kills).collect();
+        statuses.contains(&Status::Failed) || (!statuses.is_empty() && !statuses.contains(&Status::NotRun))
     }
 
     fn failures_of_data(&self, data: &DataResult) -> Vec<Failure> {

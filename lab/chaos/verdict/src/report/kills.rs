@@ -108,12 +108,9 @@ impl Line<'_> {
 
 fn summary(kill: &Kill) -> String {
     match kill.outcome {
-        KillOutcome::NotAffected => "not affected".to_owned(),
+        KillOutcome::FailedOver if kill.outage_while_off == 0.0 => "disturbed by the return".to_owned(),
         KillOutcome::FailedOver => format!("failed over in {:.1} s", kill.outage_while_off),
-        KillOutcome::NoQuorum => "cannot fail over".to_owned(),
-        KillOutcome::TooShort => "too short to tell".to_owned(),
-        KillOutcome::DownUntilReturned => "down until the node returned".to_owned(),
-        KillOutcome::ChangedAfterwards => "changed afterwards".to_owned(),
+        other => other.words().to_owned(),
     }
 }
 
@@ -165,8 +162,8 @@ impl Writer<'_> {
             sentences.push(kill.evidence.clone());
         }
         sentences.push(self.advice(kill));
-        if let Some(names) = self.names(&kill.unobserved) {
-            sentences.push(format!("{names} had no Ready Pod meanwhile, which no check noticed."));
+        for Cause { workload, reason, .. } in &kill.unobserved {
+            sentences.push(format!("{} was down meanwhile, which no check noticed: {reason}.", self.name(workload)));
         }
         sentences.retain(|sentence| !sentence.is_empty());
         sentences.join(" ")
@@ -180,7 +177,7 @@ impl Writer<'_> {
         match kill.outcome {
             KillOutcome::NotAffected if kill.workloads.is_empty() => "It ran no Pod of the application.".to_owned(),
             KillOutcome::FailedOver if kill.outage_after_return >= 0.05 => {
-                format!("Requests also failed for {:.1} s after the node had returned.", kill.outage_after_return)
+                format!("Requests failed for {:.1} s after the node had returned.", kill.outage_after_return)
             }
             KillOutcome::NoQuorum => format!(
                 "The control plane has no quorum without {}, so it moves no Pod. That is no fault of the \
@@ -224,7 +221,11 @@ impl Writer<'_> {
                 format!("{application} does not survive the loss of {} of {total} nodes", (&failed & &doubtful).len())
             }
             (Verdict::Passed, _) => {
-                format!("{application} survives the loss of {} of {total} nodes", killed.difference(&doubtful).count())
+                let doubtful = &doubtful | &self.nodes(|kill| !kill.unobserved.is_empty());
+                match killed.difference(&doubtful).count() {
+                    0 => format!("{application} stayed within this test's limits"),
+                    count => format!("{application} survives the loss of {count} of {total} nodes"),
+                }
             }
             (Verdict::Failed, Some(other)) => format!("the check {:?} failed in the test of {application}", other.name),
             _ => format!("cannot tell whether {application} survives the loss of a node"),
@@ -242,7 +243,7 @@ impl Writer<'_> {
         let killed = self.nodes(|_| true);
         let spared = self.report.nodes.iter().filter(|node| !killed.contains(*node)).cloned();
         let members = self.nodes(|kill| self.report.faults[kill.fault].lost_quorum);
-        let unobserved = kills.iter().flat_map(|kill| &kill.unobserved);
+        let unobserved = kills.iter().flat_map(|kill| &kill.unobserved).map(|cause| &cause.workload);
         let clauses = [
             passed_as(KillOutcome::DownUntilReturned).map(|nodes| format!("it is DOWN without {nodes}")),
             slowest.map(|seconds| format!("requests fail for up to {seconds:.1} s")),

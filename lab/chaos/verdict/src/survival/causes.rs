@@ -56,6 +56,9 @@ impl Cause {
 
     pub(super) fn of_slow_failover(impact: &Impact) -> Self {
         let reason = match (&impact.fate, impact.replaced_after) {
+            (Some(Fate::Replaced), _) if !impact.has_readiness_probe => {
+                "its replacement started slowly, and has no readiness probe".to_owned()
+            }
             (Some(Fate::Replaced), Some(seconds)) => format!("its replacement was Ready after {seconds:.1} s"),
             _ => format!("{} of its {} Pods ran on {}", impact.hit.len(), impact.ready, impact.nodes.join(", ")),
         };

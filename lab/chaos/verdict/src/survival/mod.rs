@@ -24,10 +24,13 @@ use crate::{
     objects::Workload,
     outages::{Availability, recovery::Unrecovered},
     outcome::Status,
-    record::FaultRecord,
+    record::{FaultRecord, Sample},
     report::data::DataResult,
     run::{CheckRecord, Run},
 };
+
+/// How the name of a `tcp` check starts.
+const CONNECTION: &str = "tcp:";
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Rules {
@@ -59,6 +62,19 @@ pub enum KillOutcome {
     ChangedAfterwards,
 }
 
+impl KillOutcome {
+    pub fn words(self) -> &'static str {
+        match self {
+            Self::NotAffected => "not affected",
+            Self::FailedOver => "failed over",
+            Self::NoQuorum => "cannot fail over",
+            Self::TooShort => "too short to tell",
+            Self::DownUntilReturned => "down until the node returned",
+            Self::ChangedAfterwards => "changed afterwards",
+        }
+    }
+}
+
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Kill {
@@ -79,7 +95,7 @@ pub struct Kill {
     /// The workloads that lost a Pod.
     pub workloads: BTreeSet<Workload>,
     /// Those that had no Ready Pod until the node returned, although no check stayed down.
-    pub unobserved: BTreeSet<Workload>,
+    pub unobserved: Vec<Cause>,
 }
 
 /// What one check says about one kill.
@@ -115,7 +131,11 @@ pub(crate) fn judge(run: &Run, measured: &mut [Availability], data: &[DataResult
         let checks = run.checks.iter().filter(|check| check.one_time.is_none());
         let mut findings = Vec::new();
         for (position, (check, availability)) in checks.zip(&mut *measured).enumerate() {
-            let finding = judge.check(position, check, availability);
+            let mut finding = judge.check(position, check, availability);
+            // A failover is timed by what users see. Clients of a database may not notice one of its members.
+            if finding.outcome == KillOutcome::FailedOver && is_behind_page(check, run) {
+                finding = Finding::new(position, KillOutcome::NotAffected, Status::Passed);
+            }
             if finding.status != Status::Failed {
                 availability.waived.push(index);
             }
@@ -132,7 +152,15 @@ fn has_lost_all(impact: &Impact) -> bool {
 }
 
 fn is_connection(check: &Availability) -> bool {
-    check.name.starts_with("tcp:")
+    check.name.starts_with(CONNECTION)
+}
+
+/// Whether the check only connects to a workload that a page depends on.
+fn is_behind_page(check: &CheckRecord, run: &Run) -> bool {
+    let mut pages = run.checks.iter().filter(|page| page.one_time.is_none() && !page.spec.name.starts_with(CONNECTION));
+    let depends =
+        |page: &CheckRecord| check.dependencies.direct.iter().any(|one| page.dependencies.indirect.contains(one));
+    check.spec.name.starts_with(CONNECTION) && pages.any(depends)
 }
 
 fn is_stuck(impact: &Impact) -> bool {
@@ -185,7 +213,9 @@ impl Judge<'_> {
         if self.rules.fixed_limit && !finding.accepted {
             finding.status = if outage > limit { Status::Failed } else { Status::Passed };
         }
-        if let Some(error) = seen.last_failure.and_then(|sample| sample.error.as_ref()) {
+        let is_later_failure = |sample: &&Sample| sample.start >= self.fault.start && sample.error.is_some();
+        let failure = seen.last_failure.or_else(|| measured.samples.iter().find(is_later_failure));
+        if let Some(error) = failure.filter(|_| outage > 0.0).and_then(|sample| sample.error.as_ref()) {
             finding.evidence = format!("{} failed: {error}.", check.spec.name);
         }
         let limit_applies = self.rules.fixed_limit || finding.outcome == KillOutcome::FailedOver;
@@ -317,7 +347,8 @@ impl Judge<'_> {
                 let own = check.outages.iter().filter(|outage| outage.fault == Some(self.index));
                 own.fold(0.0, |sum, one| sum + (one.until.min(during.end) - one.from.max(during.start)).max(0.0))
             };
-            measured.iter().map(outage_of).fold(0.0, f64::max)
+            let affected = findings.iter().filter(|finding| finding.outcome != KillOutcome::NotAffected);
+            affected.filter_map(|finding| measured.get(finding.check)).map(outage_of).fold(0.0, f64::max)
         };
         let is_absent = |impact: &Impact| has_lost_all(impact) && impact.fate != Some(Fate::Replaced);
         let unobserved = select(&self.impacts, |impact| is_absent(impact) && outcome <= KillOutcome::FailedOver);
@@ -333,7 +364,7 @@ impl Judge<'_> {
             causes: causes.into_iter().collect(),
             accepted: decisive.iter().any(|finding| finding.accepted),
             workloads: self.impacts.iter().map(|impact| impact.workload.clone()).collect(),
-            unobserved: unobserved.into_iter().map(|impact| impact.workload.clone()).collect(),
+            unobserved: unobserved.into_iter().map(Cause::of_outage).collect(),
         }
     }
 }

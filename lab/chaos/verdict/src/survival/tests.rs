@@ -15,7 +15,7 @@ use crate::{
         fixtures::{node, pod, typed},
     },
     outages::tests::{check, kill, nodes, samples},
-    record::{Proof, Sample},
+    record::Proof,
     report::{files, html, junit},
 };
 
@@ -109,7 +109,9 @@ fn a_failover_passes_within_the_limit() {
     replicated()
         .fails(10.0..15.0)
         .is(Verdict::Failed, &["fails over too slowly", "failed over in 4.9 s", "The limit is 2 s", "Deployment web"]);
-    replicated().fails(30.1..30.5).is(Verdict::Passed, &["also failed for 0.4 s after the node had returned"]);
+    replicated()
+        .fails(30.1..30.5)
+        .is(Verdict::Passed, &["disturbed by the return", "failed for 0.4 s after the node had returned"]);
 }
 
 #[test]
@@ -139,7 +141,26 @@ fn an_outage_until_the_return_needs_every_cause_accepted() {
 #[test]
 fn a_short_outage_that_only_the_return_ends_fails_too() {
     let brief = case().with(|run| run.faults[0].undo_started = Some(11.0)).hits("db", volume()).fails(10.0..11.5);
-    brief.is(Verdict::Failed, &["down until the node returned"]);
+    let report = brief.is(Verdict::Failed, &["down until the node returned"]);
+    // `shrink` must recognize it in a run with other kills.
+    let failure = report.failures().remove(0);
+    assert_eq!((failure.check.as_str(), failure.kind.as_str()), ("Survival", "down until the node returned"));
+    assert!(report.has_result(&failure.check));
+}
+
+#[test]
+fn a_back_end_counts_only_if_a_page_notices_its_failover_or_it_stays_down() {
+    let with_port = |fate, until| {
+        let case = case().hits("db", fate).fails(10.0..until);
+        case.with(|run| {
+            let page = CheckRecord { samples: samples(|_| false), ..run.checks[0].clone() };
+            run.checks[0].spec.name = "tcp://db:5432".to_owned();
+            run.checks[0].dependencies = Dependencies { direct: [named("db")].into(), ..Dependencies::default() };
+            run.checks.push(page);
+        })
+    };
+    with_port(Fate::Reduced, 16.0).is(Verdict::Passed, &["n1  not affected"]);
+    with_port(volume(), 24.0).is(Verdict::Failed, &["down until the node returned", "The pages worked meanwhile"]);
 }
 
 #[test]
@@ -178,7 +199,13 @@ fn a_site_must_come_back_the_same_also_after_an_accepted_outage() {
 #[test]
 fn a_pass_names_what_it_does_not_cover() {
     let case = case().hits("worker", volume()).with(|run| run.workloads.extend([named("db")]));
-    let texts = ["untested: Deployment db", "down, but not checked: Deployment worker", "health endpoint or port of"];
+    let texts = [
+        "untested: Deployment db",
+        "down, but not checked: Deployment worker",
+        "its volume data is on n1",
+        "within this test's limits",
+        "health endpoint or port of",
+    ];
     case.rules(|rules| rules.health_only.extend([named("web")])).is(Verdict::Passed, &texts);
 }
 
