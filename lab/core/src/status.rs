@@ -1,6 +1,9 @@
 //! `trellis-lab status`: what the lab knows of its nodes, and what the cluster says of them.
 
+use std::{sync::mpsc, thread, time::Duration};
+
 use serde::Serialize;
+use trellis_proto::patience::stretched;
 
 use crate::{
     Result,
@@ -10,6 +13,9 @@ use crate::{
     layout::Layout,
     node::control::DaemonState,
 };
+
+/// The faults matter most when the API does not answer. This lets one member refuse, and the next one answer.
+const API_LIMIT: Duration = Duration::from_secs(8);
 
 /// One lab.
 #[derive(Clone, Debug, Serialize)]
@@ -51,12 +57,14 @@ pub fn collect(backend: &dyn Backend, layout: &Layout) -> Result<LabStatus> {
     let topology = backend.topology();
     // A lab whose API is down has a status all the same.
     let has_member = topology.control_planes().any(|node| backend.power(&node.name).is_ok_and(|p| p == Power::On));
-    let api = Api::open(&layout.contexts()).ok().filter(|_| has_member);
-    let status = api.as_ref().and_then(|a| a.status().ok());
-    let cluster_nodes = match (&api, &status) {
-        (Some(api), Some(_)) => api.list("Node", "", "").unwrap_or_default(),
-        _ => Vec::new(),
-    };
+    let (sender, receiver) = mpsc::sync_channel(1);
+    let contexts = layout.contexts();
+    thread::spawn(move || {
+        let Some(api) = Api::open(&contexts).ok().filter(|_| has_member) else { return };
+        let Ok(status) = api.status() else { return };
+        let _ = sender.send((Some(status), api.list("Node", "", "").unwrap_or_default()));
+    });
+    let (status, cluster_nodes) = receiver.recv_timeout(stretched(API_LIMIT)).unwrap_or_default();
     let mut nodes = Vec::with_capacity(topology.nodes.len());
     for node in &topology.nodes {
         let power = backend.power(&node.name)?;
