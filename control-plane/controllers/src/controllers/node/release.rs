@@ -20,7 +20,7 @@ use super::protection::{Swap, has_affinity};
 use super::situation::{Subject, cause};
 use super::{READY, ready_status};
 use crate::controllers::pods;
-use crate::controllers::replicaset::replacement::{Chains, REPLACEMENT_STOPPING};
+use crate::controllers::replicaset::replacement::{Chains, NEXT_TO_START};
 use crate::nodes::NodeHealth;
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Item, Phase, Plan, PodSummary, pod_deletion};
@@ -37,7 +37,8 @@ type Replica = Arc<Item<PodSummary>>;
 pub(super) enum Order {
     Start,
     Hold,
-    HoldUntilStopped,
+    /// Its owner creates no further replacement.
+    HoldAsNext,
 }
 
 impl Planner<'_> {
@@ -61,11 +62,12 @@ impl Planner<'_> {
         }
         let facts = self.facts(subject, best, &chains);
         match decide(facts) {
+            Step::Wait if facts.is_exclusive && facts.may_take_over => self.tell(pod, Order::HoldAsNext, plan),
             Step::Wait if facts.is_exclusive => self.tell(pod, Order::Hold, plan),
             Step::Wait => {}
             Step::StartOriginal => self.tell(pod, Order::Start, plan),
             Step::StopReplacement => {
-                self.tell(pod, Order::HoldUntilStopped, plan);
+                self.tell(pod, Order::HoldAsNext, plan);
                 self.dismiss(replacement, subject, plan);
             }
             Step::Restore => {
@@ -206,9 +208,7 @@ impl Planner<'_> {
         let (status, reason, message) = match order {
             Order::Start => ("True", RETURNING, "The Pod starts again, to take over from its replacement"),
             Order::Hold => ("False", "ReplacementMayRun", "The Pod must not run beside its replacement"),
-            Order::HoldUntilStopped => {
-                ("False", REPLACEMENT_STOPPING, "The Pod starts once its replacement has stopped")
-            }
+            Order::HoldAsNext => ("False", NEXT_TO_START, "The Pod starts if its replacement stops"),
         };
         let condition = PodCondition {
             type_: START_ALLOWED.to_owned(),

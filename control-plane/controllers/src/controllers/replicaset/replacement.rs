@@ -12,8 +12,8 @@ use crate::reconcile::{Item, PodSummary};
 
 type Replica = Arc<Item<PodSummary>>;
 
-/// The reason of [`node_loss::START_ALLOWED`] while an original waits for its replacement to stop.
-pub(crate) const REPLACEMENT_STOPPING: &str = "ReplacementStopping";
+/// The reason of [`node_loss::START_ALLOWED`] while an original is ready to start, and only its replacement is in the way.
+pub(crate) const NEXT_TO_START: &str = "NextToStart";
 
 /// The chains among the Pods of one owner.
 pub(crate) struct Chains<'a> {
@@ -61,7 +61,7 @@ impl<'a> Chains<'a> {
         }
         let decoded = pod.object.decode();
         let reason = pods::condition(&decoded, node_loss::START_ALLOWED).and_then(|order| order.reason.as_deref());
-        reason == Some(REPLACEMENT_STOPPING) && !self.replacements(pod).iter().any(|other| pods::active(other))
+        reason == Some(NEXT_TO_START) && !self.replacements(pod).iter().any(|other| pods::active(other))
     }
 
     /// The replaced Pods that need a replacement, the most likely cause of a missing Pod first.

@@ -109,6 +109,23 @@ fn an_exclusive_original_starts_only_after_its_unready_replacement_has_stopped()
 }
 
 #[test]
+fn deleting_an_exclusive_replacement_that_hangs_starts_the_original() {
+    let mut sim = cluster();
+    run(&mut sim, "Deployment", 1, json!({"strategy": {"type": "Recreate"}}));
+    let (node, original, replacement) = fail_over(&mut sim);
+    sim.report(&key(&replacement), "Pending", |pod| pod.status.as_mut().unwrap().phase = Some("Running".into()));
+    boot(&mut sim, &node, &original);
+    wait(&mut sim, 10);
+    assert_eq!(statuses(&sim), ["NodeLost", "Running"]);
+    let cached = sim.engine.cache().by_key::<PodSummary>(&key(&replacement)).unwrap().clone();
+    sim.commit(vec![pods::delete(&cached, &sim.now).unwrap()]);
+    sim.settle();
+    assert_eq!(statuses(&sim), ["NodeLost", "Terminating"]);
+    wait(&mut sim, 3);
+    assert_eq!(uids(&sim), BTreeSet::from_iter(original.metadata.uid));
+}
+
+#[test]
 fn an_event_says_that_an_exclusive_replacement_stays() {
     let mut sim = cluster();
     run(&mut sim, "Deployment", 1, json!({"strategy": {"type": "Recreate"}}));
