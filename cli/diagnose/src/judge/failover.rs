@@ -13,6 +13,8 @@ use crate::report::{Finding, Reason};
 
 /// A replacement that became unready within this time of its creation has never worked.
 const STARTUP_SECONDS: i64 = 60;
+/// An original that takes longer to become Ready is examined like any other Pod.
+const RETURN_SECONDS: i64 = 20;
 /// Without a probe, a crashing replacement is Ready now and then. For this long, the failover may still be the cause.
 const RECENT_SECONDS: i64 = 3600;
 
@@ -29,7 +31,7 @@ pub(super) fn returning(cx: Context<'_>, pod: &Pod) -> Option<Finding> {
     }
     let order = conditions::find(pod.status().conditions.as_ref(), node_loss::START_ALLOWED);
     let told_at = order.and_then(|condition| condition.last_transition_time.as_ref());
-    let is_late = told_at.is_some_and(|time| cx.now().duration_since(time.0).as_secs() > STARTUP_SECONDS);
+    let is_late = told_at.is_some_and(|time| cx.now().duration_since(time.0).as_secs() > RETURN_SECONDS);
     let cause = format!("{replaced}, and is starting there again");
     let fix = "wait: it takes over from its replacement once it is available";
     (!is_late).then(|| Finding::new(Reason::Starting, cause, fix))
