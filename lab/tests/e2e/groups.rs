@@ -54,6 +54,8 @@ pub fn check_names() {
 }
 
 const QUIET: &[&str] = &[
+    "the_readme_runs_as_written",
+    "the_counter_example_fails_and_then_passes",
     "a_new_pods_first_syn_is_admitted_by_policy",
     "the_guestbook_survives_a_rolling_update_and_a_dead_node",
     "daemons_die_and_containers_run_on",

@@ -1,5 +1,5 @@
 //! A stand-in for a user's machine with internet access: network and mount namespaces with no route out, in which
-//! Debian's docker-registry answers as Docker Hub. Only labs in here run with the pull relay or egress on.
+//! Debian's docker-registry answers as Docker Hub and quay.io. Only labs in here run with the pull relay or egress on.
 
 use std::{
     fs,
@@ -28,6 +28,7 @@ pub const PROXIED_NAME: &str = "proxied.example";
 /// A name that resolves to the machine's loopback address, where the registry also listens.
 pub const LOOPBACK_NAME: &str = "loopback.example";
 pub const HUB: &str = "registry-1.docker.io";
+const QUAY: &str = "quay.io";
 const TOOLS: &[&str] =
     &["docker-registry", "skopeo", "nginx", "busybox", "curl", "ip", "nsenter", "unshare", "slirp4netns"];
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -55,7 +56,7 @@ impl Internet {
         wait::until_true("the outer namespaces", LIMIT, || fs::read_to_string(&name).is_ok_and(|n| n == "cat\n"))
             .unwrap();
 
-        this.write("hosts", &format!("127.0.0.1 localhost {LOOPBACK_NAME}\n{ADDRESS} {HUB}\n"));
+        this.write("hosts", &format!("127.0.0.1 localhost {LOOPBACK_NAME}\n{ADDRESS} {HUB} {QUAY}\n"));
         this.write("resolv.conf", "nameserver 127.0.0.53\n");
         this.sh(&format!(
             "ip link set lo up && ip address add {ADDRESS}/32 dev lo &&
@@ -136,7 +137,7 @@ impl Internet {
         ca.distinguished_name.push(DnType::CommonName, "Trellis test CA");
         let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate().unwrap()).unwrap();
         let key = KeyPair::generate().unwrap();
-        let names = [HUB, PROXIED_NAME, LOOPBACK_NAME].map(str::to_owned);
+        let names = [HUB, QUAY, PROXIED_NAME, LOOPBACK_NAME].map(str::to_owned);
         let certificate = CertificateParams::new(names).unwrap().signed_by(&key, &ca).unwrap();
         self.write("ca.crt", &ca.pem());
         self.write("registry.crt", &certificate.pem());
@@ -150,10 +151,11 @@ impl Internet {
         }
     }
 
-    /// Serves an image as one of Docker Hub's official ones.
+    /// Serves an image of quay.io, or one of Docker Hub's official ones.
     pub fn push(&self, name: &str, image: &Builder) {
         let archive = image.write(self.dir.path());
-        let (from, to) = (archive.display(), format!("{ADDRESS}:443/library/{name}"));
+        let path = name.strip_prefix(QUAY).map_or_else(|| format!("/library/{name}"), str::to_owned);
+        let (from, to) = (archive.display(), format!("{ADDRESS}:443{path}"));
         self.sh(&format!("skopeo copy --insecure-policy --dest-tls-verify=false oci-archive:{from} docker://{to}"))
             .ok();
     }

@@ -13,6 +13,8 @@ use crate::{
 const DASHBOARD: &str = "trellis-lab dashboard";
 const CHAOS: &str = "trellis-lab chaos ";
 const REDIS_IMAGE: &str = "redis:7.0";
+const ETCD_IMAGE: &str = "quay.io/coreos/etcd:v3.5.21";
+const PYTHON_IMAGE: &str = "python:3.11-slim";
 
 /// The `$ ` lines of a page's `console` blocks, each with the output shown below it.
 fn commands(page: &str) -> Vec<(&str, Vec<&str>)> {
@@ -41,8 +43,87 @@ fn without_details(line: &str) -> &str {
     [" to revision ", " from default namespace"].iter().find_map(|tail| line.split_once(tail)).map_or(line, |cut| cut.0)
 }
 
-/// Every line of the README's code blocks, and then the tutorial on the lab that they leave.
-pub fn readme_and_tutorial(_: &mut Cluster) -> Outcome {
+pub fn readme(_: &mut Cluster) -> Outcome {
+    match serve_counter_images() {
+        Ok(internet) => run_page(&internet, "README.md"),
+        Err(why) => return Outcome::Skipped(why),
+    }
+    Outcome::Passed
+}
+
+pub fn counter_example(_: &mut Cluster) -> Outcome {
+    let internet = match serve_counter_images() {
+        Ok(internet) => internet,
+        Err(why) => return Outcome::Skipped(why),
+    };
+    internet.sh("trellis-lab up").ok();
+    run_page(&internet, "examples/counter/README.md");
+    Outcome::Passed
+}
+
+/// `Err` is the reason to skip a scenario.
+fn serve_counter_images() -> Result<Internet, String> {
+    if let Some(why) = images::missing(&images::ETCD) {
+        return Err(why);
+    }
+    let internet = Internet::start()?;
+    internet.push(PYTHON_IMAGE, &images::python(PYTHON_IMAGE)?);
+    internet.push(ETCD_IMAGE, &images::etcd(ETCD_IMAGE));
+    Ok(internet)
+}
+
+/// Runs every command of a page's code blocks, and checks its exit code and the verdict that is shown below it.
+fn run_page(internet: &Internet, path: &str) {
+    let page = fs::read_to_string(repository().join(path)).unwrap();
+    assert!(page.contains("```text\n"), "{path} shows no verdict");
+    let mut output = String::new();
+    for block in page.split("```").skip(1).step_by(2) {
+        let (language, text) = block.split_once('\n').unwrap();
+        if language == "text" {
+            assert_verdict(text, &output);
+            continue;
+        }
+        // `make test` would run the test suite inside one of its own tests.
+        for line in text.lines().filter(|line| !line.starts_with("make test ")) {
+            output = run_checked(internet, line);
+        }
+    }
+}
+
+fn run_checked(internet: &Internet, line: &str) -> String {
+    let ran = run_line(internet, line);
+    let expected_code = i32::from(line.contains("# exits with 1"));
+    assert!(ran.code == expected_code && !ran.stderr.contains("Warning"), "$ {line}\n{ran:?}");
+    if line.starts_with("make lab ") {
+        let status = internet.sh("trellis-lab status -o json").ok();
+        assert_eq!(status.matches("\"off\"").count(), 1, "the README says that one node stays off: {status}");
+    }
+    if ran.stdout.starts_with("http://127.0.0.1:") {
+        internet.eventually(&format!("curl -sS --max-time 15 {}", ran.stdout.trim()), "Visit number ");
+    }
+    ran.stdout
+}
+
+/// Compares the headline and the outage. The other lines depend on where the Pods run, and on the order of the kills.
+fn assert_verdict(shown: &str, output: &str) {
+    let is_headline = |line: &str| line.starts_with("FAILED: ") || line.starts_with("PASSED: ");
+    let is_stable = |line: &&str| is_headline(line) || line.contains("down until the node returned");
+    let stable: Vec<&str> = shown.lines().filter(is_stable).collect();
+    assert!(!stable.is_empty(), "no verdict in {shown}");
+    for line in stable {
+        assert!(output.lines().any(|actual| starts_alike(line, actual)), "no {line:?} in {output}");
+    }
+}
+
+/// Compares the first sentence, of which a page may show only the start.
+fn starts_alike(shown: &str, actual: &str) -> bool {
+    let shown = shown.split_inclusive(". ").next().unwrap_or_default();
+    let start: Vec<&str> = actual.split_whitespace().take(shown.split_whitespace().count()).collect();
+    matches(shown, &start.join(" "))
+}
+
+/// On the lab that `make lab` leaves.
+pub fn tutorial(_: &mut Cluster) -> Outcome {
     let mut internet = match Internet::start() {
         Ok(internet) => internet,
         Err(why) => return Outcome::Skipped(why),
@@ -51,31 +132,8 @@ pub fn readme_and_tutorial(_: &mut Cluster) -> Outcome {
     if unsupported.is_none() {
         internet.push(REDIS_IMAGE, &images::redis(REDIS_IMAGE));
     }
-    let readme = fs::read_to_string(repository().join("README.md")).unwrap();
-    let blocks = readme.split("```").skip(1).step_by(2);
-    let lines: Vec<&str> = blocks.flat_map(|block| block.lines().skip(1)).collect();
-    assert!(lines.len() > 10, "{lines:?}");
-    for line in lines {
-        // `make test` would run the test suite inside one of its own tests.
-        if line.starts_with("make test ") || (line.starts_with(CHAOS) && unsupported.is_some()) {
-            continue;
-        }
-        let ran = run_line(&internet, line);
-        let fails_on_purpose = line.contains("# exits with 1");
-        assert!(ran.code == i32::from(fails_on_purpose) && !ran.stderr.contains("Warning"), "$ {line}\n{ran:?}");
-        if fails_on_purpose {
-            assert!(ran.stdout.contains("FAIL    orders: "), "$ {line}\n{ran:?}");
-        }
-        if ran.stdout.contains("unsynced writes survive") {
-            unsupported = Some("the nodes have no disks of their own".to_owned());
-        }
-        if line.starts_with("make lab ") {
-            let status = internet.sh("trellis-lab status -o json").ok();
-            assert_eq!(status.matches("\"off\"").count(), 1, "the README says that one node stays off: {status}");
-        }
-        if ran.stdout.starts_with("http://127.0.0.1:") {
-            internet.eventually(&format!("curl -sS --max-time 15 {}", ran.stdout.trim()), "Welcome to nginx!");
-        }
+    if run_line(&internet, "make lab").ok().contains("unsynced writes survive") {
+        unsupported = Some("the nodes have no disks of their own".to_owned());
     }
     run_tutorial(&mut internet, None, |command| unsupported.is_none() || !command.starts_with(CHAOS));
     unsupported.map_or(Outcome::Passed, |why| Outcome::Skipped(format!("the chaos tests did not run: {why}")))
