@@ -22,7 +22,7 @@ use super::evict::toleration;
 use super::lost_pods::Planner;
 use super::release::{Order, remove_condition};
 use super::situation::{Subject, progress};
-use super::{READY, set_condition};
+use super::{READY, SHUT_DOWN_MESSAGE, set_condition};
 use crate::controllers::pods;
 use crate::reconcile::{Item, Plan, PodSummary};
 use crate::scheduler::machine::Vacancies;
@@ -74,8 +74,11 @@ impl Planner<'_> {
     /// Whether a shutdown has stopped an exclusive Pod without handing it over.
     pub(super) fn starts_after_boot(&self, subject: Subject<'_>) -> bool {
         let pod = &subject.pod.object;
-        let is_kept = pod.stopped_by_shutdown && pod.start_allowed.is_none();
-        is_kept && self.agent_obeys() && subject.workload() == Workload::Replica && subject.is_exclusive()
+        // After the boot, the Pod's next report can arrive while its node still counts as dead.
+        let is_off = self.ready_condition().is_some_and(|ready| ready.message.as_deref() == Some(SHUT_DOWN_MESSAGE));
+        let is_kept = (pod.stopped_by_shutdown || is_off) && pod.start_allowed.is_none();
+        let is_replaceable = || matches!(subject.workload(), Workload::Replica | Workload::Exclusive);
+        is_kept && self.agent_obeys() && is_replaceable() && subject.is_exclusive()
     }
 
     fn awaits_replacement(&self, pod: &Item<PodSummary>) -> bool {

@@ -39,6 +39,8 @@ pub(super) enum Protection {
 pub(super) struct Facts {
     pub original: Original,
     pub replacement: Replacement,
+    /// Also a failing one can be, for a while.
+    pub is_replacement_ready: bool,
     pub protection: Protection,
     pub is_exclusive: bool,
     /// The original's agent obeys `StartAllowed`. Any other starts it after a timeout.
@@ -82,7 +84,9 @@ pub(super) fn decide(facts: Facts) -> Step {
 fn decide_overlapping(facts: Facts) -> Step {
     let Facts { original, replacement, .. } = facts;
     if replacement < Replacement::Ready {
-        let is_race = replacement > Replacement::Unscheduled && original < Original::Ready && facts.agent_obeys;
+        // An agent that cannot be told would wait for its timeout, while nothing serves.
+        let can_wait = facts.agent_obeys || facts.is_replacement_ready;
+        let is_race = replacement > Replacement::Unscheduled && original < Original::Ready && can_wait;
         return match (facts.is_overdue, facts.may_take_over) {
             (false, false) => Step::Wait,
             (false, true) if is_race => Step::StartOriginal,

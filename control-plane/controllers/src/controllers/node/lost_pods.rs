@@ -17,7 +17,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{PodCondition, Taint};
+use k8s_openapi::api::core::v1::{NodeCondition, PodCondition, Taint};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_model::capabilities::{Capabilities, Capability};
 use trellis_model::evacuation::{Evacuation, is_shutting_down, must_withdraw_stop};
 use trellis_model::node_loss::{self, AGENT_SILENT, CONDITION, NODE_LOST, PAUSED, REPLACED, START_ALLOWED, WAITING};
@@ -29,7 +30,7 @@ use super::decision::{Action, Cause, Elapsed, Successor, Workload, decide};
 use super::evict::toleration;
 use super::release::{Order, remove_condition};
 use super::situation::{self, Subject};
-use super::{COMPONENT, FAILOVER_LEVEL, evict};
+use super::{COMPONENT, FAILOVER_LEVEL, READY, evict};
 use crate::controllers::{pods, volume};
 use crate::nodes::NodeHealth;
 use crate::reconcile::{Cache, EventRecord, Item, Now, Plan, PodSummary, pod_deletion};
@@ -148,7 +149,8 @@ impl<'a> Planner<'a> {
             Workload::Other if !keeps_data && self.is_known_stopped(pod) => Workload::Stopped,
             workload => workload,
         };
-        let waits_for_node = subject.has_host_data() || self.starts_after_boot(subject);
+        let is_back_soon = cause == Cause::NotReady && subject.is_exclusive() && self.has_just_returned(plan);
+        let waits_for_node = subject.has_host_data() || self.starts_after_boot(subject) || is_back_soon;
         let elapsed = match self.elapsed(pod, cause, taint, plan) {
             _ if workload == Workload::Stopped && pod.deleting() => Elapsed::Toleration,
             elapsed if !waits_for_node || pod.deleting() || pod.object.replaced => elapsed,
@@ -191,6 +193,21 @@ impl<'a> Planner<'a> {
         } else {
             Elapsed::Nothing
         }
+    }
+
+    /// Whether a dead node is heard again, and has not had the grace period to become Ready. Its taint stays meanwhile.
+    fn has_just_returned(&self, plan: &mut Plan) -> bool {
+        let age = self.ready_changed().map(|at| self.now.since(at));
+        let left = age.and_then(|age| self.settings.get(&NODE_NOT_READY_GRACE).checked_sub(age));
+        left.is_some_and(|left| !self.is_due(self.now.mono + left, plan))
+    }
+
+    pub(super) fn ready_changed(&self) -> Option<&'a Time> {
+        self.ready_condition()?.last_transition_time.as_ref()
+    }
+
+    pub(super) fn ready_condition(&self) -> Option<&'a NodeCondition> {
+        conditions::find(self.input.node.object.status.as_ref()?.conditions.as_ref(), READY)
     }
 
     fn has_kubernetes_evicted(&self, plan: &mut Plan) -> bool {

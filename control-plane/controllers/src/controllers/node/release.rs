@@ -17,8 +17,8 @@ use super::evict::toleration;
 use super::handback::{Facts, Original, Protection, Replacement, Step, decide};
 use super::lost_pods::{Planner, RECHECK, event, is_written};
 use super::protection::{Swap, has_affinity};
+use super::ready_status;
 use super::situation::{Subject, cause};
-use super::{READY, ready_status};
 use crate::controllers::pods;
 use crate::controllers::replicaset::replacement::{Chains, NEXT_TO_START};
 use crate::nodes::NodeHealth;
@@ -108,6 +108,7 @@ impl Planner<'_> {
         Facts {
             original,
             replacement: best.map_or(Replacement::Missing, |(progress, _)| progress),
+            is_replacement_ready: best.is_some_and(|(_, pod)| pod.object.ready),
             protection,
             is_exclusive,
             agent_obeys: self.agent_obeys(),
@@ -186,8 +187,7 @@ impl Planner<'_> {
         else {
             return false;
         };
-        let node_conditions = self.input.node.object.status.as_ref().and_then(|status| status.conditions.as_ref());
-        let returned = conditions::find(node_conditions, READY).and_then(|ready| ready.last_transition_time.as_ref());
+        let returned = self.ready_changed();
         let has_had_time = subject.is_exclusive() || returned.is_none_or(|at| self.now.since(at) >= toleration);
         has_had_time && self.now.mono >= marked_at + toleration
     }

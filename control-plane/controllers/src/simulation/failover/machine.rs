@@ -230,7 +230,7 @@ impl Machine {
             if pod.deleting() {
                 // It deletes a Pod only after it has removed the Pod's files.
                 if has_failed_disk {
-                    sim.report(&pod.key(), "Failed", |_| {})
+                    sim.report(&pod.key(), "Failed", |pod| pod.status.as_mut().unwrap().container_statuses = None)
                 } else {
                     sim.agent(&pod.key())
                 }

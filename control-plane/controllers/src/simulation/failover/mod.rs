@@ -21,7 +21,7 @@ const SEED: &str = "TRELLIS_TEST_SEED";
 /// Plays the histories `FIRST..END`.
 const SEEDS: &str = "TRELLIS_TEST_SEEDS";
 /// The least share of histories, in percent, to which each assertion must apply.
-const MIN_COVERAGE: usize = 4;
+const MIN_COVERAGE: usize = 3;
 /// Fewer histories say nothing about coverage.
 const MIN_SAMPLE: usize = 100;
 

@@ -133,6 +133,34 @@ fn an_exclusive_pod_is_replaced_when_it_has_stopped() {
 }
 
 #[test]
+fn an_exclusive_pod_that_was_not_handed_over_is_not_replaced_while_its_node_boots() {
+    let mut sim = cluster();
+    run(&mut sim, "Deployment", 1, json!({"strategy": {"type": "Recreate"}}));
+    let (node, original) = (first_node(&sim), sim.pods().remove(0));
+    let cordon = |sim: &mut Sim, is_cordoned| {
+        for name in ["n0", "n1", "n2"] {
+            sim.update("", name, |node: &mut Node| node.spec.get_or_insert_default().unschedulable = Some(is_cordoned));
+        }
+    };
+    cordon(&mut sim, true);
+    announce(&mut sim, &node, Some(ShutdownPending));
+    report_stopped(&mut sim, &original);
+    kill(&mut sim, &node);
+    cordon(&mut sim, false);
+    wait(&mut sim, 60);
+    // The agent reports its Pods before it renews its lease, and before it reports the node as Ready.
+    sim.report(&ObjectKey::of(Resource::Pod, &original.metadata), "Running", |pod| {
+        pod.status.as_mut().unwrap().container_statuses = None;
+    });
+    wait(&mut sim, 3);
+    revive(&mut sim, &node);
+    wait(&mut sim, 30);
+    assert_eq!(sim.pods().len(), 1);
+    wait(&mut sim, 15);
+    assert_eq!(sim.pods().len(), 2, "the node has not become Ready within the grace period");
+}
+
+#[test]
 fn fencing_counts_from_the_stop_of_the_pod() {
     let mut sim = cluster();
     run(&mut sim, "StatefulSet", 1, fenced());
