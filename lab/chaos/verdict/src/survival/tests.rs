@@ -226,7 +226,7 @@ fn every_format_has_the_lines() {
     assert!(junit::render(&report).contains("name=\"kill 1 of n1\"><system-out>down until the node returned"));
     let page = html::render(&report);
     let heading = page.lines().find(|line| line.starts_with("<h1>")).unwrap();
-    assert!(heading.contains("PASSED</span> &lt;b&gt; survives") && heading.contains("DOWN without n1"), "{heading}");
+    assert!(heading.contains("PASSED</span> &lt;b&gt; stayed") && heading.contains("DOWN without n1"), "{heading}");
 }
 
 #[test]
