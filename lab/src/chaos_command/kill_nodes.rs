@@ -43,7 +43,7 @@ pub struct KillNodes {
     /// take longer to start on another node]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     max_outage: Option<Duration>,
-    /// A request that takes longer has failed [default: 1s, and more for a slow page]
+    /// A request that takes longer has failed [default: 1s; 3s with manifests or --namespace; more for a slow page]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
     /// How long the application may take to start, to fail over, and to recover after each kill [default: 90s]

@@ -14,7 +14,7 @@ const RELAXED_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
 /// A request may take this many times its usual time, beyond the default timeout.
 const TIMEOUT_FACTOR: u32 = 10;
-const MAX_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One request that succeeded.
 #[derive(Clone, Debug, Default)]
@@ -52,7 +52,7 @@ impl Candidate {
     /// `None` if the default is long enough.
     pub(super) fn timeout(&self, default: Duration) -> Option<Duration> {
         let extra = self.latency * TIMEOUT_FACTOR;
-        (extra * 4 > default).then(|| (default + extra).min(MAX_TIMEOUT.max(default)))
+        (extra * 4 > default).then(|| (default + extra).min(MAX_TIMEOUT))
     }
 }
 

@@ -4,7 +4,12 @@ use std::time::Duration;
 
 use trellis_proto::patience::stretched;
 
-use super::{Candidate, Derived, Live, Subject, checks::Permission, healthy, ports};
+use super::{
+    Candidate, Derived, Live, Subject,
+    checks::Permission,
+    healthy::{self, MAX_TIMEOUT},
+    ports,
+};
 use crate::{
     Options, Result,
     backend::ChaosBackend,
@@ -18,6 +23,10 @@ use crate::{
 
 /// There are many derived checks. This is still short enough to see a failover of one second.
 const DERIVED_INTERVAL: Duration = Duration::from_millis(100);
+/// The least time between two requests of all derived checks together.
+const DERIVED_SPACING: Duration = Duration::from_millis(40);
+/// A node that boots takes CPU time from the other nodes of its lab, and a page that is only slow has not failed.
+const DERIVED_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Subject {
     /// Deploys the manifests, calls `run` with the completed `test`, and removes them.
@@ -74,19 +83,23 @@ impl Subject {
         };
         survival.left_out.extend(candidates.iter().filter(|one| one.is_used()).filter_map(refused_login));
         survival.left_out.iter().for_each(|check| say(&format!("not checking {check}")));
-        let fastest = stretched(if survival.fixed_limit { DEFAULT_INTERVAL } else { DERIVED_INTERVAL });
+        let count = candidates.iter().filter(|one| one.is_used()).count() as u32;
+        let derived = (DERIVED_INTERVAL.max(DERIVED_SPACING * count), DERIVED_TIMEOUT);
+        let (fastest, timeout) = if survival.fixed_limit { (DEFAULT_INTERVAL, DEFAULT_TIMEOUT) } else { derived };
+        let (fastest, timeout) = (stretched(fastest), stretched(timeout));
         healthy::pace(&graph, &mut candidates, test.interval, fastest);
         test.interval.get_or_insert(fastest);
         let has_own_data = !test.data.is_empty();
         for mut candidate in candidates.into_iter().filter(Candidate::is_used) {
             if candidate.key == "check" {
-                let timeout = candidate.timeout(stretched(DEFAULT_TIMEOUT)).filter(|_| test.timeout.is_none());
-                candidate.table.extend(timeout.map(|timeout| ("timeout".to_owned(), duration_value(timeout))));
+                let longer = candidate.timeout(timeout).filter(|_| test.timeout.is_none());
+                candidate.table.extend(longer.map(|longer| ("timeout".to_owned(), duration_value(longer))));
                 test.checks.push(candidate.table);
             } else if !has_own_data {
                 test.data.push(candidate.table);
             }
         }
+        test.timeout.get_or_insert(timeout.min(MAX_TIMEOUT));
         test.requests.retain(|request| !self.requests.contains(request));
         test.deployment = deployment.document.clone();
         test.survival = Some(survival);

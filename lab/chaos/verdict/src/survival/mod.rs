@@ -203,12 +203,14 @@ impl Judge<'_> {
         }
         let seen = Seen::of(&check.spec, measured.samples.iter(), self.fault.start..self.returned);
         let (outage, limit) = (measured.outage_of(Some(self.index)), check.spec.max_outage.as_secs_f64());
-        let mut finding = if seen.has_recovered(&hit) {
+        // A page can outlast its database for a while, and then fail until that has started again.
+        let is_delayed = outage > limit && hit.iter().any(|impact| is_stuck(impact));
+        let mut finding = if seen.has_recovered(&hit) && !is_delayed {
             // An outage is measured in whole intervals, which are long for a slow page.
             let margin = if self.rules.fixed_limit { 0.0 } else { check.spec.interval.as_secs_f64() };
             self.failover(position, &hit, outage, limit + margin)
         } else {
-            self.outage(position, &hit, &seen, outage > limit)
+            self.outage(position, &hit, &seen, outage, limit)
         };
         if self.rules.fixed_limit && !finding.accepted {
             finding.status = if outage > limit { Status::Failed } else { Status::Passed };
@@ -282,9 +284,9 @@ impl Judge<'_> {
     }
 
     /// The check did not work when the node returned.
-    fn outage(&self, position: usize, hit: &[&Impact], seen: &Seen<'_>, is_long: bool) -> Finding {
+    fn outage(&self, position: usize, hit: &[&Impact], seen: &Seen<'_>, outage: Seconds, limit: Seconds) -> Finding {
         let mut culprits = select(hit, is_stuck);
-        if seen.last_failure.is_none() {
+        if seen.last_failure.is_none() && (culprits.is_empty() || outage == 0.0) {
             return Finding::new(position, KillOutcome::TooShort, Status::NotRun);
         }
         if culprits.is_empty() {
@@ -293,7 +295,7 @@ impl Judge<'_> {
             }
             let moving = select(hit, |impact| self.is_moving(impact, seen));
             let stuck_elsewhere = self.impacts.iter().any(|impact| is_stuck(impact));
-            if !moving.is_empty() || !(is_long || stuck_elsewhere) {
+            if !moving.is_empty() || !(outage > limit || stuck_elsewhere) {
                 return Finding::new(position, KillOutcome::TooShort, Status::NotRun).blaming(moving, Cause::of_outage);
             }
             let is_quorum_member = |impact: &Impact| impact.workload.kind != "Deployment";
@@ -351,7 +353,7 @@ impl Judge<'_> {
             affected.filter_map(|finding| measured.get(finding.check)).map(outage_of).fold(0.0, f64::max)
         };
         let is_absent = |impact: &Impact| has_lost_all(impact) && impact.fate != Some(Fate::Replaced);
-        let unobserved = select(&self.impacts, |impact| is_absent(impact) && outcome <= KillOutcome::FailedOver);
+        let unobserved = select(&self.impacts, |impact| is_absent(impact) && !findings.iter().any(|one| is_down(&one)));
         Kill {
             node: self.fault.nodes.join(", "),
             fault: self.index,

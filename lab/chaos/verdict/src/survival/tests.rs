@@ -139,6 +139,13 @@ fn an_outage_until_the_return_needs_every_cause_accepted() {
 }
 
 #[test]
+fn a_page_that_fails_late_is_blamed_on_its_database_too() {
+    let late = || case().hits("db", volume()).fails(20.5..28.0);
+    late().is(Verdict::Failed, &["down until the node returned", "its volume data is on n1"]);
+    late().accepts("db").is(Verdict::Passed, &["DOWN without n1"]);
+}
+
+#[test]
 fn a_short_outage_that_only_the_return_ends_fails_too() {
     let brief = case().with(|run| run.faults[0].undo_started = Some(11.0)).hits("db", volume()).fails(10.0..11.5);
     let report = brief.is(Verdict::Failed, &["down until the node returned"]);
