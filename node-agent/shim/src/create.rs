@@ -227,7 +227,8 @@ impl Create {
                 (builder.with_console_socket(Some(self.bundle.join(CONSOLE))), Some(listener))
             }
         };
-        let container = builder
+        // The second value is the terminal of a container in the foreground.
+        let (container, _) = builder
             .with_executor(payload)
             .validate_id()
             .and_then(|b| b.as_init(&self.bundle).with_systemd(false).with_detach(true).build())
