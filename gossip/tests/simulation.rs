@@ -7,7 +7,7 @@ use network::{KEY, Network, address, identity, ms};
 use proptest::prelude::*;
 use trellis_gossip::{Config, Gossip, GossipKey, Liveness, MAX_PACKET_BYTES};
 
-/// How many seeds or rounds a slow test runs: `full` if `TRELLIS_TEST_FULL` is 1, as it is every night.
+/// How many seeds or rounds a slow test runs: `full` if `TRELLIS_TEST_FULL` is 1.
 fn rounds<T>(quick: T, full: T) -> T {
     if std::env::var_os("TRELLIS_TEST_FULL").is_some_and(|value| value == "1") { full } else { quick }
 }

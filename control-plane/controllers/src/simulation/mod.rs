@@ -46,7 +46,7 @@ pub fn latest_level() -> u32 {
     trellis_store::FEATURE_LEVEL
 }
 
-/// How many seeds or rounds a slow test runs: `full` if `TRELLIS_TEST_FULL` is 1, as it is every night.
+/// How many seeds or rounds a slow test runs: `full` if `TRELLIS_TEST_FULL` is 1.
 pub fn rounds<T>(quick: T, full: T) -> T {
     if std::env::var_os("TRELLIS_TEST_FULL").is_some_and(|value| value == "1") { full } else { quick }
 }

@@ -45,6 +45,8 @@ pub(super) struct Facts {
     pub is_exclusive: bool,
     /// The original's agent obeys `StartAllowed`. Any other starts it after a timeout.
     pub agent_obeys: bool,
+    /// That timeout is not over yet.
+    pub has_just_returned: bool,
     /// The original's node can do its work, and it is this original's turn.
     pub may_take_over: bool,
     /// The time for a start is over.
@@ -116,12 +118,15 @@ fn decide_exclusive(facts: Facts) -> Step {
     }
 }
 
-/// An exclusive original runs already, or is about to, so there is no time to wait for either Pod.
+/// An exclusive original runs already, or is about to, so there is little time to wait for either Pod.
 fn end_overlap(facts: Facts) -> Step {
     let Facts { original, replacement, .. } = facts;
     let is_ready = replacement >= Replacement::Ready;
+    let is_unproven = matches!(replacement, Replacement::Starting | Replacement::Ready);
     match facts.protection {
         Protection::Lasting(why) if is_ready => Step::KeepReplacement(why),
+        // The replacement may yet crash, and the agent still holds the original back.
+        _ if is_unproven && original == Original::Stopped && facts.has_just_returned => Step::Wait,
         _ if is_ready && original < Original::Available => Step::KeepReplacement(EXCLUSIVE),
         _ if replacement == Replacement::Starting && original == Original::Stopped => Step::KeepReplacement(EXCLUSIVE),
         _ if facts.may_take_over => Step::Restore,

@@ -29,6 +29,8 @@ use crate::reconcile::{Item, Phase, Plan, PodSummary, pod_deletion};
 const START_ALLOWED_LEVEL: u32 = 8;
 /// A container without a probe is Ready before it listens or crashes, so it must first run for this long.
 const UNPROBED_UPTIME: Duration = Duration::from_secs(20);
+/// An agent that does not obey [`START_ALLOWED`] starts a marked Pod after 15 s. The rest is for stopping one of the two.
+const OLD_AGENT_WAITS: Duration = Duration::from_secs(10);
 
 type Replica = Arc<Item<PodSummary>>;
 
@@ -112,6 +114,7 @@ impl Planner<'_> {
             protection,
             is_exclusive,
             agent_obeys: self.agent_obeys(),
+            has_just_returned: self.ready_changed().is_some_and(|at| self.now.since(at) < OLD_AGENT_WAITS),
             may_take_over: is_usable && !is_held_back && !defers,
             is_overdue: !defers && self.is_overdue(subject),
             is_full: has_enough && subject.pod.controller().is_some(),

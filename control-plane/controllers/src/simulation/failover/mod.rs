@@ -37,6 +37,12 @@ fn judge(seed: u64) -> Observer {
     observer
 }
 
+/// An agent of release 0.7.0 returns while an exclusive replacement without a probe is Ready, and about to crash.
+#[test]
+fn a_replacement_that_has_just_started_does_not_displace_an_old_agents_pod() {
+    assert_eq!(judge(1902).violations, BTreeMap::new());
+}
+
 #[test]
 fn failover_is_no_worse_than_waiting() {
     let number = |text: &str| text.parse::<u64>().unwrap();
