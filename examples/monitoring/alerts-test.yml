@@ -16,6 +16,20 @@ tests:
             exp_annotations:
               summary: The control plane has no quorum. Pods keep running, but nothing can be changed or replaced.
 
+  - name: stalled commits are noticed across changes of leader, and a single stall is not
+    interval: 1m
+    input_series:
+      - {series: 'trellis_raft_commit_stalled_seconds{instance="a"}', values: 4 0 0 0 0 9 0 9 0 9}
+      - {series: 'trellis_raft_commit_stalled_seconds{instance="b"}', values: 0 0 0 0 0 0 9 0 9 0}
+    alert_rule_test:
+      - {eval_time: 3m, alertname: TrellisCommitsStalled, exp_alerts: []}
+      - eval_time: 9m
+        alertname: TrellisCommitsStalled
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: Writes wait and do not commit; trellis cluster status --check says why.
+
   - name: a node's alert survives a change of leader
     interval: 1m
     input_series:

@@ -29,6 +29,19 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The control plane has no quorum. Pods keep running, but nothing can be changed or replaced."
+      - alert: TrellisCommitsStalled
+        # A leader that cannot commit gives way, so the gauge starts again on another member.
+        expr: max(max_over_time(trellis_raft_commit_stalled_seconds[2m])) > 3
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "Writes wait and do not commit; trellis cluster status --check says why."
+      - alert: TrellisSlowSyncs
+        expr: histogram_quantile(0.9, rate(trellis_raft_sync_duration_seconds_bucket[5m])) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of the member on {{ $labels.instance }} often takes over 500 ms to sync the log."
       - alert: TrellisMemberDown
         expr: max by (member) (trellis_raft_member_up) == 0
         for: 2m

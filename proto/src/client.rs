@@ -24,7 +24,7 @@ use crate::{
         nodes_client::NodesClient, pods_client::PodsClient, resources_client::ResourcesClient,
     },
     patience::stretched,
-    status::{details, refused_by_tls, retryable, throttled},
+    status::{details, lacks_quorum, refused_by_tls, retryable, throttled},
     tls::ClientTls,
 };
 
@@ -328,8 +328,9 @@ impl Connection {
                 self.shared.move_on(generation);
             }
             tracing::debug!(error = %status.message(), "a member did not answer");
-            // What TLS said explains more than that another member is down.
-            if !last.as_ref().is_some_and(refused_by_tls) {
+            // What TLS said, or that a member has no quorum, explains more than that another member is down.
+            let explains_more = |last: &Status| refused_by_tls(last) || lacks_quorum(last);
+            if lacks_quorum(&status) || !last.as_ref().is_some_and(explains_more) {
                 last = Some(status);
             }
             if Instant::now() + pause >= deadline {
@@ -341,6 +342,10 @@ impl Connection {
     }
 
     fn gave_up(&self, limit: Duration, last: Option<&Status>) -> Status {
+        if let Some(answer) = last.filter(|last| lacks_quorum(last)) {
+            let message = format!("the control plane has no quorum: {}", answer.message());
+            return Status::with_details(Code::Unavailable, message, answer.details().to_vec().into());
+        }
         let why = last.map_or_else(|| "no answer".to_owned(), describe);
         Status::new(
             Code::Unavailable,

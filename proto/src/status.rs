@@ -34,6 +34,14 @@ pub fn retryable(status: &Status) -> bool {
     }
 }
 
+/// Part of the message of a member that has no quorum, in every release.
+pub const WITHOUT_QUORUM: &str = "has been without quorum";
+
+/// Whether a member has answered that it has no quorum.
+pub(crate) fn lacks_quorum(status: &Status) -> bool {
+    details(status).is_some() && status.message().contains(WITHOUT_QUORUM)
+}
+
 /// The reason of a call that a member refused because of load.
 pub const TOO_MANY_REQUESTS: &str = "TooManyRequests";
 

@@ -37,6 +37,9 @@ pub struct Args {
 /// Prints the diagnosis. Finding a problem is not a failure.
 pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let session = Session::open(global);
+    if !args.all_namespaces {
+        cluster::warn_if_nothing_commits(&session).await;
+    }
     if args.object.is_empty() {
         return print(&args, &survey(&session, args.all_namespaces).await?);
     }

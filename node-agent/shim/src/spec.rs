@@ -66,7 +66,7 @@ pub fn prepare(spec: &mut Spec, around: &Surroundings<'_>) -> Result<(), SpecErr
     if process.env().iter().flatten().any(|entry| entry.contains('\0') || entry.starts_with('=')) {
         return Err(SpecError("has an environment variable with a NUL byte or without a name"));
     }
-    // libcontainer takes "present" for "true" when it decides whether to load the seccomp
+    // `filter` and `exec` take "present" for "true" when they decide whether to load the seccomp
     // filter after capabilities were dropped, where false then fails with EACCES.
     if process.no_new_privileges() == Some(false) {
         process.set_no_new_privileges(None);

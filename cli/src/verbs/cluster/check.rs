@@ -5,21 +5,29 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::Value;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Status};
 use trellis_diagnose::certificates::{self, ControlPlane};
 use trellis_model::k8s_openapi::api::core::v1::Node;
 use trellis_model::node_loss;
-use trellis_proto::api::StatusReply;
+use trellis_proto::TEST_WRITE_METADATA;
+use trellis_proto::api::cluster_client::ClusterClient;
+use trellis_proto::api::{StatusReply, StatusRequest};
+use trellis_proto::client::Chan;
 
 use crate::error::CliError;
 use crate::kinds::Kind;
+use crate::output;
 use crate::session::{Query, Session};
 use crate::verbs::net::policies::typed;
 
 const NODES_TIMEOUT: Duration = Duration::from_secs(2);
+/// The member gives the write 5 s.
+const TEST_WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Fails with every problem of the control plane, the nodes and their certificates.
 pub async fn run(session: &Session, status: &StatusReply) -> Result<(), CliError> {
-    let mut problems = of_members(status);
+    let mut problems = of_control_plane(session, status).await?;
     let nodes = if status.leader_id == 0 { Vec::new() } else { session.list(Kind::NODE, &Query::default()).await?.0 };
     problems.extend(nodes.iter().filter_map(of_node));
     let nodes: Vec<Node> = nodes.iter().map(typed).collect::<Result<_, _>>()?;
@@ -49,7 +57,31 @@ pub(super) async fn failover_pause(session: &Session) -> Option<FailoverPause> {
 
 /// What is wrong with the members of the control plane.
 pub async fn member_problems(session: &Session) -> Result<Vec<String>, CliError> {
-    Ok(of_members(&super::members::ask(session).await?))
+    of_control_plane(session, &super::members::ask(session).await?).await
+}
+
+async fn of_control_plane(session: &Session, status: &StatusReply) -> Result<Vec<String>, CliError> {
+    let mut problems = of_members(status);
+    problems.extend(session.conn()?.call(test_write).await?);
+    Ok(problems)
+}
+
+/// Why a write cannot commit. A member of release 0.7.0 does not try one.
+async fn test_write(chan: Chan) -> Result<Vec<String>, Status> {
+    let mut request = Request::new(StatusRequest {});
+    request.metadata_mut().insert_bin(TEST_WRITE_METADATA, MetadataValue::from_bytes(b"1"));
+    let reply = ClusterClient::new(chan).status(request).await?;
+    let problems =
+        reply.metadata().get_all_bin(TEST_WRITE_METADATA).into_iter().filter_map(|text| text.to_bytes().ok());
+    Ok(problems.map(|text| output::escaped(&String::from_utf8_lossy(&text))).collect())
+}
+
+/// Nothing changes while no write commits, which explains any symptom. It asks one member, once.
+pub async fn warn_if_nothing_commits(session: &Session) {
+    let Ok(conn) = session.conn() else { return };
+    if let Ok(Ok(problems)) = tokio::time::timeout(TEST_WRITE_TIMEOUT, test_write(conn.chan())).await {
+        problems.iter().for_each(|problem| eprintln!("Warning: {problem}"));
+    }
 }
 
 /// A set, because a member's certificate is also in its Node.

@@ -34,7 +34,7 @@ pub struct Status {
     /// Output format
     #[arg(short, long, value_enum)]
     output: Option<Format>,
-    /// Exit with 1 unless there is a leader, every member is reachable, and every Node is Ready and healthy
+    /// Exit with 1 unless a write commits, every member is reachable, and every Node is Ready and healthy
     #[arg(long)]
     check: bool,
 }

@@ -30,7 +30,7 @@ mod staging;
 mod support_bundle;
 pub(super) mod upgrade;
 
-pub(super) use self::check::member_problems;
+pub(super) use self::check::{member_problems, warn_if_nothing_commits};
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

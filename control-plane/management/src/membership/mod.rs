@@ -52,6 +52,11 @@ impl ClusterOps {
         }
     }
 
+    /// Why a write cannot commit; empty if it can.
+    pub async fn test_write(&self) -> Vec<String> {
+        self.consensus.test_write().await
+    }
+
     /// Adds a machine that has joined to Raft. `own`: the member itself asks.
     pub async fn add_member(&self, r: api::AddMemberRequest, own: bool) -> Result<api::MembersReply, ApiError> {
         if r.fresh && !own {

@@ -64,7 +64,7 @@ pub struct Tuning {
     pub cache_bytes: usize,
     /// Elections are preceded by a pre-vote. Only tests turn it off, to see what it prevents.
     pub pre_vote: bool,
-    /// Replies that openraft would credit to a later request are withheld. Only tests turn it off, to see the stale read.
+    /// Has no effect: openraft credits each reply to its own request.
     pub withhold_replies: bool,
     /// How long a proposal or a read is tried.
     pub deadline: Duration,
@@ -112,13 +112,15 @@ impl Tuning {
         let leader_lease = millis(self.election_max + self.election_min / 2);
         let config = Config {
             cluster_name: cluster_name.to_string(),
-            // `election` has the timers. To openraft, these three are only the timeouts of heartbeats and of votes, and
-            // the leader's lease; it requires that they ascend.
+            // `election` has the timers. To openraft, the first of these three is only the timeout of a heartbeat, and
+            // the last the leader's lease; it requires that they ascend.
             enable_heartbeat: false,
             enable_elect: false,
             heartbeat_interval: leader_lease.saturating_sub(2),
             election_timeout_min: leader_lease.saturating_sub(1),
             election_timeout_max: leader_lease,
+            // It would silence a leader after any stall as long as the lease; `progress` waits longer.
+            quorum_loss_probe_interval: None,
             enable_pre_vote: Some(self.pre_vote),
             // A restarted leader must stand for election again. Entries go to followers while
             // they are still on their way to the leader's own disk: restored in its old term,
@@ -136,7 +138,7 @@ impl Tuning {
             // From the last byte of a snapshot on; until then it may take as long as it goes on.
             install_snapshot_timeout: millis(self.catch_up),
             // An unreachable follower is tried again ten times a second.
-            backoff: "100ms".to_string(),
+            backoff: Some("100ms".to_string()),
             api_channel_size: Some(4096),
             notification_channel_size: Some(4096),
             // When it is full, openraft's main loop waits for apply. Writes time out long before that.

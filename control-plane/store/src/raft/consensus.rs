@@ -15,9 +15,8 @@ use trellis_proto::peer::{AddMember, ChangeMembersRequest, RenewLeaseRequest, ch
 
 use super::config::{Tuning, TypeConfig};
 use super::election::Election;
-use super::leader::cut_off_text;
 use super::lockout::Lockout;
-use super::log::LogStore;
+use super::log::{LogStore, SyncTimes};
 use super::machine::{Applied, Machine};
 use super::network::Peers;
 use super::proposer::{self, Proposal};
@@ -58,6 +57,7 @@ pub(super) struct Inner {
     pub(super) changing: Mutex<()>,
     pub(super) advertised: Advertised,
     pub(super) space: Arc<Space>,
+    pub(super) sync_times: Arc<SyncTimes>,
     pub(super) locked_out: CancellationToken,
     pub(super) stopped: CancellationToken,
     /// When a leader was last heard.
@@ -91,7 +91,7 @@ impl Inner {
                 there.map(drop).map_err(|_| format!("member {} has stopped", self.id))
             }
             () = self.stopped.cancelled() => Err(format!("member {} has stopped", self.id)),
-            silent = reads::cut_off(self) => Err(cut_off_text(self.id, silent)),
+            silent = reads::cut_off(self) => Err(self.cut_off_text(silent)),
             () = self.space.stalled() => Err(self.disk_full_text()),
             () = tokio::time::sleep_until(deadline) => {
                 let has = self.applied.borrow().next_index;

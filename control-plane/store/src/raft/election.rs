@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::error::Fatal;
 
-use super::config::Tuning;
+use super::config::{Tuning, TypeConfig};
 use super::consensus::Inner;
 
 /// While a heartbeat is overdue, the timer is advanced this often per heartbeat interval.
@@ -20,12 +21,20 @@ const TICKS_PER_HEARTBEAT: u32 = 4;
 /// Terms without a steady leader that do not lengthen the timeout.
 const FREE_TERMS: u64 = 2;
 const MAX_DOUBLINGS: u64 = 2;
+/// The candidate saves its vote, the voters save theirs, and the winner saves its victory before anybody hears of it.
+const SYNCS_PER_ELECTION: u32 = 3;
+/// A disk that hung once must not keep its member from campaigning for long.
+const MAX_SYNC_TIME: Duration = Duration::from_secs(3);
 
 /// This member's place among the voters that could succeed the leader.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 struct Turn {
     rank: u32,
     candidates: u32,
+    /// How long this member's disk takes. The others' are assumed to be similar.
+    sync_time: Duration,
+    /// For a member that could not commit when it led.
+    delay: Duration,
 }
 
 #[derive(Debug)]
@@ -42,6 +51,12 @@ struct Timer {
     heard: Option<(Instant, Instant)>,
     /// The last term that had a steady leader; `None` before the first tick.
     steady_term: Option<u64>,
+    /// A pre-vote has restarted the timer since this member last heard a leader or campaigned.
+    has_deferred: bool,
+    /// This member has campaigned or voted since it last heard a leader.
+    is_electing: bool,
+    /// The term in which this member handed over. openraft still calls it the leader, but it sends no heartbeats.
+    resigned_term: Option<u64>,
 }
 
 impl Timer {
@@ -55,16 +70,33 @@ impl Timer {
             silence: Duration::ZERO,
             heard: None,
             steady_term: None,
+            has_deferred: false,
+            is_electing: false,
+            resigned_term: None,
         }
     }
 
     /// A leader of `term` was heard, or this member is that leader.
     fn on_leader(&mut self, term: u64, now: Instant) {
         self.restart(now);
+        (self.has_deferred, self.is_electing) = (false, false);
         let since = self.heard.filter(|(last, _)| now - *last < self.timeout).map_or(now, |(_, since)| since);
         self.heard = Some((now, since));
         if now - since >= self.timeout {
             self.steady_term = Some(term);
+        }
+    }
+
+    /// Gives the candidate the time to win.
+    fn on_vote_granted(&mut self, now: Instant) {
+        self.restart(now);
+        self.is_electing = true;
+    }
+
+    /// Only once, because a candidate that reaches no other member asks again for ever.
+    fn on_pre_vote_granted(&mut self, now: Instant) {
+        if !std::mem::replace(&mut self.has_deferred, true) {
+            self.on_vote_granted(now);
         }
     }
 
@@ -90,9 +122,11 @@ impl Timer {
         let failed_terms = term.saturating_sub(*self.steady_term.get_or_insert(term));
         let backoff = 1 << failed_terms.saturating_sub(FREE_TERMS).min(MAX_DOUBLINGS);
         let stagger = if turn.candidates > 2 { self.spread / 2 } else { self.spread };
-        let due = self.silence >= (self.timeout + stagger * turn.rank) * backoff;
+        let for_disks = if self.is_electing { turn.sync_time * SYNCS_PER_ELECTION } else { Duration::ZERO };
+        let due = self.silence >= (self.timeout + stagger * turn.rank) * backoff + for_disks + turn.delay;
         if due {
             self.restart(now);
+            (self.has_deferred, self.is_electing) = (false, true);
         }
         due
     }
@@ -111,9 +145,16 @@ impl Election {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives a candidate that got this member's vote or pre-vote the time to win.
     pub(super) fn on_vote_granted(&self) {
-        self.timer().restart(Instant::now());
+        self.timer().on_vote_granted(Instant::now());
+    }
+
+    pub(super) fn on_pre_vote_granted(&self) {
+        self.timer().on_pre_vote_granted(Instant::now());
+    }
+
+    pub(super) fn has_resigned(&self, term: u64) -> bool {
+        self.timer().resigned_term == Some(term)
     }
 }
 
@@ -125,13 +166,31 @@ impl Inner {
             self.election.timer().on_leader(term, Instant::now());
         }
     }
+
+    /// Stops leading, and asks `successor` to campaign. If that one does not win, all members take their turns.
+    pub(super) async fn give_way(&self, successor: u64) -> Result<(), Fatal<TypeConfig>> {
+        let term = self.leadership.borrow().term;
+        self.election.timer().resigned_term = Some(term);
+        self.raft.trigger().transfer_leader(successor).await
+    }
+
+    /// openraft ignores a request to campaign on a leader, even on one whose handover has failed. Only its own timer
+    /// ends that state, so it is switched on for one tick.
+    async fn campaign_after_resigning(&self) -> Result<(), Fatal<TypeConfig>> {
+        self.raft.runtime_config().elect(true);
+        self.raft.trigger().tick().await?;
+        // Its answer comes after the tick has been handled.
+        self.raft.is_initialized().await?;
+        self.raft.runtime_config().elect(false);
+        Ok(())
+    }
 }
 
 fn turn(id: u64, voters: &[u64], last_leader: Option<u64>) -> Turn {
     let others = voters.iter().filter(|voter| Some(**voter) != last_leader);
     // The former leader itself goes last.
     let before = others.clone().filter(|voter| **voter < id || last_leader == Some(id));
-    Turn { rank: before.count() as u32, candidates: others.count() as u32 }
+    Turn { rank: before.count() as u32, candidates: others.count() as u32, ..Turn::default() }
 }
 
 /// Runs until Raft stops.
@@ -164,15 +223,19 @@ pub(super) async fn run(inner: Arc<Inner>) {
             // Otherwise its whole term would count as silence at the moment it steps down.
             inner.hear();
         }
-        if state == ServerState::Leader {
+        let leads = state == ServerState::Leader;
+        if leads && !inner.election.has_resigned(term) {
             inner.election.timer().on_leader(term, now);
             continue;
         }
         let voters: Vec<u64> = membership.voter_ids().collect();
         let alone = voters == [inner.id];
+        let sync_time = inner.sync_times.recent().min(MAX_SYNC_TIME);
+        let delay = inner.peers.links.campaign_delay(&inner.tuning);
+        let turn = Turn { sync_time, delay, ..turn(inner.id, &voters, last_leader) };
         let (due, heard) = {
             let mut timer = inner.election.timer();
-            (timer.on_tick(term, turn(inner.id, &voters, last_leader), now), timer.heard.map(|(last, _)| last))
+            (timer.on_tick(term, turn, now), timer.heard.map(|(last, _)| last))
         };
         // Before any election, so that the hooks know it when this member's term begins.
         let silent_since = heard.filter(|last| now - *last > inner.tuning.election_max);
@@ -181,8 +244,13 @@ pub(super) async fn run(inner: Arc<Inner>) {
             let name = last_leader.filter(|id| *id != inner.id).and_then(|id| membership.get_node(&id));
             inner.hooks.leader_silent(name.map(|member| member.name.as_str()).zip(silent_since));
         }
-        // openraft ignores it on a member that is no voter.
-        if due && inner.raft.trigger().elect(inner.tuning.pre_vote && !alone).await.is_err() {
+        let asked = match (due, leads) {
+            (false, _) => continue,
+            (true, true) => inner.campaign_after_resigning().await,
+            // openraft ignores it on a member that is no voter.
+            (true, false) => inner.raft.trigger().elect(inner.tuning.pre_vote && !alone).await,
+        };
+        if asked.is_err() {
             return;
         }
     }
@@ -192,7 +260,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
 mod tests {
     use super::*;
 
-    const FIRST: Turn = Turn { rank: 0, candidates: 2 };
+    const FIRST: Turn = Turn { rank: 0, candidates: 2, sync_time: Duration::ZERO, delay: Duration::ZERO };
 
     fn ms(n: u64) -> Duration {
         Duration::from_millis(n)
@@ -247,6 +315,28 @@ mod tests {
         let mut timer = timer(start);
         assert!(!timer.on_tick(1, FIRST, start + ms(60_000)));
         assert_eq!(until_election(&mut timer, 1, FIRST), ms(700));
+    }
+
+    #[test]
+    fn slow_disks_lengthen_an_election_but_do_not_delay_its_start() {
+        let (mut timer, slow) = (timer(Instant::now()), Turn { sync_time: ms(2_000), ..FIRST });
+        assert_eq!(until_election(&mut timer, 1, slow), ms(800));
+        assert_eq!(until_election(&mut timer, 2, slow), ms(6_800));
+        timer.on_leader(2, timer.last_tick);
+        assert_eq!(until_election(&mut timer, 2, slow), ms(800));
+    }
+
+    #[test]
+    fn a_candidate_that_never_wins_delays_this_member_only_once() {
+        let start = Instant::now();
+        let mut timer = timer(start);
+        let due = (1..100).map(|step| start + ms(50 * step)).find(|now| {
+            if (*now - start).as_millis().is_multiple_of(500) {
+                timer.on_pre_vote_granted(*now);
+            }
+            timer.on_tick(1, FIRST, *now)
+        });
+        assert_eq!(due, Some(start + ms(1_300)));
     }
 
     #[test]

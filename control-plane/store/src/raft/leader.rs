@@ -9,15 +9,18 @@ use openraft::Instant as _;
 use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::{ClientWriteError, LinearizableReadError, RaftError};
+use openraft::raft::WriteOption;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
+use trellis_proto::status::WITHOUT_QUORUM;
 
 use super::config::Payload;
 use super::consensus::{Inner, RaftHandle};
 use super::machine::Applied;
-use super::types::Leadership;
+use super::space::PeerProblem;
+use super::types::{Leadership, Member};
 use super::wire;
 use crate::{Command, Outcome};
 
@@ -73,7 +76,11 @@ impl Inner {
     async fn append(&self, commands: Vec<Bytes>) -> Result<Written, Status> {
         let count = commands.len();
         let stopped = |e| Status::unavailable(format!("this member has stopped: {e}"));
-        let mut results = self.raft.client_write_many(commands.into_iter().map(Payload)).await.map_err(stopped)?;
+        let mut results = self
+            .raft
+            .client_write_many(commands.into_iter().map(Payload), WriteOption::default())
+            .await
+            .map_err(stopped)?;
         let mut written = Written { answers: Vec::with_capacity(count), next_index: 0 };
         while let Some(result) = results.next().await {
             written.answers.push(match result {
@@ -97,7 +104,6 @@ impl Inner {
 
     /// Confirms leadership with a majority; answers how far one must have applied to read.
     pub(super) async fn read_index_as_leader(&self) -> Result<u64, Status> {
-        let _pending = self.peers.reads.begin();
         match self.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _)) => Ok(read.index() + 1),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(e))) => Err(wire::not_leader(e)),
@@ -128,6 +134,22 @@ impl Inner {
         (silent >= self.tuning.election_max * CUT_OFF_ELECTIONS).then_some(silent)
     }
 
+    /// What a member without a quorum says, with the number of members that it lacks.
+    pub(super) fn cut_off_text(&self, silent: Duration) -> String {
+        let voters: Vec<_> = self.members().into_iter().filter(|m| m.voter).map(|m| m.member).collect();
+        let is_away = |member: &&Member| self.space.peer(member.id) == Some(PeerProblem::Unreachable);
+        let away: Vec<&str> = voters.iter().filter(is_away).map(|member| member.name.as_str()).collect();
+        let missing = (voters.len() / 2 + 1).saturating_sub(voters.len() - away.len());
+        let advice = match missing {
+            _ if away.is_empty() => String::new(),
+            0 => format!("; it cannot reach {}", away.join(", ")),
+            _ => format!("; it cannot reach {}, and {missing} of them must come back", away.join(", ")),
+        };
+        let own = voters.iter().find(|member| member.id == self.id);
+        let name = own.map_or_else(|| self.id.to_string(), |member| member.name.clone());
+        format!("member {name} {WITHOUT_QUORUM} for {} ms{advice}", silent.as_millis())
+    }
+
     /// Where a client may find the leader; nothing while this member has lost the others, since
     /// whom it holds for the leader, itself perhaps, is of yesterday.
     pub(super) fn leader_hint(&self) -> Option<String> {
@@ -137,7 +159,7 @@ impl Inner {
     /// Refuses unless this member leads with a complete store, and others still follow.
     pub(super) fn must_lead(&self) -> Result<(), Status> {
         if let Some(silent) = self.cut_off() {
-            return Err(wire::not_leader(cut_off_text(self.id, silent)));
+            return Err(wire::not_leader(self.cut_off_text(silent)));
         }
         let leadership = self.leadership.borrow();
         if leadership.is_leader {
@@ -145,11 +167,6 @@ impl Inner {
         }
         Err(wire::not_leader(format!("member {} follows {:?}", self.id, leadership.leader_id)))
     }
-}
-
-/// What a member without a quorum says.
-pub(super) fn cut_off_text(id: u64, silent: Duration) -> String {
-    format!("member {id} has been without quorum for {} ms", silent.as_millis())
 }
 
 fn observe(raft: &RaftHandle, id: u64, applied: Applied) -> Leadership {

@@ -98,8 +98,8 @@ async fn finish(inner: &Inner) -> Result<(), MemberError> {
     Ok(())
 }
 
-/// openraft leaves the second half of a change to whoever asked for the first. That one may have died meanwhile, or
-/// its leader: then the present leader does it.
+/// A leader of release 0.7.0 changes the voters in two steps, and may have died after the first: then the present
+/// leader takes the second.
 pub(super) async fn see_through(inner: Arc<Inner>) {
     let mut metrics = inner.raft.server_metrics();
     loop {
@@ -229,10 +229,15 @@ pub(super) async fn remove(inner: &Inner, id: u64) -> Result<(), MemberError> {
         return Err(MemberError::LastVoter { id });
     }
     let remaining: Vec<u64> = before.iter().copied().filter(|v| *v != id).collect();
-    let alive = remaining.iter().filter(|v| answers(inner, **v)).count();
     let needed = remaining.len() / 2 + 1;
-    if alive < needed {
-        return Err(MemberError::WouldLoseQuorum { id, voters: remaining.len(), alive, needed });
+    let alive = || remaining.iter().filter(|v| answers(inner, **v)).count();
+    // A new leader has not heard from every follower yet.
+    let until = Instant::now() + stretched(SILENT);
+    while alive() < needed {
+        if Instant::now() >= until {
+            return Err(MemberError::WouldLoseQuorum { id, voters: remaining.len(), alive: alive(), needed });
+        }
+        tokio::time::sleep(LOOK).await;
     }
     let until = Instant::now() + WAIT_FOR_OTHERS;
     // One that answers, and has not the log, would hold up every write from then on.
@@ -278,7 +283,7 @@ fn keeps_up(inner: &Inner, id: u64) -> bool {
 }
 
 /// Whether the leader hears of a voter.
-fn answers(inner: &Inner, id: u64) -> bool {
+pub(super) fn answers(inner: &Inner, id: u64) -> bool {
     if id == inner.id {
         return true;
     }
@@ -308,7 +313,7 @@ pub(super) async fn transfer(inner: &Inner, to: u64) -> Result<(), MemberError> 
 
 async fn hand_over(inner: &Inner, to: u64) -> Result<(), MemberError> {
     let stopped = |e: openraft::error::Fatal<TypeConfig>| LeaderError::Stopped(e.to_string());
-    inner.raft.trigger().transfer_leader(to).await.map_err(stopped)?;
+    inner.give_way(to).await.map_err(stopped)?;
     let mut leadership = inner.leadership.clone();
     let led = leadership.wait_for(|l| l.leader_id == Some(to));
     match tokio::time::timeout(HANDOVER, led).await {

@@ -9,8 +9,8 @@
 //! [`server`] what members say to each other, [`notices`] when commit notices are delayed,
 //! [`membership`] who they are, [`addresses`] where, [`version`] which feature level they support,
 //! [`upkeep`] that log and disk stay bounded, [`space`] a full disk, [`offline`] and [`lockout`] rebuilding a
-//! cluster, [`threads`] what runs where, [`election`] the timers, [`leases`] nodes' heartbeats; [`Consensus`] is all
-//! that others hold.
+//! cluster, [`threads`] what runs where, [`election`] the timers, [`progress`] a leader that cannot commit,
+//! [`format`] the released bytes, [`leases`] nodes' heartbeats; [`Consensus`] is all that others hold.
 //!
 //! A member with an empty folder waits to be added; only [`Consensus::bootstrap`] makes a
 //! cluster. Elections are preceded by a pre-vote, so that a member returning from a partition
@@ -23,6 +23,7 @@ mod consensus;
 pub mod disk;
 mod election;
 mod essential;
+mod format;
 mod hold;
 mod leader;
 mod leases;
@@ -34,6 +35,7 @@ mod network;
 mod notices;
 pub mod offline;
 mod overview;
+mod progress;
 mod proposer;
 mod reads;
 pub mod salvage;
@@ -46,6 +48,7 @@ mod types;
 mod upkeep;
 mod version;
 mod wire;
+mod write_check;
 
 pub use compaction::CompactionError;
 pub use config::{Payload, Tuning, TypeConfig};

@@ -4,10 +4,8 @@
 //! still being fsynced there. Heartbeats and snapshots have connections of their own, so that
 //! neither waits behind a large append. The dialer's timeouts end a stream whose peer lost power.
 
-mod acks;
 mod dialer;
 mod heartbeats;
-mod requests;
 mod transfer;
 
 use std::collections::HashMap;
@@ -16,9 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use acks::{Acks, Reads};
 pub use dialer::{Dialer, TlsDialer};
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryStreamExt as _};
 use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::error::{NetworkError, RPCError, Unreachable};
@@ -26,7 +23,7 @@ use openraft::network::{
     Backoff, NetBackoff, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory,
 };
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
@@ -37,7 +34,9 @@ use trellis_proto::peer::raft_client::RaftClient;
 
 use super::addresses::AddressBook;
 use super::config::TypeConfig;
+use super::format::{Encoded, messages};
 use super::notices::{self, Wanted};
+use super::progress::Links;
 use super::types::{Leadership, Member};
 use super::wire;
 
@@ -46,6 +45,8 @@ use super::wire;
 const RETRY: Duration = Duration::from_millis(100);
 /// The time for opening an append stream doubles with each failure, so that a slow member still gets one.
 const MAX_DOUBLINGS: u32 = 3;
+/// A vote waits for the voter's disk. openraft counts a late one, and ignores one of an earlier term.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -66,10 +67,7 @@ pub(super) struct Peers {
     pub(super) addresses: AddressBook,
     /// What followers' callers wait for.
     pub(super) wanted: Wanted,
-    /// The reads that wait for followers' replies.
-    pub(super) reads: Reads,
-    /// See [`Tuning::withhold_replies`](super::Tuning::withhold_replies).
-    pub(super) withhold_replies: bool,
+    pub(super) links: Arc<Links>,
     /// A member has stopped answering or has refused a message; [`version`](super::version) asks it why.
     pub(super) failed: Arc<Notify>,
     /// A follower found this member's snapshot damaged; [`upkeep`](super::upkeep) has a new one written.
@@ -91,8 +89,7 @@ impl Peers {
             channels: Arc::default(),
             addresses: AddressBook::default(),
             wanted: Wanted::default(),
-            reads: Reads::default(),
-            withhold_replies: true,
+            links: Arc::default(),
             failed: Arc::default(),
             damaged: Arc::default(),
             sending: Default::default(),
@@ -193,24 +190,23 @@ impl Link {
             .max_encoding_message_size(wire::MAX_MESSAGE))
     }
 
-    /// openraft's own back-off waits inside the stream of requests, which nobody polls while the
-    /// connection is refused: without a pause here a member whose process is down would be dialled
-    /// without end. Told once, not ten times a second.
-    async fn pause_after(&mut self, status: &Status) {
+    /// Logs once, not ten times a second.
+    fn cannot_open(&mut self, status: &Status) -> RPCError<TypeConfig> {
         self.failures = self.failures.saturating_add(1);
         if self.failures == 1 {
             tracing::warn!(member = self.address(), error = status.message(), "cannot replicate to a member");
             self.peers.failed.notify_one();
         }
-        tokio::time::sleep(RETRY).await;
+        self.peers.links.on_append_failure(self.member.id);
+        RPCError::Unreachable(Unreachable::from_string(status))
     }
 
     /// Asks what may be asked twice, and does so after a failure. A channel keeps a dial whose caller gave up, and
     /// hands its failure to the next caller, however much later: whoever had asked a dead member for its vote would
     /// lose a round of the next election, when that member is back.
-    async fn ask<T, F>(&self, option: &RPCOption, call: impl Fn() -> F) -> Result<T, RPCError<TypeConfig>>
+    async fn ask<T, F>(&self, call: impl Fn() -> F) -> Result<T, RPCError<TypeConfig>>
     where
-        T: serde::de::DeserializeOwned,
+        T: Encoded,
         F: Future<Output = Result<Response<RaftMessage>, Status>>,
     {
         let twice = async {
@@ -218,10 +214,9 @@ impl Link {
                 Ok(reply) => reply,
                 Err(_) => call().await?,
             };
-            wire::decode(&reply.into_inner().payload)
+            wire::decode_as(&reply.into_inner().payload)
         };
-        // Just before openraft gives up.
-        self.within(option.hard_ttl() * 15 / 16, twice).await.map_err(|status| self.failed(&status))
+        self.within(VOTE_TIMEOUT, twice).await.map_err(|status| self.failed(&status))
     }
 
     fn failed(&self, status: &Status) -> RPCError<TypeConfig> {
@@ -249,47 +244,42 @@ impl NetStreamAppend<TypeConfig> for Link {
         option: RPCOption,
     ) -> BoxFuture<
         's,
-        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
+        Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
     >
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
             if self.purpose == Purpose::Heartbeat {
-                // openraft passes one request, and enforces the timeout.
-                let result = match input.next().await {
-                    Some(request) => Some(Ok(self.heartbeat(&request).await.map_err(|status| self.failed(&status))?)),
-                    None => None,
-                };
+                // openraft passes one request, and sends no other until this one has ended.
+                let mut result = None;
+                if let Some(request) = input.next().await {
+                    let late = |_| Err(Status::unavailable("the heartbeat was not answered in time"));
+                    let reply = tokio::time::timeout(option.hard_ttl(), self.heartbeat(&request)).await;
+                    result = Some(Ok(reply.unwrap_or_else(late).map_err(|status| self.failed(&status))?));
+                }
                 let results: BoxStream<'s, _> = Box::pin(futures::stream::iter(result));
                 return Ok(results);
             }
             let sent = Arc::new(AtomicU64::new(0));
-            let counter = sent.clone();
-            let acks = Acks::new(self.peers.reads.clone(), self.peers.withhold_replies);
-            let (input, lease) = requests::lend(acks.clone().track(input));
-            let sending = acks.clone();
+            let (counter, links) = (sent.clone(), self.peers.links.clone());
+            let input =
+                input.take_while(move |request| std::future::ready(links.may_append(request.vote.leader_id.term)));
             let requests = notices::joined(input, &self.peers.wanted, notices::HOLD).filter_map(move |request| {
                 counter.fetch_add(1, Ordering::Relaxed);
-                sending.sent();
                 // Cannot fail, see `wire::encode`; dropping it would stall, not corrupt.
                 std::future::ready(wire::append(&request).ok())
             });
             let call = async { self.client()?.append(Request::new(requests)).await };
             let opened = self.within(option.soft_ttl() * (1 << self.failures.min(MAX_DOUBLINGS)), call).await;
-            let replies = match opened {
-                Ok(replies) => replies,
-                Err(status) => {
-                    drop(lease);
-                    self.pause_after(&status).await;
-                    return Err(rpc_error(&status));
-                }
-            };
+            let replies = opened.map_err(|status| self.cannot_open(&status))?;
             if std::mem::take(&mut self.failures) > 0 {
                 tracing::info!(member = self.address(), "replication to a member resumed");
             }
             let let_go = self.peers.let_go.subscribe();
-            let results: BoxStream<'s, _> = Box::pin(results(replies.into_inner(), sent, acks, lease, let_go));
+            let results = results(replies.into_inner(), sent, let_go);
+            let results: BoxStream<'s, _> =
+                Box::pin(results.inspect_err(|_| self.peers.links.on_append_failure(self.member.id)));
             Ok(results)
         })
     }
@@ -297,40 +287,32 @@ impl NetStreamAppend<TypeConfig> for Link {
 
 /// Decodes replies. A stream that ends before every request is answered is an error: openraft
 /// would take it for success without progress, and never purge what that follower lacks.
-/// Whoever drops them takes the requests back. So does being let go, for a follower that has not got so far.
-fn results<L: Send>(
+/// Being let go is an error too, for a follower that has not got so far.
+fn results(
     replies: Streaming<RaftMessage>,
     sent: Arc<AtomicU64>,
-    acks: Acks,
-    lease: L,
     let_go: watch::Receiver<u64>,
-) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> {
-    let begin = Replies { replies, acks, let_go, received: 0, next: 0 };
+) -> impl Stream<Item = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>> {
+    let begin = Replies { replies, let_go, received: 0, next: 0 };
     futures::stream::unfold(Some(begin), move |state| {
-        let _held = &lease;
         let sent = sent.clone();
         async move {
             let mut state = state?;
-            state.acks.resume();
-            loop {
-                let reply = match state.message().await {
-                    Ok(Some(reply)) => wire::decode::<StreamAppendResult<TypeConfig>>(&reply.payload),
-                    Ok(None) if state.received >= sent.load(Ordering::Relaxed) => return None,
-                    Ok(None) => Err(Status::unavailable("the follower ended the stream")),
-                    Err(status) => Err(status),
-                };
-                match reply {
-                    Ok(Ok(matched)) => {
-                        state.received += 1;
-                        state.next = matched.map_or(state.next, |id| id.index + 1);
-                        if state.acks.admits(matched) {
-                            return Some((Ok(Ok(matched)), Some(state)));
-                        }
-                    }
-                    // After a refusal the follower ends the stream, whatever else was sent.
-                    Ok(refusal) => return Some((Ok(refusal), None)),
-                    Err(status) => return Some((Err(rpc_error(&status)), None)),
+            let reply = match state.message().await {
+                Ok(Some(reply)) => wire::decode_as::<AppendResult<TypeConfig>>(&reply.payload),
+                Ok(None) if state.received >= sent.load(Ordering::Relaxed) => return None,
+                Ok(None) => Err(Status::unavailable("the follower ended the stream")),
+                Err(status) => Err(status),
+            };
+            match reply {
+                Ok(Ok(matched)) => {
+                    state.received += 1;
+                    state.next = matched.map_or(state.next, |id| id.index + 1);
+                    Some((Ok(Ok(matched)), Some(state)))
                 }
+                // After a refusal the follower ends the stream, whatever else was sent.
+                Ok(refusal) => Some((Ok(refusal), None)),
+                Err(status) => Some((Err(rpc_error(&status)), None)),
             }
         }
     })
@@ -339,7 +321,6 @@ fn results<L: Send>(
 /// What a follower answers, and how far it is.
 struct Replies {
     replies: Streaming<RaftMessage>,
-    acks: Acks,
     let_go: watch::Receiver<u64>,
     received: u64,
     /// The entry after the last one that it has.
@@ -365,17 +346,19 @@ impl NetVote<TypeConfig> for Link {
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(&option, || async { self.client()?.vote(wire::message(&rpc)?).await }).await
+        let request = messages::VoteRequest::new(&rpc);
+        self.ask(|| async { self.client()?.vote(wire::message(&request)?).await }).await
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(&option, || async { self.client()?.pre_vote(wire::message(&rpc)?).await }).await
+        let request = messages::VoteRequest::new(&rpc);
+        self.ask(|| async { self.client()?.pre_vote(wire::message(&request)?).await }).await
     }
 }
 
@@ -383,17 +366,15 @@ impl NetTransferLeader<TypeConfig> for Link {
     async fn transfer_leader(
         &mut self,
         rpc: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(&option, || async { self.client()?.transfer_leader(wire::message(&rpc)?).await }).await
+        self.ask(|| async { self.client()?.transfer_leader(wire::message(&rpc.to_format())?).await }).await
     }
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
-    use std::time::Instant;
-
     use tonic::transport::Endpoint;
 
     use super::*;
@@ -406,20 +387,6 @@ mod tests {
         fn channel(&self, peer_address: &str) -> Result<Channel, String> {
             Ok(Endpoint::from_shared(format!("http://{peer_address}")).unwrap().connect_lazy())
         }
-    }
-
-    #[tokio::test]
-    async fn a_member_that_refuses_connections_is_not_dialled_without_end() {
-        let peer_address = trellis_test_support::ports::reserve().unwrap().to_string();
-        let network = Network { peers: Peers::new(Arc::new(Plain)) };
-        let mut link = network.link(&Member { peer_address, ..Member::default() }, Purpose::Append);
-        let begun = Instant::now();
-        for _ in 0..3 {
-            let requests = futures::stream::pending::<AppendEntriesRequest<TypeConfig>>();
-            let option = RPCOption::new(Duration::from_millis(100));
-            assert!(link.stream_append(requests, option).await.is_err());
-        }
-        assert!(begun.elapsed() >= RETRY * 3, "{:?}", begun.elapsed());
     }
 
     /// Each dial fails with its number, once `ends` lets it.

@@ -12,7 +12,6 @@ use trellis_proto::peer::MembersRequest;
 use trellis_proto::peer::leader_client::LeaderClient;
 
 use super::consensus::Inner;
-use super::leader::cut_off_text;
 use super::reads::leader_channel;
 use super::types::{Leadership, Member, MemberStatus, Overview};
 use super::wire;
@@ -53,7 +52,7 @@ pub(super) async fn overview(inner: &Inner) -> Overview {
             members.sort_by_key(|m| m.member.id);
             return Overview { members, leader_id: Some(leader_id), note: None };
         }
-        Ok(Err(silent)) => cut_off_text(inner.id, silent),
+        Ok(Err(silent)) => inner.cut_off_text(silent),
         Err(_) => {
             format!("no leader answered member {} within {} ms: {why}", inner.id, stretched(ASK_WITHIN).as_millis())
         }

@@ -23,7 +23,7 @@ use trellis_proto::peer::ProposeRequest;
 use trellis_proto::peer::leader_client::LeaderClient;
 
 use super::consensus::Inner;
-use super::leader::{Unanswered, Written, cut_off_text};
+use super::leader::{Unanswered, Written};
 use super::types::{Leadership, ProposeError};
 use super::{reads, wire};
 use crate::Outcome;
@@ -288,7 +288,7 @@ async fn deliver(inner: &Arc<Inner>, mut batch: Vec<Proposal>) {
     loop {
         if let Some(silent) = inner.cut_off() {
             // Nothing has been sent, or nothing will come of it: another member may do better.
-            reason = cut_off_text(inner.id, silent);
+            reason = inner.cut_off_text(silent);
             let now = Instant::now();
             batch.iter_mut().for_each(|p| p.deadline = now);
         }
@@ -344,7 +344,8 @@ async fn send(inner: &Arc<Inner>, leadership: &Leadership, commands: Vec<Bytes>)
     let mut client = LeaderClient::new(channel)
         .max_decoding_message_size(wire::MAX_MESSAGE)
         .max_encoding_message_size(wire::MAX_MESSAGE);
-    let reply = client.propose(ProposeRequest { commands }).await?.into_inner();
+    let reply = client.propose(ProposeRequest { commands }).await;
+    let reply = reply.inspect_err(|status| inner.on_forward_failure(status))?.into_inner();
     let answers = reply.outcomes.iter().map(|o| wire::decode(o)).collect::<Result<_, _>>()?;
     Ok(Written { answers, next_index: reply.log_index })
 }

@@ -11,7 +11,6 @@ use trellis_proto::peer::ReadIndexRequest;
 use trellis_proto::peer::leader_client::LeaderClient;
 
 use super::consensus::Inner;
-use super::leader::cut_off_text;
 use super::proposer::PAUSE;
 use super::types::{LeaderError, Leadership};
 
@@ -99,14 +98,14 @@ where
             return Err(LeaderError::Stopped(reason));
         }
         if let Some(silent) = inner.cut_off() {
-            reason = cut_off_text(inner.id, silent);
+            reason = inner.cut_off_text(silent);
             break;
         }
         let now = leadership.borrow_and_update().clone();
         if now.leader_id.is_some() {
             let moved = |l: &Leadership| l.term > now.term && l.leader_id.is_some();
             let result = tokio::select! {
-                result = call(now.clone()) => result,
+                result = call(now.clone()) => result.inspect_err(|status| inner.on_forward_failure(status)),
                 () = tokio::time::sleep_until(deadline) => Err(Status::unavailable("no answer in time")),
                 _ = cut_off(inner) => Err(Status::unavailable("lost quorum during the request")),
                 Ok(_) = leadership.wait_for(moved) => Err(Status::unavailable("the leader changed during the request")),

@@ -23,6 +23,7 @@ use trellis_proto::peer::{
 
 use super::config::{LogId, SnapshotMeta, TypeConfig, Vote};
 use super::consensus::{Inner, RaftHandle};
+use super::format::{Encoded, messages};
 use super::leases::LeasesService;
 use super::membership;
 use super::snapshots::{Draft, Snapshots};
@@ -114,34 +115,39 @@ impl Raft for RaftService {
             std::future::ready(accepted)
         });
         let results = self.raft.stream_append(requests);
-        let replies = results.map(|result| wire::message(&result.map_err(stopped)?));
+        let inner = self.inner.clone();
+        let replies = results.map(move |result| wire::append_reply(&result.map_err(stopped)?, inner.complaint()));
         Ok(Response::new(Box::pin(replies)))
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let request: VoteRequest<TypeConfig> = wire::decode(&request.into_inner().payload)?;
-        self.inner.refuse_former_member(&request.vote)?;
+        let request = self.vote_request(request.get_ref())?;
         if let Some(refusal) = self.refuse_blank() {
-            return wire::message(&refusal).map(Response::new);
+            return wire::message(&refusal.to_format()).map(Response::new);
         }
         let reply = self.raft.vote(request).await.map_err(stopped)?;
-        self.answer_candidate(&reply)
+        if reply.vote_granted {
+            self.inner.election.on_vote_granted();
+        }
+        wire::message(&reply.to_format()).map(Response::new)
     }
 
     async fn pre_vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let request: VoteRequest<TypeConfig> = wire::decode(&request.into_inner().payload)?;
-        self.inner.refuse_former_member(&request.vote)?;
+        let request = self.vote_request(request.get_ref())?;
         if let Some(refusal) = self.refuse_blank() {
-            return wire::message(&refusal).map(Response::new);
+            return wire::message(&refusal.to_format()).map(Response::new);
         }
         let reply = self.raft.pre_vote(request).await.map_err(stopped)?;
-        self.answer_candidate(&reply)
+        if reply.vote_granted {
+            self.inner.election.on_pre_vote_granted();
+        }
+        wire::message(&reply.to_format()).map(Response::new)
     }
 
     async fn transfer_leader(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let request: TransferLeaderRequest<TypeConfig> = wire::decode(&request.into_inner().payload)?;
+        let request: TransferLeaderRequest<TypeConfig> = wire::decode_as(&request.into_inner().payload)?;
         let reply = self.raft.handle_transfer_leader(request).await.map_err(stopped)?;
-        wire::message(&reply).map(Response::new)
+        wire::message(&reply.to_format()).map(Response::new)
     }
 
     async fn version(&self, _: Request<VersionRequest>) -> Result<Response<VersionReply>, Status> {
@@ -155,7 +161,8 @@ impl Raft for RaftService {
     async fn snapshot(&self, request: Request<Streaming<RaftMessage>>) -> Result<Response<RaftMessage>, Status> {
         let mut chunks = request.into_inner();
         let first = chunks.message().await?.ok_or_else(|| Status::invalid_argument("an empty snapshot stream"))?;
-        let (vote, meta): (Vote, SnapshotMeta) = wire::decode(&first.payload)?;
+        let (vote, meta) = wire::decode(&first.payload)?;
+        let (vote, meta) = (Vote::from_format(vote), SnapshotMeta::from_format(meta));
         self.inner.refuse_former_member(&vote)?;
         tracing::info!(snapshot = ?meta.last_log_id, "receiving a snapshot from the leader");
         let draft = self.receive(&meta, chunks).await?;
@@ -166,7 +173,7 @@ impl Raft for RaftService {
         let reply = self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await.map_err(stopped)?;
         // A refused one reaches no state machine.
         self.snapshots.discard(&path);
-        wire::message(&reply).map(Response::new)
+        wire::message(&reply.vote.to_format()).map(Response::new)
     }
 }
 
@@ -185,11 +192,11 @@ fn refused(e: std::io::Error) -> Status {
 }
 
 impl RaftService {
-    fn answer_candidate(&self, reply: &VoteResponse<TypeConfig>) -> Result<Response<RaftMessage>, Status> {
-        if reply.vote_granted {
-            self.inner.election.on_vote_granted();
-        }
-        wire::message(reply).map(Response::new)
+    fn vote_request(&self, message: &RaftMessage) -> Result<VoteRequest<TypeConfig>, Status> {
+        let own = self.raft.server_metrics().borrow_watched().vote;
+        let request = wire::decode::<messages::VoteRequest>(&message.payload)?.received(own);
+        self.inner.refuse_former_member(&request.vote)?;
+        Ok(request)
     }
 
     /// No vote while blank.
@@ -241,7 +248,7 @@ impl MapWhileOk for Streaming<RaftMessage> {
                     return None;
                 }
             };
-            match wire::decode(&message.payload) {
+            match wire::decode_as::<AppendEntriesRequest<TypeConfig>>(&message.payload) {
                 Ok(request) => Some((request, messages)),
                 Err(status) => {
                     tracing::warn!(%status, "cannot decode a message from the leader");
@@ -319,7 +326,7 @@ impl Leader for LeaderService {
     async fn members(&self, _: Request<MembersRequest>) -> Result<Response<RaftMessage>, Status> {
         // Who still is the leader says so: one that was replaced unseen cannot pass this.
         self.inner.read_index_as_leader().await?;
-        wire::message(&self.inner.members()).map(Response::new)
+        wire::message(&(self.inner.members(), self.inner.peers.links.causes())).map(Response::new)
     }
 }
 

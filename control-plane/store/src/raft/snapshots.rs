@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use super::config::{LogId, SnapshotMeta};
 use super::disk::{Disk, DiskFile, PIECE_BYTES, SyncSite, gently};
+use super::format::Encoded;
 use crate::snapshot::{Capture, SnapshotError, check, read_from};
 use crate::{HistoryLimits, State};
 
@@ -183,7 +184,7 @@ impl Snapshots {
     /// Writes a captured state and brings it into force. Takes three times as long as the disk does.
     pub fn write(&self, meta: &SnapshotMeta, capture: &Capture) -> io::Result<()> {
         let mut out = BufWriter::with_capacity(WRITE_BYTES, Gentle { draft: self.draft()?, synced: 0 });
-        let described = postcard::to_stdvec(meta).map_err(io::Error::other)?;
+        let described = postcard::to_stdvec(&meta.to_format()).map_err(io::Error::other)?;
         let length = u32::try_from(described.len()).map_err(io::Error::other)?;
         out.write_all(MAGIC)?;
         out.write_all(&length.to_le_bytes())?;
@@ -279,7 +280,7 @@ fn read_description(input: &mut dyn Read, head: &[u8; 16], path: &Path) -> io::R
     if crc32fast::hash(&described) != word(12) {
         return Err(invalid(path, "its description is damaged"));
     }
-    postcard::from_bytes(&described).map_err(|e| invalid(path, e))
+    postcard::from_bytes(&described).map(Encoded::from_format).map_err(|e| invalid(path, e))
 }
 
 /// Reads a whole snapshot: its description and the state.

@@ -64,7 +64,7 @@ impl Space {
         };
     }
 
-    fn peer(&self, id: u64) -> Option<PeerProblem> {
+    pub(super) fn peer(&self, id: u64) -> Option<PeerProblem> {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner).get(&id).copied()
     }
 

@@ -22,7 +22,7 @@ use super::server::{self, PeerServices};
 use super::snapshots::Snapshots;
 use super::threads::{Runtimes, Threads};
 use super::types::{LeaderHooks, Leadership};
-use super::{addresses, leader, membership, proposer, reads, space, upkeep};
+use super::{addresses, leader, membership, progress, proposer, reads, space, upkeep};
 use crate::Store;
 
 /// What a member is started with.
@@ -132,8 +132,7 @@ async fn start_on_raft_thread(
     let machine = Machine::new(store.clone(), snapshots.clone(), options.tuning.snapshot_retry);
     let machine = machine.applying_on(runtimes.apply.clone());
     let (applied, lockout) = (machine.applied(), machine.lockout());
-    let mut peers = Peers::new(options.dialer);
-    peers.withhold_replies = options.tuning.withhold_replies;
+    let peers = Peers::new(options.dialer);
     let network = Network { peers: peers.clone() };
     let config = options.tuning.raft_config(&options.cluster_name)?;
     let refused = |e: &dyn std::fmt::Display| StartError::Raft(e.to_string());
@@ -152,6 +151,7 @@ async fn start_on_raft_thread(
         changing: Mutex::new(()),
         advertised: Default::default(),
         space: log.space().clone(),
+        sync_times: log.sync_times.clone(),
         locked_out: CancellationToken::new(),
         stopped: CancellationToken::new(),
         heard: Instant::now().into(),
@@ -178,6 +178,7 @@ async fn start_on_raft_thread(
     run(&stop, Box::pin(space::monitor(inner.space.clone())));
     run(&stop, Box::pin(space::step_down_when_full(inner.clone())));
     run(&stop, Box::pin(space::monitor_quorum(inner.clone())));
+    run(&stop, Box::pin(progress::run(inner.clone())));
     let upkeep = upkeep::run(raft.clone(), log, store, options.tuning, inner.peers.clone());
     inner.runtimes.apply.spawn(stop.clone().run_until_cancelled_owned(upkeep));
     tokio::spawn(async move {

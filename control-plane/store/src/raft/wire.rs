@@ -1,13 +1,15 @@
-//! What members say to each other: openraft's requests in postcard, behind a format byte.
+//! What members say to each other: the types of [`format`](super::format) in postcard, behind a format byte.
 
 use bytes::Bytes;
 use openraft::EntryPayload;
-use openraft::raft::AppendEntriesRequest;
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use serde::{Serialize, de::DeserializeOwned};
 use tonic::Status;
 use trellis_proto::peer::{RaftMessage, ReportNetworkRequest, UnroutedPeer};
 
 use super::config::{Entry, TypeConfig};
+use super::format::Encoded;
+use super::format::messages::Complaint;
 use super::types::{MemberError, NetworkReport};
 
 const FORMAT: u8 = 1;
@@ -28,8 +30,17 @@ fn encode_into(message: &impl Serialize, mut out: Vec<u8>) -> Result<Bytes, Stat
 
 /// Decodes a message.
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Status> {
+    decode_front(bytes).map(|(message, _)| message)
+}
+
+pub(super) fn decode_as<T: Encoded>(bytes: &[u8]) -> Result<T, Status> {
+    decode(bytes).map(T::from_format)
+}
+
+/// Also returns the bytes after the message, which a release that does not expect them ignores.
+pub(super) fn decode_front<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), Status> {
     match bytes.split_first() {
-        Some((&FORMAT, rest)) => postcard::from_bytes(rest)
+        Some((&FORMAT, rest)) => postcard::take_from_bytes(rest)
             .map_err(|e| Status::invalid_argument(format!("a member's message does not decode: {e}"))),
         Some((other, _)) => Err(Status::unimplemented(format!(
             "a member's message has format {other}, this member reads {FORMAT}: update it"
@@ -68,7 +79,22 @@ pub(super) fn append(request: &AppendEntriesRequest<TypeConfig>) -> Result<RaftM
         _ => REST,
     };
     let size = REST + request.entries.iter().map(entry).sum::<usize>();
-    Ok(RaftMessage { payload: encode_into(request, Vec::with_capacity(size))? })
+    Ok(RaftMessage { payload: encode_into(&request.to_format(), Vec::with_capacity(size))? })
+}
+
+pub(super) fn append_reply(
+    reply: &AppendResult<TypeConfig>,
+    complaint: Option<Complaint>,
+) -> Result<RaftMessage, Status> {
+    match complaint {
+        Some(complaint) => message(&(reply.to_format(), complaint)),
+        None => message(&reply.to_format()),
+    }
+}
+
+pub(super) fn decode_append_reply(bytes: &[u8]) -> Result<(AppendResult<TypeConfig>, Option<Complaint>), Status> {
+    let (reply, rest) = decode_front(bytes)?;
+    Ok((Encoded::from_format(reply), postcard::from_bytes(rest).ok()))
 }
 
 /// Marks "I am not the leader, nothing was done": the one refusal after which any call may be

@@ -2,14 +2,19 @@
 
 mod faults;
 mod feature_levels;
+mod progress;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::mpsc::TryRecvError;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
+use openraft::vote::leader_id_std::CommittedLeaderId;
+use openraft::{Entry, EntryPayload, LogId, Membership, Vote};
 use trellis_store::raft::disk::SyncSite;
-use trellis_store::raft::{LeaderError, MemberError, ProposeError, Tuning};
+use trellis_store::raft::{LeaderError, LogStore, MemberError, ProposeError, Tuning};
 use trellis_store::{Command, Op, OpError, Outcome, When};
 
 use crate::simdisk::SimDisk;
@@ -194,26 +199,34 @@ async fn five_members_write_with_two_dead_and_not_with_three() {
     .await;
 }
 
+/// Release 0.7.0 adds a voter in two steps. These logs end after the first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_change_of_members_whose_caller_is_gone_is_seen_through() {
-    let disk = SimDisk::new(5);
     let mut cluster = Cluster::prepare(3, calm()).await;
-    cluster.disk = Arc::new(disk.clone());
     for id in 1..=3 {
         cluster.start(id).await;
     }
-    let member = |id: u64| cluster.nodes[&id].member.clone();
-    cluster.node(1).bootstrap(member(1)).await.unwrap();
-    cluster.node(1).add_member(member(2)).await.unwrap();
-    // Slow enough to see the first half of the change, and to end its caller before the second.
-    disk.slow(Duration::from_millis(100));
-    let (leader, third) = (cluster.node(1).clone(), member(3));
-    let adding = tokio::spawn(async move { leader.add_member(third).await });
-    eventually("the change is begun", SOON, || cluster.node(1).stats().changing.then_some(())).await;
-    adding.abort();
-    assert!(adding.await.is_err_and(|e| e.is_cancelled()), "the caller was faster");
-    disk.slow(Duration::ZERO);
-    eventually("it is done", SOON, || (!cluster.node(1).stats().changing).then_some(())).await;
+    let members: BTreeMap<_, _> = cluster.nodes.iter().map(|(id, node)| (*id, node.member.clone())).collect();
+    let (old, new) = (BTreeSet::from([1, 2]), BTreeSet::from([1, 2, 3]));
+    for id in 1..=3 {
+        let dir = cluster.nodes[&id].dir.join("log");
+        cluster.stop(id).await;
+        let mut log = LogStore::open(cluster.disk.clone(), &dir, &calm()).unwrap();
+        log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
+        let entries =
+            [vec![old.clone()], vec![old.clone(), new.clone()]].into_iter().zip(0..).map(|(voters, index)| {
+                let payload = EntryPayload::Membership(Membership::new(voters, members.clone()).unwrap());
+                Entry { log_id: LogId::new(CommittedLeaderId::new(1), index), payload }
+            });
+        log.blocking_append(entries).await.unwrap();
+    }
+    cluster.start(1).await;
+    eventually("it finds the change begun", SOON, || cluster.node(1).stats().changing.then_some(())).await;
+    for id in 2..=3 {
+        cluster.start(id).await;
+    }
+    let is_done = |id| !cluster.node(id).stats().changing;
+    eventually("it is done", SOON, || (1..=3).all(is_done).then_some(())).await;
     // Two of three are enough now; halfway the two old ones would both be needed.
     cluster.stop(2).await;
     within("a write", SOON, cluster.node(1).propose(put("a", "b"))).await.unwrap();

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -63,13 +64,35 @@ type Listening = Arc<Mutex<Option<SocketAddr>>>;
 /// How often a member was asked what, by its id and the method's name.
 type Asked = Arc<Mutex<BTreeMap<(u64, String), u64>>>;
 
+const PACKET_BYTES: usize = 1_400;
+/// After this time the kernel ends a member's connection whose bytes are not acknowledged.
+const ACK_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Copy, Default)]
+pub enum Quality {
+    #[default]
+    Good,
+    LosesLargePackets,
+    /// For each connection.
+    BytesPerSecond(f64),
+}
+
+/// The connections that one member makes to another.
+#[derive(Default)]
+struct Line {
+    requests: Mutex<Quality>,
+    replies: Mutex<Quality>,
+    dials: AtomicU64,
+}
+
 /// A link that carries bytes until it is cut; a cut one carries nothing and closes nothing.
-async fn proxy(to: Listening, [cut, replies_cut]: [watch::Receiver<bool>; 2]) -> SocketAddr {
+async fn proxy(to: Listening, [cut, replies_cut]: [watch::Receiver<bool>; 2], line: Arc<Line>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((near, _)) = listener.accept().await {
-            let (cut, replies_cut, to) = (cut.clone(), replies_cut.clone(), to.clone());
+            let (cut, replies_cut, to, line) = (cut.clone(), replies_cut.clone(), to.clone(), line.clone());
+            line.dials.fetch_add(1, Ordering::SeqCst);
             tokio::spawn(async move {
                 let mut open = cut.clone();
                 if open.wait_for(|c| !*c).await.is_err() {
@@ -85,8 +108,8 @@ async fn proxy(to: Listening, [cut, replies_cut]: [watch::Receiver<bool>; 2]) ->
                 let (near_in, near_out) = near.into_split();
                 let (far_in, far_out) = far.into_split();
                 tokio::select! {
-                    () = pump(near_in, far_out, cut) => {}
-                    () = pump(far_in, near_out, replies_cut) => {}
+                    () = pump(near_in, far_out, cut, &line.requests) => {}
+                    () = pump(far_in, near_out, replies_cut, &line.replies) => {}
                 }
             });
         }
@@ -98,10 +121,17 @@ async fn pump(
     mut from: tokio::net::tcp::OwnedReadHalf,
     mut to: tokio::net::tcp::OwnedWriteHalf,
     mut cut: watch::Receiver<bool>,
+    quality: &Mutex<Quality>,
 ) {
     let mut buffer = vec![0; 64 * 1024];
     loop {
         let Ok(n) = from.read(&mut buffer).await else { return };
+        let quality = *quality.lock().unwrap();
+        match quality {
+            Quality::LosesLargePackets if n > PACKET_BYTES => return tokio::time::sleep(ACK_TIMEOUT).await,
+            Quality::BytesPerSecond(rate) => tokio::time::sleep(Duration::from_secs_f64(n as f64 / rate)).await,
+            _ => {}
+        }
         if n == 0 || cut.wait_for(|c| !*c).await.is_err() || to.write_all(&buffer[..n]).await.is_err() {
             return;
         }
@@ -135,6 +165,7 @@ pub struct Cluster {
     asked: Asked,
     /// For the requests and for the replies of each link.
     cuts: BTreeMap<(u64, u64), [watch::Sender<bool>; 2]>,
+    lines: BTreeMap<(u64, u64), Arc<Line>>,
     dialers: BTreeMap<u64, PlainDialer>,
 }
 
@@ -164,11 +195,12 @@ impl Cluster {
         let _ = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).try_init();
         let listening: BTreeMap<u64, Listening> = (1..=count).map(|id| (id, Listening::default())).collect();
         let dialers: BTreeMap<u64, PlainDialer> = (1..=count).map(|id| (id, PlainDialer::default())).collect();
-        let mut cuts = BTreeMap::new();
+        let (mut cuts, mut lines) = (BTreeMap::new(), BTreeMap::<_, Arc<Line>>::new());
         for from in 1..=count {
             for to in (1..=count).filter(|to| *to != from) {
                 let cut = [false; 2].map(watch::Sender::new);
-                let via = proxy(listening[&to].clone(), cut.each_ref().map(watch::Sender::subscribe)).await;
+                let line = lines.entry((from, to)).or_default().clone();
+                let via = proxy(listening[&to].clone(), cut.each_ref().map(watch::Sender::subscribe), line).await;
                 dialers[&from].routes.lock().unwrap().insert(address(to), via);
                 cuts.insert((from, to), cut);
             }
@@ -182,6 +214,7 @@ impl Cluster {
             listening,
             asked: Asked::default(),
             cuts,
+            lines,
             dialers,
         }
     }
@@ -268,6 +301,16 @@ impl Cluster {
         for direction in &self.cuts[&(from, to)] {
             direction.send_replace(cut);
         }
+    }
+
+    /// For all packets from one member to another, whoever made the connection.
+    pub fn set_quality(&self, from: u64, to: u64, quality: Quality) {
+        *self.lines[&(from, to)].requests.lock().unwrap() = quality;
+        *self.lines[&(to, from)].replies.lock().unwrap() = quality;
+    }
+
+    pub fn dials(&self, from: u64, to: u64) -> u64 {
+        self.lines[&(from, to)].dials.load(Ordering::SeqCst)
     }
 
     /// Holds back or releases what `to` answers to `from`.

@@ -31,6 +31,7 @@ pub async fn collect(consensus: &Consensus, metrics: &mut Metrics) {
     metrics.gauge("trellis_store_object_bytes", "The size of the stored objects", store.object_bytes);
     metrics.gauge("trellis_store_history_bytes", "The size of the old versions kept for watches", store.history_bytes);
     metrics.gauge("trellis_feature_level", "The cluster's feature level", consensus.store().feature_level());
+    consensus.collect_progress(metrics);
     counters::collect(metrics);
     super::queues::collect(metrics);
     backups::collect(consensus.store(), metrics);

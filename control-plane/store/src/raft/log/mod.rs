@@ -12,6 +12,7 @@ mod recover;
 mod reserve;
 mod scan;
 mod spare;
+mod times;
 mod writer;
 
 use std::fmt::Debug;
@@ -28,6 +29,7 @@ use record::{Found, Record};
 pub(super) use reserve::Reserve;
 pub(super) use scan::Scan;
 use spare::Spares;
+pub(super) use times::SyncTimes;
 use tokio::sync::{mpsc, oneshot};
 use writer::{Done, Job, SharedMemory, Start, Writer, lock};
 
@@ -52,6 +54,7 @@ pub struct LogStore {
     memory: SharedMemory,
     jobs: mpsc::Sender<(Job, Option<LogId>)>,
     space: Arc<Space>,
+    pub(super) sync_times: Arc<SyncTimes>,
     /// See [`LogStore::purging_in_background`]; holds the result of the last purge.
     background_purge: Option<Arc<tokio::sync::Mutex<Option<PendingWrite>>>>,
 }
@@ -70,8 +73,10 @@ impl LogStore {
         let (jobs, queue) = mpsc::channel(JOBS);
         let space = Space::new(disk.clone(), dir.to_path_buf(), tuning.segment_bytes, reserve);
         let weak = Arc::downgrade(&space);
-        std::thread::Builder::new().name("raft-log".into()).spawn(move || writer.run(queue, &weak))?;
-        Ok(Self { disk, dir: dir.to_path_buf(), memory, jobs, space, background_purge: None })
+        let sync_times = Arc::new(SyncTimes::default());
+        let times = sync_times.clone();
+        std::thread::Builder::new().name("raft-log".into()).spawn(move || writer.run(queue, &weak, &times))?;
+        Ok(Self { disk, dir: dir.to_path_buf(), memory, jobs, space, sync_times, background_purge: None })
     }
 
     /// Makes a purge return before it is on disk, since openraft's main loop, and so the heartbeats, would wait for it.

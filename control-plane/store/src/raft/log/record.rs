@@ -12,10 +12,11 @@
 use std::io;
 use std::path::Path;
 
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
 use crate::raft::config::{Entry, LogId, Vote};
+use crate::raft::format::{self, Encoded};
 
 /// First bytes of a segment; the last one is the format version. A new format must also seed its checksums
 /// differently, because that is how [`check_format`] tells it from a damaged version byte.
@@ -25,7 +26,7 @@ const PREFIX: usize = 8;
 /// Largest record accepted on reading: a transaction at its limit, and room.
 const MAX_RECORD: u32 = 32 * 1024 * 1024;
 
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Head {
     pub segment: u64,
     /// Segments before this one hold nothing any more.
@@ -33,6 +34,19 @@ pub(super) struct Head {
     pub vote: Option<Vote>,
     pub committed: Option<LogId>,
     pub purged: Option<LogId>,
+}
+
+impl Encoded for Head {
+    type Format = (u64, u64, Option<format::Vote>, Option<format::LogId>, Option<format::LogId>);
+
+    fn to_format(&self) -> Self::Format {
+        (self.segment, self.first_segment, self.vote.to_format(), self.committed.to_format(), self.purged.to_format())
+    }
+
+    fn from_format((segment, first_segment, vote, committed, purged): Self::Format) -> Self {
+        let [committed, purged] = [committed, purged].map(Encoded::from_format);
+        Self { segment, first_segment, vote: Encoded::from_format(vote), committed, purged }
+    }
 }
 
 #[derive(Debug, PartialEq)]
@@ -84,18 +98,18 @@ fn put(out: &mut Vec<u8>, segment: u64, kind: u8, body: &impl Serialize) -> io::
 
 /// Appends an encoded entry; cheaper than through [`encode`], which wants to own it.
 pub(super) fn encode_entry(out: &mut Vec<u8>, segment: u64, entry: &Entry) -> io::Result<()> {
-    put(out, segment, ENTRY, entry)
+    put(out, segment, ENTRY, &entry.to_format())
 }
 
 /// Appends an encoded record.
 pub(super) fn encode(out: &mut Vec<u8>, segment: u64, record: &Record) -> io::Result<()> {
     match record {
-        Record::Head(head) => put(out, segment, HEAD, head),
-        Record::Entry(entry) => put(out, segment, ENTRY, entry),
-        Record::Vote(vote) => put(out, segment, VOTE, vote),
-        Record::Committed(id) => put(out, segment, COMMITTED, id),
+        Record::Head(head) => put(out, segment, HEAD, &head.to_format()),
+        Record::Entry(entry) => put(out, segment, ENTRY, &entry.to_format()),
+        Record::Vote(vote) => put(out, segment, VOTE, &vote.to_format()),
+        Record::Committed(id) => put(out, segment, COMMITTED, &id.to_format()),
         Record::Truncate(keep) => put(out, segment, TRUNCATE, keep),
-        Record::Purge { upto, first_segment } => put(out, segment, PURGE, &(upto, first_segment)),
+        Record::Purge { upto, first_segment } => put(out, segment, PURGE, &(upto.to_format(), first_segment)),
         Record::Synced(offset) => put(out, segment, SYNCED, offset),
     }
 }
@@ -144,14 +158,14 @@ fn body(kind: u8, bytes: &[u8]) -> io::Result<Record> {
         postcard::from_bytes(bytes).map_err(|e| io::Error::new(io::ErrorKind::Unsupported, format!("log record: {e}")))
     }
     Ok(match kind {
-        HEAD => Record::Head(read(bytes)?),
-        ENTRY => Record::Entry(read(bytes)?),
-        VOTE => Record::Vote(read(bytes)?),
-        COMMITTED => Record::Committed(read(bytes)?),
+        HEAD => Record::Head(Encoded::from_format(read(bytes)?)),
+        ENTRY => Record::Entry(Encoded::from_format(read(bytes)?)),
+        VOTE => Record::Vote(Encoded::from_format(read(bytes)?)),
+        COMMITTED => Record::Committed(Encoded::from_format(read(bytes)?)),
         TRUNCATE => Record::Truncate(read(bytes)?),
         PURGE => {
             let (upto, first_segment) = read(bytes)?;
-            Record::Purge { upto, first_segment }
+            Record::Purge { upto: Encoded::from_format(upto), first_segment }
         }
         SYNCED => Record::Synced(read(bytes)?),
         other => {

@@ -12,6 +12,7 @@ use openraft::EntryPayload;
 use openraft::storage::IOFlushed;
 use tokio::sync::{mpsc, oneshot};
 
+use super::SyncTimes;
 use super::memory::{Memory, Place};
 use super::record::{self, Head, MAGIC, MAGIC_LEN, Record};
 use super::recover::OpenTail;
@@ -202,10 +203,16 @@ impl Writer {
         })
     }
 
-    pub(super) fn run(mut self, mut jobs: mpsc::Receiver<(Job, Option<LogId>)>, space: &Weak<Space>) {
+    pub(super) fn run(
+        mut self,
+        mut jobs: mpsc::Receiver<(Job, Option<LogId>)>,
+        space: &Weak<Space>,
+        times: &SyncTimes,
+    ) {
         // A job that did not fit the allocated space, and starts the next batch.
         let mut deferred = None;
         while let Some((mut first, mut committed)) = deferred.take().or_else(|| jobs.blocking_recv()) {
+            times.begin();
             self.buffer.clear();
             // Each part must fit a reserved file, in case the disk is full.
             if !self.fits(first.max_bytes())
@@ -227,6 +234,7 @@ impl Writer {
                 result = self.stage(job, &mut batch);
             }
             let result = result.and_then(|()| self.commit(&batch, space));
+            times.end();
             self.report(batch, result);
         }
     }

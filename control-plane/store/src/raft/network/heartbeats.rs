@@ -2,7 +2,7 @@
 
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
@@ -35,7 +35,7 @@ impl Link {
     pub(super) async fn heartbeat(
         &mut self,
         request: &AppendEntriesRequest<TypeConfig>,
-    ) -> Result<StreamAppendResult<TypeConfig>, Status> {
+    ) -> Result<AppendResult<TypeConfig>, Status> {
         let request = wire::append(request)?;
         let reused = match self.idle.take() {
             // The follower may have restarted since.
@@ -46,7 +46,8 @@ impl Link {
             Some(answered) => answered,
             None => self.open_heartbeats()?.exchange(request).await?,
         };
-        let result: StreamAppendResult<TypeConfig> = wire::decode(&reply.payload)?;
+        let (result, complaint) = wire::decode_append_reply(&reply.payload)?;
+        self.peers.links.on_heartbeat_reply(self.member.id, complaint);
         // After a refusal the follower ends the stream.
         self.idle = result.is_ok().then_some(idle);
         Ok(result)

@@ -16,6 +16,7 @@ use trellis_proto::peer::RaftMessage;
 
 use super::{Link, rpc_error};
 use crate::raft::config::{TypeConfig, Vote};
+use crate::raft::format::Encoded as _;
 use crate::raft::snapshots::SnapshotFile;
 use crate::raft::wire;
 
@@ -74,14 +75,14 @@ impl NetSnapshot<TypeConfig> for Link {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let Snapshot { meta, snapshot } = snapshot;
         let _on_its_way = self.peers.sending.begin(meta.last_log_id.as_ref().map_or(0, |id| id.index + 1));
-        let first = wire::message(&(vote, meta)).map_err(|s| streaming_error(&s))?;
+        let first = wire::message(&(vote.to_format(), meta.to_format())).map_err(|s| streaming_error(&s))?;
         let (chunks, stream) = mpsc::channel(CHUNKS_AHEAD);
         let (tell_taken, taken) = watch::channel(0);
         let reading = tokio::task::spawn_blocking(move || send_chunks(snapshot, first, &chunks, &tell_taken));
         let stream = tokio_stream::wrappers::ReceiverStream::new(stream);
         let call = async {
             let reply = self.client()?.snapshot(Request::new(stream)).await?;
-            wire::decode(&reply.into_inner().payload)
+            wire::decode_as(&reply.into_inner().payload).map(SnapshotResponse::new)
         };
         let result = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),

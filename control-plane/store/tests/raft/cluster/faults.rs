@@ -1,7 +1,7 @@
 //! Delayed replies and full disks.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::time::{sleep, timeout};
 use trellis_store::raft::{ProposeError, Tuning};
@@ -15,8 +15,9 @@ const LIMIT: Duration = Duration::from_secs(40);
 
 /// One follower's late reply commits an entry, which makes the leader queue a commit notice for the other. That one's
 /// late reply must not count as the answer to the notice.
-async fn deposed_leader_confirms_a_read(withhold_replies: bool) -> bool {
-    let mut cluster = Cluster::prepare(3, Tuning { withhold_replies, ..calm() }).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn delayed_replies_do_not_let_a_deposed_leader_confirm_a_read() {
+    let mut cluster = Cluster::prepare(3, calm()).await;
     cluster.keepalive_timeout = Some(LIMIT * 2);
     cluster.form(3).await;
     let old = cluster.leader(&[1, 2, 3]).await;
@@ -45,23 +46,36 @@ async fn deposed_leader_confirms_a_read(withhold_replies: bool) -> bool {
     cluster.delay_replies(old, others[1], false);
     let confirmed = matches!(timeout(Duration::from_secs(1), read).await, Ok(Ok(Ok(()))));
     assert!(!has(old, "third"));
-    confirmed
+    assert!(!confirmed);
 }
 
+/// The streams that timed out must take none of the entries that the next one is to carry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn delayed_replies_do_not_let_a_deposed_leader_confirm_a_read() {
-    assert!(!deposed_leader_confirms_a_read(true).await);
-}
-
-/// If this fails after an upgrade of openraft, `network/acks.rs` may no longer be needed.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn openraft_alone_confirms_a_stale_read() {
-    for _ in 0..5 {
-        if deposed_leader_confirms_a_read(false).await {
-            return;
-        }
+async fn a_stream_whose_replies_nobody_reads_any_more_takes_no_further_request() {
+    let mut cluster = Cluster::prepare(3, calm()).await;
+    cluster.keepalive_timeout = Some(LIMIT * 2);
+    cluster.form(3).await;
+    cluster.stop(2).await;
+    cluster.delay_replies(1, 2, true);
+    let opened = cluster.asked(2, "Append");
+    cluster.start(2).await;
+    within("a write", LIMIT, cluster.node(1).propose(put("first", "v"))).await.unwrap();
+    eventually("streams time out", LIMIT, || (cluster.asked(2, "Append") >= opened + 3).then_some(())).await;
+    cluster.delay_replies(1, 2, false);
+    cluster.stop(3).await;
+    for i in 0..20 {
+        within("a write that needs it", LIMIT, cluster.node(1).propose(put(&format!("k{i}"), "v"))).await.unwrap();
     }
-    panic!("the scenario no longer produces a stale read");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_member_that_refuses_connections_is_not_dialled_without_end() {
+    let mut cluster = Cluster::new(3, calm()).await;
+    cluster.stop(3).await;
+    let (before, begun) = (cluster.dials(1, 3), Instant::now());
+    within("a write", LIMIT, cluster.node(1).propose(put("a", "v"))).await.unwrap();
+    eventually("it is dialled again", LIMIT, || (cluster.dials(1, 3) >= before + 100).then_some(())).await;
+    assert!(begun.elapsed() > Duration::from_secs(1), "{:?}", begun.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

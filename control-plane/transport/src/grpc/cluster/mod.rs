@@ -12,16 +12,17 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::{ApiError, Ops};
 use trellis_management::{ClusterOps, membership};
-use trellis_proto::api;
 use trellis_proto::api::cluster_server::Cluster;
 use trellis_proto::identity::Identity;
 use trellis_proto::pki::{CertificateAuthority, Key};
 use trellis_proto::server::{PeerInfo, peer};
 use trellis_proto::tls::Credentials;
+use trellis_proto::{TEST_WRITE_METADATA, api};
 use trellis_store::raft::Consensus;
 
 use crate::grpc::status::status;
@@ -81,7 +82,13 @@ impl Cluster for ClusterService {
     async fn status(&self, request: Request<api::StatusRequest>) -> Result<Response<api::StatusReply>, Status> {
         // Daemons of every role learn the members' addresses from it, to fail over to.
         let (_, _permit) = self.limits.call(&request)?;
-        Ok(Response::new(self.cluster.status().await))
+        let tests_write = request.metadata().contains_key(TEST_WRITE_METADATA);
+        let problems = if tests_write { self.cluster.test_write().await } else { Vec::new() };
+        let mut reply = Response::new(self.cluster.status().await);
+        for problem in problems {
+            reply.metadata_mut().append_bin(TEST_WRITE_METADATA, MetadataValue::from_bytes(problem.as_bytes()));
+        }
+        Ok(reply)
     }
 
     async fn add_member(&self, request: Request<api::AddMemberRequest>) -> Result<Response<api::MembersReply>, Status> {

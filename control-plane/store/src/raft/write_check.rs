@@ -1,0 +1,72 @@
+//! Whether a write can commit, and why not.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use trellis_proto::monitoring::Metrics;
+use trellis_proto::peer::MembersRequest;
+use trellis_proto::peer::leader_client::LeaderClient;
+
+use super::consensus::{Consensus, Inner};
+use super::format::messages::Complaint;
+use super::progress::slow_disk_text;
+use super::types::{MemberStatus, ProposeError};
+use super::wire;
+use crate::{Command, Op, SysWhen};
+
+/// More than one packet, like most objects.
+const TEST_WRITE: Bytes = Bytes::from_static(&[0; 4096]);
+
+/// The leader's view of its followers. A leader of release 0.7.0 has none.
+async fn causes_at_leader(inner: &Inner) -> Option<Vec<String>> {
+    let leadership = inner.leadership.borrow().clone();
+    if leadership.leader_id == Some(inner.id) {
+        return Some(inner.peers.links.causes());
+    }
+    let mut client = LeaderClient::new(inner.peers.leader_channel(&leadership).ok()?);
+    let reply = client.members(MembersRequest {}).await.ok()?;
+    let (_, causes): (Vec<MemberStatus>, _) = wire::decode(&reply.get_ref().payload).ok()?;
+    Some(causes)
+}
+
+/// Never returns. It asks while the write waits, because a leader forgets the causes with its term.
+async fn collect_causes(inner: &Inner, causes: &mut BTreeSet<String>) {
+    let period = inner.tuning.election_max;
+    loop {
+        tokio::time::sleep(period).await;
+        if inner.complaint() == Some(Complaint::SlowDisk) {
+            let own = inner.members().into_iter().find(|status| status.member.id == inner.id);
+            causes.extend(own.map(|status| slow_disk_text(&status.member.name)));
+        }
+        if let Ok(Some(found)) = tokio::time::timeout(period, causes_at_leader(inner)).await {
+            causes.extend(found);
+        }
+    }
+}
+
+impl Consensus {
+    /// Commits an entry that changes nothing. If that fails, returns the error and then its known causes.
+    pub async fn test_write(&self) -> Vec<String> {
+        let unmet = Op::SysPut { key: "test-write".to_owned(), when: SysWhen::Exists, value: TEST_WRITE };
+        let mut causes = BTreeSet::new();
+        let error = tokio::select! {
+            outcome = self.propose(Command::new(0, vec![unmet])) => outcome.err(),
+            () = collect_causes(&self.inner, &mut causes) => None,
+        };
+        let Some(error) = error else { return Vec::new() };
+        let reason = match error {
+            ProposeError::Unavailable { reason, .. } | ProposeError::Unknown { reason } => reason,
+            other => other.to_string(),
+        };
+        std::iter::once(format!("a test write did not commit: {reason}")).chain(causes).collect()
+    }
+
+    /// Adds the metrics of stalled commits and of the log's syncs.
+    pub fn collect_progress(&self, metrics: &mut Metrics) {
+        let (stalled, times) = (self.inner.peers.links.stalled_for(), &self.inner.sync_times);
+        let help = "How long this leader has committed nothing while entries wait";
+        metrics.float("trellis_raft_commit_stalled_seconds", help, stalled.as_secs_f64());
+        let help = "How long this member takes to write and sync a batch of log entries";
+        metrics.add("trellis_raft_sync_duration_seconds", help, times.seconds.clone());
+    }
+}

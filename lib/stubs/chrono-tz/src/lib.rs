@@ -1,1 +1,0 @@
-//! Empty: display-more, a dependency of openraft, declares this crate and names nothing in it.
