@@ -86,7 +86,7 @@ impl CliError {
 
     /// Whether the server forbade the request, for a reason other than a ResourceQuota.
     pub fn is_forbidden_regardless_of_quota(&self) -> bool {
-        matches!(self, Self::Server(s) if s.code() == Code::PermissionDenied && !s.message().contains("exceeded quota"))
+        matches!(self, Self::Server(s) if matches!((&**s).into(), trellis_client::Error::Forbidden(_)))
     }
 
     /// Whether somebody else changed the object meanwhile.
@@ -119,6 +119,12 @@ impl From<trellis_model::jsonpath::EvalError> for CliError {
 impl From<Status> for CliError {
     fn from(s: Status) -> Self {
         CliError::Server(Box::new(s))
+    }
+}
+
+impl From<trellis_client::Error> for CliError {
+    fn from(error: trellis_client::Error) -> Self {
+        Status::from(error).into()
     }
 }
 

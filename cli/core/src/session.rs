@@ -1,4 +1,4 @@
-//! A connection to the cluster of a context, and the calls that verbs make, with objects as JSON.
+//! A connection to the cluster of a context, and the calls that verbs make.
 
 mod watch;
 
@@ -8,22 +8,16 @@ use std::time::SystemTime;
 use serde_json::Value;
 use tokio::sync::OnceCell;
 use tonic::{Code, Status};
-use trellis_proto::api::discovery_client::DiscoveryClient;
-use trellis_proto::api::resources_client::ResourcesClient;
-use trellis_proto::api::{
-    self, ApplyOutcome, ApplyRequest, CreateRequest, DeleteRequest, EventType, GetRequest, ListRequest, PatchRequest,
-    TableRow, UpdateRequest,
-};
-use trellis_proto::client::{Chan, Connection, ContextEndpoints, Contexts, Expiring, MESSAGE_LIMIT_BYTES, request_id};
+use trellis_client::{Api, List, Typed};
+pub use trellis_client::{Deletion, Write, Written};
+use trellis_proto::api::{self, EventType, GetRequest, TableRow, evictions_client::EvictionsClient};
+use trellis_proto::client::{Connection, ContextEndpoints, Contexts, Expiring};
 
 use crate::error::CliError;
 use crate::global::Global;
 use crate::kinds::{Kind, Kinds, builtin};
 use crate::lab::Lab;
 pub use crate::object::{Row, identity};
-
-/// Objects per page of a list.
-const PAGE: u32 = 500;
 
 /// Which objects of a kind.
 #[derive(Clone, Debug, Default)]
@@ -38,37 +32,22 @@ pub struct Query {
     pub fields: String,
 }
 
+impl Query {
+    /// All objects of a Namespace. An empty one means all Namespaces.
+    pub fn in_namespace(namespace: &str) -> Self {
+        Self { namespace: Some(namespace.to_owned()), ..Self::default() }
+    }
+}
+
 /// A change that a watch tells.
 #[derive(Debug)]
 pub struct Change {
     /// What happened.
     pub event: EventType,
-    /// The object, Null for a bookmark.
+    /// The object, or its last state.
     pub object: Value,
-    /// Its table cells, from [`Session::watch_rows`].
+    /// Its table cells, if they were asked for.
     pub cells: Vec<String>,
-}
-
-/// How a whole object is written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Write {
-    /// Fails if the object exists.
-    Create,
-    /// Creates the object, or merges with it.
-    Apply,
-    /// Fails unless the object exists.
-    Replace,
-}
-
-/// The server's reply to a write.
-#[derive(Debug)]
-pub struct Written {
-    /// The object as the server stored it.
-    pub object: Value,
-    /// Whether it was created, changed or left as it was.
-    pub outcome: ApplyOutcome,
-    /// Not printed yet.
-    pub warnings: Vec<String>,
 }
 
 /// The cluster of a context.
@@ -92,12 +71,6 @@ pub struct Session {
     endpoints: Arc<Mutex<Option<ContextEndpoints>>>,
 }
 
-fn client(chan: Chan) -> ResourcesClient<Chan> {
-    ResourcesClient::new(chan)
-        .max_decoding_message_size(MESSAGE_LIMIT_BYTES)
-        .max_encoding_message_size(MESSAGE_LIMIT_BYTES)
-}
-
 /// The identity of an object on the wire.
 pub fn key(kind: Kind, namespace: Option<&str>, name: &str) -> api::ObjectKey {
     api::ObjectKey {
@@ -113,40 +86,16 @@ pub fn key(kind: Kind, namespace: Option<&str>, name: &str) -> api::ObjectKey {
     }
 }
 
-fn decode(object: Option<api::Object>) -> Result<Value, CliError> {
-    let object = object.ok_or_else(|| Status::internal("the reply contains no object"))?;
-    serde_json::from_slice(&object.json)
-        .map_err(|e| Status::internal(format!("the reply's object is not JSON: {e}")).into())
-}
-
-fn discovery(chan: Chan) -> DiscoveryClient<Chan> {
-    DiscoveryClient::new(chan).max_decoding_message_size(MESSAGE_LIMIT_BYTES)
-}
-
-/// Makes the Discovery call `rows` if cells are wanted. Otherwise, or if this member predates Discovery, makes the
-/// equivalent Resources call `plain`.
-async fn rows_or<T>(
-    table: bool,
-    rows: impl Future<Output = Result<T, Status>>,
-    plain: impl Future<Output = Result<T, Status>>,
-) -> Result<T, Status> {
-    if table {
-        match rows.await {
-            Err(status) if status.code() == Code::Unimplemented => {}
-            reply => return reply,
-        }
-    }
-    plain.await
-}
-
-fn without_cells(object: api::Object) -> TableRow {
-    TableRow { object: Some(object), cells: Vec::new() }
-}
-
-/// Decodes a row. If cells are wanted and the server sent none, they are computed here.
-fn decode_row(kind: Kind, TableRow { object, cells }: TableRow, table: bool) -> Result<Row, CliError> {
-    let object = decode(object)?;
+/// Decodes a row. The cells are computed here if the server sent none.
+fn decode_row(kind: Kind, TableRow { object, cells }: TableRow, table: bool) -> Result<Row, Status> {
+    let object = serde_json::from_slice(&object.unwrap_or_default().json);
+    let object = object.map_err(|e| Status::internal(format!("the reply's object is not JSON: {e}")))?;
     Ok(if table && cells.is_empty() { builtin::row(kind, object) } else { Row { object, cells } })
+}
+
+/// Whether the member predates the Discovery service.
+fn is_unimplemented(error: &CliError) -> bool {
+    matches!(error, CliError::Server(status) if status.code() == Code::Unimplemented)
 }
 
 /// Whether a warning from the server is about a field that the kind does not have.
@@ -228,10 +177,10 @@ impl Session {
             return Ok(builtin::all());
         }
         let discover = || async {
-            match self.ask(api::DiscoverRequest {}, |c, r| async move { discovery(c).discover(r).await }).await {
-                Ok(reply) => Ok(Kinds::from(reply.into_inner())),
-                Err(CliError::Server(s)) if s.code() == Code::Unimplemented => Ok(builtin::before_discovery()),
-                Err(e) => Err(e),
+            let conn = self.conn()?;
+            match self.run(conn.call(|_| async { conn.discovery().discover(api::DiscoverRequest {}).await })).await {
+                Err(error) if is_unimplemented(&error) => Ok(builtin::before_discovery()),
+                reply => reply.map(|reply| Kinds::from(reply.into_inner())),
             }
         };
         self.kinds.get_or_try_init(discover).await
@@ -240,8 +189,9 @@ impl Session {
     /// The name of a kind's OpenAPI schema, and the schemas by name that describe the kind.
     pub async fn schema(&self, group: &str, version: &str, kind: &str) -> Result<(String, Value), CliError> {
         let request = api::GetSchemaRequest { group: group.into(), version: version.into(), kind: kind.into() };
-        let reply = match self.ask(request, |c, r| async move { discovery(c).get_schema(r).await }).await {
-            Err(CliError::Server(s)) if s.code() == Code::Unimplemented => {
+        let conn = self.conn()?;
+        let reply = match self.run(conn.call(|_| async { conn.discovery().get_schema(request.clone()).await })).await {
+            Err(error) if is_unimplemented(&error) => {
                 return Err(CliError::local("this control plane serves no schemas; upgrade it to use explain"));
             }
             other => other?.into_inner(),
@@ -273,110 +223,80 @@ impl Session {
         self.endpoints.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Sends a request, again on another member where that is harmless.
-    async fn ask<R, T, F, Fut>(&self, request: R, send: F) -> Result<T, CliError>
-    where
-        R: Clone,
-        F: Fn(Chan, R) -> Fut,
-        Fut: Future<Output = Result<T, Status>>,
-    {
+    /// Makes a call, and keeps the context's certificate and endpoints current.
+    async fn run<T, E: Into<CliError>>(&self, call: impl Future<Output = Result<T, E>>) -> Result<T, CliError> {
         let conn = self.conn()?;
-        let (answer, ()) = tokio::join!(conn.call(|c| send(c, request.clone())), self.renew(conn));
+        let (answer, ()) = tokio::join!(call, self.renew(conn));
         if answer.is_ok()
             && let Some(endpoints) = self.take_endpoints()
         {
             endpoints.refresh_after_failover(conn).await;
         }
-        Ok(answer?)
+        answer.map_err(Into::into)
     }
 
-    /// One object.
+    fn api(&self, kind: Kind, namespace: &str) -> Result<Api<Value>, CliError> {
+        Ok(Api::dynamic(self.conn()?, key(kind, Some(namespace), "")).consistency(self.consistency))
+    }
+
+    fn selecting(&self, kind: Kind, query: &Query) -> Result<Api<Value>, CliError> {
+        Ok(self.api(kind, query.namespace.as_deref().unwrap_or_default())?.labels(&query.labels).fields(&query.fields))
+    }
+
+    /// One object, with all the fields that the server has.
     pub async fn get(&self, kind: Kind, namespace: &str, name: &str) -> Result<Value, CliError> {
-        Ok(self.fetch(kind, namespace, name, false).await?.object)
+        self.run(self.api(kind, namespace)?.get(name)).await
+    }
+
+    /// One object of a known kind. It lacks the fields of newer releases, so it must not be written back.
+    pub async fn get_typed<K: Typed>(&self, namespace: &str, name: &str) -> Result<K, CliError> {
+        self.run(Api::namespaced(self.conn()?, namespace).consistency(self.consistency).get(name)).await
     }
 
     /// One object with its table cells.
     pub async fn get_row(&self, kind: Kind, namespace: &str, name: &str) -> Result<Row, CliError> {
-        self.fetch(kind, namespace, name, true).await
-    }
-
-    async fn fetch(&self, kind: Kind, namespace: &str, name: &str, table: bool) -> Result<Row, CliError> {
         let request = GetRequest { key: Some(key(kind, Some(namespace), name)), consistency: self.consistency.into() };
-        let send = |c: Chan, r: GetRequest| async move {
-            let rows = async { Ok(discovery(c.clone()).get_row(r.clone()).await?.into_inner()) };
-            let plain = async {
-                Ok(TableRow { object: client(c.clone()).get(r.clone()).await?.into_inner().object, cells: Vec::new() })
-            };
-            rows_or(table, rows, plain).await
-        };
-        decode_row(kind, self.ask(request, send).await?, table)
+        let conn = self.conn()?;
+        match self.run(conn.call(|_| async { conn.discovery().get_row(request.clone()).await })).await {
+            Err(error) if is_unimplemented(&error) => Ok(builtin::row(kind, self.get(kind, namespace, name).await?)),
+            row => Ok(decode_row(kind, row?.into_inner(), true)?),
+        }
     }
 
     /// All objects of the query, and the revision that they are a snapshot of.
     pub async fn list(&self, kind: Kind, query: &Query) -> Result<(Vec<Value>, u64), CliError> {
-        let (rows, revision) = self.pages(kind, query, false).await?;
-        Ok((rows.into_iter().map(|row| row.object).collect(), revision))
+        let List { items, revision, .. } = self.run(self.selecting(kind, query)?.list()).await?;
+        Ok((items, revision))
+    }
+
+    /// Like [`Session::get_typed`], for all objects of the query.
+    pub async fn list_typed<K: Typed>(&self, query: &Query) -> Result<Vec<K>, CliError> {
+        let api = Api::namespaced(self.conn()?, query.namespace.as_deref().unwrap_or_default());
+        let api = api.consistency(self.consistency).labels(&query.labels).fields(&query.fields);
+        Ok(self.run(api.list()).await?.items)
     }
 
     /// Like [`Session::list`], with table cells.
     pub async fn list_rows(&self, kind: Kind, query: &Query) -> Result<(Vec<Row>, u64), CliError> {
-        self.pages(kind, query, true).await
-    }
-
-    async fn pages(&self, kind: Kind, query: &Query, table: bool) -> Result<(Vec<Row>, u64), CliError> {
-        let mut rows = Vec::new();
-        let mut token = String::new();
-        loop {
-            let request = ListRequest {
-                key: Some(key(kind, query.namespace.as_deref(), "")),
-                label_selector: query.labels.clone(),
-                field_selector: query.fields.clone(),
-                limit: PAGE,
-                continue_token: token.clone(),
-                consistency: self.consistency.into(),
-                ..Default::default()
-            };
-            let send = |c: Chan, r: ListRequest| async move {
-                let rows = async { Ok(discovery(c.clone()).list_rows(r.clone()).await?.into_inner()) };
-                let plain = async {
-                    let api::ListReply { items, revision, continue_token } =
-                        client(c.clone()).list(r.clone()).await?.into_inner();
-                    Ok(api::ListRowsReply {
-                        rows: items.into_iter().map(without_cells).collect(),
-                        revision,
-                        continue_token,
-                    })
-                };
-                rows_or(table, rows, plain).await
-            };
-            let reply = self.ask(request, send).await?;
-            for row in reply.rows {
-                rows.push(decode_row(kind, row, table)?);
+        let conn = self.conn()?;
+        let fetch = |request| async move {
+            let page = conn.discovery().list_rows(request).await?.into_inner();
+            let rows = page.rows.into_iter().map(|row| decode_row(kind, row, true));
+            Ok((rows.collect::<Result<_, _>>()?, page.revision, page.continue_token))
+        };
+        match self.run(self.selecting(kind, query)?.pages(fetch)).await {
+            Err(error) if is_unimplemented(&error) => {
+                let (objects, revision) = self.list(kind, query).await?;
+                Ok((objects.into_iter().map(|object| builtin::row(kind, object)).collect(), revision))
             }
-            if reply.continue_token.is_empty() {
-                return Ok((rows, reply.revision));
-            }
-            token = reply.continue_token;
+            list => list.map(|list| (list.items, list.revision)),
         }
     }
 
-    /// Writes a whole object. Concurrent writes share one stream.
+    /// Writes a whole object. Its warnings are not printed.
     pub async fn write(&self, how: Write, kind: Kind, object: &Value, dry_run: bool) -> Result<Written, CliError> {
         let (namespace, name) = identity(object);
-        let key = Some(key(kind, Some(namespace), name));
-        let request = CreateRequest { key, json: object.to_string().into(), request_id: request_id(), dry_run };
-        let send = |chan: Chan, CreateRequest { key, json, request_id, dry_run }| async move {
-            match how {
-                Write::Create => chan.create(CreateRequest { key, json, request_id, dry_run }).await,
-                Write::Apply => chan.apply(ApplyRequest { key, json, request_id, dry_run }).await,
-                Write::Replace => {
-                    chan.update(UpdateRequest { key, json, request_id, dry_run, ..Default::default() }).await
-                }
-            }
-        };
-        let reply = self.ask(request, send).await?;
-        let outcome = reply.outcome();
-        Ok(Written { object: decode(reply.object)?, outcome, warnings: reply.warnings })
+        self.run(self.api(kind, namespace)?.dry_run(dry_run).write_json(how, name, object.to_string().into())).await
     }
 
     /// Merges a JSON merge patch into an object; prints warnings.
@@ -400,16 +320,10 @@ impl Session {
         patch: &Value,
         dry_run: bool,
     ) -> Result<Value, CliError> {
-        let request = PatchRequest {
-            key: Some(key(kind, Some(namespace), name)),
-            merge_patch: patch.to_string().into(),
-            subresource: subresource.to_owned(),
-            request_id: request_id(),
-            dry_run,
-        };
-        let reply = self.ask(request, |c, r| async move { client(c).patch(r).await }).await?.into_inner();
-        warn(&reply.warnings);
-        decode(reply.object)
+        let api = self.api(kind, namespace)?.subresource(subresource).dry_run(dry_run);
+        let written = self.run(api.patch(name, patch)).await?;
+        warn(&written.warnings);
+        Ok(written.object)
     }
 
     /// Deletes an object. Answers whether it is gone already, and its uid.
@@ -420,60 +334,23 @@ impl Session {
         name: &str,
         how: &Deletion,
     ) -> Result<(bool, String), CliError> {
-        let request = DeleteRequest {
-            key: Some(key(kind, Some(namespace), name)),
-            grace_period_seconds: how.grace_period_seconds,
-            uid: how.uid.clone(),
-            request_id: request_id(),
-            dry_run: how.dry_run,
-            orphan: how.orphan,
-            foreground: how.foreground,
-            ..Default::default()
-        };
-        let reply = self.ask(request, |c, r| async move { client(c).delete(r).await }).await?.into_inner();
-        let object = decode(reply.object)?;
-        let uid = object["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
-        Ok((reply.removed, uid))
+        let (removed, object) = self.run(self.api(kind, namespace)?.delete(name, how)).await?;
+        Ok((removed, object["metadata"]["uid"].as_str().unwrap_or_default().to_owned()))
     }
 
     /// Deletes a Pod if its PodDisruptionBudget allows it. A server of release 0.1 has no budgets, and just deletes it.
     pub async fn evict(&self, namespace: &str, name: &str, how: &Deletion) -> Result<(), CliError> {
-        let request = DeleteRequest {
-            key: Some(key(Kind::POD, Some(namespace), name)),
-            grace_period_seconds: how.grace_period_seconds,
-            uid: how.uid.clone(),
-            request_id: request_id(),
-            dry_run: how.dry_run,
-            ..Default::default()
-        };
-        let evict = self.ask(request, |c, r: DeleteRequest| async move {
-            match api::evictions_client::EvictionsClient::new(c.clone()).evict(r.clone()).await {
-                Err(status) if status.code() == tonic::Code::Unimplemented => client(c).delete(r).await,
-                answer => answer,
-            }
-        });
-        evict.await.map(drop)
+        let (conn, request) = (self.conn()?, how.request(key(Kind::POD, Some(namespace), name)));
+        match self.run(conn.call(|chan| async { EvictionsClient::new(chan).evict(request.clone()).await })).await {
+            Err(error) if is_unimplemented(&error) => self.delete(Kind::POD, namespace, name, how).await.map(drop),
+            evicted => evicted.map(drop),
+        }
     }
 
     /// The namespace for calls about `kind`: None where it has none.
     pub fn namespace_for(&self, kind: Kind, all: bool) -> Option<String> {
         (kind.namespaced() && !all).then(|| self.namespace.clone())
     }
-}
-
-/// How to delete.
-#[derive(Clone, Debug, Default)]
-pub struct Deletion {
-    /// None: the object's own.
-    pub grace_period_seconds: Option<i64>,
-    /// Only this very object; empty: whichever has the name.
-    pub uid: String,
-    /// Leave dependents.
-    pub orphan: bool,
-    /// After its dependents.
-    pub foreground: bool,
-    /// Only try.
-    pub dry_run: bool,
 }
 
 /// Prints the server's warnings.

@@ -12,7 +12,6 @@ pub mod gateway_api;
 mod gather;
 mod judge;
 pub mod net;
-mod object;
 mod report;
 mod summary;
 mod survey;
@@ -23,6 +22,7 @@ mod url;
 
 use jiff::Timestamp;
 use tonic::Status;
+use trellis_client::object;
 use trellis_model::AnyObject;
 use trellis_proto::client::Connection;
 

@@ -63,7 +63,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         return Ok(());
     }
     session
-        .watch_rows(kind, &query, revision, |Change { event, object, cells }| {
+        .watch(kind, &query, revision, true, |Change { event, object, cells }| {
             if matches!(event, EventType::Added | EventType::Modified) && wanted(&object, &args) {
                 output::print(&printer.more(&[Row { object, cells }], false))?;
             }

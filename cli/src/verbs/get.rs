@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use serde_json::Value;
 use trellis_model::jsonpath::Template;
 use trellis_model::quantity::Quantity;
-use trellis_proto::api::{Consistency, EventType};
+use trellis_proto::api::Consistency;
 
 use super::choice::Choice;
 use crate::error::CliError;
@@ -300,14 +300,8 @@ async fn watch(session: &Session, args: &Args, targets: &[Target]) -> Result<(),
     } else {
         show(&items, true)?;
     }
-    session
-        .watch_rows(t.kind, &query, revision, |Change { event, object, cells }| {
-            if event != EventType::Bookmark && object.is_object() {
-                show(&[Row { object, cells }], false)?;
-            }
-            Ok(true)
-        })
-        .await
+    let each = |Change { object, cells, .. }| show(&[Row { object, cells }], false).map(|()| true);
+    session.watch(t.kind, &query, revision, true, each).await
 }
 
 #[cfg(test)]

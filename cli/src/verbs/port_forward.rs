@@ -12,11 +12,12 @@ use trellis_proto::api::{EventType, PortForwardData, PortForwardStart, pods_clie
 use trellis_proto::client::Connection;
 
 use super::pod_of;
+use super::until::{self, Seen};
 use crate::error::CliError;
 use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
-use crate::session::{Change, Query, Session, identity};
+use crate::session::{Query, Session, identity};
 use crate::target;
 
 pub const EXAMPLES: &str = "Examples:
@@ -120,46 +121,29 @@ async fn until_gone(session: &Session, pod: &Value) -> Result<(), CliError> {
     let (namespace, name) = identity(pod);
     let fields = format!("metadata.name={name}");
     let query = Query { namespace: Some(namespace.to_owned()), fields, ..Default::default() };
-    let lost = |why: String| Err(CliError::Local(format!("lost connection to pod {namespace}/{name}: {why}")));
-    let ended = |o: &Value| match o["status"]["phase"].as_str() {
-        Some(phase @ ("Succeeded" | "Failed")) => Some(format!("the Pod has terminated ({phase})")),
-        _ if o["metadata"]["uid"] != pod["metadata"]["uid"] => Some("the Pod was recreated".to_owned()),
-        _ => None,
-    };
-    loop {
-        let (now, revision) = match session.list(Kind::POD, &query).await {
-            Ok(found) => found,
-            // Connections that stand may live on without a control plane; new ones tell for themselves.
-            Err(_) => {
-                tokio::time::sleep(LOOK_AGAIN).await;
-                continue;
-            }
-        };
-        match now.first() {
-            None => return lost("the Pod was deleted".to_owned()),
-            Some(o) => {
-                if let Some(why) = ended(o) {
-                    return lost(why);
-                }
-            }
-        }
-        let mut why = None;
-        let watched = session.watch(Kind::POD, &query, revision, |Change { event, object, .. }| {
-            why = match event {
-                EventType::Deleted => Some("the Pod was deleted".to_owned()),
-                EventType::Bookmark => None,
-                _ => ended(&object),
+    let mut why = None;
+    while why.is_none() {
+        let followed = until::follow(session, Kind::POD, &query, None, |seen| {
+            let now = match seen {
+                Seen::All(pods) => pods.first(),
+                Seen::Change(change) => Some(&change.object).filter(|_| change.event != EventType::Deleted),
             };
-            Ok(why.is_none())
+            why = why_gone(pod, now);
+            Ok(why.is_some())
         });
-        // An error of the watch: looked at anew.
-        let broken = watched.await.is_err();
-        if let Some(why) = why {
-            return lost(why);
-        }
-        if broken {
+        // Connections that stand may live on without a control plane; new ones tell for themselves.
+        if followed.await.is_err() {
             tokio::time::sleep(LOOK_AGAIN).await;
         }
+    }
+    Err(CliError::Local(format!("lost connection to pod {namespace}/{name}: {}", why.unwrap_or_default())))
+}
+
+fn why_gone(pod: &Value, now: Option<&Value>) -> Option<String> {
+    let Some(now) = now else { return Some("the Pod was deleted".to_owned()) };
+    match now["status"]["phase"].as_str() {
+        Some(phase @ ("Succeeded" | "Failed")) => Some(format!("the Pod has terminated ({phase})")),
+        _ => (now["metadata"]["uid"] != pod["metadata"]["uid"]).then(|| "the Pod was recreated".to_owned()),
     }
 }
 

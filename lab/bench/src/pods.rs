@@ -11,11 +11,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use tonic::Code;
-use trellis_proto::{
-    api::DeleteRequest,
-    client::{Connection, request_id},
-};
+use trellis_client::{Connection, Deletion};
 
 use super::{
     Bench, load, memory,
@@ -76,15 +72,10 @@ pub(super) async fn create_pods(
 }
 
 async fn delete(connection: Connection, name: String) -> std::result::Result<(), String> {
-    let request = DeleteRequest {
-        key: Some(key("Pod", "default", &name)),
-        grace_period_seconds: Some(0),
-        request_id: request_id(),
-        ..DeleteRequest::default()
-    };
-    match connection.chan().delete(request).await {
-        Err(status) if status.code() != Code::NotFound => Err(status.message().to_owned()),
-        _ => Ok(()),
+    let how = Deletion { grace_period_seconds: Some(0), ..Deletion::default() };
+    match trellis_client::Api::raw(&connection, key("Pod", "default", "")).delete(&name, &how).await {
+        Ok(_) | Err(trellis_client::Error::NotFound(_)) => Ok(()),
+        Err(error) => Err(error.to_string()),
     }
 }
 

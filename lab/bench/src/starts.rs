@@ -11,13 +11,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::future::try_join_all;
+use futures::{TryStreamExt, future::try_join_all};
 use serde_json::{Value, json};
 use tokio::{runtime::Runtime, sync::mpsc};
-use trellis_proto::{
-    api::{EventType, ObjectKey, WatchRequest},
-    client::Connection,
-};
+use trellis_client::{Api, Connection, Event, Retry};
 
 use super::{
     Bench, load, pods,
@@ -190,25 +187,14 @@ async fn create(connection: &Connection, pod: &Value) -> Result<()> {
 
 /// Returns with the initial list's end; goes on telling changes beside.
 async fn watch(connection: Connection, tx: mpsc::Sender<Sight>) -> Result<()> {
-    let request = WatchRequest {
-        key: Some(ObjectKey { name: String::new(), ..key("Pod", "default", "") }),
-        label_selector: "app=bench".to_owned(),
-        ..WatchRequest::default()
-    };
-    let api = || Error::api("watch Pods");
-    let mut stream = connection.resources().watch(request).await.map_err(api())?.into_inner();
-    while let Some(event) = stream.message().await.map_err(api())? {
-        if event.r#type() == EventType::Bookmark {
-            break;
-        }
-    }
+    let pods = Api::dynamic(&connection, key("Pod", "default", "")).labels("app=bench");
+    let mut events = pods.watch(Retry::Briefly);
+    let failed = |error: trellis_client::Error| Error::api("watch Pods")(error.into());
+    while !matches!(events.try_next().await.map_err(failed)?, Some(Event::Synced) | None) {}
     tokio::spawn(async move {
-        while let Ok(Some(event)) = stream.message().await {
-            let (at, kind) = (Instant::now(), event.r#type());
-            let Some(object) = event.object.filter(|_| matches!(kind, EventType::Added | EventType::Modified)) else {
-                continue;
-            };
-            if let Some(sight) = sight(&object.json, at)
+        while let Ok(Some(event)) = events.try_next().await {
+            if let Event::Present(pod) = event
+                && let Some(sight) = sight(&pod, Instant::now())
                 && tx.send(sight).await.is_err()
             {
                 return;
@@ -218,13 +204,12 @@ async fn watch(connection: Connection, tx: mpsc::Sender<Sight>) -> Result<()> {
     Ok(())
 }
 
-fn sight(json: &[u8], at: Instant) -> Option<Sight> {
-    let pod: Value = serde_json::from_slice(json).ok()?;
+fn sight(pod: &Value, at: Instant) -> Option<Sight> {
     Some(Sight {
         name: pod["metadata"]["name"].as_str()?.to_owned(),
         at,
         bound: pod["spec"]["nodeName"].is_string(),
-        running: running_address(&pod),
+        running: running_address(pod),
     })
 }
 

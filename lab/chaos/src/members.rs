@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use tonic::Status;
+use trellis_client::{Api, List};
 use trellis_proto::{
-    api::{Consistency, ListReply, ListRequest, ObjectKey},
+    api::{Consistency, Object, ObjectKey},
     client::{ClusterContext, Connection},
     patience::stretched,
 };
@@ -46,18 +47,8 @@ pub(crate) async fn once<T>(call: impl Future<Output = Result<tonic::Response<T>
 }
 
 /// All pages of a list.
-pub(crate) async fn list(connection: &Connection, key: ObjectKey, from: Consistency) -> Result<ListReply, Status> {
-    let mut request = ListRequest { key: Some(key), consistency: from.into(), ..ListRequest::default() };
-    let mut items = Vec::new();
-    loop {
-        let page = connection.call(|_| async { connection.resources().list(request.clone()).await }).await?;
-        let page = page.into_inner();
-        items.extend(page.items);
-        if page.continue_token.is_empty() {
-            return Ok(ListReply { items, revision: page.revision, ..ListReply::default() });
-        }
-        request.continue_token = page.continue_token;
-    }
+pub(crate) async fn list(connection: &Connection, key: ObjectKey, from: Consistency) -> Result<List<Object>, Status> {
+    Ok(Api::raw(connection, key).consistency(from).list().await?)
 }
 
 /// Whether a watch asked for a revision that the member has compacted.

@@ -5,18 +5,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::{runtime::Handle, time::timeout};
-use tonic::Status;
+use futures::StreamExt;
+use tokio::runtime::Handle;
+use tonic::Request;
+use trellis_client::watcher::{Event, Retry, Update, watcher};
 use trellis_model::{AnyObject, Resource};
 use trellis_proto::{
-    api::{EventType, StatusReply, StatusRequest, WatchEvent, WatchRequest},
+    api::{Object, StatusReply, StatusRequest, WatchRequest},
     patience::stretched,
 };
 
 use super::{
     clock::{Clock, Seconds, Shared},
     history::History,
-    members::{self, Member, RETRY_DELAY, WATCH_SILENCE},
+    members::{self, Member, RETRY_DELAY},
     objects::{KINDS, Objects},
     remote::Visible,
 };
@@ -144,45 +146,42 @@ impl Observer {
     }
 
     async fn follow_objects(self) {
-        let mut expired = false;
+        let request = WatchRequest { kinds: KINDS.map(|kind| key(kind.name(), "", "")).into(), ..Default::default() };
         loop {
-            let from = if expired { 0 } else { self.observed.lock().revision };
-            expired = self.watch(from).await.is_err_and(|status| members::is_expired(&status));
+            let (mut updates, mut list) =
+                (watcher(&self.member.connection, Request::new(request.clone()), Retry::Forever), None);
+            while let Some(Ok(update)) = updates.next().await {
+                match (&update.event, &mut list) {
+                    (Some(Event::Relist), _) => list = Some(Objects::default()),
+                    (Some(Event::Present(object)), Some(all)) => all.extend(parse(object)),
+                    _ => self.record(update, list.take()),
+                }
+            }
             tokio::time::sleep(stretched(RETRY_DELAY)).await;
         }
     }
 
-    async fn watch(&self, from_revision: u64) -> Result<(), Status> {
-        let kinds = KINDS.iter().map(|kind| key(kind.name(), "", "")).collect();
-        let request = WatchRequest { kinds, from_revision, ..WatchRequest::default() };
-        let mut stream = members::once(self.member.connection.resources().watch(request)).await?;
-        let mut initial = (from_revision == 0).then(Objects::default);
-        while let Some(event) = timeout(stretched(WATCH_SILENCE), stream.message()).await.unwrap_or(Ok(None))? {
-            if let Some(all) = &mut initial
-                && let Some(object) = parse(&event)
-            {
-                all.extend([object]);
-                continue;
-            }
-            // Each member delivers every change in order, so the first delivery of a revision is the next change.
-            let (list, mut observed, now) = (initial.take(), self.observed.lock(), self.clock.now());
-            if event.revision <= observed.revision {
-                continue;
-            }
-            observed.revision = event.revision;
-            match (list, parse(&event)) {
-                (Some(all), _) => observed.history.replace(all, now),
-                (None, Some(object)) if event.r#type() == EventType::Deleted => observed.history.remove(&object, now),
-                (None, Some(object)) => observed.history.update(object, now),
-                (None, None) => {}
-            }
+    /// Each member delivers every change in order, so the first delivery of a revision is the next change.
+    fn record(&self, update: Update, list: Option<Objects>) {
+        let (mut observed, now) = (self.observed.lock(), self.clock.now());
+        if update.revision <= observed.revision {
+            return;
         }
-        Ok(())
+        observed.revision = update.revision;
+        match (list, update.event) {
+            (Some(all), _) => observed.history.replace(all, now),
+            (_, Some(Event::Gone(object))) if let Some(object) = parse(&object) => {
+                observed.history.remove(&object, now)
+            }
+            (_, Some(Event::Present(object))) if let Some(object) = parse(&object) => {
+                observed.history.update(object, now)
+            }
+            _ => {}
+        }
     }
 }
 
-fn parse(event: &WatchEvent) -> Option<AnyObject> {
-    let object = event.object.as_ref()?;
+fn parse(object: &Object) -> Option<AnyObject> {
     let key = object.key.as_ref()?;
     AnyObject::decode(Resource::from_group_kind(&key.group, &key.kind).ok()?, &object.json).ok()
 }

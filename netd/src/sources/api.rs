@@ -14,17 +14,18 @@
 //! members are upgraded. netd keeps asking, and works with its saved Services in the meantime.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use futures::TryStreamExt;
 use tokio::sync::{mpsc, watch};
-use tonic::{Code, Request, Status};
+use tonic::Request;
+use trellis_client::watcher::{self, Retry, Update, watcher};
 use trellis_model::tunnel::NodeTunnel;
 use trellis_proto::POLICY_PEERS_METADATA;
 use trellis_proto::api::nodes_client::NodesClient;
 use trellis_proto::api::tunnels_client::TunnelsClient;
 use trellis_proto::api::{
-    EventType, Object, ObjectKey, Projection, PublishTunnelRequest, ReportNetworkRequest, UnroutedPeer, WatchEvent,
-    WatchRequest,
+    Object, ObjectKey, Projection, PublishTunnelRequest, ReportNetworkRequest, UnroutedPeer, WatchRequest,
 };
 use trellis_proto::client::Connection;
 use trellis_proto::patience::stretched;
@@ -32,12 +33,6 @@ use trellis_proto::patience::stretched;
 use crate::engine::{Event, Unrouted};
 use crate::state::cluster::{Incoming, Kind};
 
-/// Bookmarks come every 5 s: a stream silent for longer hangs on a dead or deaf member.
-const SILENCE: Duration = Duration::from_secs(12);
-/// Before trying again after a failure, doubling up to the maximum: the worst that a failover may
-/// wait for netd, whatever failed before it.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_millis(400);
 /// The delay before asking again for kinds that the control plane does not serve.
 const REFUSED_DELAY: Duration = Duration::from_secs(1);
 /// netd reports which revision it acted on this often (an address is freed by it), and learns
@@ -57,48 +52,18 @@ pub async fn follow_for(connection: Connection, node: Option<String>, events: mp
     );
 }
 
-/// How far a watch has come, and with which Pods.
-#[derive(Debug, Default)]
-struct Position {
-    /// 0: everything must be listed first.
-    heard: u64,
-    /// The member that sent the list filtered it by policy peers.
-    filtered: bool,
-    /// A member that cannot filter has sent a NetworkPolicy.
-    needs_all_pods: bool,
-}
-
 async fn follow_kinds(connection: &Connection, kinds: &[Kind], node: Option<&str>, events: &mpsc::Sender<Event>) {
-    let mut pause = PAUSE_MIN;
-    let mut position = Position::default();
-    loop {
+    let mut needs_all_pods = false;
+    while !events.is_closed() {
         let member = connection.in_use();
-        let (begun, from) = (Instant::now(), position.heard);
-        let failure = match stream(connection, kinds, node, &mut position, events).await {
-            End::Failed(failure) => failure,
-            End::Relist => {
-                position.heard = 0;
-                continue;
+        if let Err(error) = stream(connection, kinds, node, &mut needs_all_pods, events).await {
+            tracing::debug!(%error, "the watch was refused; trying again");
+            // A member that refuses optional kinds is healthy, and the other watch shares the connection to it.
+            if is_required(kinds) {
+                connection.leave(member);
             }
-        };
-        // A watch that lasted was no failed try, even if nothing happened meanwhile.
-        if position.heard > from || begun.elapsed() > PAUSE_MAX {
-            pause = PAUSE_MIN;
-        }
-        if events.is_closed() {
-            return;
-        }
-        if failure.code() == Code::OutOfRange {
-            position.heard = 0;
-        } else if !is_required(kinds) && is_refusal(&failure) {
-            // The member is healthy, and the other watch shares the connection to it.
             tokio::time::sleep(REFUSED_DELAY).await;
-        } else if !trellis_proto::status::throttled(&failure) {
-            connection.leave(member);
         }
-        tracing::debug!(error = %failure.message(), "watch ended; trying again");
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
     }
 }
 
@@ -106,32 +71,17 @@ fn is_required(kinds: &[Kind]) -> bool {
     kinds.iter().all(|kind| kind.is_required())
 }
 
-/// Whether the member answered that it does not serve a kind, or not to netd.
-fn is_refusal(status: &Status) -> bool {
-    use Code::{FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unimplemented};
-    matches!(status.code(), FailedPrecondition | InvalidArgument | NotFound | PermissionDenied | Unimplemented)
-}
-
-/// Why a watch ended.
-enum End {
-    Failed(Status),
-    /// The Pods that netd knows are not those that the watch follows.
-    Relist,
-}
-
-/// Reads a watch until it ends; `position` moves on with every event.
+/// Reads a watch until it is refused, the engine is gone, or a member that cannot filter sends a NetworkPolicy.
 async fn stream(
     connection: &Connection,
     kinds: &[Kind],
     node: Option<&str>,
-    position: &mut Position,
+    needs_all_pods: &mut bool,
     events: &mpsc::Sender<Event>,
-) -> End {
-    let Position { heard, filtered, needs_all_pods } = position;
+) -> Result<(), trellis_client::Error> {
     let only_node = node.filter(|_| !*needs_all_pods);
     let mut request = Request::new(WatchRequest {
         kinds: kinds.iter().copied().map(key).collect(),
-        from_revision: *heard,
         projection: if kinds.contains(&Kind::Pod) { Projection::Network } else { Projection::Full }.into(),
         pod_field_selector: only_node.map(|node| format!("spec.nodeName={node}")).unwrap_or_default(),
         ..WatchRequest::default()
@@ -139,61 +89,38 @@ async fn stream(
     if let Some(node) = node.and_then(|node| node.parse().ok()) {
         request.metadata_mut().insert(POLICY_PEERS_METADATA, node);
     }
-    let silent = || Status::deadline_exceeded("the watch sent nothing for 12 s");
-    let opened = tokio::time::timeout(SILENCE, connection.watch_batches(request)).await;
-    let response = match opened {
-        Ok(Ok(response)) => response,
-        Ok(Err(status)) => return End::Failed(status),
-        Err(_) => return End::Failed(silent()),
-    };
-    let filters = response.metadata().contains_key(POLICY_PEERS_METADATA);
-    if std::mem::replace(filtered, filters) != filters && *heard != 0 {
-        return End::Relist;
-    }
-    let mut stream = response.into_inner();
-    // What there is, until the first bookmark says that it is everything.
-    let mut there = (*heard == 0).then(BTreeMap::<Kind, Vec<Incoming>>::new);
-    let mut batch = Vec::<WatchEvent>::new().into_iter();
-    loop {
-        let Some(message) = batch.next() else {
-            batch = match tokio::time::timeout(SILENCE, stream.message()).await {
-                Ok(Ok(Some(batch))) => batch.into_iter(),
-                Ok(Ok(None)) => return End::Failed(Status::unavailable("the watch ended")),
-                Ok(Err(status)) => return End::Failed(status),
-                Err(_) => return End::Failed(silent()),
-            };
-            continue;
-        };
-        let revision = message.revision.max(message.object.as_ref().map_or(0, |object| object.revision));
-        let event = match (message.r#type(), message.object.and_then(incoming)) {
-            (_, Some((Kind::NetworkPolicy, _))) if only_node.is_some() && !filters => {
-                *needs_all_pods = true;
-                return End::Relist;
+    let (mut updates, mut list) = (watcher(connection, request, Retry::Forever), None);
+    while let Some(Update { event, revision, is_filtered, .. }) = updates.try_next().await? {
+        let event = match event {
+            Some(watcher::Event::Relist) => {
+                list = Some(BTreeMap::<Kind, Vec<Incoming>>::new());
+                None
             }
-            (EventType::Added, Some((kind, object))) if there.is_some() => {
-                there.get_or_insert_default().entry(kind).or_default().push(object);
-                continue;
-            }
-            (EventType::Added | EventType::Modified, Some((kind, object))) => Event::Changed { kind, revision, object },
-            (EventType::Deleted, Some((kind, object))) => Event::Removed { kind, revision, object },
-            (EventType::Bookmark, _) => match there.take() {
-                Some(there) => listed(kinds, there, revision),
-                None if is_required(kinds) => Event::Bookmark { revision },
-                // This says nothing about the required kinds, whose revision netd reports as applied.
-                None => {
-                    *heard = (*heard).max(revision);
-                    continue;
+            Some(watcher::Event::Present(object)) => match (incoming(object), &mut list) {
+                (Some((Kind::NetworkPolicy, _)), _) if only_node.is_some() && !is_filtered => {
+                    *needs_all_pods = true;
+                    break;
                 }
+                (Some((kind, object)), Some(list)) => {
+                    list.entry(kind).or_default().push(object);
+                    None
+                }
+                (known, _) => known.map(|(kind, object)| Event::Changed { kind, revision, object }),
             },
-            (other, _) => {
-                return End::Failed(Status::internal(format!("{other:?} event for a kind that netd does not handle")));
+            Some(watcher::Event::Gone(object)) => {
+                incoming(object).map(|(kind, object)| Event::Removed { kind, revision, object })
             }
+            Some(watcher::Event::Synced) => list.take().map(|objects| listed(kinds, objects, revision)),
+            // netd reports only the revision of the required kinds as applied.
+            None => is_required(kinds).then_some(Event::Bookmark { revision }),
         };
-        if events.send(event).await.is_err() {
-            return End::Failed(Status::cancelled("netd is stopping"));
+        if let Some(event) = event
+            && events.send(event).await.is_err()
+        {
+            break;
         }
-        *heard = (*heard).max(revision);
     }
+    Ok(())
 }
 
 /// A kind of which nothing was told has nothing.
@@ -218,15 +145,10 @@ pub async fn report(
     while !events.is_closed() {
         period.tick().await;
         let request = report_of(&node, *applied.borrow(), &unrouted.borrow());
-        let answer = connection
-            .call_within(stretched(REPORT_PERIOD * 2), |chan| {
-                let request = request.clone();
-                async move { NodesClient::new(chan).report_network(request).await.map(tonic::Response::into_inner) }
-            })
-            .await;
-        match answer {
+        let send = |chan| async { NodesClient::new(chan).report_network(request.clone()).await };
+        match connection.call_within(stretched(REPORT_PERIOD * 2), send).await {
             Ok(reply) => {
-                let _ = events.send(Event::MinApplied(reply.min_applied_revision)).await;
+                let _ = events.send(Event::MinApplied(reply.get_ref().min_applied_revision)).await;
             }
             Err(status) => tracing::debug!(error = %status.message(), "cannot report to the control plane"),
         }
@@ -240,10 +162,7 @@ pub async fn publish_tunnel(connection: Connection, node: String, mut pending: w
         let is_pending = json.is_some();
         if let Some(json) = json {
             let request = PublishTunnelRequest { node: node.clone(), json };
-            let send = |chan| {
-                let request = request.clone();
-                async move { TunnelsClient::new(chan).publish(request).await.map(drop) }
-            };
+            let send = |chan| async { TunnelsClient::new(chan).publish(request.clone()).await };
             if let Err(status) = connection.call_within(stretched(REPORT_PERIOD * 2), send).await {
                 tracing::debug!(error = %status.message(), "cannot publish the tunnel");
             }

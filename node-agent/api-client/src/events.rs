@@ -222,8 +222,9 @@ impl Writer {
         while let Some(Taken { time, about, mut note, .. }) = queue.recv().await {
             truncate(&mut note.message, MESSAGE_MAX_BYTES);
             let mut event = self.event(about, &note, time);
-            while let Err(ApiError::Call { status, .. }) = create(&self.conn, &key_of(&event), &event).await {
-                if matches!(status.code(), tonic::Code::AlreadyExists | tonic::Code::InvalidArgument) {
+            while let Err(error) = create(&self.conn, &key_of(&event), &event).await {
+                use ApiError::{AlreadyExists, Conflict, Invalid, Json, NotFound};
+                if matches!(error, AlreadyExists(_) | Conflict(_) | Invalid(_) | Json(_) | NotFound(_)) {
                     break;
                 }
                 tokio::time::sleep(LOSS_RETRY).await;
@@ -339,8 +340,7 @@ impl Writer {
 async fn try_create(conn: Connection, event: Event) -> Option<Event> {
     let error = create(&conn, &key_of(&event), &event).await.err()?;
     tracing::debug!(%error, "cannot create an Event");
-    let exists = matches!(error, ApiError::Call { status, .. } if status.code() == tonic::Code::AlreadyExists);
-    (!exists).then_some(event)
+    (!matches!(error, ApiError::AlreadyExists(_))).then_some(event)
 }
 
 /// Moves the queued notes that are old enough to `due`, and returns the first that is not.

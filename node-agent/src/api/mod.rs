@@ -14,11 +14,11 @@ pub mod tokens;
 
 use k8s_openapi::api::core::v1::Pod;
 use std::{collections::BTreeSet, path::Path};
+pub(crate) use trellis_api_client::list;
 pub use trellis_api_client::{ApiError, create, describe, events, get, key, update, watch};
-pub(crate) use trellis_api_client::{decode, list, refused};
+use trellis_client::{Api, Deletion, object::Named};
 use trellis_proto::{
-    api::DeleteRequest,
-    client::{Connection, request_id},
+    client::Connection,
     node_config::NodeConfig,
     tls::{ClientTls, Credentials},
 };
@@ -32,21 +32,8 @@ pub(crate) fn connect(config_dir: &Path) -> anyhow::Result<(Connection, String)>
 
 /// Takes a Pod out of the API for good; one that is gone, or whose name another bears, is done.
 pub async fn delete_pod(conn: &Connection, pod: &Pod) -> Result<(), ApiError> {
-    let meta = &pod.metadata;
-    let namespace = meta.namespace.as_deref().unwrap_or_default();
-    let key = key("Pod", namespace, meta.name.as_deref().unwrap_or_default());
-    let request = DeleteRequest {
-        key: Some(key.clone()),
-        grace_period_seconds: Some(0),
-        uid: meta.uid.clone().unwrap_or_default(),
-        revision: 0,
-        request_id: request_id(),
-        dry_run: false,
-        orphan: false,
-        foreground: false,
-    };
-    let call = conn.call(|chan| chan.delete(request.clone()));
-    match call.await.map_err(|s| refused(&key, s)) {
+    let how = Deletion { grace_period_seconds: Some(0), uid: pod.uid().to_owned(), ..Deletion::default() };
+    match Api::raw(conn, key("Pod", pod.namespace(), "")).delete(pod.name(), &how).await {
         Ok(_) | Err(ApiError::NotFound(_) | ApiError::Conflict(_)) => Ok(()),
         Err(error) => Err(error),
     }

@@ -1,6 +1,6 @@
 //! This machine's Node object: made if it is not there, its labels and taints from the node's
 //! configuration, its status kept true: written when it changes and every 5 minutes.
-use super::{ApiError, create, decode, get, key, refused, renew::validity_annotation, update};
+use super::{ApiError, create, get, key, renew::validity_annotation, update};
 use crate::disk_health::DiskHealth;
 use crate::evidence::node_architecture;
 use crate::pod::eviction::pressure::Pressure;
@@ -16,10 +16,11 @@ use k8s_openapi::{
 };
 use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::watch;
+use trellis_client::Api;
 use trellis_devices::NodeReport;
 use trellis_model::{capabilities::Capabilities, conditions, devices, evacuation::Evacuation, node_labels};
 use trellis_proto::{
-    api::{Consistency, GetRequest, ObjectKey},
+    api::{Consistency, ObjectKey},
     client::Connection,
     node_config::NodeConfig,
     ports,
@@ -140,9 +141,9 @@ impl NodeReporter {
                 }
                 Ok(None) => {}
                 // Taints, labels and addresses are others' to write, most of all while it joins.
-                Err(ApiError::Conflict(node)) if lost < CONFLICTS_EXPECTED => {
+                Err(ApiError::Conflict(_)) if lost < CONFLICTS_EXPECTED => {
                     lost += 1;
-                    tracing::debug!(node, "the Node was modified; retrying with the latest version");
+                    tracing::debug!("the Node was modified; retrying with the latest version");
                     continue;
                 }
                 Err(error) => {
@@ -205,16 +206,11 @@ impl NodeReporter {
     /// Whether the Node was deleted, or has lost the last report, as in a restore. Any member's answer will do: the Node
     /// is read again before anything is written.
     async fn has_lost(&self, key: &ObjectKey, written: &NodeStatus, devices: &NodeReport) -> bool {
-        let request = GetRequest { key: Some(key.clone()), consistency: Consistency::Stale.into() };
-        let asked = self.conn.call(|chan| {
-            let request = request.clone();
-            async move { trellis_proto::api::resources_client::ResourcesClient::new(chan).get(request).await }
-        });
-        let json = match asked.await {
-            Ok(reply) => reply.into_inner().object.unwrap_or_default().json,
-            Err(status) => return matches!(refused(key, status), ApiError::NotFound(_)),
+        let nodes = Api::<Node>::dynamic(&self.conn, key.clone()).consistency(Consistency::Stale);
+        let mut node = match nodes.get(&key.name).await {
+            Ok(node) => node,
+            Err(error) => return matches!(error, ApiError::NotFound(_)),
         };
-        let Ok(mut node) = decode::<Node>(key, &json) else { return false };
         if devices.annotate(&mut node) {
             return true;
         }
@@ -289,8 +285,8 @@ impl NodeReporter {
             return Ok(node);
         }
         match update(&self.conn, key, &labelled, "").await {
-            Err(ApiError::Call { status, .. }) if status.code() == tonic::Code::PermissionDenied => {
-                tracing::warn!(reason = status.message(), "cannot label this Node as a control-plane member");
+            Err(ApiError::Forbidden(refusal)) => {
+                tracing::warn!(reason = refusal.status.message(), "cannot label this Node as a control-plane member");
                 Ok(node)
             }
             other => other,

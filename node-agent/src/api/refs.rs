@@ -19,7 +19,6 @@ use std::{
     time::Duration,
 };
 use tokio::sync::{mpsc, watch};
-use tonic::Code;
 use trellis_proto::client::Connection;
 
 /// How long a Pod waits for an object before it says so.
@@ -141,9 +140,7 @@ impl RefCache {
                 Ok(value) => self.present(id, tx, Arc::new(value), wrap).await,
                 Err(ApiError::NotFound(_)) => self.absent(id, tx).await,
                 Err(error) => {
-                    let forbidden =
-                        matches!(&error, ApiError::Call { status, .. } if status.code() == Code::PermissionDenied);
-                    refused.store(forbidden, Ordering::Relaxed);
+                    refused.store(matches!(error, ApiError::Forbidden(_)), Ordering::Relaxed);
                     tracing::warn!(%error, "cannot fetch an object that a Pod references");
                     tokio::time::sleep(RETRY_EVERY).await;
                     continue;

@@ -149,9 +149,7 @@ impl Resolver<'_> {
                 | MountError::Misbound(_)
                 | MountError::ForeignClaim,
             ) => return Ok(()),
-            Err(MountError::Api(ApiError::Call { status, .. })) if status.code() == tonic::Code::PermissionDenied => {
-                return offline;
-            }
+            Err(MountError::Api(ApiError::Forbidden(_))) => return offline,
             Err(error) if self.has_lease() => return Err(error),
             Err(_) => return offline,
         };

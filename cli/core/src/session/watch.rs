@@ -3,55 +3,35 @@
 use std::pin::pin;
 
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
-use serde_json::Value;
-use tonic::Status;
-use trellis_proto::api::{RowEvent, WatchRequest};
-use trellis_proto::client::Chan;
+use tonic::{Code, Status};
+use trellis_proto::api::{EventType, RowEvent, TableRow, WatchRequest};
+use trellis_proto::client::Connection;
 
-use super::{Change, Query, Row, Session, client, decode_row, discovery, key, rows_or, without_cells};
+use super::{Change, Query, Row, Session, decode_row, key};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::lab::Lab;
 
+/// Without cells unless `table` is set, and from a member that predates Discovery.
 async fn open_watch(
-    chan: Chan,
+    conn: &Connection,
     request: WatchRequest,
     table: bool,
 ) -> Result<BoxStream<'static, Result<RowEvent, Status>>, Status> {
-    let rows = async { Ok(discovery(chan.clone()).watch_rows(request.clone()).await?.into_inner().boxed()) };
-    let plain = async {
-        let events = client(chan.clone()).watch(request.clone()).await?.into_inner();
-        Ok(events
-            .map_ok(|e| RowEvent { r#type: e.r#type, row: e.object.map(without_cells), revision: e.revision })
-            .boxed())
-    };
-    rows_or(table, rows, plain).await
+    if table {
+        match conn.discovery().watch_rows(request.clone()).await {
+            Err(status) if status.code() == Code::Unimplemented => {}
+            rows => return Ok(rows?.into_inner().boxed()),
+        }
+    }
+    let events = conn.resources().watch(request).await?.into_inner();
+    let row = |object| Some(TableRow { object, cells: Vec::new() });
+    Ok(events.map_ok(move |e| RowEvent { r#type: e.r#type, row: row(e.object), revision: e.revision }).boxed())
 }
 
 impl Session {
-    /// Follows changes after `revision`, over members that die, until `each` answers false.
+    /// Shows `each` the changes after `revision` until it answers false. They have cells if `table` is set.
     pub async fn watch(
-        &self,
-        kind: Kind,
-        query: &Query,
-        revision: u64,
-        each: impl FnMut(Change) -> Result<bool, CliError>,
-    ) -> Result<(), CliError> {
-        self.follow(kind, query, revision, false, each).await
-    }
-
-    /// Like [`Session::watch`], with table cells.
-    pub async fn watch_rows(
-        &self,
-        kind: Kind,
-        query: &Query,
-        revision: u64,
-        each: impl FnMut(Change) -> Result<bool, CliError>,
-    ) -> Result<(), CliError> {
-        self.follow(kind, query, revision, true, each).await
-    }
-
-    async fn follow(
         &self,
         kind: Kind,
         query: &Query,
@@ -65,26 +45,25 @@ impl Session {
             field_selector: query.fields.clone(),
             ..WatchRequest::default()
         };
-        let open = |chan, from_revision| {
+        let conn = self.conn()?;
+        let open = |_, from_revision| {
             let request = WatchRequest { from_revision, ..request.clone() };
             let off = self.lab.as_ref().and_then(Lab::why_off);
             async move {
                 match off {
                     // This code is not retried.
                     Some(why) => Err(Status::failed_precondition(why)),
-                    None => open_watch(chan, request, table).await,
+                    None => open_watch(conn, request, table).await,
                 }
             }
         };
-        let mut watch = pin!(self.conn()?.watch(revision, open));
+        let mut watch = pin!(conn.watch(revision, open));
         // A lab that was switched off gives the same error as in any other call.
         let explain = |status: Status| self.conn().err().unwrap_or_else(|| status.into());
         while let Some(delivery) = watch.try_next().await.map_err(explain)? {
             let event = delivery.message.r#type();
-            let Row { object, cells } = match delivery.message.row {
-                Some(row) => decode_row(kind, row, table)?,
-                None => Row { object: Value::Null, cells: Vec::new() },
-            };
+            let Some(row) = delivery.message.row.filter(|_| event != EventType::Bookmark) else { continue };
+            let Row { object, cells } = decode_row(kind, row, table)?;
             if !each(Change { event, object, cells })? {
                 break;
             }

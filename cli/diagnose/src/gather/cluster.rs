@@ -7,7 +7,9 @@ use tonic::{Code, Status};
 use trellis_model::resource::is_custom_group;
 use trellis_proto::api::certificates_client::CertificatesClient;
 use trellis_proto::api::volumes_client::VolumesClient;
-use trellis_proto::api::{DiscoverRequest, InspectVolumeRequest, ListRequest, ListValidityRequest, ObjectKey};
+use trellis_proto::api::{
+    ApiResource, DiscoverRequest, InspectVolumeRequest, ListRequest, ListValidityRequest, ObjectKey,
+};
 use trellis_proto::client::Connection;
 
 use crate::certificates::ControlPlane;
@@ -55,6 +57,14 @@ impl Question for DirectoryExists {
     }
 }
 
+/// Empty for a member that predates discovery.
+pub(super) async fn discover(conn: &Connection) -> Result<Vec<ApiResource>, Status> {
+    match conn.call(|_| async { conn.discovery().discover(DiscoverRequest {}).await }).await {
+        Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
+        reply => Ok(reply?.into_inner().resources),
+    }
+}
+
 /// A few objects of every kind in a Namespace that the user may list, custom kinds included.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Contents {
@@ -82,12 +92,8 @@ impl Question for Contents {
         struct Object {
             metadata: Remaining,
         }
-        let kinds = match conn.call(|_| async { conn.discovery().discover(DiscoverRequest {}).await }).await {
-            Err(status) if status.code() == Code::Unimplemented => Vec::new(),
-            reply => reply?.into_inner().resources,
-        };
         let (mut remaining, mut seen) = (Vec::new(), BTreeSet::new());
-        for kind in kinds {
+        for kind in discover(conn).await? {
             let (group, resource) = match is_custom_group(&kind.group) {
                 true => (format!("{}/{}", kind.group, kind.version), format!("{}.{}", kind.plural, kind.group)),
                 false => (kind.group, kind.plural),

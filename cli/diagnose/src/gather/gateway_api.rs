@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tonic::{Code, Status};
-use trellis_proto::api::{DiscoverRequest, ListRequest, ObjectKey};
+use tonic::Status;
+use trellis_client::Api;
+use trellis_proto::api::ObjectKey;
 use trellis_proto::client::Connection;
 
 use crate::facts::Question;
@@ -19,10 +20,7 @@ impl Question for Versions {
     const TOPIC: &'static str = "Gateway API's kinds";
 
     async fn fetch(&self, conn: &Connection) -> Result<Self::Answer, Status> {
-        let kinds = match conn.call(|_| async { conn.discovery().discover(DiscoverRequest {}).await }).await {
-            Err(status) if status.code() == Code::Unimplemented => Vec::new(),
-            reply => reply?.into_inner().resources,
-        };
+        let kinds = super::cluster::discover(conn).await?;
         let installed = kinds.into_iter().filter(|kind| kind.group == GROUP && kind.served);
         Ok(installed.map(|kind| (kind.kind, kind.version)).collect())
     }
@@ -48,18 +46,6 @@ impl Question for ListKind {
     async fn fetch(&self, conn: &Connection) -> Result<Self::Answer, Status> {
         let (group, namespace) = (format!("{GROUP}/{}", self.version), self.namespace.clone());
         let key = ObjectKey { group, kind: self.kind.to_owned(), namespace, name: String::new() };
-        let mut request = ListRequest { key: Some(key), ..Default::default() };
-        let mut objects = Vec::new();
-        loop {
-            let page = conn.call(|_| async { conn.resources().list(request.clone()).await }).await?.into_inner();
-            for item in &page.items {
-                let object = serde_json::from_slice(&item.json);
-                objects.push(object.map_err(|why| Status::internal(format!("cannot decode a {}: {why}", self.kind)))?);
-            }
-            if page.continue_token.is_empty() {
-                return Ok(Arc::new(objects));
-            }
-            request.continue_token = page.continue_token;
-        }
+        Ok(Arc::new(Api::dynamic(conn, key).list().await?.items))
     }
 }

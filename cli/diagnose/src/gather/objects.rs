@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock};
 
-use tonic::{Code, Status};
+use tonic::Status;
+use trellis_client::{Api, Error};
 use trellis_model::{AnyObject, Resource, storage};
-use trellis_proto::api::{GetRequest, ListRequest, Object, ObjectKey};
 use trellis_proto::client::Connection;
 
 use crate::facts::Question;
@@ -78,23 +78,9 @@ fn scope(kind: Resource, namespace: &str) -> &str {
     if kind.namespaced() { namespace } else { "" }
 }
 
-fn key(kind: Resource, namespace: &str, name: &str) -> Option<ObjectKey> {
-    Some(ObjectKey {
-        group: kind.group().into(),
-        kind: kind.name().into(),
-        namespace: namespace.into(),
-        name: name.into(),
-    })
-}
-
-fn decode(kind: Resource, object: &Object) -> Result<AnyObject, Status> {
-    let decoded = AnyObject::decode(kind, &object.json);
-    decoded.map_err(|why| Status::internal(format!("cannot decode a {} of the reply: {why}", kind.name())))
-}
-
 /// There is no such object, no object can have that name, or an earlier release does not serve the kind.
-fn is_absent(status: &Status) -> bool {
-    matches!(status.code(), Code::NotFound | Code::InvalidArgument | Code::Unimplemented)
+fn is_absent(error: &Error) -> bool {
+    matches!(error, Error::NotFound(_) | Error::Invalid(_))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -127,21 +113,10 @@ impl Question for List {
             None if self.kind == Resource::Event => "type=Warning".to_owned(),
             None => String::new(),
         };
-        let mut request =
-            ListRequest { key: key(self.kind, &self.namespace, ""), field_selector, ..Default::default() };
         let mut listed = Listed::default();
-        loop {
-            let page = match conn.call(|_| async { conn.resources().list(request.clone()).await }).await {
-                Err(status) if is_absent(&status) && request.continue_token.is_empty() => break,
-                reply => reply?.into_inner(),
-            };
-            for object in &page.items {
-                listed.push(decode(self.kind, object)?);
-            }
-            if page.continue_token.is_empty() {
-                break;
-            }
-            request.continue_token = page.continue_token;
+        match Api::any(conn, self.kind, &self.namespace).fields(&field_selector).list().await {
+            Err(error) if is_absent(&error) => {}
+            list => list?.items.into_iter().for_each(|object| listed.push(object)),
         }
         Ok(Arc::new(listed))
     }
@@ -171,10 +146,9 @@ impl Question for Get {
     }
 
     async fn fetch(&self, conn: &Connection) -> Result<Self::Answer, Status> {
-        let request = GetRequest { key: key(self.kind, &self.namespace, &self.name), ..Default::default() };
-        match conn.call(|_| async { conn.resources().get(request.clone()).await }).await {
-            Err(status) if is_absent(&status) => Ok(None),
-            reply => reply?.into_inner().object.map(|object| decode(self.kind, &object)).transpose(),
+        match Api::any(conn, self.kind, &self.namespace).get(&self.name).await {
+            Err(error) if is_absent(&error) => Ok(None),
+            found => Ok(Some(found?)),
         }
     }
 }

@@ -5,22 +5,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::{StreamExt, TryStreamExt, future::ready};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
-use tokio::{runtime::Handle, sync::Semaphore, sync::mpsc};
-use tonic::{Code, IntoRequest, Request, Status};
+use tokio::{runtime::Handle, sync::Semaphore};
+use tonic::{Request, Status};
 use trellis_api_client::pod::{request_token, write_status};
-use trellis_api_client::{Note, events::Recorder, get, update, watch};
+use trellis_api_client::{Note, events::Recorder, get, update};
+use trellis_client::{Api, Event, Retry, Write, watcher::watcher};
 use trellis_model::capabilities::{Capabilities, Capability};
 use trellis_model::service_account::tokens_of;
 use trellis_model::{Typed as _, k8s_openapi::api::core::v1::Pod};
 use trellis_proto::{
     POLICY_PEERS_METADATA,
     api::{
-        CreateRequest, CreateTokenRequest, EventType, JoinRequest, ObjectKey, Projection, ReportNetworkRequest,
-        WatchEvent, WatchRequest, cluster_client::ClusterClient,
+        CreateTokenRequest, JoinRequest, ObjectKey, Projection, ReportNetworkRequest, WatchRequest,
+        cluster_client::ClusterClient,
     },
-    client::{ClusterContext, Connection, request_id},
+    client::{ClusterContext, Connection},
     heartbeat::Heartbeat,
     identity::Identity,
     pki,
@@ -69,9 +71,8 @@ pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) 
 
     let (mut node, own) = (fleet::node(number), key("Node", "", &name));
     node["status"]["declaredFeatures"] = json!(Capabilities::supported().without(Capability::ImageSharing).names());
-    let (json, request_id) = (node.to_string().into(), request_id());
-    let create = CreateRequest { key: Some(own.clone()), json, request_id, dry_run: false };
-    agent.call_within(CALL_LIMIT, |chan| chan.create(create.clone())).await.map_err(text)?;
+    let nodes = Api::raw(&agent, own.clone()).timeout(CALL_LIMIT);
+    nodes.write_json(Write::Create, &name, node.to_string().into()).await.map_err(|error| error.to_string())?;
     cluster.heartbeats.spawn(beating);
     while update(&agent, &own, &node, "status").await.is_err() {
         tokio::time::sleep(RETRY_DELAY).await;
@@ -84,14 +85,16 @@ pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) 
     };
     follow(&agent, key("Node", "", ""), format!("metadata.name={name}"), drop::<IgnoredAny>);
     follow(&agent, key("Service", "", ""), String::new(), drop::<IgnoredAny>);
-    tokio::spawn(watch(netd.clone(), of_kinds(&["Service", "EndpointSlice"], Projection::Full), drop));
+    let optional = Request::new(of_kinds(&["Service", "EndpointSlice"], Projection::Full));
+    tokio::spawn(watcher(&netd, optional, Retry::Forever).count());
     let applied = Arc::new(AtomicU64::new(0));
     cluster.heartbeats.spawn(report(heartbeat, name.clone(), Arc::clone(&applied)));
     let mut required = Request::new(of_kinds(&["Node", "Namespace", "NetworkPolicy", "Pod"], Projection::Network));
     if let Some(node) = name.parse().ok().filter(|_| !cluster.all_pods) {
         required.metadata_mut().insert(POLICY_PEERS_METADATA, node);
     }
-    tokio::spawn(watch(netd, required, move |event| applied.store(revision(&event), Ordering::Relaxed)));
+    let updates = watcher(&netd, required, Retry::Forever);
+    tokio::spawn(updates.map_ok(move |update| applied.store(update.revision, Ordering::Relaxed)).count());
 
     let sends_whole_pods = cluster.feature_level < STATUS_ONLY_LEVEL;
     let recorder = match cluster.feature_level {
@@ -162,10 +165,7 @@ async fn join(admin: &Connection, context: &ClusterContext, number: usize) -> Re
         netd_csr: netd.pem.clone(),
         ..JoinRequest::default()
     };
-    let send = |chan| {
-        let request = request.clone();
-        async move { ClusterClient::new(chan).join(request).await }
-    };
+    let send = |chan| async { ClusterClient::new(chan).join(request.clone()).await };
     let reply = admin.call_within(CALL_LIMIT, send).await.map_err(text)?.into_inner();
     let mut endpoints = context.endpoints.clone();
     endpoints.rotate_left(number % context.endpoints.len().max(1));
@@ -186,47 +186,16 @@ async fn report(heartbeat: Heartbeat, node: String, applied: Arc<AtomicU64>) {
     }
 }
 
-fn revision(event: &WatchEvent) -> u64 {
-    event.revision.max(event.object.as_ref().map_or(0, |object| object.revision))
-}
-
 /// An agent's watch.
 fn follow<T>(agent: &Connection, key: ObjectKey, selector: String, mut on_object: impl FnMut(T) + Send + 'static)
 where
     T: DeserializeOwned + Send + 'static,
 {
-    let (items, mut received) = mpsc::channel(8);
-    tokio::spawn(watch::follow(agent.clone(), key, selector, items));
-    tokio::spawn(async move {
-        while let Some(item) = received.recv().await {
-            let watch::Item::Present(object) = item else { continue };
+    let events = Api::dynamic(agent, key).fields(&selector).watch(Retry::Forever);
+    tokio::spawn(events.for_each(move |event| {
+        if let Ok(Event::Present(object)) = event {
             on_object(object);
         }
-    });
-}
-
-/// netd's watch, which resumes when it breaks, and lists again after a compaction.
-async fn watch(connection: Connection, request: impl IntoRequest<WatchRequest>, mut on_event: impl FnMut(WatchEvent)) {
-    let (metadata, _, mut request) = request.into_request().into_parts();
-    loop {
-        let follow = async {
-            let call = Request::from_parts(metadata.clone(), Default::default(), request.clone());
-            let mut deliver = |event: WatchEvent| {
-                // The initial objects are not in the order of their revisions.
-                if request.from_revision > 0 || event.r#type() == EventType::Bookmark {
-                    request.from_revision = revision(&event);
-                }
-                on_event(event);
-            };
-            let mut stream = connection.watch_batches(call).await?.into_inner();
-            while let Some(batch) = stream.message().await? {
-                batch.into_iter().for_each(&mut deliver);
-            }
-            Ok::<_, Status>(())
-        };
-        if follow.await.is_err_and(|status| status.code() == Code::OutOfRange) {
-            request.from_revision = 0;
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
+        ready(())
+    }));
 }

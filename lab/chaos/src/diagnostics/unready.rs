@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use trellis_client::Api;
 use trellis_diagnose::Report;
-use trellis_lab_core::cluster::api::key;
-use trellis_model::{AnyObject, Resource};
-use trellis_proto::{api::GetRequest, client::Connection, patience::stretched};
+use trellis_model::Resource;
+use trellis_proto::{client::Connection, patience::stretched};
 
 use crate::objects::Workload;
 
@@ -24,10 +24,7 @@ pub(crate) async fn diagnose(conn: &Connection, workloads: &[Workload]) -> Vec<R
 }
 
 async fn examine(conn: &Connection, workload: &Workload) -> Option<Report> {
-    let key = key(&workload.kind, &workload.namespace, &workload.name);
-    let kind = Resource::from_group_kind(&key.group, &key.kind).ok()?;
-    let request = GetRequest { key: Some(key), ..GetRequest::default() };
-    let reply = conn.call(|_| async { conn.resources().get(request.clone()).await }).await.ok()?;
-    let object = AnyObject::decode(kind, &reply.into_inner().object?.json).ok()?;
+    let objects = Api::any(conn, Resource::from_resource_name(&workload.kind)?, &workload.namespace);
+    let object = objects.get(&workload.name).await.ok()?;
     trellis_diagnose::examine(conn, &object).await.ok()
 }

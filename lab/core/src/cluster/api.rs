@@ -5,23 +5,22 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 use tonic::{Code, Status};
+use trellis_client::{Deletion, Write, key_of};
+use trellis_model::{AnyObject, Resource};
 use trellis_proto::{
     api::{
-        ApplyRequest, CreateTokenRequest, DeleteRequest, GetRequest, ListImagesRequest, ListRequest,
-        ListSettingsRequest, ObjectKey, PatchRequest, RemoveMemberRequest, ReplaceMachineRequest,
-        ServiceAccountTokenRequest, SettingChange, StatusReply, StatusRequest, UpdateSettingsRequest,
-        access_client::AccessClient, cluster_client::ClusterClient, cluster_settings_client::ClusterSettingsClient,
-        images_client::ImagesClient, recovery_client::RecoveryClient, resources_client::ResourcesClient,
+        CreateTokenRequest, ListImagesRequest, ListSettingsRequest, ObjectKey, RemoveMemberRequest,
+        ReplaceMachineRequest, ServiceAccountTokenRequest, SettingChange, StatusReply, StatusRequest,
+        UpdateSettingsRequest, access_client::AccessClient, cluster_client::ClusterClient,
+        cluster_settings_client::ClusterSettingsClient, images_client::ImagesClient, recovery_client::RecoveryClient,
     },
-    client::{Chan, Connection, request_id},
+    client::{Chan, Connection},
     patience::stretched,
 };
 
 use super::contexts;
 use crate::{Error, Result};
 
-/// Objects per page.
-const PAGE: u32 = 500;
 /// Long enough for a member without a leader to say so (5 s) and for the next one to answer.
 const LIMIT: Duration = Duration::from_secs(15);
 /// A member leaves only when the others have agreed.
@@ -38,17 +37,9 @@ pub struct Api {
 /// The identity of one object, from its kind.
 #[must_use]
 pub fn key(kind: &str, namespace: &str, name: &str) -> ObjectKey {
-    let group = match kind {
-        "Deployment" | "ReplicaSet" | "StatefulSet" | "DaemonSet" | "ControllerRevision" => "apps",
-        "Job" | "CronJob" => "batch",
-        "HorizontalPodAutoscaler" => "autoscaling",
-        "NetworkPolicy" | "Ingress" => "networking.k8s.io",
-        "ClusterRole" | "ClusterRoleBinding" => "rbac.authorization.k8s.io",
-        "PodDisruptionBudget" => "policy",
-        "EndpointSlice" => "discovery.k8s.io",
-        _ => "",
-    };
-    ObjectKey { group: group.to_owned(), kind: kind.to_owned(), namespace: namespace.to_owned(), name: name.to_owned() }
+    let unknown =
+        || ObjectKey { kind: kind.into(), namespace: namespace.into(), name: name.into(), group: String::new() };
+    Resource::from_resource_name(kind).map_or_else(unknown, |kind| key_of(kind, namespace, name))
 }
 
 impl Api {
@@ -87,104 +78,49 @@ impl Api {
         self.runtime.block_on(reply).map(tonic::Response::into_inner)
     }
 
-    /// All objects of a kind (in a namespace, or everywhere when it is empty) that the selector
-    /// takes.
-    pub fn list(&self, kind: &str, namespace: &str, selector: &str) -> Result<Vec<Value>> {
-        self.list_with(kind, namespace, selector, |json| parse(&format!("list {kind}s"), json))
+    fn wait<T>(&self, what: String, call: impl Future<Output = Result<T, trellis_client::Error>>) -> Result<T> {
+        self.runtime.block_on(call).map_err(|error| Error::api(what)(error.into()))
     }
 
-    pub(super) fn list_with<T>(
-        &self,
-        kind: &str,
-        namespace: &str,
-        selector: &str,
-        decode: impl Fn(&[u8]) -> Result<T>,
-    ) -> Result<Vec<T>> {
-        let mut request = ListRequest {
-            key: Some(key(kind, namespace, "")),
-            label_selector: selector.to_owned(),
-            limit: PAGE,
-            ..ListRequest::default()
-        };
-        let mut objects = Vec::new();
-        loop {
-            let reply =
-                self.call(LIMIT, request.clone(), |_, q| async move { self.connection.resources().list(q).await });
-            let page = reply.map_err(Error::api(format!("list {kind}s")))?;
-            for item in &page.items {
-                objects.push(decode(&item.json)?);
-            }
-            if page.continue_token.is_empty() {
-                return Ok(objects);
-            }
-            request.continue_token = page.continue_token;
-        }
+    fn objects(&self, kind: &str, namespace: &str) -> trellis_client::Api<Value> {
+        trellis_client::Api::dynamic(&self.connection, key(kind, namespace, "")).timeout(LIMIT)
+    }
+
+    /// The objects that match a label selector. An empty namespace or selector stands for all.
+    pub fn list(&self, kind: &str, namespace: &str, selector: &str) -> Result<Vec<Value>> {
+        Ok(self.wait(format!("list {kind}s"), self.objects(kind, namespace).labels(selector).list())?.items)
+    }
+
+    pub(crate) fn list_any(&self, kind: Resource, namespace: &str, selector: &str) -> Result<Vec<AnyObject>> {
+        let objects = trellis_client::Api::any(&self.connection, kind, namespace).timeout(LIMIT);
+        Ok(self.wait(format!("list {kind}s"), objects.labels(selector).list())?.items)
     }
 
     /// One object; none when there is none of that name.
     pub fn get(&self, kind: &str, namespace: &str, name: &str) -> Result<Option<Value>> {
-        self.get_with(kind, namespace, name, |json| parse(&format!("get {kind} {name}"), json))
-    }
-
-    pub(super) fn get_with<T>(
-        &self,
-        kind: &str,
-        namespace: &str,
-        name: &str,
-        decode: impl Fn(&[u8]) -> Result<T>,
-    ) -> Result<Option<T>> {
-        let request = GetRequest { key: Some(key(kind, namespace, name)), ..GetRequest::default() };
-        let what = format!("get {kind} {name}");
-        match self.call(LIMIT, request, |c, q| async move { ResourcesClient::new(c).get(q).await }) {
-            Ok(reply) => reply.object.map(|o| decode(&o.json)).transpose(),
-            Err(status) if status.code() == Code::NotFound => Ok(None),
-            Err(status) => Err(Error::api(what)(status)),
-        }
+        self.wait(format!("get {kind} {name}"), self.objects(kind, namespace).get_opt(name))
     }
 
     /// Applies a manifest in namespace "default" unless it names another.
     pub fn apply(&self, manifest: &Value) -> Result<()> {
         let kind = manifest["kind"].as_str().unwrap_or_default();
         let name = manifest["metadata"]["name"].as_str().unwrap_or_default();
-        let namespace = match kind {
-            "Namespace" | "Node" | "ClusterRole" | "ClusterRoleBinding" => "",
-            _ => manifest["metadata"]["namespace"].as_str().unwrap_or("default"),
-        };
-        let what = format!("apply {kind} {name}");
-        let json = serde_json::to_vec(manifest).map_err(|e| Error::format(what.clone(), e))?;
-        let request = ApplyRequest {
-            key: Some(key(kind, namespace, name)),
-            json: json.into(),
-            request_id: request_id(),
-            dry_run: false,
-        };
-        let reply = self.call(LIMIT, request, |c, q| async move { ResourcesClient::new(c).apply(q).await });
-        reply.map(drop).map_err(Error::api(what))
+        let objects = self.objects(kind, manifest["metadata"]["namespace"].as_str().unwrap_or("default"));
+        self.wait(format!("apply {kind} {name}"), objects.write_json(Write::Apply, name, manifest.to_string().into()))
+            .map(drop)
     }
 
     /// Applies a JSON merge patch.
     pub fn patch(&self, kind: &str, namespace: &str, name: &str, patch: &Value) -> Result<()> {
-        let request = PatchRequest {
-            key: Some(key(kind, namespace, name)),
-            merge_patch: patch.to_string().into(),
-            request_id: request_id(),
-            ..PatchRequest::default()
-        };
-        let reply = self.call(LIMIT, request, |c, q| async move { ResourcesClient::new(c).patch(q).await });
-        reply.map(drop).map_err(Error::api(format!("patch {kind} {name}")))
+        self.wait(format!("patch {kind} {name}"), self.objects(kind, namespace).patch(name, patch)).map(drop)
     }
 
     /// Deletes an object; none of that name is fine.
     pub fn delete(&self, kind: &str, namespace: &str, name: &str, grace_seconds: Option<i64>) -> Result<()> {
-        let request = DeleteRequest {
-            key: Some(key(kind, namespace, name)),
-            grace_period_seconds: grace_seconds,
-            request_id: request_id(),
-            ..DeleteRequest::default()
-        };
-        match self.call(LIMIT, request, |c, q| async move { ResourcesClient::new(c).delete(q).await }) {
-            Err(status) if status.code() != Code::NotFound => Err(Error::api(format!("delete {kind} {name}"))(status)),
-            _ => Ok(()),
+        let how = Deletion { grace_period_seconds: grace_seconds, ..Deletion::default() };
+        match self.runtime.block_on(self.objects(kind, namespace).delete(name, &how)) {
+            Ok(_) | Err(trellis_client::Error::NotFound(_)) => Ok(()),
+            Err(error) => Err(Error::api(format!("delete {kind} {name}"))(error.into())),
         }
     }
 
@@ -229,7 +165,7 @@ impl Api {
         let request = ServiceAccountTokenRequest { namespace: namespace.to_owned(), name: name.to_owned(), json };
         let what = format!("create a token for ServiceAccount {name}");
         let reply = self.call(LIMIT, request, |c, q| async move { AccessClient::new(c).request_token(q).await });
-        let issued = parse(&what, &reply.map_err(Error::api(what.clone()))?.json)?;
+        let issued: Value = serde_json::from_slice(&reply.map_err(Error::api(what.clone()))?.json).unwrap_or_default();
         let token = issued["status"]["token"].as_str().map(str::to_owned);
         token.ok_or(Error::format(what, "the response has no token"))
     }
@@ -277,8 +213,4 @@ pub fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a str> {
 #[must_use]
 pub fn is_lost(pod: &Value) -> bool {
     condition(pod, "trellis.dev/NodeLost") == Some("True")
-}
-
-fn parse(what: &str, json: &[u8]) -> Result<Value> {
-    serde_json::from_slice(json).map_err(|e| Error::format(what, e))
 }

@@ -45,7 +45,10 @@ impl Client {
     /// Like [`Client::get`], for a kind that is known only at run time.
     pub fn get_any(&self, kind: Resource, namespace: &str, name: &str) -> Result<Option<AnyObject>> {
         match self {
-            Self::Lab(api) => api.get_with(kind.name(), namespace, name, |json| decode_json(kind, json)),
+            Self::Lab(api) => {
+                let object = api.get(kind.name(), namespace, name)?;
+                object.map(|object| decode_json(kind, object.to_string().as_bytes())).transpose()
+            }
             Self::Context(kubectl) => kubectl.get_any(kind, namespace, name),
         }
     }
@@ -58,7 +61,7 @@ impl Client {
     /// Like [`Client::list`], for a kind that is known only at run time.
     pub fn list_any(&self, kind: Resource, namespace: &str, selector: &str) -> Result<Vec<AnyObject>> {
         match self {
-            Self::Lab(api) => api.list_with(kind.name(), namespace, selector, |json| decode_json(kind, json)),
+            Self::Lab(api) => api.list_any(kind, namespace, selector),
             Self::Context(kubectl) => kubectl.list_any(kind, namespace, selector),
         }
     }

@@ -2,7 +2,6 @@
 
 use std::{fs, io::ErrorKind};
 
-use serde_json::Value;
 use trellis_model::{
     Typed,
     k8s_openapi::api::core::v1::{Node, PersistentVolume},
@@ -14,8 +13,8 @@ use crate::{Error, Result, cluster::Api, layout::NodeLayout};
 
 /// Describes each volume that only this node has, and each retained directory whose volume object is gone.
 pub(super) fn on_node(api: &Api, layout: &NodeLayout, node: &str) -> Result<Vec<String>> {
-    let volumes: Vec<PersistentVolume> = list(api, "PersistentVolume")?;
-    let nodes: Vec<Node> = list(api, "Node")?;
+    let volumes: Vec<PersistentVolume> = list(api)?;
+    let nodes: Vec<Node> = list(api)?;
     let mut found = Vec::new();
     for volume in volumes.iter().filter(|volume| is_only_on(volume, node, &nodes)) {
         if !storage::awaits_deletion(volume) && !is_ephemeral(api, volume)? {
@@ -31,11 +30,8 @@ pub(super) fn on_node(api: &Api, layout: &NodeLayout, node: &str) -> Result<Vec<
     Ok(found)
 }
 
-fn list<T: Typed>(api: &Api, kind: &str) -> Result<Vec<T>> {
-    let decode = |object: &Value| {
-        T::from_json(object.to_string().as_bytes()).map_err(|error| Error::format(format!("a {kind}"), error))
-    };
-    api.list(kind, "", "")?.iter().map(decode).collect()
+fn list<T: Typed>(api: &Api) -> Result<Vec<T>> {
+    Ok(api.list_any(T::RESOURCE, "", "")?.into_iter().filter_map(T::from_owned).collect())
 }
 
 fn is_only_on(volume: &PersistentVolume, node: &str, nodes: &[Node]) -> bool {

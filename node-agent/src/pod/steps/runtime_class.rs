@@ -30,8 +30,7 @@ pub(crate) async fn handler(conn: &Connection, pod: &Pod, was_refused: bool) -> 
     let key = ObjectKey { group: "node.k8s.io".into(), ..api::key("RuntimeClass", "", class) };
     let handler = match api::get::<RuntimeClass>(conn, &key).await {
         Ok(class) => Some(class.handler),
-        Err(ApiError::NotFound(_)) => None,
-        Err(ApiError::Call { status, .. }) if status.code() == tonic::Code::InvalidArgument => None,
+        Err(ApiError::NotFound(_) | ApiError::Invalid(_)) => None,
         Err(error) => return Err(Box::new(Event::SandboxFailed { message: format!("cannot read {error}") })),
     };
     let message = match handler {

@@ -107,7 +107,10 @@ impl Node {
         let mut command = NsCommand::new(env!("CARGO_BIN_EXE_trellis-node-agent"), namespaces)
             .stdio(2, log.into())
             .parent_death_signal(9)
-            .env("RUST_LOG", "info,trellis_node_agent=debug,trellis_volume=debug,trellis_api_client=debug");
+            .env(
+                "RUST_LOG",
+                "info,trellis_node_agent=debug,trellis_volume=debug,trellis_api_client=debug,trellis_client=debug",
+            );
         for (name, value) in arguments {
             command = command.arg(name).arg(value);
         }

@@ -1,5 +1,6 @@
 //! What a port of a Pod answers to test requests.
 
+use trellis_client::Error;
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 
 use crate::Url;
@@ -32,7 +33,8 @@ impl<'a> Server<'a> {
     /// The request got no further than the API. The node may have failed so recently that it still counts as Ready.
     pub fn unreachable(self, cx: Context<'a>, url: &Url) -> Option<Finding> {
         let status = cx.try_ask(Request::new(self.pod, self.port, url))?.err()?;
-        let is_down = status.code() == tonic::Code::DeadlineExceeded || status.message().contains("cannot be reached");
+        let is_down =
+            status.code() == tonic::Code::DeadlineExceeded || matches!(status.into(), Error::NodeUnreachable(_));
         let (pod, node) = (self.pod.name(), text(&self.pod.spec().node_name));
         let cause = format!("node {node}, which runs pod {pod}, does not answer");
         let fix = "ask again in a few seconds; if this stays, check the machine and its agent";

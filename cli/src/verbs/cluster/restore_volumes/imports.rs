@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tonic::Code;
+use trellis_client::Error;
 use trellis_model::backup::RESTORE_PENDING;
 use trellis_model::storage;
 use trellis_proto::api::{BackupVolume, ImportVolumeRequest};
@@ -187,7 +188,7 @@ fn has_ephemeral_volume(pod: &Value) -> bool {
 /// Whether a dry run failed only because the old Pod still has the name, or uses the quota.
 fn is_caused_by_predecessor(error: &CliError) -> bool {
     let CliError::Server(status) = error else { return false };
-    status.code() == Code::AlreadyExists || status.message().contains("exceeded quota")
+    matches!((&**status).into(), Error::AlreadyExists(_) | Error::QuotaExceeded(_))
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
 //! Reads the optional fields of typed objects, for which absent and empty mean the same.
+#![allow(missing_docs, reason = "each reads the field of its name")]
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -9,25 +10,26 @@ use trellis_model::k8s_openapi::api::batch::v1 as batch;
 use trellis_model::k8s_openapi::api::core::v1::{self as core, Container, PodSpec, PodTemplateSpec};
 use trellis_model::k8s_openapi::api::networking::v1 as networking;
 use trellis_model::k8s_openapi::api::policy::v1 as policy;
+use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use trellis_model::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trellis_model::{AnyObject, Typed};
 
-pub(crate) type Labels = BTreeMap<String, String>;
+pub type Labels = BTreeMap<String, String>;
 
-pub(crate) fn text(value: &Option<String>) -> &str {
+pub fn text(value: &Option<String>) -> &str {
     value.as_deref().unwrap_or_default()
 }
 
-pub(crate) fn items<T>(list: &Option<Vec<T>>) -> std::slice::Iter<'_, T> {
+pub fn items<T>(list: &Option<Vec<T>>) -> std::slice::Iter<'_, T> {
     list.as_deref().unwrap_or_default().iter()
 }
 
-pub(crate) fn map(labels: &Option<Labels>) -> &Labels {
+pub fn map(labels: &Option<Labels>) -> &Labels {
     static EMPTY: Labels = Labels::new();
     labels.as_ref().unwrap_or(&EMPTY)
 }
 
-pub(crate) fn int_or_string(value: &IntOrString) -> String {
+pub fn int_or_string(value: &IntOrString) -> String {
     match value {
         IntOrString::Int(number) => number.to_string(),
         IntOrString::String(text) => text.clone(),
@@ -35,16 +37,16 @@ pub(crate) fn int_or_string(value: &IntOrString) -> String {
 }
 
 /// Whether a plain selector matches these labels. An empty one matches nothing.
-pub(crate) fn selects(selector: &Labels, labels: &Labels) -> bool {
+pub fn selects(selector: &Labels, labels: &Labels) -> bool {
     !selector.is_empty() && selector.iter().all(|(key, value)| labels.get(key) == Some(value))
 }
 
 /// Init containers, then the others.
-pub(crate) fn containers(spec: &PodSpec) -> impl Iterator<Item = &Container> + Clone {
+pub fn containers(spec: &PodSpec) -> impl Iterator<Item = &Container> + Clone {
     items(&spec.init_containers).chain(&spec.containers)
 }
 
-pub(crate) fn template(workload: &AnyObject) -> Option<&PodTemplateSpec> {
+pub fn template(workload: &AnyObject) -> Option<&PodTemplateSpec> {
     match workload {
         AnyObject::Deployment(object) => Some(&object.spec().template),
         AnyObject::StatefulSet(object) => Some(&object.spec().template),
@@ -57,11 +59,11 @@ pub(crate) fn template(workload: &AnyObject) -> Option<&PodTemplateSpec> {
     }
 }
 
-pub(crate) fn template_labels(template: &PodTemplateSpec) -> &Labels {
+pub fn template_labels(template: &PodTemplateSpec) -> &Labels {
     map(template.metadata.as_ref().map_or(&None, |meta| &meta.labels))
 }
 
-pub(crate) trait Named: Typed {
+pub trait Named: Typed {
     fn name(&self) -> &str {
         text(&self.meta().name)
     }
@@ -82,6 +84,10 @@ pub(crate) trait Named: Typed {
         map(&self.meta().annotations).get(key).map(String::as_str)
     }
 
+    fn controller(&self) -> Option<&OwnerReference> {
+        items(&self.meta().owner_references).find(|owner| owner.controller == Some(true))
+    }
+
     fn is_deleted(&self) -> bool {
         self.meta().deletion_timestamp.is_some()
     }
@@ -94,7 +100,7 @@ pub(crate) trait Named: Typed {
 
 impl<T: Typed> Named for T {}
 
-pub(crate) trait Parts {
+pub trait Parts {
     type Spec;
     type Status;
     fn spec(&self) -> &Self::Spec;
