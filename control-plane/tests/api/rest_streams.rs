@@ -1,5 +1,8 @@
 //! Streams as client libraries use them, against a mock node agent. End-to-end scenarios cover kubectl.
 
+mod delivery;
+mod watches;
+
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -28,14 +31,20 @@ use crate::rest_client::Rest;
 const POD: &str = "/api/v1/namespaces/default/pods/p";
 const V4: &str = "v4.channel.k8s.io";
 const V5: &str = "v5.channel.k8s.io";
+const TEXT: u8 = 1;
+const BINARY: u8 = 2;
+const CLOSE: u8 = 8;
+const PING: u8 = 9;
+/// The payload of a normal close.
+const NORMAL: &[u8] = &1000_u16.to_be_bytes();
 const DEADLINE: Duration = Duration::from_secs(60);
 
 type Answer<T> = Result<Response<BoxStream<'static, Result<T, Status>>>, Status>;
 
 /// Its processes report what they receive, and its Pod's ports are those of 127.0.0.1.
 struct Agent {
-    /// Told when the input of a process ends without an end-of-file message.
-    broken: mpsc::UnboundedSender<()>,
+    /// Told how many bytes a process got, when its input ends without an end-of-file message.
+    broken: mpsc::UnboundedSender<usize>,
 }
 
 #[tonic::async_trait]
@@ -55,18 +64,23 @@ impl Pods for Agent {
         let (mut input, broken) = (request.into_inner(), self.broken.clone());
         let (sender, receiver) = mpsc::unbounded_channel();
         tokio::spawn(async move {
-            while let Ok(Some(ExecInput { input: Some(input) })) = input.message().await {
+            let mut bytes = 0;
+            while let Ok(Some(ExecInput { input })) = input.message().await {
                 let output = match input {
-                    Input::Start(start) => Output::Stderr(format!("{:?}", start.command).into()),
-                    Input::Stdin(data) => Output::Stdout(data),
-                    Input::Resize(size) => Output::Stdout(format!("{}x{}", size.columns, size.rows).into()),
-                    Input::StdinEof(_) => {
+                    Some(Input::Start(start)) => Some(Output::Stderr(format!("{:?}", start.command).into())),
+                    Some(Input::Stdin(data)) => {
+                        bytes += data.len();
+                        Some(Output::Stdout(data))
+                    }
+                    Some(Input::Resize(size)) => Some(Output::Stdout(format!("{}x{}", size.columns, size.rows).into())),
+                    Some(Input::StdinEof(_)) => {
                         return drop(sender.send(Ok(ExecOutput { output: Some(Output::ExitCode(3)) })));
                     }
+                    None => None,
                 };
-                drop(sender.send(Ok(ExecOutput { output: Some(output) })));
+                drop(sender.send(Ok(ExecOutput { output })));
             }
-            broken.send(()).unwrap();
+            let _ = broken.send(bytes);
         });
         Ok(Response::new(tokio_stream::wrappers::UnboundedReceiverStream::new(receiver).boxed()))
     }
@@ -97,7 +111,7 @@ impl Pods for Agent {
 }
 
 /// A member with the Pod `p` on the mock agent's node.
-async fn start() -> (Bed, Rest, mpsc::UnboundedReceiver<()>) {
+async fn start() -> (Bed, Rest, mpsc::UnboundedReceiver<usize>) {
     let bed = Bed::start().await;
     // Every agent has the same port, so each test takes a loopback address of its own.
     let address = Ipv4Addr::new(127, rand::random(), rand::random(), 2);
@@ -153,20 +167,32 @@ struct WebSocket(TokioIo<Upgraded>);
 
 impl WebSocket {
     async fn connect(rest: &Rest, protocol: &str, path: &str) -> Self {
-        let response = offering(rest, protocol).start("GET", &format!("{POD}{path}"), "", Bytes::new()).await;
+        Self::open(rest, protocol, &format!("{POD}{path}")).await
+    }
+
+    async fn open(rest: &Rest, protocol: &str, path: &str) -> Self {
+        let response = offering(rest, protocol).start("GET", path, "", Bytes::new()).await;
         assert_eq!(response.status(), 101);
+        assert!(!format!("{:?}", response.headers()).contains("bearer"), "{response:?}");
         Self(TokioIo::new(hyper::upgrade::on(response).await.unwrap()))
     }
 
-    /// A short binary message, masked with zeros.
-    async fn send(&mut self, channel: u8, data: &[u8]) {
-        let header = [0x82, 0x80 + 1 + u8::try_from(data.len()).unwrap(), 0, 0, 0, 0, channel];
-        self.0.write_all(&[&header, data].concat()).await.unwrap();
+    /// A frame that is masked with zeros.
+    async fn send_frame(&mut self, opcode: u8, payload: &[u8]) {
+        let length = match payload.len() {
+            short @ ..126 => vec![0x80 + u8::try_from(short).unwrap()],
+            long => [&[0xff], &(long as u64).to_be_bytes()[..]].concat(),
+        };
+        self.0.write_all(&[&[0x80 + opcode], &length[..], &[0; 4], payload].concat()).await.unwrap();
         self.0.flush().await.unwrap();
     }
 
-    /// The channel and data of the next message; `None` for a normal close.
-    async fn receive(&mut self) -> Option<(u8, Vec<u8>)> {
+    async fn send(&mut self, channel: u8, data: &[u8]) {
+        self.send_frame(BINARY, &[&[channel], data].concat()).await;
+    }
+
+    /// The opcode and payload of the next frame that is no ping.
+    async fn frame(&mut self) -> (u8, Vec<u8>) {
         loop {
             let opcode = tokio::time::timeout(DEADLINE, self.0.read_u8()).await.unwrap().unwrap() & 0x0f;
             let length = match self.0.read_u8().await.unwrap() {
@@ -175,11 +201,19 @@ impl WebSocket {
             };
             let mut payload = vec![0; length.into()];
             self.0.read_exact(&mut payload).await.unwrap();
-            match (opcode, &payload[..]) {
-                (2, [channel, data @ ..]) => return Some((*channel, data.to_vec())),
-                (8, [0x03, 0xe8]) => return None,
-                _ => assert_eq!(opcode, 9, "only pings may come in between"),
+            if opcode != PING {
+                return (opcode, payload);
             }
+        }
+    }
+
+    /// The channel and data of the next message; `None` for a normal close.
+    async fn receive(&mut self) -> Option<(u8, Vec<u8>)> {
+        let (opcode, payload) = self.frame().await;
+        match (opcode, &payload[..]) {
+            (BINARY, [channel, data @ ..]) => Some((*channel, data.to_vec())),
+            (CLOSE, NORMAL) => None,
+            other => panic!("unexpected frame {other:?}"),
         }
     }
 

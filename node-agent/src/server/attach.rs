@@ -1,6 +1,6 @@
 //! Attach: connects a stream to a running container's stdio. The container keeps running when the caller leaves.
 use super::{
-    exec::{nonblocking, read_start, receiver, refused, resize, watched, write_all},
+    exec::{next_input, nonblocking, read_start, receiver, refused, resize, watched, write_all},
     service::{Service, container},
 };
 use crate::runtime::shim::{Shim, ShimError};
@@ -73,7 +73,7 @@ pub async fn begin(service: &Service, mut input: Streaming<ExecInput>, tx: Tx) -
         };
         let code = tokio::select! {
             code = output => code,
-            () = feed(input, stdin, mode) => Ok(0),
+            () = feed(input, stdin, mode, &tx) => Ok(0),
             () = tx.closed() => return,
         };
         drop(tx.send(code.map(|code| ExecOutput { output: Some(Output::ExitCode(code)) })).await);
@@ -95,16 +95,19 @@ async fn forward(mut from: pipe::Receiver, tx: &Tx, wrap: fn(Bytes) -> Output) {
 }
 
 /// Forwards input and terminal sizes. Returns only when the end of input detaches the caller.
-async fn feed(mut input: Streaming<ExecInput>, mut to: Option<AsyncFd<OwnedFd>>, mode: Mode) {
-    while let Ok(Some(message)) = input.message().await {
-        let result = match (message.input, &to) {
-            (Some(Input::Stdin(data)), Some(to)) if mode.stdin => write_all(to, &data).await,
-            (Some(Input::Resize(size)), Some(to)) if mode.tty => resize(to, &size),
+async fn feed(mut input: Streaming<ExecInput>, mut to: Option<AsyncFd<OwnedFd>>, mode: Mode, tx: &Tx) {
+    while let Some(message) = next_input(&mut input, tx).await {
+        let result = match (message, &to) {
+            (Input::Stdin(data), Some(to)) if mode.stdin => write_all(to, &data).await,
+            (Input::Resize(size), Some(to)) if mode.tty => resize(to, &size),
             // The container's stdin stays open for the next caller.
-            (Some(Input::StdinEof(true)), _) if !mode.stdin_once => return tokio::time::sleep(LINGER).await,
+            (Input::StdinEof(true), _) if !mode.stdin_once => return tokio::time::sleep(LINGER).await,
             // A terminal's end of file is Ctrl-D.
-            (Some(Input::StdinEof(true)), Some(to)) if mode.tty && mode.stdin => write_all(to, &[4]).await,
-            (Some(Input::StdinEof(true)), _) => break,
+            (Input::StdinEof(true), Some(to)) if mode.tty && mode.stdin => write_all(to, &[4]).await,
+            (Input::StdinEof(true), _) => {
+                to = None;
+                Ok(())
+            }
             _ => Ok(()),
         };
         if result.is_err() {

@@ -7,6 +7,7 @@ use crate::{
     runtime::shim::Shim,
 };
 use bytes::Bytes;
+use futures::{Stream, StreamExt as _};
 use rustix::termios::Winsize;
 use std::{io, os::fd::OwnedFd, sync::Arc, time::Duration};
 use tokio::{
@@ -189,7 +190,7 @@ async fn pipes(session: Session, exec: Exec, start: &ExecStart, input: Streaming
         tokio::spawn(copy_out(stdout, session.tx.clone(), Output::Stdout, Drain::new(&session.ended))),
         tokio::spawn(copy_out(stderr, session.tx.clone(), Output::Stderr, Drain::new(&session.ended))),
     ];
-    let feed = tokio::spawn(copy_in(stdin, input));
+    let feed = tokio::spawn(copy_in(stdin, input, session.tx.clone()));
     tokio::spawn(session.supervise(exec_id, feed, outputs));
     Ok(())
 }
@@ -212,17 +213,35 @@ async fn copy_out(mut from: pipe::Receiver, tx: Tx, wrap: fn(Bytes) -> Output, m
     }
 }
 
-async fn copy_in(mut to: Option<pipe::Sender>, mut input: Streaming<ExecInput>) {
-    while let Ok(Some(message)) = input.message().await {
-        match message.input {
-            Some(Input::Stdin(data)) => {
+/// The next input, to be read after the previous one is written. An empty message asks whether that has happened, and
+/// is answered by an empty one.
+pub(super) async fn next_input(
+    input: &mut (impl Stream<Item = Result<ExecInput, Status>> + Unpin),
+    tx: &Tx,
+) -> Option<Input> {
+    loop {
+        match input.next().await?.ok()?.input {
+            Some(input) => return Some(input),
+            None => drop(tx.send(Ok(ExecOutput::default())).await),
+        }
+    }
+}
+
+async fn copy_in(
+    mut to: Option<pipe::Sender>,
+    mut input: impl Stream<Item = Result<ExecInput, Status>> + Unpin,
+    tx: Tx,
+) {
+    while let Some(message) = next_input(&mut input, &tx).await {
+        match message {
+            Input::Stdin(data) => {
                 if let Some(pipe) = &mut to
                     && pipe.write_all(&data).await.is_err()
                 {
                     to = None;
                 }
             }
-            Some(Input::StdinEof(true)) => to = None,
+            Input::StdinEof(true) => to = None,
             _ => {}
         }
     }
@@ -255,11 +274,11 @@ async fn terminal(session: Session, exec: Exec, input: Streaming<ExecInput>) -> 
 
 async fn copy_to_terminal(master: &AsyncFd<OwnedFd>, mut input: Streaming<ExecInput>, client: &Tx) -> io::Result<()> {
     let mut has_ended = false;
-    while let Ok(Some(message)) = input.message().await {
-        match message.input {
-            Some(Input::Stdin(data)) => write_all(master, &data).await?,
-            Some(Input::Resize(s)) => resize(master, &s)?,
-            Some(Input::StdinEof(true)) => {
+    while let Some(message) = next_input(&mut input, client).await {
+        match message {
+            Input::Stdin(data) => write_all(master, &data).await?,
+            Input::Resize(s) => resize(master, &s)?,
+            Input::StdinEof(true) => {
                 has_ended = true;
                 write_all(master, &TERMINAL_EOF).await?;
             }
@@ -335,6 +354,20 @@ mod tests {
         // Held open: somebody else has it, too, and writes nothing.
         assert_eq!(all(from, TERMINAL_DRAIN_IDLE * 2).await, 60_000);
         drop(to);
+    }
+
+    #[tokio::test]
+    async fn a_flush_is_answered_after_the_earlier_input_is_written() {
+        let (to, mut from) = pipe::pipe().unwrap();
+        let (tx, mut rx) = tokio::sync::mpsc::channel(1);
+        let mut data = vec![0; 4 << 20];
+        let inputs = [Some(Input::Stdin(data.clone().into())), None].map(|input| Ok(ExecInput { input }));
+        tokio::spawn(copy_in(Some(to), futures::stream::iter(inputs), tx));
+        let (first, rest) = data.split_at_mut(1);
+        from.read_exact(first).await.unwrap();
+        assert!(rx.is_empty(), "the pipe cannot hold the rest");
+        from.read_exact(rest).await.unwrap();
+        assert_eq!(rx.recv().await.unwrap().unwrap(), ExecOutput::default());
     }
 
     #[tokio::test]

@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -16,6 +17,12 @@ use trellis_proto::{client, ports};
 use super::{AgentError, Agents, PodAgent, breakable};
 
 type Result<T> = std::result::Result<T, AgentError>;
+
+/// An agent answers this with an empty output once it has written all earlier input to the process. Breaking the call
+/// off before that can lose input. Agents before 0.8 do not answer.
+pub const FLUSH: ExecInput = ExecInput { input: None };
+/// How long a process has to read the rest of its input after its client has left.
+pub const DELIVERY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// What a client sent on a stream. A stream that stops without [`Input::End`] was broken off.
 #[derive(Debug, PartialEq, Eq)]

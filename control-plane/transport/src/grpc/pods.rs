@@ -3,12 +3,16 @@
 //! nothing is read before it can be written on.
 
 use std::pin::Pin;
+use std::task::Poll;
 
-use futures::{Stream, StreamExt as _};
+use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Value, json};
+use tokio::sync::{Notify, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::{ApiError, Target, WriteOptions};
+use trellis_management::agents::streams::{DELIVERY_TIMEOUT, FLUSH, Process};
 use trellis_model::Resource;
 use trellis_proto::api;
 use trellis_proto::api::pods_client::PodsClient;
@@ -16,10 +20,9 @@ use trellis_proto::api::pods_server::Pods;
 use trellis_proto::client;
 
 use super::agents::{Agents, container, explain};
-use super::audited;
 use super::login::{authorized, refuse_nodes};
-use super::proxy;
 use super::status::status;
+use super::{audited, oversize, proxy};
 use crate::limits::Limits;
 
 /// The service.
@@ -81,7 +84,7 @@ impl PodsService {
         let agent = self.agents.of_pod(&start.namespace, &start.pod, client::bulk_channel).await.map_err(status)?;
         start.container = container(&agent.pod, &start.container)?;
         let pod = Target::new(Resource::Pod, &*start.namespace, &*start.pod);
-        if let Some(changed) = self.admit(&caller, verb, pod, process.options(&start)).await? {
+        if let Some(changed) = self.admit(&caller, verb, pod, options(process, &start)).await? {
             start.container = container(&agent.pod, changed["container"].as_str().unwrap_or_default())?;
             start.command = serde_json::from_value(changed["command"].clone()).unwrap_or_default();
             (start.stdin, start.tty) = (changed["stdin"] == true, changed["tty"] == true);
@@ -90,7 +93,17 @@ impl PodsService {
         tracing::info!(%caller, %namespace, %pod, %container, node = %agent.node, "{verb}");
         let first = api::ExecInput { input: Some(api::exec_input::Input::Start(start)) };
         let (channel, guard) = proxy::breakable(agent.channel);
-        let (mut client, messages) = (PodsClient::new(channel), proxy::messages(first, input));
+        let (to_caller, output) = mpsc::channel(1);
+        let rest = stream::unfold((input, to_caller.downgrade()), |(mut input, to_caller)| async move {
+            match input.message().await {
+                Ok(message) => return Some((message?, (input, to_caller))),
+                Err(error) => drop(to_caller.upgrade()?.send(Err(oversize::named(error))).await),
+            }
+            None
+        });
+        let rest = rest.filter(|message| std::future::ready(*message != FLUSH));
+        let messages = stream::iter([first]).chain(rest).chain(stream::iter([FLUSH]));
+        let mut client = PodsClient::new(channel);
         let answer = match process {
             Process::Exec => client.exec(messages).await,
             Process::Attach => client.attach(messages).await,
@@ -102,28 +115,38 @@ impl PodsService {
             )));
         }
         let from = answer.map_err(|e| explain(&agent.node, e))?.into_inner();
-        Ok(Response::new(pass(agent.node, from, (permit, guard))))
+        tokio::spawn(relay(pass(agent.node, from, (permit, guard)), to_caller));
+        Ok(Response::new(Box::pin(ReceiverStream::new(output))))
     }
 }
 
-/// Which process a stream connects to: a new one, or the container's own.
-#[derive(Clone, Copy)]
-enum Process {
-    Exec,
-    Attach,
-}
-
-impl Process {
-    /// The object that admission sees.
-    fn options(self, start: &api::ExecStart) -> Value {
-        let mut options = json!({"apiVersion": "v1", "kind": "PodAttachOptions", "container": start.container,
-            "stdin": start.stdin, "stdout": true, "stderr": !start.tty, "tty": start.tty});
-        if let Self::Exec = self {
-            options["kind"] = "PodExecOptions".into();
-            options["command"] = start.command.clone().into();
+/// Passes a process' output on. If the caller leaves, keeps the call open until the agent has answered [`FLUSH`].
+async fn relay(mut from: Boxed<api::ExecOutput>, to_caller: mpsc::Sender<Result<api::ExecOutput, Status>>) {
+    let delivered = Notify::new();
+    let forward = async {
+        while let Some(message) = from.next().await {
+            match message {
+                Ok(api::ExecOutput { output: None }) => delivered.notify_one(),
+                message => drop(to_caller.send(message).await),
+            }
         }
-        options
+    };
+    let abandoned = to_caller.closed().then(|()| tokio::time::timeout(DELIVERY_TIMEOUT, delivered.notified()));
+    tokio::select! {
+        () = forward => {}
+        _ = abandoned => {}
     }
+}
+
+/// The object that admission sees.
+fn options(process: Process, start: &api::ExecStart) -> Value {
+    let mut options = json!({"apiVersion": "v1", "kind": "PodAttachOptions", "container": start.container,
+        "stdin": start.stdin, "stdout": true, "stderr": !start.tty, "tty": start.tty});
+    if process == Process::Exec {
+        options["kind"] = "PodExecOptions".into();
+        options["command"] = start.command.clone().into();
+    }
+    options
 }
 
 /// Passes the agent's answers on, holding the caller's place and what else lasts as long as they.
@@ -189,8 +212,14 @@ impl Pods for PodsService {
         self.admit(&caller, "portforward", Target::new(Resource::Pod, &*start.namespace, &*start.pod), options).await?;
         let agent = self.agents.of_pod(&start.namespace, &start.pod, client::bulk_channel).await.map_err(status)?;
         let (channel, guard) = proxy::breakable(agent.channel);
+        let (report, mut input_errors) = mpsc::channel(1);
+        let input = input.inspect_err(move |error| drop(report.try_send(oversize::named(error.clone()))));
         let answer = PodsClient::new(channel).port_forward(proxy::messages(first, input)).await;
         let from = answer.map_err(|e| explain(&agent.node, e))?.into_inner();
-        Ok(Response::new(pass(agent.node, from, (permit, guard))))
+        let mut output = pass(agent.node, from, (permit, guard));
+        Ok(Response::new(Box::pin(stream::poll_fn(move |cx| match input_errors.poll_recv(cx) {
+            Poll::Ready(Some(error)) => Poll::Ready(Some(Err(error))),
+            _ => output.poll_next_unpin(cx),
+        }))))
     }
 }

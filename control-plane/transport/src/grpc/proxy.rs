@@ -7,12 +7,15 @@
 //! answers any more: they are dropped with the caller's connection.
 
 use futures::{Stream, StreamExt as _, stream};
-use tonic::Streaming;
+use tonic::Status;
 pub use trellis_management::agents::breakable;
 
 /// The first message, changed, and then the others as they come. Where the caller's connection
 /// breaks, this stalls instead of ending.
-pub fn messages<T: Send + 'static>(first: T, rest: Streaming<T>) -> impl Stream<Item = T> + Send + 'static {
+pub fn messages<T: Send + 'static>(
+    first: T,
+    rest: impl Stream<Item = Result<T, Status>> + Send + Unpin + 'static,
+) -> impl Stream<Item = T> + Send + 'static {
     let rest = stream::unfold(rest, |mut rest| async move {
         match rest.next().await {
             Some(Ok(message)) => Some((message, rest)),

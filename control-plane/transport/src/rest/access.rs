@@ -4,27 +4,48 @@ use std::sync::Arc;
 
 use axum::extract;
 use axum::middleware::Next;
-use http::Method;
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use http::header::{AUTHORIZATION, SEC_WEBSOCKET_PROTOCOL};
 use http::request::Parts;
+use http::{HeaderMap, HeaderValue, Method};
 use trellis_apiserver::auth::{Access, Caller, ResourceAccess};
 use trellis_apiserver::ops::ApiError;
 use trellis_model::selector::FieldSelector;
 use trellis_proto::server::PeerInfo;
 
 use super::route::Verb;
+use super::streams::{elements, is_websocket};
 use super::{Query, Response, Result, Route, State};
 use crate::cluster::refuse_replaced;
+
+/// A browser cannot set headers on a WebSocket request, so it offers this and its token as a subprotocol.
+const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 
 /// Also removes the credentials from `head`, so that a proxy cannot pass them on to a Pod.
 pub(super) async fn authenticate(state: &State, head: &mut Parts) -> Result<Caller> {
     refuse_replaced(&state.ops, head.extensions.get::<PeerInfo>()).await?;
+    take_subprotocol_token(&mut head.headers)?;
     let caller = state.ops.authenticate(&head.headers, &head.extensions).await?;
-    let is_credential =
-        |name: &&http::HeaderName| *name == http::header::AUTHORIZATION || name.as_str().starts_with("impersonate-");
+    let is_credential = |name: &&http::HeaderName| *name == AUTHORIZATION || name.as_str().starts_with("impersonate-");
     for name in head.headers.keys().filter(is_credential).cloned().collect::<Vec<_>>() {
         head.headers.remove(name);
     }
     Ok(caller.ok_or_else(|| ApiError::Unauthenticated("Unauthorized".into()))?)
+}
+
+/// Moves a token from the subprotocols to the Authorization header, unless the request has that header too.
+fn take_subprotocol_token(headers: &mut HeaderMap) -> Result<()> {
+    let (tokens, others): (Vec<&str>, Vec<&str>) =
+        elements(headers, SEC_WEBSOCKET_PROTOCOL).partition(|name| name.starts_with(TOKEN_PROTOCOL));
+    let Some(encoded) = tokens.first().and_then(|name| name.strip_prefix(TOKEN_PROTOCOL)) else { return Ok(()) };
+    let refused = || ApiError::Unauthenticated("a WebSocket needs one base64url token and another subprotocol".into());
+    let is_valid = tokens.len() == 1 && !others.is_empty() && is_websocket(headers);
+    let token = BASE64_URL_SAFE_NO_PAD.decode(encoded).ok().filter(|_| is_valid).ok_or_else(refused)?;
+    let bearer = HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat()).map_err(|_| refused())?;
+    let others = HeaderValue::from_str(&others.join(", ")).map_err(|_| refused())?;
+    headers.insert(SEC_WEBSOCKET_PROTOCOL, others);
+    headers.entry(AUTHORIZATION).or_insert(bearer);
+    Ok(())
 }
 
 /// For the paths that need no credential. One that is sent must still be valid, because clients test theirs this way.

@@ -17,6 +17,7 @@ use trellis_model::Subresource;
 use super::body::Unread;
 use super::queuing::{self, Queued};
 use super::route::Verb;
+use super::streams::Upgrade;
 use super::view::View;
 use super::{Error, Query, Request, Response, Result, Route, State};
 use super::{
@@ -57,7 +58,8 @@ async fn authenticated(
         None => None,
     };
     let queued = Queued::new(&state, &caller, &head.method, route.as_ref());
-    queued.run(pin!(serve(state, caller, head, query, route, body))).await
+    let response = queued.run(pin!(serve(Arc::clone(&state), caller, head, query, route, body))).await?;
+    Ok(Upgrade::carry_body(&state, response))
 }
 
 async fn serve(

@@ -1,10 +1,10 @@
-//! Watches: one JSON event per line, or one protobuf event per frame.
+//! Watches: one JSON event per line, or one protobuf event per frame. Over WebSocket, each event is a message.
 
 use std::time::Duration;
 
+use axum::{Extension, response::IntoResponse as _};
 use bytes::Bytes;
-use futures::{FutureExt as _, stream};
-use http::StatusCode;
+use futures::{FutureExt as _, StreamExt as _, stream, stream::BoxStream};
 use rand::RngExt as _;
 use tokio::time::Instant;
 use trellis_apiserver::ops::{ApiError, Target, WatchArgs, WatchItem, WatchKind, WatchStream};
@@ -13,6 +13,7 @@ use trellis_proto::server::PeerInfo;
 
 use super::list_options::{self, Start, catch_up};
 use super::protobuf::encode;
+use super::streams::{Upgrade, elements, encoding::Encoding as Messages, is_websocket};
 use super::view::{Encoding, View};
 use super::{Error, Request, Response, Result, State, response};
 use crate::cluster::refuse_replaced;
@@ -42,15 +43,26 @@ pub(super) async fn watch(state: &State, request: &Request, target: &Target, vie
         from_revision,
         ..WatchArgs::default()
     };
-    let content_type = match view.encoding() {
-        Encoding::Json => "application/json",
-        Encoding::Protobuf => "application/vnd.kubernetes.protobuf;stream=watch",
+    let (content_type, messages) = match view.encoding() {
+        Encoding::Json => ("application/json", Messages::Text),
+        Encoding::Protobuf => ("application/vnd.kubernetes.protobuf;stream=watch", Messages::Binary),
+    };
+    // A subprotocol has no effect, but a browser that offers one needs it in the response.
+    let protocol = elements(&request.head.headers, http::header::SEC_WEBSOCKET_PROTOCOL).next().unwrap_or_default();
+    let upgrade = is_websocket(&request.head.headers).then(|| Upgrade::websocket(request, protocol, messages));
+    let upgrade = upgrade.transpose()?;
+    // A message has one event, without the length that precedes it in a protobuf stream.
+    let chunk_bytes = if upgrade.is_some() { 1 } else { CHUNK_BYTES };
+    let skip = if upgrade.is_some() && messages == Messages::Binary { size_of::<u32>() } else { 0 };
+    let respond = |events: BoxStream<'static, Bytes>| {
+        let response = response::stream(content_type, events.map(move |chunk| chunk.slice(skip..)));
+        (upgrade.map(Extension), response).into_response()
     };
     let changes = match state.ops.watch(&request.caller, target, &args).await {
         Ok(changes) => changes,
         // Clients expect this one as an event.
         Err(expired @ ApiError::Expired(_)) => {
-            return Ok(response::with_type(StatusCode::OK, content_type, error_event(&view, &expired.into())?.into()));
+            return Ok(respond(stream::iter([error_event(&view, &expired.into())?.into()]).boxed()));
         }
         Err(other) => return Err(other.into()),
     };
@@ -68,16 +80,16 @@ pub(super) async fn watch(state: &State, request: &Request, target: &Target, vie
             due: Instant::now() + MIN_BOOKMARK_INTERVAL,
         }),
     };
-    let events = stream::unfold(Some(watch), |watch| async move {
+    let events = stream::unfold(Some(watch), move |watch| async move {
         let mut watch = watch?;
         let mut out = Vec::new();
-        let open = watch.fill(&mut out).await.unwrap_or_else(|error| {
+        let open = watch.fill(&mut out, chunk_bytes).await.unwrap_or_else(|error| {
             out.extend(error_event(&watch.view, &error).unwrap_or_default());
             false
         });
         (!out.is_empty()).then(|| (Bytes::from(out), open.then_some(watch)))
     });
-    Ok(response::stream(content_type, events))
+    Ok(respond(events.boxed()))
 }
 
 fn error_event(view: &View, error: &Error) -> Result<Vec<u8>> {
@@ -121,8 +133,8 @@ struct Watch {
 
 impl Watch {
     /// Waits for at least one event. Returns whether the watch continues.
-    async fn fill(&mut self, out: &mut Vec<u8>) -> Result<bool> {
-        while out.len() < CHUNK_BYTES {
+    async fn fill(&mut self, out: &mut Vec<u8>, chunk_bytes: usize) -> Result<bool> {
+        while out.len() < chunk_bytes {
             let item = if out.is_empty() {
                 tokio::select! {
                     biased;

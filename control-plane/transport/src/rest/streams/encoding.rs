@@ -1,13 +1,15 @@
 //! How a WebSocket subprotocol represents a message.
 
-use axum::extract::ws::Message;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use tokio_tungstenite::tungstenite::Message;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Encoding {
+pub enum Encoding {
     Binary,
+    /// Text: the message as it is.
+    Text,
     /// Text: the whole message in base64.
     Base64,
     /// Text: the channel as a character, counted from `0`, and then the data in base64.
@@ -36,6 +38,7 @@ impl Encoding {
     pub fn encoder(self) -> fn(Bytes) -> Message {
         match self {
             Self::Binary => Message::Binary,
+            Self::Text => |data| Message::text(String::from_utf8_lossy(&data).into_owned()),
             Self::Base64 => |data| Message::text(STANDARD.encode(data)),
             Self::Base64Channels => encode_channel,
         }

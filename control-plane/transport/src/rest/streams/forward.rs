@@ -2,6 +2,7 @@
 //! connection. Client libraries name their ports in the URL and get one connection to each, on WebSocket channels.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -13,7 +14,7 @@ use trellis_proto::client;
 
 use super::channel::{self, Address, Input, Reader, Writer};
 use super::spdy;
-use super::upgrade::{Link, Upgrade};
+use super::upgrade::{Link, Upgrade, after};
 use crate::limits::Permit;
 use crate::rest::{Error, Request, Response, Result, Route, State};
 
@@ -25,22 +26,24 @@ const MAX_PORTS: usize = 127;
 /// Error streams whose data stream has not been opened yet.
 const MAX_UNPAIRED: usize = 1_024;
 const MAX_REQUEST_ID_BYTES: usize = 64;
+/// How long a Pod has to read the rest and close, after a WebSocket client has left.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) async fn serve(state: &State, mut request: Request, route: &Route) -> Result<Response> {
+pub(super) async fn serve(state: &State, request: Request, route: &Route) -> Result<Response> {
     let agent = state.agents.of_pod(&route.namespace, &route.name, client::bulk_channel).await?;
-    let upgrade = Upgrade::negotiate(&mut request, &WEBSOCKET_PROTOCOLS, SPDY_PROTOCOL).await?;
+    let upgrade = Upgrade::negotiate(&request, &WEBSOCKET_PROTOCOLS, SPDY_PROTOCOL)?;
     let (caller, namespace, pod) = (request.caller.clone(), route.namespace.clone(), route.name.clone());
     tracing::info!(%caller, %namespace, %pod, node = %agent.node, "port-forward");
     let session = Session { state: state.clone(), caller, namespace, pod };
     if upgrade.is_spdy() {
-        return Ok(upgrade.accept(state, &request, |link| spdy::serve(link, |streams| session.over_spdy(streams))));
+        return Ok(upgrade.accept(state, |link| spdy::serve(link, |streams| session.over_spdy(streams))));
     }
     let lists = request.query.all("ports").chain(request.query.all("port"));
     let ports = lists.flat_map(|list| list.split(',')).map(port_number).collect::<Result<Vec<u16>>>()?;
     if !(1..=MAX_PORTS).contains(&ports.len()) {
         return Err(Error::bad_request(format!("the query parameter \"ports\" must name 1 to {MAX_PORTS} ports")));
     }
-    Ok(upgrade.accept(state, &request, |link| session.over_websocket(link, ports)))
+    Ok(upgrade.accept(state, |link| session.over_websocket(link, ports)))
 }
 
 pub(super) fn port_number(text: &str) -> Result<u16> {
@@ -82,6 +85,7 @@ impl Session {
         tokio::select! {
             _ = futures::future::join_all(connections) => {}
             () = upload => {}
+            () = after(&link.gone, CLOSE_TIMEOUT) => {}
         }
     }
 

@@ -1,10 +1,9 @@
 //! `pods/log`.
 
-use axum::body::Body;
-use axum::response::IntoResponse as _;
+use axum::{Extension, body::Body, response::IntoResponse as _};
 use bytes::Bytes;
-use futures::StreamExt as _;
-use http::header::{CONTENT_TYPE, UPGRADE, X_CONTENT_TYPE_OPTIONS};
+use futures::{StreamExt as _, stream};
+use http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, StatusCode};
 use jiff::Timestamp;
 use tonic::{Status, Streaming};
@@ -14,14 +13,14 @@ use trellis_proto::api::pods_client::PodsClient;
 use trellis_proto::api::{LogChunk, LogsRequest};
 use trellis_proto::client;
 
-use super::upgrade::{Link, Upgrade};
+use super::upgrade::{Upgrade, is_websocket};
 use crate::rest::{Error, Query, Request, Response, Result, Route, State};
 
 /// The agent selects lines by age, so for `sinceTime` it is asked for this much more, in case the clocks differ.
 const CLOCK_SKEW_SECONDS: i64 = 300;
 const WEBSOCKET_PROTOCOLS: [&str; 3] = ["binary.k8s.io", "base64.binary.k8s.io", ""];
 
-pub(super) async fn serve(state: &State, mut request: Request, route: &Route) -> Result<Response> {
+pub(super) async fn serve(state: &State, request: Request, route: &Route) -> Result<Response> {
     let query = &request.query;
     let mut call = LogsRequest {
         namespace: route.namespace.clone(),
@@ -48,19 +47,17 @@ pub(super) async fn serve(state: &State, mut request: Request, route: &Route) ->
     let response = PodsClient::new(agent.channel).logs(call).await;
     let chunks = response.map_err(|status| AgentError::of_newer_call(&agent.node, status))?.into_inner();
 
-    let log = Log { chunks, since, left };
-    if request.head.headers.get(UPGRADE).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket")) {
-        let upgrade = Upgrade::negotiate(&mut request, &WEBSOCKET_PROTOCOLS, "").await?;
-        return Ok(upgrade.accept(state, &request, |link| log.over_websocket(link)));
-    }
-    let log = (log, request.permit.clone());
-    let body = futures::stream::try_unfold(log, |(mut log, permit)| async move {
+    let upgrade = is_websocket(&request.head.headers).then(|| Upgrade::negotiate(&request, &WEBSOCKET_PROTOCOLS, ""));
+    // An empty message tells a WebSocket client that it is connected.
+    let greeting = stream::iter(upgrade.is_some().then(|| Ok(Bytes::new())));
+    let log = (Log { chunks, since, left }, request.permit.clone());
+    let body = greeting.chain(stream::try_unfold(log, |(mut log, permit)| async move {
         Ok::<_, Status>(log.read().await?.map(|data| (data, (log, permit))))
-    });
+    }));
     let mut response = Response::new(Body::from_stream(body.take_until(state.stop.clone().cancelled_owned())));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    Ok(response)
+    Ok((upgrade.transpose()?.map(Extension), response).into_response())
 }
 
 fn at_least(query: &Query, name: &str, minimum: i64) -> Result<Option<i64>> {
@@ -82,23 +79,6 @@ struct Log {
 }
 
 impl Log {
-    async fn over_websocket(mut self, Link { mut incoming, outgoing }: Link) {
-        let send = async {
-            // An empty message tells the client that it is connected.
-            let mut next = Some(Bytes::new());
-            while let Some(data) = next
-                && outgoing.send(data).await.is_ok()
-            {
-                next = self.read().await.unwrap_or_default();
-            }
-        };
-        let client_leaves = async { while incoming.recv().await.is_some() {} };
-        tokio::select! {
-            () = send => {}
-            () = client_leaves => {}
-        }
-    }
-
     async fn read(&mut self) -> std::result::Result<Option<Bytes>, Status> {
         while self.left > 0
             && let Some(LogChunk { mut data }) = self.chunks.message().await?

@@ -4,7 +4,7 @@
 //! slows down the writer at the other end.
 
 mod channel;
-mod encoding;
+pub(super) mod encoding;
 mod forward;
 mod log;
 mod process;
@@ -15,6 +15,7 @@ mod upgrade;
 use http::Method;
 pub(super) use proxy::{forwarded, splice};
 use trellis_management::agents::streams::Process;
+pub(super) use upgrade::{Upgrade, elements, is_websocket};
 
 use super::{Error, Request, Response, Result, Route, State};
 

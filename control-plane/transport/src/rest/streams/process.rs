@@ -1,14 +1,15 @@
 //! `pods/exec` and `pods/attach`: the channel protocol.
 
 use std::collections::HashMap;
-use std::future::ready;
+use std::future::{pending, ready};
 use std::time::Duration;
 
-use futures::{Stream, StreamExt as _, stream};
+use futures::{FutureExt as _, Stream, StreamExt as _, stream};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 use trellis_management::agents::streams::{self, Messages, Process};
 use trellis_management::agents::{PodAgent, container};
 use trellis_model::ephemeral::any_container;
@@ -36,7 +37,7 @@ const SIZE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Limit of one terminal size in JSON.
 const MAX_SIZE_BYTES: usize = 1_024;
 
-pub(super) async fn serve(state: &State, mut request: Request, route: &Route, process: Process) -> Result<Response> {
+pub(super) async fn serve(state: &State, request: Request, route: &Route, process: Process) -> Result<Response> {
     let query = &request.query;
     let (stdin, tty) = (query.flag("stdin"), query.flag("tty"));
     let (stdout, stderr) = (query.flag("stdout"), query.flag("stderr") && !tty);
@@ -49,16 +50,20 @@ pub(super) async fn serve(state: &State, mut request: Request, route: &Route, pr
     if process == Process::Exec && command.is_empty() {
         return Err(Error::bad_request("you must specify at least 1 command"));
     }
-    let upgrade = Upgrade::negotiate(&mut request, &WEBSOCKET_PROTOCOLS, V4).await?;
+    let mut upgrade = Upgrade::negotiate(&request, &WEBSOCKET_PROTOCOLS, V4)?;
     let (namespace, pod) = (route.namespace.clone(), route.name.clone());
     tracing::info!(caller = %request.caller, %namespace, %pod, %container, node = %agent.node, "{}", route.subresource);
     let start = ExecStart { namespace, pod, container, command, stdin, tty, ..ExecStart::default() };
-    let json_status = upgrade.protocol().starts_with('v');
+    let json_status = upgrade.protocol.starts_with('v');
+    upgrade.status_channel = json_status.then_some(STATUS);
     let session = Session { agent, process, start, stdout, stderr, json_status };
     Ok(if upgrade.is_spdy() {
-        upgrade.accept(state, &request, |link| spdy::serve(link, |streams| session.over_spdy(streams)))
+        upgrade.accept(state, |link| {
+            let gone = link.gone.clone();
+            spdy::serve(link, |streams| session.over_spdy(streams, gone))
+        })
     } else {
-        upgrade.accept(state, &request, |link| session.over_websocket(link))
+        upgrade.accept(state, |link| session.over_websocket(link))
     })
 }
 
@@ -95,16 +100,17 @@ impl Session {
         // An empty message on the first output channel tells the client that it is connected.
         let first = [(self.stdout, STDOUT), (self.stderr, STDERR)].into_iter().find(|(wanted, _)| *wanted);
         drop(link.outgoing.send(vec![first.map_or(STATUS, |(_, channel)| channel)].into()).await);
-        let channels = [(STDIN, to_stdin), (RESIZE, to_resize)];
+        let demultiplex =
+            async { channel::demultiplex(link.incoming, &[(STDIN, to_stdin), (RESIZE, to_resize)]).await };
         tokio::select! {
-            () = self.run(stdio) => {}
-            () = channel::demultiplex(link.incoming, &channels) => {}
+            () = self.run(stdio, link.gone) => {}
+            () = demultiplex.then(|()| pending()) => {}
         }
     }
 
-    async fn over_spdy(self, streams: mpsc::Receiver<spdy::Stream>) {
+    async fn over_spdy(self, streams: mpsc::Receiver<spdy::Stream>, gone: CancellationToken) {
         match tokio::time::timeout(OPEN_TIMEOUT, self.accept(streams)).await {
-            Ok(Some(stdio)) => self.run(stdio).await,
+            Ok(Some(stdio)) => self.run(stdio, gone).await,
             Ok(None) | Err(_) => tracing::warn!(pod = %self.start.pod, "a SPDY client did not open its streams"),
         }
     }
@@ -130,12 +136,13 @@ impl Session {
         })
     }
 
-    async fn run(self, mut stdio: Stdio) {
+    async fn run(self, mut stdio: Stdio, gone: CancellationToken) {
         let (process, json_status) = (self.process, self.json_status);
-        let status = match self.exit_code(&mut stdio).await {
+        let status = match self.exit_code(&mut stdio, gone).await {
+            Ok(None) => return,
             // As in Kubernetes, the container's exit code is not the result of attaching to it.
-            Ok(code) if code == 0 || process == Process::Attach => json!({"metadata": {}, "status": "Success"}),
-            Ok(code) => failed_with(code),
+            Ok(Some(code)) if code == 0 || process == Process::Attach => json!({"metadata": {}, "status": "Success"}),
+            Ok(Some(code)) => failed_with(code),
             Err(error) => error.status(),
         };
         if json_status {
@@ -153,7 +160,8 @@ impl Session {
         container.is_some_and(|container| container.stdin == Some(true))
     }
 
-    async fn exit_code(mut self, stdio: &mut Stdio) -> Result<i32> {
+    /// `None` if the client has left, and the process has got all its input.
+    async fn exit_code(mut self, stdio: &mut Stdio, gone: CancellationToken) -> Result<Option<i32>> {
         let mut sizes = sizes(stream::iter(stdio.resize.take()).flatten());
         if self.process == Process::Exec {
             self.start.size = tokio::time::timeout(SIZE_TIMEOUT, sizes.next()).await.ok().flatten();
@@ -164,14 +172,16 @@ impl Session {
         let stdin = stream::iter(stdio.stdin.take()).flatten().filter(move |_| ready(takes_input)).map(stdin_message);
         let rest = stream::select(stdin, sizes.map(exec_input::Input::Resize));
         let message = |input| ExecInput { input: Some(input) };
-        let input = Messages::new(message(exec_input::Input::Start(self.start)), rest.map(message));
+        let flush = gone.cancelled_owned().map(|()| streams::FLUSH).into_stream();
+        let input = Messages::new(message(exec_input::Input::Start(self.start)), rest.map(message).chain(flush));
         let mut call = streams::process(self.agent, self.process, input).await?;
         while let Some(message) = call.message().await? {
             match (message.output, &stdio.stdout, &stdio.stderr) {
                 (Some(Output::Stdout(data)), Some(writer), _) | (Some(Output::Stderr(data)), _, Some(writer)) => {
                     writer.write(&data).await;
                 }
-                (Some(Output::ExitCode(code)), ..) => return Ok(code),
+                (Some(Output::ExitCode(code)), ..) => return Ok(Some(code)),
+                (None, ..) => return Ok(None),
                 _ => {}
             }
         }

@@ -1,22 +1,28 @@
 //! Upgrades a request to WebSocket or SPDY, and moves bytes between the connection and a session.
 
-use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::extract::FromRequestParts as _;
-use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_code};
+use axum::response::IntoResponse as _;
 use bytes::Bytes;
-use futures::{Sink, SinkExt as _, Stream, StreamExt as _};
-use http::header::{CONNECTION, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
-use http::{HeaderName, HeaderValue, StatusCode};
+use futures::{FutureExt as _, Sink, SinkExt as _, Stream, StreamExt as _};
+use http::header::{self, CONNECTION, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
+use tokio::io::AsyncWriteExt as _;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig, frame::coding::CloseCode};
+use tokio_tungstenite::tungstenite::{self, Message, handshake::derive_accept_key};
 use tokio_util::codec::{BytesCodec, Framed};
+use tokio_util::sync::CancellationToken;
+use trellis_management::agents::streams::DELIVERY_TIMEOUT;
 
 use super::encoding::Encoding;
 use super::spdy::frame;
+use crate::limits::Permit;
 use crate::rest::{Error, Request, Response, Result, State};
 
 const SPDY: &str = "SPDY/3.1";
@@ -29,192 +35,221 @@ const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a client has to read the last output and close. Closing first could reset the connection and lose it.
 const LINGER: Duration = Duration::from_secs(60);
 
+type Io = TokioIo<Upgraded>;
+
 /// A session's view of the connection: WebSocket messages, or the bytes of a SPDY connection.
 pub(super) struct Link {
-    /// Ends when the client leaves.
+    /// Ends after the last that the client sent.
     pub incoming: mpsc::Receiver<Bytes>,
     pub outgoing: mpsc::Sender<Bytes>,
+    /// Cancelled when the client leaves. The session then has [`DELIVERY_TIMEOUT`] for the rest of `incoming`.
+    pub gone: CancellationToken,
+}
+
+/// The elements of a comma-separated header.
+pub fn elements(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).map(str::trim).filter(|element| !element.is_empty())
+}
+
+fn offers(headers: &HeaderMap, name: HeaderName, wanted: &str) -> bool {
+    elements(headers, name).any(|element| element.eq_ignore_ascii_case(wanted))
+}
+
+pub fn is_websocket(headers: &HeaderMap) -> bool {
+    offers(headers, UPGRADE, "websocket") && offers(headers, CONNECTION, "upgrade")
 }
 
 /// A negotiated upgrade.
-pub(super) enum Upgrade {
-    WebSocket(Box<WebSocketUpgrade>, &'static str),
-    Spdy(OnUpgrade, &'static str),
+#[derive(Clone)]
+pub struct Upgrade {
+    connection: OnUpgrade,
+    /// The headers of the 101 response.
+    reply: HeaderMap,
+    permit: Arc<Permit>,
+    /// `None` for plain SPDY.
+    encoding: Option<Encoding>,
+    pub(super) protocol: &'static str,
+    /// The WebSocket channel that takes a `Status`, for clients that do not show the reason of a close.
+    pub(super) status_channel: Option<u8>,
 }
 
 impl Upgrade {
     /// Chooses the first of the `websocket` subprotocols that the client offers, or the `spdy` one. The empty name
     /// stands for a WebSocket client that offers none.
-    pub async fn negotiate(request: &mut Request, websocket: &[&'static str], spdy: &'static str) -> Result<Self> {
-        let head = &mut request.head;
-        let offers = |name: HeaderName, wanted: &str| {
-            if wanted.is_empty() {
-                return head.headers.get(name).is_none_or(HeaderValue::is_empty);
-            }
-            let values = head.headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
-            values.flat_map(|value| value.split(',')).any(|value| value.trim().eq_ignore_ascii_case(wanted))
-        };
+    pub(super) fn negotiate(request: &Request, websocket: &[&'static str], spdy: &'static str) -> Result<Self> {
+        let headers = &request.head.headers;
         let unsupported = |supported: &str| Error::bad_request(format!("the stream protocol must be {supported}"));
-        if offers(UPGRADE, "websocket") {
-            let protocol = websocket.iter().copied().find(|protocol| offers(SEC_WEBSOCKET_PROTOCOL, protocol));
+        if is_websocket(headers) {
+            let offers_none = elements(headers, SEC_WEBSOCKET_PROTOCOL).next().is_none();
+            let is_offered =
+                |name: &&str| offers(headers, SEC_WEBSOCKET_PROTOCOL, name) || offers_none && name.is_empty();
+            let protocol = websocket.iter().copied().find(is_offered);
             let protocol = protocol.ok_or_else(|| unsupported(websocket.join(" or ").trim_end_matches(" or ")))?;
-            let upgrade = WebSocketUpgrade::from_request_parts(head, &()).await;
-            let upgrade = upgrade.map_err(|rejection| Error::bad_request(rejection.body_text()))?;
-            let upgrade = upgrade.max_message_size(MAX_MESSAGE_BYTES).max_frame_size(MAX_MESSAGE_BYTES);
-            let upgrade = upgrade
-                .read_buffer_size(frame::MAX_DATA_BYTES)
-                .protocols(Some(protocol).filter(|name| !name.is_empty()));
-            return Ok(Self::WebSocket(Box::new(upgrade), protocol));
+            return Ok(Self { protocol, ..Self::websocket(request, protocol, Encoding::of(protocol))? });
         }
-        let (is_spdy, has_protocol) = (offers(UPGRADE, SPDY), offers(SPDY_PROTOCOL, spdy));
-        match head.extensions.remove::<OnUpgrade>() {
-            Some(upgrade) if is_spdy && has_protocol => Ok(Self::Spdy(upgrade, spdy)),
-            Some(_) if is_spdy => Err(unsupported(spdy)),
-            _ => Err(Error::bad_request("Upgrade request required: use WebSocket or SPDY/3.1 over HTTP/1.1")),
+        let upgrade = Self::new(request, SPDY, &[(SPDY_PROTOCOL, spdy)])?;
+        if offers(headers, SPDY_PROTOCOL, spdy) {
+            Ok(Self { protocol: spdy, ..upgrade })
+        } else {
+            Err(unsupported(spdy))
         }
     }
 
-    /// The negotiated protocol's name.
-    pub fn protocol(&self) -> &'static str {
-        match self {
-            Self::WebSocket(_, protocol) | Self::Spdy(_, protocol) => protocol,
-        }
+    pub fn websocket(request: &Request, protocol: &str, encoding: Encoding) -> Result<Self> {
+        let is_valid = request.head.method == Method::GET && request.header("sec-websocket-version") == Some("13");
+        let key = request.header("sec-websocket-key").filter(|_| is_valid);
+        let key = key.ok_or_else(|| Error::bad_request("a WebSocket handshake is a GET with a key and version 13"))?;
+        let accept = derive_accept_key(key.as_bytes());
+        let reply = [(header::SEC_WEBSOCKET_ACCEPT, &*accept), (SEC_WEBSOCKET_PROTOCOL, protocol)];
+        Ok(Self { encoding: Some(encoding), ..Self::new(request, "websocket", &reply)? })
+    }
+
+    fn new(request: &Request, to: &str, headers: &[(HeaderName, &str)]) -> Result<Self> {
+        let connection = request.head.extensions.get::<OnUpgrade>().cloned();
+        let Some(connection) = connection.filter(|_| offers(&request.head.headers, UPGRADE, to)) else {
+            return Err(Error::bad_request("Upgrade request required: use WebSocket or SPDY/3.1 over HTTP/1.1"));
+        };
+        let headers = [&[(CONNECTION, "Upgrade"), (UPGRADE, to)], headers].concat().into_iter();
+        let headers = headers.filter(|(_, value)| !value.is_empty());
+        let reply = headers.filter_map(|(name, value)| Some((name, HeaderValue::from_str(value).ok()?))).collect();
+        Ok(Self {
+            connection,
+            reply,
+            permit: request.permit.clone(),
+            encoding: None,
+            protocol: "",
+            status_channel: None,
+        })
     }
 
     /// Whether the session has to speak SPDY, which may be tunnelled in WebSocket.
-    pub fn is_spdy(&self) -> bool {
-        match self {
-            Self::WebSocket(_, protocol) => protocol.starts_with(SPDY),
-            Self::Spdy(..) => true,
-        }
+    pub(super) fn is_spdy(&self) -> bool {
+        self.encoding.is_none() || self.protocol.starts_with(SPDY)
     }
 
     /// Returns the 101 response, and runs `session` in a task once that is sent.
-    pub fn accept<S, F>(self, state: &State, request: &Request, session: S) -> Response
+    pub(super) fn accept<S, F>(self, state: &State, session: S) -> Response
     where
         S: FnOnce(Link) -> F + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
         // The session counts against the limits, and stays open in the audit log, until it ends.
-        let (stop, permit) = (state.stop.clone(), (request.permit.clone(), trellis_apiserver::audit::current()));
-        match self {
-            Self::WebSocket(upgrade, protocol) => upgrade.on_upgrade(move |socket| async move {
-                stop.run_until_cancelled(over_websocket(socket, Encoding::of(protocol), session)).await;
-                drop(permit);
-            }),
-            Self::Spdy(upgrade, protocol) => {
-                tokio::spawn(async move {
-                    if let Ok(connection) = upgrade.await {
-                        stop.run_until_cancelled(over_spdy(connection, session)).await;
-                    }
-                    drop(permit);
-                });
-                let mut response = Response::new(Body::empty());
-                *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-                let headers = [(CONNECTION, "Upgrade"), (UPGRADE, SPDY), (SPDY_PROTOCOL, protocol)];
-                response.headers_mut().extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
-                response
+        let permit = (self.permit, trellis_apiserver::audit::current());
+        tokio::spawn(state.stop.clone().run_until_cancelled_owned(async move {
+            let Ok(mut io) = self.connection.await.map(TokioIo::new) else { return };
+            match self.encoding {
+                Some(encoding) => over_websocket(&mut io, encoding, self.status_channel, session).await,
+                None => over_spdy(&mut io, session).await,
             }
-        }
+            // A client that is still sending would get a reset instead of the last message.
+            let discard = async { io.shutdown().await.and(tokio::io::copy(&mut io, &mut tokio::io::sink()).await) };
+            drop(timeout(LINGER, discard).await);
+            drop(permit);
+        }));
+        (StatusCode::SWITCHING_PROTOCOLS, self.reply).into_response()
+    }
+
+    /// If a handler has put an upgrade into its response's extensions, sends each frame of the body as one message.
+    /// The body keeps the limits and the fair queuing that it has over HTTP.
+    pub fn carry_body(state: &State, mut response: Response) -> Response {
+        let Some(upgrade) = response.extensions_mut().remove::<Self>() else { return response };
+        upgrade.accept(state, |Link { incoming, outgoing, gone }| async move {
+            drop(incoming);
+            let mut frames = response.into_body().into_data_stream();
+            while let Some(Some(Ok(frame))) = gone.run_until_cancelled(frames.next()).await {
+                drop(outgoing.send(frame).await);
+            }
+        })
     }
 }
 
 async fn over_websocket<F: Future<Output = ()>>(
-    socket: WebSocket,
+    io: &mut Io,
     encoding: Encoding,
+    status_channel: Option<u8>,
     session: impl FnOnce(Link) -> F,
 ) {
-    let (sink, messages) = socket.split();
+    let config = WebSocketConfig::default().read_buffer_size(frame::MAX_DATA_BYTES);
+    let config = config.max_message_size(Some(MAX_MESSAGE_BYTES)).max_frame_size(Some(MAX_MESSAGE_BYTES));
+    let mut socket = WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await;
+    let mut close = CloseFrame { code: CloseCode::Normal, reason: "".into() };
+    let (sink, messages) = (&mut socket).split();
     let messages = tokio_stream::StreamExt::map_while(messages, |message| match message {
         Ok(message @ (Message::Binary(_) | Message::Text(_))) => encoding.decode(message.into_data()),
-        // After a close frame, the next read sends the answer and ends the stream.
-        Ok(Message::Ping(_) | Message::Pong(_) | Message::Close(_)) => Some(Bytes::new()),
+        // It is answered after the session, so a client that waits for the answer knows that its input was delivered.
+        Ok(Message::Close(_)) => None,
+        Ok(_) => Some(Bytes::new()),
+        Err(tungstenite::Error::Capacity(_)) => {
+            let reason = format!("a message is larger than the limit of {MAX_MESSAGE_BYTES} bytes");
+            close = CloseFrame { code: CloseCode::Size, reason: reason.into() };
+            None
+        }
         Err(error) => {
             tracing::debug!(%error, "closing a WebSocket connection");
             None
         }
     });
-    let close = Message::Close(Some(CloseFrame { code: close_code::NORMAL, reason: "".into() }));
-    let framing = Framing { data: encoding.encoder(), ping: Message::Ping(Bytes::new()), close: Some(close) };
-    drive(messages, sink, framing, session).await;
+    drive(messages, sink, encoding.encoder(), Message::Ping(Bytes::new()), session).await;
+    let close = async {
+        if let Some(channel) = status_channel.filter(|_| close.code == CloseCode::Size) {
+            let error = Error::new(StatusCode::PAYLOAD_TOO_LARGE, "RequestEntityTooLarge", close.reason.as_str());
+            let message = [&[channel], error.status().to_string().as_bytes()].concat();
+            drop(socket.send(encoding.encoder()(message.into())).await);
+        }
+        drop(socket.send(Message::Close(Some(close))).await);
+        // This sends the answer to the client's close frame, or waits for the answer to ours.
+        while let Some(Ok(_)) = socket.next().await {}
+    };
+    drop(timeout(LINGER, close).await);
 }
 
-async fn over_spdy<F: Future<Output = ()>>(connection: Upgraded, session: impl FnOnce(Link) -> F) {
-    let framed = Framed::with_capacity(TokioIo::new(connection), BytesCodec::new(), frame::MAX_DATA_BYTES);
-    let (sink, chunks) = framed.split::<Bytes>();
+async fn over_spdy<F: Future<Output = ()>>(io: &mut Io, session: impl FnOnce(Link) -> F) {
+    let (sink, chunks) = Framed::with_capacity(io, BytesCodec::new(), frame::MAX_DATA_BYTES).split::<Bytes>();
     let chunks = tokio_stream::StreamExt::map_while(chunks, |chunk| chunk.ok().map(Bytes::from));
-    drive(chunks, sink, Framing { data: std::convert::identity, ping: frame::ping(2), close: None }, session).await;
+    drive(chunks, sink, std::convert::identity, frame::ping(2), session).await;
 }
 
-/// The messages of a transport.
-struct Framing<M> {
-    data: fn(Bytes) -> M,
-    ping: M,
-    close: Option<M>,
-}
-
+/// Returns when the session has ended and its output is sent. Reading goes on after a failed write, because a client
+/// that has closed its socket may have sent more.
 async fn drive<M: Clone, F: Future<Output = ()>>(
     mut source: impl Stream<Item = Bytes> + Unpin,
-    sink: impl Sink<M> + Unpin,
-    framing: Framing<M>,
+    mut sink: impl Sink<M> + Unpin,
+    encode: fn(Bytes) -> M,
+    ping: M,
     session: impl FnOnce(Link) -> F,
 ) {
-    let ((received, incoming), (outgoing, to_send)) = (mpsc::channel(1), mpsc::channel(4));
-    let read = async move {
+    let ((received, incoming), (outgoing, mut to_send)) = (mpsc::channel(1), mpsc::channel(4));
+    let (gone, ended) = (CancellationToken::new(), CancellationToken::new());
+    let read = async {
         while let Some(bytes) = source.next().await {
             // Discarded once the session has ended.
             drop(received.send(bytes).await);
         }
+        drop(received);
+        gone.cancel();
+        std::future::pending::<()>().await;
     };
-    let mut connection = pin!(async {
-        let (mut read, mut write) = (pin!(read), pin!(write(sink, to_send, framing)));
-        tokio::select! {
-            () = &mut read => Closed::ByClient,
-            written = &mut write => {
-                if written.is_some() {
-                    read.await;
-                }
-                Closed::Otherwise
-            }
+    let write = async move {
+        loop {
+            let message = match timeout(PING_INTERVAL, to_send.recv()).await {
+                Ok(bytes) => encode(bytes?),
+                Err(_) => ping.clone(),
+            };
+            sink.send(message).await.ok()?;
         }
-    });
-    let mut session = Box::pin(session(Link { incoming, outgoing }));
+    };
+    let write = gone.run_until_cancelled(write).map(|_: Option<Option<()>>| gone.cancel());
+    let session = session(Link { incoming, outgoing, gone: gone.clone() }).map(|()| ended.cancel());
     tokio::select! {
-        () = &mut session => {
-            drop(session);
-            drop(tokio::time::timeout(LINGER, connection).await);
-        }
-        closed = &mut connection => {
-            if closed == Closed::ByClient {
-                // The session still gets what the client sent before it closed.
-                drop(tokio::time::timeout(PING_INTERVAL, session).await);
-            }
-        }
+        _ = futures::future::join(session, write) => {}
+        () = read => {}
+        () = after(&gone, DELIVERY_TIMEOUT) => {}
+        () = after(&ended, LINGER) => {}
     }
 }
 
-#[derive(PartialEq)]
-enum Closed {
-    ByClient,
-    Otherwise,
-}
-
-/// Sends until the session has dropped its senders. `None` if the connection broke.
-async fn write<M: Clone>(
-    mut sink: impl Sink<M> + Unpin,
-    mut to_send: mpsc::Receiver<Bytes>,
-    framing: Framing<M>,
-) -> Option<()> {
-    loop {
-        let message = match tokio::time::timeout(PING_INTERVAL, to_send.recv()).await {
-            Ok(Some(bytes)) => (framing.data)(bytes),
-            Ok(None) => break,
-            Err(_) => framing.ping.clone(),
-        };
-        sink.send(message).await.ok()?;
-    }
-    match framing.close {
-        Some(close) => sink.send(close).await.ok(),
-        None => sink.close().await.ok(),
-    }
+pub(super) async fn after(event: &CancellationToken, delay: Duration) {
+    event.cancelled().await;
+    tokio::time::sleep(delay).await;
 }

@@ -33,18 +33,14 @@ impl Stream {
     }
 }
 
-/// Runs `session` on the streams that the client opens, until it returns or the client leaves.
+/// Runs `session` on the streams that the client opens, until it returns or the client sends a bad frame.
 pub(super) async fn serve<F: Future<Output = ()>>(link: Link, session: impl FnOnce(mpsc::Receiver<Stream>) -> F) {
     let (opened, streams) = mpsc::channel(1);
     let demultiplexer =
         Demultiplexer { outgoing: link.outgoing, opened, open: HashMap::new(), last: 0, replies: Replies::default() };
     tokio::select! {
         () = session(streams) => {}
-        result = demultiplexer.run(link.incoming) => {
-            if let Err(error) = result {
-                tracing::warn!(%error, "closing a SPDY connection");
-            }
-        }
+        Err(error) = demultiplexer.run(link.incoming) => tracing::warn!(%error, "closing a SPDY connection"),
     }
 }
 

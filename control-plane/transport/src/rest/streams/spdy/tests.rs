@@ -120,7 +120,7 @@ fn replies_are_one_zlib_stream_of_empty_header_blocks() {
 async fn streams_get_their_data_and_bad_or_surplus_ones_are_refused() {
     let ((to_server, incoming), (outgoing, mut from_server)) = (mpsc::channel(1), mpsc::channel(1));
     let (hand_over, mut accepted) = mpsc::channel(1);
-    tokio::spawn(serve(Link { incoming, outgoing }, |mut streams| async move {
+    tokio::spawn(serve(Link { incoming, outgoing, gone: CancellationToken::new() }, |mut streams| async move {
         while let Some(stream) = streams.recv().await {
             assert!(hand_over.send(stream).await.is_ok());
         }
