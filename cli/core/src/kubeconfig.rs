@@ -2,6 +2,7 @@
 
 mod entries;
 mod file;
+mod key;
 pub mod merge;
 mod text;
 
@@ -28,7 +29,7 @@ pub fn document(config: &Path, name: &str, context: &ClusterContext, server: &st
     } else {
         json!({
             "client-certificate-data": STANDARD.encode(&context.certificate),
-            "client-key-data": STANDARD.encode(&context.key),
+            "client-key-data": STANDARD.encode(key::to_sec1(&context.key).as_deref().unwrap_or(&context.key)),
         })
     };
     Ok(json!({
