@@ -84,7 +84,8 @@ pub(crate) fn cluster_ip(field: &str, address: Ipv4Addr, inventory: &Inventory<'
     let ranges = &inventory.service_ranges;
     // Before feature level 3, a cluster does not publish its range.
     if ranges.is_empty() {
-        return Some(rules::UNVERIFIED.at(field, "the cluster's Service range is unknown"));
+        let unknown = rules::UNVERIFIED.at(field, "the cluster's Service range is unknown");
+        return inventory.unread(rules::evidence(rules::CLUSTER_IP)).or(Some(unknown));
     }
     let listed = || ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let is_inside = ranges.iter().any(|range| range.contains(address));

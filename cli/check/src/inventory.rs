@@ -39,8 +39,10 @@ pub struct Cluster {
     pub objects: Vec<Value>,
     /// The group and name of each kind that it serves.
     pub kinds: Vec<(String, String)>,
-    /// Its settings.
-    pub settings: Settings,
+    /// Its settings; `None` if the user may not list them.
+    pub settings: Option<Settings>,
+    /// The kinds that the user may not list. `objects` may still have some of them.
+    pub unread: Vec<Resource>,
 }
 
 /// Where the manifests are to run.
@@ -90,6 +92,8 @@ pub(crate) struct Inventory<'a> {
     pub settings: Settings,
     pub providers: Providers,
     pub volumes: OnceLock<volumes::Index>,
+    unread: &'a [Resource],
+    lacks_settings: bool,
 }
 
 impl<'a> Inventory<'a> {
@@ -100,9 +104,11 @@ impl<'a> Inventory<'a> {
             nodes: None,
             service_ranges: Vec::new(),
             pod_ranges: Vec::new(),
-            settings: Settings::default(),
+            settings: [(ALLOW_UNSAFE_SYSCTLS.name.to_owned(), "false".to_owned())].into_iter().collect(),
+            lacks_settings: false,
             providers: Providers::default(),
             volumes: OnceLock::new(),
+            unread: if let Target::Cluster(cluster) = target { &cluster.unread } else { &[] },
         };
         let moved = input.iter().filter(|object| !object.is_cluster_state());
         for object in existing.iter().chain(moved).filter(|object| object.typed.is_some()) {
@@ -117,16 +123,21 @@ impl<'a> Inventory<'a> {
             Target::New { pod_cidr, service_cidr } => {
                 this.pod_ranges.push(*pod_cidr);
                 this.service_ranges.push(*service_cidr);
-                this.settings = [(ALLOW_UNSAFE_SYSCTLS.name.to_owned(), "false".to_owned())].into_iter().collect();
             }
             Target::Cluster(cluster) => {
                 let nodes = cluster.objects.iter().filter(|value| value["kind"] == "Node");
-                let nodes: Vec<Node> = nodes.filter_map(|value| Node::from_manifest(value).ok()).collect();
+                let mut nodes: Vec<Node> = nodes.filter_map(|value| Node::from_manifest(value).ok()).collect();
                 let ranges = nodes.iter().filter_map(|node| node.spec.as_ref()?.pod_cidr.as_ref());
                 this.pod_ranges.extend(ranges.filter_map(|range| range.parse::<Ipv4Network>().ok()));
+                if cluster.unread.contains(&Resource::Node) {
+                    // What is true of every node. Whatever needs more gets a finding, which is then withheld.
+                    let labels = json!({"kubernetes.io/os": "linux", "kubernetes.io/hostname": ""});
+                    nodes.extend(Node::from_manifest(&json!({"metadata": {"labels": labels}})));
+                }
                 this.nodes = Some(nodes);
                 this.custom_kinds.extend(cluster.kinds.iter().map(|(group, kind)| (group.as_str(), kind.as_str())));
-                this.settings = cluster.settings.clone();
+                this.settings = cluster.settings.clone().unwrap_or(this.settings);
+                this.lacks_settings = cluster.settings.is_none();
             }
         }
         let further: Vec<_> = this.all::<ServiceCIDR>().filter_map(|(_, range)| ipv4_range(range)).collect();
@@ -156,6 +167,19 @@ impl<'a> Inventory<'a> {
 
     pub fn has_cluster(&self) -> bool {
         self.nodes.is_some()
+    }
+
+    /// The finding that replaces one which depends on these kinds, if one of them could not be read.
+    pub fn unread(&self, kinds: &[Resource]) -> Option<Finding> {
+        kinds.iter().find(|kind| self.unread.contains(kind)).map(|kind| rules::UNREAD.at("", kind.plural()))
+    }
+
+    /// Replaces a finding that something unread could refute.
+    pub fn verified(&self, finding: Finding) -> Finding {
+        if self.lacks_settings && [rules::SYSCTL, rules::BALANCER, rules::BALANCER_ADDRESS].contains(&finding.rule) {
+            return rules::UNREAD.at("", "the cluster's settings");
+        }
+        self.unread(rules::evidence(finding.rule)).unwrap_or(finding)
     }
 
     /// The finding for a definition, class or driver that was not found: a note if one of the input's charts provides it.

@@ -57,7 +57,9 @@ pub fn check(inputs: Inputs, target: &Target, namespace: &str) -> Report {
             skipped.push(Skipped::new(&object.origin, Reason::Generated, object.to_string()));
             continue;
         }
-        let (findings, gap) = (findings_of(object, &inventory), gap_of(object));
+        let mut findings = findings_of(object, &inventory);
+        let unread = withhold(&mut findings, &inventory, &object.origin, &object.to_string());
+        let gap = gap_of(object).or(unread);
         let installs = has_unchecked_chart(object);
         // What was only partly read can fail, but cannot pass. A chart passes through its objects.
         if gap.is_none() && !installs || has_obstacle(&findings) {
@@ -68,12 +70,21 @@ pub fn check(inputs: Inputs, target: &Target, namespace: &str) -> Report {
     }
     for (origin, chart) in &charts {
         skipped.extend(chart.skipped(origin));
-        let findings = chart.findings(&inventory);
+        let mut findings = chart.findings(&inventory);
+        skipped.extend(withhold(&mut findings, &inventory, origin, &chart.name));
         if has_obstacle(&findings) {
             checked.push(Checked::of_chart(origin, &chart.name, findings));
         }
     }
     Report::new(matches!(target, Target::Cluster(_)), checked, skipped, errors)
+}
+
+/// Removes the findings that depend on a kind that the user may not list, and returns the gap that this leaves.
+fn withhold(findings: &mut Vec<Finding>, inventory: &Inventory<'_>, origin: &str, name: &str) -> Option<Skipped> {
+    let judged = findings.drain(..).map(|finding| inventory.verified(finding));
+    let (unread, known): (Vec<_>, Vec<_>) = judged.partition(|finding| finding.rule == rules::UNREAD);
+    *findings = known;
+    Some(Skipped::new(origin, Reason::Forbidden, format!("{name} depends on {}", unread.first()?.message)))
 }
 
 fn has_unchecked_chart(object: &Object) -> bool {

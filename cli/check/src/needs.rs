@@ -12,7 +12,7 @@ use trellis_model::pod_security::is_safe_sysctl;
 use trellis_model::resources::{node_allocatable, pod_limits};
 use trellis_model::settings::ALLOW_UNSAFE_SYSCTLS;
 use trellis_model::warnings::rules::{self as shared, Finding, Impact, Rule};
-use trellis_model::{AnyObject, SYSTEM_PRIORITY_CLASSES, node_affinity};
+use trellis_model::{AnyObject, Resource, SYSTEM_PRIORITY_CLASSES, node_affinity};
 
 use crate::inventory::Inventory;
 use crate::object::Object;
@@ -181,7 +181,8 @@ fn classes(spec: &PodSpec, path: &str, inventory: &Inventory<'_>, out: &mut Vec<
         && inventory.get::<PriorityClass>("", name).is_none()
     {
         let why = inventory.lacks(&format!("PriorityClass {name}"));
-        out.push(rules::UNVERIFIED.at(format!("{path}.priorityClassName"), why));
+        let missing = rules::UNVERIFIED.at(format!("{path}.priorityClassName"), why);
+        out.push(inventory.unread(&[Resource::PriorityClass]).unwrap_or(missing));
     }
 }
 

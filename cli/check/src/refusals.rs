@@ -71,7 +71,9 @@ fn unmapped(spec: &PodSpec, container: &Container) -> Option<String> {
 }
 
 fn pod_security(object: &Object, spec: &PodSpec, spec_path: &[&str], inventory: &Inventory<'_>) -> Option<Finding> {
-    let (_, namespace) = inventory.get::<Namespace>("", &object.namespace)?;
+    let Some((_, namespace)) = inventory.get::<Namespace>("", &object.namespace) else {
+        return inventory.unread(&[trellis_model::Resource::Namespace]);
+    };
     let label = |name: &str| namespace.metadata.labels.as_ref()?.get(&format!("{LABEL_PREFIX}{name}"));
     let level = Level::parse(label("enforce")?)?;
     let version = label("enforce-version").and_then(|text| Version::parse(text)).unwrap_or_default();

@@ -109,6 +109,7 @@ pub(crate) enum Reason {
     Kustomization,
     Patch,
     Special,
+    Forbidden,
     Generated,
     NotKubernetes,
     OtherFile,

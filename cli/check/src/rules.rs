@@ -1,8 +1,9 @@
 //! The rules that need more than one manifest: the rest of the input, the cluster, or the result of validation. The
 //! others are in the table that the API server shares.
 
+use trellis_model::Resource;
 use trellis_model::warnings::rules::Impact::{Blocker, Note, Step};
-use trellis_model::warnings::rules::Rule;
+use trellis_model::warnings::rules::{K3S_ADDRESS, Rule};
 
 macro_rules! rules {
     ($($id:ident = $name:literal, $impact:expr, $fix:literal;)*) => {
@@ -42,4 +43,22 @@ rules! {
     MONITORING = "monitoring", Step, "add the values of examples/monitoring/kube-prometheus-stack-values.yaml";
     HOST_DATA = "host-data", Note, "copy the data to a claim, or tie the Pod to its node with a nodeSelector";
     UNVERIFIED = "unverified", Note, "";
+}
+
+/// Never reported as a finding: it lists its object as not checked.
+pub(crate) const UNREAD: Rule = Rule::new("unread", Note, "");
+
+/// The kinds whose objects could refute a finding of the rule.
+pub(crate) fn evidence(rule: Rule) -> &'static [Resource] {
+    match rule {
+        NODE_LABEL | NODE_NAME | DEVICE | NVIDIA => &[Resource::Node],
+        K3S_ADDRESS => &[Resource::Node, Resource::ServiceCIDR],
+        CLUSTER_IP => &[Resource::ServiceCIDR],
+        STORAGE_CLASS => &[Resource::StorageClass, Resource::PersistentVolume],
+        MISSING_VOLUME => &[Resource::PersistentVolumeClaim, Resource::PersistentVolume],
+        CSI_DRIVER => &[Resource::CSIDriver],
+        RUNTIME_CLASS => &[Resource::RuntimeClass],
+        INGRESS_CONTROLLER => &[Resource::IngressClass],
+        _ => &[],
+    }
 }

@@ -146,6 +146,7 @@ fn explanation(reason: Reason) -> &'static str {
         Reason::Kustomization => "Kustomizations and folders that were not built, or only in part",
         Reason::Patch => "Patches that were not applied, and the objects that they may change",
         Reason::Special => "Links to folders, broken links and special files",
+        Reason::Forbidden => "Objects that depend on what you may not list; ask an administrator to check them",
         Reason::Generated => "Created by a workload in the input, or by the old cluster itself",
         Reason::NotKubernetes => "Not Kubernetes objects",
         Reason::OtherFile => "Neither YAML nor JSON",

@@ -94,7 +94,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         None => output::print(&output::escaped(&report.text(args.all)))?,
     }
     let Some(verdict) = report.verdict() else {
-        return Err(CliError::local("nothing was checked: the input has no complete Kubernetes object"));
+        return Err(CliError::local("nothing was checked: the input has no object that can be checked in full"));
     };
     let fails_on = |result| args.fail_on.contains(&result);
     let allows_steps = fails_on(FailOn::CannotRun) && !fails_on(FailOn::NeedsStep);
@@ -128,17 +128,31 @@ fn read(args: &Args, namespace: &str) -> Result<Inputs, CliError> {
 async fn gather(session: &Session) -> Result<Cluster, CliError> {
     let connection = session.conn()?;
     let served = session.kinds().await?;
-    let mut objects = Vec::new();
-    for kind in CLUSTER_KINDS.iter().filter_map(|kind| served.of_manifest(kind.api_version(), kind.name())) {
-        objects.extend(session.list(kind, &Query::default()).await?.0);
+    let (mut objects, mut unread) = (Vec::new(), Vec::new());
+    for resource in CLUSTER_KINDS {
+        let Some(kind) = served.of_manifest(resource.api_version(), resource.name()) else { continue };
+        match session.list(kind, &Query::default()).await {
+            Err(error) if error.is_forbidden_regardless_of_quota() => unread.push(resource),
+            listed => objects.extend(listed?.0),
+        }
+    }
+    if !unread.is_empty() {
+        let names: Vec<&str> = unread.iter().map(|kind| kind.plural()).collect();
+        eprintln!("Warning: you may not list these in the whole cluster: {}", names.join(", "));
+        // If this fails too, the Namespace's workloads are reported as not checked.
+        objects.extend(session.get(crate::kinds::Kind::NAMESPACE, "", &session.namespace).await);
     }
     let list = |channel: Chan| async move {
         ClusterSettingsClient::new(channel).list(ListSettingsRequest { stale: false }).await
     };
-    let settings = connection.call(list).await?.into_inner().settings;
+    let settings = match connection.call(list).await {
+        Err(status) if status.code() == tonic::Code::PermissionDenied => None,
+        reply => Some(reply?.into_inner().settings.into_iter().map(|one| (one.name, one.value)).collect()),
+    };
     Ok(Cluster {
         objects,
+        unread,
         kinds: served.iter().map(|kind| (kind.group().to_owned(), kind.name().to_owned())).collect(),
-        settings: settings.into_iter().map(|setting| (setting.name, setting.value)).collect(),
+        settings,
     })
 }

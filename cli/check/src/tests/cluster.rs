@@ -22,7 +22,8 @@ fn needs_are_compared_with_what_the_cluster_has() {
                 "provisioner": "trellis.dev/local"}),
         ],
         kinds: vec![("cert-manager.io".to_owned(), "Certificate".to_owned())],
-        settings: [("load-balancer-pool".to_owned(), "192.0.2.8/30".to_owned())].into_iter().collect(),
+        settings: Some([("load-balancer-pool".to_owned(), "192.0.2.8/30".to_owned())].into_iter().collect()),
+        ..Cluster::default()
     });
     let limits = |amounts: &str| format!("resources: {{limits: {{{amounts}}}}}");
     for (manifest, rules) in [
@@ -49,5 +50,50 @@ fn needs_are_compared_with_what_the_cluster_has() {
         (object("cert-manager.io/v1", "Certificate", ""), ""),
     ] {
         assert_eq!(first_rules(&checked_on(&target, &[&manifest])), rules, "{manifest}");
+    }
+}
+
+#[test]
+fn no_verdict_depends_on_what_the_user_may_not_list() {
+    let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
+    let own = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "default", "labels": labels}});
+    let target =
+        Target::Cluster(Cluster { objects: vec![own], unread: crate::CLUSTER_KINDS.to_vec(), ..Cluster::default() });
+    let absent_claim = with_volume("persistentVolumeClaim: {claimName: absent}");
+    for (manifest, rules) in [
+        (deployment("", ""), ""),
+        (deployment("nodeSelector: {kubernetes.io/os: linux}", ""), ""),
+        (deployment("nodeName: attic", "securityContext: {privileged: true}"), "pod-security"),
+    ] {
+        assert_eq!(first_rules(&checked_on(&target, &[&manifest])), rules, "{manifest}");
+    }
+    for (manifest, kind) in [
+        (deployment("nodeName: attic", ""), "nodes"),
+        (deployment("nodeSelector: {kubernetes.io/arch: arm64}", ""), "nodes"),
+        (deployment("", "resources: {limits: {example.com/gpu: 1}}"), "nodes"),
+        (deployment(&spread("zone"), ""), "nodes"),
+        (deployment("dnsConfig: {nameservers: [10.43.0.10]}", ""), "nodes"),
+        (deployment("runtimeClassName: a", ""), "runtimeclasses"),
+        (deployment("priorityClassName: a", ""), "priorityclasses"),
+        (with_volume("csi: {driver: a.example.com}"), "csidrivers"),
+        (absent_claim.replace("{name: a}", "{name: a, namespace: other}"), "namespaces"),
+        (absent_claim, "persistentvolumeclaims"),
+        (claim(""), "storageclasses"),
+        (service("type: LoadBalancer, loadBalancerIP: 192.0.2.9"), "the cluster's settings"),
+        (claim("storageClassName: fast"), "storageclasses"),
+        (claim("volumeName: a"), "persistentvolumeclaims"),
+        (service("clusterIP: 10.43.0.53"), "servicecidrs"),
+        (
+            object(
+                "networking.k8s.io/v1",
+                "Ingress",
+                "spec: {defaultBackend: {service: {name: a, port: {number: 80}}}}",
+            ),
+            "ingressclasses",
+        ),
+    ] {
+        let report = checked_on(&target, &[&manifest]);
+        assert_eq!((report.verdict(), report.has_gaps()), (None, true), "{manifest}: {report:?}");
+        assert!(report.skipped[0].detail.ends_with(&format!("depends on {kind}")), "{manifest}: {report:?}");
     }
 }
