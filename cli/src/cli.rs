@@ -135,6 +135,9 @@ pub enum Verb {
     /// List the resource types that the server supports
     #[command(name = "api-resources", after_help = api_resources::EXAMPLES)]
     ApiResources(api_resources::Args),
+    /// List the API versions that the server supports
+    #[command(after_help = "Examples:\n  trellis api-versions")]
+    ApiVersions,
     /// Show the documentation of a resource type or one of its fields
     #[command(after_help = explain::EXAMPLES)]
     Explain(explain::Args),
@@ -232,6 +235,7 @@ impl Cli {
             Verb::Events(a) => events::run(g, a).await,
             Verb::Explain(a) => explain::run(g, &a).await,
             Verb::ApiResources(a) => api_resources::run(g, &a).await,
+            Verb::ApiVersions => api_resources::versions(g).await,
             Verb::ClusterInfo => cluster_info::run(g).await,
             Verb::Cluster(a) => cluster::run(g, a).await,
             Verb::Node(a) => node::run(a).await,

@@ -13,6 +13,7 @@ extern crate trellis_cli_core;
 
 mod cli;
 mod flags;
+mod kubectl_only;
 #[cfg(test)]
 mod reference;
 mod switches;
@@ -55,6 +56,10 @@ pub fn main(version: &'static str) -> ExitCode {
     let (cli, matches) = match parsed {
         Ok(parsed) => parsed,
         Err(e) => {
+            if let Some(advice) = kubectl_only::advice(&e, &command, &words) {
+                eprintln!("error: {advice}");
+                return ExitCode::from(error::USAGE);
+            }
             let e = trellis_completion::with_suggestion(e, cli::command(), std::env::args_os(), completion::suggestion);
             // Nothing better can be done when the terminal is gone.
             let _ = e.print();

@@ -54,8 +54,8 @@ const GLOBAL: &[Rule] = &[
     ),
     // These ignore --namespace, and some --context, as they do in kubectl.
     Rule::accept(
-        "cordon, uncordon, drain, taint, top node, api-resources, explain, cluster-info, version, completion, auth whoami,
-        create namespace, create priorityclass, create clusterrole, create clusterrolebinding,
+        "cordon, uncordon, drain, taint, top node, api-resources, api-versions, explain, cluster-info, version, completion,
+        auth whoami, create namespace, create priorityclass, create clusterrole, create clusterrolebinding,
         config get-contexts, config current-context, config use-context, config delete-context, config view",
         ALL,
     ),

@@ -1,4 +1,8 @@
-//! `api-resources`: the kinds that the server serves.
+//! `api-resources` and `api-versions`: the kinds and the group versions that the server serves.
+
+use http_body_util::{BodyExt as _, Limited};
+use tonic::{Status, body::Body, client::GrpcService as _};
+use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::APIGroupList;
 
 use crate::error::CliError;
 use crate::global::Global;
@@ -61,4 +65,21 @@ pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     let headers = ["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND", "CATEGORIES"];
     let rows: Vec<_> = kinds.iter().map(row).collect();
     output::print(&Table::new(headers.into_iter().take(width)).render(&rows, !args.no_headers))
+}
+
+/// Prints the group versions. It asks the REST API, because discovery over gRPC has only the stored kinds.
+pub async fn versions(global: &Global) -> Result<(), CliError> {
+    const MAX_REPLY_BYTES: usize = 16 << 20;
+    let get = |mut channel: trellis_proto::client::Chan| async move {
+        let request = hyper::Request::get("/apis").body(Body::empty()).map_err(|e| Status::from_error(e.into()))?;
+        std::future::poll_fn(|cx| channel.poll_ready(cx)).await?;
+        let (head, body) = channel.call(request).await?.into_parts();
+        let body = Limited::new(body, MAX_REPLY_BYTES).collect().await.map_err(Status::from_error)?.to_bytes();
+        let list = serde_json::from_slice::<APIGroupList>(&body);
+        list.map_err(|_| Status::internal(format!("GET /apis returned {} and no list of groups", head.status)))
+    };
+    let versions = Session::open(global).conn()?.call(get).await?.groups.into_iter().flat_map(|group| group.versions);
+    let mut names: Vec<String> = versions.map(|version| version.group_version).chain(["v1".to_owned()]).collect();
+    names.sort();
+    output::print(&output::escaped(&(names.join("\n") + "\n")))
 }

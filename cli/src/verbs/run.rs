@@ -59,6 +59,9 @@ pub struct Args {
     /// Use COMMAND as the entrypoint, not as arguments to the image's entrypoint
     #[arg(long)]
     command: bool,
+    /// Run the container in privileged mode
+    #[arg(long)]
+    privileged: bool,
     /// Pass stdin to the container; implies --attach
     #[arg(short = 'i', long)]
     stdin: bool,
@@ -227,6 +230,7 @@ fn pod(args: &Args) -> Result<Value, String> {
         ("stdin", args.stdin, json!(true)),
         ("stdinOnce", args.stdin && !args.leave_stdin_open, json!(true)),
         ("tty", args.tty, json!(true)),
+        ("securityContext", args.privileged, json!({"privileged": true})),
     ] {
         if is_set {
             container[field] = value;
@@ -318,6 +322,8 @@ mod tests {
         let entry = made("web --image=x --command --labels=a=b,c= -- sh -c y").unwrap();
         assert_eq!(entry["spec"]["containers"][0]["command"], json!(["sh", "-c", "y"]));
         assert_eq!(entry["metadata"]["labels"], json!({"a": "b", "c": ""}));
+        let privileged = made("s --image=x --privileged").unwrap();
+        assert_eq!(privileged["spec"]["containers"][0]["securityContext"], json!({"privileged": true}));
         let shell = made("s --image=x -it --rm -- sh").unwrap();
         let container =
             json!({"name": "s", "image": "x", "args": ["sh"], "stdin": true, "stdinOnce": true, "tty": true});

@@ -15,6 +15,7 @@ use crate::{output, target};
 pub const EXAMPLES: &str = "Examples:
   trellis why                         # everything that is wrong in the namespace
   trellis why -A                      # and in the cluster
+  trellis why web                     # whatever has this name
   trellis why deployment/web
   trellis why service/web
   trellis why https://shop.example.com/cart
@@ -24,7 +25,7 @@ pub const EXAMPLES: &str = "Examples:
 #[derive(clap::Args, Debug)]
 pub struct Args {
     /// A URL, workload, Pod, Service, Ingress, Gateway, route, NetworkPolicy, autoscaler, claim, Namespace or Node [default: the whole namespace]
-    #[arg(value_name = "TYPE/NAME | TYPE NAME", num_args = 1..=2)]
+    #[arg(value_name = "NAME | TYPE/NAME | TYPE NAME", num_args = 1..=2)]
     object: Vec<String>,
     /// Examine all namespaces, the nodes and the control plane
     #[arg(short = 'A', long, conflicts_with = "object")]
@@ -50,12 +51,52 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         let report = Box::pin(trellis_diagnose::examine_url(session.conn()?, &session.namespace, &url)).await;
         return print(&args, &report.map_err(failure)?);
     }
+    if let [name] = &args.object[..]
+        && !name.contains('/')
+    {
+        return by_name(&session, &args, name).await;
+    }
     let (kind, name) = match &target::parse(session.kinds().await?, &args.object)?[..] {
         [target::Target { kind, name: Some(name), .. }] => (*kind, name.clone()),
         _ => return Err(CliError::Usage("name one object, such as deployment/web".into())),
     };
     let object = session.get(kind, &session.namespace, &name).await?;
     print(&args, &examine(&session, kind, &object).await?)
+}
+
+/// Whether the kind is completed, and searched for a name without a kind.
+pub(super) fn is_usual_subject(kind: Kind) -> bool {
+    let others = [Kind::SERVICE, Kind::CLAIM, Kind::NODE, Kind::INGRESS, Kind::NETWORK_POLICY, Kind::AUTOSCALER];
+    others.contains(&kind) || kind.pod_spec_pointer().is_some() && kind.name() != "PodTemplate"
+}
+
+/// Diagnoses each object of this name that the user may read.
+async fn by_name(session: &Session, args: &Args, name: &str) -> Result<(), CliError> {
+    let mut found = Vec::new();
+    for kind in session.kinds().await?.iter().filter(|kind| is_usual_subject(*kind)) {
+        match session.get(kind, &session.namespace, name).await {
+            Err(error) if error.is_not_found() || error.is_forbidden_regardless_of_quota() => {}
+            object => found.push((kind, object?)),
+        }
+    }
+    if found.is_empty() && session.kinds().await?.expand(name).is_ok() {
+        return Err(CliError::Usage("name one object, such as deployment/web".into()));
+    }
+    if found.is_empty() {
+        let message = format!("found no workload, Pod, Service or similar object named {name:?}; try TYPE/NAME");
+        return Err(tonic::Status::not_found(message).into());
+    }
+    if found.len() > 1 && args.output.is_some() {
+        let names = found.iter().map(|(kind, _)| format!("{}/{name}", kind.qualified_singular()));
+        return Err(CliError::Usage(format!("--output needs one object: {}", Vec::from_iter(names).join(" or "))));
+    }
+    for (index, (kind, object)) in found.iter().enumerate() {
+        if index > 0 {
+            output::print("\n")?;
+        }
+        print(args, &examine(session, *kind, object).await?)?;
+    }
+    Ok(())
 }
 
 fn print(args: &Args, result: &(impl serde::Serialize + std::fmt::Display)) -> Result<(), CliError> {

@@ -18,9 +18,6 @@ use crate::session::{Query, Session, identity};
 const FIRST_ANSWER: Duration = Duration::from_secs(1);
 /// A cluster that has answered gets this long for a list.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
-/// The kinds that `why` takes.
-const DIAGNOSED: [Kind; 6] =
-    [Kind::SERVICE, Kind::CLAIM, Kind::NODE, Kind::INGRESS, Kind::NETWORK_POLICY, Kind::AUTOSCALER];
 
 #[derive(Clone, Copy)]
 enum Wanted {
@@ -149,7 +146,7 @@ impl Source<'_> {
         self.kinds.iter().filter(|kind| {
             let runs_pods = kind.pod_spec_pointer().is_some() && kind.name() != "PodTemplate";
             match self.at.path[..] {
-                ["why"] => runs_pods || DIAGNOSED.contains(kind),
+                ["why"] => crate::verbs::why::is_usual_subject(*kind),
                 ["scale" | "autoscale"] => kind.has_subresource("scale"),
                 ["rollout", ..] => [Kind::DEPLOYMENT, Kind::STATEFUL_SET, Kind::DAEMON_SET].contains(kind),
                 ["set", ..] if self.at.arg.is_positional() => runs_pods,

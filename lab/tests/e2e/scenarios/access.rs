@@ -97,6 +97,10 @@ pub fn as_a_user(cluster: &mut Cluster) -> Outcome {
     [&*exec, "get secrets", "get pods -A", "top nodes", "scale deployment web --replicas=2"]
         .into_iter()
         .for_each(refused);
+    assert!(jane("why web").ok().contains("deployment/web"));
+    let check = jane(&format!("check -f {}", cluster.folder().join("web.json").display()));
+    assert!(check.stderr.contains("you may not list") && check.stderr.contains("nodes"), "{check:?}");
+    assert!(check.ok().contains("1 run unchanged"));
     let answer = jane("auth can-i create pods --subresource=exec");
     assert_eq!((answer.code, &*answer.stdout), (1, "no\n"));
 
