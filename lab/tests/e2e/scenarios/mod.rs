@@ -30,6 +30,7 @@ mod disruption;
 mod dns;
 mod ecosystem;
 mod evacuation;
+mod fabric8;
 mod faults;
 mod flows;
 mod from_k3s;
@@ -133,6 +134,7 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (hosts::SCENARIOS, &[]),
     (support_bundle::SCENARIOS, &[]),
     (&[], grpc_clients::LONG),
+    (&[], fabric8::LONG),
     (salvage::SCENARIOS, &[]),
     (pressure::SCENARIOS, pressure::LONG),
     (chaos_reports::SCENARIOS, chaos_reports::LONG),
