@@ -133,9 +133,9 @@ fn first_rules(report: &Report) -> String {
 #[test]
 fn the_manual_lists_every_rule() {
     let page =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/migrate/check-rules.md")).unwrap();
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/check-rules.md")).unwrap();
     for rule in trellis_model::warnings::rules::ALL.iter().chain(crate::rules::ALL) {
-        assert!(page.contains(&format!("| `{}` |", rule.name)), "docs/migrate/check-rules.md lacks {}", rule.name);
+        assert!(page.contains(&format!("| `{}` |", rule.name)), "docs/reference/check-rules.md lacks {}", rule.name);
     }
 }
 
