@@ -98,7 +98,7 @@ fn check_metrics(cluster: &Cluster, examples: &Path) {
         run(Command::new("promtool").args(["check", "metrics"]).stdin(fs::File::open(file).unwrap()), LIMIT).ok();
         exported.extend(text.lines().filter(|line| line.starts_with("# TYPE")).flat_map(|line| [line, "\n"]));
     }
-    let manual = fs::read_to_string(repository().join("docs/diagnose/monitoring.md")).unwrap();
+    let manual = fs::read_to_string(repository().join("docs/reference/metrics.md")).unwrap();
     for name in metric_names(&exported) {
         assert!(metric_names(&manual).any(|documented| documented == name), "{name} is not documented");
     }
