@@ -4,6 +4,7 @@ mod canonical;
 mod installer;
 mod lab_files;
 mod releases;
+mod snapshots;
 mod stateful;
 
 use std::{
@@ -68,6 +69,7 @@ const TEMPLATES: &[(RangeInclusive<u32>, &str, Body)] = &[
     (3..=ROLLBACK_LEVEL, "an_upgrade_from_level_{level}_keeps_data_and_can_be_rolled_back", stateful::rollback),
     (3..=ROLLBACK_LEVEL, "a_held_upgrade_from_level_{level}_is_rolled_back_and_finalized", installer::whole_cluster),
     (ROLLBACK_LEVEL..=ROLLBACK_LEVEL, "a_held_upgrade_works_with_one_member", installer::one_member),
+    (ROLLBACK_LEVEL..=ROLLBACK_LEVEL, "leadership_and_snapshots_move_between_releases", snapshots::move_both_ways),
 ];
 
 /// A release's programs, with the current ones in a subdirectory. Every node mounts this directory.
