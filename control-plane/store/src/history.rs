@@ -8,6 +8,12 @@ use super::{Key, Versioned};
 
 /// The entry of [`History::dropped`] that applies to every kind.
 const ALL_KINDS: &str = "";
+/// Events age in steps of logged time, so that applying needs no clock.
+const STEP_MILLIS: u64 = 20_000;
+/// Five minutes, as in Kubernetes.
+const MAX_AGE_STEPS: usize = 15;
+/// A longer gap between two commands may be a jump of the clock, which must not end every watch.
+const MAX_STEPS_AT_ONCE: u64 = 8;
 
 /// One change of one object.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,7 +47,7 @@ impl Event {
     }
 }
 
-/// How much history a member keeps. Memory only: no outcome depends on it.
+/// How much of the last five minutes a member keeps. Memory only: no outcome depends on it.
 #[derive(Debug, Clone, Copy)]
 pub struct HistoryLimits {
     /// Most events.
@@ -68,11 +74,20 @@ pub(super) struct History {
     /// Per kind, the newest revision that is no longer here: a watch of a quiet kind stays
     /// valid however much other kinds churn.
     dropped: BTreeMap<String, u64>,
+    /// The revision at the end of each recent step. Snapshots omit it, so their events age from when they are loaded.
+    step_ends: VecDeque<u64>,
 }
 
 impl History {
     pub(super) fn new(limits: HistoryLimits) -> Self {
-        Self { events: VecDeque::new(), bytes: 0, limits, floor: 0, dropped: BTreeMap::new() }
+        Self {
+            events: VecDeque::new(),
+            bytes: 0,
+            limits,
+            floor: 0,
+            dropped: BTreeMap::new(),
+            step_ends: VecDeque::new(),
+        }
     }
 
     /// Restores what [`History::parts`] gave.
@@ -110,11 +125,22 @@ impl History {
         }
     }
 
+    /// Drops what has become too old. The logged time has advanced, and the store is still at `revision`.
+    pub(super) fn age(&mut self, from_millis: u64, to_millis: u64, revision: u64) {
+        let steps = to_millis / STEP_MILLIS - from_millis / STEP_MILLIS;
+        self.step_ends.extend((0..steps.min(MAX_STEPS_AT_ONCE)).map(|_| revision));
+        let expired = self.step_ends.len().saturating_sub(MAX_AGE_STEPS);
+        let end = self.step_ends.drain(..expired).next_back().unwrap_or(0);
+        self.drop_through(end);
+    }
+
     /// Drops everything up to the end of the last transaction that has such an event.
     pub(super) fn compact_through(&mut self, matches: impl Fn(&Event) -> bool) {
-        let Some(end) = self.events.iter().rev().find(|event| matches(event)).map(|event| event.txn_end) else {
-            return;
-        };
+        let last = self.events.iter().rev().find(|event| matches(event));
+        self.drop_through(last.map_or(0, |event| event.txn_end));
+    }
+
+    fn drop_through(&mut self, end: u64) {
         while self.events.front().is_some_and(|event| event.revision <= end) {
             self.drop_first();
         }

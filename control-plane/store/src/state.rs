@@ -59,6 +59,7 @@ impl State {
         let before = self.logged_millis;
         self.logged_millis = before.max(command.now_millis);
         self.requests.age(before, self.logged_millis);
+        self.history.age(before, self.logged_millis, self.revision);
         if let Err(limit) = command.check_limits() {
             return Outcome::TooLarge(limit);
         }

@@ -283,6 +283,42 @@ async fn a_watcher_that_falls_behind_is_told_and_a_quiet_kind_stays_valid() {
     assert!(matches!(store.list("Pod", None, None, 0, Some(99)), Err(RevisionError::NotYet { .. })));
 }
 
+fn write_at(store: &Store, kind: &str, name: &str, second: u64) {
+    let op = put(key(kind, "", name), When::Always, stored("u", &second.to_string()));
+    store.apply_commands(vec![(1, Command::new(second * 1_000, vec![op]))]);
+}
+
+#[test]
+fn the_history_keeps_five_minutes_and_quiet_watches_resume() {
+    let store = Store::default();
+    write_at(&store, "Node", "quiet", 0);
+    write_at(&store, "Lease", "quiet", 0);
+    let named = WatchFilter { name: Some("quiet".into()), ..WatchFilter::kind("Lease") };
+    drop(store.watch(named.clone(), 2).unwrap());
+    for second in 1..=3_600 {
+        write_at(&store, "Lease", "busy", second);
+        let events = store.stats().events as u64;
+        assert!((second.min(300)..=322).contains(&events), "{events} events after {second} s");
+    }
+    assert!(store.watch(WatchFilter::kind("Lease"), store.revision() - 330).is_err());
+    for (filter, kind) in [(WatchFilter::kind("Node"), "Node"), (named, "Lease")] {
+        let mut resumed = store.watch(filter, 2).unwrap();
+        write_at(&store, kind, "quiet", 3_600);
+        assert_eq!(resumed.poll().unwrap().events.len(), 1, "{kind}");
+    }
+}
+
+#[test]
+fn one_jump_of_the_clock_keeps_the_history_and_an_idle_cluster_sheds_it() {
+    const YEAR: u64 = 365 * 86_400;
+    let store = Store::default();
+    (1..=100).for_each(|second| write_at(&store, "Lease", "a", second));
+    write_at(&store, "Lease", "a", YEAR);
+    assert_eq!(store.stats().events, 101);
+    write_at(&store, "Node", "a", YEAR + 300);
+    assert_eq!(store.stats().events, 2);
+}
+
 /// Writes one object of `bytes` again and again.
 fn churn(store: &Store, name: &str, bytes: usize, i: usize) {
     let text = format!("{i:05}{}", "x".repeat(bytes));
