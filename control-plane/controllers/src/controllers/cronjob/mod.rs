@@ -13,7 +13,7 @@ use std::time::Duration;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
-use k8s_openapi::jiff::Timestamp;
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use trellis_model::Resource;
 use trellis_model::batch::{self, Schedule};
 
@@ -25,6 +25,8 @@ const COMPONENT: &str = "cronjob-controller";
 const SCHEDULED_TIMESTAMP: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// Timers are monotonic and schedules follow the wall clock; this bounds the error after a step of the latter.
 const MAX_TIMER: Duration = Duration::from_secs(60);
+/// A time further ahead came from a wrong clock. Waiting for a nearer one keeps a slow leader from repeating a run.
+const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_hours(1);
 /// Old Jobs deleted in one transaction.
 const BURST: usize = 100;
 
@@ -33,6 +35,8 @@ const BURST: usize = 100;
 pub struct CronJobController {
     /// Why a CronJob's run has not started, so that each reason is recorded once.
     reported: HashMap<ObjectKey, EventRecord>,
+    /// Replaces a last run that lies in the future. It is not stored, because the wrong clock may be this leader's.
+    counting_from: HashMap<ObjectKey, Timestamp>,
 }
 
 impl Controller for CronJobController {
@@ -46,14 +50,22 @@ impl Controller for CronJobController {
 
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
         let (cache, reported) = (cx.cache, self.reported.remove(key));
+        let counting_from = self.counting_from.remove(key);
         let Some(cron) = cache.by_key::<CronJob>(key).filter(|cron| !cron.deleting()) else { return Plan::default() };
         let Some(spec) = &cron.object.spec else { return Plan::default() };
         let jobs = cache.owned_by::<Job>(cron.uid());
+        let last_run = cron.object.status.as_ref().and_then(|status| status.last_schedule_time.as_ref());
+        let previous = last_run.or(cron.object.metadata.creation_timestamp.as_ref());
+        let mut previous = previous.map_or(cx.now.wall, |time| time.0);
+        if !is_plausible(previous, cx.now) {
+            previous = counting_from.filter(|time| is_plausible(*time, cx.now)).unwrap_or(cx.now.wall);
+            self.counting_from.insert(key.clone(), previous);
+        }
         // In a transaction of its own, which commits even if admission refuses the next Job.
-        let mut plan = housekeeping(cron, spec, &jobs);
+        let mut plan = housekeeping(cron, spec, &jobs, cx.now);
         if plan.writes.is_empty()
             && spec.suspend != Some(true)
-            && let Err(obstacle) = start_due_run(cron, spec, cache, cx.now, &mut plan)
+            && let Err(obstacle) = start_due_run(cron, spec, previous, cache, cx.now, &mut plan)
         {
             if reported.as_ref() != Some(&*obstacle) {
                 cx.record((*obstacle).clone());
@@ -70,6 +82,10 @@ impl Controller for CronJobController {
     }
 }
 
+fn is_plausible(time: Timestamp, now: &Now) -> bool {
+    time.duration_since(now.wall) <= MAX_CLOCK_SKEW
+}
+
 fn event(cron: &Item<CronJob>, reason: &'static str, message: String) -> EventRecord {
     EventRecord::new(Resource::CronJob, &cron.object.metadata, COMPONENT, reason, message)
 }
@@ -79,7 +95,9 @@ fn with_status(cron: &Item<CronJob>, status: CronJobStatus) -> Write {
 }
 
 /// Brings the status up to date with the Jobs, and applies the history limits.
-fn housekeeping(cron: &Item<CronJob>, spec: &CronJobSpec, jobs: &[Arc<Item<Job>>]) -> Plan {
+fn housekeeping(cron: &Item<CronJob>, spec: &CronJobSpec, jobs: &[Arc<Item<Job>>], now: &Now) -> Plan {
+    // What a wrong clock dated in the future has happened before all else.
+    let recency = |time: &Time| (is_plausible(time.0, now), time.0);
     let mut plan = Plan::default();
     let old = cron.object.status.clone().unwrap_or_default();
     let mut active = Vec::new();
@@ -99,7 +117,7 @@ fn housekeeping(cron: &Item<CronJob>, spec: &CronJobSpec, jobs: &[Arc<Item<Job>>
     let status = CronJobStatus {
         active: Some(active).filter(|active| !active.is_empty()),
         last_schedule_time: old.last_schedule_time.clone(),
-        last_successful_time: completions.max().max(old.last_successful_time.clone()),
+        last_successful_time: completions.chain(old.last_successful_time.clone()).max_by_key(recency),
     };
     if status != old {
         plan.writes.push(with_status(cron, status));
@@ -107,7 +125,7 @@ fn housekeeping(cron: &Item<CronJob>, spec: &CronJobSpec, jobs: &[Arc<Item<Job>>
     for (end, limit) in [("Complete", spec.successful_jobs_history_limit), ("Failed", spec.failed_jobs_history_limit)] {
         let ended = jobs.iter().filter(|job| !job.deleting() && batch::true_condition(&job.object, end).is_some());
         let mut ended: Vec<_> = ended.collect();
-        ended.sort_by_key(|job| job.object.status.as_ref().and_then(|status| status.start_time.clone()));
+        ended.sort_by_key(|job| job.object.status.as_ref().and_then(|status| status.start_time.as_ref()).map(recency));
         let keep = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
         ended.truncate(ended.len().saturating_sub(keep).min(BURST));
         ended.into_iter().for_each(|job| delete(cron, job, &mut plan));
@@ -124,6 +142,7 @@ fn delete(cron: &Item<CronJob>, job: &Item<Job>, plan: &mut Plan) {
 fn start_due_run(
     cron: &Item<CronJob>,
     spec: &CronJobSpec,
+    previous: Timestamp,
     cache: &Cache,
     now: &Now,
     plan: &mut Plan,
@@ -133,8 +152,6 @@ fn start_due_run(
     let schedule = Schedule::parse(&spec.schedule).map_err(|why| warning("UnparseableSchedule", why))?;
     let zone = batch::time_zone(spec.time_zone.as_deref()).map_err(|why| warning("UnknownTimeZone", why))?;
     let mut status = cron.object.status.clone().unwrap_or_default();
-    let previous = status.last_schedule_time.as_ref().or(cron.object.metadata.creation_timestamp.as_ref());
-    let previous = previous.map_or(now.wall, |time| time.0);
     let due = schedule.latest(previous, now.wall, &zone);
     if let Some(next) = schedule.next_after(due.unwrap_or(previous), &zone) {
         plan.requeue(now.mono + next.duration_since(now.wall).unsigned_abs().min(MAX_TIMER));

@@ -87,6 +87,35 @@ fn the_history_keeps_the_latest_jobs_of_each_outcome() {
 }
 
 #[test]
+fn runs_resume_after_a_clock_that_was_ahead_is_corrected() {
+    for schedule in ["* * * * *", "@every 1m"] {
+        let mut sim = cluster(json!({"schedule": schedule, "successfulJobsHistoryLimit": 1}));
+        sim.now.wall = "2101-01-01T12:00:00Z".parse().unwrap();
+        wait(&mut sim, 60);
+        end_pods(&mut sim, "Succeeded");
+        assert_eq!(runs(&sim), [721], "{schedule}");
+        sim.now.wall = "2100-01-01T00:04:00Z".parse().unwrap();
+        (0..2).for_each(|_| wait(&mut sim, 60));
+        end_pods(&mut sim, "Succeeded");
+        assert_eq!(runs(&sim), [6], "{schedule}");
+        let status = sim.find::<CronJob>("default", "c").unwrap().status.unwrap();
+        assert!(status.last_successful_time.unwrap() <= sim.now.time(), "{schedule}");
+    }
+}
+
+#[test]
+fn a_clock_that_is_behind_for_a_while_repeats_no_run() {
+    for (schedule, behind) in [("* * * * *", "2099-12-31T23:30:00Z"), ("@daily", "2090-01-01T12:00:00Z")] {
+        let mut sim = cluster(json!({"schedule": schedule}));
+        for time in [behind, "2099-12-31T23:58:30Z"] {
+            sim.now.wall = time.parse().unwrap();
+            (0..2).for_each(|_| wait(&mut sim, 60));
+            assert!(runs(&sim).is_empty(), "{schedule} at {time}");
+        }
+    }
+}
+
+#[test]
 fn a_change_of_leader_neither_doubles_nor_drops_a_run() {
     for seed in 0..rounds(3, 8) {
         let mut sim = cluster(json!({}));
