@@ -38,7 +38,7 @@ pub mod watch;
 pub mod writer;
 
 pub use cache::summary::Phase;
-pub use cache::{Cache, Change, Index, PodSummary, bound_since};
+pub use cache::{Cache, Change, CrdSummary, Index, PodSummary, bound_since};
 pub use controller::{Context, Controller, Priority};
 pub use engine::{Engine, Transaction};
 pub use input::{InputSource, Polled};

@@ -1,10 +1,12 @@
 //! Type-checks each generation of a ValidatingAdmissionPolicy, and writes the warnings to its status.
 
-use k8s_openapi::api::admissionregistration::v1::{TypeChecking, ValidatingAdmissionPolicy};
+use k8s_openapi::api::admissionregistration::v1::{
+    TypeChecking, ValidatingAdmissionPolicy, ValidatingAdmissionPolicySpec,
+};
 use trellis_apiserver::admission::type_warnings;
-use trellis_apiserver::crd::{CustomResourceDefinition, is_established};
+use trellis_apiserver::crd::is_established;
 
-use crate::reconcile::{Context, Controller, ObjectKey, Plan, Watch};
+use crate::reconcile::{Cached as _, Context, Controller, CrdSummary, ObjectKey, Plan, Watch};
 
 /// See the module.
 #[derive(Debug)]
@@ -16,7 +18,7 @@ impl Controller for PolicyStatusController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::primary::<ValidatingAdmissionPolicy>(), Watch::observed::<CustomResourceDefinition>()]
+        vec![Watch::primary::<ValidatingAdmissionPolicy>(), Watch::observed::<CrdSummary>()]
     }
 
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
@@ -28,12 +30,21 @@ impl Controller for PolicyStatusController {
         if status.observed_generation >= metadata.generation {
             return Plan::default();
         }
-        let definitions = cx.cache.all::<CustomResourceDefinition>().map(|crd| &crd.object);
-        let warnings = type_warnings(spec, definitions.filter(|crd| is_established(crd)));
+        let definitions = cx.cache.all::<CrdSummary>().map(|crd| &crd.object);
+        let named = definitions.filter(|crd| is_established(crd) && may_name(spec, crd));
+        let decoded: Vec<_> = named.map(CrdSummary::to_object).collect();
+        let warnings = type_warnings(spec, decoded.iter());
         status.observed_generation = metadata.generation;
         status.type_checking = Some(TypeChecking { expression_warnings: Some(warnings).filter(|all| !all.is_empty()) });
         Plan::new([policy.update(ValidatingAdmissionPolicy { status: Some(status), ..policy.object.clone() })])
     }
+}
+
+fn may_name(policy: &ValidatingAdmissionPolicySpec, crd: &CrdSummary) -> bool {
+    let rules = policy.match_constraints.iter().flat_map(|constraints| constraints.resource_rules.iter().flatten());
+    let mut resources = rules.flat_map(|rule| rule.resources.iter().flatten());
+    let params = policy.param_kind.as_ref().and_then(|params| params.kind.as_ref());
+    params == Some(&crd.spec.names.kind) || resources.any(|resource| *resource == crd.spec.names.plural)
 }
 
 #[cfg(test)]

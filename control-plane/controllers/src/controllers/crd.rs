@@ -14,9 +14,12 @@ use trellis_apiserver::crd::{CustomResourceDefinition, is_established};
 use trellis_model::{CRD_FINALIZER, Resource, conditions};
 
 use super::gc;
-use crate::reconcile::{Cache, Change, Context, Controller, Index, Item, MetaEdit, Now, ObjectKey, Plan, Watch, Write};
+use crate::reconcile::{
+    Cache, Cached as _, Change, Context, Controller, CrdSummary, Index, Item, MetaEdit, Now, ObjectKey, Plan, Watch,
+    Write,
+};
 
-type Crd = Item<CustomResourceDefinition>;
+type Crd = Item<CrdSummary>;
 
 const CRD: Resource = Resource::CustomResourceDefinition;
 /// Resources deleted in one transaction.
@@ -25,10 +28,10 @@ const BURST: usize = 250;
 const GROUP_KEY: &str = "group";
 
 /// By group, the definitions whose status may have to change.
-const UNSETTLED: Index<CustomResourceDefinition> =
+const UNSETTLED: Index<CrdSummary> =
     Index::new("unsettled", |crd| Vec::from_iter((!is_settled(crd)).then(|| crd.object.spec.group.clone())));
 /// By each name that a definition holds, see [`NameClass::key`].
-const BY_ACCEPTED_NAME: Index<CustomResourceDefinition> = Index::new("accepted-name", |crd| {
+const BY_ACCEPTED_NAME: Index<CrdSummary> = Index::new("accepted-name", |crd| {
     let Some(names) = accepted_names(crd) else { return Vec::new() };
     let group = &crd.object.spec.group;
     let resources = [&names.plural].into_iter().chain(&names.singular).chain(names.short_names.iter().flatten());
@@ -37,7 +40,7 @@ const BY_ACCEPTED_NAME: Index<CustomResourceDefinition> = Index::new("accepted-n
     keys.into_iter().collect()
 });
 /// Established definitions by `KIND.GROUP`.
-pub const BY_KIND: Index<CustomResourceDefinition> = Index::new("kind", |crd| {
+pub const BY_KIND: Index<CrdSummary> = Index::new("kind", |crd| {
     let spec = &crd.object.spec;
     Vec::from_iter(is_established(&crd.object).then(|| format!("{}.{}", spec.names.kind, spec.group)))
 });
@@ -95,8 +98,8 @@ impl Controller for CrdController {
     fn watches(&self) -> Vec<Watch> {
         let group = |crd: &Crd, _: &Cache| vec![ObjectKey::new(CRD, GROUP_KEY, crd.object.spec.group.as_str())];
         vec![
-            Watch::primary::<CustomResourceDefinition>(),
-            Watch::mapped::<CustomResourceDefinition>(group),
+            Watch::primary::<CrdSummary>(),
+            Watch::mapped::<CrdSummary>(group),
             Watch::indexed(&UNSETTLED),
             Watch::indexed(&BY_ACCEPTED_NAME),
             Watch::indexed(&BY_KIND),
@@ -116,7 +119,7 @@ impl Controller for CrdController {
         if *key.namespace == *GROUP_KEY {
             return Plan::new(next_status(cx.cache, &key.name, cx.now));
         }
-        let deleted = cx.cache.by_key::<CustomResourceDefinition>(key).filter(|crd| crd.deleting());
+        let deleted = cx.cache.by_key::<CrdSummary>(key).filter(|crd| crd.deleting());
         deleted.map(|crd| finalize(cx.cache, crd, cx.now)).unwrap_or_default()
     }
 }
@@ -150,7 +153,7 @@ fn next_status(cache: &Cache, group: &str, now: &Now) -> Option<Write> {
         };
         let status = status(crd, is_taken, now);
         (Some(&status) != crd.object.status.as_ref())
-            .then(|| crd.update(CustomResourceDefinition { status: Some(status), ..crd.object.clone() }))
+            .then(|| crd.update(CustomResourceDefinition { status: Some(status), ..crd.object.to_object() }))
     })
 }
 

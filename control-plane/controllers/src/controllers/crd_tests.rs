@@ -60,6 +60,17 @@ fn established(sim: &Sim) -> Vec<String> {
 }
 
 #[test]
+fn the_cache_holds_no_schema_and_a_status_update_keeps_it() {
+    let mut sim = Sim::with_nodes(1);
+    sim.apply(definition("widgets", "Widget"));
+    sim.converge();
+    assert_eq!(established(&sim), ["widgets"]);
+    assert!(sim.list::<CustomResourceDefinition>()[0].spec.versions[0].schema.is_some());
+    let cached = sim.engine.cache().get::<CrdSummary>("", "widgets.example.com").unwrap();
+    assert!(is_established(&cached.object) && cached.object.spec.versions[0].schema.is_none());
+}
+
+#[test]
 fn one_definition_holds_a_kind_until_it_is_gone() {
     for seed in 0..4 {
         let mut sim = Sim::with_nodes(1);

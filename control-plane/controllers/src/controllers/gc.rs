@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_apiserver::admission::set_propagation;
-use trellis_apiserver::crd::{CustomResourceDefinition, is_established};
+use trellis_apiserver::crd::is_established;
 use trellis_apiserver::names::{LEVEL_4_SINCE, LEVEL_5_SINCE, LEVEL_6_SINCE};
 use trellis_apiserver::ops::admit::{FOREGROUND, ORPHAN};
 use trellis_apiserver::ops::delete::KEPT_NAMESPACES;
@@ -40,8 +40,8 @@ use super::pods;
 use crate::reconcile::cache::{Meta, Owner};
 use crate::reconcile::writer::count_of;
 use crate::reconcile::{
-    Cache, Change, Context, Controller, EventRecord, Item, MetaEdit, Now, ObjectKey, Plan, PodSummary, Priority, Watch,
-    Write, Written,
+    Cache, Change, Context, Controller, CrdSummary, EventRecord, Item, MetaEdit, Now, ObjectKey, Plan, PodSummary,
+    Priority, Watch, Write, Written,
 };
 
 /// Dependents changed in one transaction.
@@ -141,7 +141,7 @@ impl Controller for GarbageCollector {
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
         let cache = cx.cache;
-        let established = |crd: &Arc<Item<CustomResourceDefinition>>| is_established(&crd.object);
+        let established = |crd: &Arc<Item<CrdSummary>>| is_established(&crd.object);
         if change.before().is_some_and(|crd| established(crd) != change.after().is_some_and(established)) {
             self.scan(cx);
         }

@@ -6,10 +6,10 @@ use std::any::Any;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{APIService, APIServiceSpec};
-use trellis_apiserver::crd::{CustomResourceDefinition, is_established};
+use trellis_apiserver::crd::is_established;
 use trellis_model::Resource;
 
-use crate::reconcile::{Cache, Context, Controller, ObjectKey, Plan, Watch, Write};
+use crate::reconcile::{Cache, Context, Controller, CrdSummary, ObjectKey, Plan, Watch, Write};
 
 const MANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
 
@@ -26,7 +26,7 @@ fn key(group: &str, version: &str) -> ObjectKey {
 }
 
 fn is_defined(cache: &Cache, group: &str, version: &str) -> bool {
-    let mut definitions = cache.all::<CustomResourceDefinition>().map(|item| &item.object);
+    let mut definitions = cache.all::<CrdSummary>().map(|item| &item.object);
     definitions.any(|crd| {
         crd.spec.group == group
             && is_established(crd)
@@ -58,7 +58,7 @@ impl Controller for LocalApiServices {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        let definitions = Watch::mapped::<CustomResourceDefinition>(|crd, _| {
+        let definitions = Watch::mapped::<CrdSummary>(|crd, _| {
             let spec = &crd.object.spec;
             spec.versions.iter().map(|version| key(&spec.group, &version.name)).collect()
         });
@@ -70,7 +70,7 @@ impl Controller for LocalApiServices {
         let cache = cx.cache;
         built_in.0.iter().for_each(|(group, version)| cx.enqueue(key(group, version)));
         cache.all::<APIService>().for_each(|service| cx.enqueue(service.key()));
-        for spec in cache.all::<CustomResourceDefinition>().map(|crd| &crd.object.spec) {
+        for spec in cache.all::<CrdSummary>().map(|crd| &crd.object.spec) {
             spec.versions.iter().for_each(|version| cx.enqueue(key(&spec.group, &version.name)));
         }
         self.0 = Some(built_in.clone());

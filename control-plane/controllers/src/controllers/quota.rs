@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaStatus, Service};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use trellis_apiserver::crd::{CustomResourceDefinition, is_established};
+use trellis_apiserver::crd::is_established;
 use trellis_model::Resource;
 use trellis_model::quota::{self, Usage};
 
-use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, PodSummary, Watch};
+use crate::reconcile::{Cache, Change, Context, Controller, CrdSummary, Item, ObjectKey, Plan, PodSummary, Watch};
 
 /// See the module.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl Controller for QuotaController {
             Watch::primary::<ResourceQuota>(),
             Watch::observed::<Service>(),
             Watch::observed::<PersistentVolumeClaim>(),
-            Watch::observed::<CustomResourceDefinition>().optional(),
+            Watch::observed::<CrdSummary>().optional(),
             Watch::all_metadata(),
         ]
     }
@@ -38,7 +38,7 @@ impl Controller for QuotaController {
     }
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
-        if change.is::<CustomResourceDefinition>() || change.flips_node_lost() {
+        if change.is::<CrdSummary>() || change.flips_node_lost() {
             self.start(cx);
         } else if may_change_usage(change) {
             let cache = cx.cache;
@@ -134,7 +134,7 @@ fn usage(cache: &Cache, item: &Item<ResourceQuota>) -> Usage {
 }
 
 fn counted_custom_kind(cache: &Cache, name: &str) -> Option<Resource> {
-    let definition = cache.get::<CustomResourceDefinition>("", quota::counted_definition(name)?);
+    let definition = cache.get::<CrdSummary>("", quota::counted_definition(name)?);
     let spec = &definition.filter(|definition| is_established(&definition.object))?.object.spec;
     Resource::of_stored(&spec.group, &spec.names.kind)
 }

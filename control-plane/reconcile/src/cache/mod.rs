@@ -5,6 +5,7 @@
 //! A change costs O(log objects) and one decode; a query costs O(log objects + results).
 
 mod counts;
+mod definition;
 pub mod meta;
 pub mod metadata;
 pub mod owners;
@@ -19,6 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 pub use counts::OwnerCounts;
 use counts::PodCounts;
+pub use definition::CrdSummary;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 pub use meta::{Meta, Owner};
 pub use metadata::MetadataCache;
@@ -304,7 +306,13 @@ impl Cache {
             } else {
                 // Controllers do not read managedFields, which would be the largest part of a decoded object.
                 let object = AnyObject::decode(key.kind, &without_managed_fields(json.clone())).map_err(failed)?;
-                (new_meta, new) = (Some(meta_of(object.meta())), (store.wrap)(revision, &object));
+                new_meta = Some(meta_of(object.meta()));
+                new = match object {
+                    AnyObject::CustomResourceDefinition(crd) => {
+                        Some(AnyItem::new(revision, CrdSummary::new(*crd, json.clone())))
+                    }
+                    other => (store.wrap)(revision, &other),
+                };
             }
         }
         let old = store.put(&key, new.as_ref());

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use trellis_apiserver::crd::CustomResourceDefinition;
 use trellis_model::{AnyObject, Resource, Typed};
 
 use crate::{Cached, Item, ObjectKey};
@@ -22,6 +23,7 @@ impl AnyItem {
 
     pub fn downcast<T: Cached>(&self) -> Option<&Arc<Item<T>>> {
         debug_assert!(TypeId::of::<T>() != TypeId::of::<Pod>(), "Pods are cached as PodSummary");
+        debug_assert!(TypeId::of::<T>() != TypeId::of::<CustomResourceDefinition>(), "use CrdSummary");
         self.0.downcast_ref()
     }
 }
