@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
+use bytes::Bytes;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinitionStatus;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -41,6 +42,12 @@ impl Definition {
     /// A served version; the preferred one if `version` is empty.
     pub fn version(&self, version: &str) -> Option<Resource> {
         self.resources().find(|resource| version.is_empty() || resource.version() == version)
+    }
+
+    /// The `openAPIV3Schema` of a served version, with its descriptions.
+    pub fn schema_json(&self, version: &str) -> Option<Bytes> {
+        let (_, schema) = self.versions.iter().find(|(resource, _)| resource.version() == version)?;
+        Some(schema.json.clone())
     }
 
     /// Compiles the schemas on another thread, so that their first use does not hold up an async one.
@@ -106,9 +113,10 @@ impl Catalog {
 
 /// The parts of a stored definition that serving needs. Schemas stay unparsed.
 #[derive(Deserialize)]
-struct Stored {
+struct Stored<'a> {
     metadata: Metadata,
-    spec: Spec,
+    #[serde(borrow)]
+    spec: Spec<'a>,
     #[serde(default)]
     status: CustomResourceDefinitionStatus,
 }
@@ -132,7 +140,7 @@ impl State {
             versions: Vec::new(),
         };
         match serde_json::from_slice(&stored.object.json) {
-            Ok(crd) => self.serve(crd, &mut definition),
+            Ok(crd) => self.serve(crd, stored, &mut definition),
             Err(error) => tracing::error!(name = stored.key.name, %error, "cannot decode a CustomResourceDefinition"),
         }
         let definition = Arc::new(definition);
@@ -150,7 +158,8 @@ impl State {
         schema
     }
 
-    fn serve(&mut self, Stored { metadata, mut spec, status }: Stored, definition: &mut Definition) {
+    fn serve(&mut self, crd: Stored<'_>, stored: &Versioned, definition: &mut Definition) {
+        let Stored { metadata, mut spec, status } = crd;
         definition.terminating = metadata.deletion_timestamp.is_some();
         definition.storage_version = spec.storage_version().map(str::to_owned);
         let is_established = conditions::is_true(status.conditions.as_ref(), "Established");
@@ -163,7 +172,7 @@ impl State {
         for version in versions.into_iter().filter(|version| version.served) {
             let info = version.info(&spec, &accepted);
             let compiled = self.shared_schema(version.schema_json());
-            let schema = Arc::new(VersionSchema::new(version, definition.revision, compiled));
+            let schema = Arc::new(VersionSchema::new(version, stored, compiled));
             match self.kinds.intern(info, &(schema.clone() as Arc<dyn CustomSchema>)) {
                 Some(resource) => definition.versions.push((resource, schema)),
                 None => tracing::error!(

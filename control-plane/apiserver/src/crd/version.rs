@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceColumnDefinition, CustomResourceDefinitionNames, CustomResourceSubresourceScale,
     CustomResourceSubresources, SelectableField,
@@ -15,6 +16,7 @@ use trellis_model::field::{FieldError, Path};
 use trellis_model::jsonpath::Template;
 use trellis_model::resource::{CustomInfo, CustomSchema, ScalePaths};
 use trellis_model::table;
+use trellis_store::Versioned;
 
 use super::CustomResourceDefinition;
 use super::schema::{Schema, Type};
@@ -29,16 +31,17 @@ const COLUMN_TYPES: &[&str] = &["boolean", "date", "integer", "number", "string"
 
 /// A definition's spec, with unparsed schemas.
 #[derive(Deserialize)]
-pub(super) struct Spec {
+pub(super) struct Spec<'a> {
     pub(super) group: String,
     names: CustomResourceDefinitionNames,
     scope: String,
-    pub versions: Vec<Version>,
+    #[serde(borrow)]
+    pub versions: Vec<Version<'a>>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Version {
+pub(super) struct Version<'a> {
     pub name: String,
     pub served: bool,
     #[serde(default)]
@@ -46,7 +49,8 @@ pub(super) struct Version {
     #[serde(default)]
     deprecated: bool,
     deprecation_warning: Option<String>,
-    schema: Option<Validation>,
+    #[serde(borrow)]
+    schema: Option<Validation<'a>>,
     #[serde(default)]
     subresources: CustomResourceSubresources,
     #[serde(default)]
@@ -56,9 +60,9 @@ pub(super) struct Version {
 }
 
 #[derive(Deserialize)]
-struct Validation {
-    #[serde(rename = "openAPIV3Schema")]
-    openapi: Option<Box<RawValue>>,
+struct Validation<'a> {
+    #[serde(borrow, rename = "openAPIV3Schema")]
+    openapi: Option<&'a RawValue>,
 }
 
 /// `.spec.replicas` as a JSON pointer.
@@ -66,14 +70,14 @@ pub(super) fn pointer(path: &str) -> String {
     path.replace('~', "~0").replace('/', "~1").replace('.', "/")
 }
 
-impl Spec {
+impl Spec<'_> {
     pub(super) fn storage_version(&self) -> Option<&str> {
         self.versions.iter().find(|version| version.storage).map(|version| version.name.as_str())
     }
 }
 
-impl Version {
-    pub(super) fn info(&self, spec: &Spec, accepted: &CustomResourceDefinitionNames) -> CustomInfo {
+impl Version<'_> {
+    pub(super) fn info(&self, spec: &Spec<'_>, accepted: &CustomResourceDefinitionNames) -> CustomInfo {
         let Spec { group, names: CustomResourceDefinitionNames { kind, plural, .. }, .. } = spec;
         let column = |c: &CustomResourceColumnDefinition| (c.name.to_uppercase(), c.priority.unwrap_or(0) > 0);
         let mut columns: Vec<(String, bool)> = self.additional_printer_columns.iter().map(column).collect();
@@ -107,11 +111,7 @@ impl Version {
     }
 
     pub(super) fn schema_json(&self) -> &str {
-        self.schema.as_ref().and_then(|schema| schema.openapi.as_ref()).map_or("", |raw| raw.get())
-    }
-
-    fn openapi(&self) -> Option<Value> {
-        serde_json::from_str(self.schema_json()).ok()
+        self.schema.as_ref().and_then(|schema| schema.openapi).map_or("", RawValue::get)
     }
 
     /// `compiler` is `None` if the schema was accepted before.
@@ -122,24 +122,19 @@ impl Version {
         }
         let schema = match compiler {
             Some(compiler) => {
-                let (schema, errors) = Schema::compile(&self.openapi().unwrap_or_default(), &at, compiler, budget);
+                let openapi = serde_json::from_str(self.schema_json()).unwrap_or_default();
+                let (schema, errors) = Schema::compile(&openapi, &at, compiler, budget);
                 out.extend(errors);
                 schema
             }
             None if self.selectable_fields.is_empty() => Schema::default(),
-            None => self.compile_stored(),
+            None => compile_stored(self.schema_json().as_bytes()),
         };
         self.check_columns(&path.child("additionalPrinterColumns"), out);
         self.check_selectable_fields(&schema, &path.child("selectableFields"), out);
         if let Some(scale) = &self.subresources.scale {
             check_scale(scale, &path.child("subresources.scale"), out);
         }
-    }
-
-    /// Admission has reported the errors.
-    fn compile_stored(&self) -> Schema {
-        let openapi = self.openapi().unwrap_or_default();
-        Schema::compile(&openapi, &Path::default(), &mut Compiler::for_stored(), &Budget::default()).0
     }
 
     fn check_columns(&self, path: &Path, out: &mut Vec<FieldError>) {
@@ -188,6 +183,24 @@ impl Version {
     }
 }
 
+/// Admission has reported the errors.
+fn compile_stored(json: &[u8]) -> Schema {
+    let openapi = serde_json::from_slice(json).unwrap_or_default();
+    Schema::compile(&openapi, &Path::default(), &mut Compiler::for_stored(), &Budget::default()).0
+}
+
+fn remove_descriptions(schema: &mut Value) {
+    let Value::Object(keywords) = schema else { return };
+    keywords.shift_remove("description");
+    for (keyword, value) in keywords {
+        match (keyword.as_str(), value) {
+            ("properties", Value::Object(properties)) => properties.values_mut().for_each(remove_descriptions),
+            ("items" | "additionalProperties", child) => remove_descriptions(child),
+            _ => {}
+        }
+    }
+}
+
 fn check_scale(scale: &CustomResourceSubresourceScale, path: &Path, out: &mut Vec<FieldError>) {
     let selector = scale.label_selector_path.as_ref().filter(|text| !text.is_empty());
     for (field, text, roots) in [
@@ -220,11 +233,11 @@ impl SpecChange {
     /// Every problem in the schemas, columns, selectable fields and subresources. A schema that the stored definition
     /// already has is not checked again: an earlier release may have accepted it under other rules.
     pub(super) fn check(&self) -> Vec<FieldError> {
-        let spec: Spec = match serde_json::from_slice(&self.new) {
+        let spec: Spec<'_> = match serde_json::from_slice(&self.new) {
             Ok(spec) => spec,
             Err(error) => return vec![FieldError::type_invalid("spec", &error.to_string())],
         };
-        let old_versions = serde_json::from_slice(&self.old).map_or_else(|_| Vec::new(), |old: Spec| old.versions);
+        let old_versions = serde_json::from_slice(&self.old).map_or_else(|_| Vec::new(), |old: Spec<'_>| old.versions);
         let mut accepted: BTreeSet<&str> = old_versions.iter().map(Version::schema_json).collect();
         let (mut compiler, budget, mut out) = (Compiler::for_request(), Budget::default(), Vec::new());
         for (i, version) in spec.versions.iter().enumerate() {
@@ -240,26 +253,37 @@ impl SpecChange {
 
 /// A served version. Its schema is parsed and compiled on first use, as many definitions are large and unused.
 pub(super) struct VersionSchema {
-    version: Version,
+    /// Its `openAPIV3Schema`, which shares its memory with the store.
+    pub json: Bytes,
+    scale: Option<CustomResourceSubresourceScale>,
     revision: u64,
-    /// One for each printer column; `None` if its path is not supported.
-    columns: Vec<Option<Template>>,
+    /// The type and path of each printer column; `None` if the path is not supported.
+    columns: Vec<(String, Option<Template>)>,
+    /// For merging, so without descriptions.
     openapi: OnceLock<Value>,
     /// Shared with the other versions and revisions that have the same schema.
     compiled: Arc<OnceLock<Schema>>,
 }
 
 impl VersionSchema {
-    pub(super) fn new(version: Version, revision: u64, compiled: Arc<OnceLock<Schema>>) -> Self {
+    pub(super) fn new(version: Version<'_>, stored: &Versioned, compiled: Arc<OnceLock<Schema>>) -> Self {
         let parse = |column: &CustomResourceColumnDefinition| {
             Template::parse(&format!("{{{}}}", column.json_path)).ok().filter(Template::is_linear)
         };
-        let columns = version.additional_printer_columns.iter().map(parse).collect();
-        Self { version, revision, columns, openapi: OnceLock::new(), compiled }
+        let columns = version.additional_printer_columns.iter().map(|c| (c.type_.clone(), parse(c))).collect();
+        let json = stored.object.json.slice_ref(version.schema_json().as_bytes());
+        Self {
+            json,
+            scale: version.subresources.scale,
+            revision: stored.revision,
+            columns,
+            openapi: OnceLock::new(),
+            compiled,
+        }
     }
 
     pub(super) fn schema(&self) -> &Schema {
-        self.compiled.get_or_init(|| self.version.compile_stored())
+        self.compiled.get_or_init(|| compile_stored(&self.json))
     }
 
     pub(super) fn is_compiled(&self) -> bool {
@@ -269,7 +293,11 @@ impl VersionSchema {
 
 impl CustomSchema for VersionSchema {
     fn openapi(&self) -> &Value {
-        self.openapi.get_or_init(|| self.version.openapi().unwrap_or_default())
+        self.openapi.get_or_init(|| {
+            let mut schema = serde_json::from_slice(&self.json).unwrap_or_default();
+            remove_descriptions(&mut schema);
+            schema
+        })
     }
 
     fn revision(&self) -> u64 {
@@ -286,7 +314,7 @@ impl CustomSchema for VersionSchema {
 
     fn validate(&self, object: &Value, old: Option<&Value>, out: &mut Vec<FieldError>) {
         out.append(&mut self.schema().validate(object, old));
-        let Some(scale) = &self.version.subresources.scale else { return };
+        let Some(scale) = &self.scale else { return };
         for path in [&scale.spec_replicas_path, &scale.status_replicas_path] {
             let at = pointer(path);
             let changed = object.pointer(&at).filter(|new| old.and_then(|old| old.pointer(&at)) != Some(*new));
@@ -302,8 +330,7 @@ impl CustomSchema for VersionSchema {
         if self.columns.is_empty() {
             return vec![cell("date", &object["metadata"]["creationTimestamp"], now)];
         }
-        let columns = self.version.additional_printer_columns.iter().zip(&self.columns);
-        let cells = columns.map(|(column, path)| Some(cell(&column.type_, path.as_ref()?.first(object)?, now)));
+        let cells = self.columns.iter().map(|(type_, path)| Some(cell(type_, path.as_ref()?.first(object)?, now)));
         cells.map(Option::unwrap_or_default).collect()
     }
 }
@@ -317,5 +344,22 @@ fn cell(type_: &str, value: &Value, now: Timestamp) -> String {
         ("string", Value::String(text)) => text.clone(),
         ("string", _) | ("integer" | "number", Value::Number(_)) | ("boolean", Value::Bool(_)) => value.to_string(),
         _ => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    #[test]
+    fn descriptions_are_removed_but_not_fields_or_defaults_of_that_name() {
+        let text = json!({"description": "words", "type": "string"});
+        let default = json!({"description": "kept"});
+        let mut schema = json!({"description": "words", "default": default, "properties": {
+            "description": text, "list": {"items": text}, "map": {"additionalProperties": text}}});
+        super::remove_descriptions(&mut schema);
+        let text = json!({"type": "string"});
+        let fields = json!({"description": text, "list": {"items": text}, "map": {"additionalProperties": text}});
+        assert_eq!(schema, json!({"default": default, "properties": fields}));
     }
 }

@@ -80,7 +80,7 @@ impl Discovery for DiscoveryService {
             )))
         };
         let kind = Resource::ALL.into_iter().chain(self.ops.served()).find(named).ok_or_else(unknown)?;
-        let (name, schemas) = openapi::schemas_of(kind).await.map_err(status)?;
+        let (name, schemas) = openapi::schemas_of(&self.ops, kind).await.map_err(status)?;
         Ok(Response::new(api::GetSchemaReply { name, schemas: schemas.into() }))
     }
 

@@ -48,9 +48,11 @@ impl Message {
     /// The entries of an object whose names start with `prefix`, as pairs of a name and a value.
     fn entries(self, field: u64, object: &Value, prefix: &str, encode: fn(&Value) -> Self) -> Self {
         let entries = object.as_object().into_iter().flatten().filter(|(name, _)| name.starts_with(prefix));
-        entries.fold(self, |message, (name, value)| {
-            message.bytes(field, &new().bytes(1, name.as_bytes()).child(2, value, encode).0)
-        })
+        entries.fold(self, |message, (name, value)| message.entry(field, name, value, encode))
+    }
+
+    fn entry(self, field: u64, name: &str, value: &Value, encode: fn(&Value) -> Self) -> Self {
+        self.bytes(field, &new().bytes(1, name.as_bytes()).child(2, value, encode).0)
     }
 
     /// This message as the only field of another.
@@ -63,13 +65,19 @@ fn new() -> Message {
     Message::default()
 }
 
-pub(super) fn encode(document: &Value) -> Vec<u8> {
-    let message = new()
-        .text(1, &document["swagger"])
-        .child(2, &document["info"], |info| new().text(1, &info["title"]).text(2, &info["version"]))
-        .child(8, &document["paths"], |paths| new().entries(2, paths, "", path))
-        .child(9, &document["definitions"], schemas);
-    message.0
+/// Joins the results of [`path_entry`] and [`schema_entry`].
+pub(super) fn document(info: &Value, paths: Vec<Vec<u8>>, schemas: Vec<Vec<u8>>) -> Vec<u8> {
+    let [paths, schemas] = [paths, schemas].map(|entries| entries.concat());
+    let head = new().bytes(1, b"2.0").child(2, info, |info| new().text(1, &info["title"]).text(2, &info["version"]));
+    head.bytes(8, &paths).bytes(9, &schemas).0
+}
+
+pub(super) fn path_entry(name: &str, value: &Value) -> Vec<u8> {
+    new().entry(2, name, value, path).0
+}
+
+pub(super) fn schema_entry(name: &str, value: &Value) -> Vec<u8> {
+    new().entry(1, name, value, schema).0
 }
 
 /// The field holds YAML, which JSON is.

@@ -4,8 +4,8 @@ use serde_json::{Map, Value, json};
 use trellis_apiserver::ops::PatchType;
 use trellis_model::{Resource, Subresource};
 
-use super::prefix;
 use super::schemas::{KIND_EXTENSION, Named, Schemas};
+use super::{Kind, prefix};
 
 /// Query parameters and their types.
 type Parameters = &'static [(&'static str, &'static str)];
@@ -27,8 +27,8 @@ const PATCH: Parameters = &[WRITE[0], WRITE[1], WRITE[2], ("force", "boolean")];
 const DELETE: Parameters = &[("dryRun", "string"), ("gracePeriodSeconds", "integer"), ("propagationPolicy", "string")];
 
 /// Adds the paths of a kind and of its stored subresources, and the schemas that they use.
-pub(super) fn add(kind: Resource, schemas: &mut Schemas, paths: &mut Map<String, Value>) {
-    let object = schemas.add_kind(kind);
+pub(super) fn add(kind: &Kind, schemas: &mut Schemas, paths: &mut Map<String, Value>) {
+    let (object, kind) = (schemas.add_kind(kind), kind.resource);
     let list = json!({"get": operation("list", &object, LIST, &schemas.add_list(kind, &object).reference())});
     let mut collection = format!("/{}/{}", prefix(kind), kind.plural());
     if kind.namespaced() {

@@ -5,6 +5,8 @@ use trellis_apiserver::schemas::{self, Definitions, OBJECT_META, builtin};
 use trellis_model::Resource;
 use trellis_model::schema::{Rules, Type};
 
+use super::Kind;
+
 const CONFIG_MAP: &str = "io.k8s.api.core.v1.ConfigMap";
 const LIST_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta";
 const SCALE: &str = "io.k8s.api.autoscaling.v1.Scale";
@@ -38,12 +40,13 @@ impl Schemas {
         Self { builtin: Definitions::default(), own: Map::new(), ids: Map::new() }
     }
 
-    pub fn add_kind(&mut self, kind: Resource) -> Named {
+    pub fn add_kind(&mut self, kind: &Kind) -> Named {
+        let (json, kind) = (kind.schema.as_deref().unwrap_or_default(), kind.resource);
         let id = json!({"group": kind.group(), "version": kind.version(), "kind": kind.name()});
         if let Some(name) = builtin(kind) {
             return self.add_builtin(name, id);
         }
-        let mut schema = kind.custom_schema().map_or_else(|| json!({"type": "object"}), |c| c.openapi().clone());
+        let mut schema = serde_json::from_slice(json).unwrap_or_else(|_| json!({"type": "object"}));
         self.add_object_fields(&mut schema);
         let group: Vec<&str> = kind.group().rsplit('.').collect();
         let name = format!("{}.{}.{}", group.join("."), kind.version(), kind.name());

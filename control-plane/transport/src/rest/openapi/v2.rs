@@ -1,4 +1,4 @@
-//! Converts the v3 document to OpenAPI v2, which older clients and code generators read.
+//! Converts paths and schemas to OpenAPI v2, which older clients and code generators read.
 //!
 //! kubectl validates against it, so what v2 cannot express is left open: a valid object must never be refused.
 
@@ -8,9 +8,8 @@ use super::schemas::KIND_EXTENSION;
 
 const PRESERVE_UNKNOWN: &str = "x-kubernetes-preserve-unknown-fields";
 
-pub(super) fn from_v3(mut v3: Value) -> Value {
-    let mut definitions = v3["components"]["schemas"].take();
-    for (name, definition) in entries(&mut definitions) {
+pub(super) fn convert(paths: &mut Map<String, Value>, definitions: &mut Map<String, Value>) {
+    for (name, definition) in definitions {
         if definition[PRESERVE_UNKNOWN] == true {
             *definition = json!({"type": "object", KIND_EXTENSION: definition[KIND_EXTENSION]});
         }
@@ -23,14 +22,9 @@ pub(super) fn from_v3(mut v3: Value) -> Value {
             definition["format"] = "int-or-string".into();
         }
     }
-    let mut paths = v3["paths"].take();
-    for (name, item) in entries(&mut paths).flat_map(|(_, path)| entries(path)) {
+    for (name, item) in paths.values_mut().flat_map(entries) {
         if name == "parameters" { parameters(item) } else { operation(item) }
     }
-    let mut v2 = json!({"swagger": "2.0", "info": v3["info"]});
-    v2["paths"] = paths;
-    v2["definitions"] = definitions;
-    v2
 }
 
 fn entries(object: &mut Value) -> impl Iterator<Item = (&String, &mut Value)> {
