@@ -11,7 +11,7 @@ use super::{
     },
     Mailbox, Message, Worker, deletion,
 };
-use crate::{api, context::Context, runtime::shim::Shim};
+use crate::{context::Context, runtime::shim::Shim};
 use k8s_openapi::api::core::v1::Pod;
 use std::{collections::HashMap, sync::Arc};
 use tokio::{
@@ -51,7 +51,6 @@ impl Worker {
         seed_conditions(&mut machine, &pod);
         machine.seed_ephemeral(&pod, now.wall);
         machine.unmet_gates = status::unmet_readiness_gates(&pod);
-        let wishes = api::status::writer(&ctx.conn);
         let mut worker = Self {
             ctx,
             keeper: Keeper::new(dir.clone(), pod.clone()),
@@ -73,10 +72,11 @@ impl Worker {
             images: HashMap::new(),
             ids,
             network: Arc::default(),
-            wishes,
+            wishes: watch::Sender::default(),
             silent,
             gone,
             is_new,
+            is_reported: false,
             finished: false,
         };
         if adopted {

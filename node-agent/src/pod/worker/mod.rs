@@ -22,7 +22,7 @@ use crate::{
     context::Context,
     runtime::shim::{self, Shim},
 };
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use std::{
     collections::HashMap,
     sync::Arc,
@@ -85,6 +85,8 @@ pub struct Worker {
     gone: bool,
     /// No agent of this node has admitted it yet.
     is_new: bool,
+    /// The object has the status that was last built.
+    is_reported: bool,
     finished: bool,
 }
 
@@ -100,8 +102,12 @@ impl Worker {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         ctx.refs.kept().pin(&uid, namespace, &steps::references(&pod));
         tokio::spawn(async move {
-            let worker = Self::recover(ctx.clone(), pod, tx, rx).await;
-            worker.run().await;
+            // Boxed, so that the task does not keep their memory for as long as the Pod exists.
+            let mut worker = Box::pin(Self::recover(ctx.clone(), pod, tx, rx)).await;
+            let (pending_since, device_changes) = (worker.is_new.then(Instant::now), ctx.devices.subscribe());
+            Box::pin(worker.begin()).await;
+            worker.run(pending_since, device_changes).await;
+            drop(worker);
             ctx.registry.remove(&uid);
             ctx.admission.release(&uid);
             ctx.devices.release(&uid);
@@ -118,14 +124,12 @@ impl Worker {
         format!("{}/{}", meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
     }
 
-    async fn run(mut self) {
-        let mut pending_since = self.is_new.then(Instant::now);
+    async fn begin(&mut self) {
         self.machine.fenceable = trellis_model::node_loss::fence_after(&self.pod.metadata).is_some();
         self.machine.image_change_delay = IMAGE_CHANGE_DELAY;
         if !self.is_new {
             self.ctx.admission.restore(&self.pod);
         }
-        let mut device_changes = self.ctx.devices.subscribe();
         let first_seen = self.pod.clone();
         let first = match self.deletion() {
             // Before anything is begun: a Pod that is to go must not start first.
@@ -147,12 +151,18 @@ impl Worker {
                 }
             });
         }
-        let fencing = steps::fence::keep_renewing(self.snapshot());
-        self.tasks.spawn(fencing);
+    }
+
+    async fn run(&mut self, mut pending_since: Option<Instant>, mut device_changes: watch::Receiver<()>) {
+        let fencing = self.tasks.spawn(steps::fence::keep_renewing(self.snapshot()));
         let may_hold_devices = !trellis_devices::requested_resources(&self.pod).is_empty();
         while !self.finished {
             if let Some(since) = pending_since.take_if(|_| self.machine.phase() == Phase::Running) {
                 self.ctx.registry.metrics.record_pod_start(since.elapsed());
+            }
+            if self.machine.is_kept() {
+                fencing.abort();
+                self.shrink();
             }
             let deadline = self.machine.next_deadline().map(|at| self.ctx.instant(at));
             let tick = async {
@@ -176,6 +186,28 @@ impl Worker {
             }
         }
         self.tasks.shutdown().await;
+    }
+
+    /// Reduces a finished Pod to its machine and one copy of its object, which are enough to serve logs and delete it.
+    fn shrink(&mut self) {
+        if !self.tasks.is_empty() || !status::is_terminal(&self.pod) || !(self.is_reported || self.silent) {
+            return;
+        }
+        // The clone drops the spare capacity of decoded lists.
+        self.pod = Arc::new(Pod::clone(&self.pod));
+        self.keeper = Keeper::new(self.dir.clone(), self.pod.clone());
+        self.object.send_replace(self.pod.clone());
+        // This ends the status writer, which has its own copies.
+        self.wishes = watch::Sender::default();
+        self.publish();
+    }
+
+    fn write_status(&mut self, status: PodStatus) {
+        // The writer also ends when it finds the object missing.
+        if self.wishes.is_closed() {
+            self.wishes = api::status::writer(&self.ctx.conn);
+        }
+        self.wishes.send_replace(Some((self.pod.clone(), status)));
     }
 
     /// The first event of a Pod that is not deleted.
@@ -267,9 +299,10 @@ impl Worker {
             // The control plane was put back to an earlier time: what was written last is not there any more.
             self.wishes = api::status::writer(&self.ctx.conn);
         }
-        if self.silent && status::is_terminal(&old) && !status::is_terminal(&self.pod) {
+        let is_undone = self.silent && status::is_terminal(&old) && !status::is_terminal(&self.pod);
+        if let (true, Some(ended)) = (is_undone, &old.status) {
             // Only the object knew how the Pod ended, and a restore has undone that.
-            self.wishes.send_replace(old.status.clone().map(|ended| (self.pod.clone(), ended)));
+            self.write_status(ended.clone());
         }
         // The object may say less than was told, or what was true before that.
         self.report();
@@ -368,10 +401,6 @@ impl Worker {
         if self.silent {
             return;
         }
-        // The writer ends when it finds the object missing.
-        if self.wishes.is_closed() {
-            self.wishes = api::status::writer(&self.ctx.conn);
-        }
         self.wishes.send_replace(None);
         self.report();
     }
@@ -393,8 +422,9 @@ impl Worker {
         self.describe_limits(&mut status);
         self.ctx.devices.describe(&self.machine.plan.uid, &mut status);
         let same = |wish: &api::status::Wish| wish.as_ref().is_some_and(|(_, s)| *s == status);
-        if !same(&self.wishes.borrow()) && self.pod.status.as_ref() != Some(&status) {
-            self.wishes.send_replace(Some((self.pod.clone(), status)));
+        self.is_reported = self.pod.status.as_ref() == Some(&status);
+        if !same(&self.wishes.borrow()) && !self.is_reported {
+            self.write_status(status);
         }
     }
 
@@ -449,4 +479,20 @@ fn deletion(pod: &Pod) -> Option<Duration> {
     let meta = &pod.metadata;
     meta.deletion_timestamp.as_ref()?;
     Some(meta.deletion_grace_period_seconds.map_or(super::plan::DEFAULT_GRACE, seconds))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn size_of_result<A, B, C, R>(_: impl FnOnce(A, B, C) -> R) -> usize {
+        size_of::<R>()
+    }
+
+    #[test]
+    fn what_a_finished_pod_keeps_of_its_task_and_mailbox_is_small() {
+        // A channel allocates its slots in blocks of 32.
+        let sizes = [size_of::<Worker>(), size_of_result(Worker::run), 32 * size_of::<Message>()];
+        assert!(sizes.iter().sum::<usize>() < 10 << 10, "{sizes:?}");
+    }
 }
