@@ -20,9 +20,14 @@ use trellis_proto::tls::ClientTls;
 
 use crate::api;
 use crate::context::Context;
-use crate::pod::reserve::write_through;
+use crate::pod::reserve::{Probe, write_through};
 
 const IDLE_PERIOD: Duration = Duration::from_secs(10);
+/// On a healthy disk with nothing to do, only one of so many probes writes data, which spares flash memory.
+const PROBES_PER_BLOCK: u64 = 6;
+/// Columns of a block device's `stat`.
+const COMPLETED_WRITES: usize = 4;
+const IN_FLIGHT: usize = 8;
 /// Between probes after an error, and between looks at a probe that has not returned.
 const ALERT_PERIOD: Duration = Duration::from_secs(2);
 /// So many probes must succeed in a row before an error is forgotten.
@@ -84,6 +89,12 @@ struct Verdict {
 }
 
 impl Verdict {
+    /// A request in flight may be one that hangs.
+    fn next_probe(&self, number: u64, in_flight: u64) -> Probe {
+        let is_quiet = self.probation == 0 && in_flight == 0;
+        if is_quiet && !number.is_multiple_of(PROBES_PER_BLOCK) { Probe::Empty } else { Probe::Block }
+    }
+
     /// One error alone is not a failure.
     fn on_result(&mut self, error: Option<Fault>) {
         self.stalled_for = Duration::ZERO;
@@ -129,14 +140,15 @@ struct Monitor {
 impl Monitor {
     async fn run(self) {
         let mut verdict = Verdict::default();
-        while !self.health.is_closed() {
+        for number in (0..).take_while(|_| !self.health.is_closed()) {
+            let kind = verdict.next_probe(number, self.statistic(IN_FLIGHT).unwrap_or(0));
             let data_dir = self.ctx.data_dir.clone();
-            let mut probe = tokio::task::spawn_blocking(move || write_through(&data_dir));
+            let mut probe = tokio::task::spawn_blocking(move || write_through(&data_dir, kind));
             let result = loop {
                 if let Ok(result) = timeout(ALERT_PERIOD, &mut probe).await {
                     break result;
                 }
-                verdict.on_delay(self.completed_writes());
+                verdict.on_delay(self.statistic(COMPLETED_WRITES));
                 self.publish(verdict.fault).await;
             };
             verdict.on_result(result.ok().and_then(Fault::of));
@@ -145,8 +157,8 @@ impl Monitor {
         }
     }
 
-    fn completed_writes(&self) -> Option<u64> {
-        std::fs::read_to_string(&self.statistics).ok()?.split_whitespace().nth(4)?.parse().ok()
+    fn statistic(&self, column: usize) -> Option<u64> {
+        std::fs::read_to_string(&self.statistics).ok()?.split_whitespace().nth(column)?.parse().ok()
     }
 
     async fn publish(&self, fault: Option<Fault>) {
@@ -166,7 +178,7 @@ impl Monitor {
 
 /// For an agent that cannot start.
 pub(crate) async fn report_once(config_dir: &Path, data_dir: &Path) {
-    if let Some(fault) = Fault::of(write_through(data_dir))
+    if let Some(fault) = Fault::of(write_through(data_dir, Probe::Block))
         && let Ok((conn, node)) = api::connect(config_dir)
     {
         report(&conn, &node, &fault.describe(data_dir)).await;
@@ -188,6 +200,18 @@ mod tests {
         let of = |errno: Errno| Fault::of(Err(errno.into()));
         assert_eq!([Errno::ROFS, Errno::IO].map(of), [Some(Fault::ReadOnly), Some(Fault::Failing(Errno::IO))]);
         assert_eq!([Errno::NOSPC, Errno::DQUOT, Errno::MFILE, Errno::NOMEM].map(of), [None; 4]);
+    }
+
+    #[test]
+    fn an_idle_disk_gets_one_block_a_minute_and_a_suspect_one_gets_every_probe() {
+        let blocks = |verdict: &Verdict, in_flight| {
+            let hour = 0..3600 / IDLE_PERIOD.as_secs();
+            hour.filter(|number| verdict.next_probe(*number, in_flight) == Probe::Block).count()
+        };
+        let mut verdict = Verdict::default();
+        assert_eq!([blocks(&verdict, 0), blocks(&verdict, 1)], [60, 360]);
+        verdict.on_result(Some(Fault::Failing(Errno::IO)));
+        assert_eq!(blocks(&verdict, 0), 360);
     }
 
     #[test]

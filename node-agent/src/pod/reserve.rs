@@ -34,14 +34,25 @@ pub(super) fn refill(data_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Tests the disk by writing one reserved block through to it. That needs no free space, and no journal commit.
-pub(crate) fn write_through(data_dir: &Path) -> io::Result<()> {
+/// How the disk is tested.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Probe {
+    /// Writes a block, which also costs a commit of the journal.
+    Block,
+    /// Writes no bytes. That still fails on a read-only or aborted file system, and waits for a frozen one.
+    Empty,
+}
+
+/// Tests the disk by writing to a reserved file, which needs no free space, and syncing it.
+pub(crate) fn write_through(data_dir: &Path, probe: Probe) -> io::Result<()> {
     let busy = BUSY.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = data_dir.join("reserve");
     fs::create_dir_all(&dir)?;
     // The last file is the last to be taken.
     let file = File::options().write(true).create(true).truncate(false).open(dir.join((FILES - 1).to_string()))?;
-    file.write_all_at(b" ", 0)?;
+    // Otherwise the whole file may be one unit of the page cache, and count as written.
+    let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
+    file.write_at(if probe == Probe::Block { &[b' '; 4096] } else { &[] }, 0)?;
     drop(busy);
     file.sync_data()
 }
@@ -71,6 +82,19 @@ fn write_padded(path: &Path, json: &[u8]) -> io::Result<()> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn an_empty_probe_changes_nothing_and_neither_kind_uses_up_the_reserve() {
+        let data = tempfile::tempdir().unwrap();
+        refill(data.path()).unwrap();
+        let last = File::open(paths(data.path()).last().unwrap()).unwrap();
+        last.set_modified(std::time::UNIX_EPOCH).unwrap();
+        for (probe, is_modified) in [(Probe::Empty, false), (Probe::Block, true)] {
+            write_through(data.path(), probe).unwrap();
+            assert_eq!(last.metadata().unwrap().mtime() > 0, is_modified, "{probe:?}");
+            assert!(paths(data.path()).all(|path| is_ready(&path)));
+        }
+    }
 
     #[test]
     fn a_state_is_overwritten_in_place_and_takes_one_reserved_file_when_it_grows() {
