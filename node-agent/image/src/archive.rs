@@ -8,13 +8,14 @@ mod oci;
 use std::{
     collections::{BTreeMap, HashMap},
     fs::{self, File},
-    io::{self, Read, Seek, SeekFrom, Write},
+    io::{self, Read, Seek, SeekFrom},
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
+use trellis_sandbox::page_cache::Writeback;
 
 use crate::{
     Image, ImageError, ImageStore, json, layer,
@@ -148,9 +149,8 @@ fn decompressed(archive: &Path, place: &Path, room_bytes: u64) -> Result<PathBuf
     if compression == layer::Compression::None {
         return Ok(archive.to_owned());
     }
-    let mut out = File::create(place).map_err(ImageError::io(place))?;
-    let copied = io::copy(&mut reader.take(room_bytes + 1), &mut out).map_err(ImageError::io(archive))?;
-    out.flush().map_err(ImageError::io(place))?;
+    let out = File::create(place).map_err(ImageError::io(place))?;
+    let copied = Writeback::default().copy(reader.take(room_bytes + 1), &out).map_err(ImageError::io(archive))?;
     if copied > room_bytes {
         let reason = format!(
             "decompresses to more than {room_bytes} bytes, half of what is free on the node's disk: a decompression \

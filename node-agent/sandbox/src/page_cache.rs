@@ -1,14 +1,104 @@
 //! Control of a file's cached pages.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read};
 use std::os::fd::AsRawFd as _;
+use std::sync::{Mutex, PoisonError};
+
+/// A fifth of a second on an SD card.
+const PIECE_BYTES: u64 = 2 << 20;
+/// Each holds a file descriptor.
+const PIECE_WRITES: usize = 32;
+/// A drive or a loop device has a cache of its own, which only a sync empties.
+const SYNC_BYTES: u64 = 12 << 20;
+
+/// Writes a bulk transfer to the disk in pieces, and holds the writer back to the disk's pace.
+///
+/// A sync of the Raft log waits for whatever the disk was given before it. Here that is one piece, which is written
+/// while the next one fills. This does not replace the transfer's final sync.
+#[derive(Debug, Default)]
+pub struct Writeback(Mutex<Pieces>);
+
+#[derive(Debug, Default)]
+struct Pieces {
+    in_flight: Vec<File>,
+    filling: Vec<File>,
+    filling_bytes: u64,
+    unsynced_bytes: u64,
+}
+
+impl Writeback {
+    /// Call it after each write. It may wait for the disk, and fail with the error of an earlier write.
+    pub fn wrote(&self, file: &File, bytes: u64) -> io::Result<()> {
+        let pieces = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        pieces.filling.push(file.try_clone()?);
+        pieces.filling_bytes += bytes;
+        if pieces.filling_bytes < PIECE_BYTES && pieces.filling.len() < PIECE_WRITES {
+            return Ok(());
+        }
+        pieces.in_flight.drain(..).try_for_each(|file| sync_range(&file, libc::SYNC_FILE_RANGE_WAIT_BEFORE))?;
+        std::mem::swap(&mut pieces.in_flight, &mut pieces.filling);
+        pieces.in_flight.iter().try_for_each(|file| sync_range(file, libc::SYNC_FILE_RANGE_WRITE))?;
+        pieces.unsynced_bytes += std::mem::take(&mut pieces.filling_bytes);
+        if pieces.unsynced_bytes >= SYNC_BYTES {
+            pieces.unsynced_bytes = 0;
+            file.sync_data()?;
+        }
+        Ok(())
+    }
+
+    /// Like [`io::copy`].
+    pub fn copy(&self, mut source: impl Read, mut target: &File) -> io::Result<u64> {
+        let mut total = 0;
+        loop {
+            let copied = io::copy(&mut source.by_ref().take(PIECE_BYTES), &mut target)?;
+            self.wrote(target, copied)?;
+            total += copied;
+            if copied < PIECE_BYTES {
+                return Ok(total);
+            }
+        }
+    }
+}
 
 /// Writes the file's dirty pages back and waits for them, which also write-protects them in every mapping. Unlike
 /// `fdatasync` it makes nothing durable, and does no I/O for a clean file.
 pub fn write_back(file: &File) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    sync_range(file, flags)
+}
+
+fn sync_range(file: &File, flags: libc::c_uint) -> io::Result<()> {
     // SAFETY: the call takes no pointers, and `file` keeps the descriptor open.
     let result = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn neither_large_nor_many_files_leave_more_than_a_piece_unwritten() {
+        for (files, bytes) in [(1, SYNC_BYTES + PIECE_BYTES + 1), (5, PIECE_BYTES / 2), (3 * PIECE_WRITES + 1, 10)] {
+            let writeback = Writeback::default();
+            for _ in 0..files {
+                let file = tempfile::tempfile().unwrap();
+                assert_eq!(writeback.copy(io::repeat(1).take(bytes), &file).unwrap(), bytes);
+                assert_eq!(file.metadata().unwrap().len(), bytes);
+                let pieces = writeback.0.lock().unwrap();
+                assert!(pieces.filling_bytes < PIECE_BYTES && pieces.unsynced_bytes < SYNC_BYTES, "{pieces:?}");
+                assert!(pieces.filling.len() < PIECE_WRITES && pieces.in_flight.len() <= PIECE_WRITES);
+            }
+        }
+    }
+
+    #[test]
+    fn a_failed_writeback_of_an_earlier_file_is_reported() {
+        let (writeback, unsyncable) = (Writeback::default(), File::open("/dev/null").unwrap());
+        writeback.wrote(&unsyncable, 1).unwrap();
+        let error = writeback.wrote(&tempfile::tempfile().unwrap(), PIECE_BYTES).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::ESPIPE));
+    }
 }

@@ -1,15 +1,16 @@
 //! Images of this node: import of an archive, list, removal.
 use crate::{context::Context, image::gc};
 use std::{
+    io::Write as _,
     path::{Path, PathBuf},
     sync::Arc,
     time::Instant,
 };
-use tokio::io::AsyncWriteExt;
 use tonic::{Status, Streaming};
 use trellis_image::{Image, ImageError};
 use trellis_image_sharing::Agent as _;
 use trellis_proto::api;
+use trellis_sandbox::page_cache::Writeback;
 
 /// An archive larger than this is refused: it must lie on the node's disk as a whole.
 const ARCHIVE_MAX_BYTES: u64 = 32 << 30;
@@ -39,17 +40,23 @@ pub async fn import(ctx: &Arc<Context>, mut stream: Streaming<api::ImportRequest
     let internal = |e: std::io::Error| Status::internal(format!("{}: {e}", dir.display()));
     tokio::fs::create_dir_all(&dir).await.map_err(internal)?;
     let path = Temporary(dir.join(format!("{}.tar", uuid::Uuid::new_v4().simple())));
-    let mut file = tokio::fs::File::create(&path.0).await.map_err(internal)?;
+    let file = tokio::fs::File::create(&path.0).await.map_err(internal)?;
+    let output = Arc::new((file.into_std().await, Writeback::default()));
     let mut received = 0u64;
     while let Some(part) = stream.message().await? {
         received += part.data.len() as u64;
         if received > ARCHIVE_MAX_BYTES {
             return Err(Status::resource_exhausted(format!("the archive exceeds {ARCHIVE_MAX_BYTES} bytes")));
         }
-        file.write_all(&part.data).await.map_err(internal)?;
+        let output = Arc::clone(&output);
+        let written = tokio::task::spawn_blocking(move || {
+            let (file, writeback) = &*output;
+            (&*file).write_all(&part.data)?;
+            writeback.wrote(file, part.data.len() as u64)
+        });
+        written.await.map_err(|error| internal(error.into()))?.map_err(internal)?;
     }
-    file.flush().await.map_err(internal)?;
-    drop(file);
+    drop(output);
     let store = ctx.images.clone();
     let archive = path.0.clone();
     let done = tokio::task::spawn_blocking(move || store.import(&archive)).await;

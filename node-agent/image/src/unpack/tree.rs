@@ -17,6 +17,7 @@ use rustix::{
     },
     io::Errno,
 };
+use trellis_sandbox::page_cache::Writeback;
 
 use super::{
     Limits, UnpackError,
@@ -56,6 +57,7 @@ pub(super) struct Tree<'a> {
     /// Archives are sorted, so most entries share it with the previous one.
     last_parent: Option<Rc<Parent>>,
     buffer: Vec<u8>,
+    writeback: Writeback,
 }
 
 impl<'a> Tree<'a> {
@@ -69,6 +71,7 @@ impl<'a> Tree<'a> {
             directory_path_bytes: 0,
             last_parent: None,
             buffer: vec![0; COPY_BUFFER_BYTES],
+            writeback: Writeback::default(),
         }
     }
 
@@ -200,6 +203,7 @@ impl<'a> Tree<'a> {
                 let chunk = &mut self.buffer[..(end - offset).min(COPY_BUFFER_BYTES as u64) as usize];
                 content.read_exact(chunk).map_err(UnpackError::Stream)?;
                 file.write_all_at(chunk, offset).map_err(failed)?;
+                self.writeback.wrote(&file, chunk.len() as u64).map_err(failed)?;
             }
         }
         if sparse.is_some() {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, Mode, SeekFrom, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno;
+use trellis_sandbox::page_cache::Writeback;
 
 /// The kernel's limit for a file's list of attribute names, and for one value.
 const XATTR_MAX_BYTES: usize = 64 * 1024;
@@ -16,6 +17,7 @@ const XATTR_MAX_BYTES: usize = 64 * 1024;
 /// Creates `to` as a copy of the directory `from`. No link is followed.
 pub(super) fn tree(from: &Path, to: &Path) -> io::Result<()> {
     let mut attributes = Attributes { names: vec![0; XATTR_MAX_BYTES], value: vec![0; XATTR_MAX_BYTES] };
+    let writeback = Writeback::default();
     let mut linked: HashMap<(u64, u64), PathBuf> = HashMap::new();
     let (mut pending, mut directories) = (vec![(from.to_owned(), to.to_owned())], Vec::new());
     while let Some((from, to)) = pending.pop() {
@@ -36,7 +38,7 @@ pub(super) fn tree(from: &Path, to: &Path) -> io::Result<()> {
                     Entry::Vacant(slot) => drop(slot.insert(target.clone())),
                 }
             }
-            create(&source, &target, &metadata)?;
+            create(&source, &target, &metadata, &writeback)?;
             attributes.copy(&source, &target, &metadata)?;
         }
         directories.push((from, to));
@@ -45,11 +47,11 @@ pub(super) fn tree(from: &Path, to: &Path) -> io::Result<()> {
     directories.iter().try_for_each(|(from, to)| attributes.copy(from, to, &from.symlink_metadata()?))
 }
 
-fn create(source: &Path, target: &Path, metadata: &Metadata) -> io::Result<()> {
+fn create(source: &Path, target: &Path, metadata: &Metadata, writeback: &Writeback) -> io::Result<()> {
     if metadata.is_symlink() {
         return symlink(fs::read_link(source)?, target);
     } else if metadata.is_file() {
-        return copy_data(&File::open(source)?, &File::create_new(target)?, metadata.len());
+        return copy_data(&File::open(source)?, &File::create_new(target)?, metadata.len(), writeback);
     }
     let is_device = metadata.file_type().is_char_device() || metadata.file_type().is_block_device();
     let device = if is_device { metadata.rdev() } else { 0 };
@@ -57,7 +59,7 @@ fn create(source: &Path, target: &Path, metadata: &Metadata) -> io::Result<()> {
 }
 
 /// Holes stay holes.
-fn copy_data(mut source: &File, mut target: &File, length: u64) -> io::Result<()> {
+fn copy_data(mut source: &File, mut target: &File, length: u64, writeback: &Writeback) -> io::Result<()> {
     let mut offset = 0;
     while offset < length {
         let start = match rustix::fs::seek(source, SeekFrom::Data(offset)) {
@@ -67,7 +69,7 @@ fn copy_data(mut source: &File, mut target: &File, length: u64) -> io::Result<()
         offset = rustix::fs::seek(source, SeekFrom::Hole(start))?;
         source.seek(io::SeekFrom::Start(start))?;
         target.seek(io::SeekFrom::Start(start))?;
-        io::copy(&mut source.take(offset - start), &mut target)?;
+        writeback.copy(source.take(offset - start), target)?;
     }
     target.set_len(length)
 }

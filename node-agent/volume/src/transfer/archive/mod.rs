@@ -22,7 +22,6 @@ mod spool;
 mod tests;
 mod unpack;
 mod walk;
-mod writeback;
 
 use std::io;
 

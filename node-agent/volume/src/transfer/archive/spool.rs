@@ -102,6 +102,7 @@ impl Spool {
 
     /// Completes the copy. Nothing may write to the tree meanwhile.
     pub fn fill(&mut self, root: &Path, check: Check<'_>) -> Result<(), ArchiveError> {
+        self.data.writeback = None;
         let mut index = BufWriter::new(&self.index);
         scan(root, Contents::Included, &mut |item, node, file| {
             self.data.account(item.header.len() as u64, check).map_err(ArchiveError::Spool)?;

@@ -8,13 +8,13 @@ use std::path::Path;
 
 use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
+use trellis_sandbox::page_cache::Writeback;
 
 use super::digest::{PAGE_BYTES, is_zero};
 use super::entry::{Kind, Metadata};
 use super::parse::{Parsed, Parser};
 use super::scan::REFERENCE;
 use super::walk::{open_root, path_in};
-use super::writeback::{STEP_BYTES, Writeback};
 use super::{ArchiveError, BUFFER_BYTES, Summary, digest_tree, file_error, refused};
 use crate::store::Pool;
 
@@ -24,16 +24,13 @@ pub(crate) fn unpack(input: &mut dyn Read, root: &Path) -> Result<Summary, Archi
     let mut parser = Parser::new(input);
     let mut tree = Tree { root: Level::new(Vec::new(), open_root(root)?), below: Vec::new() };
     let mut buffer = vec![0; BUFFER_BYTES];
-    std::thread::scope(|scope| {
-        let writeback = Writeback::start(scope).map_err(file_error("sync", b""))?;
-        while let Some(parsed) = parser.next_entry()? {
-            if let Some(file) = tree.create(&parsed)? {
-                write_contents(&mut parser, &parsed, &file, &mut buffer, &writeback)?;
-            }
-            tree.complete(parsed)?;
+    let writeback = Writeback::default();
+    while let Some(parsed) = parser.next_entry()? {
+        if let Some(file) = tree.create(&parsed)? {
+            write_contents(&mut parser, &parsed, &file, &mut buffer, &writeback)?;
         }
-        writeback.finish().map_err(file_error("sync", b""))
-    })?;
+        tree.complete(parsed)?;
+    }
     let expected = parser.finish()?;
     tree.close()?;
     let written = digest_tree(root)?;
@@ -212,13 +209,12 @@ fn write_contents(
     parsed: &Parsed,
     file: &File,
     buffer: &mut [u8],
-    writeback: &Writeback<'_>,
+    writeback: &Writeback,
 ) -> Result<(), ArchiveError> {
     let failed = || file_error("write", &parsed.entry.path);
     if let (true, Kind::File { size }) = (parsed.sparse, &parsed.entry.kind) {
         file.set_len(*size).map_err(failed())?;
     }
-    let mut unflushed = 0;
     for extent in &parsed.extents {
         let end = extent.offset + extent.bytes;
         for offset in (extent.offset..end).step_by(BUFFER_BYTES) {
@@ -232,11 +228,7 @@ fn write_contents(
             } else {
                 file.write_all_at(piece, offset).map_err(failed())?;
             }
-            unflushed += piece.len();
-            if unflushed >= STEP_BYTES {
-                writeback.request(file);
-                unflushed = 0;
-            }
+            writeback.wrote(file, piece.len() as u64).map_err(failed())?;
         }
     }
     Ok(())

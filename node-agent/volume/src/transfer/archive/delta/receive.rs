@@ -6,6 +6,8 @@ use std::io::{self, Read};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
+use trellis_sandbox::page_cache::Writeback;
+
 use super::{BAD_FRAME, Frame, read_error};
 use crate::layout::Layout;
 use crate::store::{Pool, PoolFile};
@@ -13,7 +15,6 @@ use crate::transfer::archive::pack::{Reference, pack_listing};
 use crate::transfer::archive::parse::Parser;
 use crate::transfer::archive::scan::{Inode, extents, pieces};
 use crate::transfer::archive::unpack::unpack_listing;
-use crate::transfer::archive::writeback::{STEP_BYTES, Writeback};
 use crate::transfer::archive::{ArchiveError, BUFFER_BYTES, Summary, digest, file_error, peek_layout};
 
 /// Reads the start of the stream.
@@ -32,12 +33,7 @@ pub(crate) fn receive(
     root: &Path,
     synced: &dyn Fn(),
 ) -> Result<Summary, ArchiveError> {
-    let files = std::thread::scope(|scope| {
-        let writeback = Writeback::start(scope).map_err(file_error("sync", b""))?;
-        let files = fill_pool(input, &pool, &writeback, synced)?;
-        writeback.finish().map_err(file_error("sync", b""))?;
-        Ok::<_, ArchiveError>(files)
-    })?;
+    let files = fill_pool(input, &pool, synced)?;
     let mut parser = Parser::new(input);
     unpack_listing(&mut parser, &pool, root)?;
     let expected = parser.finish()?;
@@ -49,19 +45,15 @@ pub(crate) fn receive(
     Ok(Summary { archive_bytes: parser.position(), ..written })
 }
 
-fn fill_pool(
-    input: &mut dyn Read,
-    pool: &Pool,
-    writeback: &Writeback<'_>,
-    synced: &dyn Fn(),
-) -> Result<HashMap<Inode, Reference>, ArchiveError> {
+fn fill_pool(input: &mut dyn Read, pool: &Pool, synced: &dyn Fn()) -> Result<HashMap<Inode, Reference>, ArchiveError> {
     let (mut files, mut buffer) = (HashMap::new(), vec![0; BUFFER_BYTES]);
+    let writeback = Writeback::default();
     let mut frame = Frame::read(input)?;
     loop {
         match frame {
             Frame::File { id, size } => {
                 let file = pool.open(id, size).map_err(file_error("create a file in", b""))?;
-                frame = apply_changes(input, &file, &mut buffer, writeback)?;
+                frame = apply_changes(input, &file, &mut buffer, &writeback)?;
                 let (inode, digest) =
                     read_back(file.as_file(), &mut buffer).map_err(file_error("read a file in", b""))?;
                 files.insert(inode, Reference { id, digest });
@@ -84,25 +76,19 @@ fn apply_changes(
     input: &mut dyn Read,
     file: &PoolFile,
     buffer: &mut [u8],
-    writeback: &Writeback<'_>,
+    writeback: &Writeback,
 ) -> Result<Frame, ArchiveError> {
-    let mut unflushed = 0;
     loop {
         let applied = match Frame::read(input)? {
             Frame::Hole(extent) => file.punch_hole(extent.offset, extent.bytes),
             Frame::Data(extent) => {
                 let data = &mut buffer[..extent.bytes as usize];
                 input.read_exact(data).map_err(read_error)?;
-                unflushed += data.len();
-                file.write(data, extent.offset)
+                file.write(data, extent.offset).and_then(|()| writeback.wrote(file.as_file(), extent.bytes))
             }
             other => return Ok(other),
         };
         applied.map_err(file_error("write a file in", b""))?;
-        if unflushed >= STEP_BYTES {
-            writeback.request(file.as_file());
-            unflushed = 0;
-        }
     }
 }
 

@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt as _;
 use std::thread;
 
 use rustix::fs::FallocateFlags;
+use trellis_sandbox::page_cache::Writeback;
 
 use crate::transfer::archive::BUFFER_BYTES;
 use crate::transfer::archive::digest::PAGE_BYTES;
@@ -33,6 +34,8 @@ pub(super) struct Piece {
 pub(super) struct Data {
     pub file: File,
     pub bytes_read: u64,
+    /// `None` once the Pods are frozen: they must not wait for the disk.
+    pub writeback: Option<Writeback>,
     end: u64,
     unchecked_bytes: u64,
     /// Not needed any more, and still allocated.
@@ -41,7 +44,8 @@ pub(super) struct Data {
 
 impl Data {
     pub fn new(file: File) -> Self {
-        Self { file, bytes_read: 0, end: 0, unchecked_bytes: PIECE_BYTES, unused: 0..0 }
+        let writeback = Some(Writeback::default());
+        Self { file, bytes_read: 0, writeback, end: 0, unchecked_bytes: PIECE_BYTES, unused: 0..0 }
     }
 
     /// Calls `check` once for every few MiB.
@@ -104,9 +108,14 @@ impl Data {
         source.seek(SeekFrom::Start(extent.offset))?;
         self.file.seek(SeekFrom::Start(piece.position))?;
         let copied = io::copy(&mut source.take(extent.bytes), &mut self.file)?;
+        self.wrote(copied)?;
         self.end += copied.next_multiple_of(PAGE);
         self.bytes_read += copied;
         Ok((copied == extent.bytes).then_some(piece))
+    }
+
+    fn wrote(&self, bytes: u64) -> io::Result<()> {
+        self.writeback.as_ref().map_or(Ok(()), |writeback| writeback.wrote(&self.file, bytes))
     }
 
     fn refresh_in_parallel(&self, source: &File, batch: &[Piece]) -> io::Result<()> {
@@ -139,6 +148,7 @@ impl Data {
                 let start = differences().take_while(|differs| !differs).count() * PAGE_BYTES;
                 let end = differences().rposition(|differs| differs).map_or(start, |last| (last + 1) * PAGE_BYTES);
                 self.file.write_all_at(&current[start..end.min(current.len())], position + start as u64)?;
+                self.wrote((end - start) as u64)?;
             }
         }
         Ok(())
