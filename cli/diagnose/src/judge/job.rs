@@ -136,7 +136,7 @@ fn overdue(cx: Context<'_>, cron: &CronJob, newest: Option<&Job>) -> Option<Vec<
     let (schedule, zone) =
         (batch::Schedule::parse(&spec.schedule).ok()?, batch::time_zone(spec.time_zone.as_deref()).ok()?);
     let since = cron.status().last_schedule_time.as_ref().or(cron.metadata.creation_timestamp.as_ref())?.0;
-    let Some(due) = schedule.next_after(since, &zone) else {
+    let Some(due) = schedule.next_after(since.min(cx.now()), &zone) else {
         let fix = "correct spec.schedule: its fields are minute, hour, day of month, month and day of week";
         return Some(vec![Finding::new(
             Reason::Misconfigured,

@@ -9,6 +9,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use trellis_model::s3::Url;
 use trellis_proto::backup::{self, Partial};
 use trellis_s3::{Bucket, Upload};
+use trellis_sandbox::page_cache::Writeback;
 
 use super::backup::about;
 use super::location::{Location, bucket_of};
@@ -75,7 +76,9 @@ impl Destination {
 
     pub fn create(&self) -> Result<Output, CliError> {
         let output = match self {
-            Self::File(path) => Partial::create(path).map(|partial| Output::File(partial, path.clone())),
+            Self::File(path) => {
+                Partial::create(path).map(|partial| Output::File(partial, path.clone(), Writeback::default()))
+            }
             Self::Stdout => io::stdout().as_fd().try_clone_to_owned().map(|fd| Output::Stdout(fd.into())),
             Self::S3 { bucket, url, .. } => {
                 bucket.upload(url.key()).map(|upload| Output::S3(Box::new(upload))).map_err(io::Error::from)
@@ -89,7 +92,7 @@ impl Destination {
         // An upload can take hours.
         self.refuse_existing_object()?;
         let committed = match output {
-            Output::File(partial, path) => partial.persist(&path),
+            Output::File(partial, path, _) => partial.persist(&path),
             Output::Stdout(file) if file.metadata().is_ok_and(|found| found.is_file()) => file.sync_all(),
             Output::Stdout(_) => Ok(()),
             Output::S3(upload) => upload.finish().map(drop).map_err(io::Error::from),
@@ -109,7 +112,7 @@ impl Destination {
 
 /// An unfinished backup. Dropping it removes the file or aborts the upload.
 pub enum Output {
-    File(Partial, PathBuf),
+    File(Partial, PathBuf, Writeback),
     Stdout(File),
     S3(Box<Upload>),
 }
@@ -125,7 +128,10 @@ impl Output {
 impl Write for &Output {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match *self {
-            Output::File(partial, _) => partial.file().write(bytes),
+            Output::File(partial, _, writeback) => {
+                let written = partial.file().write(bytes)?;
+                writeback.wrote(partial.file(), written as u64).map(|()| written)
+            }
             Output::Stdout(file) => (&*file).write(bytes),
             Output::S3(upload) => upload.as_ref().write(bytes),
         }

@@ -11,6 +11,7 @@ use std::time::SystemTime;
 use trellis_model::s3::Url;
 use trellis_proto::backup::{self, Intact};
 use trellis_s3::Object;
+use trellis_sandbox::page_cache::Writeback;
 
 use super::location::{Location, bucket_of};
 use super::prompt;
@@ -158,8 +159,9 @@ impl Spool {
         if let Err(error @ backup::Error::NotABackup) = Intact::check(io::Cursor::new(&chunk)) {
             return Err(error);
         }
+        let writeback = Writeback::default();
         while !chunk.is_empty() {
-            self.append(&chunk).map_err(|error| cannot_spool(&self.directory, &error))?;
+            self.append(&chunk, &writeback).map_err(|error| cannot_spool(&self.directory, &error))?;
             progress.advance(chunk.len() as u64);
             chunk.clear();
             input.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk)?;
@@ -167,11 +169,12 @@ impl Spool {
         Ok(self.file)
     }
 
-    fn append(&mut self, chunk: &[u8]) -> io::Result<()> {
+    fn append(&mut self, chunk: &[u8], writeback: &Writeback) -> io::Result<()> {
         if self.available_bytes()? < chunk.len() as u64 {
             return Err(io::Error::other(format!("less than {} would stay free", size(RESERVED_BYTES))));
         }
-        self.file.write_all(chunk)
+        self.file.write_all(chunk)?;
+        writeback.wrote(&self.file, chunk.len() as u64)
     }
 }
 
