@@ -67,6 +67,9 @@ fn no_verdict_depends_on_what_the_user_may_not_list() {
     ] {
         assert_eq!(first_rules(&checked_on(&target, &[&manifest])), rules, "{manifest}");
     }
+    let sysctl = deployment("securityContext: {sysctls: [{name: net.core.somaxconn, value: '9'}]}", "");
+    let report = checked_on(&target, &[&sysctl]);
+    assert_eq!((&*first_rules(&report), report.has_gaps()), ("pod-security", true));
     for (manifest, kind) in [
         (deployment("nodeName: attic", ""), "nodes"),
         (deployment("nodeSelector: {kubernetes.io/arch: arm64}", ""), "nodes"),

@@ -2,6 +2,10 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use trellis_proto::api::access_client::AccessClient;
+use trellis_proto::api::recovery_client::RecoveryClient;
+use trellis_proto::api::{RevokeUserRequest, SignUserRequest};
+use trellis_proto::pki::UserSubject;
 
 use super::*;
 use crate::bed::{config, eventually};
@@ -22,14 +26,14 @@ async fn event(socket: &mut WebSocket) -> Value {
     serde_json::from_slice(&payload).unwrap()
 }
 
-/// Lets a ServiceAccount edit the Namespace. Returns the subprotocol with the ServiceAccount's token.
+/// Lets jane and a ServiceAccount edit the Namespace. Returns the subprotocol with the ServiceAccount's token.
 async fn editor(bed: &Bed, admin: &Rest) -> String {
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "a"}});
     admin.post(accounts, &account).await.expect(201);
     let binding = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "RoleBinding", "metadata": {"name": "a"},
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "edit"},
-        "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": "a"}]});
+        "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": "a"}, {"kind": "User", "name": "jane"}]});
     admin.post(BINDINGS, &binding).await.expect(201);
     let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}});
     let reply = admin.post(&format!("{accounts}/a/token"), &request).await.expect(201);
@@ -63,6 +67,26 @@ async fn each_event_is_a_message() {
     assert_eq!(event(&mut socket).await["object"]["code"], 410);
     assert_eq!(socket.receive().await, None);
     offering(&admin, "").get(&format!("{WATCH}&fieldSelector=nonsense")).await.expect(400);
+}
+
+#[tokio::test]
+async fn a_watch_needs_permission_and_ends_when_its_certificate_is_revoked() {
+    let bed = Bed::start().await;
+    let admin = Rest::admin(&bed);
+    let key = UserSubject { name: "jane".into(), groups: Vec::new() }.request().unwrap();
+    let request = SignUserRequest { name: "jane".into(), groups: Vec::new(), csr: key.pem, lifetime_seconds: 3600 };
+    let certificate = AccessClient::new(bed.admin().chan()).sign_user(request).await.unwrap().into_inner().certificate;
+    let jane = Rest::new(&bed.member.api_address, bed.ca.certificate_pem(), Some((&certificate, &key.key_pem)));
+    offering(&jane, "").get(WATCH).await.expect(403);
+
+    editor(&bed, &admin).await;
+    create(&admin, "a").await;
+    let mut socket = WebSocket::open(&jane, "", WATCH).await;
+    assert_eq!(event(&mut socket).await["type"], "ADDED");
+    RecoveryClient::new(bed.admin().chan()).revoke_user(RevokeUserRequest { name: "jane".into() }).await.unwrap();
+    let mut rest = Vec::new();
+    drop(tokio::time::timeout(DEADLINE, socket.0.read_to_end(&mut rest)).await.expect("the connection is closed"));
+    offering(&jane, "").get(WATCH).await.expect(401);
 }
 
 #[tokio::test]
