@@ -56,6 +56,8 @@ struct Dropped {
     blocker: Blocker,
     source: Ipv4Addr,
     is_certain: bool,
+    #[serde(default)]
+    has_rules_outside_ufw: bool,
 }
 
 #[derive(Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
@@ -287,7 +289,7 @@ impl<'a> Firewall<'a> {
         let mut evaluate = |peers: Vec<Ipv4Addr>, stand_in, traffic: Traffic, flags: &str, what: &str| {
             let to = if traffic == Traffic::ToNode { self.address } else { pod };
             let sources = if peers.is_empty() { &[stand_in] } else { &peers[..] };
-            for Dropped { blocker, source, is_certain } in ask_netd(sources, to, flags) {
+            for Dropped { blocker, source, is_certain, .. } in ask_netd(sources, to, flags) {
                 let (name, blocker) = (blocker.name(), Blocker { traffic, ..blocker });
                 if is_certain && !peers.is_empty() {
                     lines.insert(

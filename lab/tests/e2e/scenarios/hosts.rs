@@ -78,6 +78,17 @@ fn ufw(_: &mut Cluster) -> Outcome {
     let broken = node_check(&cluster, "n2", "FAIL  cluster DNS");
     assert!(broken.code == 1 && broken.stdout.contains(&format!("(with ufw: `sudo {}`)", dns[0])), "{broken:?}");
 
+    // A ban that ufw does not list cannot be copied, so only the nodes would be admitted.
+    let admits_anyone = |ran: Ran| ran.stdout.contains("ufw route allow to 10.244.0.0/16\n");
+    let foreign_ban = "INPUT -s 203.0.113.7 -j DROP";
+    shell(&cluster, "n1", "ufw route delete allow to 10.244.0.0/16").ok();
+    assert!(!admits_anyone(shell(
+        &cluster,
+        "n1",
+        &format!("iptables -I {foreign_ban}; trellis node check --skip-dns")
+    )));
+    assert!(admits_anyone(shell(&cluster, "n1", &format!("iptables -D {foreign_ban}; trellis node check --skip-dns"))));
+
     let deny = "ufw insert 1 deny 51820/udp; ufw deny from 203.0.113.9; trellis node check --open-firewall --skip-dns";
     let opened = shell(&cluster, "n1", &format!("{deny}; ufw status | grep '^51820/udp *DENY'")).ok();
     assert!(opened.contains("host ports, except 203.0.113.9"), "{opened}");
@@ -129,12 +140,14 @@ fn unfit(cluster: &mut Cluster) -> Outcome {
     let overlay = "mkdir l u w; mount -t overlay -o lowerdir=l,upperdir=u,workdir=w none $PWD";
     let check = "trellis node check";
     let ban = "nft add rule inet t c ip saddr 10.9.0.1 drop";
+    let port_ban = "nft 'table inet u { chain i { type filter hook input priority 0; tcp dport 30080 drop; }; }'";
     let strict = "nft add rule inet t c ip saddr 10.244.0.0/16 accept";
     let cases = [
         (format!("{check}; echo left: $(ls -A; ip -o link show type veth; ip route)."), 0, "left: ."),
         (format!("{forward}; {check}"), 1, "chain \"inet t c\""),
         (format!("{forward}; {check} --open-firewall"), 0, "host ports admit anyone"),
         (format!("{forward}; {strict}; {check} --open-firewall"), 0, "host ports admit only the sources"),
+        (format!("{forward}; {port_ban}; {check} --open-firewall"), 0, "host ports admit only the sources"),
         (format!("{forward}; {strict}; {check} --publish-to 10.8.0.0/24"), 0, "saddr 10.8.0.0/24 ip daddr 10.244"),
         (format!("{forward}; TRELLIS_INSTALLING=true {check}"), 0, "warn  forwarding"),
         (format!("{forward}; {init}; {check} --pod-cidr 10.7.0.0/16"), 1, "Warning: forwarding"),

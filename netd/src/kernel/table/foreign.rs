@@ -53,12 +53,33 @@ impl ForeignRule {
         std::ffi::CStr::from_bytes_until_nul(bytes).ok()?.to_str().ok()
     }
 
+    fn compares_with(&self, is_wanted: impl Fn(&[u8]) -> bool) -> bool {
+        let mut comparisons = self.expressions().filter(|(name, _)| *name == "cmp");
+        comparisons.any(|(_, data)| data.nested(3).and_then(|value| value.get(1)).is_some_and(&is_wanted))
+    }
+
+    pub(crate) fn names_docker_bridge(&self) -> bool {
+        self.compares_with(|value| value.starts_with(b"docker") || value.starts_with(b"br-"))
+    }
+
+    /// Whether it drops the packets for some ports. A published port is forwarded, and would escape such a rule.
+    pub(crate) fn bans_port(&self) -> bool {
+        let names_port = self.expressions().any(|(name, data)| match (name, data.number(2), data.number(3)) {
+            ("payload", Some(2), Some(0 | 2)) => true,
+            ("match", ..) => matches!(data.string(1), Some("tcp" | "udp" | "multiport")),
+            _ => false,
+        });
+        let drops = self.expressions().any(|(name, data)| match name {
+            "immediate" => data.nested(2).and_then(Verdict::decode) == Some(Verdict::Drop),
+            "target" => data.string(1) == Some("REJECT"),
+            _ => name == "reject",
+        });
+        names_port && drops
+    }
+
     /// Whether it matches by source address, or by an input interface other than loopback, as bans and allow-lists do.
     pub(crate) fn matches_by_origin(&self) -> bool {
-        let is_loopback = |value: &[u8]| value.starts_with(b"lo\0") || value == 1_u32.to_ne_bytes();
-        let mut comparisons = self.expressions().filter(|(name, _)| *name == "cmp");
-        let names_loopback =
-            comparisons.any(|(_, data)| data.nested(3).and_then(|value| value.get(1)).is_some_and(is_loopback));
+        let names_loopback = self.compares_with(|value| value.starts_with(b"lo\0") || value == 1_u32.to_ne_bytes());
         self.expressions().any(|(name, data)| match (name, data.number(2), data.number(3)) {
             // The source address, or any part of the Ethernet header.
             ("payload", Some(1), Some(12)) | ("payload", Some(0), _) => true,

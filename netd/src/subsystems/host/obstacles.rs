@@ -9,7 +9,7 @@ use trellis_model::policy::Protocol;
 use trellis_model::tunnel::Device;
 use trellis_proto::ports::PATH_PROBES;
 
-use super::{has_dockers_policy, has_ufw, is_iptables};
+use super::{COMMENT_PREFIX, has_dockers_policy, has_ufw, is_iptables};
 use crate::kernel::KernelError;
 use crate::kernel::rtnl::Rtnl;
 use crate::kernel::table::Family;
@@ -32,6 +32,8 @@ pub(crate) struct DroppingChain {
     is_certain: bool,
     /// No rule of any firewall is a ban or part of an allow-list, so opening this chain to all sources voids none.
     treats_sources_alike: bool,
+    /// There is a ban or an allow-list that `ufw status` does not show.
+    has_rules_outside_ufw: bool,
 }
 
 /// The arguments of `trellis-netd firewall`.
@@ -86,19 +88,40 @@ fn dropping(firewall: &mut Firewall, hooks: &[i32], packet: &Packet<'_>) -> Resu
         };
         let family = if base.family == Family::Ip { "ip" } else { "inet" };
         let chain = format!("{family} {} {}", base.table, base.name);
-        let treats_sources_alike = treats_sources_alike(firewall, &chains)?;
-        found.push(DroppingChain { chain, rule_in, owner, source, is_certain, treats_sources_alike });
+        let treats_sources_alike = !has_restriction(firewall, &chains, |_, _| true)?;
+        let has_rules_outside_ufw = has_restriction(firewall, &chains, is_outside_ufw)?;
+        found.push(DroppingChain {
+            chain,
+            rule_in,
+            owner,
+            source,
+            is_certain,
+            treats_sources_alike,
+            has_rules_outside_ufw,
+        });
     }
     Ok(found)
 }
 
-fn treats_sources_alike(firewall: &mut Firewall, chains: &[ForeignChain]) -> Result<bool, KernelError> {
+/// The rules of Docker, and netd's that exempt the Pods from its policy, ban nobody from the machine.
+fn is_outside_ufw(chain: &ForeignChain, rule: &ForeignRule) -> bool {
+    let is_ours = rule.comment().is_some_and(|text| text.starts_with(COMMENT_PREFIX));
+    !chain.name.starts_with("ufw-user-") && !rule.names_docker_bridge() && !is_ours
+}
+
+/// Whether one of the rules that count is a ban or part of an allow-list.
+fn has_restriction(
+    firewall: &mut Firewall,
+    chains: &[ForeignChain],
+    counts: fn(&ForeignChain, &ForeignRule) -> bool,
+) -> Result<bool, KernelError> {
     for chain in chains {
-        if firewall.rules(chain)?.iter().any(ForeignRule::matches_by_origin) {
-            return Ok(false);
+        let rules = firewall.rules(chain)?;
+        if rules.iter().any(|rule| counts(chain, rule) && (rule.matches_by_origin() || rule.bans_port())) {
+            return Ok(true);
         }
     }
-    Ok(true)
+    Ok(false)
 }
 
 /// For the packets between the probe address `own` and `peer`, those from `peer_node`, and those of a tunnel to it.

@@ -38,7 +38,10 @@ impl Firewall<'_> {
     }
 
     pub(super) fn sources_for_ufw(&self, ufw: &Ufw) -> Vec<Ipv4Network> {
-        self.sources(ufw.can_admit_anyone(self.pods, &self.cluster_addresses()), ufw.node_sources(self.pods))
+        let dropped = ask_netd(&[OUTSIDE], self.pods.broadcast(), "--tcp");
+        let knows_all_rules = !dropped.iter().any(|found| found.has_rules_outside_ufw);
+        let can_admit_anyone = knows_all_rules && ufw.can_admit_anyone(self.pods, &self.cluster_addresses());
+        self.sources(can_admit_anyone, ufw.node_sources(self.pods))
     }
 
     pub(super) fn sources_for_firewalld(&self) -> Vec<Ipv4Network> {
