@@ -15,6 +15,8 @@ use crate::report::{Finding, Reason, Report, distinct};
 use crate::text::{quoted, some_of};
 
 const MAX_EXPLAINED: usize = 10;
+/// What a healthy node needs at most to remove a Pod after its grace period.
+const CLEANUP_SECONDS: i64 = 10;
 
 /// `None` unless the object is deleted and has a finalizer.
 pub(super) fn examine(cx: Context<'_>, kind: Resource, meta: &ObjectMeta) -> Option<Finding> {
@@ -89,6 +91,15 @@ pub(super) fn of_pod(cx: Context<'_>, pod: &Pod) -> Finding {
         pod_info::statuses(pod).any(|status| status.state.as_ref().is_some_and(|state| state.running.is_some()));
     if let Some(finding) = examine(cx, Resource::Pod, &pod.metadata).filter(|held| !is_running || !held.is_unknown()) {
         return finding;
+    }
+    let overdue = pod.metadata.deletion_timestamp.as_ref().map(|end| cx.now().duration_since(end.0).as_secs());
+    if let Some(seconds) = overdue.filter(|seconds| *seconds > CLEANUP_SECONDS) {
+        let cause = format!("the Pod's grace period ended {seconds} s ago, and its node has not removed it");
+        return Finding::new(
+            Reason::Terminating,
+            cause,
+            "check the node's agent, and whether its disk or a volume hangs",
+        );
     }
     let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or_default();
     let until = pod.metadata.deletion_timestamp.as_ref().map(|time| format!("it may run until {}", time.0));

@@ -68,7 +68,7 @@ fn filtered_port() -> String {
 
 fn blocked(node: &str, reply: &TestPathsReply) -> Option<Finding> {
     let local = reply.local.as_ref().filter(|local| local.largest_packet == 0)?;
-    let cause = format!("node {node} does not forward the packets of its Pods");
+    let cause = format!("node {node} does not forward the probes that stand in for the packets of its Pods");
     Some(explained(cause, &obstacles_of(node, [local]), host_fix(node)).with([filtered_port()]))
 }
 
