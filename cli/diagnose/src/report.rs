@@ -159,6 +159,11 @@ impl Finding {
         Self { latent, ..self }
     }
 
+    /// Whether it ends by itself.
+    pub fn is_transient(&self) -> bool {
+        matches!(self.reason, Reason::Starting | Reason::Terminating)
+    }
+
     pub(crate) fn is_warning(&self) -> bool {
         self.past || self.latent
     }

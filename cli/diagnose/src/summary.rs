@@ -87,7 +87,7 @@ impl Survey {
             warnings.map(|(report, warning)| format!("{}: {warning}", self.name(&report.namespace, &report.object)));
         self.warnings = named.take(MAX_PROBLEMS).collect();
         self.problems.sort_by_key(|problem| {
-            let is_transient = matches!(problem.finding.reason, Reason::Starting | Reason::Terminating);
+            let is_transient = problem.finding.is_transient();
             let is_node = matches!(problem.finding.reason, Reason::NodeLost | Reason::NodeUnhealthy);
             (problem.finding.is_warning(), is_transient, !is_node, std::cmp::Reverse(problem.affected_count))
         });

@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal};
 
-use serde_json::Value;
+use trellis_client::k8s_openapi::api::core::v1::Pod;
 use trellis_proto::api::ExecStart;
 
 use super::{container, exec, pod_of};
@@ -50,9 +50,8 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
 }
 
 /// The first message of an attach. It uses a terminal only if both the container and this program have one.
-pub fn start(pod: &Value, container: String, stdin: bool, tty: bool) -> ExecStart {
-    let lists = ["containers", "initContainers", "ephemeralContainers"].map(|list| pod["spec"][list].as_array());
-    let has_tty = lists.into_iter().flatten().flatten().any(|c| c["name"] == *container && c["tty"] == true);
+pub fn start(pod: &Pod, container: String, stdin: bool, tty: bool) -> ExecStart {
+    let has_tty = container::all(pod).any(|one| one.name == container && one.tty == Some(true));
     if tty && !has_tty {
         eprintln!("Unable to use a TTY - container {container} did not allocate one");
     }

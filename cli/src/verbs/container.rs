@@ -1,37 +1,31 @@
 //! Which container of a Pod a call is about, as kubectl has it.
 
-use serde_json::Value;
+use trellis_client::k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod};
+use trellis_client::object::{Named, Parts, containers, items};
+use trellis_model::ephemeral;
 
 use crate::error::CliError;
-use crate::session::identity;
 
 /// Names the container of calls that name none.
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 
-/// The names of spec.`list`: `containers`, `initContainers` or `ephemeralContainers`.
-pub fn names(pod: &Value, list: &str) -> Vec<String> {
-    let items = pod["spec"][list].as_array();
-    items.into_iter().flatten().filter_map(|c| c["name"].as_str().map(str::to_owned)).collect()
+/// The init, regular and ephemeral containers.
+pub fn all(pod: &Pod) -> impl Iterator<Item = Container> {
+    containers(pod.spec()).cloned().chain(ephemeral::containers(pod.spec()))
 }
 
-/// The names of the init, regular and ephemeral containers.
-pub fn all_names(pod: &Value) -> Vec<String> {
-    ["initContainers", "containers", "ephemeralContainers"].map(|list| names(pod, list)).concat()
-}
-
-/// The status of a container of any type; null if it has none yet.
-pub fn status<'a>(pod: &'a Value, name: &str) -> &'a Value {
-    let lists = ["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"];
-    let mut all = lists.into_iter().filter_map(|list| pod["status"][list].as_array()).flatten();
-    all.find(|status| status["name"] == name).unwrap_or(&Value::Null)
+/// The status of a container of any type.
+pub fn status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
+    let all = pod.status();
+    let lists = [&all.init_container_statuses, &all.container_statuses, &all.ephemeral_container_statuses];
+    lists.into_iter().flat_map(items).find(|status| status.name == name)
 }
 
 /// The container asked for, be it an init container or a sidecar; else the annotation's; else the first, and a
 /// line on stderr when it is one of several.
-pub fn meant(pod: &Value, asked: Option<&str>) -> Result<String, CliError> {
-    let (own, init) = (names(pod, "containers"), names(pod, "initContainers"));
-    let name = identity(pod).1;
-    let all = all_names(pod);
+pub fn meant(pod: &Pod, asked: Option<&str>) -> Result<String, CliError> {
+    let own: Vec<&str> = pod.spec().containers.iter().map(|container| container.name.as_str()).collect();
+    let (name, all) = (pod.name(), Vec::from_iter(all(pod).map(|container| container.name)));
     let known = |c: &str| all.iter().any(|n| n == c);
     if let Some(asked) = asked {
         return match known(asked) {
@@ -42,14 +36,14 @@ pub fn meant(pod: &Value, asked: Option<&str>) -> Result<String, CliError> {
             ))),
         };
     }
-    match pod["metadata"]["annotations"][DEFAULT_CONTAINER].as_str() {
+    match pod.annotation(DEFAULT_CONTAINER) {
         Some(default) if known(default) => return Ok(default.to_owned()),
         Some(default) => eprintln!("Default container name {default:?} not found in pod {name}"),
         None => {}
     }
-    let first = own.first().cloned().unwrap_or_default();
+    let first = own.first().copied().unwrap_or_default().to_owned();
     if own.len() > 1 {
-        let init: String = init.iter().map(|i| format!(", {i} (init)")).collect();
+        let init: String = items(&pod.spec().init_containers).map(|i| format!(", {} (init)", i.name)).collect();
         eprintln!("Defaulted container {first:?} out of: {}{init}", own.join(", "));
     }
     Ok(first)
@@ -70,7 +64,7 @@ mod tests {
             if let Some(a) = annotation {
                 pod["metadata"]["annotations"] = json!({DEFAULT_CONTAINER: a});
             }
-            pod
+            crate::object::typed::<Pod>(&pod).unwrap()
         };
         for (annotation, asked, want) in [
             (None, None, Some("a")),

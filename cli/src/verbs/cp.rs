@@ -5,8 +5,8 @@ use std::io::{self, Read, Write};
 use std::path::{Component, Path, PathBuf};
 use std::{fs, thread};
 
-use serde_json::Value;
 use tar::{Archive, Builder, EntryType};
+use trellis_client::k8s_openapi::api::core::v1::Pod;
 use trellis_proto::api::ExecStart;
 
 use super::exec::{self, Input};
@@ -80,7 +80,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
 
 struct Remote<'a> {
     session: &'a Session,
-    pod: &'a Value,
+    pod: &'a Pod,
     container: String,
 }
 

@@ -4,9 +4,10 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use trellis_client::object::Named;
 
 use super::run::{follow, started, variables};
-use super::{container, exec, pod_of, unless_changed};
+use super::{exec, pod_of, typed, unless_changed};
 use crate::error::CliError;
 use crate::global::Global;
 use crate::kinds::Kind;
@@ -105,13 +106,14 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let pod = pod_of(&session, kind, &name).await?;
     let generated = || trellis_model::names::generated_name("debugger-", RandomState::new().hash_one(0));
     let container = args.container.clone().unwrap_or_else(generated);
+    let (namespace, name) = (pod.namespace(), pod.name());
     let pod = if let Some(copy_name) = &args.copy_to {
-        let copy = copy(&pod, copy_name, &container, &args).map_err(CliError::Usage)?;
+        let original = session.get(Kind::POD, namespace, name).await?;
+        let copy = copy(&original, copy_name, &container, &args).map_err(CliError::Usage)?;
         let written = session.write(Write::Create, Kind::POD, &copy, false).await?;
         session::warn(&written.warnings);
         written.object
     } else {
-        let (namespace, name) = identity(&pod);
         unless_changed(async || {
             let current = session.get(Kind::POD, namespace, name).await?;
             if let Some(phase @ ("Succeeded" | "Failed")) = current["status"]["phase"].as_str() {
@@ -128,7 +130,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     if !args.attach.unwrap_or(args.stdin) {
         return Ok(());
     }
-    let pod = started(&session, &pod, &container, args.pod_running_timeout).await?;
+    let pod = started(&session, &typed(&pod)?, &container, args.pod_running_timeout).await?;
     exec::exit_with(follow(&session, &pod, &container, args.stdin, args.tty).await?)
 }
 
@@ -177,7 +179,7 @@ fn copy(pod: &Value, copy_name: &str, name: &str, args: &Args) -> Result<Value, 
     let existing = containers.iter().position(|c| c["name"] == name);
     if existing.is_none() {
         if args.image.is_none() {
-            let names = container::names(pod, "containers").join(", ");
+            let names = containers.iter().filter_map(|c| c["name"].as_str()).collect::<Vec<_>>().join(", ");
             return Err(format!("--copy-to needs --image, or --container with one of: {names}"));
         }
         containers.push(json!({"name": name}));

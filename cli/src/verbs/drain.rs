@@ -5,8 +5,10 @@ mod volumes;
 
 use std::time::Duration;
 
-use serde_json::Value;
 use tokio::time::Instant;
+use trellis_client::k8s_openapi::api::core::v1::Pod;
+use trellis_client::object::{Named, Parts, items};
+use trellis_model::resources::is_finished;
 
 use super::until::{self, Awaited};
 use super::{DryRun, Failures, cordon, select_all};
@@ -60,29 +62,18 @@ pub struct Args {
     dry_run: DryRun,
 }
 
-fn is_managed(pod: &Value) -> bool {
-    super::controller(pod).is_some()
+fn full_name(pod: &Pod) -> String {
+    format!("{}/{}", pod.namespace(), pod.name())
 }
 
-fn full_name(pod: &Value) -> String {
-    let (namespace, name) = identity(pod);
-    format!("{namespace}/{name}")
-}
-
-fn is_daemon(pod: &Value) -> bool {
-    let mut owners = pod["metadata"]["ownerReferences"].as_array().into_iter().flatten();
-    owners.any(|owner| owner["controller"] == true && owner["kind"] == "DaemonSet")
+fn is_daemon(pod: &Pod) -> bool {
+    pod.controller().is_some_and(|owner| owner.kind == "DaemonSet")
 }
 
 /// Why a Pod stays in the way of a drain.
-fn obstacle(pod: &Value, args: &Args) -> Option<&'static str> {
-    if matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")) {
-        return None;
-    }
-    let managed = is_managed(pod);
-    let volumes = pod["spec"]["volumes"].as_array();
-    let local = volumes.into_iter().flatten().any(|v| v["emptyDir"].is_object());
-    match (managed, local) {
+fn obstacle(pod: &Pod, args: &Args) -> Option<&'static str> {
+    match (pod.controller().is_some(), items(&pod.spec().volumes).any(|volume| volume.empty_dir.is_some())) {
+        _ if is_finished(pod) => None,
         _ if is_daemon(pod) => Some("cannot delete DaemonSet-managed Pods (use --ignore-daemonsets to ignore)"),
         (false, _) if !args.force => Some("cannot delete Pods that declare no controller (use --force to override)"),
         (_, true) if !args.delete_emptydir_data => {
@@ -93,8 +84,8 @@ fn obstacle(pod: &Value, args: &Args) -> Option<&'static str> {
 }
 
 /// What --force takes along for good.
-fn warning(pods: &[Value]) -> Option<String> {
-    let names: Vec<String> = pods.iter().filter(|p| !is_managed(p)).map(full_name).collect();
+fn warning(pods: &[Pod]) -> Option<String> {
+    let names: Vec<String> = pods.iter().filter(|p| p.controller().is_none()).map(full_name).collect();
     (!names.is_empty()).then(|| format!("deleting Pods that declare no controller: {}", names.join(", ")))
 }
 
@@ -117,13 +108,9 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
 
 /// Pods that are late are told of in `failures`.
 async fn drain(session: &Session, node: &str, args: &Args, failures: &mut Failures) -> Result<(), CliError> {
-    let query = Query {
-        namespace: None,
-        name: None,
-        labels: args.pod_selector.clone(),
-        fields: format!("spec.nodeName={node}"),
-    };
-    let (mut pods, _) = session.list(Kind::POD, &query).await?;
+    let query =
+        Query { labels: args.pod_selector.clone(), fields: format!("spec.nodeName={node}"), ..Query::default() };
+    let mut pods: Vec<Pod> = session.list_typed(&query).await?;
     let ignored: Vec<String> =
         pods.extract_if(.., |pod| args.ignore_daemonsets && is_daemon(pod)).map(|pod| full_name(&pod)).collect();
     if !ignored.is_empty() {
@@ -155,7 +142,7 @@ async fn drain(session: &Session, node: &str, args: &Args, failures: &mut Failur
     if args.move_volumes {
         moves.check(session, &local).await?;
         // A move refuses to stop a Pod without a controller, which --force has allowed here.
-        let bare: Vec<Value> = pods.extract_if(.., |pod| !is_managed(pod)).collect();
+        let bare: Vec<Pod> = pods.extract_if(.., |pod| pod.controller().is_none()).collect();
         pods.retain(|pod| !moves.stops(&local, &full_name(pod)));
         leaving = evict_all(session, &bare, args, deadline).await?;
         moves.run(session, node, &local).await?;
@@ -184,7 +171,7 @@ async fn drain(session: &Session, node: &str, args: &Args, failures: &mut Failur
 /// Evicts each Pod, and retries those that a PodDisruptionBudget protects until the deadline.
 async fn evict_all(
     session: &Session,
-    pods: &[Value],
+    pods: &[Pod],
     args: &Args,
     deadline: Option<Instant>,
 ) -> Result<Vec<Awaited>, CliError> {
@@ -192,15 +179,9 @@ async fn evict_all(
     loop {
         let mut refusal = None;
         for pod in std::mem::take(&mut pending) {
-            let (namespace, name) = identity(pod);
-            let uid = pod["metadata"]["uid"].as_str().unwrap_or_default();
-            let how = Deletion {
-                grace_period_seconds: Some(args.grace_period).filter(|g| *g >= 0),
-                uid: uid.to_owned(),
-                dry_run: args.dry_run.is_on(),
-                orphan: false,
-                foreground: false,
-            };
+            let (namespace, name, uid) = (pod.namespace(), pod.name(), pod.uid());
+            let (grace_period_seconds, dry_run) = (Some(args.grace_period).filter(|g| *g >= 0), args.dry_run.is_on());
+            let how = Deletion { grace_period_seconds, uid: uid.to_owned(), dry_run, ..Deletion::default() };
             if first {
                 output::print(&format!("evicting pod {namespace}/{name}{}\n", args.dry_run.suffix()))?;
             }
@@ -247,6 +228,7 @@ mod tests {
     fn obstacles() {
         let careful = P::parse_from(["x", "n"]).a;
         let bold = P::parse_from(["x", "n", "--force", "--delete-emptydir-data"]).a;
+        let obstacle = |pod: &serde_json::Value, args| obstacle(&crate::object::typed(pod).unwrap(), args);
         let bare = json!({"status":{"phase":"Running"}});
         let owned = json!({"metadata":{"ownerReferences":[{"controller":true}]}});
         let local = json!({"metadata":{"ownerReferences":[{"controller":true}]},"spec":{"volumes":[{"emptyDir":{}}]}});

@@ -3,10 +3,10 @@
 use std::io::{self, IsTerminal, Read, Write};
 
 use rustix::termios::{self, OptionalActions, Termios};
-use serde_json::Value;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use trellis_client::{k8s_openapi::api::core::v1::Pod, object::Named};
 use trellis_proto::api::{ExecInput, ExecStart, TerminalSize, exec_input::Input as Sent, exec_output::Output};
 
 use super::{container, pod_of};
@@ -14,7 +14,7 @@ use crate::error::CliError;
 use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
-use crate::session::{Session, identity};
+use crate::session::Session;
 use crate::target;
 
 pub const EXAMPLES: &str = "Examples:
@@ -114,7 +114,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
 /// Runs a command in a container, with our stdin and a terminal if they are wanted; its exit code is ours.
 pub async fn in_container(
     session: &Session,
-    pod: &Value,
+    pod: &Pod,
     container: String,
     command: Vec<String>,
     (stdin, tty): (bool, bool),
@@ -125,9 +125,8 @@ pub async fn in_container(
 }
 
 /// The first message of a stream to this Pod.
-pub fn start_in(pod: &Value) -> ExecStart {
-    let (namespace, name) = identity(pod);
-    ExecStart { namespace: namespace.to_owned(), pod: name.to_owned(), ..ExecStart::default() }
+pub fn start_in(pod: &Pod) -> ExecStart {
+    ExecStart { namespace: pod.namespace().to_owned(), pod: pod.name().to_owned(), ..ExecStart::default() }
 }
 
 /// Makes a remote exit code this program's.

@@ -5,8 +5,8 @@ mod resume;
 use std::time::{Duration, Instant};
 
 use resume::{Part, Resume};
-use serde_json::Value;
 use tokio::sync::mpsc;
+use trellis_client::{k8s_openapi::api::core::v1::Pod, object::Named};
 use trellis_proto::api::{LogsRequest, pods_client::PodsClient};
 
 use super::{Failures, container, pods_of};
@@ -15,7 +15,7 @@ use crate::error::CliError;
 use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
-use crate::session::{Query, Session, identity};
+use crate::session::{Query, Session};
 use crate::target;
 
 pub const EXAMPLES: &str = "Examples:
@@ -82,7 +82,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
             let (kind, name) = target::one(&session, t, Kind::POD).await?;
             let (pod, all) = pods_of(&session, kind, &name).await?;
             if all.len() > 1 && !args.all_pods {
-                eprintln!("Found {} pods, using {}", all.len(), output::name_of(Kind::POD, &pod));
+                eprintln!("Found {} pods, using pod/{}", all.len(), pod.name());
             }
             if args.all_pods { all } else { vec![pod] }
         }
@@ -90,12 +90,8 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
             return Err(CliError::Usage("the selector is empty; specify a Pod or a label selector".into()));
         }
         (None, selector) => {
-            let query = Query {
-                namespace: session.namespace_for(Kind::POD, false),
-                labels: selector.clone().unwrap_or_default(),
-                ..Default::default()
-            };
-            session.list(Kind::POD, &query).await?.0
+            let labels = selector.clone().unwrap_or_default();
+            session.list_typed(&Query { labels, ..Query::in_namespace(&session.namespace) }).await?
         }
     };
     let mut sources = Vec::new();
@@ -141,15 +137,15 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
 }
 
 /// The containers whose logs are meant.
-fn containers(pod: &Value, args: &Args) -> Result<Vec<String>, CliError> {
+fn containers(pod: &Pod, args: &Args) -> Result<Vec<String>, CliError> {
     match args.all_containers {
-        true => Ok(container::all_names(pod)),
+        true => Ok(container::all(pod).map(|container| container.name).collect()),
         false => container::meant(pod, args.container.as_deref().or(args.inline.as_deref())).map(|c| vec![c]),
     }
 }
 
-fn request(pod: &Value, container: &str, args: &Args) -> (LogsRequest, String) {
-    let (namespace, name) = identity(pod);
+fn request(pod: &Pod, container: &str, args: &Args) -> (LogsRequest, String) {
+    let (namespace, name) = (pod.namespace(), pod.name());
     let tail = args.tail.unwrap_or(if args.selector.is_some() { TAIL_OF_SELECTED } else { -1 });
     let request = LogsRequest {
         namespace: namespace.to_owned(),
@@ -166,9 +162,8 @@ fn request(pod: &Value, container: &str, args: &Args) -> (LogsRequest, String) {
 }
 
 /// Prints a container's whole log, until the container exits if `follow` is set.
-pub async fn print(session: &Session, pod: &Value, container: &str, follow: bool) -> Result<(), CliError> {
-    let (namespace, name) = identity(pod);
-    let (namespace, pod, container) = (namespace.to_owned(), name.to_owned(), container.to_owned());
+pub async fn print(session: &Session, pod: &Pod, container: &str, follow: bool) -> Result<(), CliError> {
+    let (namespace, pod, container) = (pod.namespace().to_owned(), pod.name().to_owned(), container.to_owned());
     copy(session, LogsRequest { namespace, pod, container, follow, ..Default::default() }, None, &Sink::Stdout).await
 }
 
@@ -233,14 +228,11 @@ async fn attempt(
     member: &mut u64,
 ) -> Result<(), CliError> {
     let conn = session.conn()?;
-    let mut chunks = conn
-        .call(|c| {
-            *member = conn.in_use();
-            let request = request.clone();
-            async move { PodsClient::new(c).logs(request).await }
-        })
-        .await?
-        .into_inner();
+    let open = |chan| {
+        *member = conn.in_use();
+        async { PodsClient::new(chan).logs(request.clone()).await }
+    };
+    let mut chunks = conn.call(open).await?.into_inner();
     *heard = Instant::now();
     loop {
         let chunk = chunks.message().await;
@@ -296,6 +288,7 @@ impl Printer {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
     use clap::Parser;
     use serde_json::json;
@@ -308,7 +301,10 @@ mod tests {
 
     #[test]
     fn a_selector_asks_for_the_last_lines_and_a_second_word_names_the_container() {
-        let pod = json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "b"}, {"name": "c"}]}});
+        let pod = crate::object::typed(
+            &json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "b"}, {"name": "c"}]}}),
+        )
+        .unwrap();
         for (typed, tail, container) in [
             ("a", None, "b"),
             ("a c", None, "c"),
@@ -328,7 +324,7 @@ mod tests {
     fn no_time_at_all_is_no_limit() {
         for (typed, want) in [("a", None), ("a --since=0s", None), ("a --since=5m", Some(300))] {
             let args = P::parse_from(["x"].into_iter().chain(typed.split(' '))).a;
-            assert_eq!(request(&json!({}), "b", &args).0.since_seconds, want, "{typed}");
+            assert_eq!(request(&Pod::default(), "b", &args).0.since_seconds, want, "{typed}");
         }
     }
 

@@ -52,12 +52,16 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tokio::time::Instant;
+use trellis_client::k8s_openapi::api::{core::v1::Pod, core::v1::Service, discovery::v1::EndpointSlice};
+use trellis_client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use trellis_client::object::{Named, Parts, text};
+use trellis_model::conditions;
 use trellis_proto::api::EventType;
 
 use self::until::Seen;
 use crate::error::CliError;
 use crate::kinds::{self, Kind};
-use crate::object::condition;
+use crate::object::{condition, typed};
 use crate::session::{Query, Session, identity};
 use crate::target::Target;
 
@@ -111,7 +115,7 @@ fn nothing_found(session: &Session, targets: &[Target], all_namespaces: bool) {
 }
 
 /// The named Pod, or the best of the Pods that the named workload or Service selects.
-async fn pod_of(session: &Session, kind: Kind, name: &str) -> Result<Value, CliError> {
+async fn pod_of(session: &Session, kind: Kind, name: &str) -> Result<Pod, CliError> {
     pods_of(session, kind, name).await.map(|(best, _)| best)
 }
 
@@ -119,10 +123,10 @@ async fn pod_of(session: &Session, kind: Kind, name: &str) -> Result<Value, CliE
 const FIRST_POD_WITHIN: Duration = Duration::from_secs(20);
 
 /// The same, and all the Pods that it was chosen from.
-async fn pods_of(session: &Session, kind: Kind, name: &str) -> Result<(Value, Vec<Value>), CliError> {
+async fn pods_of(session: &Session, kind: Kind, name: &str) -> Result<(Pod, Vec<Pod>), CliError> {
     let object = session.get(kind, &session.namespace, name).await?;
     if kind == Kind::POD {
-        return Ok((object.clone(), vec![object]));
+        return Ok((typed(&object)?, vec![typed(&object)?]));
     }
     let selector = kind.selector_of(&object);
     let selector = selector.ok_or_else(|| CliError::Usage(format!("{kind} {name:?} has no Pod selector")))?;
@@ -130,11 +134,11 @@ async fn pods_of(session: &Session, kind: Kind, name: &str) -> Result<(Value, Ve
     let namespace = Some(identity(&object).0.to_owned());
     let query = Query { namespace, labels, ..Default::default() };
     let patience = if object["spec"]["replicas"] == 0 { Duration::ZERO } else { FIRST_POD_WITHIN };
-    let mut pods = Vec::new();
+    let mut pods: Vec<Pod> = Vec::new();
     until::follow(session, Kind::POD, &query, Some(Instant::now() + patience), |seen| {
         match seen {
-            Seen::All(items) => pods = items.to_vec(),
-            Seen::Change(c) if c.event != EventType::Deleted => pods.push(c.object.clone()),
+            Seen::All(items) => pods = items.iter().map(typed).collect::<Result<_, _>>()?,
+            Seen::Change(c) if c.event != EventType::Deleted => pods.push(typed(&c.object)?),
             Seen::Change(_) => {}
         }
         Ok(!pods.is_empty())
@@ -146,9 +150,9 @@ async fn pods_of(session: &Session, kind: Kind, name: &str) -> Result<(Value, Ve
 }
 
 /// The least is the best to talk to: one that stays before one that goes, then ready, then running.
-fn usefulness(pod: &Value) -> (bool, bool, bool) {
-    let ready = condition(pod, "Ready").is_some_and(|c| c["status"] == "True");
-    (!pod["metadata"]["deletionTimestamp"].is_null(), !ready, pod["status"]["phase"] != "Running")
+fn usefulness(pod: &Pod) -> (bool, bool, bool) {
+    let ready = conditions::is_true(pod.status().conditions.as_ref(), "Ready");
+    (pod.is_deleted(), !ready, text(&pod.status().phase) != "Running")
 }
 
 /// Tries when somebody else changes the object meanwhile.
@@ -260,12 +264,13 @@ fn temporary_file() -> std::io::Result<std::fs::File> {
     tempfile::tempfile_in(directory).or_else(|_| tempfile::tempfile())
 }
 
-fn controller(object: &Value) -> Option<&Value> {
-    items(&object["metadata"]["ownerReferences"]).find(|owner| owner["controller"] == true)
+async fn slices_of(session: &Session, service: &Service) -> Result<Vec<EndpointSlice>, CliError> {
+    let labels = format!("kubernetes.io/service-name={}", service.name());
+    session.list_typed(&Query { labels, ..Query::in_namespace(service.namespace()) }).await
 }
 
-fn count(value: &Value) -> i64 {
-    value.as_i64().unwrap_or(0)
+fn service_condition<'a>(service: &'a Service, type_: &str) -> Option<&'a Condition> {
+    service.status().conditions.iter().flatten().find(|condition| condition.type_ == type_)
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
@@ -274,6 +279,7 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
     use serde_json::json;
     use tonic::Status;
@@ -323,7 +329,7 @@ mod tests {
             if gone {
                 pod["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
             }
-            pod
+            typed::<Pod>(&pod).unwrap()
         };
         let mut pods = vec![
             pod("going", true, "True", "Running"),
@@ -332,8 +338,8 @@ mod tests {
             pod("ready", false, "True", "Running"),
         ];
         for want in ["ready", "running", "pending", "going"] {
-            let best = pods.iter().min_by_key(|p| usefulness(p)).map(|p| p["metadata"]["name"].clone());
-            assert_eq!(best, Some(json!(want)));
+            let best = pods.iter().min_by_key(|p| usefulness(p)).map(Named::name);
+            assert_eq!(best, Some(want));
             pods.pop();
         }
     }

@@ -3,21 +3,23 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
+use trellis_client::k8s_openapi::api::core::v1::{Pod, Service};
+use trellis_client::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use trellis_client::object::{Named, Parts, items, text};
 use trellis_proto::api::{EventType, PortForwardData, PortForwardStart, pods_client::PodsClient};
 use trellis_proto::client::Connection;
 
-use super::pod_of;
 use super::until::{self, Seen};
+use super::{pod_of, typed};
 use crate::error::CliError;
 use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
-use crate::session::{Query, Session, identity};
+use crate::session::{Query, Session};
 use crate::target;
 
 pub const EXAMPLES: &str = "Examples:
@@ -70,11 +72,11 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     check(&args)?;
     let pod = pod_of(&session, kind, &name).await?;
     let service = match kind == Kind::SERVICE {
-        true => Some(session.get(kind, &session.namespace, &name).await?),
+        true => Some(session.get_typed(&session.namespace, &name).await?),
         false => None,
     };
-    let (namespace, name) = identity(&pod);
-    let phase = pod["status"]["phase"].as_str().unwrap_or("Pending");
+    let (namespace, name) = (pod.namespace(), pod.name());
+    let phase = pod.status().phase.as_deref().unwrap_or("Pending");
     if phase != "Running" {
         return Err(CliError::Local(format!(
             "unable to forward port because pod {namespace}/{name} is not running. Current status={phase}"
@@ -117,10 +119,9 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
 }
 
 /// Waits until there is nothing to forward to any more, and says so: the Pod is gone, another's, or has ended.
-async fn until_gone(session: &Session, pod: &Value) -> Result<(), CliError> {
-    let (namespace, name) = identity(pod);
-    let fields = format!("metadata.name={name}");
-    let query = Query { namespace: Some(namespace.to_owned()), fields, ..Default::default() };
+async fn until_gone(session: &Session, pod: &Pod) -> Result<(), CliError> {
+    let (namespace, name) = (pod.namespace(), pod.name());
+    let query = Query { fields: format!("metadata.name={name}"), ..Query::in_namespace(namespace) };
     let mut why = None;
     while why.is_none() {
         let followed = until::follow(session, Kind::POD, &query, None, |seen| {
@@ -128,7 +129,7 @@ async fn until_gone(session: &Session, pod: &Value) -> Result<(), CliError> {
                 Seen::All(pods) => pods.first(),
                 Seen::Change(change) => Some(&change.object).filter(|_| change.event != EventType::Deleted),
             };
-            why = why_gone(pod, now);
+            why = why_gone(pod, now.map(typed).transpose()?);
             Ok(why.is_some())
         });
         // Connections that stand may live on without a control plane; new ones tell for themselves.
@@ -139,11 +140,11 @@ async fn until_gone(session: &Session, pod: &Value) -> Result<(), CliError> {
     Err(CliError::Local(format!("lost connection to pod {namespace}/{name}: {}", why.unwrap_or_default())))
 }
 
-fn why_gone(pod: &Value, now: Option<&Value>) -> Option<String> {
+fn why_gone(pod: &Pod, now: Option<Pod>) -> Option<String> {
     let Some(now) = now else { return Some("the Pod was deleted".to_owned()) };
-    match now["status"]["phase"].as_str() {
-        Some(phase @ ("Succeeded" | "Failed")) => Some(format!("the Pod has terminated ({phase})")),
-        _ => (now["metadata"]["uid"] != pod["metadata"]["uid"]).then(|| "the Pod was recreated".to_owned()),
+    match text(&now.status().phase) {
+        phase @ ("Succeeded" | "Failed") => Some(format!("the Pod has terminated ({phase})")),
+        _ => (now.uid() != pod.uid()).then(|| "the Pod was recreated".to_owned()),
     }
 }
 
@@ -180,35 +181,27 @@ fn ports(text: &str, named: impl Fn(&str) -> Option<u16>) -> Result<(u16, u16), 
 }
 
 /// Like [`ports`], but the remote port is the Service's, and is translated to its target port in the Pod.
-fn service_ports(text: &str, service: &Value, pod: &Value) -> Result<(u16, u16), CliError> {
-    let number = |v: &Value| v.as_u64().and_then(|n| u16::try_from(n).ok());
-    let all = service["spec"]["ports"].as_array().into_iter().flatten();
-    let tcp: Vec<&Value> = all.filter(|p| p["protocol"].as_str().is_none_or(|p| p == "TCP")).collect();
-    let (local, port) = ports(text, |name| tcp.iter().find(|p| p["name"] == name).and_then(|p| number(&p["port"])))?;
-    let Some(entry) = tcp.iter().find(|p| p["port"] == port) else {
-        return Err(CliError::Local(format!(
-            "Service {} does not have a TCP service port {port}",
-            identity(service).1
-        )));
+fn service_ports(given: &str, service: &Service, pod: &Pod) -> Result<(u16, u16), CliError> {
+    let mut tcp = items(&service.spec().ports).filter(|port| matches!(text(&port.protocol), "" | "TCP"));
+    let (local, port) =
+        ports(given, |name| tcp.clone().find(|p| p.name.as_deref() == Some(name))?.port.try_into().ok())?;
+    let Some(entry) = tcp.find(|entry| entry.port == i32::from(port)) else {
+        return Err(CliError::Local(format!("Service {} does not have a TCP service port {port}", service.name())));
     };
-    let target = match &entry["targetPort"] {
+    let target = match &entry.target_port {
         // Clients of a headless Service connect to the Pod directly.
-        _ if service["spec"]["clusterIP"] == "None" => port,
-        Value::String(name) => named(pod, name)
-            .ok_or_else(|| CliError::Local(format!("Pod {} does not have a port named {name:?}", identity(pod).1)))?,
-        other => number(other).filter(|n| *n > 0).unwrap_or(port),
+        _ if text(&service.spec().cluster_ip) == "None" => port,
+        Some(IntOrString::String(name)) => named(pod, name)
+            .ok_or_else(|| CliError::Local(format!("Pod {} does not have a port named {name:?}", pod.name())))?,
+        Some(IntOrString::Int(number @ 1..)) => u16::try_from(*number).unwrap_or(port),
+        _ => port,
     };
     Ok((local, target))
 }
 
-fn named(pod: &Value, name: &str) -> Option<u16> {
-    let containers = pod["spec"]["containers"].as_array()?;
-    containers
-        .iter()
-        .flat_map(|c| c["ports"].as_array().into_iter().flatten())
-        .find(|p| p["name"] == name)
-        .and_then(|p| p["containerPort"].as_u64())
-        .and_then(|n| u16::try_from(n).ok())
+fn named(pod: &Pod, name: &str) -> Option<u16> {
+    let mut ports = pod.spec().containers.iter().flat_map(|container| items(&container.ports));
+    ports.find(|port| port.name.as_deref() == Some(name))?.container_port.try_into().ok()
 }
 
 async fn listen(args: &Args, port: u16) -> Result<Vec<(Listener, String)>, CliError> {
@@ -345,6 +338,7 @@ mod tests {
         let service = json!({"spec": {"ports": [
             {"name": "http", "port": 80, "targetPort": "web"}, {"port": 81, "targetPort": 9000},
             {"port": 82, "targetPort": "absent"}, {"port": 53, "protocol": "UDP"}]}});
+        let (service, pod) = (typed(&service).unwrap(), typed(&pod).unwrap());
         for (text, want) in [("80", (80, 8080)), ("1:http", (1, 8080)), (":81", (0, 9000))] {
             assert_eq!(service_ports(text, &service, &pod).unwrap(), want, "{text}");
         }
@@ -356,6 +350,7 @@ mod tests {
     #[test]
     fn port_forms() {
         let pod = json!({"spec":{"containers":[{"ports":[{"name":"http","containerPort":80}]}]}});
+        let pod = typed(&pod).unwrap();
         for (text, want) in
             [("8080:80", (8080, 80)), ("80", (80, 80)), (":80", (0, 80)), ("8080:http", (8080, 80)), ("http", (80, 80))]
         {

@@ -5,11 +5,14 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tonic::Code;
+use trellis_client::k8s_openapi::api::core::v1::Pod;
+use trellis_client::object::{Named, Parts, text};
+use trellis_model::conditions;
 use trellis_proto::api::ExecStart;
 
 use super::expose::label_map;
 use super::until::{self, Awaited};
-use super::{attach, condition, container, exec, logs, write};
+use super::{attach, container, exec, logs, typed, write};
 use crate::error::CliError;
 use crate::global::Global;
 use crate::kinds::Kind;
@@ -130,8 +133,9 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
             created.push((m.kind, written.object));
         }
         let Some((_, pod)) = created.last() else { return Ok(()) };
-        let container = pod["spec"]["containers"][0]["name"].as_str().unwrap_or_default();
-        let pod = started(&session, pod, container, args.pod_running_timeout).await?;
+        let pod: Pod = typed(pod)?;
+        let container = pod.spec().containers.first().map_or("", |container| &container.name);
+        let pod = started(&session, &pod, container, args.pod_running_timeout).await?;
         if by_exec {
             return exec::in_container(&session, &pod, args.name.clone(), args.words.clone(), (true, args.tty)).await;
         }
@@ -158,7 +162,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
 /// Connects to a container until it exits, and returns its exit code.
 pub(super) async fn follow(
     session: &Session,
-    pod: &Value,
+    pod: &Pod,
     container: &str,
     stdin: bool,
     tty: bool,
@@ -185,20 +189,31 @@ pub(super) async fn follow(
 /// Waits until the Pod's status shows that the container has exited. `None` if the deadline comes first.
 async fn exit_code(
     session: &Session,
-    pod: &Value,
+    pod: &Pod,
     container: &str,
     deadline: Option<Instant>,
 ) -> Result<Option<i32>, CliError> {
-    let (namespace, name) = identity(pod);
-    let mut code = None;
-    until::until(session, vec![Awaited::new(Kind::POD, namespace, name, "")], "", deadline, |a, now| {
-        let status = container::status(now.ok_or_else(|| a.kind.not_found(&a.name))?, container);
-        let exited = ["state", "lastState"].iter().find_map(|state| status[state]["terminated"]["exitCode"].as_i64());
-        code = exited.map(|code| i32::try_from(code).unwrap_or(1));
-        Ok(code.is_some())
-    })
-    .await?;
-    Ok(code)
+    let code = |pod: &Pod| {
+        let status = container::status(pod, container)?;
+        status.state.iter().chain(&status.last_state).find_map(|state| Some(state.terminated.as_ref()?.exit_code))
+    };
+    Ok(code(&wait_for(session, pod, deadline, |pod| code(pod).is_some()).await?))
+}
+
+/// The Pod as it is when `is_met` holds, or else at the deadline.
+async fn wait_for(
+    session: &Session,
+    pod: &Pod,
+    deadline: Option<Instant>,
+    is_met: impl Fn(&Pod) -> bool,
+) -> Result<Pod, CliError> {
+    let (awaited, mut latest) = (Awaited::new(Kind::POD, pod.namespace(), pod.name(), ""), Pod::default());
+    let waited = until::until(session, vec![awaited], "", deadline, |a, now| {
+        latest = typed(now.ok_or_else(|| a.kind.not_found(&a.name))?)?;
+        Ok(is_met(&latest))
+    });
+    waited.await?;
+    Ok(latest)
 }
 
 /// A container's `env` from `--env` flags.
@@ -253,38 +268,29 @@ fn pod(args: &Args) -> Result<Value, String> {
 }
 
 /// Waits until the container has started, and returns the Pod as it is then.
-pub(super) async fn started(
-    session: &Session,
-    pod: &Value,
-    container: &str,
-    timeout: Duration,
-) -> Result<Value, CliError> {
-    let (namespace, name) = identity(pod);
-    let awaited = Awaited::new(Kind::POD, namespace, name, "");
-    let mut latest = Value::Null;
-    let late = until::until(session, vec![awaited], "", Some(Instant::now() + timeout), |a, now| {
-        latest = now.ok_or_else(|| a.kind.not_found(&a.name))?.clone();
-        let status = container::status(&latest, container);
-        let has_run = ["/state/running", "/state/terminated", "/lastState/terminated"]
-            .iter()
-            .any(|at| status.pointer(at).is_some());
-        if !has_run && latest["status"]["phase"] == "Failed" {
-            return Err(CliError::Local(format!("pod {name:?} failed to start; see `trellis describe pod {name}`")));
+pub(super) async fn started(session: &Session, pod: &Pod, container: &str, timeout: Duration) -> Result<Pod, CliError> {
+    let has_run = |pod: &Pod| {
+        let mut states =
+            container::status(pod, container).into_iter().flat_map(|s| s.state.iter().chain(&s.last_state));
+        states.any(|state| state.running.is_some() || state.terminated.is_some())
+    };
+    let has_failed = |pod: &Pod| text(&pod.status().phase) == "Failed";
+    let name = pod.name();
+    match wait_for(session, pod, Some(Instant::now() + timeout), |pod| has_run(pod) || has_failed(pod)).await? {
+        pod if has_run(&pod) => Ok(pod),
+        pod if has_failed(&pod) => {
+            Err(CliError::Local(format!("pod {name:?} failed to start; see `trellis describe pod {name}`")))
         }
-        Ok(has_run)
-    });
-    match late.await?.is_empty() {
-        true => Ok(latest),
-        false => Err(CliError::Timeout(format!("waiting for pod {name:?} to run{}", why_not(&latest, container)))),
+        pod => Err(CliError::Timeout(format!("waiting for pod {name:?} to run{}", why_not(&pod, container)))),
     }
 }
 
 /// `: ErrImagePull: no such image`, as far as it is known.
-fn why_not(pod: &Value, container: &str) -> String {
-    let waiting = &container::status(pod, container)["state"]["waiting"];
-    let scheduled = condition(pod, "PodScheduled").filter(|c| c["status"] == "False").unwrap_or(&Value::Null);
-    let told = if waiting.is_null() { scheduled } else { waiting };
-    ["reason", "message"].iter().filter_map(|field| told[field].as_str()).map(|text| format!(": {text}")).collect()
+fn why_not(pod: &Pod, container: &str) -> String {
+    let waiting = container::status(pod, container).and_then(|status| status.state.as_ref()?.waiting.as_ref());
+    let scheduled = conditions::find(pod.status().conditions.as_ref(), "PodScheduled").filter(|c| c.status == "False");
+    let told = waiting.map(|state| [&state.reason, &state.message]).or(scheduled.map(|c| [&c.reason, &c.message]));
+    told.into_iter().flatten().flatten().map(|text| format!(": {text}")).collect()
 }
 
 #[cfg(test)]
@@ -346,8 +352,8 @@ mod tests {
         let pulls = json!({"status": {"containerStatuses": [{"name": "a", "state": {"waiting": {"reason": "ErrImagePull", "message": "no"}}}]}});
         let full =
             json!({"status": {"conditions": [{"type": "PodScheduled", "status": "False", "message": "0/1 nodes"}]}});
-        assert_eq!(why_not(&pulls, "a"), ": ErrImagePull: no");
-        assert_eq!(why_not(&full, "a"), ": 0/1 nodes");
-        assert_eq!(why_not(&json!({}), "a"), "");
+        assert_eq!(why_not(&typed(&pulls).unwrap(), "a"), ": ErrImagePull: no");
+        assert_eq!(why_not(&typed(&full).unwrap(), "a"), ": 0/1 nodes");
+        assert_eq!(why_not(&typed(&json!({})).unwrap(), "a"), "");
     }
 }

@@ -63,6 +63,7 @@ pub fn template_labels(template: &PodTemplateSpec) -> &Labels {
     map(template.metadata.as_ref().map_or(&None, |meta| &meta.labels))
 }
 
+/// An absent name, Namespace or UID reads as empty.
 pub trait Named: Typed {
     fn name(&self) -> &str {
         text(&self.meta().name)
@@ -100,6 +101,7 @@ pub trait Named: Typed {
 
 impl<T: Typed> Named for T {}
 
+/// An absent spec or status reads as an empty one.
 pub trait Parts {
     type Spec;
     type Status;

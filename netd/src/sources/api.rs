@@ -33,6 +33,8 @@ use trellis_proto::patience::stretched;
 use crate::engine::{Event, Unrouted};
 use crate::state::cluster::{Incoming, Kind};
 
+/// Before the next member is asked for the required kinds.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The delay before asking again for kinds that the control plane does not serve.
 const REFUSED_DELAY: Duration = Duration::from_secs(1);
 /// netd reports which revision it acted on this often (an address is freed by it), and learns
@@ -62,7 +64,7 @@ async fn follow_kinds(connection: &Connection, kinds: &[Kind], node: Option<&str
             if is_required(kinds) {
                 connection.leave(member);
             }
-            tokio::time::sleep(REFUSED_DELAY).await;
+            tokio::time::sleep(if is_required(kinds) { RETRY_DELAY } else { REFUSED_DELAY }).await;
         }
     }
 }

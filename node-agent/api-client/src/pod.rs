@@ -5,6 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 use std::time::Duration;
 use tonic::{Code, Status};
+use trellis_client::object::{Named, Parts};
 use trellis_model::service_account::{self, DEFAULT_TOKEN_SECONDS};
 use trellis_proto::api::{ServiceAccountTokenRequest, access_client::AccessClient};
 use trellis_proto::client::Connection;
@@ -20,6 +21,16 @@ pub async fn write_status(conn: &Connection, pod: &Pod) -> Result<Pod, ApiError>
     update(conn, &key, &Pod { metadata, spec: None, status: pod.status.clone() }, "status").await
 }
 
+/// For a token that is bound to `pod`. An empty audience means the API's.
+pub fn token_request(pod: &Pod, audience: &str, seconds: Option<i64>) -> ServiceAccountTokenRequest {
+    let audiences = Vec::from_iter(Some(audience).filter(|audience| !audience.is_empty()));
+    let bound = json!({"apiVersion": "v1", "kind": "Pod", "name": pod.name(), "uid": pod.uid()});
+    let seconds = seconds.unwrap_or(DEFAULT_TOKEN_SECONDS);
+    let spec = json!({"audiences": audiences, "expirationSeconds": seconds, "boundObjectRef": bound});
+    let (namespace, name) = (pod.namespace().to_owned(), service_account::name_of(pod.spec()).to_owned());
+    ServiceAccountTokenRequest { namespace, name, json: json!({"spec": spec}).to_string().into() }
+}
+
 /// Requests the token that a volume of `pod` projects.
 pub async fn request_token(
     conn: &Connection,
@@ -27,22 +38,11 @@ pub async fn request_token(
     source: &ServiceAccountTokenProjection,
     wait: Duration,
 ) -> Result<String, Status> {
-    let meta = &pod.metadata;
-    let audiences: Vec<&String> = source.audience.iter().filter(|audience| !audience.is_empty()).collect();
-    let bound = json!({"apiVersion": "v1", "kind": "Pod", "name": meta.name, "uid": meta.uid});
-    let seconds = source.expiration_seconds.unwrap_or(DEFAULT_TOKEN_SECONDS);
-    let spec = json!({"audiences": audiences, "expirationSeconds": seconds, "boundObjectRef": bound});
-    let request = ServiceAccountTokenRequest {
-        namespace: meta.namespace.clone().unwrap_or_default(),
-        name: pod.spec.as_ref().map_or(service_account::DEFAULT, service_account::name_of).to_owned(),
-        json: json!({"spec": spec}).to_string().into(),
-    };
+    let request = token_request(pod, source.audience.as_deref().unwrap_or_default(), source.expiration_seconds);
     let (started, mut pause) = (tokio::time::Instant::now(), FIRST_RETRY);
     let reply = loop {
-        let call = conn.call_within(wait, |channel| {
-            let request = request.clone();
-            async move { AccessClient::new(channel).request_token(request).await }
-        });
+        let call =
+            conn.call_within(wait, |channel| async { AccessClient::new(channel).request_token(request.clone()).await });
         match call.await {
             // The ServiceAccount may be a moment younger than the Pod.
             Err(status) if status.code() == Code::NotFound && started.elapsed() + pause < ACCOUNT_WAIT => {

@@ -137,9 +137,8 @@ impl Sharing {
 
     pub(crate) async fn locate(&self, name: &str, grants: &[String]) -> Result<Location, CopyError> {
         let claim = ImageClaim { name: name.to_owned(), grants: grants.to_vec() };
-        let call = self.conn.call_within(stretched(LOCATE_TIMEOUT), |chan| {
-            let claim = claim.clone();
-            async move { ImageCatalogClient::new(chan).locate(claim).await }
+        let call = self.conn.call_within(stretched(LOCATE_TIMEOUT), |chan| async {
+            ImageCatalogClient::new(chan).locate(claim.clone()).await
         });
         let location = call.await.map_err(|status| match status.code() {
             Code::NotFound | Code::Unimplemented => CopyError::NotShared,

@@ -45,10 +45,8 @@ impl Service {
             return Err(Status::permission_denied("only node agents may copy images"));
         };
         let request = AuthorizeImageRequest { node, claim };
-        let call = self.sharing.conn.call(|chan| {
-            let request = request.clone();
-            async move { ImageCatalogClient::new(chan).authorize(request).await }
-        });
+        let call =
+            self.sharing.conn.call(|chan| async { ImageCatalogClient::new(chan).authorize(request.clone()).await });
         match call.await {
             Ok(image) => Ok(image.into_inner().id),
             Err(status) if status.code() == tonic::Code::NotFound => {

@@ -52,13 +52,9 @@ impl Sharing {
         overridden: &[String],
     ) -> Result<SyncImagesReply, Status> {
         let request = SyncImagesRequest { offers };
+        let client = |chan| ImageCatalogClient::new(chan).max_decoding_message_size(MESSAGE_LIMIT_BYTES);
         let call =
-            self.conn.call_within(stretched(SYNC_TIMEOUT), |chan| {
-                let request = request.clone();
-                async move {
-                    ImageCatalogClient::new(chan).max_decoding_message_size(MESSAGE_LIMIT_BYTES).sync(request).await
-                }
-            });
+            self.conn.call_within(stretched(SYNC_TIMEOUT), |chan| async { client(chan).sync(request.clone()).await });
         let reply = match call.await {
             Err(status) if status.code() == Code::Unimplemented => SyncImagesReply::default(),
             reply => reply?.into_inner(),
@@ -222,12 +218,8 @@ impl Driver {
     fn follow_node(&mut self) {
         let nodes = self.nodes.get_or_insert_with(|| {
             let (items, nodes) = mpsc::channel(2);
-            tokio::spawn(follow(
-                self.sharing.conn.clone(),
-                api::key("Node", "", &self.sharing.node),
-                String::new(),
-                items,
-            ));
+            let key = api::key("Node", "", &self.sharing.node);
+            tokio::spawn(follow(self.sharing.conn.clone(), key, String::new(), items));
             nodes
         });
         while let Ok(item) = nodes.try_recv() {

@@ -7,8 +7,7 @@ use trellis_proto::evidence::{Killer, ProbeKind};
 
 use super::suspect::{Suspect, last};
 use super::{
-    command, devices, environment, exhaustion, image, logins, mounts, pod_info, privileges, probes, program, sockets,
-    users,
+    command, devices, environment, exhaustion, image, logins, mounts, privileges, probes, program, sockets, users,
 };
 use crate::facts::Extent;
 use crate::object::{Named, Parts, items, text};
@@ -270,7 +269,7 @@ impl<'a> Suspect<'a> {
     }
 
     fn holds_up_job(&self) -> Option<Finding> {
-        pod_info::controller(self.pod).filter(|owner| owner.kind == "Job" && !self.is_init())?;
+        self.pod.controller().filter(|owner| owner.kind == "Job" && !self.is_init())?;
         let exit_code = |other: &ContainerStatus| Some(other.state.as_ref()?.terminated.as_ref()?.exit_code);
         let done = items(&self.pod.status().container_statuses).find(|other| exit_code(other) == Some(0))?;
         let cause = format!("container {:?} has finished, but the Job waits for container {:?}", done.name, self.name);

@@ -3,10 +3,10 @@
 use trellis_model::k8s_openapi::api::core::v1::{Pod, PodSpec, Volume, VolumeMount};
 use trellis_model::storage;
 
+use super::references;
 use super::references::Need;
 use super::suspect::Suspect;
-use super::{pod_info, references};
-use crate::object::{Parts, containers, items, text};
+use crate::object::{Named, Parts, containers, items, text};
 use crate::report::{Finding, Reason};
 
 pub(super) fn of<'a>(container: &Suspect<'a>) -> Vec<(&'a VolumeMount, &'a Volume)> {
@@ -23,7 +23,7 @@ pub(super) fn is_mounted(spec: &PodSpec, volume: &str) -> bool {
 
 /// A StatefulSet's claims are checked once, for the StatefulSet.
 pub(super) fn unmounted_claims(pod: &Pod) -> Vec<Finding> {
-    if pod_info::controller(pod).is_some_and(|owner| owner.kind == "StatefulSet") {
+    if pod.controller().is_some_and(|owner| owner.kind == "StatefulSet") {
         return Vec::new();
     }
     let unmounted = storage::claims_of(pod).filter(|(volume, _)| !is_mounted(pod.spec(), &volume.name));

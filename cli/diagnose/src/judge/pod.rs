@@ -10,7 +10,7 @@ use trellis_model::table::pod_status;
 use trellis_model::workload::REVISION_LABEL;
 use trellis_model::{AnyObject, Resource, conditions};
 
-use super::pod_info::{controller, controller_uid, data_loss_warning, is_ready, sample, statuses, workload_name};
+use super::pod_info::{controller_uid, data_loss_warning, is_ready, sample, statuses, workload_name};
 use super::references::Need;
 use super::suspect::Suspect;
 use super::{
@@ -49,7 +49,7 @@ pub(super) fn examine<'a>(cx: Context<'a>, pod: &'a Pod) -> Report {
             .extend(references::follow(cx, &references::of_pod(pod.spec(), Need::Priority)).into_iter().map(latent));
     }
     // A StatefulSet's Service is checked once, for the StatefulSet.
-    if controller(pod).is_none_or(|owner| owner.kind != "StatefulSet") && !is_finished(pod) {
+    if pod.controller().is_none_or(|owner| owner.kind != "StatefulSet") && !is_finished(pod) {
         findings
             .extend(stateful_set::subdomain(cx, "subdomain", text(&pod.spec().subdomain), pod.labels()).map(latent));
     }
@@ -70,7 +70,7 @@ pub(super) fn examine<'a>(cx: Context<'a>, pod: &'a Pod) -> Report {
 
 /// Ends a fix, if an edit of the Pod's template would not replace the Pod.
 fn step_after_edit(cx: Context<'_>, pod: &Pod) -> Option<String> {
-    let owner = controller(pod).filter(|_| !pod.is_deleted())?;
+    let owner = pod.controller().filter(|_| !pod.is_deleted())?;
     match owner.kind.as_str() {
         "Job" => {
             // A CronJob's next Job has the new template.

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use trellis_model::k8s_openapi::api::core::v1::{ContainerStatus, Pod, Volume};
-use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use trellis_model::resources::is_finished;
 use trellis_model::{conditions, storage};
 
@@ -14,13 +13,9 @@ pub(crate) fn is_ready(pod: &Pod) -> bool {
     conditions::is_true(pod.status().conditions.as_ref(), "Ready") && !pod.is_deleted()
 }
 
-pub(super) fn controller(pod: &Pod) -> Option<&OwnerReference> {
-    items(&pod.metadata.owner_references).find(|owner| owner.controller == Some(true))
-}
-
 /// The Pod's own UID if it has no controller.
 pub(super) fn controller_uid(pod: &Pod) -> &str {
-    controller(pod).map_or(pod.uid(), |owner| &owner.uid)
+    pod.controller().map_or(pod.uid(), |owner| &owner.uid)
 }
 
 pub(super) fn statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
@@ -29,7 +24,7 @@ pub(super) fn statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
 
 /// Such as `deployment/web`, or `pod/web` for a Pod without a controller.
 pub(super) fn workload_name(pod: &Pod) -> String {
-    let Some(owner) = controller(pod) else { return format!("pod/{}", pod.name()) };
+    let Some(owner) = pod.controller() else { return format!("pod/{}", pod.name()) };
     let hash = pod.labels().get("pod-template-hash");
     match hash.and_then(|hash| owner.name.strip_suffix(hash)?.strip_suffix('-')) {
         Some(deployment) => format!("deployment/{deployment}"),

@@ -34,7 +34,7 @@ pub(super) fn for_more_replicas(spec: &PodSpec) -> Option<String> {
 }
 
 fn stateful_set<'a>(cx: Context<'a>, pod: &Pod) -> Option<&'a StatefulSet> {
-    cx.get(&pod_info::controller(pod).filter(|owner| owner.kind == "StatefulSet")?.name).object()
+    cx.get(&pod.controller().filter(|owner| owner.kind == "StatefulSet")?.name).object()
 }
 
 /// Whether another replica would write to this Pod's files.

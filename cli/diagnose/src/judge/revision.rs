@@ -26,7 +26,7 @@ struct Revision {
 }
 
 pub(super) fn compare_pod(cx: Context<'_>, pod: &Pod, finding: &mut Finding) {
-    let Some(owner) = pod_info::controller(pod).filter(|_| !pod.is_deleted() && finding.path.is_empty()) else {
+    let Some(owner) = pod.controller().filter(|_| !pod.is_deleted() && finding.path.is_empty()) else {
         return;
     };
     if owner.kind == "ReplicaSet" {

@@ -75,7 +75,8 @@ impl Prune {
     fn is_obsolete(&self, kind: Kind, object: &Value) -> bool {
         let metadata = &object["metadata"];
         // A controller may copy its owner's annotations.
-        let is_controlled = crate::verbs::controller(object).is_some();
+        let is_controlled =
+            crate::verbs::items(&object["metadata"]["ownerReferences"]).any(|o| o["controller"] == true);
         metadata["annotations"][LAST_APPLIED].is_string()
             && !is_controlled
             && !self.applied.contains(&key(kind, object))

@@ -131,10 +131,10 @@ pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
         Action::CreateUser(args) => create_user::run(global, args).await,
         Action::RevokeUser { name } => {
             let session = Session::open(global);
-            let call = session.conn()?.call(|channel| {
-                let request = RevokeUserRequest { name: name.clone() };
-                async move { RecoveryClient::new(channel).revoke_user(request).await }
-            });
+            let request = RevokeUserRequest { name: name.clone() };
+            let call = session
+                .conn()?
+                .call(|channel| async { RecoveryClient::new(channel).revoke_user(request.clone()).await });
             call.await.map_err(explain)?;
             output::print(&format!("earlier certificates of user {name:?} revoked\n"))
         }

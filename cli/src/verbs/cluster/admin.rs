@@ -103,10 +103,8 @@ impl Current {
     pub(super) async fn issue(&self, administrator: &str) -> Result<ClusterContext, CliError> {
         let asked = pki::request(&Identity::Admin(administrator.to_owned())).map_err(CliError::local)?;
         let conn = self.connect()?;
-        let call = conn.call(|c| {
-            let request = IssueAdministratorRequest { csr: asked.pem.clone() };
-            async { RecoveryClient::new(c).issue_administrator(request).await }
-        });
+        let request = IssueAdministratorRequest { csr: asked.pem.clone() };
+        let call = conn.call(|c| async { RecoveryClient::new(c).issue_administrator(request.clone()).await });
         let certificate = call.await.map_err(explain)?.into_inner().certificate;
         Ok(ClusterContext { certificate, key: asked.key_pem.to_string(), ..self.context.clone() })
     }
@@ -135,10 +133,8 @@ impl Current {
             );
         }
         let conn = self.connect()?;
-        let call = conn.call(|c| {
-            let request = RevokeAdministratorRequest { name: administrator.to_owned() };
-            async { RecoveryClient::new(c).revoke_administrator(request).await }
-        });
+        let request = RevokeAdministratorRequest { name: administrator.to_owned() };
+        let call = conn.call(|c| async { RecoveryClient::new(c).revoke_administrator(request.clone()).await });
         call.await.map_err(explain)?;
         output::print(&format!("earlier certificates of administrator {administrator:?} revoked\n"))
     }

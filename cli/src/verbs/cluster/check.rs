@@ -4,22 +4,20 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use serde_json::Value;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
+use trellis_client::object::{Named, Parts};
 use trellis_diagnose::certificates::{self, ControlPlane};
 use trellis_model::k8s_openapi::api::core::v1::Node;
-use trellis_model::node_loss;
+use trellis_model::{conditions, node_loss};
 use trellis_proto::TEST_WRITE_METADATA;
 use trellis_proto::api::cluster_client::ClusterClient;
 use trellis_proto::api::{StatusReply, StatusRequest};
 use trellis_proto::client::Chan;
 
 use crate::error::CliError;
-use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Query, Session};
-use crate::verbs::net::policies::typed;
 
 const NODES_TIMEOUT: Duration = Duration::from_secs(2);
 /// The member gives the write 5 s.
@@ -28,9 +26,8 @@ const TEST_WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Fails with every problem of the control plane, the nodes and their certificates.
 pub async fn run(session: &Session, status: &StatusReply) -> Result<(), CliError> {
     let mut problems = of_control_plane(session, status).await?;
-    let nodes = if status.leader_id == 0 { Vec::new() } else { session.list(Kind::NODE, &Query::default()).await?.0 };
+    let nodes = if status.leader_id == 0 { Vec::new() } else { session.list_typed(&Query::default()).await? };
     problems.extend(nodes.iter().filter_map(of_node));
-    let nodes: Vec<Node> = nodes.iter().map(typed).collect::<Result<_, _>>()?;
     problems.extend(of_certificates(&ControlPlane::fetch(session.conn()?).await?, &nodes));
     if problems.is_empty() {
         return Ok(());
@@ -47,8 +44,7 @@ pub(super) struct FailoverPause {
 /// `None` also if the Nodes cannot be read: the status must be shown without quorum, and without that permission.
 pub(super) async fn failover_pause(session: &Session) -> Option<FailoverPause> {
     let query = Query::default();
-    let listed = tokio::time::timeout(NODES_TIMEOUT, session.list(Kind::NODE, &query)).await.ok()?.ok()?.0;
-    let nodes: Vec<Node> = listed.iter().filter_map(|node| typed(node).ok()).collect();
+    let nodes: Vec<Node> = tokio::time::timeout(NODES_TIMEOUT, session.list_typed(&query)).await.ok()?.ok()?;
     let paused =
         nodes.iter().filter_map(|node| Some((node.metadata.name.clone()?, node_loss::failover_pause(&node.metadata)?)));
     let (nodes, reasons): (Vec<_>, Vec<_>) = paused.unzip();
@@ -105,10 +101,8 @@ pub(super) fn of_members(status: &StatusReply) -> Vec<String> {
     problems.collect()
 }
 
-pub(super) fn of_node(node: &Value) -> Option<String> {
-    let conditions = || node["status"]["conditions"].as_array().into_iter().flatten();
-    let is_true = |kind: &str| conditions().any(|c| c["type"] == kind && c["status"] == "True");
-    let name = node["metadata"]["name"].as_str().unwrap_or_default();
+pub(super) fn of_node(node: &Node) -> Option<String> {
+    let (name, is_true) = (node.name(), |kind: &str| conditions::is_true(node.status().conditions.as_ref(), kind));
     if !is_true("Ready") {
         return Some(format!("node {name} is not Ready"));
     }
@@ -119,6 +113,7 @@ pub(super) fn of_node(node: &Value) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use serde_json::json;
     use trellis_proto::api::Member;
 
@@ -142,9 +137,9 @@ mod tests {
     fn a_node_must_be_ready_and_without_pressure_but_may_be_cordoned() {
         let problem = |ready: &str, pressure: &str| {
             let conditions = json!([{"type": "Ready", "status": ready}, {"type": "DiskPressure", "status": pressure}]);
-            of_node(
+            of_node(&crate::object::typed(
                 &json!({"metadata": {"name": "n"}, "spec": {"unschedulable": true}, "status": {"conditions": conditions}}),
-            )
+            ).unwrap())
         };
         assert_eq!(problem("True", "False"), None);
         assert_eq!(problem("Unknown", "False").as_deref(), Some("node n is not Ready"));

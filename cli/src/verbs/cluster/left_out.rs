@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use trellis_model::k8s_openapi::api::core::v1::{NFSVolumeSource, PersistentVolume};
+use trellis_client::object::{Parts, items};
+use trellis_model::k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use trellis_model::storage;
 use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::api::{BackupVolume, BackupVolumeEnd};
 use trellis_proto::backup::Volume;
 
 use crate::error::CliError;
-use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Query, Session};
 
@@ -95,11 +95,9 @@ pub async fn warn_from_cluster(session: &Session) {
 
 /// Names the exports that Pods mount without a PersistentVolume.
 pub async fn warn_inline_nfs(session: &Session) {
-    let Ok((pods, _)) = session.list(Kind::POD, &Query::default()).await else { return };
-    let volumes = pods.iter().filter_map(|pod| pod["spec"]["volumes"].as_array()).flatten();
-    let sources =
-        volumes.filter_map(|volume| serde_json::from_value::<NFSVolumeSource>(volume.get("nfs")?.clone()).ok());
-    let exports: BTreeSet<String> = sources.map(|source| storage::nfs_export(&source)).collect();
+    let Ok(pods) = session.list_typed::<Pod>(&Query::default()).await else { return };
+    let sources = pods.iter().flat_map(|pod| items(&pod.spec().volumes)).filter_map(|volume| volume.nfs.as_ref());
+    let exports: BTreeSet<String> = sources.map(storage::nfs_export).collect();
     if !exports.is_empty() {
         eprintln!("Warning: the backup leaves out the NFS exports that Pods mount:\n{}", bullets(exports).trim_end());
     }
@@ -107,8 +105,7 @@ pub async fn warn_inline_nfs(session: &Session) {
 
 /// The cluster's PersistentVolumes.
 pub async fn list(session: &Session) -> Result<Vec<PersistentVolume>, CliError> {
-    let (volumes, _) = session.list(Kind::VOLUME, &Query::default()).await?;
-    volumes.into_iter().map(|volume| serde_json::from_value(volume).map_err(CliError::local)).collect()
+    session.list_typed(&Query::default()).await
 }
 
 pub fn to_json(volume: &Volume) -> Value {

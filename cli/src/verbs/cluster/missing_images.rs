@@ -3,21 +3,18 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use trellis_client::{Api, object};
 use trellis_model::images::full_name;
-use trellis_model::k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
-use trellis_model::k8s_openapi::api::batch::v1::{CronJob, Job};
-use trellis_model::k8s_openapi::api::core::v1::{Pod, PodSpec};
 use trellis_model::resources::is_finished;
-use trellis_model::{Typed, batch};
+use trellis_model::{AnyObject, Resource, batch};
 use trellis_proto::api::images_client::ImagesClient;
 use trellis_proto::api::{Image, ListImagesRequest};
 use trellis_proto::patience::stretched;
 
 use super::left_out::bullets;
 use crate::error::CliError;
-use crate::kinds::Kind;
 use crate::output::escaped;
-use crate::session::{Query, Session};
+use crate::session::Session;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -39,15 +36,21 @@ pub async fn warn(session: &Session, namespace: Option<&str>) {
 
 /// The images of unfinished Pods and of workloads' templates, as they are written there.
 pub async fn used(session: &Session, namespace: Option<&str>) -> Result<BTreeSet<String>, CliError> {
-    let mut used = Used { session, namespace, images: BTreeSet::new() };
-    used.add(Kind::POD, |pod: Pod| if is_finished(&pod) { None } else { pod.spec }).await?;
-    used.add(Kind::DEPLOYMENT, |owner: Deployment| owner.spec?.template.spec).await?;
-    used.add(Kind::STATEFUL_SET, |owner: StatefulSet| owner.spec?.template.spec).await?;
-    used.add(Kind::DAEMON_SET, |owner: DaemonSet| owner.spec?.template.spec).await?;
-    used.add(Kind::CRON_JOB, |owner: CronJob| owner.spec?.job_template.spec?.template.spec).await?;
-    used.add(Kind::JOB, |job: Job| if batch::finished(&job).is_some() { None } else { job.spec?.template.spec })
-        .await?;
-    Ok(used.images)
+    use Resource::{CronJob, DaemonSet, Deployment, Job, Pod, StatefulSet};
+    let mut images = BTreeSet::new();
+    for kind in [Pod, Deployment, StatefulSet, DaemonSet, CronJob, Job] {
+        let mut all = Api::any(session.conn()?, kind, namespace.unwrap_or_default()).list().await?.items;
+        all.retain(|object| match object {
+            AnyObject::Pod(pod) => !is_finished(pod),
+            AnyObject::Job(job) => batch::finished(job).is_none(),
+            _ => true,
+        });
+        for spec in all.iter().filter_map(AnyObject::pod_spec) {
+            images.extend(object::containers(spec).filter_map(|container| container.image.clone()));
+            images.extend(object::items(&spec.volumes).filter_map(|volume| volume.image.clone()?.reference));
+        }
+    }
+    Ok(images)
 }
 
 async fn find(session: &Session, namespace: Option<&str>) -> Result<BTreeSet<String>, CliError> {
@@ -58,25 +61,6 @@ async fn find(session: &Session, namespace: Option<&str>) -> Result<BTreeSet<Str
         images.retain(|reference| !is_stored(reference, &stored));
     }
     Ok(images)
-}
-
-struct Used<'a> {
-    session: &'a Session,
-    namespace: Option<&'a str>,
-    images: BTreeSet<String>,
-}
-
-impl Used<'_> {
-    async fn add<T: Typed>(&mut self, kind: Kind, spec_of: fn(T) -> Option<PodSpec>) -> Result<(), CliError> {
-        let query = Query { namespace: self.namespace.map(str::to_owned), ..Query::default() };
-        for object in self.session.list(kind, &query).await?.0 {
-            let Some(spec) = spec_of(T::from_manifest(&object).map_err(CliError::local)?) else { continue };
-            let containers = spec.containers.into_iter().chain(spec.init_containers.unwrap_or_default());
-            self.images.extend(containers.filter_map(|container| container.image));
-            self.images.extend(spec.volumes.into_iter().flatten().filter_map(|volume| volume.image?.reference));
-        }
-        Ok(())
-    }
 }
 
 fn is_stored(reference: &str, stored: &[Image]) -> bool {

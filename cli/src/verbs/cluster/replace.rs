@@ -11,10 +11,8 @@ use crate::session::Session;
 /// Frees the node's name for one join.
 pub async fn run(global: &Global, node: &str) -> Result<(), CliError> {
     let session = Session::open(global);
-    let call = session.conn()?.call(|chan| {
-        let request = ReplaceMachineRequest { node: node.to_owned() };
-        async { RecoveryClient::new(chan).replace_machine(request).await }
-    });
+    let request = ReplaceMachineRequest { node: node.to_owned() };
+    let call = session.conn()?.call(|chan| async { RecoveryClient::new(chan).replace_machine(request.clone()).await });
     call.await.map_err(explain)?;
     output::print(&format!("node {node:?} can be replaced\n"))?;
     eprintln!(

@@ -1,9 +1,11 @@
 //! `create job` and `create cronjob`.
 
 use serde_json::{Value, json};
+use trellis_client::{k8s_openapi::api::batch::v1::CronJob, object::Named, object::Parts};
 
 use crate::error::CliError;
 use crate::kinds::Kind;
+use crate::object::typed;
 use crate::session::Session;
 use crate::target;
 
@@ -66,18 +68,14 @@ pub async fn from_cron_job(session: &Session, args: &Args) -> Result<Value, CliE
     if kind != Kind::CRON_JOB {
         return Err(CliError::Usage(format!("--from={from}: expected cronjob/NAME")));
     }
-    let cron = session.get(kind, &session.namespace, &name).await?;
-    let template = &cron["spec"]["jobTemplate"];
-    let owner = json!({
-        "apiVersion": kind.api_version(), "kind": kind.name(), "name": name, "uid": cron["metadata"]["uid"],
-        "controller": true,
-    });
-    let mut metadata = json!({
-        "name": args.name, "annotations": template["metadata"]["annotations"], "ownerReferences": [owner],
-    });
+    let object = session.get(kind, &session.namespace, &name).await?;
+    let cron: CronJob = typed(&object)?;
+    let template = cron.spec().job_template.metadata.clone().unwrap_or_default();
+    let owner = json!({"apiVersion": kind.api_version(), "kind": kind.name(), "name": name, "uid": cron.uid(), "controller": true});
+    let mut metadata = json!({"name": args.name, "annotations": template.annotations, "ownerReferences": [owner]});
     metadata["annotations"]["cronjob.kubernetes.io/instantiate"] = json!("manual");
-    if template["metadata"]["labels"].is_object() {
-        metadata["labels"] = template["metadata"]["labels"].clone();
+    if let Some(labels) = template.labels {
+        metadata["labels"] = json!(labels);
     }
-    Ok(json!({"metadata": metadata, "spec": template["spec"]}))
+    Ok(json!({"metadata": metadata, "spec": object["spec"]["jobTemplate"]["spec"]}))
 }

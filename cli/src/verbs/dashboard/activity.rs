@@ -3,10 +3,8 @@
 use std::collections::VecDeque;
 
 use jiff::Timestamp;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-
-use super::{items, text};
 
 /// For the cluster and for Pods separately, so that a burst of Pod changes does not push out its cause.
 const MAX_ENTRIES: usize = 30;
@@ -34,6 +32,22 @@ impl Change {
     }
 }
 
+/// The fields of a store entry whose changes are recorded.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Shown {
+    name: String,
+    health: String,
+    status: String,
+    node: Option<String>,
+    restarts: i64,
+    replaces: Option<String>,
+    leader: Option<String>,
+    nodes: Vec<Shown>,
+    power: String,
+    faults: Vec<String>,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Activity {
     cluster: VecDeque<Entry>,
@@ -44,6 +58,7 @@ pub(super) struct Activity {
 impl Activity {
     /// Returns whether the change of a store entry was recorded.
     pub fn observe(&mut self, key: &str, old: &Value, new: &Value) -> bool {
+        let (Ok(old), Ok(new)) = (&Shown::deserialize(old), &Shown::deserialize(new)) else { return false };
         let (changes, entries) = match key.split('/').next() {
             Some("Pod") => (Vec::from_iter(pod_change(key, old, new)), &mut self.pods),
             Some("Node") => (Vec::from_iter(node_change(old, new)), &mut self.cluster),
@@ -68,51 +83,39 @@ impl Activity {
     }
 }
 
-fn pod_change(key: &str, old: &Value, new: &Value) -> Option<Change> {
-    if old["health"] == new["health"] {
-        return None;
-    }
-    let (name, health) = (text(&new["name"]), text(&new["health"]));
-    let line = match (health, new["replaces"].as_str()) {
-        ("ok", Some(original)) if new["restarts"] == 0 => {
-            format!("{name} on {} replaces {original}", text(&new["node"]))
-        }
-        ("ok", _) if old["health"] == "bad" || old["health"] == "lost" => format!("{name} is Ready"),
-        ("bad", _) => format!("{name}: {}", text(&new["status"])),
+fn pod_change(key: &str, old: &Shown, new: &Shown) -> Option<Change> {
+    let Shown { name, health, .. } = new;
+    let line = match (health.as_str(), &new.replaces) {
+        _ if old.health == *health => return None,
+        ("ok", Some(original)) if new.restarts == 0 => format!("{name} on {} replaces {original}", new.node.as_ref()?),
+        ("ok", _) if old.health == "bad" || old.health == "lost" => format!("{name} is Ready"),
+        ("bad", _) => format!("{name}: {}", new.status),
         _ => return None,
     };
-    Some(Change { key: key.to_owned(), health: health.to_owned(), text: line })
+    Some(Change { key: key.to_owned(), health: health.clone(), text: line })
 }
 
-fn node_change(old: &Value, new: &Value) -> Option<Change> {
-    let (name, status) = (text(&new["name"]), text(&new["status"]));
-    (old["status"] != status).then(|| Change::of_node(name, text(&new["health"]), format!("Node {name}: {status}")))
+fn node_change(old: &Shown, Shown { name, health, status, .. }: &Shown) -> Option<Change> {
+    (old.status != *status).then(|| Change::of_node(name, health, format!("Node {name}: {status}")))
 }
 
-fn leader_change(old: &Value, new: &Value) -> Option<Change> {
-    if old["leader"] == new["leader"] {
-        return None;
+fn leader_change(old: &Shown, new: &Shown) -> Option<Change> {
+    match &new.leader {
+        _ if old.leader == new.leader => None,
+        Some(leader) => Some(Change::of_node(leader, "ok", format!("{leader} is the leader"))),
+        None => Some(Change::of_node(old.leader.as_ref()?, "bad", "The control plane has no leader".to_owned())),
     }
-    Some(match new["leader"].as_str() {
-        Some(leader) => Change::of_node(leader, "ok", format!("{leader} is the leader")),
-        None => Change::of_node(text(&old["leader"]), "bad", "The control plane has no leader".to_owned()),
-    })
 }
 
-fn lab_changes(old: &Value, new: &Value) -> Vec<Change> {
+fn lab_changes(old: &Shown, new: &Shown) -> Vec<Change> {
     let mut changes = Vec::new();
-    for node in items(&new["nodes"]) {
-        let Some(before) = items(&old["nodes"]).find(|before| before["name"] == node["name"]) else { continue };
-        let name = text(&node["name"]);
-        if before["power"] != node["power"] {
-            let line = match text(&node["power"]) {
-                "on" => format!("Lab: {name} is running"),
-                power => format!("Lab: {name} is {power}"),
-            };
-            changes.push(Change::of_node(name, "fault", line));
+    for Shown { name, power, faults, .. } in &new.nodes {
+        let Some(before) = old.nodes.iter().find(|before| before.name == *name) else { continue };
+        if before.power != *power {
+            let state = if power == "on" { "running" } else { power };
+            changes.push(Change::of_node(name, "fault", format!("Lab: {name} is {state}")));
         }
-        if before["faults"] != node["faults"] {
-            let faults: Vec<&str> = items(&node["faults"]).map(text).collect();
+        if before.faults != *faults {
             let state = if faults.is_empty() { "network healed".to_owned() } else { faults.join(", ") };
             changes.push(Change::of_node(name, "fault", format!("Lab: {name}: {state}")));
         }
@@ -137,6 +140,6 @@ mod tests {
         let entries = activity.to_json();
         assert_eq!(entries[0]["text"], "b on n2 replaces a");
         assert_eq!(entries[MAX_ENTRIES]["text"], "Node n4: Unreachable");
-        assert_eq!(items(&entries).count(), MAX_ENTRIES + 1);
+        assert_eq!(crate::verbs::items(&entries).count(), MAX_ENTRIES + 1);
     }
 }

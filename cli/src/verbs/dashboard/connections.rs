@@ -7,8 +7,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tokio::sync::Notify;
+use trellis_client::k8s_openapi::api::core::v1::Container;
+use trellis_client::object::{Parts, items};
+use trellis_model::AnyObject;
 
-use super::{Dashboard, items, message, summary};
+use super::{Dashboard, message, summary};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::session::{Query, identity};
@@ -41,11 +44,8 @@ impl Inputs {
         self.changed.notify_one();
     }
 
-    pub fn put(&self, kind: Kind, key: String, object: &Value) {
-        if !Self::uses(kind) {
-            return;
-        }
-        let input = relevant_fields(kind, object);
+    pub fn put(&self, key: String, object: &AnyObject) {
+        let Some(input) = relevant_fields(object) else { return };
         let mut objects = self.objects.borrow_mut();
         if objects.get(&key) != Some(&input) {
             objects.insert(key, input);
@@ -93,32 +93,29 @@ impl Inputs {
     }
 }
 
-fn relevant_fields(kind: Kind, object: &Value) -> Value {
-    let (namespace, name) = identity(object);
-    let metadata = json!({"namespace": namespace, "name": name, "labels": object["metadata"]["labels"]});
-    let mut input = json!({"apiVersion": kind.api_version(), "kind": kind.name(), "metadata": metadata});
-    if kind == Kind::NETWORK_POLICY {
-        input["spec"] = object["spec"].clone();
-    } else if kind == Kind::POD {
-        let (spec, status) = (&object["spec"], &object["status"]);
-        let ports = |list: &str| -> Vec<Value> {
-            let fields =
-                |c: &Value| json!({"name": c["name"], "ports": c["ports"], "restartPolicy": c["restartPolicy"]});
-            items(&spec[list]).map(fields).collect()
-        };
-        input["spec"] = json!({
-            "hostNetwork": spec["hostNetwork"],
-            "containers": ports("containers"),
-            "initContainers": ports("initContainers"),
-        });
-        input["status"] = json!({"phase": status["phase"], "podIP": status["podIP"]});
-        let (owner_kind, owner) = summary::workload_of(object);
-        if owner_kind != "Pod" {
-            let reference = json!({"apiVersion": "v1", "kind": owner_kind, "name": owner, "uid": ""});
-            input["metadata"]["ownerReferences"] = json!([reference]);
+/// `None` for a kind that does not decide connectivity.
+fn relevant_fields(object: &AnyObject) -> Option<Value> {
+    let mut metadata = json!({"namespace": object.namespace(), "name": object.name(), "labels": object.meta().labels});
+    let (spec, status) = match object {
+        AnyObject::Namespace(_) => (Value::Null, Value::Null),
+        AnyObject::NetworkPolicy(policy) => (json!(policy.spec), Value::Null),
+        AnyObject::Pod(pod) => {
+            let (kind, name) = summary::workload_of(pod);
+            if kind != "Pod" {
+                metadata["ownerReferences"] = json!([{"apiVersion": "v1", "kind": kind, "name": name, "uid": ""}]);
+            }
+            let ports = |c: &Container| json!({"name": c.name, "ports": c.ports, "restartPolicy": c.restart_policy});
+            let spec = json!({
+                "hostNetwork": pod.spec().host_network,
+                "containers": Value::from_iter(pod.spec().containers.iter().map(ports)),
+                "initContainers": Value::from_iter(items(&pod.spec().init_containers).map(ports)),
+            });
+            (spec, json!({"phase": pod.status().phase, "podIP": pod.status().pod_ip}))
         }
-    }
-    input
+        _ => return None,
+    };
+    let (version, kind) = (object.api_version(), object.kind().name());
+    Some(json!({"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec, "status": status}))
 }
 
 /// Never returns.
@@ -134,12 +131,13 @@ pub(super) async fn evaluate(dashboard: Rc<Dashboard>) {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn add(inputs: &Inputs, kind: Kind, namespace: &str, name: &str, spec: Value) {
         let metadata = json!({"namespace": namespace, "name": name, "labels": {"app": name}});
         let object = json!({"metadata": metadata, "spec": spec});
-        inputs.put(kind, summary::key(kind, &object), &object);
+        inputs.put(summary::key(kind, &object), &summary::decode(kind, &object).unwrap());
     }
 
     #[tokio::test]

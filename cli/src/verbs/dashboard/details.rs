@@ -4,16 +4,19 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use serde_json::{Value, json};
+use trellis_client::k8s_openapi::api::core::v1::{Container, Event, Pod};
+use trellis_client::object::{Parts, text};
+use trellis_model::AnyObject;
 use trellis_proto::api::{NodeSample, ResourceUsage, SampleRequest};
 use trellis_proto::patience::stretched;
 
 use super::response::{self, Response};
-use super::{Dashboard, items, sources, summary, text};
+use super::{Dashboard, items, sources, summary};
 use crate::error::CliError;
 use crate::kinds::{Kind, builtin};
 use crate::output::columns;
-use crate::session::{Session, identity};
-use crate::verbs::{describe, why};
+use crate::session::Session;
+use crate::verbs::{container, describe, typed, why};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_EVENTS: usize = 50;
@@ -72,9 +75,10 @@ async fn read(dashboard: &Dashboard, view: View, subject: &Subject) -> Result<Va
     };
     let row = session.get_row(*kind, namespace, name).await?;
     let object = &row.object;
+    let typed = summary::decode(*kind, object).ok_or_else(|| CliError::local("cannot decode the object"))?;
     let mut free_text = match view {
-        View::Usage => return usage(&session, object).await,
-        View::Status => status(object),
+        View::Usage => return usage(&session, &typed).await,
+        View::Status => status(object, typed.downcast_ref()),
         View::Events => events(&session, *kind, object).await?,
         View::Why => diagnose(dashboard, &session, *kind, object).await?,
     };
@@ -84,7 +88,7 @@ async fn read(dashboard: &Dashboard, view: View, subject: &Subject) -> Result<Va
         let kind = session.kinds().await?.complete(*kind);
         let cells = kind.columns().iter().zip(&row.cells).map(|(column, cell)| json!([column.name, cell]));
         free_text["columns"] = cells.collect();
-        free_text["labels"] = object["metadata"]["labels"].clone();
+        free_text["labels"] = json!(typed.meta().labels);
     }
     Ok(free_text)
 }
@@ -101,32 +105,30 @@ async fn diagnose(dashboard: &Dashboard, session: &Session, kind: Kind, object: 
     Ok(answer)
 }
 
-fn status(object: &Value) -> Value {
-    let condition = |condition: &Value| {
-        json!({
-            "type": condition["type"],
-            "status": condition["status"],
-            "reason": condition["reason"],
-            "message": condition["message"],
-        })
-    };
-    let container = |(spec, status): (&Value, &Value)| {
-        let state = status["state"].as_object().and_then(|states| states.iter().next());
-        let (state, detail) = state.map_or(("waiting", &Value::Null), |(state, detail)| (state.as_str(), detail));
-        json!({
-            "name": spec["name"],
-            "image": {"name": spec["image"]},
-            "health": summary::container_health(status),
-            "reason": detail["reason"].as_str().unwrap_or(state),
-            "message": detail["message"],
-            "exitCode": detail["exitCode"],
-            "restarts": status["restartCount"],
-        })
+/// Most kinds have conditions, each of its own type.
+fn status(object: &Value, pod: Option<&Pod>) -> Value {
+    let shown = |one: &Value| {
+        Value::from_iter(["type", "status", "reason", "message"].map(|field| (field, one[field].clone())))
     };
     json!({
         "message": object["status"]["message"],
-        "conditions": items(&object["status"]["conditions"]).map(condition).collect::<Vec<_>>(),
-        "containers": summary::containers(object).map(container).collect::<Vec<_>>(),
+        "conditions": Value::from_iter(items(&object["status"]["conditions"]).map(shown)),
+        "containers": Value::from_iter(pod.iter().flat_map(|pod| container::all(pod).map(move |one| container(pod, one)))),
+    })
+}
+
+fn container(pod: &Pod, container: Container) -> Value {
+    let status = container::status(pod, &container.name);
+    let state = status.and_then(|status| status.state.clone()).unwrap_or_default();
+    let (word, reason, message, exit_code) = match (state.terminated, state.waiting.unwrap_or_default()) {
+        _ if state.running.is_some() => ("running", None, None, None),
+        (Some(exit), _) => ("terminated", exit.reason, exit.message, Some(exit.exit_code)),
+        (None, waiting) => ("waiting", waiting.reason, waiting.message, None),
+    };
+    json!({
+        "name": container.name, "image": {"name": container.image}, "health": summary::container_health(status),
+        "reason": reason.as_deref().unwrap_or(word), "message": message, "exitCode": exit_code,
+        "restarts": status.map(|status| status.restart_count),
     })
 }
 
@@ -134,23 +136,17 @@ fn status(object: &Value) -> Value {
 async fn events(session: &Session, kind: Kind, object: &Value) -> Result<Value, CliError> {
     let rows = describe::events::rows(session, kind, object).await?;
     let events = rows.iter().rev().take(MAX_EVENTS).map(|row| {
-        let event = &row.object;
-        json!({
-            "type": event["type"],
-            "reason": event["reason"],
-            "message": text(&event["message"]).trim(),
-            "count": event["count"],
-            "time": columns::last_seen(event).map(|time| time.as_millisecond()),
-        })
+        let Event { type_, reason, message, count, .. } = typed(&row.object)?;
+        let time = columns::last_seen(&row.object).map(|time| time.as_millisecond());
+        Ok(json!({"type": type_, "reason": reason, "message": text(&message).trim(), "count": count, "time": time}))
     });
-    Ok(events.collect())
+    events.collect()
 }
 
 /// One row for a node, or one for each running container of a Pod.
-async fn usage(session: &Session, object: &Value) -> Result<Value, CliError> {
-    let (namespace, name) = identity(object);
-    let is_node = object["kind"] == "Node";
-    let node = if is_node { name } else { text(&object["spec"]["nodeName"]) };
+async fn usage(session: &Session, object: &AnyObject) -> Result<Value, CliError> {
+    let (namespace, name, is_node) = (object.namespace(), object.name(), matches!(object, AnyObject::Node(_)));
+    let node = if is_node { name } else { object.downcast_ref::<Pod>().map_or("", |pod| text(&pod.spec().node_name)) };
     if node.is_empty() {
         return Ok(json!([]));
     }
@@ -167,7 +163,7 @@ async fn usage(session: &Session, object: &Value) -> Result<Value, CliError> {
     if is_node {
         return Ok(json!([row(name, node.usage)]));
     }
-    let pods = node.pods.iter().filter(|pod| object["metadata"]["uid"] == pod.uid.as_str());
+    let pods = node.pods.iter().filter(|pod| pod.uid == object.uid());
     Ok(pods.flat_map(|pod| &pod.containers).map(|container| row(&container.name, container.usage)).collect())
 }
 

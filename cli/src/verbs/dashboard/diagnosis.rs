@@ -3,15 +3,13 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
+use trellis_diagnose::Problem;
 
+use super::Dashboard;
 use super::response::{self, Response};
-use super::{Dashboard, items, text};
 use crate::error::CliError;
 use crate::kinds::builtin;
 use crate::verbs::why;
-
-/// These end by themselves, and the page lists them while they last.
-const TRANSIENT: [&str; 2] = ["Starting", "Terminating"];
 
 pub(super) async fn respond(dashboard: &Dashboard) -> Response {
     match read(dashboard).await {
@@ -32,25 +30,20 @@ async fn read(dashboard: &Dashboard) -> Result<Value, CliError> {
     let session = &dashboard.session;
     let sees_all_pods = |source: &Value| source["state"] == "live" && source["namespace"].is_null();
     let all_namespaces = dashboard.store.borrow().get("source/Pod").is_some_and(sees_all_pods);
-    let found = why::survey(session, all_namespaces).await?;
-    let survey = json!(found);
-    // A cause may have been found in another namespace than the object's.
-    let origins = found.problems.iter().map(|problem| problem.finding.origin.namespace.as_str());
-
+    let survey = why::survey(session, all_namespaces).await?;
     let (mut problems, mut refreshed) = (Vec::new(), BTreeSet::new());
-    for (problem, origin) in items(&survey["problems"]).zip(origins) {
-        if TRANSIENT.contains(&text(&problem["reason"])) {
-            continue;
-        }
-        let namespace = text(&problem["namespace"]);
-        let Some(key) = key_of(namespace, text(&problem["object"])) else { continue };
-        let default_namespace = text(&survey["namespace"]);
-        let affects: Vec<String> =
-            items(&problem["affects"]).filter_map(|object| key_of(default_namespace, text(object))).collect();
-        let steps = items(&problem["path"]).filter_map(|step| text(step).split_once(": "));
-        let via: Vec<String> = steps.filter_map(|(object, _)| key_of(namespace, object)).collect();
-        let mut texts = [&problem["cause"], &problem["fix"]].map(|field| text(field).to_owned());
-        for quoted in BTreeSet::from([namespace, origin]) {
+    // The page lists transient problems by itself while they last.
+    for Problem { namespace, object, finding, affects, .. } in
+        survey.problems.iter().filter(|p| !p.finding.is_transient())
+    {
+        let Some(key) = key_of(namespace, object) else { continue };
+        let default_namespace = survey.namespace.as_deref().unwrap_or_default();
+        let affects: Vec<String> = affects.iter().filter_map(|object| key_of(default_namespace, object)).collect();
+        let via: Vec<String> =
+            finding.path.iter().filter_map(|step| key_of(namespace, step.split_once(": ")?.0)).collect();
+        let mut texts = [finding.cause.clone(), finding.fix.clone()];
+        // A cause may have been found in another namespace than the object's.
+        for quoted in BTreeSet::from([namespace, &finding.origin.namespace]) {
             if refreshed.insert(quoted) {
                 dashboard.secrets.refresh(session, &json!({"metadata": {"namespace": quoted}})).await?;
             }
@@ -58,11 +51,11 @@ async fn read(dashboard: &Dashboard) -> Result<Value, CliError> {
                 .secrets
                 .with(quoted, |redactor| texts.each_ref().map(|text| redactor.redact(text).into_owned()));
         }
-        let [cause, fix] = texts;
+        let ([cause, fix], problem) = (texts, json!(finding));
         problems.push(json!({
             "key": key, "cause": cause, "fix": fix, "certainty": problem["certainty"], "past": problem["past"] == true,
             "affects": affects, "via": via,
         }));
     }
-    Ok(json!({"problems": problems, "isComplete": survey["omitted"] == 0 && survey["unexamined"] == 0}))
+    Ok(json!({"problems": problems, "isComplete": survey.omitted == 0 && survey.unexamined == 0}))
 }

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use trellis_proto::api::{EventType, SampleRequest, StatusReply};
 use trellis_proto::patience::stretched;
 
-use super::{Dashboard, connections, details, is_forbidden, message, summary, text};
+use super::{Dashboard, connections, details, is_forbidden, message, summary};
 use crate::error::CliError;
 use crate::kinds::{Kind, builtin};
 use crate::session::Query;
@@ -113,11 +113,12 @@ impl Dashboard {
 
     fn put(&self, kind: Kind, object: &Value) {
         let key = summary::key(kind, object);
-        match summary::of(kind, object) {
+        let Some(typed) = summary::decode(kind, object) else { return self.remove(&key) };
+        match summary::of(&typed, object) {
             Some(summary) => self.store.borrow_mut().set(&key, summary),
             None => self.store.borrow_mut().remove(&key),
         }
-        self.policy_inputs.put(kind, key, object);
+        self.policy_inputs.put(key, &typed);
     }
 
     fn remove(&self, key: &str) {
@@ -200,5 +201,5 @@ async fn poll_usage(dashboard: Rc<Dashboard>) {
 fn reachable_nodes(dashboard: &Dashboard) -> Vec<String> {
     let store = dashboard.store.borrow();
     let reachable = store.with_prefix("Node/").filter(|(_, node)| node["status"] != "Unreachable");
-    reachable.map(|(_, node)| text(&node["name"]).to_owned()).collect()
+    reachable.filter_map(|(key, _)| key.strip_prefix("Node//")).map(str::to_owned).collect()
 }

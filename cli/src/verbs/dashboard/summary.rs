@@ -5,14 +5,15 @@
 
 use serde::Serialize;
 use serde_json::{Value, json};
-use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
+use trellis_client::k8s_openapi::api::batch::v1::Job;
+use trellis_client::k8s_openapi::api::core::v1::{ContainerStatus, Node, PersistentVolumeClaim, Pod, Service};
+use trellis_client::object::{Named, Parts, items, text};
 use trellis_model::table::pod_status;
-use trellis_model::{Quantity, Typed as _, devices, node_loss, virtual_ip};
+use trellis_model::{AnyObject, Quantity, conditions, devices, node_loss, virtual_ip};
 
-use super::{items, text};
-use crate::kinds::Kind;
+use crate::kinds::{Kind, builtin};
 use crate::session::identity;
-use crate::verbs::{condition, controller, count};
+use crate::verbs::{condition, container, service_condition};
 
 /// The page has a symbol and a colour for each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -45,53 +46,55 @@ pub(super) fn key(kind: Kind, object: &Value) -> String {
     format!("{kind}/{namespace}/{name}")
 }
 
+/// `None` for a custom kind, or one whose schema has changed.
+pub(super) fn decode(kind: Kind, object: &Value) -> Option<AnyObject> {
+    AnyObject::decode(builtin::resource(kind)?, object.to_string().as_bytes()).ok()
+}
+
 /// `None` for an object that the page does not show.
-pub(super) fn of(kind: Kind, object: &Value) -> Option<Value> {
-    let mut summary = match kind.name() {
-        "Node" => node(object),
-        "Pod" => pod(object),
-        "Service" => service(object),
-        "PersistentVolumeClaim" => claim(object),
-        "Job" => job(object),
-        "ReplicaSet" if controller(object).is_some_and(|owner| owner["kind"] == "Deployment") => return None,
-        "Deployment" | "StatefulSet" | "DaemonSet" | "ReplicaSet" | "ReplicationController" => replicated(object),
+pub(super) fn of(typed: &AnyObject, object: &Value) -> Option<Value> {
+    let mut summary = match typed {
+        AnyObject::Node(one) => node(one),
+        AnyObject::Pod(one) => pod(one, pod_status::columns(object, jiff::Timestamp::UNIX_EPOCH).status),
+        AnyObject::Service(one) => service(one),
+        AnyObject::PersistentVolumeClaim(one) => claim(one),
+        AnyObject::Job(one) => job(one),
+        AnyObject::ReplicaSet(set) if set.controller().is_some_and(|owner| owner.kind == "Deployment") => return None,
+        AnyObject::ReplicaSet(set) => replicated(object, set.status().ready_replicas, set.spec().replicas),
+        AnyObject::ReplicationController(set) => replicated(object, set.status().ready_replicas, set.spec().replicas),
+        AnyObject::Deployment(set) => replicated(object, set.status().ready_replicas, set.spec().replicas),
+        AnyObject::StatefulSet(set) => replicated(object, set.status().ready_replicas, set.spec().replicas),
+        AnyObject::DaemonSet(set) => {
+            replicated(object, Some(set.status().number_ready), Some(set.status().desired_number_scheduled))
+        }
         _ => return None,
     };
-    let (namespace, name) = identity(object);
-    summary.fields["kind"] = kind.name().into();
-    summary.fields["namespace"] = namespace.into();
-    summary.fields["name"] = name.into();
+    for (field, value) in [("kind", typed.kind().name()), ("namespace", typed.namespace()), ("name", typed.name())] {
+        summary.fields[field] = value.into();
+    }
     Some(json!(summary))
 }
 
 /// The kind and name of a Pod's workload. A Pod without a controller is its own.
-pub(super) fn workload_of(pod: &Value) -> (&str, &str) {
-    let Some(owner) = controller(pod) else { return ("Pod", identity(pod).1) };
-    let (kind, name) = (text(&owner["kind"]), text(&owner["name"]));
+pub(super) fn workload_of(pod: &Pod) -> (&str, &str) {
+    let Some(owner) = pod.controller() else { return ("Pod", pod.name()) };
     // A Deployment's ReplicaSet is named after it and the template's hash.
-    let hash = pod["metadata"]["labels"]["pod-template-hash"].as_str();
-    match hash.and_then(|hash| name.strip_suffix(hash)?.strip_suffix('-')) {
-        Some(deployment) if kind == "ReplicaSet" => ("Deployment", deployment),
-        _ => (kind, name),
+    match pod.labels().get("pod-template-hash").and_then(|hash| owner.name.strip_suffix(hash)?.strip_suffix('-')) {
+        Some(deployment) if owner.kind == "ReplicaSet" => ("Deployment", deployment),
+        _ => (&owner.kind, &owner.name),
     }
 }
 
-fn holds(object: &Value, type_: &str) -> bool {
-    condition(object, type_).is_some_and(|condition| condition["status"] == "True")
-}
-
-fn node(node: &Value) -> Summary {
-    let ready = condition(node, "Ready").map_or("", |ready| text(&ready["status"]));
-    let conditions = items(&node["status"]["conditions"]).filter(|c| c["status"] == "True").map(|c| text(&c["type"]));
-    let troubles: Vec<&str> = conditions.filter(|c| c.ends_with("Pressure") || *c == "NetworkUnavailable").collect();
-    let has_plugins = node["metadata"]["annotations"][devices::ANNOTATION].is_string();
-    let typed = has_plugins.then(|| Node::from_manifest(node).ok()).flatten();
-    let devices = typed.as_ref().map(devices::of_node).unwrap_or_default();
+fn node(node: &Node) -> Summary {
+    let ready = conditions::find(node.status().conditions.as_ref(), "Ready").map_or("", |ready| &ready.status);
+    let holding = items(&node.status().conditions).filter(|c| c.status == "True").map(|c| c.type_.as_str());
+    let troubles: Vec<&str> = holding.filter(|c| c.ends_with("Pressure") || *c == "NetworkUnavailable").collect();
+    let devices = devices::of_node(node);
     let failing = devices.iter().find(|devices| devices.healthy < devices.capacity);
     let device_problem = failing.map(|of| format!("{} of {} {} are healthy", of.healthy, of.capacity, of.resource));
     let (health, status, problem) = match ready {
         "True" if !troubles.is_empty() => (Health::Bad, troubles[0], Some(troubles.join(", "))),
-        "True" if node["spec"]["unschedulable"] == true => {
+        "True" if node.spec().unschedulable == Some(true) => {
             (Health::Pending, "Cordoned", Some("Cordoned: takes no new Pods".to_owned()))
         }
         "True" if device_problem.is_some() => (Health::Pending, "Ready", device_problem),
@@ -99,10 +102,10 @@ fn node(node: &Value) -> Summary {
         "False" => (Health::Bad, "NotReady", Some("Not Ready".to_owned())),
         _ => (Health::Bad, "Unreachable", Some("Down, or cut off from the control plane".to_owned())),
     };
-    let allocatable = |resource: &str| Quantity::parse(text(&node["status"]["allocatable"][resource])).ok();
-    let address = items(&node["status"]["addresses"]).find(|address| address["type"] == "InternalIP");
+    let allocatable = |resource: &str| Quantity::parse(&node.status().allocatable.as_ref()?.get(resource)?.0).ok();
+    let address = items(&node.status().addresses).find(|address| address.type_ == "InternalIP");
     let mut fields = json!({
-        "address": address.map(|address| &address["address"]),
+        "address": address.map(|address| &address.address),
         "millicores": allocatable("cpu").map(Quantity::milli),
         "memory": allocatable("memory").map(Quantity::bytes),
     });
@@ -112,49 +115,35 @@ fn node(node: &Value) -> Summary {
     Summary { health, status: status.to_owned(), problem, fields }
 }
 
-/// The containers of a Pod in starting order, each with its status.
-pub(super) fn containers(pod: &Value) -> impl Iterator<Item = (&Value, &Value)> {
-    let lists = [
-        ("initContainers", "initContainerStatuses"),
-        ("containers", "containerStatuses"),
-        ("ephemeralContainers", "ephemeralContainerStatuses"),
-    ];
-    lists.into_iter().flat_map(move |(specs, statuses)| {
-        items(&pod["spec"][specs]).map(move |spec| {
-            let status = items(&pod["status"][statuses]).find(|status| status["name"] == spec["name"]);
-            (spec, status.unwrap_or(&Value::Null))
-        })
-    })
-}
-
-pub(super) fn container_health(status: &Value) -> Health {
-    let state = &status["state"];
-    if let Some(code) = state["terminated"]["exitCode"].as_i64() {
-        return if code == 0 { Health::Done } else { Health::Bad };
+pub(super) fn container_health(status: Option<&ContainerStatus>) -> Health {
+    let state = status.and_then(|status| status.state.as_ref());
+    if let Some(exit) = state.and_then(|state| state.terminated.as_ref()) {
+        return if exit.exit_code == 0 { Health::Done } else { Health::Bad };
     }
-    match text(&state["waiting"]["reason"]) {
-        "" if status["ready"] == true => Health::Ok,
+    match state.and_then(|state| state.waiting.as_ref()).map_or("", |waiting| text(&waiting.reason)) {
+        "" if status.is_some_and(|status| status.ready) => Health::Ok,
         "" | "ContainerCreating" | "PodInitializing" => Health::Pending,
         _ => Health::Bad,
     }
 }
 
-fn pod(pod: &Value) -> Summary {
-    let mut status = pod_status::columns(pod, jiff::Timestamp::UNIX_EPOCH).status;
-    let phase = text(&pod["status"]["phase"]);
-    let unschedulable = condition(pod, "PodScheduled").is_some_and(|c| c["reason"] == "Unschedulable");
-    let failing = containers(pod).any(|(_, status)| container_health(status) == Health::Bad);
+/// `status` is the column of `get`.
+fn pod(pod: &Pod, mut status: String) -> Summary {
+    let (phase, all) = (text(&pod.status().phase), pod.status().conditions.as_ref());
+    let reason = |type_| conditions::find(all, type_).map_or("", |condition| text(&condition.reason));
+    let containers: Vec<_> = container::all(pod).map(|one| (container::status(pod, &one.name), one.name)).collect();
+    let failing = containers.iter().any(|(status, _)| container_health(*status) == Health::Bad);
     let health = if phase == "Succeeded" {
         Health::Done
     } else if phase == "Failed" {
         Health::Bad
-    } else if holds(pod, node_loss::CONDITION) {
+    } else if conditions::is_true(all, node_loss::CONDITION) {
         Health::Lost
-    } else if pod["metadata"]["deletionTimestamp"].is_string() {
+    } else if pod.is_deleted() {
         Health::Pending
-    } else if holds(pod, "Ready") {
+    } else if conditions::is_true(all, "Ready") {
         Health::Ok
-    } else if unschedulable {
+    } else if reason("PodScheduled") == "Unschedulable" {
         status = "Unschedulable".to_owned();
         Health::Bad
     } else if failing || status == "Completed" {
@@ -166,60 +155,49 @@ fn pod(pod: &Value) -> Summary {
     if status == "Running" && health != Health::Ok {
         status = "NotReady".to_owned();
     }
-    let replaced = condition(pod, node_loss::CONDITION).is_some_and(|c| c["reason"] == node_loss::REPLACED);
     let problem = match health {
         Health::Ok | Health::Done => None,
-        Health::Lost if replaced => None,
+        Health::Lost if reason(node_loss::CONDITION) == node_loss::REPLACED => None,
         Health::Lost => Some("On a lost node, and not replaced".to_owned()),
         Health::Pending | Health::Bad => Some(status.clone()),
     };
 
-    let container = |(spec, status): (&Value, &Value)| {
-        let health = if health == Health::Lost { health } else { container_health(status) };
-        json!({"name": spec["name"], "health": health})
-    };
+    let health_of = |status| if health == Health::Lost { health } else { container_health(status) };
     let (kind, name) = workload_of(pod);
     let mut fields = json!({
-        "node": pod["spec"]["nodeName"],
-        "workload": format!("{kind}/{}/{name}", identity(pod).0),
-        "labels": pod["metadata"]["labels"],
-        "containers": containers(pod).map(container).collect::<Vec<_>>(),
-        "restarts": containers(pod).map(|(_, status)| count(&status["restartCount"])).sum::<i64>(),
-        "replaces": replaced_pod(pod),
+        "node": pod.spec().node_name,
+        "workload": format!("{kind}/{}/{name}", pod.namespace()),
+        "labels": pod.metadata.labels,
+        "containers": Value::from_iter(containers.iter().map(|(of, name)| json!({"name": name, "health": health_of(*of)}))),
+        "restarts": containers.iter().filter_map(|(of, _)| *of).map(|of| i64::from(of.restart_count)).sum::<i64>(),
+        "replaces": pod.annotation(node_loss::REPLACES),
     });
-    // Few Pods hold devices, so only those are decoded.
-    if containers(pod).any(|(_, status)| status["allocatedResourcesStatus"].is_array())
-        && let Ok(typed) = Pod::from_manifest(pod)
-    {
-        fields["devices"] = json!(devices::held_by(&typed));
+    if containers.iter().filter_map(|(of, _)| *of).any(|status| status.allocated_resources_status.is_some()) {
+        fields["devices"] = json!(devices::held_by(pod));
     }
     Summary { health, status, problem, fields }
 }
 
-fn replaced_pod(pod: &Value) -> Option<&str> {
-    pod["metadata"]["annotations"][node_loss::REPLACES].as_str()
-}
-
 /// The page matches the selector against its Pods.
-fn service(service: &Value) -> Summary {
-    let spec = &service["spec"];
-    let has_address = items(&service["status"]["loadBalancer"]["ingress"]).next().is_some();
-    let problem = (spec["type"] == "LoadBalancer" && !has_address).then(|| "No load balancer address".to_owned());
-    let message = |type_| condition(service, type_).filter(|c| c["status"] == "True").map(|c| text(&c["message"]));
+fn service(service: &Service) -> Summary {
+    let (spec, type_) = (service.spec(), text(&service.spec().type_));
+    let has_address = service.status().load_balancer.iter().any(|balancer| items(&balancer.ingress).len() > 0);
+    let problem = (type_ == "LoadBalancer" && !has_address).then(|| "No load balancer address".to_owned());
+    let message = |type_| service_condition(service, type_).filter(|c| c.status == "True").map(|c| &c.message);
     let (status, problem) = match (message(virtual_ip::ASSIGNED), message(virtual_ip::HELD)) {
         (Some(address), Some(node)) => (format!("{address} held by {node}"), problem),
         (Some(address), None) => (address.to_owned(), Some("No node holds the virtual IP".to_owned())),
-        (None, _) => (text(&spec["type"]).to_owned(), problem),
+        (None, _) => (type_.to_owned(), problem),
     };
     let health = if problem.is_some() { Health::Pending } else { Health::Ok };
-    let ports: Vec<&Value> = items(&spec["ports"]).map(|port| &port["port"]).collect();
-    let selector = (spec["type"] != "ExternalName").then_some(&spec["selector"]);
+    let ports: Vec<i32> = items(&spec.ports).map(|port| port.port).collect();
+    let selector = (type_ != "ExternalName").then_some(&spec.selector);
     let fields = json!({"selector": selector, "ports": ports});
     Summary { health, status, problem, fields }
 }
 
-fn claim(claim: &Value) -> Summary {
-    let phase = text(&claim["status"]["phase"]);
+fn claim(claim: &PersistentVolumeClaim) -> Summary {
+    let phase = text(&claim.status().phase);
     let (health, problem) = match phase {
         "Bound" => (Health::Ok, None),
         "Lost" => (Health::Bad, Some("Its volume is lost".to_owned())),
@@ -228,12 +206,13 @@ fn claim(claim: &Value) -> Summary {
     Summary { health, status: phase.to_owned(), problem, fields: json!({}) }
 }
 
-fn job(job: &Value) -> Summary {
-    let (health, status) = if holds(job, "Failed") {
+fn job(job: &Job) -> Summary {
+    let all = job.status().conditions.as_ref();
+    let (health, status) = if conditions::is_true(all, "Failed") {
         (Health::Bad, "Failed")
-    } else if holds(job, "Complete") {
+    } else if conditions::is_true(all, "Complete") {
         (Health::Done, "Complete")
-    } else if job["spec"]["suspend"] == true {
+    } else if job.spec().suspend == Some(true) {
         (Health::Done, "Suspended")
     } else {
         (Health::Ok, "Running")
@@ -242,16 +221,13 @@ fn job(job: &Value) -> Summary {
     Summary { health, status: status.to_owned(), problem, fields: json!({}) }
 }
 
-fn replicated(workload: &Value) -> Summary {
-    let status = &workload["status"];
-    let (ready, wanted) = match status.get("desiredNumberScheduled") {
-        Some(desired) => (count(&status["numberReady"]), count(desired)),
-        None => (count(&status["readyReplicas"]), count(&workload["spec"]["replicas"])),
-    };
-    let is_stuck = condition(workload, "Progressing").is_some_and(|c| c["status"] == "False");
-    let (health, problem) = if holds(workload, "ReplicaFailure") {
+/// Each kind has its own type of condition, so those are read from the JSON.
+fn replicated(workload: &Value, ready: Option<i32>, wanted: Option<i32>) -> Summary {
+    let (ready, wanted) = (ready.unwrap_or(0), wanted.unwrap_or(0));
+    let has = |type_, status: &str| condition(workload, type_).is_some_and(|condition| condition["status"] == status);
+    let (health, problem) = if has("ReplicaFailure", "True") {
         (Health::Bad, Some("Cannot create Pods".to_owned()))
-    } else if is_stuck {
+    } else if has("Progressing", "False") {
         (Health::Bad, Some("The rollout is stuck".to_owned()))
     } else if ready < wanted {
         let health = if ready == 0 { Health::Bad } else { Health::Pending };
@@ -268,6 +244,10 @@ fn replicated(workload: &Value) -> Summary {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    fn of(kind: Kind, object: &Value) -> Option<Value> {
+        super::of(&decode(kind, object).unwrap(), object)
+    }
 
     fn pod_with(status: Value) -> Value {
         json!({
@@ -303,7 +283,11 @@ mod tests {
             (json!({"phase": "Failed", "reason": "Evicted", "message": "hunter2"}), "bad", Some("Evicted")),
         ] {
             let summary = of(Kind::POD, &pod_with(status)).unwrap();
-            assert_eq!((text(&summary["health"]), summary["problem"].as_str()), (health, problem), "{summary}");
+            assert_eq!(
+                (summary["health"].as_str().unwrap(), summary["problem"].as_str()),
+                (health, problem),
+                "{summary}"
+            );
             assert_eq!(summary["workload"], "Deployment/shop/web");
             assert!(!summary.to_string().contains("hunter2"), "{summary}");
         }

@@ -1,30 +1,25 @@
 //! `describe`: an object's details and Events.
 //!
-//! Any kind gets its metadata and an outline of its fields. To improve on that, add a file and a line in [`details`].
+//! Any kind gets its metadata and an outline of its fields. To improve on that, add an arm to [`summary::describe`].
 
-mod autoscaler;
-mod claim;
-mod daemon_set;
-mod deployment;
 pub(super) mod events;
 mod generic;
-mod job;
 mod node;
-mod quota;
-mod replica_set;
-mod secret;
 mod service;
-mod stateful_set;
+mod summary;
 
 use std::fmt::Write as _;
 
 use serde_json::Value;
+use trellis_client::k8s_openapi::api::core::v1::Pod;
+use trellis_client::object::{Labels, Named, items, map, text};
+use trellis_model::{AnyObject, k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta, storage};
 
 use super::Failures;
 use super::choice::Choice;
 use crate::error::CliError;
 use crate::global::Global;
-use crate::kinds::{self, Kind};
+use crate::kinds::{self, Kind, builtin};
 use crate::manifest::Source;
 use crate::output::{self, columns};
 use crate::session::{Query, Row, Session, identity};
@@ -54,22 +49,17 @@ pub struct Args {
 
 /// Adds what is specific to the object's kind.
 async fn details(session: &Session, object: &Value, out: &mut Description<'_>) -> Result<(), CliError> {
-    match out.kind.id() {
-        ("", "Node") => node::describe(session, object, out).await?,
-        ("", "PersistentVolume") => out.columns(&["Status", "Claim", "Capacity", "Node"]),
-        ("", "PersistentVolumeClaim") => claim::describe(session, object, out).await?,
-        ("", "ResourceQuota") => quota::describe(object, out),
-        ("", "Pod") => out.columns(&["Status", "Ready", "Restarts"]),
-        ("", "Secret") => secret::describe(object, out),
-        ("", "Service") => service::describe(session, object, out).await?,
-        ("apps", "DaemonSet") => daemon_set::describe(object, out),
-        ("apps", "Deployment") => deployment::describe(object, out),
-        ("apps", "ReplicaSet") | ("", "ReplicationController") => replica_set::describe(object, out),
-        ("apps", "StatefulSet") => stateful_set::describe(object, out),
-        ("autoscaling", "HorizontalPodAutoscaler") => autoscaler::describe(object, out),
-        ("batch", "CronJob") => job::describe_cron_job(object, out),
-        ("batch", "Job") => job::describe(object, out),
-        _ => {}
+    let Some(resource) = builtin::resource(out.kind) else { return Ok(()) };
+    match AnyObject::from_value(resource, object).map_err(CliError::local)?.0 {
+        AnyObject::Node(node) => node::describe(session, &node, out).await?,
+        AnyObject::Service(service) => service::describe(session, &service, out).await?,
+        AnyObject::PersistentVolumeClaim(claim) => {
+            let mut pods: Vec<Pod> = session.list_typed(&Query::in_namespace(claim.namespace())).await?;
+            pods.retain(|pod| storage::claims_of(pod).any(|(_, name)| name == claim.name()));
+            out.columns(&["Status", "StorageClass", "Volume", "Capacity"]);
+            out.field("Used By", joined(pods.iter().map(Named::name), "\n"));
+        }
+        object => summary::describe(&object, out),
     }
     Ok(())
 }
@@ -124,20 +114,19 @@ struct Description<'a> {
 impl<'a> Description<'a> {
     fn new(kind: Kind, row: &'a Row) -> Self {
         let mut out = Description { kind, row, fields: Vec::new(), body: generic::body(&row.object) };
-        let meta = &row.object["metadata"];
-        let text = generic::plain;
-        out.field("Name", text(&meta["name"]));
+        let meta: ObjectMeta = serde_json::from_value(row.object["metadata"].clone()).unwrap_or_default();
+        out.field("Name", text(&meta.name));
         if kind.namespaced() {
-            out.field("Namespace", text(&meta["namespace"]));
+            out.field("Namespace", text(&meta.namespace));
         }
-        out.field("Labels", pairs(&meta["labels"]));
-        out.field("Annotations", pairs(&meta["annotations"]));
-        out.field("Created", text(&meta["creationTimestamp"]));
-        if meta["deletionTimestamp"].is_string() {
-            out.field("Deleted", text(&meta["deletionTimestamp"]));
+        out.field("Labels", pairs(&meta.labels));
+        out.field("Annotations", pairs(&meta.annotations));
+        out.field("Created", meta.creation_timestamp.map(|time| time.0.to_string()).unwrap_or_default());
+        if let Some(time) = meta.deletion_timestamp {
+            out.field("Deleted", time.0.to_string());
         }
-        if let Some(owner) = super::controller(&row.object) {
-            out.field("Controlled By", format!("{}/{}", text(&owner["kind"]), text(&owner["name"])));
+        if let Some(owner) = items(&meta.owner_references).find(|owner| owner.controller == Some(true)) {
+            out.field("Controlled By", format!("{}/{}", owner.kind, owner.name));
         }
         if let Some(selector) = kind.selector_of(&row.object).and_then(|s| kinds::selector_text(s).ok()) {
             out.field("Selector", selector);
@@ -169,18 +158,22 @@ impl<'a> Description<'a> {
     }
 }
 
-fn pairs(map: &Value) -> String {
-    let shown = map.as_object().into_iter().flatten().filter(|(k, _)| *k != trellis_model::apply::LAST_APPLIED);
-    let mut lines: Vec<String> = shown.map(|(k, v)| format!("{k}={}", generic::plain(v))).collect();
+fn pairs(all: &Option<Labels>) -> String {
+    let shown = map(all).iter().filter(|(key, _)| *key != trellis_model::apply::LAST_APPLIED);
+    let mut lines: Vec<String> = shown.map(|(key, value)| format!("{key}={value}")).collect();
     lines.sort();
-    if lines.is_empty() { columns::NONE.to_owned() } else { lines.join("\n") }
+    joined(lines.iter().map(String::as_str), "\n")
+}
+
+fn joined<'a>(words: impl Iterator<Item = &'a str>, separator: &str) -> String {
+    let words: Vec<&str> = words.collect();
+    if words.is_empty() { columns::NONE.to_owned() } else { words.join(separator) }
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
-    use crate::kinds::builtin;
     use serde_json::json;
 
     async fn described(kind: Kind, object: Value) -> String {

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
-use trellis_model::Typed as _;
+use trellis_client::object::Named;
 use trellis_model::devices::{self, NodeDevices, held_by};
 use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
 use trellis_model::pod_resources::effective_spec;
@@ -13,13 +12,14 @@ use trellis_model::resources::{self, Amounts};
 use super::Description;
 use crate::error::CliError;
 use crate::kinds::Kind;
+use crate::object::typed;
 use crate::output::{columns, table};
 use crate::session::{Query, Row, Session, identity};
 
-pub async fn describe(session: &Session, node: &Value, out: &mut Description<'_>) -> Result<(), CliError> {
+pub async fn describe(session: &Session, node: &Node, out: &mut Description<'_>) -> Result<(), CliError> {
     out.columns(&["Status", "Roles"]);
     let kind = session.kinds().await?.complete(Kind::POD);
-    let query = Query { fields: format!("spec.nodeName={}", identity(node).1), ..Default::default() };
+    let query = Query { fields: format!("spec.nodeName={}", node.name()), ..Default::default() };
     let (pods, _) = session.list_rows(kind, &query).await?;
     let line = |pod: &Row| {
         let (namespace, name) = identity(&pod.object);
@@ -27,21 +27,20 @@ pub async fn describe(session: &Session, node: &Value, out: &mut Description<'_>
         vec![format!("  {namespace}"), name.to_owned(), cell("Ready"), cell("Status")]
     };
     let table = table::render(["  Namespace", "Name", "Ready", "Status"], &pods.iter().map(line).collect::<Vec<_>>());
-    let pods: Vec<Value> = pods.into_iter().map(|row| row.object).collect();
+    let pods: Vec<Pod> = pods.iter().map(|row| typed(&row.object)).collect::<Result<_, _>>()?;
     out.body.push_str(&format!("Pods:  ({} in total)\n{table}{}", pods.len(), allocated(node, &pods)));
     out.body.push_str(&device_tables(node, &pods));
     Ok(())
 }
 
 /// Requests and limits of the node's unfinished Pods, as a share of what it can allocate.
-fn allocated(node: &Value, pods: &[Value]) -> String {
-    let typed = |v: &Value| Pod::from_manifest(v).ok().filter(|p| !resources::is_finished(p));
+fn allocated(node: &Node, pods: &[Pod]) -> String {
     let (mut requests, mut limits) = (Amounts::default(), Amounts::default());
-    for spec in pods.iter().filter_map(typed).filter_map(|p| Some(effective_spec(&p)?.into_owned())) {
+    for spec in pods.iter().filter(|pod| !resources::is_finished(pod)).filter_map(effective_spec) {
         requests.add(&resources::pod_requests(&spec));
         limits.add(&resources::pod_limits(&spec));
     }
-    let has = Node::from_manifest(node).map(|n| resources::node_allocatable(&n)).unwrap_or_default();
+    let has = resources::node_allocatable(node);
     let cell = |amount: i64, has: i64, shown: fn(i64) -> Quantity| {
         let percent = if has > 0 { i128::from(amount) * 100 / i128::from(has) } else { 0 };
         format!("{} ({percent}%)", shown(amount))
@@ -58,16 +57,15 @@ fn allocated(node: &Value, pods: &[Value]) -> String {
 }
 
 /// The resources of device plugins, then each device that is held or unhealthy. Empty for a node without plugins.
-fn device_tables(node: &Value, pods: &[Value]) -> String {
-    let resources = Node::from_manifest(node).map(|node| devices::of_node(&node)).unwrap_or_default();
+fn device_tables(node: &Node, pods: &[Pod]) -> String {
+    let resources = devices::of_node(node);
     if resources.is_empty() {
         return String::new();
     }
     let mut devices = Vec::new();
-    for (object, pod) in pods.iter().filter_map(|object| Some((object, Pod::from_manifest(object).ok()?))) {
-        let (namespace, name) = identity(object);
-        for held in held_by(&pod) {
-            let holder = format!("{namespace}/{name} ({})", held.container);
+    for pod in pods {
+        for held in held_by(pod) {
+            let holder = format!("{}/{} ({})", pod.namespace(), pod.name(), held.container);
             devices.push(vec![format!("  {}", held.resource), held.id.to_owned(), held.health.to_owned(), holder]);
         }
     }
@@ -98,6 +96,7 @@ fn device_tables(node: &Value, pods: &[Value]) -> String {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
     use serde_json::json;
 
@@ -110,7 +109,10 @@ mod tests {
                 {"name":"b","resources":{"requests":{"cpu":"150m"}}}]}})
         };
         assert_eq!(
-            allocated(&node, &[pod("Running"), pod("Succeeded"), pod("Pending")]),
+            allocated(
+                &typed(&node).unwrap(),
+                &["Running", "Succeeded", "Pending"].map(|phase| typed(&pod(phase)).unwrap())
+            ),
             "Allocated resources:\n  \
              Resource            Requests      Limits\n  \
              cpu                 500m (25%)    0 (0%)\n  \

@@ -1,94 +1,83 @@
 //! `describe service`: its addresses, and the ready endpoints behind each port.
 
-use serde_json::Value;
+use trellis_client::k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
+use trellis_client::object::{Parts, int_or_string, items, map, text};
 use trellis_model::virtual_ip::{ASSIGNED, HELD};
 
 use super::Description;
-use super::generic::plain;
 use crate::error::CliError;
-use crate::kinds::Kind;
 use crate::output::columns::NONE;
-use crate::session::{Query, Session, identity};
-use crate::verbs::condition;
-use crate::verbs::items;
+use crate::session::Session;
+use crate::verbs::{service_condition, slices_of};
 
 /// Endpoints listed for a port; the rest are counted.
 const LISTED: usize = 3;
 
-pub async fn describe(session: &Session, service: &Value, out: &mut Description<'_>) -> Result<(), CliError> {
-    let (namespace, name) = identity(service);
-    let labels = format!("kubernetes.io/service-name={name}");
-    let query = Query { namespace: Some(namespace.to_owned()), labels, ..Default::default() };
-    let (slices, _) = session.list(Kind::ENDPOINT_SLICE, &query).await?;
+pub async fn describe(session: &Session, service: &Service, out: &mut Description<'_>) -> Result<(), CliError> {
     out.body.clear();
-    for (name, value) in fields(service, &slices) {
+    for (name, value) in fields(service, &slices_of(session, service).await?) {
         out.field(name, value);
     }
     Ok(())
 }
 
-fn fields(service: &Value, slices: &[Value]) -> Vec<(&'static str, String)> {
-    let spec = &service["spec"];
-    let joined = |list: &Value| items(list).map(plain).collect::<Vec<_>>().join(",");
-    let ingress = items(&service["status"]["loadBalancer"]["ingress"]);
-    let ingress: Vec<String> = ingress.map(|i| plain(i.get("ip").unwrap_or(&i["hostname"]))).collect();
+fn fields(service: &Service, slices: &[EndpointSlice]) -> Vec<(&'static str, String)> {
+    let spec = service.spec();
+    let one = |field: &Option<String>| field.clone().unwrap_or_default();
+    let joined = |list: &Option<Vec<String>>| items(list).as_slice().join(",");
+    let ingress = service.status().load_balancer.iter().flat_map(|balancer| items(&balancer.ingress));
+    let ingress: Vec<&str> = ingress.map(|one| one.ip.as_deref().unwrap_or(text(&one.hostname))).collect();
     let mut out = vec![
-        ("Type", plain(&spec["type"])),
-        ("IP Family Policy", plain(&spec["ipFamilyPolicy"])),
-        ("IP Families", joined(&spec["ipFamilies"])),
-        ("IP", plain(&spec["clusterIP"])),
-        ("IPs", joined(&spec["clusterIPs"])),
-        ("External IPs", joined(&spec["externalIPs"])),
-        ("Desired LoadBalancer IP", plain(&spec["loadBalancerIP"])),
-        ("External Name", plain(&spec["externalName"])),
+        ("Selector", if map(&spec.selector).is_empty() { NONE } else { "" }.to_owned()),
+        ("Type", one(&spec.type_)),
+        ("IP Family Policy", one(&spec.ip_family_policy)),
+        ("IP Families", joined(&spec.ip_families)),
+        ("IP", one(&spec.cluster_ip)),
+        ("IPs", joined(&spec.cluster_ips)),
+        ("External IPs", joined(&spec.external_ips)),
+        ("Desired LoadBalancer IP", one(&spec.load_balancer_ip)),
+        ("External Name", one(&spec.external_name)),
         ("LoadBalancer Ingress", ingress.join(", ")),
         ("Virtual IP", virtual_ip(service).unwrap_or_default()),
     ];
-    if spec["selector"].as_object().is_none_or(|s| s.is_empty()) {
-        out.insert(0, ("Selector", NONE.to_owned()));
-    }
-    for port in items(&spec["ports"]) {
-        let name = port["name"].as_str().unwrap_or_default();
+    for port in items(&spec.ports) {
+        let (name, protocol) = (text(&port.name), text(&port.protocol));
         let label = if name.is_empty() { "<unset>" } else { name };
-        let protocol = plain(&port["protocol"]);
-        out.push(("Port", format!("{label}  {}/{protocol}", port["port"])));
-        out.push(("TargetPort", format!("{}/{protocol}", plain(&port["targetPort"]))));
-        if port["nodePort"].is_number() {
-            out.push(("NodePort", format!("{label}  {}/{protocol}", port["nodePort"])));
-        }
+        out.push(("Port", format!("{label}  {}/{protocol}", port.port)));
+        out.extend(port.target_port.iter().map(|to| ("TargetPort", format!("{}/{protocol}", int_or_string(to)))));
+        out.extend(port.node_port.map(|number| ("NodePort", format!("{label}  {number}/{protocol}"))));
         out.push(("Endpoints", endpoints(slices, name)));
     }
     out.extend([
-        ("Session Affinity", plain(&spec["sessionAffinity"])),
-        ("External Traffic Policy", plain(&spec["externalTrafficPolicy"])),
-        ("Internal Traffic Policy", plain(&spec["internalTrafficPolicy"])),
-        ("HealthCheck NodePort", plain(&spec["healthCheckNodePort"])),
-        ("LoadBalancer Source Ranges", joined(&spec["loadBalancerSourceRanges"])),
+        ("Session Affinity", one(&spec.session_affinity)),
+        ("External Traffic Policy", one(&spec.external_traffic_policy)),
+        ("Internal Traffic Policy", one(&spec.internal_traffic_policy)),
+        ("HealthCheck NodePort", spec.health_check_node_port.map(|port| port.to_string()).unwrap_or_default()),
+        ("LoadBalancer Source Ranges", joined(&spec.load_balancer_source_ranges)),
     ]);
     out.retain(|(_, value)| !value.is_empty());
     out
 }
 
-fn virtual_ip(service: &Value) -> Option<String> {
-    let assigned = condition(service, ASSIGNED)?;
-    let message = plain(&assigned["message"]);
-    Some(match condition(service, HELD) {
-        _ if assigned["status"] != "True" => format!("<pending> ({message})"),
-        Some(held) => format!("{message} (held by {})", plain(&held["message"])),
-        None => format!("{message} (no node holds it)"),
+fn virtual_ip(service: &Service) -> Option<String> {
+    let assigned = service_condition(service, ASSIGNED)?;
+    Some(match service_condition(service, HELD) {
+        _ if assigned.status != "True" => format!("<pending> ({})", assigned.message),
+        Some(held) => format!("{} (held by {})", assigned.message, held.message),
+        None => format!("{} (no node holds it)", assigned.message),
     })
 }
 
-fn endpoints(slices: &[Value], port_name: &str) -> String {
+fn endpoints(slices: &[EndpointSlice], port_name: &str) -> String {
     let mut all = Vec::new();
     for slice in slices {
-        for port in items(&slice["ports"]).filter(|p| p["name"].as_str().unwrap_or_default() == port_name) {
+        for port in items(&slice.ports).filter(|port| text(&port.name) == port_name).filter_map(|port| port.port) {
             // An unset condition means ready.
-            let ready = items(&slice["endpoints"]).filter(|e| e["conditions"]["ready"] != false);
-            all.extend(ready.filter_map(|e| e["addresses"][0].as_str()).map(|ip| match ip.contains(':') {
-                true => format!("[{ip}]:{}", port["port"]),
-                false => format!("{ip}:{}", port["port"]),
-            }));
+            let ready = slice.endpoints.iter().filter(|e| e.conditions.as_ref().and_then(|c| c.ready) != Some(false));
+            let addresses = ready.filter_map(|endpoint| endpoint.addresses.first());
+            all.extend(
+                addresses.map(|ip| if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") }),
+            );
         }
     }
     match all.len() {
@@ -100,7 +89,9 @@ fn endpoints(slices: &[Value], port_name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::object::typed;
     use serde_json::json;
 
     #[test]
@@ -111,7 +102,10 @@ mod tests {
         let endpoint = |i: u8| json!({"addresses": [format!("10.244.1.{i}")], "conditions": {"ready": i != 2}});
         let slice =
             json!({"ports": [{"name": "http", "port": 8080}], "endpoints": (1..=5).map(endpoint).collect::<Vec<_>>()});
-        let lines: Vec<String> = fields(&service, &[slice]).iter().map(|(k, v)| format!("{k}: {v}")).collect();
+        let lines: Vec<String> = fields(&typed(&service).unwrap(), &[typed(&slice).unwrap()])
+            .iter()
+            .map(|(k, v)| format!("{k}: {v}"))
+            .collect();
         assert_eq!(
             lines,
             [

@@ -2,17 +2,14 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
 use tokio::time::Instant;
 use trellis_model::k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use trellis_model::node_affinity::selector_matches;
 use trellis_model::{resources, storage};
 
 use crate::error::CliError;
-use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Query, Session};
-use crate::verbs::net::policies::typed;
 use crate::verbs::volume::relocate::{self, Options};
 
 /// How often a move that a PodDisruptionBudget refuses is tried again.
@@ -29,17 +26,10 @@ pub struct LocalVolume {
     pods: Vec<String>,
 }
 
-pub async fn local_to(session: &Session, node: &str, pods: &[Value]) -> Result<Vec<LocalVolume>, CliError> {
-    let everything = Query::default();
-    let (volumes, _) = session.list(Kind::VOLUME, &everything).await?;
-    if volumes.is_empty() {
-        return Ok(Vec::new());
-    }
-    let (nodes, _) = session.list(Kind::NODE, &everything).await?;
-    let volumes = volumes.iter().map(typed).collect::<Result<Vec<_>, _>>()?;
-    let nodes = nodes.iter().map(typed).collect::<Result<Vec<_>, _>>()?;
-    let pods = pods.iter().map(typed).collect::<Result<Vec<_>, _>>()?;
-    Ok(volumes.iter().filter_map(|volume| as_local(volume, node, &nodes, &pods)).collect())
+pub async fn local_to(session: &Session, node: &str, pods: &[Pod]) -> Result<Vec<LocalVolume>, CliError> {
+    let volumes = session.list_typed(&Query::default()).await?;
+    let nodes = if volumes.is_empty() { Vec::new() } else { session.list_typed(&Query::default()).await? };
+    Ok(volumes.iter().filter_map(|volume| as_local(volume, node, &nodes, pods)).collect())
 }
 
 fn as_local(volume: &PersistentVolume, node: &str, nodes: &[Node], pods: &[Pod]) -> Option<LocalVolume> {
@@ -111,8 +101,7 @@ impl Moves {
         let options = Options { to: None, force: dry_run, dry_run, wait: true, deadline };
         for volume in self.select(volumes) {
             // It may have moved along with an earlier one.
-            let current: PersistentVolume = typed(&session.get(Kind::VOLUME, "", &volume.name).await?)?;
-            if storage::provisioned_on(&current) != Some(node) {
+            if storage::provisioned_on(&session.get_typed("", &volume.name).await?) != Some(node) {
                 continue;
             }
             let mut warned = false;

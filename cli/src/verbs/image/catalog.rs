@@ -5,14 +5,12 @@ use std::time::Duration;
 
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Status};
-use trellis_model::Typed;
 use trellis_model::k8s_openapi::api::core::v1::Node;
 use trellis_proto::api::image_catalog_client::ImageCatalogClient;
 use trellis_proto::api::{Image, PublishImagesRequest, WithdrawImageRequest};
 use trellis_proto::patience::stretched;
 
 use crate::error::CliError;
-use crate::kinds::Kind;
 use crate::output::escaped;
 use crate::session::{Query, Session};
 
@@ -36,10 +34,8 @@ pub(super) async fn publish(session: &Session, images: Vec<Image>, all_nodes: bo
 
 /// An import to some nodes changes what its names stand for in the whole cluster.
 pub(super) async fn warn_of_other_versions(session: &Session, imported: &[Image]) {
-    let Ok(nodes) = session.list(Kind::NODE, &Query::default()).await else { return };
-    let nodes = nodes.0.iter().filter_map(|node| Node::from_manifest(node).ok());
-    let others: Vec<Node> =
-        nodes.filter(|node| imported.iter().all(|image| Some(&image.node) != node.metadata.name.as_ref())).collect();
+    let Ok(mut others) = session.list_typed::<Node>(&Query::default()).await else { return };
+    others.retain(|node| imported.iter().all(|image| Some(&image.node) != node.metadata.name.as_ref()));
     let names: BTreeSet<&String> = imported.iter().flat_map(|image| &image.names).collect();
     for name in names {
         let has_name = |node: &&Node| {

@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
+use trellis_model::images;
 use trellis_model::k8s_openapi::api::core::v1::Node;
-use trellis_model::{Typed as _, images};
 use trellis_proto::api::Image;
 
 use super::{short, size};
 use crate::error::CliError;
-use crate::kinds::Kind;
 use crate::output::{self, Format, table};
 use crate::session::{Query, Session};
 use crate::yaml;
@@ -19,8 +18,7 @@ pub(super) type Spares = BTreeMap<String, BTreeSet<String>>;
 
 pub(super) async fn spares(session: &Session) -> Result<Spares, CliError> {
     let mut spares = Spares::new();
-    for object in session.list(Kind::NODE, &Query::default()).await?.0 {
-        let node = Node::from_manifest(&object).map_err(CliError::local)?;
+    for node in session.list_typed::<Node>(&Query::default()).await? {
         spares.insert(node.metadata.name.clone().unwrap_or_default(), images::listed(&node, images::SPARE_IMAGES));
     }
     Ok(spares)

@@ -4,21 +4,21 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use serde_json::Value;
+use trellis_client::object::{Named, Parts, items, map, text};
 use trellis_diagnose::net::dns;
 use trellis_diagnose::net::mesh::{self, Proxy};
-use trellis_model::Typed as _;
-use trellis_model::k8s_openapi::api::core::v1::Service;
+use trellis_model::k8s_openapi::api::core::v1::{Pod, Service};
 use trellis_model::policy::{PodView, Protocol};
 use trellis_proto::api::ProbeOutcome;
 
 use super::endpoints::{self, Endpoint};
-use super::policies::{Direction, Policies, Remote, typed};
+use super::policies::{Direction, Remote, Visible, if_readable};
 use super::ports::protocol_name;
 use super::{probe, virtual_ip};
 use crate::error::CliError;
 use crate::kinds::Kind;
+use crate::object::typed;
 use crate::session::{Query, Session, identity};
-use crate::verbs::items;
 use crate::{duration, output, verbs};
 
 /// The most endpoints of a Service that are explained one by one.
@@ -55,15 +55,13 @@ struct Running {
 }
 
 impl Running {
-    fn of(pod: &Value) -> Result<Self, CliError> {
-        let object = typed(pod)?;
-        let (view, proxy) = (PodView::from_pod(&object), Proxy::of(&object));
+    fn of(pod: &Pod) -> Result<Self, CliError> {
+        let (view, proxy) = (PodView::from_pod(pod), Proxy::of(pod));
         let missing = || CliError::Local(format!("pod {0} has no IP address; see `trellis why pod/{0}`", view.name));
         let address = view.addresses.first().copied().ok_or_else(missing)?;
-        let networks = pod["metadata"]["annotations"][trellis_model::cni::NETWORKS_ANNOTATION].as_str();
+        let networks = pod.annotation(trellis_model::cni::NETWORKS_ANNOTATION);
         let networks = networks.map(|text| text.split_whitespace().collect::<String>()).filter(|text| !text.is_empty());
-        let node = pod["spec"]["nodeName"].as_str().unwrap_or_default().to_owned();
-        Ok(Self { view, address, node, networks, proxy })
+        Ok(Self { view, address, node: text(&pod.spec().node_name).to_owned(), networks, proxy })
     }
 
     fn remote(&self) -> Remote<'_> {
@@ -95,12 +93,13 @@ impl Running {
 /// The evaluation so far.
 struct Check<'a> {
     session: &'a Session,
-    policies: Policies,
+    visible: Visible,
     from: Running,
     protocol: Option<Protocol>,
     lines: Vec<String>,
     /// The first destination whose sidecar proxy receives the connection, with the port if there is one.
     meshed: Option<(Running, Option<u16>)>,
+    is_dns_hidden: bool,
 }
 
 /// The verdict of the policies, and where a probe should go.
@@ -113,19 +112,20 @@ struct Verdict {
 pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
     let (name, port) = args.destination.split_once(':').map_or((&*args.destination, None), |(n, p)| (n, Some(p)));
     let (kind, source) = find(session, &args.source, false).await?;
-    let from = Running::of(&pod_of(session, kind, source).await?)?;
+    let from = pod_of(session, kind, source).await?;
     let protocol = args.protocol.as_ref().and_then(|text| Protocol::parse(Some(&text.to_ascii_uppercase())));
-    let policies = super::policies::of_cluster(session).await?;
-    let mut check = Check { session, policies, from, protocol, lines: Vec::new(), meshed: None };
+    let mut visible = Visible::of_cluster(session).await?;
+    visible.require(session, &from.view.namespace).await?;
+    let mut check = Check { session, visible, from, protocol, lines: Vec::new(), meshed: None, is_dns_hidden: false };
     let mut notes = Vec::from_iter(check.from.second_interface_note());
     let verdict = match name.parse::<Ipv4Addr>() {
         Ok(address) => check.address(address.into(), port).await?,
         Err(_) => match find(session, name, true).await? {
-            (kind, service) if kind == Kind::SERVICE => check.service(&service, port).await?,
+            (kind, service) if kind == Kind::SERVICE => check.service(&typed(&service)?, port).await?,
             (kind, object) => {
-                let to = Running::of(&pod_of(session, kind, object).await?)?;
+                let to = pod_of(session, kind, object).await?;
                 notes.extend(to.second_interface_note());
-                check.pod(&to, port)?
+                check.pod(&to, port).await?
             }
         },
     };
@@ -149,8 +149,9 @@ pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
     let is_tcp = verdict.target.is_none_or(|(_, (protocol, _))| protocol == Protocol::Tcp);
     let proxies = if reached && is_tcp { check.proxies() } else { Vec::new() };
     let condition = if proxies.is_empty() { "" } else { ", unless the mesh refuses it" };
+    let dns = if reached && check.is_dns_hidden { ", if its name resolves" } else { "" };
     let details = [check.lines, proxies].concat().join("\n  ");
-    let text = format!("{word}: {} {verb} reach {}{condition}\n  {details}\n", check.from.name(), verdict.to);
+    let text = format!("{word}: {} {verb} reach {}{dns}{condition}\n  {details}\n", check.from.name(), verdict.to);
     output::print(&output::escaped(&text))?;
     if reached { Ok(()) } else { Err(CliError::Exit(1)) }
 }
@@ -177,12 +178,12 @@ async fn find(session: &Session, text: &str, or_service: bool) -> Result<(Kind, 
     }
 }
 
-async fn pod_of(session: &Session, kind: Kind, object: Value) -> Result<Value, CliError> {
+async fn pod_of(session: &Session, kind: Kind, object: Value) -> Result<Running, CliError> {
     if kind == Kind::POD {
-        return Ok(object);
+        return Running::of(&typed(&object)?);
     }
     let (namespace, name) = identity(&object);
-    verbs::pod_of(&session.in_namespace(namespace), kind, name).await
+    Running::of(&verbs::pod_of(&session.in_namespace(namespace), kind, name).await?)
 }
 
 fn number(port: &str) -> Result<u16, CliError> {
@@ -204,10 +205,10 @@ impl Check<'_> {
         if let Some(why) = pod.and_then(|pod| self.from.exempt_with(pod)) {
             return (true, vec![format!("allowed, because {why}")]);
         }
-        let egress = self.policies.decide(&self.from.view, Direction::Egress, remote, to);
+        let egress = self.visible.policies.decide(&self.from.view, Direction::Egress, remote, to);
         let (mut allowed, mut lines) = (egress.allows(), vec![format!("egress from {}: {egress}", self.from.name())]);
         if let Some(pod) = pod {
-            let ingress = self.policies.decide(&pod.view, Direction::Ingress, self.from.remote(), to);
+            let ingress = self.visible.policies.decide(&pod.view, Direction::Ingress, self.from.remote(), to);
             allowed &= ingress.allows();
             lines.push(format!("ingress to {}: {ingress}", pod.name()));
         }
@@ -255,7 +256,8 @@ impl Check<'_> {
         Ok((false, "answered by a sidecar proxy, but nothing listens on that port behind it"))
     }
 
-    fn pod(&mut self, pod: &Running, port: Option<&str>) -> Result<Verdict, CliError> {
+    async fn pod(&mut self, pod: &Running, port: Option<&str>) -> Result<Verdict, CliError> {
+        self.visible.require(self.session, &pod.view.namespace).await?;
         let Some(port) = port else {
             if self.protocol.is_some() {
                 eprintln!("Warning: --protocol has no effect: without a port, every port and protocol is considered");
@@ -264,9 +266,9 @@ impl Check<'_> {
                 self.lines.push(format!("allowed, because {why}"));
                 return Ok(Verdict { allowed: true, to: pod.name(), target: None });
             }
-            let egress = self.policies.ports(&self.from.view, Direction::Egress, pod.remote());
+            let egress = self.visible.policies.ports(&self.from.view, Direction::Egress, pod.remote());
             let mut ports =
-                egress.intersection(&self.policies.ports(&pod.view, Direction::Ingress, self.from.remote()));
+                egress.intersection(&self.visible.policies.ports(&pod.view, Direction::Ingress, self.from.remote()));
             let tunnel = self.from.proxy.as_ref().zip(pod.proxy.as_ref()).and_then(|(own, other)| own.tunnel_to(other));
             if let Some(tunnel) = &tunnel {
                 ports = tunnel.reachable(&ports);
@@ -294,35 +296,47 @@ impl Check<'_> {
 
     /// The address may be a Pod's or a Service's.
     async fn address(&mut self, address: IpAddr, port: Option<&str>) -> Result<Verdict, CliError> {
-        let (text, everywhere) = (address.to_string(), Query::default());
-        let (pods, services) =
-            tokio::try_join!(self.session.list(Kind::POD, &everywhere), self.session.list(Kind::SERVICE, &everywhere))?;
-        let holders = pods.0.iter().filter(|pod| pod["status"]["podIP"] == text && pod["spec"]["hostNetwork"] != true);
-        if let Some(pod) = holders.filter_map(|pod| Running::of(pod).ok()).next() {
-            return self.pod(&pod, port);
+        let (session, text) = (self.session, address.to_string());
+        let list = async |query: Query| tokio::try_join!(session.list_typed::<Pod>(&query), session.list_typed(&query));
+        let (is_complete, (pods, services)) = match if_readable(list(Query::default()).await)? {
+            Some(all) => (true, all),
+            None => (false, list(Query::in_namespace(&self.from.view.namespace)).await?),
+        };
+        if let Some(pod) = holder(pods.iter().filter(|pod| pod.spec().host_network != Some(true)), address) {
+            return self.pod(&pod, port).await;
         }
-        if let Some(service) = services.0.iter().find(|service| service["spec"]["clusterIP"] == text) {
+        if let Some(service) = services.iter().find(|service| cluster_ip(service) == Some(address)) {
             return self.endpoints(service, port).await;
         }
         let protocol = self.protocol;
-        let has_port = |service: &Value| service_port(service, port, protocol).is_ok();
-        if let Some(service) = virtual_ip::service_at(&services.0, &text, has_port) {
+        let has_port = |service: &Service| service_port(service, port, protocol).is_ok();
+        if let Some(service) = virtual_ip::service_at(&services, &text, has_port) {
             return self.virtual_ip(&service, address, port).await;
         }
         let port = port.ok_or_else(|| CliError::Usage(format!("give a port, as in {address}:443")))?;
         let to = (self.protocol.unwrap_or_default(), number(port)?);
-        let own = pods.0.iter().find(|pod| pod["metadata"]["uid"] == self.from.view.uid);
+        let own = pods.iter().find(|pod| pod.uid() == self.from.view.uid);
         let allowed;
-        (allowed, self.lines) = match own.is_some_and(|pod| pod["status"]["hostIP"] == text) {
+        (allowed, self.lines) = match own.is_some_and(|pod| pod.status().host_ip.as_ref() == Some(&text)) {
             true => (true, vec!["allowed, because traffic between a Pod and its own node is not filtered".to_owned()]),
-            false => self.explain(Remote { address, pod: None }, None, to),
+            false if is_complete => self.explain(Remote { address, pod: None }, None, to),
+            false => {
+                return Err(CliError::Local(format!(
+                    "cannot tell who has {address}: you may not list all Pods and Services"
+                )));
+            }
         };
         Ok(Verdict { allowed, to: with_port(&text, to), target: Some((address, to)) })
     }
 
-    async fn virtual_ip(&mut self, service: &Value, address: IpAddr, port: Option<&str>) -> Result<Verdict, CliError> {
+    async fn virtual_ip(
+        &mut self,
+        service: &Service,
+        address: IpAddr,
+        port: Option<&str>,
+    ) -> Result<Verdict, CliError> {
         if let Some(port) = port.filter(|_| service_port(service, port, self.protocol).is_err()) {
-            let (namespace, name) = identity(service);
+            let (namespace, name) = (service.namespace(), service.name());
             let to = (self.protocol.unwrap_or_default(), number(port)?);
             self.lines
                 .push(format!("{address} is the virtual IP of service {namespace}/{name}, and that port is closed"));
@@ -342,35 +356,49 @@ impl Check<'_> {
     }
 
     /// A client reaches a Service by name, so it needs DNS too.
-    async fn service(&mut self, service: &Value, port: Option<&str>) -> Result<Verdict, CliError> {
+    async fn service(&mut self, service: &Service, port: Option<&str>) -> Result<Verdict, CliError> {
         let mut verdict = self.endpoints(service, port).await?;
-        let dns = match self.session.get(Kind::SERVICE, "kube-system", "kube-dns").await {
-            Err(error) if error.is_not_found() => return Ok(verdict),
-            found => found?,
-        };
-        if has_selector(&dns) && service_port(&dns, Some("53"), Some(Protocol::Udp)).is_ok() {
-            let (lines, protocol) = (std::mem::take(&mut self.lines), self.protocol.replace(Protocol::Udp));
-            let resolves = self.endpoints(&dns, Some("53")).await?.allowed;
-            let details = std::mem::replace(&mut self.lines, lines).join("\n  ");
-            self.protocol = protocol;
-            let outcome = if resolves { "allowed" } else { "denied, so the Service's name may not resolve" };
-            let details = if resolves { String::new() } else { format!("\n  {details}") };
-            self.lines.insert(0, format!("DNS: service kube-system/kube-dns is {outcome}{details}"));
-            verdict.allowed &= resolves;
-        } else if let Some(address) = cluster_ip(&dns) {
-            let remote = Remote { address, pod: Some(&PodView::dns_server(address)) };
-            let decision = self.policies.decide(&self.from.view, Direction::Egress, remote, (Protocol::Udp, 53));
-            let consequence = if decision.allows() { "" } else { ", so the Service's name does not resolve" };
-            self.lines.insert(0, format!("DNS: {decision}{consequence}"));
-            verdict.allowed &= decision.allows();
+        let (lines, protocol) = (std::mem::take(&mut self.lines), self.protocol.replace(Protocol::Udp));
+        let resolved = self.dns().await;
+        (self.lines, self.protocol) = (lines, protocol);
+        match resolved {
+            Ok(Some((resolves, line))) => {
+                self.lines.insert(0, format!("DNS: {line}"));
+                verdict.allowed &= resolves;
+            }
+            Err(CliError::Server(refusal)) if refusal.code() == tonic::Code::PermissionDenied => {
+                self.lines.push(format!("not checked: DNS, because {}", refusal.message()));
+                self.is_dns_hidden = true;
+            }
+            Err(error) if !error.is_not_found() => return Err(error),
+            _ => {}
         }
         Ok(verdict)
     }
 
+    /// Whether the source reaches the cluster's DNS, and why.
+    async fn dns(&mut self) -> Result<Option<(bool, String)>, CliError> {
+        let dns = self.session.get_typed("kube-system", "kube-dns").await?;
+        self.visible.require(self.session, "kube-system").await?;
+        if has_selector(&dns) && service_port(&dns, Some("53"), Some(Protocol::Udp)).is_ok() {
+            let resolves = self.endpoints(&dns, Some("53")).await?.allowed;
+            let denial = format!("denied, so the Service's name may not resolve\n  {}", self.lines.join("\n  "));
+            return Ok(Some((
+                resolves,
+                format!("service kube-system/kube-dns is {}", if resolves { "allowed" } else { &denial }),
+            )));
+        }
+        let Some(address) = cluster_ip(&dns) else { return Ok(None) };
+        let remote = Remote { address, pod: Some(&PodView::dns_server(address)) };
+        let decision = self.visible.policies.decide(&self.from.view, Direction::Egress, remote, (Protocol::Udp, 53));
+        let consequence = if decision.allows() { "" } else { ", so the Service's name does not resolve" };
+        Ok(Some((decision.allows(), format!("{decision}{consequence}"))))
+    }
+
     /// netd's server, which counts as the usual DNS Pod and as one that the Service selects.
-    fn builtin_dns(&mut self, service: &Value, address: IpAddr, to: (Protocol, u16)) -> Verdict {
+    fn builtin_dns(&mut self, service: &Service, address: IpAddr, to: (Protocol, u16)) -> Verdict {
         let usual = (PodView::dns_server(address), to.1);
-        let selected = Service::from_manifest(service).ok().and_then(|dns| dns::stand_in(&dns, address, to.0));
+        let selected = dns::stand_in(service, address, to.0);
         let outcomes = [usual].into_iter().chain(selected);
         let outcomes =
             outcomes.map(|(pod, port)| self.explain(Remote { address, pod: Some(&pod) }, None, (to.0, port)));
@@ -380,29 +408,24 @@ impl Check<'_> {
     }
 
     /// Policy applies to the endpoint that a connection is sent to, and that may be any of the selected ones.
-    async fn endpoints(&mut self, service: &Value, port: Option<&str>) -> Result<Verdict, CliError> {
-        let (namespace, name) = identity(service);
+    async fn endpoints(&mut self, service: &Service, port: Option<&str>) -> Result<Verdict, CliError> {
+        let (namespace, name) = (service.namespace(), service.name());
         let (port_name, to) = service_port(service, port, self.protocol)?;
+        self.visible.require(self.session, namespace).await?;
         let dns_address = cluster_ip(service).filter(|_| (namespace, name, to.1) == ("kube-system", "kube-dns", 53));
         if let Some(address) = dns_address.filter(|_| !has_selector(service)) {
             return Ok(self.builtin_dns(service, address, to));
         }
-        let here = Query { namespace: Some(namespace.to_owned()), ..Query::default() };
-        let of_service = Query { labels: format!("kubernetes.io/service-name={name}"), ..here.clone() };
-        let (slices, pods) = tokio::try_join!(
-            self.session.list(Kind::ENDPOINT_SLICE, &of_service),
-            self.session.list(Kind::POD, &here)
-        )?;
-        let selection = endpoints::select(service, &slices.0, &port_name, &self.from.node);
+        let here = Query::in_namespace(namespace);
+        let (slices, pods) = tokio::try_join!(verbs::slices_of(self.session, service), self.session.list_typed(&here))?;
+        let selection = endpoints::select(service, &slices, &port_name, &self.from.node);
         if let Some(address) = dns_address.filter(|_| selection.terminating) {
             self.lines.push("no Pod of the Service is ready, so netd answers".to_owned());
             return Ok(self.builtin_dns(service, address, to));
         }
         let mut results = Vec::new();
         for &Endpoint { address, port } in &selection.endpoints {
-            let pod = pods.0.iter().filter(|pod| pod["status"]["podIP"] == address.to_string());
-            let pod = pod.filter_map(|pod| Running::of(pod).ok()).next();
-            let (allowed, lines) = match &pod {
+            let (allowed, lines) = match &holder(pods.iter(), address) {
                 Some(pod) => self.explain_pod(pod, to.1, (to.0, port)),
                 None => self.explain(Remote { address, pod: None }, None, (to.0, port)),
             };
@@ -426,30 +449,32 @@ impl Check<'_> {
     }
 }
 
-fn has_selector(service: &Value) -> bool {
-    service["spec"]["selector"].as_object().is_some_and(|selector| !selector.is_empty())
+fn holder<'a>(pods: impl Iterator<Item = &'a Pod>, address: IpAddr) -> Option<Running> {
+    pods.filter(|pod| text(&pod.status().pod_ip).parse() == Ok(address)).find_map(|pod| Running::of(pod).ok())
 }
 
-pub(super) fn cluster_ip(service: &Value) -> Option<IpAddr> {
-    service["spec"]["clusterIP"].as_str()?.parse().ok()
+fn has_selector(service: &Service) -> bool {
+    !map(&service.spec().selector).is_empty()
+}
+
+pub(super) fn cluster_ip(service: &Service) -> Option<IpAddr> {
+    text(&service.spec().cluster_ip).parse().ok()
 }
 
 /// The name, protocol and number of the Service's port that is meant.
 fn service_port(
-    service: &Value,
+    service: &Service,
     port: Option<&str>,
     protocol: Option<Protocol>,
 ) -> Result<(String, (Protocol, u16)), CliError> {
-    let name = identity(service).1;
-    if let Some(target) = service["spec"]["externalName"].as_str() {
+    let name = service.name();
+    if let Some(target) = &service.spec().external_name {
         return Err(CliError::Usage(format!("service {name} is an alias for {target}; give that host's address")));
     }
-    let all: Vec<(String, (Protocol, u16))> = items(&service["spec"]["ports"])
-        .filter_map(|p| {
-            let to = (Protocol::parse(p["protocol"].as_str())?, u16::try_from(p["port"].as_u64()?).ok()?);
-            Some((p["name"].as_str().unwrap_or_default().to_owned(), to))
-        })
-        .collect();
+    let all = items(&service.spec().ports).filter_map(|port| {
+        Some((text(&port.name).to_owned(), (Protocol::parse(port.protocol.as_deref())?, port.port.try_into().ok()?)))
+    });
+    let all: Vec<(String, (Protocol, u16))> = all.collect();
     let mut meant: Vec<_> = all.iter().filter(|(_, to)| protocol.is_none_or(|given| given == to.0)).collect();
     meant.retain(|(name, to)| port.is_none_or(|port| port == name || port == to.1.to_string()));
     meant.sort_by_key(|(_, to)| *to);

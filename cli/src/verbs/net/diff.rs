@@ -51,9 +51,13 @@ pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
         render::rows(graph).into_iter().map(|row| [vec![word.to_owned()], row].concat()).collect()
     };
     let rows = [labelled("opens", &opened), labelled("closes", &closed)].concat();
+    if base.only.is_some() && rows.is_empty() && before.policies.list != after.policies.list {
+        return Err(CliError::local("cannot tell what the policies change for the Pods of other namespaces"));
+    }
+    let place = base.only.map(|only| format!(" within namespace {only}")).unwrap_or_default();
     output::print(&match args.output {
         Format::Json => render::json(&json!({"opened": render::entries(&opened), "closed": render::entries(&closed)})),
-        Format::Table if rows.is_empty() => "No connection would be opened or closed.\n".to_owned(),
+        Format::Table if rows.is_empty() => format!("No connection{place} would be opened or closed.\n"),
         Format::Table => table::render(["CHANGE", "SOURCE", "DESTINATION", "PORTS"], &rows),
     })?;
     if rows.is_empty() { Ok(()) } else { Err(CliError::Exit(1)) }

@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use serde_json::Value;
+use trellis_client::k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
+use trellis_client::object::{Named, Parts, items, text};
 
 use super::can_reach::cluster_ip;
-use crate::verbs::items;
 
 const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
@@ -26,32 +26,34 @@ pub struct Selection {
 }
 
 /// `node` is the client's. A client of a headless Service connects to any ready address that it finds in DNS.
-pub fn select(service: &Value, slices: &[Value], port_name: &str, node: &str) -> Selection {
+pub fn select(service: &Service, slices: &[EndpointSlice], port_name: &str, node: &str) -> Selection {
     let mut selection = Selection::default();
     let is_proxied = cluster_ip(service).is_some();
-    if is_proxied && let Some(proxy) = service["metadata"]["labels"].get(PROXY_NAME_LABEL) {
-        selection.notes.push(format!("the label {PROXY_NAME_LABEL} leaves this Service to the proxy {proxy}"));
+    if is_proxied && let Some(proxy) = service.labels().get(PROXY_NAME_LABEL) {
+        selection.notes.push(format!("the label {PROXY_NAME_LABEL} leaves this Service to the proxy {proxy:?}"));
         return selection;
     }
-    let is_local = is_proxied && service["spec"]["internalTrafficPolicy"] == "Local";
+    let is_local = is_proxied && text(&service.spec().internal_traffic_policy) == "Local";
     if is_local {
         selection.notes.push(format!("internalTrafficPolicy is Local, so only endpoints on node {node} are used"));
     }
     let mut terminating = Vec::new();
     for slice in slices {
-        if is_proxied && slice["metadata"]["labels"].get(HEADLESS_LABEL).is_some() {
-            let name = &slice["metadata"]["name"];
-            selection.notes.push(format!("EndpointSlice {name} has the label {HEADLESS_LABEL}, so it gets no traffic"));
+        if is_proxied && slice.labels().contains_key(HEADLESS_LABEL) {
+            let name = slice.name();
+            selection
+                .notes
+                .push(format!("EndpointSlice {name:?} has the label {HEADLESS_LABEL}, so it gets no traffic"));
             continue;
         }
-        let target = items(&slice["ports"]).find(|port| port["name"].as_str().unwrap_or_default() == port_name);
-        let Some(port) = target.and_then(|port| u16::try_from(port["port"].as_u64()?).ok()) else { continue };
-        for endpoint in items(&slice["endpoints"]).filter(|endpoint| !is_local || endpoint["nodeName"] == node) {
-            let Some(address) = endpoint["addresses"][0].as_str().and_then(|text| text.parse().ok()) else { continue };
-            let conditions = &endpoint["conditions"];
-            if conditions["ready"] != false {
+        let target = items(&slice.ports).find(|port| text(&port.name) == port_name);
+        let Some(port) = target.and_then(|port| u16::try_from(port.port?).ok()) else { continue };
+        for endpoint in slice.endpoints.iter().filter(|endpoint| !is_local || text(&endpoint.node_name) == node) {
+            let Some(address) = endpoint.addresses.first().and_then(|text| text.parse().ok()) else { continue };
+            let conditions = endpoint.conditions.clone().unwrap_or_default();
+            if conditions.ready != Some(false) {
                 selection.endpoints.push(Endpoint { address, port });
-            } else if is_proxied && conditions["terminating"] == true && conditions["serving"] != false {
+            } else if is_proxied && conditions.terminating == Some(true) && conditions.serving != Some(false) {
                 terminating.push(Endpoint { address, port });
             }
         }
@@ -64,9 +66,11 @@ pub fn select(service: &Value, slices: &[Value], port_name: &str, node: &str) ->
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    #![allow(clippy::unwrap_used)]
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::object::typed;
 
     #[test]
     fn the_traffic_policy_and_the_labels_narrow_the_endpoints() {
@@ -77,7 +81,7 @@ mod tests {
             {"addresses": ["10.244.3.2"], "nodeName": "n3", "conditions": leaving},
         ]});
         let selected = |service: &Value, slice: &Value, node: &str| {
-            let endpoints = select(service, std::slice::from_ref(slice), "", node).endpoints;
+            let endpoints = select(&typed(service).unwrap(), &[typed(slice).unwrap()], "", node).endpoints;
             endpoints.iter().map(|endpoint| endpoint.address.to_string()).collect::<Vec<_>>().join(" ")
         };
         let service = |ip: &str, policy: &str| json!({"spec": {"clusterIP": ip, "internalTrafficPolicy": policy}});

@@ -3,15 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tonic::{Code, Status};
+use tonic::Status;
 use trellis_diagnose::net::flows::{self, Denial, Flow, Observed, Peer, Verdict};
 use trellis_model::table::age;
 use trellis_proto::api::ListFlowsRequest;
 
-use super::policies::{self, Policies, typed, with_defaults};
+pub(crate) use super::policies::Visible;
+use super::policies::if_readable;
 use crate::error::CliError;
 use crate::kinds::Kind;
-use crate::session::{Query, Session};
+use crate::session::Session;
 use crate::verbs::if_unimplemented;
 
 /// The flags that `flows` and `suggest` share.
@@ -54,14 +55,6 @@ pub(crate) fn human(duration: Duration) -> String {
     age::human(i64::try_from(duration.as_secs()).unwrap_or(i64::MAX))
 }
 
-/// The policies that the user may read.
-#[derive(Default)]
-pub(crate) struct Visible {
-    pub(super) policies: Policies,
-    /// These are all policies and Namespaces.
-    pub(super) is_complete: bool,
-}
-
 /// Why a flow was denied.
 #[derive(Default)]
 pub(crate) struct Explanation {
@@ -72,22 +65,12 @@ pub(crate) struct Explanation {
 
 impl Visible {
     pub(super) async fn read(session: &Session, observed: &Observed) -> Result<Self, CliError> {
-        if let Some(policies) = if_readable(policies::of_cluster(session).await)? {
-            return Ok(Self { policies, is_complete: true });
-        }
-        let mut policies = Policies::default();
-        policies.namespace("kube-system");
+        let mut visible = Self::of_cluster(session).await?;
+        visible.policies.namespace("kube-system");
         for namespace in observed.pods.iter().map(|pod| &pod.view.namespace).collect::<BTreeSet<_>>() {
-            policies.namespace(namespace);
-            if let Some(object) = if_readable(session.get(Kind::NAMESPACE, "", namespace).await)? {
-                policies.add_namespace(&typed(&object)?);
-            }
-            let query = Query { namespace: Some(namespace.clone()), ..Query::default() };
-            for policy in if_readable(session.list(Kind::NETWORK_POLICY, &query).await)?.unwrap_or_default().0 {
-                policies.add_policy(&with_defaults(&policy)?).map_err(CliError::local)?;
-            }
+            if_readable(visible.require(session, namespace).await)?;
         }
-        Ok(Self { policies, is_complete: false })
+        Ok(visible)
     }
 
     /// Reads nothing if no flow was denied.
@@ -111,12 +94,5 @@ impl Visible {
             denials.is_empty().then_some("no current policy that you may read denies it")
         };
         Explanation { denials, note, is_allowed_now }
-    }
-}
-
-fn if_readable<T>(result: Result<T, CliError>) -> Result<Option<T>, CliError> {
-    match result {
-        Err(CliError::Server(status)) if matches!(status.code(), Code::PermissionDenied | Code::NotFound) => Ok(None),
-        other => other.map(Some),
     }
 }

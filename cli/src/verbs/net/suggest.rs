@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 use std::io::IsTerminal;
 
 use ipnetwork::Ipv4Network;
+use trellis_client::object::Named;
 use trellis_diagnose::net::flows::{Scope, Verdict, suggest};
-use trellis_model::Typed as _;
 use trellis_model::k8s_openapi::api::core::v1::{Pod, Service};
 
 use super::observed::{self, Selection, Visible, human};
 use super::policies::Policies;
 use crate::error::CliError;
-use crate::kinds::Kind;
 use crate::output::{self, escaped};
 use crate::session::{Query, Session, identity};
 use crate::yaml;
@@ -32,8 +31,7 @@ pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
     let mut observed = observed::fetch(session, request.clone()).await?;
     let (visible, none) = (Visible::read(session, &observed).await?, Policies::default());
     // Without the right to read it, the policies allow the built-in server.
-    let dns = session.get(Kind::SERVICE, "kube-system", "kube-dns").await.ok();
-    let dns = dns.and_then(|service| Service::from_manifest(&service).ok());
+    let dns = session.get_typed::<Service>("kube-system", "kube-dns").await.ok();
     let scope = Scope {
         namespace: Some(request.namespace.as_str()).filter(|namespace| !namespace.is_empty()),
         // Without every Namespace's labels, an allowed flow can look forbidden.
@@ -89,16 +87,12 @@ async fn same_node_warning(session: &Session, namespace: Option<&str>) -> String
                    they are denied once the Pod moves to another node";
     let fields = "spec.hostNetwork=true,status.phase=Running".to_owned();
     let everywhere = Query { fields, ..Query::default() };
-    let mut listed = session.list(Kind::POD, &everywhere).await;
+    let mut listed = session.list_typed::<Pod>(&everywhere).await;
     if listed.is_err() && namespace.is_some() {
-        listed = session.list(Kind::POD, &Query { namespace: namespace.map(str::to_owned), ..everywhere }).await;
+        listed = session.list_typed::<Pod>(&Query { namespace: namespace.map(str::to_owned), ..everywhere }).await;
     }
-    let pods = listed.iter().flat_map(|listed| &listed.0).filter_map(|pod| Pod::from_manifest(pod).ok());
-    let owners = pods.filter_map(|pod| {
-        let controller =
-            pod.metadata.owner_references.into_iter().flatten().find(|owner| owner.controller == Some(true));
-        Some(format!("{}/{}", pod.metadata.namespace?, controller.map(|owner| owner.name).or(pod.metadata.name)?))
-    });
+    let owner = |pod: &Pod| format!("{}/{}", pod.namespace(), pod.controller().map_or(pod.name(), |owner| &owner.name));
+    let owners = listed.iter().flatten().map(owner);
     let names: Vec<String> = owners.collect::<BTreeSet<_>>().into_iter().take(MAX_NAMED_PODS).collect();
     if names.is_empty() { warning.to_owned() } else { format!("{warning}. Possible clients: {}", names.join(", ")) }
 }

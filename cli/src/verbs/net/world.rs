@@ -10,10 +10,11 @@ use trellis_model::apply::LAST_APPLIED;
 use trellis_model::policy::PodView;
 use trellis_model::yaml::compose;
 
-use super::policies::{typed, validation_warnings, with_defaults};
+use super::policies::{if_readable, refuse_if_labels_matter, validation_warnings, with_defaults};
 use crate::error::CliError;
 use crate::kinds::{Kind, builtin};
 use crate::manifest::Input;
+use crate::object::typed;
 use crate::session::{Query, Session, identity};
 use crate::yaml;
 
@@ -35,6 +36,8 @@ pub struct Objects {
     replaced: BTreeSet<Id>,
     /// What `apply` would not accept in the manifests.
     warnings: BTreeSet<String>,
+    /// The only namespace that was read, because the user may not read all.
+    pub only: Option<String>,
 }
 
 fn kinds() -> impl Iterator<Item = Kind> {
@@ -44,10 +47,21 @@ fn kinds() -> impl Iterator<Item = Kind> {
 
 impl Objects {
     pub async fn of_cluster(session: &Session) -> Result<Self, CliError> {
-        let (served, everywhere) = (session.kinds().await?, Query::default());
-        let kinds = kinds().filter(|kind| served.iter().any(|other| other == *kind));
-        let lists = futures::future::try_join_all(kinds.map(|kind| session.list(kind, &everywhere))).await?;
-        Ok(Self::of_list(lists.into_iter().flat_map(|(items, _)| items)))
+        let served = session.kinds().await?;
+        let list = async |query: Query| {
+            let kinds = kinds().filter(|kind| served.iter().any(|other| other == *kind));
+            let kinds = kinds.filter(|kind| kind.namespaced() || query.namespace.is_none());
+            let lists = futures::future::try_join_all(kinds.map(|kind| session.list(kind, &query))).await;
+            lists.map(|lists| lists.into_iter().flat_map(|(items, _)| items))
+        };
+        if let Some(all) = if_readable(list(Query::default()).await)? {
+            return Ok(Self::of_list(all));
+        }
+        let name = &session.namespace;
+        let namespace = if_readable(session.get(Kind::NAMESPACE, "", name).await)?;
+        let objects = list(Query::in_namespace(name)).await?.chain(namespace);
+        eprintln!("Warning: you may not read all namespaces, so connections with Pods outside {name} are not checked");
+        Ok(Self { only: Some(name.clone()), ..Self::of_list(objects) })
     }
 
     pub fn of_list(objects: impl IntoIterator<Item = Value>) -> Self {
@@ -159,6 +173,14 @@ impl Objects {
                     pods.push((self.workload_of(object), PodView::from_pod(&typed(object)?)));
                 }
                 _ => {}
+            }
+        }
+        if let Some(only) = &self.only {
+            if let Some(other) = self.all.keys().find(|id| ![only.as_str(), ""].contains(&id.namespace.as_str())) {
+                return Err(CliError::Local(format!("namespace {} was not read; choose it with -n", other.namespace)));
+            }
+            if !self.all.keys().any(|id| id.kind == "Namespace" && id.name == *only) {
+                refuse_if_labels_matter(&world.policies, only)?;
             }
         }
         pods.retain(|(workload, _)| !self.replaced.contains(workload));

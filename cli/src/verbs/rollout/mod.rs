@@ -1,9 +1,7 @@
 //! `rollout`: status, restart, pause, history and undo.
-//!
-//! To support another kind, implement [`Workload`] in a file of its own and add a line to [`workload`].
 
-mod deployment;
-mod revisioned;
+mod progress;
+mod revision;
 
 use std::time::Duration;
 
@@ -37,29 +35,7 @@ pub const EXAMPLES: &str = "Examples:
 /// The template annotation that `restart` sets; changing the template starts a rollout.
 const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 
-/// How one kind rolls out.
-trait Workload {
-    /// kubectl's status line, and whether the rollout is complete. An error means that it failed.
-    fn progress(&self, object: &Value) -> Result<(String, bool), String>;
-    /// Whether the kind has `spec.paused`.
-    fn can_pause(&self) -> bool;
-    /// The kind of the owned objects that record revisions. They match the workload's selector.
-    fn revision_kind(&self) -> Kind;
-    fn revision_number(&self, revision: &Value) -> Option<u64>;
-    /// The Pod template that a revision records.
-    fn template(&self, revision: &Value) -> Value;
-    /// The merge patch that restores a revision; `None` if the object already matches it.
-    fn rollback(&self, object: &Value, revision: &Value) -> Option<Value>;
-}
-
-fn workload(kind: Kind) -> Result<&'static dyn Workload, CliError> {
-    match kind.id() {
-        ("apps", "DaemonSet") => Ok(&revisioned::DAEMON_SET),
-        ("apps", "Deployment") => Ok(&deployment::Deployment),
-        ("apps", "StatefulSet") => Ok(&revisioned::STATEFUL_SET),
-        _ => Err(CliError::Usage(format!("{} do not support rollouts", kind.qualified_plural()))),
-    }
-}
+const WORKLOADS: [Kind; 3] = [Kind::DEPLOYMENT, Kind::STATEFUL_SET, Kind::DAEMON_SET];
 
 #[derive(clap::Args, Debug)]
 pub struct Which {
@@ -79,11 +55,13 @@ impl Which {
         let (mut targets, unusable) =
             choice.targets_or_manifests("rollout", &self.resources, &self.source, session).await?;
         // A file usually holds Services and ConfigMaps beside its workloads.
-        if !self.source.is_empty() && targets.iter().any(|t| workload(t.kind).is_ok()) {
-            targets.retain(|t| workload(t.kind).is_ok());
+        if !self.source.is_empty() && targets.iter().any(|t| WORKLOADS.contains(&t.kind)) {
+            targets.retain(|t| WORKLOADS.contains(&t.kind));
         }
-        targets.iter().try_for_each(|t| workload(t.kind).map(drop))?;
-        Ok((targets, unusable))
+        match targets.iter().find(|t| !WORKLOADS.contains(&t.kind)) {
+            Some(other) => Err(CliError::Usage(format!("{} do not support rollouts", other.kind.qualified_plural()))),
+            None => Ok((targets, unusable)),
+        }
     }
 }
 
@@ -141,7 +119,7 @@ pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
     let (targets, unusable) = which.targets(session).await?;
     let mut failures = Failures::of(&unusable);
     for (kind, object) in select(session, &targets, &which.selector, &mut failures).await? {
-        let rollout = Rollout { session, kind, workload: workload(kind)?, object };
+        let rollout = Rollout { session, kind, object };
         let done = match &action {
             Action::Status { watch, timeout, .. } => rollout.status(*watch, *timeout).await,
             Action::Restart(_) => rollout.restart().await,
@@ -158,7 +136,6 @@ pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
 struct Rollout<'a> {
     session: &'a Session,
     kind: Kind,
-    workload: &'static dyn Workload,
     object: Value,
 }
 
@@ -179,19 +156,17 @@ impl Rollout<'_> {
         let awaited = Awaited::new(self.kind, namespace, name, "");
         let late = until::until(self.session, vec![awaited], "", deadline, |a, now| {
             let object = now.ok_or_else(|| a.kind.not_found(&a.name))?;
-            let (text, done) = self.workload.progress(object).map_err(CliError::Local)?;
+            let (text, done) = progress::of(self.kind, object)?;
             if text != last {
                 output::print(&format!("{text}\n"))?;
                 last = text;
             }
             Ok(done || !watch)
         });
-        match late.await?.is_empty() {
-            true => Ok(()),
-            false => {
-                Err(CliError::Timeout(format!("waiting for {} {name:?} to roll out", self.kind.name().to_lowercase())))
-            }
+        if late.await?.is_empty() {
+            return Ok(());
         }
+        Err(CliError::Timeout(format!("waiting for {} {name:?} to roll out", self.kind.name().to_lowercase())))
     }
 
     async fn restart(&self) -> Result<(), CliError> {
@@ -205,7 +180,7 @@ impl Rollout<'_> {
         let refuse = |why: &str| {
             Err(CliError::Local(format!("{} {:?} {why}", self.kind.qualified_plural(), identity(&self.object).1)))
         };
-        if !self.workload.can_pause() {
+        if self.kind != Kind::DEPLOYMENT {
             return refuse("cannot be paused or resumed");
         }
         if (self.object["spec"]["paused"] == true) == wanted {
@@ -219,10 +194,10 @@ impl Rollout<'_> {
     async fn revisions(&self) -> Result<Vec<(u64, Value)>, CliError> {
         let labels = self.kind.selector_of(&self.object).map(kinds::selector_text).transpose()?.unwrap_or_default();
         let query = Query { namespace: Some(identity(&self.object).0.to_owned()), labels, ..Default::default() };
-        let (mut all, _) = self.session.list(self.workload.revision_kind(), &query).await?;
+        let (mut all, _) = self.session.list(revision::kind(self.kind), &query).await?;
         let uid = &self.object["metadata"]["uid"];
         all.retain(|r| r["metadata"]["ownerReferences"].as_array().into_iter().flatten().any(|o| o["uid"] == *uid));
-        let mut out: Vec<_> = all.into_iter().filter_map(|r| Some((self.workload.revision_number(&r)?, r))).collect();
+        let mut out: Vec<_> = all.into_iter().filter_map(|r| Some((revision::read(self.kind, &r)?.0, r))).collect();
         out.sort_by_key(|(n, _)| *n);
         Ok(out)
     }
@@ -237,11 +212,11 @@ impl Rollout<'_> {
                 output::whole(format, all.into_iter().map(|(_, r)| r).collect(), revision > 0)
             }
             (Some(Format::Name), _) => {
-                all.iter().map(|(_, r)| output::name_of(self.workload.revision_kind(), r) + "\n").collect()
+                all.iter().map(|(_, r)| output::name_of(revision::kind(self.kind), r) + "\n").collect()
             }
             (_, Some((_, one))) if revision > 0 => {
-                let template: String =
-                    yaml::write(&self.workload.template(one)).lines().map(|l| format!("  {l}\n")).collect();
+                let (_, template) = revision::read(self.kind, one).unwrap_or_default();
+                let template: String = yaml::write(&template).lines().map(|l| format!("  {l}\n")).collect();
                 format!("{} with revision #{revision}\nPod Template:\n{template}\n", self.id())
             }
             _ => {
@@ -263,7 +238,7 @@ impl Rollout<'_> {
             refuse_if_paused(&now, "rollback")?;
             let all = self.revisions().await?;
             let (n, revision) = pick(&self.id(), &all, to)?;
-            Ok(match self.workload.rollback(&now, revision) {
+            Ok(match revision::rollback(self.kind, &now, revision) {
                 None => format!("skipped rollback (current template already matches revision {n})"),
                 Some(patch) => {
                     self.patch(&patch).await?;

@@ -1,6 +1,7 @@
 //! `set env`.
 
 use serde_json::{Value, json};
+use trellis_client::k8s_openapi::api::core::v1::EnvVar;
 
 use super::{Common, containers};
 use crate::error::CliError;
@@ -132,28 +133,27 @@ fn apply(container: &mut Value, changes: &Changes, overwrite: bool) -> Result<()
 }
 
 fn list(kind: Kind, mut object: Value, pattern: &str) -> String {
-    let text = |v: &Value| v.as_str().unwrap_or_default().to_owned();
     let name = identity(&object).1.to_owned();
     let spec = kind.pod_spec_pointer().and_then(|at| object.pointer_mut(at));
     let mut out = String::new();
     for container in spec.and_then(|spec| containers(spec, pattern).ok()).unwrap_or_default() {
-        out.push_str(&format!("# {kind} {name}, container {}\n", text(&container["name"])));
-        for variable in container["env"].as_array().into_iter().flatten() {
-            let name = text(&variable["name"]);
-            let keyed =
-                |what: &str, r: &Value| format!("# {name} from {what} {}, key {}\n", text(&r["name"]), text(&r["key"]));
-            let source = variable["valueFrom"].as_object().and_then(|from| from.iter().next());
-            out.push_str(&match source.map(|(field, r)| (field.as_str(), r)) {
-                None => format!("{name}={}\n", text(&variable["value"])),
-                Some(("configMapKeyRef", r)) => keyed("configmap", r),
-                Some(("secretKeyRef", r)) => keyed("secret", r),
-                Some(("fieldRef", r)) => format!("# {name} from field path {}\n", text(&r["fieldPath"])),
-                Some(("resourceFieldRef", r)) => format!("# {name} from resource field {}\n", text(&r["resource"])),
-                Some((other, _)) => format!("# {name} from {other}\n"),
-            });
-        }
+        out.push_str(&format!("# {kind} {name}, container {}\n", container["name"].as_str().unwrap_or_default()));
+        let variables: Vec<EnvVar> = serde_json::from_value(container["env"].take()).unwrap_or_default();
+        out.extend(variables.into_iter().map(describe));
     }
     out
+}
+
+fn describe(EnvVar { name, value, value_from }: EnvVar) -> String {
+    let Some(from) = value_from else { return format!("{name}={}\n", value.unwrap_or_default()) };
+    let sources = [
+        from.config_map_key_ref.map(|of| format!("configmap {}, key {}", of.name, of.key)),
+        from.secret_key_ref.map(|of| format!("secret {}, key {}", of.name, of.key)),
+        from.field_ref.map(|of| format!("field path {}", of.field_path)),
+        from.resource_field_ref.map(|of| format!("resource field {}", of.resource)),
+        from.file_key_ref.map(|_| "fileKeyRef".to_owned()),
+    ];
+    format!("# {name} from {}\n", String::from_iter(sources.into_iter().flatten()))
 }
 
 #[cfg(test)]

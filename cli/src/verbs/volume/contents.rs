@@ -22,7 +22,6 @@ use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::Session;
-use crate::verbs::net::policies::typed;
 
 const CHUNK_BYTES: usize = 256 << 10;
 /// How an export begins.
@@ -166,18 +165,14 @@ pub(super) async fn import(
 
 /// Provisioning such a claim would copy its source, or wait for one that is gone.
 pub(super) async fn refuse_pending_clone(session: &Session, claim: &str) -> Result<(), CliError> {
-    let object = match session.get(Kind::CLAIM, &session.namespace, claim).await {
-        Err(error) if error.is_not_found() => return Ok(()),
-        object => object?,
-    };
-    let object: PersistentVolumeClaim = typed(&object)?;
-    if is_pending_clone(&object) {
-        return Err(CliError::Local(format!(
+    match session.get_typed(&session.namespace, claim).await {
+        Ok(object) if is_pending_clone(&object) => Err(CliError::Local(format!(
             "claim {claim} is waiting for a copy of its data source, and cannot take other data; recreate the claim \
              without dataSource and dataSourceRef, and repeat this command"
-        )));
+        ))),
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
     }
-    Ok(())
 }
 
 fn is_pending_clone(claim: &PersistentVolumeClaim) -> bool {

@@ -11,7 +11,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tonic::{Response, Status};
-use trellis_model::k8s_openapi::api::core::v1::PersistentVolume;
+use trellis_client::object::{Parts, text};
+use trellis_model::k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use trellis_proto::api::volumes_client::VolumesClient;
 use trellis_proto::api::{InspectVolumeRequest, VolumeUsage};
 use trellis_proto::client::Chan;
@@ -20,9 +21,7 @@ pub use self::contents::{send_archive, upload};
 use crate::duration;
 use crate::error::CliError;
 use crate::global::Global;
-use crate::kinds::Kind;
 use crate::session::Session;
-use crate::verbs::net::policies::typed;
 
 pub const EXAMPLES: &str = "Examples:
   trellis volume export data-db-0 db.tar
@@ -129,10 +128,9 @@ fn claim_name(argument: &str) -> &str {
 
 /// The name of the claim's volume, if it is bound.
 async fn volume_of(session: &Session, claim: &str) -> Result<Option<String>, CliError> {
-    let object = session.get(Kind::CLAIM, &session.namespace, claim).await?;
+    let claim: PersistentVolumeClaim = session.get_typed(&session.namespace, claim).await?;
     // An unbound claim may name a volume that belongs to another.
-    let name = object["spec"]["volumeName"].as_str().filter(|_| object["status"]["phase"] == "Bound");
-    Ok(name.map(str::to_owned))
+    Ok(claim.spec().volume_name.clone().filter(|_| text(&claim.status().phase) == "Bound"))
 }
 
 async fn bound_volume(session: &Session, claim: &str) -> Result<String, CliError> {
@@ -141,7 +139,7 @@ async fn bound_volume(session: &Session, claim: &str) -> Result<String, CliError
 }
 
 async fn get_volume(session: &Session, name: &str) -> Result<PersistentVolume, CliError> {
-    typed(&session.get(Kind::VOLUME, "", name).await?)
+    session.get_typed("", name).await
 }
 
 /// `persistentvolumeclaim/NAME`, or the volume's own name if it has no claim.

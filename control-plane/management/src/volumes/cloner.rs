@@ -67,7 +67,7 @@ pub(super) enum CloneError {
 impl CloneError {
     /// Only the copy shows whether data fits a size limit, because file systems allocate differently.
     pub fn of_copy(cause: VolumeError, volume: &PersistentVolume, used_bytes: u64) -> Self {
-        if !storage::is_size_limited(volume) || !cause.to_string().contains("No space left on device") {
+        if !storage::is_size_limited(volume) || !cause.is_disk_full() {
             return Self::Copy(cause);
         }
         let limit_mib = storage::capacity(volume).bytes().unsigned_abs().div_ceil(1 << 20);

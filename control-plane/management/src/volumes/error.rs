@@ -26,6 +26,11 @@ pub enum VolumeError {
 }
 
 impl VolumeError {
+    pub(crate) fn is_disk_full(&self) -> bool {
+        let Self::Agent(AgentError::Replied(status)) = self else { return false };
+        matches!(status.into(), trellis_client::Error::DiskFull(_))
+    }
+
     /// Whether the agent, or the control plane, did not answer.
     pub(crate) fn is_unreachable(&self) -> bool {
         match self {

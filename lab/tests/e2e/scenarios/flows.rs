@@ -128,6 +128,17 @@ fn explained(cluster: &mut Cluster) -> Outcome {
         let refused = trellis(cluster, &format!("net flows --context=flows {scope}"));
         assert!(refused.stderr.contains("Forbidden") && refused.stdout.is_empty(), "{refused:?}");
     }
+    let as_user = |line: &str| trellis(cluster, &format!("--context=flows -n servers net {line}"));
+    trellis(cluster, "expose pod server -n servers --port=8080").ok();
+    let by_name = until("the Service's endpoint", || {
+        let ran = as_user("can-reach server service/server");
+        if ran.code == 0 { Ok(ran.stdout) } else { Err(format!("{ran:?}")) }
+    });
+    assert!(by_name.contains(", if its name resolves") && by_name.contains("not checked: DNS"), "{by_name}");
+    let unknown = as_user("can-reach server 192.0.2.1:443");
+    assert!(unknown.stdout.is_empty() && unknown.stderr.contains("cannot tell who has"), "{unknown:?}");
+    let graph = as_user("connectivity");
+    assert!(graph.stdout.contains("servers/server") && graph.stderr.contains("outside servers"), "{graph:?}");
 
     cluster.lab_command(&["daemon", "stop", "n2", "node-agent"]).ok();
     let partial = listed(cluster, "-n callers");

@@ -2,7 +2,14 @@
 
 use trellis_lab::workload::web;
 
-use crate::{cluster::Cluster, harness::Outcome};
+use crate::{
+    cluster::{Cluster, LIMIT},
+    harness::Outcome,
+};
+
+#[path = "../../../../lib/client/examples/deploy.rs"]
+#[allow(dead_code, reason = "its `main` would use the user's own context")]
+mod front_page;
 
 pub fn rollouts(cluster: &mut Cluster) -> Outcome {
     cluster.import_web_image();
@@ -23,5 +30,16 @@ pub fn rollouts(cluster: &mut Cluster) -> Outcome {
     let json = cluster.trellis(&["get", "pods", "-l", "app=web", "-o", "json"]).ok();
     let list: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!((list["kind"].as_str(), list["items"].as_array().map(Vec::len)), (Some("List"), Some(4)));
+    the_clients_front_page_deploys(cluster);
     Outcome::Passed
+}
+
+/// The second run finds that the Deployment exists.
+fn the_clients_front_page_deploys(cluster: &Cluster) {
+    for _ in 0..2 {
+        let deploy =
+            async { tokio::time::timeout(LIMIT, front_page::deploy(cluster.api.connection(), web::IMAGE)).await };
+        cluster.api.runtime().block_on(deploy).expect("the Deployment did not become available").unwrap();
+        assert_eq!(cluster.ready_pods("default", "app=hello").len(), 1);
+    }
 }

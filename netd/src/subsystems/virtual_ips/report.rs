@@ -32,10 +32,8 @@ impl Reporter {
         loop {
             let reports = self.outstanding(&node);
             for report in &reports {
-                let send = |channel| {
-                    let report = report.clone();
-                    async move { VirtualIpsClient::new(channel).report_holder(report).await.map(drop) }
-                };
+                let send =
+                    |channel| async { VirtualIpsClient::new(channel).report_holder(report.clone()).await.map(drop) };
                 if let Err(status) = connection.call_within(stretched(CALL_TIMEOUT), send).await {
                     tracing::debug!(error = %status.message(), "cannot report a virtual IP");
                 }

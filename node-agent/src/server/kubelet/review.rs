@@ -94,10 +94,7 @@ impl Reviewer {
     async fn review(&self, kind: &str, spec: Value) -> Result<Value, Error> {
         let json = json!({"spec": spec}).to_string().into();
         let request = ReviewRequest { kind: kind.to_owned(), namespace: String::new(), json };
-        let call = self.conn.call(|channel| {
-            let request = request.clone();
-            async move { AccessClient::new(channel).review(request).await }
-        });
+        let call = self.conn.call(|channel| async { AccessClient::new(channel).review(request.clone()).await });
         let reply = call.await.map_err(|status| Error::Review(status.code().description().to_owned()))?;
         let mut object: Value = serde_json::from_slice(&reply.get_ref().json).unwrap_or_default();
         Ok(object.get_mut("status").map(Value::take).unwrap_or_default())

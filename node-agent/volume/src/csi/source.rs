@@ -10,8 +10,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use trellis_model::storage::{self, csi};
 use trellis_model::{node_loss, service_account};
+use trellis_proto::api::ObjectKey;
 use trellis_proto::api::access_client::AccessClient;
-use trellis_proto::api::{ObjectKey, ServiceAccountTokenRequest};
 use trellis_proto::client::Connection;
 use trellis_proto::csi::node::volume_capability::{Access, Mount};
 use trellis_proto::csi::node::{AccessMode, NodeFeature, VolumeCapability};
@@ -258,19 +258,8 @@ fn account(pod: &Pod) -> &str {
 async fn tokens(conn: &Connection, pod: &Pod, requests: &[TokenRequest]) -> Result<String, CsiError> {
     let mut by_audience = BTreeMap::new();
     for TokenRequest { audience, expiration_seconds } in requests {
-        let audiences = Vec::from_iter(Some(audience).filter(|audience| !audience.is_empty()));
-        let seconds = expiration_seconds.unwrap_or(service_account::DEFAULT_TOKEN_SECONDS);
-        let bound = json!({"apiVersion": "v1", "kind": "Pod", "name": pod.metadata.name, "uid": pod.metadata.uid});
-        let spec = json!({"audiences": audiences, "expirationSeconds": seconds, "boundObjectRef": bound});
-        let request = ServiceAccountTokenRequest {
-            namespace: pod.metadata.namespace.clone().unwrap_or_default(),
-            name: account(pod).to_owned(),
-            json: json!({"spec": spec}).to_string().into(),
-        };
-        let call = conn.call(|channel| {
-            let request = request.clone();
-            async move { AccessClient::new(channel).request_token(request).await }
-        });
+        let request = api::pod::token_request(pod, audience, *expiration_seconds);
+        let call = conn.call(|channel| async { AccessClient::new(channel).request_token(request.clone()).await });
         let reply = call.await.map_err(|status| CsiError::Token(status.message().to_owned()))?.into_inner();
         let reply: Value = serde_json::from_slice(&reply.json).map_err(|error| CsiError::Token(error.to_string()))?;
         by_audience.insert(audience, reply["status"].clone());

@@ -42,10 +42,8 @@ const JOB_LABELS: [&str; 2] = ["job-name", "batch.kubernetes.io/job-name"];
 
 /// Has a member ask every node.
 pub async fn fetch(connection: &Connection, request: ListFlowsRequest) -> Result<Observed, Status> {
-    let list = |chan| {
-        let request = request.clone();
-        async move { FlowsClient::new(chan).max_decoding_message_size(MAX_REPLY_BYTES).list(request).await }
-    };
+    let list =
+        |chan| async { FlowsClient::new(chan).max_decoding_message_size(MAX_REPLY_BYTES).list(request.clone()).await };
     Ok(connection.call_within(CALL_TIMEOUT, list).await?.into_inner().into())
 }
 

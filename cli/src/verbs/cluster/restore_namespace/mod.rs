@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
 use trellis_model::k8s_openapi::api::core::v1::Pod;
-use trellis_model::{Typed as _, names};
+use trellis_model::names;
 use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::api::namespace_restore_change::Action;
 use trellis_proto::api::namespace_restore_claim::Data;
@@ -270,8 +270,7 @@ async fn wait_for_pods(session: &Session, namespace: &str, uids: &HashMap<String
     let (started, query) = (Instant::now(), Query { namespace: Some(namespace.to_owned()), ..Query::default() });
     loop {
         let (mut running, mut longest_grace) = (Vec::new(), 0);
-        for pod in session.list(Kind::POD, &query).await?.0 {
-            let meta = Pod::from_manifest(&pod).map_err(CliError::local)?.metadata;
+        for Pod { metadata: meta, .. } in session.list_typed(&query).await? {
             let name = meta.name.unwrap_or_default();
             if uids.get(&name) == meta.uid.as_ref() {
                 longest_grace =

@@ -3,14 +3,12 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use trellis_model::Typed;
 use trellis_proto::api::namespace_problem::Cause;
 use trellis_proto::api::namespace_restore_operations_client::NamespaceRestoreOperationsClient;
 use trellis_proto::api::{NamespaceProblem, VerifyNamespaceRequest};
 
 use super::stability::{Observer, Verdict};
 use crate::error::CliError;
-use crate::kinds::Kind;
 use crate::session::{Query, Session};
 use crate::verbs::cluster::left_out::bullets;
 
@@ -50,12 +48,6 @@ async fn verify(
     Ok(problems)
 }
 
-async fn list<T: Typed>(session: &Session, kind: Kind, namespace: &str) -> Result<Vec<T>, CliError> {
-    let query = Query { namespace: Some(namespace.to_owned()), ..Query::default() };
-    let objects = session.list(kind, &query).await?.0;
-    objects.iter().map(|object| T::from_manifest(object).map_err(CliError::local)).collect()
-}
-
 async fn check(
     session: &Session,
     request: &VerifyNamespaceRequest,
@@ -65,8 +57,8 @@ async fn check(
 ) -> Result<Verdict, CliError> {
     let mut problems = verify(session, request, limits).await?;
     if problems.is_empty() && !limits.ready.is_zero() {
-        let pods = list(session, Kind::POD, &request.namespace).await?;
-        let sets = list(session, Kind::REPLICA_SET, &request.namespace).await?;
+        let query = Query::in_namespace(&request.namespace);
+        let (pods, sets) = (session.list_typed(&query).await?, session.list_typed(&query).await?);
         match observer.observe(&request.expected, &pods, &sets, elapsed) {
             // The observer ignores a Pod that has failed or gone since the first call.
             Verdict::Stable => problems = verify(session, request, limits).await?,

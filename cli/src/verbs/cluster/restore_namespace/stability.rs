@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use trellis_client::object::{Named, Parts, items};
 use trellis_model::conditions;
 use trellis_model::k8s_openapi::api::apps::v1::ReplicaSet;
 use trellis_model::k8s_openapi::api::core::v1::{ContainerStatus, Pod};
-use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use trellis_model::resources::is_finished;
 use trellis_proto::api::namespace_problem::Cause;
 use trellis_proto::api::{ExpectedObject, NamespaceProblem};
@@ -95,15 +95,11 @@ impl Observer {
 }
 
 fn is_active(pod: &Pod) -> bool {
-    let has_node = pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some());
-    has_node && pod.metadata.deletion_timestamp.is_none() && !is_finished(pod)
+    pod.spec().node_name.is_some() && !pod.is_deleted() && !is_finished(pod)
 }
 
 fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
-    pod.status
-        .iter()
-        .flat_map(|status| status.container_statuses.iter().chain(&status.init_container_statuses))
-        .flatten()
+    items(&pod.status().container_statuses).chain(items(&pod.status().init_container_statuses))
 }
 
 fn previous_run(pod: &Pod) -> Duration {
@@ -114,17 +110,11 @@ fn previous_run(pod: &Pod) -> Duration {
     lengths.max().unwrap_or_default().min(MAX_PREVIOUS_RUN)
 }
 
-fn controller(meta: &ObjectMeta) -> Option<&OwnerReference> {
-    meta.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))
-}
-
 /// The kind and name of the Pod's [`ExpectedObject`].
 fn workload_of<'a>(pod: &'a Pod, sets: &'a [ReplicaSet]) -> (&'a str, &'a str) {
-    let Some(owner) = controller(&pod.metadata) else {
-        return ("Pod", pod.metadata.name.as_deref().unwrap_or_default());
-    };
+    let Some(owner) = pod.controller() else { return ("Pod", pod.name()) };
     let set = sets.iter().find(|set| set.metadata.uid.as_ref() == Some(&owner.uid));
-    let top = set.and_then(|set| controller(&set.metadata)).unwrap_or(owner);
+    let top = set.and_then(Named::controller).unwrap_or(owner);
     (&top.kind, &top.name)
 }
 
@@ -133,8 +123,7 @@ fn describe(pod: &Pod) -> String {
         let code = status.last_state.as_ref()?.terminated.as_ref()?.exit_code;
         Some(format!("; its container {} exited with code {code}", status.name))
     });
-    let name = pod.metadata.name.as_deref().unwrap_or_default();
-    format!("has the Pod {name}, which does not stay ready{}", exit.unwrap_or_default())
+    format!("has the Pod {}, which does not stay ready{}", pod.name(), exit.unwrap_or_default())
 }
 
 #[cfg(test)]

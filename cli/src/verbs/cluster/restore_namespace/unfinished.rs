@@ -11,11 +11,8 @@ use crate::session::Session;
 
 /// Empty for a caller who is not an administrator, and for a control plane of an earlier release.
 pub async fn list(session: &Session) -> Result<Vec<UnfinishedNamespaceRestore>, CliError> {
-    match session
-        .conn()?
-        .call(|chan| async move { Client::new(chan).list(ListNamespaceRestoresRequest {}).await })
-        .await
-    {
+    let list = |chan| async move { Client::new(chan).list(ListNamespaceRestoresRequest {}).await };
+    match session.conn()?.call(list).await {
         Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => Ok(Vec::new()),
         reply => Ok(reply?.into_inner().restores),
     }

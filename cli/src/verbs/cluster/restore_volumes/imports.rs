@@ -8,16 +8,18 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::Instant;
-use tonic::Code;
-use trellis_client::Error;
+use trellis_client::k8s_openapi::api::core::v1::{Node, Pod};
+use trellis_client::object::{Named, Parts, items, text};
+use trellis_client::{Api, Error};
 use trellis_model::backup::RESTORE_PENDING;
-use trellis_model::storage;
+use trellis_model::{conditions, storage};
 use trellis_proto::api::{BackupVolume, ImportVolumeRequest};
 
 use super::operation::Operation;
 use super::{Candidate, inspect_all, message, unreachable_volumes};
 use crate::error::CliError;
 use crate::kinds::Kind;
+use crate::object::typed;
 use crate::output;
 use crate::session::{Deletion, Write};
 use crate::verbs::cluster::left_out::{self, label};
@@ -76,24 +78,20 @@ impl Operation<'_> {
 
     /// Deletes a Pod, and creates it again unless a controller does.
     async fn replace_pod(&self, namespace: &str, name: &str) -> Result<(), CliError> {
-        let Some(pod) = self.pod(namespace, name).await? else { return Ok(()) };
-        let uid = pod["metadata"]["uid"].clone();
+        let Some((pod, object)) = self.pod(namespace, name).await? else { return Ok(()) };
         // Its data is about to be replaced, so it needs no time to save any.
-        let grace_seconds = i64::from(!self.is_given_up(pod["spec"]["nodeName"].as_str().unwrap_or_default()).await?);
-        let deletion = Deletion {
-            grace_period_seconds: Some(grace_seconds),
-            uid: uid.as_str().unwrap_or_default().to_owned(),
-            ..Deletion::default()
-        };
+        let grace_seconds = i64::from(!self.is_given_up(text(&pod.spec().node_name)).await?);
+        let deletion =
+            Deletion { grace_period_seconds: Some(grace_seconds), uid: pod.uid().into(), ..Deletion::default() };
         self.session.delete(Kind::POD, namespace, name, &deletion).await?;
         let deadline = Instant::now() + STOP_WITHIN;
-        while self.pod(namespace, name).await?.is_some_and(|pod| pod["metadata"]["uid"] == uid) {
+        while self.pod(namespace, name).await?.is_some_and(|(now, _)| now.uid() == pod.uid()) {
             if Instant::now() >= deadline {
                 return Err(CliError::Timeout(format!("waiting for Pod {namespace}/{name} to stop")));
             }
             tokio::time::sleep(STOP_POLL).await;
         }
-        let Some(mut successor) = successor(&pod) else { return Ok(()) };
+        let Some(mut successor) = successor(&pod, &object) else { return Ok(()) };
         if grace_seconds == 0 {
             successor["spec"]["nodeName"] = Value::Null;
         }
@@ -109,21 +107,17 @@ impl Operation<'_> {
         if self.args.map_node.iter().all(|(old, _)| old != node) {
             return Ok(false);
         }
-        let node = match self.session.get(Kind::NODE, "", node).await {
-            Err(error) if error.is_not_found() => return Ok(true),
-            found => found?,
-        };
-        let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
-        Ok(!conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True"))
+        let node = Api::<Node>::all(self.session.conn()?).get_opt(node).await?;
+        Ok(node.is_none_or(|node| !conditions::is_true(node.status().conditions.as_ref(), "Ready")))
     }
 
     /// Fails if replacing the Pod would lose it, or its data.
     async fn check_replaceable(&self, namespace: &str, name: &str) -> Result<(), CliError> {
-        let Some(pod) = self.pod(namespace, name).await? else { return Ok(()) };
+        let Some((pod, object)) = self.pod(namespace, name).await? else { return Ok(()) };
         let why = if has_ephemeral_volume(&pod) {
             "its ephemeral volumes would be deleted with it".to_owned()
         } else {
-            let Some(successor) = successor(&pod) else { return Ok(()) };
+            let Some(successor) = successor(&pod, &object) else { return Ok(()) };
             match self.session.write(Write::Create, Kind::POD, &successor, true).await {
                 Err(error) if !is_caused_by_predecessor(&error) => message(&error),
                 _ => return Ok(()),
@@ -136,10 +130,11 @@ impl Operation<'_> {
         )))
     }
 
-    async fn pod(&self, namespace: &str, name: &str) -> Result<Option<Value>, CliError> {
+    /// Also as JSON, which has the fields of newer releases.
+    async fn pod(&self, namespace: &str, name: &str) -> Result<Option<(Pod, Value)>, CliError> {
         match self.session.get(Kind::POD, namespace, name).await {
-            Err(CliError::Server(status)) if status.code() == Code::NotFound => Ok(None),
-            other => other.map(Some),
+            Err(error) if error.is_not_found() => Ok(None),
+            found => found.and_then(|object| Ok(Some((typed(&object)?, object)))),
         }
     }
 
@@ -169,20 +164,19 @@ impl Operation<'_> {
 }
 
 /// The manifest that recreates a Pod, unless a controller does that or it is being deleted.
-fn successor(pod: &Value) -> Option<Value> {
-    let (metadata, mut spec) = (&pod["metadata"], pod["spec"].clone());
-    let mut owners = metadata["ownerReferences"].as_array().into_iter().flatten();
-    if owners.any(|owner| owner["controller"] == true) || !metadata["deletionTimestamp"].is_null() {
+fn successor(pod: &Pod, object: &Value) -> Option<Value> {
+    if pod.controller().is_some() || pod.is_deleted() {
         return None;
     }
+    let (metadata, mut spec) = (&pod.metadata, object["spec"].clone());
     spec["ephemeralContainers"] = Value::Null;
     Some(json!({"apiVersion": "v1", "kind": "Pod", "spec": spec, "metadata": {
-        "namespace": metadata["namespace"], "name": metadata["name"], "labels": metadata["labels"],
-        "annotations": metadata["annotations"], "ownerReferences": metadata["ownerReferences"]}}))
+        "namespace": metadata.namespace, "name": metadata.name, "labels": metadata.labels,
+        "annotations": metadata.annotations, "ownerReferences": metadata.owner_references}}))
 }
 
-fn has_ephemeral_volume(pod: &Value) -> bool {
-    pod["spec"]["volumes"].as_array().into_iter().flatten().any(|volume| !volume["ephemeral"].is_null())
+fn has_ephemeral_volume(pod: &Pod) -> bool {
+    items(&pod.spec().volumes).any(|volume| volume.ephemeral.is_some())
 }
 
 /// Whether a dry run failed only because the old Pod still has the name, or uses the quota.
@@ -193,13 +187,14 @@ fn is_caused_by_predecessor(error: &CliError) -> bool {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use tonic::Status;
 
     use super::*;
 
     #[test]
     fn ephemeral_volumes_and_failing_admission_keep_a_pod_from_being_replaced() {
-        let pod = |source: &str| json!({"spec": {"volumes": [{"name": "data", source: {}}]}});
+        let pod = |source: &str| typed(&json!({"spec": {"volumes": [{"name": "data", source: {}}]}})).unwrap();
         assert!(has_ephemeral_volume(&pod("ephemeral")));
         assert!(!has_ephemeral_volume(&pod("persistentVolumeClaim")));
         assert!(is_caused_by_predecessor(&Status::already_exists("db").into()));

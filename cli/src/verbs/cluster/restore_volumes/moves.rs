@@ -5,12 +5,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use trellis_model::backup::{AWAITED_NODE, UNLOCATED, awaits_restore, unlocated_since};
 use trellis_model::k8s_openapi::api::core::v1::{Node, PersistentVolume};
-use trellis_model::{Typed as _, conditions, storage};
+use trellis_model::{conditions, storage};
 use trellis_proto::backup::Volume;
 
 use super::{Args, await_scheduling};
 use crate::error::CliError;
-use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Query, Session};
 use crate::verbs::cluster::left_out::{self, bullets, label};
@@ -75,8 +74,7 @@ fn why_closed(name: &str, volume: &PersistentVolume) -> Option<String> {
 }
 
 async fn warn_of_silent_nodes(session: &Session) -> Result<(), CliError> {
-    for node in session.list(Kind::NODE, &Query::default()).await?.0 {
-        let node = Node::from_manifest(&node).map_err(CliError::local)?;
+    for node in session.list_typed::<Node>(&Query::default()).await? {
         if !conditions::is_true(node.status.as_ref().and_then(|status| status.conditions.as_ref()), "Ready") {
             let name = output::escaped(node.metadata.name.as_deref().unwrap_or_default());
             eprintln!(

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use trellis_client::object::{Named, Parts, items, text};
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_model::resources::is_finished;
-use trellis_model::{Typed as _, conditions, storage};
+use trellis_model::{conditions, storage};
 
 use super::{Args, is_refusal, message};
 use crate::error::CliError;
-use crate::kinds::Kind;
 use crate::session::{Query, Session};
 use crate::verbs::cluster::left_out::bullets;
 
@@ -57,10 +57,7 @@ type Claims<'a> = BTreeSet<(&'a str, &'a str)>;
 async fn pods_near(session: &Session, claims: &Claims<'_>) -> Result<Vec<Pod>, CliError> {
     let mut pods = Vec::new();
     for namespace in claims.iter().map(|(namespace, _)| *namespace).collect::<BTreeSet<_>>() {
-        let query = Query { namespace: Some(namespace.to_owned()), ..Query::default() };
-        for pod in session.list(Kind::POD, &query).await?.0 {
-            pods.push(Pod::from_manifest(&pod).map_err(CliError::local)?);
-        }
+        pods.extend(session.list_typed::<Pod>(&Query::in_namespace(namespace)).await?);
     }
     Ok(pods)
 }
@@ -75,14 +72,13 @@ impl Users {
     fn of(claims: &Claims<'_>, pods: &[Pod]) -> Self {
         let (mut used, mut waiting) = (BTreeSet::new(), Vec::new());
         for pod in pods.iter().filter(|pod| !is_finished(pod) && pod.metadata.deletion_timestamp.is_none()) {
-            let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+            let namespace = pod.namespace();
             let mut own: Vec<String> = storage::claims_of(pod).map(|(_, claim)| claim).collect();
             own.retain(|claim| claims.contains(&(namespace, claim.as_str())));
             if !own.is_empty() && needs_node(pod) {
-                let all = pod.status.as_ref().and_then(|status| status.conditions.as_ref());
-                let why = conditions::find(all, "PodScheduled").and_then(|condition| condition.message.as_deref());
-                let name = pod.metadata.name.as_deref().unwrap_or_default();
-                waiting.push(format!("{namespace}/{name}: {}", why.unwrap_or("not scheduled yet")));
+                let scheduled = conditions::find(pod.status().conditions.as_ref(), "PodScheduled");
+                let why = scheduled.and_then(|condition| condition.message.as_deref());
+                waiting.push(format!("{namespace}/{}: {}", pod.name(), why.unwrap_or("not scheduled yet")));
             }
             used.extend(own.into_iter().map(|claim| (namespace, claim)));
         }
@@ -92,9 +88,7 @@ impl Users {
 
 /// A gated Pod waits on purpose.
 fn needs_node(pod: &Pod) -> bool {
-    pod.spec.as_ref().is_some_and(|spec| {
-        spec.node_name.as_deref().is_none_or(str::is_empty) && spec.scheduling_gates.as_ref().is_none_or(Vec::is_empty)
-    })
+    text(&pod.spec().node_name).is_empty() && items(&pod.spec().scheduling_gates).len() == 0
 }
 
 #[cfg(test)]

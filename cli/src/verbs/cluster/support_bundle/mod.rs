@@ -172,7 +172,7 @@ fn silent_members(status: &StatusReply, answered: &[Member]) -> Vec<String> {
 async fn add_cluster(bundle: &mut Bundle, member: &Member, nodes: Vec<Value>, silent: Vec<String>) {
     let status = &member.status;
     let mut problems = check::of_members(status);
-    problems.extend(nodes.iter().filter_map(check::of_node).chain(silent));
+    problems.extend(nodes.iter().filter_map(|node| check::of_node(&crate::object::typed(node).ok()?)).chain(silent));
     let summary = json!({
         "collected": jiff::Timestamp::now().to_string(),
         "clientVersion": trellis_proto::version::program(),

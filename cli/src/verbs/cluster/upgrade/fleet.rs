@@ -19,7 +19,6 @@ use super::release::Release;
 use super::{Action, call};
 use crate::error::CliError;
 use crate::global::Global;
-use crate::kinds::Kind;
 use crate::output::{self, table};
 use crate::session::{Query, Session};
 use crate::verbs::cluster::members;
@@ -150,8 +149,7 @@ async fn await_plan(session: &Session, goal: &Goal) -> Result<Vec<Machine>, CliE
 async fn observe(session: &Session, target: Version) -> Result<Vec<Machine>, CliError> {
     let status = call(session.conn()?, Action::Status { output: None }).await?.ok_or_else(too_old)?;
     let cluster = members::ask(session).await?;
-    let (objects, _) = session.list(Kind::NODE, &Query::default()).await?;
-    let nodes: Vec<Node> = objects.into_iter().filter_map(|object| serde_json::from_value(object).ok()).collect();
+    let nodes: Vec<Node> = session.list_typed(&Query::default()).await?;
     let pods = pod::list(session).await?;
     let newest_index = cluster.members.iter().filter_map(|member| member.matched_log_index).max().unwrap_or(0);
     let machine = |NodeVersions { name, member, agent, netd }| {

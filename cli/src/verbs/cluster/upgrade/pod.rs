@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
-use trellis_model::Typed;
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_proto::api::LogsRequest;
 use trellis_proto::patience::stretched;
@@ -81,8 +80,8 @@ pub(super) async fn run(
     let (mut state, mut is_pending) = (String::new(), true);
     while Instant::now() < deadline {
         tokio::time::sleep(POLL_PERIOD).await;
-        let pod = match session.get(Kind::POD, NAMESPACE, &name).await {
-            Ok(object) => decode(&object).unwrap_or_default(),
+        let pod = match session.get_typed::<Pod>(NAMESPACE, &name).await {
+            Ok(pod) => pod,
             Err(error) if error.is_not_found() => return Err(PodError::Deleted(name)),
             Err(error) => {
                 state = error.to_string();
@@ -104,10 +103,6 @@ pub(super) async fn run(
         drop(session.delete(Kind::POD, NAMESPACE, &name, &Deletion::default()).await);
     }
     Err(PodError::TimedOut { name, state })
-}
-
-fn decode(object: &Value) -> Option<Pod> {
-    Pod::from_json(object.to_string().as_bytes()).ok()
 }
 
 fn describe(pod: &Pod) -> String {
@@ -144,9 +139,8 @@ pub(super) struct Existing {
 
 pub(super) async fn list(session: &Session) -> Result<Vec<Existing>, CliError> {
     let query = Query { namespace: Some(NAMESPACE.to_owned()), labels: LABEL.to_owned(), ..Query::default() };
-    let (objects, _) = session.list(Kind::POD, &query).await?;
-    let pods = objects.iter().filter_map(decode);
-    let present = pods.filter(|pod| pod.metadata.deletion_timestamp.is_none());
+    let pods: Vec<Pod> = session.list_typed(&query).await?;
+    let present = pods.into_iter().filter(|pod| pod.metadata.deletion_timestamp.is_none());
     let existing = |pod: Pod| {
         let version = Version::parse(pod.metadata.labels?.get(LABEL)?);
         Some(Existing { name: pod.metadata.name?, node: pod.spec?.node_name?, version })

@@ -19,8 +19,6 @@ use crate::volumes::{Refusal, Volume, VolumeError, VolumeOps, claim_of, node_of}
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// How long a step may keep failing before the caller is told.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How an agent's message shows ENOSPC.
-const NO_SPACE: &str = "(os error 28)";
 const DESCRIPTION_PREFIX: &str = "trash ";
 /// As many as fit into the description of a restore.
 const MAX_DESCRIBED_ENTRIES: usize = 16;
@@ -145,10 +143,9 @@ fn spare_sources(error: VolumeError, sources: &[TrashSource]) -> VolumeError {
 /// A node reports a full size-limited volume like a full disk. An entry's size does not tell beforehand whether it
 /// fits, because that of an image includes deleted files.
 fn explain_size_limit(error: VolumeError, entry_id: &str, volume: &Volume) -> VolumeError {
-    let is_full = matches!(error, VolumeError::Agent(_)) && error.to_string().contains(NO_SPACE);
     let limit = volume.object.spec.as_ref().and_then(|spec| spec.capacity.as_ref()?.get("storage"));
     match (claim_of(volume), limit) {
-        (Some((_, claim)), Some(limit)) if is_full && storage::is_size_limited(&volume.object) => {
+        (Some((_, claim)), Some(limit)) if error.is_disk_full() && storage::is_size_limited(&volume.object) => {
             let why = format!(
                 "entry {entry_id} does not fit into claim {claim}, which is limited to {}, or onto the disk of node {}; \
                  expand the claim, or choose a new name with --as",

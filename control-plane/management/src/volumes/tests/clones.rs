@@ -99,7 +99,7 @@ async fn the_source_is_not_read_unless_it_is_the_claims_current_data_and_fits() 
 #[test]
 fn a_copy_that_fills_a_size_limited_clone_names_both_sizes() {
     let message = |volume: &PersistentVolume, cause: &str| {
-        let cause = trellis_apiserver::ops::ApiError::Internal(cause.to_owned());
+        let cause = crate::agents::AgentError::Replied(tonic::Status::internal(cause));
         cloner::CloneError::of_copy(cause.into(), volume, 6_000_000).to_string()
     };
     let mut limited = annotated(owned("copy", "n2"), storage::ENFORCE_SIZE, "true");
