@@ -31,6 +31,7 @@ mod page;
 pub mod raft;
 mod renumber;
 mod requests;
+pub mod rounds;
 pub mod snapshot;
 mod state;
 mod system;

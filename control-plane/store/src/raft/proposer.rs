@@ -282,6 +282,7 @@ async fn until(held: Option<(Instant, bool)>) {
 }
 
 async fn deliver(inner: &Arc<Inner>, mut batch: Vec<Proposal>) {
+    crate::rounds::count();
     let started = Instant::now();
     let mut leadership = inner.leadership.clone();
     let mut reason = "no leader is known".to_string();

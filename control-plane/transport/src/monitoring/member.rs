@@ -2,7 +2,7 @@
 
 use trellis_proto::monitoring::Metrics;
 use trellis_proto::patience::stretched;
-use trellis_store::raft::Consensus;
+use trellis_store::{raft::Consensus, rounds};
 
 use super::{backups, cluster, counters};
 
@@ -21,6 +21,7 @@ pub async fn collect(consensus: &Consensus, metrics: &mut Metrics) {
     metrics.gauge("trellis_raft_last_log_index", "The last entry in the log", raft.last_log_index.unwrap_or(0));
     metrics.gauge("trellis_raft_applied_index", "The last entry applied to the store", raft.applied_index.unwrap_or(0));
     metrics.gauge("trellis_raft_snapshot_index", "The last entry in the snapshot", raft.snapshot_index.unwrap_or(0));
+    metrics.counter("trellis_raft_rounds", "Batches of writes that this member has proposed", rounds::started());
     metrics.gauge(
         "trellis_raft_disk_full",
         "Whether this member refuses writes for lack of space",
