@@ -15,7 +15,13 @@ impl Backend for Consensus {
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, ApiError>> {
         let repeatable = command.request_id.is_some();
         Box::pin(async move {
-            counters::write(Consensus::propose(self, command)).await.map_err(|e| propose_error(e, repeatable))
+            // An Event waits on purpose, which would look like a slow disk in the metrics.
+            let written = if command.records_event() {
+                Consensus::propose(self, command).await
+            } else {
+                counters::write(Consensus::propose(self, command)).await
+            };
+            written.map_err(|e| propose_error(e, repeatable))
         })
     }
 

@@ -179,6 +179,20 @@ impl Command {
         }
     }
 
+    /// Whether its first operation stores a Kubernetes Event. The proposer holds such a command back for a while.
+    pub fn records_event(&self) -> bool {
+        matches!(self.ops.first(), Some(Op::Put { key, .. }) if key.group.is_empty() && key.kind == "Event")
+    }
+
+    /// [`Command::records_event`] for an encoded command, of which it decodes only the start.
+    pub(crate) fn encoded_records_event(bytes: &[u8]) -> bool {
+        /// The format, the request ID, the time, the fence and the number of operations.
+        type Header<'a> = (u8, Option<&'a str>, u64, Option<u64>, usize);
+        /// The position of [`Op::Put`] in its enum.
+        const PUT: u32 = 0;
+        matches!(postcard::from_bytes::<(Header<'_>, u32, &str, &str)>(bytes), Ok((_, PUT, "", "Event")))
+    }
+
     /// Checks sizes; the proposer does so early, apply does so again.
     pub fn check_limits(&self) -> Result<(), LimitExceeded> {
         let over = |what: String, limit: usize, actual: usize| LimitExceeded {

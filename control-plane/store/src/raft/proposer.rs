@@ -7,6 +7,8 @@
 //! The API's batches are formed on its own runtime, after the requests that are ready have run. Another thread would see
 //! their commands arrive one by one, take them for a single caller's, and pay for a batch each. All other threads use a
 //! second proposer on the Raft thread, which does not wait for the API. Both deliver on the Raft thread.
+//!
+//! Kubernetes Events join the next batch of other commands, and start one of their own only after [`EVENT_WAIT`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,7 +28,7 @@ use super::consensus::Inner;
 use super::leader::{Unanswered, Written};
 use super::types::{Leadership, ProposeError};
 use super::{reads, wire};
-use crate::Outcome;
+use crate::{Command, Outcome};
 
 /// Proposals waiting for a batch; more wait in their callers.
 const QUEUE: usize = 4096;
@@ -41,6 +43,8 @@ const BATCHES: usize = 8;
 const HOLD: Duration = Duration::from_millis(1);
 /// The same beside batches that are: longer than they take, unless one of them is stuck.
 const HOLD_BESIDE: Duration = Duration::from_millis(50);
+/// How long an Event waits for a batch of other commands.
+const EVENT_WAIT: Duration = Duration::from_millis(250);
 /// Pause before trying again while nobody leads.
 pub(super) const PAUSE: Duration = Duration::from_millis(20);
 
@@ -66,6 +70,7 @@ impl Proposal {
 #[derive(Debug, Clone)]
 pub(super) struct Queue {
     proposals: mpsc::Sender<Proposal>,
+    events: mpsc::Sender<Proposal>,
     shared: Arc<Shared>,
 }
 
@@ -95,6 +100,39 @@ pub(super) struct Proposed {
     shared: Arc<Shared>,
 }
 
+/// The Events that wait for a batch. They do not count as callers in [`Company`], so no other command waits for them.
+pub(super) struct Events {
+    queue: mpsc::Receiver<Proposal>,
+    oldest: Option<Proposal>,
+    due: Instant,
+}
+
+impl Events {
+    /// Returns once the oldest has waited long enough. Cancel safe.
+    async fn overdue(&mut self) -> Option<()> {
+        if self.oldest.is_none() {
+            self.oldest = Some(self.queue.recv().await?);
+            self.due = Instant::now() + EVENT_WAIT;
+        }
+        tokio::time::sleep_until(self.due).await;
+        Some(())
+    }
+
+    /// Appends as many as fit, in order.
+    fn join(&mut self, mut batch: Vec<Proposal>) -> Vec<Proposal> {
+        let mut bytes: usize = batch.iter().map(|p| p.command.len()).sum();
+        while let Some(next) = self.oldest.take().or_else(|| self.queue.try_recv().ok()) {
+            bytes += next.command.len();
+            if !batch.is_empty() && (batch.len() >= BATCH_COMMANDS || bytes > BATCH_BYTES) {
+                self.oldest = Some(next);
+                break;
+            }
+            batch.push(next);
+        }
+        batch
+    }
+}
+
 #[derive(Debug, Default)]
 struct Shared {
     /// Callers may be on other threads. While a batch fills, they wake the proposer only when so many are queued.
@@ -112,10 +150,12 @@ impl Drop for Pending<'_> {
     }
 }
 
-pub(super) fn queue() -> (Queue, Proposed) {
+pub(super) fn queue() -> (Queue, (Proposed, Events)) {
     let (send, receive) = mpsc::channel(QUEUE);
     let shared = Arc::new(Shared::default());
-    (Queue { proposals: send, shared: shared.clone() }, Proposed { proposals: receive, shared })
+    let (events, queue) = mpsc::channel(QUEUE);
+    let waiting = Events { queue, oldest: None, due: Instant::now() };
+    (Queue { proposals: send, events, shared: shared.clone() }, (Proposed { proposals: receive, shared }, waiting))
 }
 
 impl Queue {
@@ -123,6 +163,9 @@ impl Queue {
     pub(super) async fn push(&self, proposal: Proposal) -> Option<Pending<'_>> {
         self.shared.pending.fetch_add(1, Ordering::Relaxed);
         let pending = Pending(&self.shared);
+        if Command::encoded_records_event(&proposal.command) {
+            return self.events.send(proposal).await.ok().map(|()| pending);
+        }
         let is_large = proposal.command.len() >= BATCH_BYTES / 16;
         self.proposals.send(proposal).await.ok()?;
         if is_large || QUEUE - self.proposals.capacity() >= self.shared.wake_at.load(Ordering::SeqCst) {
@@ -212,10 +255,17 @@ fn take(waiting: &mut VecDeque<Proposal>) -> Vec<Proposal> {
     waiting.drain(..count).collect()
 }
 
-pub(super) async fn run(inner: Arc<Inner>, mut queue: Proposed) {
+pub(super) async fn run(inner: Arc<Inner>, (mut queue, mut events): (Proposed, Events)) {
     let mut waiting: VecDeque<Proposal> = VecDeque::new();
     let mut under_way = JoinSet::new();
     let raft_thread = &inner.runtimes.raft;
+    let delivery = |batch: Vec<Proposal>, count: usize| {
+        let inner = inner.clone();
+        async move {
+            deliver(&inner, batch).await;
+            count
+        }
+    };
     let mut commands = 0;
     let mut company = Company::default();
     // Until when the next batch may wait for company, and whether beside nothing.
@@ -230,14 +280,10 @@ pub(super) async fn run(inner: Arc<Inner>, mut queue: Proposed) {
         {
             company.started(commands + waiting.len());
             held = None;
-            let (inner, batch) = (inner.clone(), take(&mut waiting));
+            let batch = take(&mut waiting);
             let count = batch.len();
             commands += count;
-            let delivery = async move {
-                deliver(&inner, batch).await;
-                count
-            };
-            under_way.spawn_on(delivery, raft_thread);
+            under_way.spawn_on(delivery(events.join(batch), count), raft_thread);
         }
         due = false;
         held = hold(held, waiting.len(), under_way.len(), Instant::now());
@@ -254,6 +300,9 @@ pub(super) async fn run(inner: Arc<Inner>, mut queue: Proposed) {
                 queue.drain_into(&mut waiting);
                 company.ended(commands + waiting.len());
                 commands = if under_way.is_empty() { 0 } else { commands - done.unwrap_or(0) };
+            }
+            Some(()) = events.overdue(), if under_way.len() < BATCHES => {
+                under_way.spawn_on(delivery(events.join(Vec::new()), 0), raft_thread);
             }
             () = until(held) => {
                 queue.drain_into(&mut waiting);
@@ -422,8 +471,72 @@ fn expire(inner: &Inner, batch: Vec<Proposal>, started: Instant, reason: &str) -
 
 #[cfg(test)]
 mod tests {
-    #![allow(missing_docs)]
+    #![allow(clippy::unwrap_used, missing_docs)]
+    use futures::FutureExt as _;
+
     use super::*;
+
+    fn put(group: &str, kind: &str, bytes: usize) -> Command {
+        let json = vec![b' '; bytes].into();
+        let object = crate::Stored { json, splice_at: 0, index: crate::Index::default(), sealed: false };
+        let key = crate::Key::new(group, kind, "default", "a");
+        Command::new(u64::MAX, vec![crate::Op::Put { key, when: crate::When::Absent, object }])
+    }
+
+    fn proposal(command: &Command) -> Proposal {
+        let (command, answer) = (command.encode().unwrap(), oneshot::channel().0);
+        Proposal { command, repeatable: false, deadline: Instant::now(), answer, unknown: false }
+    }
+
+    #[test]
+    fn only_storing_an_event_waits() {
+        let key = crate::Key::new("", "Event", "default", "a");
+        for (command, waits) in [
+            (put("", "Event", 1), true),
+            (put("", "Event", 1).with_request_id("id").fenced(300), true),
+            (put("", "Pod", 1), false),
+            (put("example.com", "Event", 1), false),
+            (Command::new(1, vec![crate::Op::Delete { key, when: crate::When::Always }]), false),
+            (Command::new(1, Vec::new()), false),
+        ] {
+            assert_eq!(command.records_event(), waits, "{command:?}");
+            assert_eq!(Command::encoded_records_event(&command.encode().unwrap()), waits, "{command:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn events_join_the_next_batch_or_leave_together_after_their_wait() {
+        let (queue, (proposed, mut events)) = queue();
+        let (begin, mut due) = (Instant::now(), None);
+        for _ in 0..3 {
+            queue.push(proposal(&put("", "Event", 1))).await.unwrap();
+            let _ = events.overdue().now_or_never();
+            assert_eq!(*due.get_or_insert(events.due), events.due, "later Events do not put it off");
+        }
+        assert!(proposed.proposals.is_empty());
+        events.overdue().await.unwrap();
+        assert!(begin.elapsed() >= EVENT_WAIT);
+        assert_eq!(events.join(Vec::new()).len(), 3);
+
+        queue.push(proposal(&put("", "Event", 1))).await.unwrap();
+        assert_eq!(events.join(vec![proposal(&put("", "Pod", 1))]).len(), 2);
+        assert!(events.overdue().now_or_never().is_none(), "none is left");
+    }
+
+    #[tokio::test]
+    async fn events_do_not_overfill_a_batch_and_the_rest_does_not_wait_again() {
+        for (count, bytes, batches) in [(BATCH_COMMANDS + 1, 1, [BATCH_COMMANDS, 1]), (2, 2 * BATCH_BYTES, [1, 1])] {
+            let (queue, (_proposed, mut events)) = queue();
+            for _ in 0..count {
+                queue.push(proposal(&put("", "Event", bytes))).await.unwrap();
+            }
+            let mut due = None;
+            for size in batches {
+                events.overdue().await.unwrap();
+                assert_eq!((events.join(Vec::new()).len(), events.due), (size, *due.get_or_insert(events.due)));
+            }
+        }
+    }
 
     #[test]
     fn who_writes_alone_never_waits() {
