@@ -1,12 +1,18 @@
-//! Chooses which new Events are sent together, so that they share a network write and a Raft entry.
+//! Chooses which new Events are sent together, so that they share a network write and a round of replication.
+//!
+//! They travel in the connection's one stream of writes, in which each is accepted or refused on its own.
 use k8s_openapi::api::core::v1::Event;
 use std::collections::HashSet;
 
-/// Takes up to `limit` of the oldest Events, at most one for each object: a member stores concurrent writes in any
-/// order, and `trellis why` orders an object's Events by revision.
+/// Takes up to `limit` of the oldest Events. A warning is its object's last in a batch: a member need not store
+/// concurrent writes in order, and `trellis why` orders an object's warnings by revision.
 pub(crate) fn take(unsent: &mut Vec<Event>, limit: usize) -> Vec<Event> {
-    let mut objects = HashSet::new();
-    unsent.extract_if(.., |event| objects.insert(event.involved_object.uid.clone())).take(limit).collect()
+    let mut warned = HashSet::new();
+    let may_join = |event: &mut Event| match event.type_.as_deref() {
+        Some("Warning") => warned.insert(event.involved_object.uid.clone()),
+        _ => !warned.contains(&event.involved_object.uid),
+    };
+    unsent.extract_if(.., may_join).take(limit).collect()
 }
 
 /// Puts back a batch's failed Events and returns the oldest to be dropped, so an outage costs one Event per timeout.
@@ -21,12 +27,13 @@ pub(crate) fn requeue(unsent: &mut Vec<Event>, failed: Vec<Event>) -> Option<Eve
 mod tests {
     use super::*;
 
-    /// The first letter of each name is the Event's object.
+    /// The first letter of each name is the Event's object, and a warning's ends with `!`.
     fn events(names: &str) -> Vec<Event> {
         let event = |name: &str| {
             let mut event = Event::default();
             event.metadata.name = Some(name.into());
             event.involved_object.uid = Some(name[..1].into());
+            event.type_ = Some(if name.ends_with('!') { "Warning" } else { "Normal" }.into());
             event
         };
         names.split_whitespace().map(event).collect()
@@ -34,8 +41,10 @@ mod tests {
 
     #[test]
     fn batches_are_bounded_and_keep_the_order_of_each_object() {
-        for (limit, batches) in [(1, "a1,a2,b1,c1,a3,c2,"), (2, "a1 b1,a2 c1,a3 c2,"), (8, "a1 b1 c1,a2 c2,a3,")] {
-            let mut unsent = events("a1 a2 b1 c1 a3 c2");
+        for (limit, batches) in
+            [(1, "a1,a2,b1!,b2,a3,b3!,b4!,"), (4, "a1 a2 b1! a3,b2 b3!,b4!,"), (3, "a1 a2 b1!,b2 a3 b3!,b4!,")]
+        {
+            let mut unsent = events("a1 a2 b1! b2 a3 b3! b4!");
             for batch in batches.split(',') {
                 assert_eq!(take(&mut unsent, limit), events(batch), "limit {limit}");
             }
@@ -44,10 +53,10 @@ mod tests {
 
     #[test]
     fn a_failed_batch_loses_one_event_and_the_others_go_first() {
-        let mut unsent = events("a1 b1 b2 c1");
+        let mut unsent = events("a1 b1! b2 c1");
         let failed = take(&mut unsent, 8);
         assert_eq!(requeue(&mut unsent, failed), events("a1").pop());
         assert_eq!(requeue(&mut unsent, Vec::new()), None);
-        assert_eq!(unsent, events("b1 c1 b2"));
+        assert_eq!(unsent, events("b1! c1 b2"));
     }
 }

@@ -35,7 +35,8 @@ const BURST: f64 = 100.0;
 const WRITTEN_AFTER: Duration = Duration::from_millis(500);
 /// While notes keep coming, Pods are still starting: then it waits longer, up to this.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(2);
-const BATCH_EVENTS: usize = 8;
+/// The starts of five Pods. With more than 16 writes at once, the client would count as busy.
+const BATCH_EVENTS: usize = 15;
 /// Without 50 ms between batches, the client would count as busy and open a second connection, to the leader.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// Messages come from programs' output: bounded as Kubernetes bounds them.
@@ -274,19 +275,21 @@ impl Writer {
         Some(event)
     }
 
-    async fn create_all(&mut self, mut unsent: Vec<Event>, mut limit: usize) {
+    async fn create_all(&mut self, mut unsent: Vec<Event>, batch_limit: usize) {
+        let mut limit = batch_limit;
         while !unsent.is_empty() {
             let batch = event_batches::take(&mut unsent, limit).into_iter();
             let calls: Vec<_> = batch.map(|event| tokio::spawn(try_create(self.conn.clone(), event))).collect();
-            let (is_concurrent, mut failed) = (calls.len() > 1, Vec::new());
+            let (sent, mut failed) = (calls.len(), Vec::new());
             for call in calls {
                 failed.extend(call.await.unwrap_or_default());
             }
+            // Only an outage makes it send one at a time, and not an Event that was refused.
+            limit = if failed.len() == sent { 1 } else { batch_limit };
             if let Some(dropped) = event_batches::requeue(&mut unsent, failed) {
                 // One that has been repeated is created when its count is due.
                 self.seen.0.retain(|known| known.is_outdated || known.event.metadata != dropped.metadata);
-                limit = 1;
-            } else if is_concurrent {
+            } else if sent > 1 {
                 tokio::time::sleep(BATCH_PAUSE).await;
             }
         }
