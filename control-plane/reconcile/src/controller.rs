@@ -29,6 +29,12 @@ pub trait Controller: Any + Send {
     /// that creates an object in a terminating Namespace is dropped.
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan;
 
+    /// Whether a plan only updates counts that nothing waits for. It is then committed no sooner than 250 ms after the
+    /// key's last write.
+    fn may_wait(&self, _plan: &Plan, _cache: &Cache) -> bool {
+        false
+    }
+
     /// The level that it waits for, if that is above the level of its kinds. Called once.
     fn feature_level(&self) -> u32 {
         trellis_store::FIRST_FEATURE_LEVEL

@@ -13,6 +13,7 @@ use trellis_store::{Event, FIRST_FEATURE_LEVEL, MAX_TRANSACTION_OPS};
 
 use super::cache::{CacheError, MetadataCache};
 use super::controller::{Request, Shared};
+use super::count_pacer::CountPacer;
 use super::pause::Paused;
 use super::queue::Queue;
 use super::read_budget::{ReadBudget, is_node_loss, may_change_spec, write_surcharge};
@@ -129,6 +130,7 @@ pub struct Engine {
     /// backoff, because the reason can differ each time.
     denials: HashMap<Request, u32>,
     paused: Paused,
+    pacer: CountPacer,
 }
 
 impl Engine {
@@ -173,6 +175,7 @@ impl Engine {
             write_limits: HashMap::new(),
             denials: HashMap::new(),
             paused: Paused::default(),
+            pacer: CountPacer::default(),
         }
     }
 
@@ -291,10 +294,10 @@ impl Engine {
         queue.into_iter().chain(self.wake_at).min()
     }
 
-    /// When the last key that waits for the read budget is due.
+    /// When the last key that waits for the read budget, or to write its counts, is due.
     #[doc(hidden)]
     pub fn delays_end(&self, now: &Now) -> Option<Instant> {
-        self.shared.read_budget.delays_end(now.mono)
+        self.shared.read_budget.delays_end(now.mono).max(self.pacer.held_until.filter(|at| *at > now.mono))
     }
 
     /// Reconciles a bounded number of due keys and returns the transactions to commit.
@@ -335,6 +338,10 @@ impl Engine {
         let mut cx = entry.context(&self.cache, &mut self.shared, now);
         let (read_before, counted_before) = (self.cache.objects_read(), self.cache.pods_counted());
         let mut plan = entry.controller.reconcile(&request.key, &mut cx);
+        if let Some(at) = self.pacer.hold(&request, now.mono, || entry.controller.may_wait(&plan, &self.cache)) {
+            plan.writes.clear();
+            plan.requeue(at);
+        }
         if request.priority != Priority::Critical {
             let objects = self.cache.objects_read() - read_before;
             let surcharge = write_surcharge(&plan, self.cache.pods_counted() - counted_before);
@@ -355,6 +362,7 @@ impl Engine {
             return None;
         }
         self.queued_in_flight += 1;
+        self.pacer.wrote(&request, now.mono);
         Some(self.begin(Origin::Queue(request), plan.writes, plan.events))
     }
 

@@ -20,6 +20,7 @@
 pub mod builtin;
 pub mod cache;
 pub mod controller;
+mod count_pacer;
 pub mod driver;
 pub mod engine;
 mod grandfathered;

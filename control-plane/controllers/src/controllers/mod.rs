@@ -8,6 +8,7 @@ pub mod autoscaler;
 mod backoff;
 mod certificate_cleanup;
 mod compat;
+mod counts;
 pub mod crd;
 pub mod cronjob;
 pub mod daemonset;

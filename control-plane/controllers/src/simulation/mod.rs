@@ -293,7 +293,7 @@ impl Sim {
         self.engine.on_done(transaction.id, written, &self.now);
     }
 
-    /// Until nothing more happens, without agents. Time passes only for keys that wait for the read budget.
+    /// Until nothing more happens, without agents. Time passes only for keys that wait for the read budget or to write their counts.
     pub fn settle(&mut self) {
         for _ in 0..100_000 {
             let delivered = self.deliver();

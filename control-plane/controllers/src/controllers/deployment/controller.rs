@@ -4,7 +4,7 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use trellis_model::selector::LabelSelector;
 
 use super::{COMPONENT, Input, OwnedSet};
-use crate::controllers::backoff::Backoff;
+use crate::controllers::{backoff::Backoff, counts};
 use crate::reconcile::{Cache, Context, Controller, EventRecord, Index, Item, ObjectKey, Plan, Watch, Write, Written};
 
 /// ReplicaSets without a controller, by namespace.
@@ -51,6 +51,10 @@ impl Controller for DeploymentController {
             return Plan { requeue_at: Some(due), ..Plan::default() };
         }
         plan
+    }
+
+    fn may_wait(&self, plan: &Plan, cache: &Cache) -> bool {
+        counts::deployment_may_wait(plan, cache)
     }
 
     fn completed(&mut self, key: &ObjectKey, result: &Written, cx: &mut Context<'_>) {

@@ -11,7 +11,7 @@ use trellis_model::taints;
 use trellis_model::{AnyObject, Resource, Typed, node_loss};
 
 use super::{Input, RelatedPods};
-use crate::controllers::pods;
+use crate::controllers::{counts, pods};
 use crate::reconcile::builtin::ready_status;
 use crate::reconcile::{
     Cache, Change, Context, Controller, Item, ObjectKey, Plan, PodSummary, Priority, Watch, Write, Written,
@@ -104,6 +104,10 @@ impl<T: Replicated> Controller for Replicator<T> {
         }
         plan.writes = plan.writes.into_iter().map(|write| T::translate(item, write)).collect();
         plan.splittable()
+    }
+
+    fn may_wait(&self, plan: &Plan, cache: &Cache) -> bool {
+        counts::replica_set_may_wait(plan, cache)
     }
 
     fn completed(&mut self, key: &ObjectKey, result: &Written, cx: &mut Context<'_>) {
