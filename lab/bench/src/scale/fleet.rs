@@ -25,6 +25,9 @@ struct Counts {
     bound: HashSet<String>,
     last_bound: Option<Instant>,
     running: usize,
+    last_running: Option<Instant>,
+    /// Pods whose Events are stored.
+    recorded: usize,
     usable: HashSet<String>,
     not_ready: HashSet<String>,
     failure: Option<String>,
@@ -46,7 +49,13 @@ impl Fleet {
     }
 
     pub(super) fn note_running(&self) {
-        self.counts().running += 1;
+        let mut counts = self.counts();
+        counts.running += 1;
+        counts.last_running = Some(Instant::now());
+    }
+
+    pub(super) fn note_recorded(&self) {
+        self.counts().recorded += 1;
     }
 
     /// A node is usable while it is Ready and untainted.
@@ -75,8 +84,10 @@ impl Fleet {
         self.counts().bound.len()
     }
 
-    pub(super) fn last_bound(&self) -> Option<Instant> {
-        self.counts().last_bound
+    /// When the last Pod was bound and when the last was Running, once so many run and have their Events.
+    pub(super) fn finished(&self, pods: usize) -> Option<[Instant; 2]> {
+        let counts = self.counts();
+        (counts.running.min(counts.recorded) >= pods).then_some([counts.last_bound?, counts.last_running?])
     }
 
     pub(super) fn running(&self) -> usize {

@@ -13,7 +13,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use tokio::{
     runtime::Handle,
-    sync::{mpsc, watch},
+    sync::{Mutex, mpsc, watch},
     time::{Instant, sleep, timeout},
 };
 use trellis_proto::client::ClusterContext;
@@ -144,35 +144,43 @@ impl Heartbeat {
 /// Names and UIDs.
 type PodQueue = mpsc::Receiver<(String, String)>;
 
-/// One at a time, as the kubelet's status manager does. It never gives up; the run's deadline comes first.
+/// One at a time, as the kubelet's status manager does. A status does not wait for the Pod's Events.
 async fn write_statuses(client: Client, node: usize, mut queued: PodQueue, fleet: Arc<Fleet>) {
-    let mut indexes = HashMap::new();
+    let (mut indexes, event_turn) = (HashMap::new(), Arc::new(Mutex::new(())));
     while let Some((name, uid)) = queued.recv().await {
         let (path, next) = (format!("pods/{name}/status"), indexes.len() as u32);
-        let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid});
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid});
         let index = *indexes.entry(name).or_insert(next);
-        let mut calls = Vec::new();
         if index == next {
             let token = json!({"spec": {"expirationSeconds": 3607, "boundObjectRef": pod}});
-            calls.push((Method::POST, "serviceaccounts/default/token", token));
-            pod["namespace"] = json!("default");
-            for (reason, message) in fleet::START_EVENTS {
-                let event = json!({"metadata": {"generateName": format!("{uid}-")}, "involvedObject": pod, "count": 1,
-                    "type": "Normal", "reason": reason, "message": message, "firstTimestamp": fleet::now(),
-                    "lastTimestamp": fleet::now(), "source": {"component": "kubelet", "host": fleet::node_name(node)}});
-                calls.push((Method::POST, "events", event));
-            }
+            write(&client, Method::POST, "serviceaccounts/default/token", token).await;
+            tokio::spawn(record_start(client.clone(), node, pod, Arc::clone(&event_turn), Arc::clone(&fleet)));
         }
-        calls.push((Method::PATCH, &path, json!({"status": fleet::running_status(node, index)})));
-        for (method, path, body) in calls {
-            let path = format!("/api/v1/namespaces/default/{path}");
-            while client.send(0, method.clone(), &path, body.to_string()).await.is_err() {
-                sleep(POD_SYNC_PERIOD).await;
-            }
-        }
+        write(&client, Method::PATCH, &path, json!({"status": fleet::running_status(node, index)})).await;
         if index == next {
             fleet.note_running();
         }
+    }
+}
+
+/// A node sends one Event at a time.
+async fn record_start(client: Client, node: usize, mut pod: Value, turn: Arc<Mutex<()>>, fleet: Arc<Fleet>) {
+    let _turn = turn.lock().await;
+    pod["namespace"] = json!("default");
+    for (reason, message) in fleet::START_EVENTS {
+        let event = json!({"metadata": {"generateName": pod["uid"]}, "involvedObject": pod, "count": 1,
+            "type": "Normal", "reason": reason, "message": message, "firstTimestamp": fleet::now(),
+            "lastTimestamp": fleet::now(), "source": {"component": "kubelet", "host": fleet::node_name(node)}});
+        write(&client, Method::POST, "events", event).await;
+    }
+    fleet.note_recorded();
+}
+
+/// Never gives up; the run's deadline comes first.
+async fn write(client: &Client, method: Method, path: &str, body: Value) {
+    let path = format!("/api/v1/namespaces/default/{path}");
+    while client.send(0, method.clone(), &path, body.to_string()).await.is_err() {
+        sleep(POD_SYNC_PERIOD).await;
     }
 }
 

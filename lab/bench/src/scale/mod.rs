@@ -101,6 +101,10 @@ struct Measured {
     join_seconds: f64,
     /// From the first object's creation until every node has seen its Pods.
     bound_seconds: f64,
+    /// From then until the last Pod's status says Running.
+    running_seconds: f64,
+    /// Of replication, until the last Event is stored. Members before 0.8 do not count them.
+    rounds: Option<f64>,
     /// Nodes that stopped being Ready at any time.
     not_ready: usize,
     /// Of all control-plane processes, once every Pod is Running.
@@ -196,8 +200,8 @@ fn measure(
 /// A large run takes minutes, so its result is shown at once.
 fn outcome(result: &Result<Measured>) -> String {
     match result {
-        Ok(Measured { bound_seconds, megabytes, not_ready, .. }) => {
-            format!("all Pods bound after {bound_seconds:.1} s, {megabytes:.0} MB, {not_ready} nodes went NotReady")
+        Ok(Measured { running_seconds, megabytes, not_ready, .. }) => {
+            format!("all Pods Running after {running_seconds:.1} s, {megabytes:.0} MB, {not_ready} nodes went NotReady")
         }
         Err(error) => error.to_string(),
     }
@@ -205,11 +209,13 @@ fn outcome(result: &Result<Measured>) -> String {
 
 fn add_figures(report: &mut Report, workload: Workload, ours: &[Measured], theirs: &[Measured]) {
     let values = |run: &Measured| {
-        [workload.pods() as f64 / run.bound_seconds, run.megabytes, run.not_ready as f64, run.join_seconds]
+        let [running, bound] = [run.running_seconds, run.bound_seconds].map(|time| workload.pods() as f64 / time);
+        [running, bound, run.megabytes, run.not_ready as f64, run.join_seconds]
     };
     let (median, worst) = (0.5, 1.0);
     let rows = [
-        ("Pods bound", "/s", Aim::RatioAtLeast(30.0), median),
+        ("Pods Running", "/s", Aim::RatioAtLeast(30.0), median),
+        ("Pods bound", "/s", Aim::None, median),
         ("control plane PSS", "MB", Aim::RatioAtMost(0.2), median),
         ("nodes that went NotReady", "", Aim::AtMost(0.0), worst),
         ("all nodes joined", "s", Aim::None, median),
@@ -239,6 +245,8 @@ fn add_figures(report: &mut Report, workload: Workload, ours: &[Measured], their
         members.map(|(elections, cpu)| (elections as f64, cpu * 1e3 / workload.pods() as f64)).unzip();
     report.add(Figure::limit(name("elections"), "", elections, Aim::AtMost(0.0)).at(worst));
     report.add(Figure::plain(name("members' CPU per Pod"), "ms", cpu_millis));
+    let rounds = ours.iter().filter_map(|run| Some(run.rounds? / workload.pods() as f64));
+    report.add(Figure::plain(name("rounds of replication per Pod"), "", rounds.collect()));
 }
 
 /// `None` unless the survey has examined everything.
@@ -260,7 +268,7 @@ fn growth(report: &mut Report, (small, before): (Workload, &[Measured]), (large,
         let small_median = percentile(&before.iter().map(value).collect::<Vec<_>>(), 0.5);
         after.iter().map(|run| value(run) / small_median).collect()
     };
-    for (what, factors) in [("time", factors(|run| run.bound_seconds)), ("memory", factors(|run| run.megabytes))] {
+    for (what, factors) in [("time", factors(|run| run.running_seconds)), ("memory", factors(|run| run.megabytes))] {
         let name = format!("{}, {what} relative to {} nodes", large.name(), small.nodes);
         report.add(Figure::limit(name, "x", factors, aim));
     }
@@ -294,12 +302,14 @@ impl<'a> Run<'a> {
         let cluster =
             node::Cluster { admin, context, heartbeats: heartbeats.handle().clone(), all_pods, feature_level };
         let join_seconds = self.join(|number| node::start(&cluster, number, &self.fleet))?;
-        let cpu_before = memory::cpu_seconds_of_members(lab);
-        let bound_seconds = self.schedule(&client)?;
+        let (rounds_before, cpu_before) = (self.rounds(&client), memory::cpu_seconds_of_members(lab));
+        let [bound_seconds, running_seconds] = self.schedule(&client)?;
         let cpu_seconds = memory::cpu_seconds_of_members(lab) - cpu_before;
         Ok(Measured {
             join_seconds,
             bound_seconds,
+            running_seconds,
+            rounds: self.rounds(&client).zip(rounds_before).map(|(after, before)| after - before),
             megabytes: memory::of_members(lab).iter().sum(),
             members: Some((api.status()?.term.saturating_sub(term), cpu_seconds)),
             not_ready: self.fleet.not_ready(),
@@ -316,16 +326,28 @@ impl<'a> Run<'a> {
         let heartbeats = load::runtime()?;
         let join_seconds =
             self.join(|number| kubelet::start(&cluster.context, heartbeats.handle(), number, &self.fleet))?;
-        let bound_seconds = self.schedule(&client)?;
+        let [bound_seconds, running_seconds] = self.schedule(&client)?;
         let megabytes = cluster.memory().iter().sum::<f64>() + cluster.controller_memory();
         Ok(Measured {
             join_seconds,
             bound_seconds,
+            running_seconds,
+            rounds: None,
             megabytes,
             not_ready: self.fleet.not_ready(),
             members: None,
             why_seconds: None,
         })
+    }
+
+    /// The sum over the three members, to which the client's first connections go.
+    fn rounds(&self, client: &Client) -> Option<f64> {
+        let of_member = |member| {
+            let metrics = self.runtime.block_on(client.send(member, Method::GET, "/metrics", String::new())).ok()?;
+            let mut lines = std::str::from_utf8(&metrics).ok()?.lines();
+            lines.find_map(|line| line.strip_prefix("trellis_raft_rounds_total "))?.parse::<f64>().ok()
+        };
+        (0..3).map(of_member).sum()
     }
 
     /// Waits for the API, and starts following the Nodes.
@@ -351,16 +373,17 @@ impl<'a> Run<'a> {
         Ok(begin.elapsed().as_secs_f64())
     }
 
-    /// The same requests for both systems. Returns the seconds until every Pod was bound.
-    fn schedule(&self, client: &Client) -> Result<f64> {
+    /// The same requests for both systems. Returns the seconds until every Pod was bound, and Running.
+    fn schedule(&self, client: &Client) -> Result<[f64; 2]> {
         let (begin, objects) = (Instant::now(), self.workload.objects());
         let create = |number: usize| {
             let (path, object) = &objects[number];
             async move { client.send(number, Method::POST, path, object.to_string()).await.map(drop) }
         };
         self.step("creating the workload", load::each(0..objects.len(), CREATES_AT_ONCE, create))?;
-        self.step("starting Pods", self.until(|| self.fleet.running() >= self.workload.pods()))?;
-        Ok(self.fleet.last_bound().map_or(0.0, |last| (last - begin).as_secs_f64()))
+        let finished = || self.fleet.finished(self.workload.pods());
+        self.step("starting Pods", self.until(|| finished().is_some()))?;
+        Ok(finished().unwrap_or([begin; 2]).map(|last| (last - begin).as_secs_f64()))
     }
 
     async fn until(&self, done: impl Fn() -> bool) -> Result<()> {

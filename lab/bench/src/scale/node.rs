@@ -109,7 +109,7 @@ pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) 
         }
         let (pods, counted, status) = (Arc::clone(&pods), Arc::clone(&fleet), fleet::running_status(number, started));
         started += 1;
-        fleet.spawn(async move { pods.start(pod, status).await.map(|()| counted.note_running()) });
+        fleet.spawn(async move { pods.start(pod, status, &counted).await.map(|()| counted.note_recorded()) });
     });
     Ok(())
 }
@@ -123,7 +123,7 @@ struct Pods {
 
 impl Pods {
     /// Returns when the status and the Events are stored. Like an agent, it does not give up on a status.
-    async fn start(&self, mut pod: Pod, status: Value) -> Result<(), String> {
+    async fn start(&self, mut pod: Pod, status: Value, fleet: &Fleet) -> Result<(), String> {
         let _permit = POD_STARTS.acquire().await;
         let source = pod.spec.iter().flat_map(tokens_of).next().ok_or("a Pod has no token volume")?;
         request_token(&self.agent, &pod, source, CALL_LIMIT).await.map_err(text)?;
@@ -144,6 +144,7 @@ impl Pods {
             tokio::time::sleep(RETRY_DELAY).await;
             pod.metadata = get::<Pod>(&self.agent, &key).await.map_or(pod.metadata, |fresh| fresh.metadata);
         }
+        fleet.note_running();
         while self.recorder.has_backlog() {
             tokio::time::sleep(RETRY_DELAY).await;
         }
