@@ -47,11 +47,12 @@ use std::{
     env,
     path::{Path, PathBuf},
     process::Command,
-    sync::{Arc, mpsc},
+    sync::Arc,
     thread,
     time::Duration,
 };
 
+use trellis_lab_chaos::interrupt;
 use trellis_lab_core::{
     Error, Result, backend, cgroup, cluster, fault, http, layout, lifecycle, netlink, netns, node, outside, peer,
     programs, progress, topology, wait, workload,
@@ -180,6 +181,7 @@ pub fn run(exe: PathBuf, programs: &Programs, request: &Request) -> Result<()> {
     let mut report = Report::new(Provenance::collect(programs, options)?);
     report.begin_group(STARTUP);
     let progress = Arc::new(Progress::new());
+    interrupt::watch()?;
     lab.create()?;
     programs.gather(lab.bin_dir())?;
     let measured = up::bring_up(&lab, lab.layout(), &progress).and_then(|()| {
@@ -212,8 +214,8 @@ fn check_selection(only: &[String]) -> Result<()> {
     }
 }
 
-/// Runs each group on a thread of its own, which is abandoned at the deadline. That ends the run, because the group
-/// would disturb the next.
+/// Runs each group on a thread of its own, which is abandoned at the deadline or on a signal. That ends the run,
+/// because the group would disturb the next.
 fn measure(
     lab: &Namespaces,
     exe: &Path,
@@ -229,19 +231,21 @@ fn measure(
     for &(name, group) in GROUPS.iter().filter(|(name, _)| wanted(name)) {
         progress.done(&format!("measuring {name}"));
         report.begin_group(name);
-        let (done, result) = mpsc::channel();
         let (lab, api, shown, mut figures) = (lab.clone(), Arc::clone(&api), Arc::clone(progress), report.clone());
         let (exe, programs, asked) = (exe.to_owned(), programs.clone(), request.clone());
-        thread::spawn(move || {
+        let worker = thread::spawn(move || {
             let (report, request) = (&mut figures, &asked);
             let mut bench =
                 Bench { lab: &lab, api: &api, progress: &shown, report, request, exe: &exe, programs: &programs };
             let measured = group(&mut bench);
-            drop(done.send((figures, measured)));
+            (figures, measured)
         });
         let deadline = request.deadline + if name == CHURN { request.churn_duration } else { Duration::ZERO };
-        let Ok((figures, measured)) = result.recv_timeout(deadline) else {
-            let why = format!("it did not finish within {} s", deadline.as_secs());
+        let waited = wait::until_true(name, deadline, || worker.is_finished() || interrupt::received());
+        let finished = (waited.is_ok() && !interrupt::received()).then(|| worker.join());
+        let Some(Ok((figures, measured))) = finished else {
+            let late = format!("it did not finish within {} s", deadline.as_secs());
+            let why = if interrupt::received() { "interrupted".to_owned() } else { late };
             report.missing(name, &why);
             return Err(Error::Format { what: format!("the group {name}"), why });
         };
@@ -249,7 +253,11 @@ fn measure(
         // One group's failure leaves the others' figures standing.
         if let Err(error) = measured {
             report.failed(name, &error);
-            progress.done(&format!("{name} could not be measured: {error}"));
+        }
+        progress.done(&format!("measured {name}\n{}", report.group_table()));
+        // A pipe takes only the final report.
+        if request.output.is_file() || !request.output.exists() {
+            output::write(&request.output, report)?;
         }
     }
     report.finish();

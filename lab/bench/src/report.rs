@@ -235,6 +235,14 @@ impl Report {
             .map_err(|e| Error::Format { what: "the report".to_owned(), why: e.to_string() })
     }
 
+    /// The table of the group that is being measured.
+    pub(crate) fn group_table(&self) -> String {
+        let mut own = self.clone();
+        own.figures.retain(|figure| figure.group == self.group);
+        own.missing.retain(|missing| missing.group == self.group);
+        own.table()
+    }
+
     /// The table for a person.
     #[must_use]
     pub fn table(&self) -> String {

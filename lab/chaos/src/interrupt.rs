@@ -16,7 +16,7 @@ static RECEIVED: AtomicBool = AtomicBool::new(false);
 static WATCHING: Mutex<bool> = Mutex::new(false);
 
 /// From now on the signals no longer end the process. Further calls do nothing.
-pub(crate) fn watch() -> Result<()> {
+pub fn watch() -> Result<()> {
     let mut watching = WATCHING.lock().unwrap_or_else(PoisonError::into_inner);
     if *watching {
         return Ok(());
@@ -36,7 +36,8 @@ pub(crate) fn watch() -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn received() -> bool {
+/// Whether one of the signals has arrived since [`watch`].
+pub fn received() -> bool {
     RECEIVED.load(Ordering::Relaxed)
 }
 

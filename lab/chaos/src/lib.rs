@@ -23,7 +23,7 @@ mod fixture_tests;
 mod host;
 mod host_paths;
 mod ingress;
-mod interrupt;
+pub mod interrupt;
 pub mod judge;
 mod members;
 mod mesh;
