@@ -352,7 +352,7 @@ impl Up {
 #[derive(ClapArgs, Debug)]
 pub struct Bench {
     /// Run only the groups whose name contains this (repeatable): memory, idle, memory-with-pods, data-checker,
-    /// data-clients, single-node, kubelet, churn, leader-memory, earlier-release, rest-api, webhook, nomad,
+    /// data-clients, single-node, kubelet, in-use, churn, leader-memory, earlier-release, rest-api, webhook, nomad,
     /// manifest-check, pod-creates, unary-writes, api-writes, pod-start,
     /// pod-start-beside-podman, job-beside-podman, pod-network, vxlan-throughput, service-throughput, dns,
     /// service-scale, flow-recording, volume-move, backup, image-pull, snapshot, leader-failover, node-failover,

@@ -59,7 +59,7 @@ fn packets_sent(net_dev: &str) -> Option<f64> {
     counters.split_whitespace().nth(9)?.parse().ok()
 }
 
-fn bytes_written(pid: &str) -> Option<f64> {
+pub(super) fn bytes_written(pid: &str) -> Option<f64> {
     let counters = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
     counters.lines().find_map(|line| line.strip_prefix("write_bytes:"))?.trim().parse().ok()
 }

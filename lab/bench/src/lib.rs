@@ -18,6 +18,7 @@ mod failover;
 mod flows;
 mod idle;
 mod images;
+pub mod in_use;
 mod job;
 mod kubelet;
 mod load;
@@ -136,6 +137,7 @@ const GROUPS: &[Group] = &[
     ("manifest-check", check::run),
     ("single-node", memory::single_node),
     ("kubelet", kubelet::run),
+    ("in-use", in_use::run),
     ("churn", churn::run),
     ("leader-memory", rest::leader_memory),
     ("earlier-release", releases::run),

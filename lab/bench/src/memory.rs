@@ -156,12 +156,6 @@ pub(super) fn baseline(lab: &Namespaces) -> Result<f64> {
     if megabytes > 0.0 { Ok(megabytes) } else { Err(Error::Topology("no daemon was found".to_owned())) }
 }
 
-/// The PSS of all agents, netds and shims together, in megabytes.
-pub(super) fn of_node_daemons(lab: &Namespaces) -> f64 {
-    let all = pss_megabytes(lab);
-    [AGENT, NETD, SHIM].into_iter().flat_map(|name| all.of(name)).sum()
-}
-
 pub(super) fn has_shims(lab: &Namespaces) -> bool {
     daemons(lab).iter().any(|daemon| daemon.name == SHIM)
 }
@@ -190,10 +184,19 @@ fn rollup_megabytes(pid: impl std::fmt::Display, field: &str) -> Option<f64> {
 
 /// The CPU time of a process so far.
 pub(super) fn cpu_seconds(pid: &str) -> Option<f64> {
+    cpu_fields(pid, 2)
+}
+
+/// Also that of its children that have ended.
+pub(super) fn cpu_seconds_with_children(pid: &str) -> Option<f64> {
+    cpu_fields(pid, 4)
+}
+
+fn cpu_fields(pid: &str, count: usize) -> Option<f64> {
     /// `USER_HZ`
     const TICKS_PER_SECOND: f64 = 100.0;
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let user_and_system = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
+    let user_and_system = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(count);
     Some(user_and_system.filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / TICKS_PER_SECOND)
 }
 

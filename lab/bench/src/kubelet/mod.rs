@@ -1,4 +1,4 @@
-//! Pod starts and memory of one node, compared with a kubelet and containerd. Both get the same Pods, in turn.
+//! Pod starts on one node, compared with a kubelet and containerd. Both get the same Pods, in turn.
 
 mod node;
 
@@ -22,9 +22,8 @@ const AT_ONCE: usize = 50;
 const AT_ONCE_ROUNDS: usize = 3;
 /// The kubelet lists its containers once in this period, and a start ends with such a list.
 const RELIST_PERIOD: Duration = Duration::from_secs(1);
-/// After a start, both sides write Events and statuses, and return memory.
+/// After a start, both sides write Events and statuses.
 const AFTERMATH: Duration = Duration::from_secs(6);
-const MEMORY_AIM: Aim = Aim::RatioAtMost(1.0 / 7.0);
 
 /// The samples of Trellis and of the kubelet.
 #[derive(Default)]
@@ -50,8 +49,6 @@ fn compare(bench: &mut Bench<'_>, lab: &Namespaces) -> Result<()> {
     workload::provide(lab.layout(), lab.bin_dir())?;
     let (api, mut client) = (Api::open(&lab.layout().contexts())?, Client::open(lab)?);
     thread::sleep(memory::SETTLE);
-    let idle = Samples { ours: vec![memory::of_node_daemons(lab)], theirs: vec![kubelet.memory()?] };
-    bench.report.add(idle.figure("PSS of a node's daemons, idle", "MB", MEMORY_AIM));
 
     // The first start reads the programs and the image from disk.
     client.start_pods(&named("first", 1))?;
@@ -71,22 +68,19 @@ fn compare(bench: &mut Bench<'_>, lab: &Namespaces) -> Result<()> {
     pods::stop_all(lab, &api)?;
     kubelet.remove_pods()?;
 
-    let (mut bursts, mut loaded, rounds) = (Samples::default(), Samples::default(), bench.rounds(AT_ONCE_ROUNDS));
+    let (mut bursts, rounds) = (Samples::default(), bench.rounds(AT_ONCE_ROUNDS));
     for round in 0..rounds {
         bench.progress.now(&format!("{AT_ONCE} Pods on each side, round {} of {rounds}", round + 1));
         let burst = named(&format!("burst{round}"), AT_ONCE);
         bursts.ours.push(client.start_pods(&burst)?);
         thread::sleep(AFTERMATH);
-        loaded.ours.push(memory::of_node_daemons(lab));
         pods::stop_all(lab, &api)?;
 
         bursts.theirs.push(kubelet.start_pods(&burst)?);
         thread::sleep(AFTERMATH);
-        loaded.theirs.push(kubelet.memory()?);
         kubelet.remove_pods()?;
     }
     bench.report.add(bursts.figure(format!("{AT_ONCE} Pods at once, all Running"), "s", Aim::RatioAtMost(1.0 / 8.0)));
-    bench.report.add(loaded.figure(format!("PSS of a node's daemons, {AT_ONCE} Pods"), "MB", MEMORY_AIM));
     Ok(())
 }
 

@@ -20,7 +20,7 @@ use crate::{
     Error, Result,
     backend::Namespaces,
     cgroup::{self, CgroupDir},
-    memory, peer, run_command,
+    peer, run_command,
     starts::{self, LIMIT},
     wait,
     workload::{
@@ -42,7 +42,8 @@ exec kubectl proxy --unix-socket "$0" >&2
 const PODS: &str = "/api/v1/namespaces/default/pods";
 /// The kernel's names of the processes.
 const SHIM: &str = "containerd-shim";
-const DAEMONS: [&str; 3] = ["kubelet", "containerd", "kube-proxy"];
+/// `bash` is the first process of their PID namespace.
+const DAEMONS: &str = "etcd kube-apiserver kube-controller kube-scheduler kubelet containerd kube-proxy bash";
 
 /// Stopped when dropped.
 pub(crate) struct Kubelet {
@@ -80,6 +81,7 @@ impl Kubelet {
         let log = fs::File::create(&log_path).map_err(Error::io("create the kubelet's log"))?;
         let (mut command, cgroups) = peer::command(lab, lab_exe, "kubelet.k0", &script.to_string_lossy())?;
         command.args(["sh", "-c", COMMAND]).arg(&socket).env("TMPDIR", &directory);
+        command.env("KUBE_ETCD_DIR", directory.join("kubelet-etcd"));
         let spawned = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn();
         let mut kubelet = Self { script: spawned.map_err(Error::io("start the kubelet"))?, cgroups, socket };
 
@@ -119,7 +121,7 @@ impl Kubelet {
         let mut events = watch()?;
         let begin = Instant::now();
         thread::scope(|scope| {
-            let create = |pod: &Value| self.send("POST", PODS, &pod.to_string());
+            let create = |pod: &Value| self.send("POST", PODS, &pod.to_string()).map(drop);
             let creates: Vec<_> = pods.iter().map(|pod| scope.spawn(move || create(pod))).collect();
             let join = |create: thread::ScopedJoinHandle<'_, _>| {
                 create.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -151,17 +153,17 @@ impl Kubelet {
         wait::until_true("the kubelet's Pods to stop", LIMIT, || self.processes(SHIM).is_empty())
     }
 
-    /// The PSS of the kubelet, containerd, kube-proxy and the shims, in megabytes.
-    pub(crate) fn memory(&self) -> Result<f64> {
+    /// The process IDs of the control plane, the node's daemons and the shims.
+    pub(crate) fn daemons(&self) -> Result<Vec<String>> {
         let mut pids = self.processes(SHIM);
-        for daemon in DAEMONS {
+        for daemon in DAEMONS.split(' ') {
             let found = self.processes(daemon);
             if found.is_empty() {
-                return Err(Error::Format { what: "measuring memory".to_owned(), why: format!("{daemon} has ended") });
+                return Err(Error::format(daemon, "it has ended"));
             }
             pids.extend(found);
         }
-        Ok(pids.into_iter().filter_map(memory::pss_of).sum())
+        Ok(pids.iter().map(i32::to_string).collect())
     }
 
     /// A process in the node's network namespace.
@@ -176,9 +178,10 @@ impl Kubelet {
         cgroup::processes(&self.cgroups).into_iter().filter(has_name).collect()
     }
 
-    fn send(&self, method: &str, path: &str, body: &str) -> Result<()> {
-        let read = io::copy(&mut self.open(method, path, body)?, &mut io::sink());
-        read.map(drop).map_err(Error::io(format!("{method} {path}")))
+    pub(crate) fn send(&self, method: &str, path: &str, body: &str) -> Result<Vec<u8>> {
+        let mut response = Vec::new();
+        self.open(method, path, body)?.read_to_end(&mut response).map_err(Error::io(format!("{method} {path}")))?;
+        Ok(response)
     }
 
     /// Returns the body of a successful response. HTTP/1.0 has no chunks, so a watch is a stream of lines.
@@ -186,8 +189,9 @@ impl Kubelet {
         let exchange = || {
             let mut stream = UnixStream::connect(&self.socket)?;
             stream.set_read_timeout(Some(LIMIT))?;
+            let format = if method == "PATCH" { "merge-patch+json" } else { "json" };
             let headers =
-                format!("Host: localhost\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
+                format!("Host: localhost\r\nContent-Type: application/{format}\r\nContent-Length: {}", body.len());
             stream.write_all(format!("{method} {path} HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes())?;
             let (mut response, mut head) = (BufReader::new(stream), String::new());
             while !head.ends_with("\r\n\r\n") && response.read_line(&mut head)? > 0 {}

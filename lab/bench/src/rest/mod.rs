@@ -34,7 +34,7 @@ const CONNECTIONS: usize = 6;
 pub(super) const START_LIMIT: Duration = Duration::from_secs(300);
 pub(super) const PATH: &str = "/api/v1/namespaces/default/pods";
 
-fn failed(why: String) -> Error {
+pub(super) fn failed(why: String) -> Error {
     Error::Format { what: "a REST request".to_owned(), why }
 }
 

@@ -77,6 +77,7 @@ mod shared_images;
 mod simulated_node;
 mod sites;
 mod slice;
+mod small_node;
 mod spare_images;
 mod storage;
 mod streams;
@@ -105,6 +106,7 @@ pub use upgrade::SCENARIOS as UPGRADE;
 /// The modules that list their own scenarios: those of `make test`, and those of `make test-long`.
 const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (&[], simulated_node::LONG),
+    (&[], small_node::LONG),
     // Early, so that its group does not end with one lab running alone.
     (chaos_context::SCENARIOS, &[]),
     (addons::SCENARIOS, &[]),
