@@ -159,7 +159,7 @@ pub enum Command {
         #[arg(value_name = "DURATION")]
         by: String,
     },
-    /// Undo partitions, loss and delay
+    /// Undo partitions, loss and delay, and the timing settings of a killed chaos test
     #[command(after_help = "Example:\n  trellis-lab heal")]
     Heal,
     /// Run a command on a node
