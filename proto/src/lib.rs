@@ -42,8 +42,8 @@ pub const POLICY_PEERS_METADATA: &str = "trellis-policy-peers";
 pub const AVAILABLE_INODES_METADATA: &str = "trellis-available-inodes";
 /// Metadata of the reply to `NodeVolumes.Measure`. Volumes with the same number share their available space.
 pub const DEVICE_METADATA: &str = "trellis-device";
-/// Request metadata of `Cluster.Status`: also commit a write that changes nothing. If it fails, the reply has this key
-/// once for the error and once for each known cause.
+/// Request metadata of `Cluster.Status`: also commit a write that changes nothing. The reply has this key once for
+/// its error, if any, and once for each member, link or disk that is known to be in the way.
 pub const TEST_WRITE_METADATA: &str = "trellis-test-write-bin";
 /// Request metadata of `ImageCatalog.Withdraw`: the one full name to withdraw, instead of all names of the image.
 pub const IMAGE_NAME_METADATA: &str = "trellis-image-name";

@@ -38,30 +38,37 @@ pub struct Args {
 /// Prints the diagnosis. Finding a problem is not a failure.
 pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let session = Session::open(global);
-    if !args.all_namespaces {
-        cluster::warn_if_nothing_commits(&session).await;
+    let problems = if args.all_namespaces { Vec::new() } else { cluster::write_problems(&session).await };
+    let outcome = diagnose(&session, &args).await;
+    if !problems.is_empty() {
+        eprintln!("Warning: the control plane has a problem, so the objects' status may be out of date:");
+        eprintln!("  {}", problems.join("\n  "));
     }
+    outcome
+}
+
+async fn diagnose(session: &Session, args: &Args) -> Result<(), CliError> {
     if args.object.is_empty() {
-        return print(&args, &survey(&session, args.all_namespaces).await?);
+        return print(args, &survey(session, args.all_namespaces).await?);
     }
     if let [word] = &args.object[..]
         && word.contains("://")
     {
         let url = word.parse::<Url>().map_err(|error| CliError::Usage(error.to_string()))?;
         let report = Box::pin(trellis_diagnose::examine_url(session.conn()?, &session.namespace, &url)).await;
-        return print(&args, &report.map_err(failure)?);
+        return print(args, &report.map_err(failure)?);
     }
     if let [name] = &args.object[..]
         && !name.contains('/')
     {
-        return by_name(&session, &args, name).await;
+        return by_name(session, args, name).await;
     }
     let (kind, name) = match &target::parse(session.kinds().await?, &args.object)?[..] {
         [target::Target { kind, name: Some(name), .. }] => (*kind, name.clone()),
         _ => return Err(CliError::Usage("name one object, such as deployment/web".into())),
     };
     let object = session.get(kind, &session.namespace, &name).await?;
-    print(&args, &examine(&session, kind, &object).await?)
+    print(args, &examine(session, kind, &object).await?)
 }
 
 /// Whether the kind is completed, and searched for a name without a kind.

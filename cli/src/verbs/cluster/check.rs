@@ -72,12 +72,11 @@ async fn test_write(chan: Chan) -> Result<Vec<String>, Status> {
     Ok(problems.map(|text| output::escaped(&String::from_utf8_lossy(&text))).collect())
 }
 
-/// Nothing changes while no write commits, which explains any symptom. It asks one member, once.
-pub async fn warn_if_nothing_commits(session: &Session) {
-    let Ok(conn) = session.conn() else { return };
-    if let Ok(Ok(problems)) = tokio::time::timeout(TEST_WRITE_TIMEOUT, test_write(conn.chan())).await {
-        problems.iter().for_each(|problem| eprintln!("Warning: {problem}"));
-    }
+/// Why writes do not commit, or may stop doing so. It asks one member, once.
+pub async fn write_problems(session: &Session) -> Vec<String> {
+    let Ok(conn) = session.conn() else { return Vec::new() };
+    let answer = tokio::time::timeout(TEST_WRITE_TIMEOUT, test_write(conn.chan())).await;
+    answer.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// A set, because a member's certificate is also in its Node.

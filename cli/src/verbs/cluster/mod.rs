@@ -30,7 +30,7 @@ mod staging;
 mod support_bundle;
 pub(super) mod upgrade;
 
-pub(super) use self::check::{member_problems, warn_if_nothing_commits};
+pub(super) use self::check::{member_problems, write_problems};
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -6,7 +6,7 @@ use serde::de::IgnoredAny;
 use crate::{Command, Key, Op, Stored};
 
 /// An update may add this much to an object: enough for a status, a taint or a finalizer.
-const MAX_GROWTH_BYTES: usize = 8 << 10;
+pub(super) const MAX_GROWTH_BYTES: usize = 8 << 10;
 
 /// How much a write is needed to recover from a full disk, in rising order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -28,6 +28,8 @@ use crate::{Command, Outcome};
 /// clients turn to others: an election is over by then, or more than one failed.
 const CUT_OFF_ELECTIONS: u32 = 4;
 
+pub(super) const LEADER_CHANGED: &str = "the leader is changing";
+
 /// Why a command has no outcome (yet).
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum Unanswered {
@@ -88,8 +90,8 @@ impl Inner {
                     written.next_index = written.next_index.max(done.log_id.index + 1);
                     Ok(done.response)
                 }
-                Ok(Err(ClientWriteError::ForwardToLeader(e))) => Err(Unanswered::NotTaken(e.to_string())),
-                Ok(Err(e)) => Err(Unanswered::Unknown(e.to_string())),
+                Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(Unanswered::NotTaken(LEADER_CHANGED.into())),
+                Ok(Err(_)) => Err(Unanswered::Unknown(LEADER_CHANGED.into())),
                 Err(fatal) => Err(Unanswered::Unknown(fatal.to_string())),
             });
         }
@@ -106,8 +108,10 @@ impl Inner {
     pub(super) async fn read_index_as_leader(&self) -> Result<u64, Status> {
         match self.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _)) => Ok(read.index() + 1),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(e))) => Err(wire::not_leader(e)),
-            Err(RaftError::APIError(e)) => Err(Status::unavailable(e.to_string())),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
+                Err(wire::not_leader(LEADER_CHANGED))
+            }
+            Err(RaftError::APIError(_)) => Err(Status::unavailable("too few members confirmed the leader")),
             Err(RaftError::Fatal(e)) => Err(Status::unavailable(format!("this member has stopped: {e}"))),
         }
     }
@@ -161,11 +165,7 @@ impl Inner {
         if let Some(silent) = self.cut_off() {
             return Err(wire::not_leader(self.cut_off_text(silent)));
         }
-        let leadership = self.leadership.borrow();
-        if leadership.is_leader {
-            return Ok(());
-        }
-        Err(wire::not_leader(format!("member {} follows {:?}", self.id, leadership.leader_id)))
+        if self.leadership.borrow().is_leader { Ok(()) } else { Err(wire::not_leader(LEADER_CHANGED)) }
     }
 }
 

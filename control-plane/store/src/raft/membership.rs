@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::error::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, LogIdOptionExt, ServerState};
 use tokio::time::Instant;
 use trellis_proto::patience::stretched;
 
 use super::config::TypeConfig;
 use super::consensus::Inner;
+use super::leader::LEADER_CHANGED;
 use super::types::{LeaderError, Member, MemberError};
 use super::version;
 
@@ -37,11 +38,8 @@ type WriteError = RaftError<TypeConfig, ClientWriteError<TypeConfig>>;
 
 fn map(error: WriteError) -> MemberError {
     match error {
-        RaftError::APIError(ClientWriteError::ChangeMembershipError(e)) => match e {
-            ChangeMembershipError::InProgress(e) => MemberError::Busy(e.to_string()),
-            other => MemberError::Busy(other.to_string()),
-        },
-        RaftError::APIError(other) => lost(other),
+        RaftError::APIError(ClientWriteError::ChangeMembershipError(e)) => MemberError::Busy(e.to_string()),
+        RaftError::APIError(_) => lost(LEADER_CHANGED),
         RaftError::Fatal(e) => LeaderError::Stopped(e.to_string()).into(),
     }
 }
@@ -71,7 +69,7 @@ fn unknown(inner: &Inner, id: u64) -> MemberError {
 /// Waits until no other change is under way.
 async fn turn(inner: &Inner) -> Result<tokio::sync::MutexGuard<'_, ()>, MemberError> {
     let turn = tokio::time::timeout(WAIT_FOR_OTHERS, inner.changing.lock()).await;
-    turn.map_err(|_| MemberError::Busy(format!("it has not ended within {WAIT_FOR_OTHERS:?}")))
+    turn.map_err(|_| MemberError::Busy("another change is in progress; try again when it is done".to_owned()))
 }
 
 /// A change of voters is under way: until it is done, the old ones and the new ones each need their majority.
@@ -241,14 +239,18 @@ pub(super) async fn remove(inner: &Inner, id: u64) -> Result<(), MemberError> {
     }
     let until = Instant::now() + WAIT_FOR_OTHERS;
     // One that answers, and has not the log, would hold up every write from then on.
-    while remaining.iter().filter(|v| answers(inner, **v) && keeps_up(inner, **v)).count() < needed {
+    let links = &inner.peers.links;
+    let is_usable = |voter: &u64| answers(inner, *voter) && keeps_up(inner, *voter) && links.bad_link(*voter).is_none();
+    while remaining.iter().filter(|voter| is_usable(voter)).count() < needed {
         if Instant::now() >= until {
-            return Err(MemberError::Busy("another member is still catching up with the log: try again".into()));
+            let bad_link = remaining.iter().find_map(|voter| links.bad_link(*voter));
+            let lags = || "another member is still catching up with the log: try again".to_owned();
+            return Err(MemberError::Busy(bad_link.unwrap_or_else(lags)));
         }
         tokio::time::sleep(LOOK).await;
     }
     if id == inner.id {
-        let to = remaining.iter().copied().find(|v| answers(inner, *v)).unwrap_or(remaining[0]);
+        let to = remaining.iter().copied().find(is_usable).unwrap_or(remaining[0]);
         hand_over(inner, to).await?;
         return Err(lost("this member was the leader and has handed over to remove itself"));
     }
@@ -306,6 +308,9 @@ pub(super) async fn transfer(inner: &Inner, to: u64) -> Result<(), MemberError> 
     }
     if !answers(inner, to) {
         let why = "it does not respond to the leader".to_string();
+        return Err(MemberError::NotTransferred { to, why });
+    }
+    if let Some(why) = inner.peers.links.bad_link(to) {
         return Err(MemberError::NotTransferred { to, why });
     }
     hand_over(inner, to).await

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::watch::WatchReceiver as _;
+use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use super::config::Tuning;
@@ -63,6 +64,15 @@ impl Problem {
     }
 }
 
+/// A follower's problem, as the leader tells it to other members.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Cause {
+    pub member: u64,
+    /// The follower looks healthy otherwise, but cannot be part of a quorum.
+    pub loses_entries: bool,
+    pub text: String,
+}
+
 pub(super) fn slow_disk_text(member: &str) -> String {
     format!("the disk of member {member} takes several seconds to sync the log")
 }
@@ -92,7 +102,7 @@ struct Seen {
     forward_failures: [Option<Instant>; 2],
     /// For how many checks in a row giving way was right.
     checks_stuck: u32,
-    causes: Vec<String>,
+    causes: Vec<Cause>,
     /// The commit index, and since when entries have waited for it to move.
     stalled: Option<(Option<u64>, Instant)>,
     /// When this member last gave way because of its links. It outlives the term.
@@ -128,9 +138,14 @@ impl Links {
         self.seen().followers.entry(follower).or_default().failed = Some(Instant::now());
     }
 
-    /// A sentence for each follower that has a problem, if this member leads.
-    pub(super) fn causes(&self) -> Vec<String> {
+    /// One for each follower that has a problem, if this member leads.
+    pub(super) fn causes(&self) -> Vec<Cause> {
         self.seen().causes.clone()
+    }
+
+    /// Describes the link to this follower, if it loses log entries.
+    pub(super) fn bad_link(&self, follower: u64) -> Option<String> {
+        self.causes().into_iter().find(|cause| cause.member == follower && cause.loses_entries).map(|cause| cause.text)
     }
 
     /// How long the commit index has stood still on this leader while entries wait.
@@ -179,10 +194,15 @@ impl Follower {
             self.failed = None;
         }
         if !answers && !has_advanced {
+            // Every connection to a member that is down fails, which says nothing about its link.
+            self.failed = None;
             return Some(Problem::Silent);
         }
         let loses_entries = is_within(self.failed, unit * FAILURE_COUNTS).then_some(Problem::LosesEntries);
-        self.complaint.map(Problem::Reported).or(loses_entries)
+        match self.complaint {
+            Some(Complaint::SlowDisk) => Some(Problem::Reported(Complaint::SlowDisk)),
+            complaint => loses_entries.or(complaint.map(Problem::Reported)),
+        }
     }
 }
 
@@ -211,7 +231,10 @@ fn check(inner: &Inner) -> bool {
         let (id, name) = (status.member.id, &status.member.name);
         let follower = seen.followers.entry(id).or_default();
         let problem = follower.problem(status, membership::answers(inner, id), last_index, unit);
-        seen.causes.extend(problem.map(|problem| problem.describe(name, leader)));
+        if let Some(problem) = problem {
+            let text = problem.describe(name, leader);
+            seen.causes.push(Cause { member: id, loses_entries: problem == Problem::LosesEntries, text });
+        }
         problems.push(problem);
     }
     seen.checks_stuck = if should_give_way(&problems) { seen.checks_stuck + 1 } else { 0 };
@@ -232,8 +255,8 @@ pub(super) async fn run(inner: Arc<Inner>) {
     loop {
         trellis_proto::thread::tick(inner.tuning.election_max).await;
         if check(&inner) {
-            let causes = inner.peers.links.causes().join("; ");
-            tracing::warn!(causes, "giving up leadership because writes cannot commit");
+            let causes: Vec<String> = inner.peers.links.causes().into_iter().map(|cause| cause.text).collect();
+            tracing::warn!(causes = causes.join("; "), "giving up leadership because writes cannot commit");
             if inner.give_way(ANY_SUCCESSOR).await.is_err() {
                 return;
             }

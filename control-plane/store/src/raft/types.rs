@@ -176,7 +176,7 @@ pub trait LeaderHooks: Send + Sync + 'static {
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ProposeError {
     /// It was certainly not applied: try again.
-    #[error("no leader could take the write within {waited_millis} ms ({reason}); nothing was written, try again")]
+    #[error("no leader could take the write ({reason}); nothing was written, try again")]
     Unavailable {
         /// How long it was tried.
         waited_millis: u64,
@@ -211,7 +211,7 @@ pub enum ProposeError {
 #[derive(Debug, Clone, thiserror::Error, Serialize, Deserialize)]
 pub enum LeaderError {
     /// No leader answered in time.
-    #[error("no leader answered within {waited_millis} ms: {reason}")]
+    #[error("no leader answered: {reason}")]
     Unavailable {
         /// How long it was tried.
         waited_millis: u64,
@@ -286,8 +286,8 @@ pub enum MemberError {
         /// Why.
         why: String,
     },
-    /// Another change is in progress.
-    #[error("another membership change is in progress: {0}; try again when it is done")]
+    /// Another change is in progress, or a member that this one needs is not ready for it.
+    #[error("the members cannot change now: {0}")]
     Busy(String),
     /// No leader, or it was lost on the way.
     #[error(transparent)]

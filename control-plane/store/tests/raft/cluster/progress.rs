@@ -208,3 +208,24 @@ async fn a_member_without_quorum_says_how_many_must_come_back() {
         () = member.negotiate_feature_level() => panic!("Raft has stopped"),
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_follower_that_gets_no_entries_is_named_and_not_relied_on() {
+    let cluster = Cluster::new(3, calm()).await;
+    let leader = cluster.node(1);
+    cluster.set_quality(1, 3, Quality::LosesLargePackets);
+    let link = "the link from the leader n1 to member n3 carries heartbeats but no log entries";
+    let named = async {
+        while !matches!(&cluster.node(2).test_write().await[..], [only] if only.starts_with(link)) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    within("the link is named although writes commit", LIMIT, named).await;
+    let term = leader.stats().term;
+    for refusal in [leader.transfer_leader(3).await, leader.remove_member(2).await] {
+        let refusal = refusal.unwrap_err().to_string();
+        assert!(refusal.contains(link), "{refusal}");
+    }
+    within("a write", LIMIT, write_until_accepted(leader)).await;
+    assert_eq!(leader.stats().term, term);
+}
