@@ -3,6 +3,7 @@
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 
 use crate::field::{FieldError, Path};
+use crate::validate::common::at_most;
 use crate::validate::one_of;
 
 const MAX_RULES: usize = 20;
@@ -96,9 +97,7 @@ pub(crate) fn validate(container: &Container, path: &Path, out: &mut Vec<FieldEr
         out.push(FieldError::required(&path.child("restartPolicy"), why));
     }
     let path = path.child("restartPolicyRules");
-    if rules.len() > MAX_RULES {
-        out.push(FieldError::too_many(&path, rules.len(), MAX_RULES));
-    }
+    at_most(out, &path, rules.len(), MAX_RULES);
     for (i, rule) in rules.iter().enumerate() {
         one_of(out, &path.index(i).child("action"), Some(&rule.action), &["Restart", "RestartAllContainers"]);
         let path = path.index(i).child("exitCodes");
@@ -108,9 +107,7 @@ pub(crate) fn validate(container: &Container, path: &Path, out: &mut Vec<FieldEr
         };
         one_of(out, &path.child("operator"), Some(&exit_codes.operator), &["In", "NotIn"]);
         let count = exit_codes.values.as_ref().map_or(0, Vec::len);
-        if count > MAX_EXIT_CODES {
-            out.push(FieldError::too_many(&path.child("values"), count, MAX_EXIT_CODES));
-        }
+        at_most(out, &path.child("values"), count, MAX_EXIT_CODES);
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimSpec, TypedLocalObjectReference};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as K8sQuantity;
 
+use super::common::{name_or_empty, not_empty};
 use super::{complain, meta, one_of};
 use crate::field::{FieldError, Path};
 use crate::storage::data_source;
@@ -19,9 +20,8 @@ pub(crate) fn claim_spec(spec: &PersistentVolumeClaimSpec, path: &Path, out: &mu
     }
     size(spec.resources.as_ref().and_then(|r| r.requests.as_ref()), &path.child("resources"), out);
     class_and_mode(spec.storage_class_name.as_deref(), spec.volume_mode.as_deref(), path, out);
-    if let Some(class) = spec.volume_attributes_class_name.as_deref().filter(|class| !class.is_empty()) {
-        complain(out, &path.child("volumeAttributesClassName"), class, names::check_dns1123_subdomain(class));
-    }
+    let attributes_class = spec.volume_attributes_class_name.as_deref();
+    name_or_empty(out, &path.child("volumeAttributesClassName"), attributes_class, names::check_dns1123_subdomain);
     data_sources(spec, path, out);
 }
 
@@ -47,9 +47,7 @@ fn data_sources(spec: &PersistentVolumeClaimSpec, path: &Path, out: &mut Vec<Fie
 
 fn source_object(source: &TypedLocalObjectReference, path: &Path, out: &mut Vec<FieldError>) {
     for (field, value) in [("name", &source.name), ("kind", &source.kind)] {
-        if value.is_empty() {
-            out.push(FieldError::required(&path.child(field), ""));
-        }
+        not_empty(out, &path.child(field), value);
     }
     let group = source.api_group.as_deref().unwrap_or_default();
     if !group.is_empty() {
@@ -87,8 +85,6 @@ pub(crate) fn size(amounts: Option<&BTreeMap<String, K8sQuantity>>, path: &Path,
 }
 
 pub(crate) fn class_and_mode(class: Option<&str>, mode: Option<&str>, path: &Path, out: &mut Vec<FieldError>) {
-    if let Some(class) = class.filter(|class| !class.is_empty()) {
-        complain(out, &path.child("storageClassName"), class, names::check_dns1123_subdomain(class));
-    }
+    name_or_empty(out, &path.child("storageClassName"), class, names::check_dns1123_subdomain);
     one_of(out, &path.child("volumeMode"), mode, &["Block", "Filesystem"]);
 }

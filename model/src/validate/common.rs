@@ -25,6 +25,30 @@ pub(crate) fn required(out: &mut Vec<FieldError>, path: &Path, value: &str) {
     }
 }
 
+/// Refuses empty text. Unlike with [`required`], white space passes.
+pub(crate) fn not_empty(out: &mut Vec<FieldError>, path: &Path, value: &str) {
+    if value.is_empty() {
+        out.push(FieldError::required(path, ""));
+    }
+}
+
+/// Refuses a name that fails `check`; absent passes.
+pub(crate) fn valid_name(out: &mut Vec<FieldError>, path: &Path, name: Option<&str>, check: fn(&str) -> Vec<String>) {
+    if let Some(name) = name {
+        complain(out, path, name, check(name));
+    }
+}
+
+/// Like [`valid_name`], for a field in which an empty name means none.
+pub(crate) fn name_or_empty(
+    out: &mut Vec<FieldError>,
+    path: &Path,
+    name: Option<&str>,
+    check: fn(&str) -> Vec<String>,
+) {
+    valid_name(out, path, name.filter(|name| !name.is_empty()), check);
+}
+
 /// Refuses a name that is empty or fails `check`.
 pub(crate) fn required_name(out: &mut Vec<FieldError>, path: &Path, name: &str, check: fn(&str) -> Vec<String>) {
     if name.is_empty() {

@@ -5,10 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::{Container, ContainerPort, PodSpec, ResourceRequirements, VolumeMount};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as K8sQuantity;
 
+use super::common::required_name;
 use super::{complain, env, one_of, port_number, probe, security, volume};
 use crate::field::{FieldError, Path};
 use crate::names;
 use crate::quantity::Quantity;
+
+const RESTART_POLICIES: &[&str] = &["Always", "Never", "OnFailure"];
 
 pub(super) fn containers(s: &PodSpec, volumes: &BTreeSet<String>, path: &Path, out: &mut Vec<FieldError>) {
     if s.containers.is_empty() {
@@ -22,10 +25,7 @@ pub(super) fn containers(s: &PodSpec, volumes: &BTreeSet<String>, path: &Path, o
         if !seen.insert(c.name.as_str()) {
             out.push(FieldError::duplicate(&p.child("name"), c.name.as_str()));
         }
-        if let Some(r) = c.restart_policy.as_deref() {
-            let supported = ["Always", "Never", "OnFailure"];
-            one_of(out, &p.child("restartPolicy"), Some(r), &supported);
-        }
+        one_of(out, &p.child("restartPolicy"), c.restart_policy.as_deref(), RESTART_POLICIES);
         probe::all(c, s, &p, out);
     }
     for (i, c) in s.init_containers.iter().flatten().enumerate() {
@@ -57,7 +57,7 @@ fn init_only(c: &Container, path: &Path, out: &mut Vec<FieldError>) {
             ));
         }
     }
-    one_of(out, &path.child("restartPolicy"), c.restart_policy.as_deref(), &["Always", "Never", "OnFailure"]);
+    one_of(out, &path.child("restartPolicy"), c.restart_policy.as_deref(), RESTART_POLICIES);
 }
 
 pub(super) fn container(
@@ -67,12 +67,7 @@ pub(super) fn container(
     path: &Path,
     out: &mut Vec<FieldError>,
 ) {
-    let name = path.child("name");
-    if c.name.is_empty() {
-        out.push(FieldError::required(&name, ""));
-    } else {
-        complain(out, &name, &c.name, names::check_dns1123_label(&c.name));
-    }
+    required_name(out, &path.child("name"), &c.name, names::check_dns1123_label);
     let image = c.image.as_deref().unwrap_or_default();
     if image.trim().is_empty() {
         out.push(FieldError::required(&path.child("image"), ""));

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, CSIVolumeSource};
 
-use super::common::{check_driver_name, required_name};
+use super::common::{check_driver_name, not_empty, required_name};
 use crate::field::{FieldError, Path};
 use crate::names;
 
@@ -15,9 +15,7 @@ pub(crate) fn inline_source(source: &CSIVolumeSource, path: &Path, out: &mut Vec
 
 pub(crate) fn persistent_source(source: &CSIPersistentVolumeSource, path: &Path, out: &mut Vec<FieldError>) {
     required_name(out, &path.child("driver"), &source.driver, check_driver_name);
-    if source.volume_handle.is_empty() {
-        out.push(FieldError::required(&path.child("volumeHandle"), ""));
-    }
+    not_empty(out, &path.child("volumeHandle"), &source.volume_handle);
     let secrets = [
         ("controllerPublishSecretRef", &source.controller_publish_secret_ref),
         ("controllerExpandSecretRef", &source.controller_expand_secret_ref),

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use super::common::{name_or_empty, valid_name};
 use super::{complain, one_of};
 use crate::field::{FieldError, Path};
 use crate::names;
@@ -47,17 +48,11 @@ pub(crate) fn port(
         name => complain(out, &path.child("name"), name, names::check_dns1123_label(name)),
     }
     one_of(out, &path.child("protocol"), protocol, &["SCTP", "TCP", "UDP"]);
-    if let Some(app) = app_protocol {
-        complain(out, &path.child("appProtocol"), app, names::check_qualified_name(app));
-    }
+    valid_name(out, &path.child("appProtocol"), app_protocol, names::check_qualified_name);
 }
 
 /// The optional `hostname` and `nodeName` of the endpoint at `path`.
 pub(crate) fn location(hostname: Option<&str>, node: Option<&str>, path: &Path, out: &mut Vec<FieldError>) {
-    if let Some(hostname) = hostname.filter(|h| !h.is_empty()) {
-        complain(out, &path.child("hostname"), hostname, names::check_dns1123_label(hostname));
-    }
-    if let Some(node) = node {
-        complain(out, &path.child("nodeName"), node, names::check_dns1123_subdomain(node));
-    }
+    name_or_empty(out, &path.child("hostname"), hostname, names::check_dns1123_label);
+    valid_name(out, &path.child("nodeName"), node, names::check_dns1123_subdomain);
 }

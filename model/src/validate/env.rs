@@ -4,6 +4,7 @@ use k8s_openapi::api::core::v1::{
     EnvFromSource, EnvVar, EnvVarSource, FileKeySelector, ObjectFieldSelector, PodSpec, ResourceFieldSelector,
 };
 
+use super::common::{not_empty, required_name, valid_name};
 use super::{complain, volume};
 use crate::field::{FieldError, Path};
 use crate::names;
@@ -48,22 +49,15 @@ macro_rules! bytes_only {
     };
 }
 
-fn env_name(name: &str, path: &Path, out: &mut Vec<FieldError>) {
-    if !name.bytes().all(|b| (0x20..0x7f).contains(&b) && b != b'=') {
-        out.push(FieldError::invalid(
-            path,
-            name,
-            "a valid environment variable name must consist only of printable ASCII characters other than '='",
-        ));
+fn check_env_name(name: &str) -> Vec<String> {
+    if name.bytes().all(|b| (0x20..0x7f).contains(&b) && b != b'=') {
+        return Vec::new();
     }
+    vec!["a valid environment variable name must consist only of printable ASCII characters other than '='".to_owned()]
 }
 
 pub(super) fn env(e: &EnvVar, spec: &PodSpec, path: &Path, out: &mut Vec<FieldError>) {
-    if e.name.is_empty() {
-        out.push(FieldError::required(&path.child("name"), ""));
-    } else {
-        env_name(&e.name, &path.child("name"), out);
-    }
+    required_name(out, &path.child("name"), &e.name, check_env_name);
     let Some(from) = &e.value_from else { return };
     let path = path.child("valueFrom");
     let count = [
@@ -95,11 +89,9 @@ pub(super) fn env(e: &EnvVar, spec: &PodSpec, path: &Path, out: &mut Vec<FieldEr
 
 fn file_key_ref(file: &FileKeySelector, spec: &PodSpec, path: &Path, out: &mut Vec<FieldError>) {
     for (field, value) in [("key", &file.key), ("volumeName", &file.volume_name), ("path", &file.path)] {
-        if value.is_empty() {
-            out.push(FieldError::required(&path.child(field), ""));
-        }
+        not_empty(out, &path.child(field), value);
     }
-    env_name(&file.key, &path.child("key"), out);
+    complain(out, &path.child("key"), &file.key, check_env_name(&file.key));
     if file.path.split('/').any(|step| step == "..") {
         out.push(FieldError::invalid(&path.child("path"), file.path.as_str(), "must not contain '..'"));
     }
@@ -127,14 +119,8 @@ fn env_source(from: &EnvVarSource, path: &Path, out: &mut Vec<FieldError>) {
     for (field, reference) in refs {
         let Some((name, key)) = reference else { continue };
         let p = path.child(field);
-        if name.is_empty() {
-            out.push(FieldError::required(&p.child("name"), ""));
-        }
-        if key.is_empty() {
-            out.push(FieldError::required(&p.child("key"), ""));
-        } else {
-            complain(out, &p.child("key"), key, volume::check_config_key(key));
-        }
+        not_empty(out, &p.child("name"), name);
+        required_name(out, &p.child("key"), key, volume::check_config_key);
     }
 }
 
@@ -191,20 +177,13 @@ fn is_huge_pages(resource: &str) -> bool {
 }
 
 pub(super) fn env_from(e: &EnvFromSource, path: &Path, out: &mut Vec<FieldError>) {
-    if let Some(prefix) = e.prefix.as_deref() {
-        env_name(prefix, &path.child("prefix"), out);
-    }
+    valid_name(out, &path.child("prefix"), e.prefix.as_deref(), check_env_name);
     match (&e.config_map_ref, &e.secret_ref) {
         (None, None) => out.push(FieldError::invalid(path, "", "must specify one of: `configMapRef` or `secretRef`")),
         (Some(_), Some(_)) => {
             out.push(FieldError::invalid(path, "", "may not have more than one field specified at a time"))
         }
-        (Some(c), None) if c.name.is_empty() => {
-            out.push(FieldError::required(&path.child("configMapRef").child("name"), ""));
-        }
-        (None, Some(s)) if s.name.is_empty() => {
-            out.push(FieldError::required(&path.child("secretRef").child("name"), ""));
-        }
-        _ => {}
+        (Some(c), None) => not_empty(out, &path.child("configMapRef.name"), &c.name),
+        (None, Some(s)) => not_empty(out, &path.child("secretRef.name"), &s.name),
     }
 }

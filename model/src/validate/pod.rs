@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec, PodTemplateSpec, Toleration};
 
+use super::common::name_or_empty;
 use super::{complain, container, dns, meta, one_of, security, volume};
 use crate::field::{FieldError, Path};
 use crate::names;
@@ -117,9 +118,7 @@ fn host_namespaces(s: &PodSpec, of_pod: bool, path: &Path, out: &mut Vec<FieldEr
 
 fn pod_names(s: &PodSpec, path: &Path, out: &mut Vec<FieldError>) {
     let mut check = |field: &str, value: &Option<String>, rule: fn(&str) -> Vec<String>| {
-        if let Some(v) = value.as_deref().filter(|v| !v.is_empty()) {
-            complain(out, &path.child(field), v, rule(v));
-        }
+        name_or_empty(out, &path.child(field), value.as_deref(), rule);
     };
     check("nodeName", &s.node_name, names::check_dns1123_subdomain);
     check("hostname", &s.hostname, names::check_dns1123_label);
@@ -147,9 +146,7 @@ fn hostname_override(s: &PodSpec, path: &Path, out: &mut Vec<FieldError>) {
 pub(crate) fn toleration(t: &Toleration, path: &Path, out: &mut Vec<FieldError>) {
     let get = |o: &Option<String>| o.clone().unwrap_or_default();
     let (key, operator, effect) = (get(&t.key), get(&t.operator), get(&t.effect));
-    if !key.is_empty() {
-        complain(out, &path.child("key"), &key, names::check_qualified_name(&key));
-    }
+    name_or_empty(out, &path.child("key"), t.key.as_deref(), names::check_qualified_name);
     let p = path.child("operator");
     if key.is_empty() && operator != "Exists" {
         out.push(FieldError::invalid(

@@ -5,6 +5,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use super::common::not_empty;
 use super::{complain, not_negative, one_of, port_number};
 use crate::field::{FieldError, Path};
 use crate::names;
@@ -137,9 +138,7 @@ fn probe(p: &Probe, path: &Path, out: &mut Vec<FieldError>) {
 }
 
 fn http_get(h: &HTTPGetAction, path: &Path, out: &mut Vec<FieldError>) {
-    if h.path.as_deref().unwrap_or_default().is_empty() {
-        out.push(FieldError::required(&path.child("path"), ""));
-    }
+    not_empty(out, &path.child("path"), h.path.as_deref().unwrap_or_default());
     port(&h.port, &path.child("port"), out);
     one_of(out, &path.child("scheme"), h.scheme.as_deref(), &["HTTP", "HTTPS"]);
     for (i, header) in h.http_headers.iter().flatten().enumerate() {

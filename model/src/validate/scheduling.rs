@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{
     WeightedPodAffinityTerm,
 };
 
+use super::common::at_most;
 use super::{complain, meta, one_of, shown};
 use crate::field::{FieldError, Path};
 use crate::names;
@@ -101,9 +102,7 @@ fn bounded<'a, T>(
     out: &mut Vec<FieldError>,
 ) -> std::iter::Enumerate<std::slice::Iter<'a, T>> {
     let list = list.unwrap_or_default();
-    if list.len() > MAX_TERMS {
-        out.push(FieldError::too_many(path, list.len(), MAX_TERMS));
-    }
+    at_most(out, path, list.len(), MAX_TERMS);
     list[..list.len().min(MAX_TERMS)].iter().enumerate()
 }
 

@@ -6,7 +6,8 @@ use k8s_openapi::api::core::v1::{
     DownwardAPIVolumeFile, HostPathVolumeSource, KeyToPath, NFSVolumeSource, Volume, VolumeProjection,
 };
 
-use super::{complain, env, one_of};
+use super::common::{not_empty, required_name};
+use super::{env, one_of};
 use crate::field::{FieldError, Path};
 use crate::quantity::Quantity;
 use crate::{names, struct_fields};
@@ -20,11 +21,7 @@ pub(crate) fn volumes(list: &[Volume], path: &Path, out: &mut Vec<FieldError>) -
     let mut names_seen = BTreeSet::new();
     for (i, v) in list.iter().enumerate() {
         let p = path.index(i);
-        if v.name.is_empty() {
-            out.push(FieldError::required(&p.child("name"), ""));
-        } else {
-            complain(out, &p.child("name"), &v.name, names::check_dns1123_label(&v.name));
-        }
+        required_name(out, &p.child("name"), &v.name, names::check_dns1123_label);
         if !names_seen.insert(v.name.clone()) {
             out.push(FieldError::duplicate(&p.child("name"), v.name.as_str()));
         }
@@ -67,22 +64,16 @@ fn source(v: &Volume, path: &Path, out: &mut Vec<FieldError>) {
     }
     if let Some(c) = &v.config_map {
         let p = path.child("configMap");
-        if c.name.is_empty() {
-            out.push(FieldError::required(&p.child("name"), ""));
-        }
+        not_empty(out, &p.child("name"), &c.name);
         files(c.default_mode, c.items.as_deref(), &p, out);
     }
     if let Some(s) = &v.secret {
         let p = path.child("secret");
-        if s.secret_name.as_deref().unwrap_or_default().is_empty() {
-            out.push(FieldError::required(&p.child("secretName"), ""));
-        }
+        not_empty(out, &p.child("secretName"), s.secret_name.as_deref().unwrap_or_default());
         files(s.default_mode, s.items.as_deref(), &p, out);
     }
-    if let Some(c) = &v.persistent_volume_claim
-        && c.claim_name.is_empty()
-    {
-        out.push(FieldError::required(&path.child("persistentVolumeClaim").child("claimName"), ""));
+    if let Some(c) = &v.persistent_volume_claim {
+        not_empty(out, &path.child("persistentVolumeClaim.claimName"), &c.claim_name);
     }
     if let Some(ephemeral) = &v.ephemeral {
         let p = path.child("ephemeral").child("volumeClaimTemplate");
@@ -120,16 +111,12 @@ fn projection(s: &VolumeProjection, path: &Path, out: &mut Vec<FieldError>) {
     }
     if let Some(c) = &s.config_map {
         let p = path.child("configMap");
-        if c.name.is_empty() {
-            out.push(FieldError::required(&p.child("name"), ""));
-        }
+        not_empty(out, &p.child("name"), &c.name);
         files(None, c.items.as_deref(), &p, out);
     }
     if let Some(c) = &s.secret {
         let p = path.child("secret");
-        if c.name.is_empty() {
-            out.push(FieldError::required(&p.child("name"), ""));
-        }
+        not_empty(out, &p.child("name"), &c.name);
         files(None, c.items.as_deref(), &p, out);
     }
     if let Some(d) = &s.downward_api {
@@ -198,9 +185,7 @@ pub(crate) fn nfs(source: &NFSVolumeSource, path: &Path, out: &mut Vec<FieldErro
         // `mount` passes it on to its helper without a `--`.
         out.push(FieldError::invalid(&path.child("server"), source.server.as_str(), "must not start with '-'"));
     }
-    if source.path.is_empty() {
-        out.push(FieldError::required(&path.child("path"), ""));
-    }
+    not_empty(out, &path.child("path"), &source.path);
     if !source.path.starts_with('/') {
         out.push(FieldError::invalid(&path.child("path"), source.path.as_str(), "must be an absolute path"));
     }
@@ -218,9 +203,7 @@ fn files(default: Option<i32>, items: Option<&[KeyToPath]>, path: &Path, out: &m
     mode(default, &path.child("defaultMode"), out);
     for (i, item) in items.into_iter().flatten().enumerate() {
         let p = path.child("items").index(i);
-        if item.key.is_empty() {
-            out.push(FieldError::required(&p.child("key"), ""));
-        }
+        not_empty(out, &p.child("key"), &item.key);
         file(&item.path, &p.child("path"), out);
         mode(item.mode, &p.child("mode"), out);
     }

@@ -4,8 +4,7 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as K8sSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{IMMUTABLE, meta, not_negative, pod, shown};
-use crate::alike;
+use super::{meta, not_negative, pod, shown};
 use crate::field::{FieldError, Path};
 use crate::selector::LabelSelector;
 
@@ -77,12 +76,5 @@ pub(crate) fn amount(v: &IntOrString, path: &Path, at_most_all: bool, out: &mut 
             }
             Some(_) => {}
         },
-    }
-}
-
-pub(crate) fn selector_unchanged(a: &K8sSelector, b: &K8sSelector, out: &mut Vec<FieldError>) {
-    if !alike(a, b) {
-        let p = Path::new("spec").child("selector");
-        out.push(FieldError::invalid(&p, shown(b), IMMUTABLE));
     }
 }

@@ -10,8 +10,8 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource, is_custom_group};
-use crate::validate::common::required_one_of;
-use crate::validate::{IMMUTABLE, complain, one_of, webhook};
+use crate::validate::common::{required_name, required_one_of};
+use crate::validate::{IMMUTABLE, complain, webhook};
 use crate::{conditions, names, table};
 
 /// Holds a deleted definition until its custom resources are gone.
@@ -83,10 +83,7 @@ impl Strategy for CustomResourceDefinition {
         if let Some(accepted) = accepted.filter(|names| !names.plural.is_empty() && !names.kind.is_empty()) {
             validate_names(accepted, &Path::new("status.acceptedNames"), out);
         }
-        match spec.scope.as_str() {
-            "" => out.push(FieldError::required(&path.child("scope"), "")),
-            scope => one_of(out, &path.child("scope"), Some(scope), &["Cluster", "Namespaced"]),
-        }
+        required_one_of(out, &path.child("scope"), &spec.scope, &["Cluster", "Namespaced"]);
         validate_versions(self, out);
         if let Some(conversion) = &spec.conversion {
             validate_conversion(conversion, &path.child("conversion"), out);
@@ -170,10 +167,7 @@ fn validate_group(crd: &CustomResourceDefinition, out: &mut Vec<FieldError>) {
 }
 
 fn label(name: &str, path: &Path, out: &mut Vec<FieldError>) {
-    match name {
-        "" => out.push(FieldError::required(path, "")),
-        name => complain(out, path, name, names::check_dns1035_label(name)),
-    }
+    required_name(out, path, name, names::check_dns1035_label);
 }
 
 fn validate_names(names: &CustomResourceDefinitionNames, path: &Path, out: &mut Vec<FieldError>) {

@@ -8,7 +8,8 @@ use crate::defaults::pod::pod_spec;
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
 use crate::table;
-use crate::validate::workload::{amount, is_zero, selector_unchanged, workload_template};
+use crate::validate::common::immutable;
+use crate::validate::workload::{amount, is_zero, workload_template};
 use crate::validate::{not_negative, one_of, shown};
 
 const COLUMNS: &[Column] = &[
@@ -79,7 +80,7 @@ impl Strategy for DaemonSet {
 
     fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
         if let (Some(old), Some(new)) = (&old.spec, &self.spec) {
-            selector_unchanged(&old.selector, &new.selector, out);
+            immutable(out, &Path::new("spec.selector"), &new.selector, &old.selector);
         }
     }
 

@@ -7,8 +7,9 @@ use crate::defaults::pod::pod_spec;
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
 use crate::table;
+use crate::validate::common::immutable;
 use crate::validate::not_negative;
-use crate::validate::workload::{selector_unchanged, workload_template};
+use crate::validate::workload::workload_template;
 
 const COLUMNS: &[Column] = &[
     Column::new("NAME"),
@@ -69,7 +70,7 @@ impl Strategy for ReplicaSet {
 
     fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
         if let (Some(old), Some(new)) = (&old.spec, &self.spec) {
-            selector_unchanged(&old.selector, &new.selector, out);
+            immutable(out, &Path::new("spec.selector"), &new.selector, &old.selector);
         }
     }
 

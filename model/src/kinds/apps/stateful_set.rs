@@ -10,6 +10,7 @@ use serde_json::Value;
 use crate::defaults::pod::pod_spec;
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, NameRule, ResourceInfo, Scope, Strategy, Subresource};
+use crate::validate::common::name_or_empty;
 use crate::validate::workload::{amount, is_zero, workload_template};
 use crate::validate::{complain, meta, not_negative, one_of, shown};
 use crate::{alike, names, table};
@@ -100,9 +101,7 @@ impl Strategy for StatefulSet {
         not_negative(out, &path.child("replicas"), s.replicas.map(i64::from));
         not_negative(out, &path.child("minReadySeconds"), s.min_ready_seconds.map(i64::from));
         not_negative(out, &path.child("ordinals.start"), s.ordinals.as_ref().and_then(|o| o.start).map(i64::from));
-        if let Some(service) = s.service_name.as_deref().filter(|name| !name.is_empty()) {
-            complain(out, &path.child("serviceName"), service, names::check_dns1123_label(service));
-        }
+        name_or_empty(out, &path.child("serviceName"), s.service_name.as_deref(), names::check_dns1123_label);
         let claims = s.volume_claim_templates.as_deref().unwrap_or_default();
         let volumes = validate_claims(claims, &path.child("volumeClaimTemplates"), out);
         workload_template(&s.selector, &with_claim_volumes(&s.template, &volumes), "statefulset", &path, out);

@@ -5,7 +5,8 @@ use k8s_openapi::api::autoscaling::v2::{HPAScalingRules, HorizontalPodAutoscaler
 use crate::autoscaling::{AdapterMetric, MetricSubject, ResourceMetric, has_metric_without_pods, is_path_segment};
 use crate::field::{FieldError, Path};
 use crate::quantity::Quantity;
-use crate::validate::{complain, not_negative, one_of};
+use crate::validate::common::valid_name;
+use crate::validate::{not_negative, one_of};
 
 const MAX_WINDOW_SECONDS: i32 = 3600;
 const MAX_PERIOD_SECONDS: i32 = 1800;
@@ -73,9 +74,7 @@ fn resource(metric: ResourceMetric<'_>, path: &Path, out: &mut Vec<FieldError>) 
     if metric.resource.is_empty() {
         out.push(FieldError::required(&path.child("name"), "must specify a resource name"));
     }
-    if let Some(container) = metric.container {
-        complain(out, &path.child("container"), container, crate::names::check_dns1123_label(container));
-    }
+    valid_name(out, &path.child("container"), metric.container, crate::names::check_dns1123_label);
     match (metric.target.average_utilization, &metric.target.average_value) {
         (None, None) => {
             let why = "must set either a target raw value or a target utilization";

@@ -10,7 +10,8 @@ use crate::field::{FieldError, Path};
 use crate::names;
 use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
 use crate::table;
-use crate::validate::{TAINT_EFFECTS, complain, one_of, shown};
+use crate::validate::common::{required_name, required_one_of, valid_name};
+use crate::validate::{TAINT_EFFECTS, shown};
 
 const COLUMNS: &[Column] = &[
     Column::new("NAME"),
@@ -68,19 +69,9 @@ impl Strategy for Node {
         let mut seen = BTreeSet::new();
         for (i, t) in s.taints.iter().flatten().enumerate() {
             let p = path.child("taints").index(i);
-            if t.key.is_empty() {
-                out.push(FieldError::required(&p.child("key"), ""));
-            } else {
-                complain(out, &p.child("key"), &t.key, names::check_qualified_name(&t.key));
-            }
-            if let Some(v) = t.value.as_deref() {
-                complain(out, &p.child("value"), v, names::check_label_value(v));
-            }
-            if t.effect.is_empty() {
-                out.push(FieldError::required(&p.child("effect"), ""));
-            } else {
-                one_of(out, &p.child("effect"), Some(&t.effect), TAINT_EFFECTS);
-            }
+            required_name(out, &p.child("key"), &t.key, names::check_qualified_name);
+            valid_name(out, &p.child("value"), t.value.as_deref(), names::check_label_value);
+            required_one_of(out, &p.child("effect"), &t.effect, TAINT_EFFECTS);
             if !seen.insert((&t.key, &t.effect)) {
                 out.push(FieldError::duplicate(&p, format!("{}:{}", t.key, t.effect)));
             }

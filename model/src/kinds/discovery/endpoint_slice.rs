@@ -8,7 +8,8 @@ use serde_json::Value;
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
-use crate::validate::{IMMUTABLE, complain, endpoints, one_of, port_number};
+use crate::validate::common::required_one_of;
+use crate::validate::{IMMUTABLE, complain, endpoints, port_number};
 use crate::{names, table};
 
 const COLUMNS: &[Column] = &[
@@ -38,10 +39,7 @@ impl Strategy for EndpointSlice {
     }
 
     fn validate(&self, out: &mut Vec<FieldError>) {
-        match self.address_type.as_str() {
-            "" => out.push(FieldError::required(&Path::new("addressType"), "")),
-            other => one_of(out, &Path::new("addressType"), Some(other), &["FQDN", "IPv4", "IPv6"]),
-        }
+        required_one_of(out, &Path::new("addressType"), &self.address_type, &["FQDN", "IPv4", "IPv6"]);
         let all = &self.endpoints;
         if all.len() > MAX_ENDPOINTS {
             out.push(FieldError::too_many(&Path::new("endpoints"), all.len(), MAX_ENDPOINTS));

@@ -8,6 +8,7 @@ use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend,
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
+use crate::validate::common::{name_or_empty, required_name, valid_name};
 use crate::validate::{complain, port_number, shown};
 use crate::{names, table};
 
@@ -61,9 +62,7 @@ impl Strategy for Ingress {
             }
             None => {}
         }
-        if let Some(class) = &spec.ingress_class_name {
-            complain(out, &path.child("ingressClassName"), class, names::check_dns1123_subdomain(class));
-        }
+        valid_name(out, &path.child("ingressClassName"), class(self), names::check_dns1123_subdomain);
         for (i, rule) in spec.rules.iter().flatten().enumerate() {
             let path = path.child("rules").index(i);
             if let Some(name) = rule.host.as_deref().filter(|name| !name.is_empty()) {
@@ -81,9 +80,7 @@ impl Strategy for Ingress {
         for (i, tls) in spec.tls.iter().flatten().enumerate() {
             let path = path.child("tls").index(i);
             tls.hosts.iter().flatten().enumerate().for_each(|(i, name)| host(name, &path.child("hosts").index(i), out));
-            if let Some(secret) = tls.secret_name.as_deref().filter(|name| !name.is_empty()) {
-                complain(out, &path.child("secretName"), secret, names::check_dns1123_subdomain(secret));
-            }
+            name_or_empty(out, &path.child("secretName"), tls.secret_name.as_deref(), names::check_dns1123_subdomain);
         }
         for (i, address) in addresses(self).iter().enumerate() {
             let path = Path::new("status.loadBalancer.ingress").index(i);
@@ -170,10 +167,7 @@ fn backend(backend: &IngressBackend, path: &Path, out: &mut Vec<FieldError>) {
         (None, None) => out.push(FieldError::invalid(path, "", "resource or service backend is required")),
         (Some(to), None) => typed_reference(to.api_group.as_deref(), &to.kind, &to.name, &path.child("resource"), out),
         (None, Some(service)) => {
-            match service.name.as_str() {
-                "" => out.push(FieldError::required(&path.child("service.name"), "")),
-                name => complain(out, &path.child("service.name"), name, names::check_dns1123_label(name)),
-            }
+            required_name(out, &path.child("service.name"), &service.name, names::check_dns1123_label);
             let port = service.port.clone().unwrap_or_default();
             match (port.name.filter(|name| !name.is_empty()), port.number.filter(|number| *number != 0)) {
                 (Some(_), Some(_)) => {
@@ -191,9 +185,7 @@ fn backend(backend: &IngressBackend, path: &Path, out: &mut Vec<FieldError>) {
 
 /// Rules for a reference to an object of any kind.
 pub(super) fn typed_reference(group: Option<&str>, kind: &str, name: &str, path: &Path, out: &mut Vec<FieldError>) {
-    if let Some(group) = group {
-        complain(out, &path.child("apiGroup"), group, names::check_dns1123_subdomain(group));
-    }
+    valid_name(out, &path.child("apiGroup"), group, names::check_dns1123_subdomain);
     for (field, value) in [("kind", kind), ("name", name)] {
         if value.is_empty() {
             out.push(FieldError::required(&path.child(field), ""));

@@ -5,8 +5,7 @@ use k8s_openapi::api::networking::v1::IPAddress;
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, NameRule, ResourceInfo, Scope, Strategy};
-use crate::validate::common::{immutable, required_name};
-use crate::validate::complain;
+use crate::validate::common::{immutable, name_or_empty, required_name, valid_name};
 use crate::{names, table};
 
 const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("PARENTREF")];
@@ -23,14 +22,10 @@ impl Strategy for IPAddress {
         let Some(parent) = self.spec.as_ref().map(|spec| &spec.parent_ref) else {
             return out.push(FieldError::required(&path, ""));
         };
-        if let Some(group) = parent.group.as_deref().filter(|group| !group.is_empty()) {
-            complain(out, &path.child("group"), group, names::check_dns1123_subdomain(group));
-        }
+        name_or_empty(out, &path.child("group"), parent.group.as_deref(), names::check_dns1123_subdomain);
         required_name(out, &path.child("resource"), &parent.resource, names::check_path_segment);
         required_name(out, &path.child("name"), &parent.name, names::check_path_segment);
-        if let Some(namespace) = &parent.namespace {
-            complain(out, &path.child("namespace"), namespace, names::check_path_segment(namespace));
-        }
+        valid_name(out, &path.child("namespace"), parent.namespace.as_deref(), names::check_path_segment);
     }
 
     fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {

@@ -5,9 +5,12 @@ use k8s_openapi::api::rbac::v1::{ClusterRoleBinding, RoleBinding, RoleRef, Subje
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::field::{FieldError, Path};
+use crate::names::{check_dns1123_subdomain, check_path_segment};
 use crate::rbac::GROUP;
 use crate::resource::{Column, NameRule, ResourceInfo, Scope, Strategy};
 use crate::table;
+use crate::validate::common::{not_empty, required_name};
+use crate::validate::one_of;
 
 const COLUMNS: &[Column] = &[
     Column::new("NAME"),
@@ -33,24 +36,12 @@ fn set_defaults(role: &mut RoleRef, subjects: Option<&mut Vec<Subject>>) {
     }
 }
 
-fn validate_name(rule: NameRule, name: &str, path: &Path, out: &mut Vec<FieldError>) {
-    if name.is_empty() {
-        out.push(FieldError::required(path, ""));
-    } else {
-        out.extend(rule.check(name).iter().map(|why| FieldError::invalid(path, name, why)));
-    }
-}
-
 fn validate(role: &RoleRef, subjects: Option<&[Subject]>, scope: Scope, out: &mut Vec<FieldError>) {
     let path = Path::new("roleRef");
-    if role.api_group != GROUP {
-        out.push(FieldError::not_supported(&path.child("apiGroup"), &role.api_group, &[GROUP]));
-    }
+    one_of(out, &path.child("apiGroup"), Some(&role.api_group), &[GROUP]);
     let kinds: &[&str] = if scope == Scope::Namespaced { &["Role", "ClusterRole"] } else { &["ClusterRole"] };
-    if !kinds.contains(&&*role.kind) {
-        out.push(FieldError::not_supported(&path.child("kind"), &role.kind, kinds));
-    }
-    validate_name(NameRule::PathSegment, &role.name, &path.child("name"), out);
+    one_of(out, &path.child("kind"), Some(&role.kind), kinds);
+    required_name(out, &path.child("name"), &role.name, check_path_segment);
     for (i, subject) in subjects.into_iter().flatten().enumerate() {
         validate_subject(subject, scope, &Path::new("subjects").index(i), out);
     }
@@ -59,16 +50,14 @@ fn validate(role: &RoleRef, subjects: Option<&[Subject]>, scope: Scope, out: &mu
 fn validate_subject(subject: &Subject, scope: Scope, path: &Path, out: &mut Vec<FieldError>) {
     let expected_group = match &*subject.kind {
         "ServiceAccount" => {
-            validate_name(NameRule::Subdomain, &subject.name, &path.child("name"), out);
+            required_name(out, &path.child("name"), &subject.name, check_dns1123_subdomain);
             if scope == Scope::Cluster && subject.namespace.as_deref().is_none_or(str::is_empty) {
                 out.push(FieldError::required(&path.child("namespace"), ""));
             }
             ""
         }
         "User" | "Group" => {
-            if subject.name.is_empty() {
-                out.push(FieldError::required(&path.child("name"), ""));
-            }
+            not_empty(out, &path.child("name"), &subject.name);
             GROUP
         }
         other => {
@@ -77,9 +66,7 @@ fn validate_subject(subject: &Subject, scope: Scope, path: &Path, out: &mut Vec<
         }
     };
     let group = subject.api_group.as_deref().unwrap_or_default();
-    if group != expected_group {
-        out.push(FieldError::not_supported(&path.child("apiGroup"), group, &[expected_group]));
-    }
+    one_of(out, &path.child("apiGroup"), Some(group), &[expected_group]);
 }
 
 fn validate_update(new: &RoleRef, old: &RoleRef, out: &mut Vec<FieldError>) {

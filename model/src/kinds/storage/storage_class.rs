@@ -7,7 +7,8 @@ use serde_json::Value;
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::storage::node_path;
-use crate::validate::{complain, one_of};
+use crate::validate::common::required_name;
+use crate::validate::one_of;
 use crate::warnings::unsupported;
 use crate::{names, storage, table};
 
@@ -30,11 +31,8 @@ impl Strategy for StorageClass {
     }
 
     fn validate(&self, out: &mut Vec<FieldError>) {
-        let path = Path::new("provisioner");
-        match self.provisioner.as_str() {
-            "" => out.push(FieldError::required(&path, "")),
-            name => complain(out, &path, name, names::check_qualified_name(&name.to_ascii_lowercase())),
-        }
+        let check_provisioner = |name: &str| names::check_qualified_name(&name.to_ascii_lowercase());
+        required_name(out, &Path::new("provisioner"), &self.provisioner, check_provisioner);
         one_of(out, &Path::new("reclaimPolicy"), self.reclaim_policy.as_deref(), &["Delete", "Retain"]);
         let modes = ["Immediate", "WaitForFirstConsumer"];
         one_of(out, &Path::new("volumeBindingMode"), self.volume_binding_mode.as_deref(), &modes);

@@ -7,6 +7,7 @@ use super::generated_labels;
 use crate::batch::{Indexes, is_indexed};
 use crate::field::{FieldError, Path};
 use crate::selector::LabelSelector;
+use crate::validate::common::at_most;
 use crate::validate::{IMMUTABLE, complain, meta, not_negative, one_of, pod, shown};
 use crate::{alike, conditions, names};
 
@@ -48,7 +49,7 @@ pub(crate) fn spec(spec: &JobSpec, path: &Path, out: &mut Vec<FieldError>) {
     success_policy(spec, &path.child("successPolicy"), out);
     if let Some(policy) = &spec.pod_failure_policy {
         let rules = path.child("podFailurePolicy.rules");
-        at_most(policy.rules.len(), MAX_RULES, &rules, out);
+        at_most(out, &rules, policy.rules.len(), MAX_RULES);
         policy.rules.iter().enumerate().for_each(|(i, rule)| failure_rule(spec, rule, &rules.index(i), out));
     }
     pod::template(&spec.template, &path.child("template"), out);
@@ -60,12 +61,6 @@ pub(crate) fn spec(spec: &JobSpec, path: &Path, out: &mut Vec<FieldError>) {
             out.push(FieldError::invalid(&restart, "OnFailure", why));
         }
         _ => {}
-    }
-}
-
-fn at_most(count: usize, max: usize, path: &Path, out: &mut Vec<FieldError>) {
-    if count > max {
-        out.push(FieldError::too_many(path, count, max));
     }
 }
 
@@ -109,7 +104,7 @@ fn success_policy(spec: &JobSpec, path: &Path, out: &mut Vec<FieldError>) {
     if policy.rules.is_empty() {
         out.push(FieldError::required(&rules, "a successPolicy needs at least one rule"));
     }
-    at_most(policy.rules.len(), MAX_RULES, &rules, out);
+    at_most(out, &rules, policy.rules.len(), MAX_RULES);
     for (i, rule) in policy.rules.iter().enumerate() {
         let path = rules.index(i);
         if rule.succeeded_count.is_none() && rule.succeeded_indexes.is_none() {
@@ -156,7 +151,7 @@ fn failure_rule(spec: &JobSpec, rule: &PodFailurePolicyRule, path: &Path, out: &
         exit_codes(spec, codes, &path.child("onExitCodes"), out);
     }
     let conditions = path.child("onPodConditions");
-    at_most(patterns.len(), MAX_RULES, &conditions, out);
+    at_most(out, &conditions, patterns.len(), MAX_RULES);
     for (i, pattern) in patterns.iter().enumerate() {
         let path = conditions.index(i);
         complain(out, &path.child("type"), &pattern.type_, names::check_qualified_name(&pattern.type_));
@@ -175,7 +170,7 @@ fn exit_codes(spec: &JobSpec, codes: &PodFailurePolicyOnExitCodesRequirement, pa
         out.push(FieldError::invalid(&path.child("containerName"), name.as_str(), why));
     }
     let values = path.child("values");
-    at_most(codes.values.len(), MAX_EXIT_CODES, &values, out);
+    at_most(out, &values, codes.values.len(), MAX_EXIT_CODES);
     if codes.values.is_empty() {
         out.push(FieldError::invalid(&values, shown(&codes.values), "at least one value is required"));
     }

@@ -9,6 +9,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::field::{FieldError, Path};
 use crate::names;
 use crate::service::{HEADLESS, MAX_PORTS, ServiceType, is_externally_accessible, is_headless, needs_health_check};
+use crate::validate::common::{required_name, valid_name};
 use crate::validate::{IMMUTABLE, complain, endpoints, meta, one_of, port_number, shown};
 
 /// Each address multiplies the Service's rules on every node.
@@ -65,10 +66,8 @@ fn external_name(spec: &ServiceSpec, path: &Path, out: &mut Vec<FieldError>) {
         out.push(FieldError::forbidden(&path.child(field), NOT_EXTERNAL_NAME));
     }
     let name = spec.external_name.as_deref().unwrap_or_default();
-    match name.strip_suffix('.').unwrap_or(name) {
-        "" => out.push(FieldError::required(&path.child("externalName"), "")),
-        name => complain(out, &path.child("externalName"), name, names::check_dns1123_subdomain(name)),
-    }
+    let name = name.strip_suffix('.').unwrap_or(name);
+    required_name(out, &path.child("externalName"), name, names::check_dns1123_subdomain);
 }
 
 fn cluster_ips(spec: &ServiceSpec, path: &Path, out: &mut Vec<FieldError>) {
@@ -171,9 +170,7 @@ fn load_balancer(spec: &ServiceSpec, path: &Path, out: &mut Vec<FieldError>) {
             out.push(FieldError::invalid(&list.index(i), range.as_str(), why));
         }
     }
-    if let Some(class) = &spec.load_balancer_class {
-        complain(out, &path.child("loadBalancerClass"), class, names::check_qualified_name(class));
-    }
+    valid_name(out, &path.child("loadBalancerClass"), spec.load_balancer_class.as_deref(), names::check_qualified_name);
 }
 
 fn traffic_policies(spec: &ServiceSpec, path: &Path, out: &mut Vec<FieldError>) {
