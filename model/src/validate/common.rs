@@ -1,9 +1,11 @@
 //! Checks of single fields and lists.
 
 use std::collections::BTreeSet;
+use std::ops::RangeBounds;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use serde::Serialize;
+use serde_json::Value;
 
 use super::{IMMUTABLE, complain, not_negative, one_of, shown};
 use crate::field::{FieldError, Path};
@@ -64,6 +66,17 @@ pub(crate) fn required_one_of(out: &mut Vec<FieldError>, path: &Path, value: &st
         out.push(FieldError::required(path, ""));
     } else {
         one_of(out, path, Some(value), supported);
+    }
+}
+
+/// Refuses a number outside of `range`; absent passes.
+pub(crate) fn within<T, R>(out: &mut Vec<FieldError>, path: &Path, value: Option<T>, range: R, why: &str)
+where
+    T: PartialOrd + Into<Value>,
+    R: RangeBounds<T>,
+{
+    if let Some(value) = value.filter(|value| !range.contains(value)) {
+        out.push(FieldError::invalid(path, value, why));
     }
 }
 

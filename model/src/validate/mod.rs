@@ -56,18 +56,12 @@ pub(crate) fn one_of(out: &mut Vec<FieldError>, path: &Path, value: Option<&str>
 
 /// Refuses a negative number; absent passes.
 pub(crate) fn not_negative(out: &mut Vec<FieldError>, path: &Path, value: Option<i64>) {
-    if let Some(v) = value
-        && v < 0
-    {
-        out.push(FieldError::invalid(path, v, "must be greater than or equal to 0"));
-    }
+    common::within(out, path, value, 0.., "must be greater than or equal to 0");
 }
 
 /// Refuses what is no port number.
 pub(crate) fn port_number(out: &mut Vec<FieldError>, path: &Path, value: i32) {
-    if !(1..=65535).contains(&value) {
-        out.push(FieldError::invalid(path, value, "must be between 1 and 65535, inclusive"));
-    }
+    common::within(out, path, Some(value), 1..=65535, "must be between 1 and 65535, inclusive");
 }
 
 /// The amounts in a map that are valid and not negative. The others are reported.

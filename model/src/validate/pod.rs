@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec, PodTemplateSpec, Toleration};
 
-use super::common::name_or_empty;
+use super::common::{name_or_empty, within};
 use super::{complain, container, dns, meta, one_of, security, volume};
 use crate::field::{FieldError, Path};
 use crate::names;
@@ -53,12 +53,8 @@ fn pod_spec(s: &PodSpec, of_pod: bool, path: &Path, out: &mut Vec<FieldError>) {
     hostname_override(s, &path.child("hostnameOverride"), out);
     crate::pod_resources::validate(s, path, out);
     meta::labels(s.node_selector.as_ref(), &path.child("nodeSelector"), out);
-    if let Some(v) = s.active_deadline_seconds
-        && !(1..=i64::from(i32::MAX)).contains(&v)
-    {
-        let p = path.child("activeDeadlineSeconds");
-        out.push(FieldError::invalid(&p, v, "must be between 1 and 2147483647, inclusive"));
-    }
+    let why = "must be between 1 and 2147483647, inclusive";
+    within(out, &path.child("activeDeadlineSeconds"), s.active_deadline_seconds, 1..=i64::from(i32::MAX), why);
     for (i, t) in s.tolerations.iter().flatten().enumerate() {
         toleration(t, &path.child("tolerations").index(i), out);
     }

@@ -5,23 +5,19 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::common::not_empty;
+use super::common::{not_empty, within};
 use super::{complain, not_negative, one_of, port_number};
 use crate::field::{FieldError, Path};
 use crate::names;
 
 pub(super) fn all(c: &Container, s: &PodSpec, path: &Path, out: &mut Vec<FieldError>) {
-    if let Some(p) = &c.liveness_probe {
-        let path = path.child("livenessProbe");
+    for (field, given) in [("livenessProbe", &c.liveness_probe), ("startupProbe", &c.startup_probe)] {
+        let Some(p) = given else { continue };
+        let path = path.child(field);
         probe(p, &path, out);
-        once(p, &path, out);
-        grace(p, &path, out);
-    }
-    if let Some(p) = &c.startup_probe {
-        let path = path.child("startupProbe");
-        probe(p, &path, out);
-        once(p, &path, out);
-        grace(p, &path, out);
+        within(out, &path.child("successThreshold"), p.success_threshold, 1..=1, "must be 1");
+        let grace = p.termination_grace_period_seconds;
+        within(out, &path.child("terminationGracePeriodSeconds"), grace, 1.., "must be greater than 0");
     }
     if let Some(p) = &c.readiness_probe {
         let path = path.child("readinessProbe");
@@ -108,19 +104,6 @@ fn handler(h: &Handler<'_>, grace: Option<i64>, path: &Path, out: &mut Vec<Field
     }
     if given == 0 {
         out.push(FieldError::required(path, "must specify a handler type"));
-    }
-}
-
-fn once(p: &Probe, path: &Path, out: &mut Vec<FieldError>) {
-    if let Some(n) = p.success_threshold.filter(|n| *n != 1) {
-        out.push(FieldError::invalid(&path.child("successThreshold"), n, "must be 1"));
-    }
-}
-
-fn grace(p: &Probe, path: &Path, out: &mut Vec<FieldError>) {
-    if let Some(n) = p.termination_grace_period_seconds.filter(|n| *n <= 0) {
-        let p = path.child("terminationGracePeriodSeconds");
-        out.push(FieldError::invalid(&p, n, "must be greater than 0"));
     }
 }
 

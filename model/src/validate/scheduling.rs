@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
     WeightedPodAffinityTerm,
 };
 
-use super::common::at_most;
+use super::common::{at_most, within};
 use super::{complain, meta, one_of, shown};
 use crate::field::{FieldError, Path};
 use crate::names;
@@ -45,9 +45,7 @@ pub(super) fn scheduling(spec: &PodSpec, path: &Path, out: &mut Vec<FieldError>)
 }
 
 fn weight(weight: i32, path: &Path, out: &mut Vec<FieldError>) {
-    if !(1..=100).contains(&weight) {
-        out.push(FieldError::invalid(&path.child("weight"), weight, "must be in the range 1-100"));
-    }
+    within(out, &path.child("weight"), Some(weight), 1..=100, "must be in the range 1-100");
 }
 
 fn node_affinity(affinity: &NodeAffinity, path: &Path, out: &mut Vec<FieldError>) {
@@ -144,11 +142,8 @@ fn spread(constraints: &[TopologySpreadConstraint], list: &Path, out: &mut Vec<F
     let mut seen = BTreeSet::new();
     for (i, constraint) in bounded(Some(constraints), list, out) {
         let (path, action) = (list.index(i), constraint.when_unsatisfiable.as_str());
-        for (field, value) in [("maxSkew", Some(constraint.max_skew)), ("minDomains", constraint.min_domains)] {
-            if let Some(value) = value.filter(|value| *value <= 0) {
-                out.push(FieldError::invalid(&path.child(field), value, "must be greater than zero"));
-            }
-        }
+        within(out, &path.child("maxSkew"), Some(constraint.max_skew), 1.., "must be greater than zero");
+        within(out, &path.child("minDomains"), constraint.min_domains, 1.., "must be greater than zero");
         topology_key(&constraint.topology_key, &path, out);
         for (key, path) in super::common::each(&constraint.match_label_keys, &path.child("matchLabelKeys")) {
             complain(out, &path, key, names::check_qualified_name(key));

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{Container, PodSecurityContext, PodSpec, SeccompProfile, SecurityContext};
 
+use super::common::within;
 use super::{one_of, volume};
 use crate::field::{FieldError, Path};
 
@@ -63,11 +64,7 @@ pub(super) fn user_namespace(s: &PodSpec, path: &Path, out: &mut Vec<FieldError>
 
 /// A user's or group's id.
 fn id(value: Option<i64>, path: &Path, out: &mut Vec<FieldError>) {
-    if let Some(v) = value
-        && !(0..=ID_MAX).contains(&v)
-    {
-        out.push(FieldError::invalid(path, v, "must be between 0 and 2147483647, inclusive"));
-    }
+    within(out, path, value, 0..=ID_MAX, "must be between 0 and 2147483647, inclusive");
 }
 
 pub(super) fn container(s: &SecurityContext, host_users: bool, path: &Path, out: &mut Vec<FieldError>) {

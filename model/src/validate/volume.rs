@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{
     DownwardAPIVolumeFile, HostPathVolumeSource, KeyToPath, NFSVolumeSource, Volume, VolumeProjection,
 };
 
-use super::common::{not_empty, required_name};
+use super::common::{not_empty, required_name, within};
 use super::{env, one_of};
 use crate::field::{FieldError, Path};
 use crate::quantity::Quantity;
@@ -192,11 +192,7 @@ pub(crate) fn nfs(source: &NFSVolumeSource, path: &Path, out: &mut Vec<FieldErro
 }
 
 fn mode(value: Option<i32>, path: &Path, out: &mut Vec<FieldError>) {
-    if let Some(m) = value
-        && !(0..=0o777).contains(&m)
-    {
-        out.push(FieldError::invalid(path, m, "must be a number between 0 and 0777 (octal), both inclusive"));
-    }
+    within(out, path, value, 0..=0o777, "must be a number between 0 and 0777 (octal), both inclusive");
 }
 
 fn files(default: Option<i32>, items: Option<&[KeyToPath]>, path: &Path, out: &mut Vec<FieldError>) {

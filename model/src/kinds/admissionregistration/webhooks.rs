@@ -6,7 +6,7 @@ use k8s_openapi::api::admissionregistration::v1::{MutatingWebhookConfiguration, 
 use super::{FAILURE_POLICIES, REINVOCATION_POLICIES, matching};
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Strategy};
-use crate::validate::common::{each, required_name, required_one_of, unique};
+use crate::validate::common::{each, required_name, required_one_of, unique, within};
 use crate::validate::one_of;
 use crate::validate::webhook::{client_config, review_versions};
 use crate::{names, table};
@@ -90,7 +90,5 @@ fn check_name(name: &str) -> Vec<String> {
 }
 
 fn timeout(seconds: Option<i32>, path: &Path, out: &mut Vec<FieldError>) {
-    if let Some(seconds) = seconds.filter(|seconds| !(1..=30).contains(seconds)) {
-        out.push(FieldError::invalid(path, seconds, "the timeout value must be between 1 and 30 seconds"));
-    }
+    within(out, path, seconds, 1..=30, "the timeout value must be between 1 and 30 seconds");
 }

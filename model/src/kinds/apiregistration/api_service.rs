@@ -7,7 +7,7 @@ use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, NameRule, ResourceInfo, Scope, Strategy, Subresource};
-use crate::validate::common::{CONDITION_STATUSES, each, required};
+use crate::validate::common::{CONDITION_STATUSES, each, required, within};
 use crate::validate::{complain, one_of, port_number};
 use crate::{names, table};
 
@@ -64,9 +64,7 @@ impl Strategy for APIService {
             ("versionPriority", spec.version_priority, 1000),
         ];
         for (field, priority, max) in priorities {
-            if !(1..=max).contains(&priority) {
-                out.push(FieldError::invalid(&path.child(field), priority, &format!("must be between 1 and {max}")));
-            }
+            within(out, &path.child(field), Some(priority), 1..=max, &format!("must be between 1 and {max}"));
         }
         backend(spec, &path, out);
         if let Some(status) = &self.status {

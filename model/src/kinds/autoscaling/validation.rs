@@ -5,7 +5,7 @@ use k8s_openapi::api::autoscaling::v2::{HPAScalingRules, HorizontalPodAutoscaler
 use crate::autoscaling::{AdapterMetric, MetricSubject, ResourceMetric, has_metric_without_pods, is_path_segment};
 use crate::field::{FieldError, Path};
 use crate::quantity::Quantity;
-use crate::validate::common::valid_name;
+use crate::validate::common::{valid_name, within};
 use crate::validate::{not_negative, one_of};
 
 const MAX_WINDOW_SECONDS: i32 = 3600;
@@ -122,16 +122,13 @@ fn target(target: &MetricTarget, path: &Path, out: &mut Vec<FieldError>) {
             out.push(FieldError::invalid(&path.child(field), value.0.as_str(), "must be a positive quantity"));
         }
     }
-    if let Some(percent) = target.average_utilization.filter(|percent| *percent < 1) {
-        out.push(FieldError::invalid(&path.child("averageUtilization"), percent, POSITIVE));
-    }
+    within(out, &path.child("averageUtilization"), target.average_utilization, 1.., POSITIVE);
 }
 
 fn rules(rules: &HPAScalingRules, path: &Path, out: &mut Vec<FieldError>) {
-    if let Some(seconds) = rules.stabilization_window_seconds.filter(|s| !(0..=MAX_WINDOW_SECONDS).contains(s)) {
-        let why = format!("must be between 0 and {MAX_WINDOW_SECONDS}, inclusive");
-        out.push(FieldError::invalid(&path.child("stabilizationWindowSeconds"), seconds, &why));
-    }
+    let window = rules.stabilization_window_seconds;
+    let why = format!("must be between 0 and {MAX_WINDOW_SECONDS}, inclusive");
+    within(out, &path.child("stabilizationWindowSeconds"), window, 0..=MAX_WINDOW_SECONDS, &why);
     one_of(out, &path.child("selectPolicy"), rules.select_policy.as_deref(), &["Disabled", "Max", "Min"]);
     if let Some(tolerance) = &rules.tolerance
         && !Quantity::parse(&tolerance.0).is_ok_and(|quantity| !quantity.is_negative())
@@ -145,12 +142,8 @@ fn rules(rules: &HPAScalingRules, path: &Path, out: &mut Vec<FieldError>) {
     for (i, policy) in rules.policies.iter().flatten().enumerate() {
         let path = path.child("policies").index(i);
         one_of(out, &path.child("type"), Some(policy.type_.as_str()), &["Percent", "Pods"]);
-        if policy.value < 1 {
-            out.push(FieldError::invalid(&path.child("value"), policy.value, POSITIVE));
-        }
-        if !(1..=MAX_PERIOD_SECONDS).contains(&policy.period_seconds) {
-            let why = format!("must be between 1 and {MAX_PERIOD_SECONDS}, inclusive");
-            out.push(FieldError::invalid(&path.child("periodSeconds"), policy.period_seconds, &why));
-        }
+        within(out, &path.child("value"), Some(policy.value), 1.., POSITIVE);
+        let why = format!("must be between 1 and {MAX_PERIOD_SECONDS}, inclusive");
+        within(out, &path.child("periodSeconds"), Some(policy.period_seconds), 1..=MAX_PERIOD_SECONDS, &why);
     }
 }

@@ -5,7 +5,7 @@ use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateS
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, NameRule, ResourceInfo, Scope, Strategy, Subresource};
-use crate::validate::common::{CONDITION_STATUSES, each, required, required_name, required_one_of, unique};
+use crate::validate::common::{CONDITION_STATUSES, each, required, required_name, required_one_of, unique, within};
 use crate::validate::one_of;
 use crate::{names, table};
 
@@ -85,10 +85,8 @@ impl Strategy for CertificateSigningRequest {
         }
         unique(out, &usages, "", spec.usages.iter().flatten());
         required_name(out, &path.child("signerName"), &spec.signer_name, check_signer_name);
-        if let Some(seconds) = spec.expiration_seconds.filter(|seconds| *seconds < MIN_EXPIRATION_SECONDS) {
-            let why = "may not specify a duration less than 600 seconds (10 minutes)";
-            out.push(FieldError::invalid(&path.child("expirationSeconds"), seconds, why));
-        }
+        let why = "may not specify a duration less than 600 seconds (10 minutes)";
+        within(out, &path.child("expirationSeconds"), spec.expiration_seconds, MIN_EXPIRATION_SECONDS.., why);
 
         let list = conditions_path();
         for (i, condition) in conditions(self).iter().enumerate() {

@@ -6,6 +6,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::table;
+use crate::validate::common::within;
 use crate::validate::not_negative;
 
 const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("HOLDER"), Column::new("AGE")];
@@ -21,9 +22,7 @@ impl Strategy for Lease {
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let (Some(spec), path) = (&self.spec, Path::new("spec")) else { return };
-        if let Some(seconds) = spec.lease_duration_seconds.filter(|seconds| *seconds <= 0) {
-            out.push(FieldError::invalid(&path.child("leaseDurationSeconds"), seconds, "must be greater than 0"));
-        }
+        within(out, &path.child("leaseDurationSeconds"), spec.lease_duration_seconds, 1.., "must be greater than 0");
         not_negative(out, &path.child("leaseTransitions"), spec.lease_transitions.map(i64::from));
     }
 

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Strategy};
-use crate::validate::common::{each, required, required_name, wildcard_or_list};
+use crate::validate::common::{each, required, required_name, wildcard_or_list, within};
 use crate::validate::{complain, one_of};
 use crate::{names, table};
 
@@ -45,10 +45,8 @@ impl Strategy for FlowSchema {
         let Some(spec) = &self.spec else { return };
         let path = Path::new("spec");
         let lowest = if self.metadata.name.as_deref() == Some("exempt") { 1 } else { 2 };
-        if let Some(precedence) = spec.matching_precedence.filter(|value| !(lowest..=10_000).contains(value)) {
-            let why = format!("must be between {lowest} and 10000");
-            out.push(FieldError::invalid(&path.child("matchingPrecedence"), precedence, &why));
-        }
+        let why = format!("must be between {lowest} and 10000");
+        within(out, &path.child("matchingPrecedence"), spec.matching_precedence, lowest..=10_000, &why);
         let method = spec.distinguisher_method.as_ref().map(|method| method.type_.as_str());
         one_of(out, &path.child("distinguisherMethod.type"), method, &["ByNamespace", "ByUser"]);
         let level = &spec.priority_level_configuration.name;

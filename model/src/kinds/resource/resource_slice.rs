@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
-use crate::validate::common::{at_most, check_driver_name, each, immutable, required_name, unique};
+use crate::validate::common::{at_most, check_driver_name, each, immutable, required_name, unique, within};
 use crate::validate::not_negative;
 use crate::{names, table};
 
@@ -30,10 +30,8 @@ impl Strategy for ResourceSlice {
         required_name(out, &path.child("driver"), &spec.driver, check_driver_name);
         let check_pool = |name: &str| name.split('/').flat_map(names::check_dns1123_subdomain).take(1).collect();
         required_name(out, &path.child("pool.name"), &spec.pool.name, check_pool);
-        if spec.pool.resource_slice_count <= 0 {
-            let path = path.child("pool.resourceSliceCount");
-            out.push(FieldError::invalid(&path, spec.pool.resource_slice_count, "must be greater than zero"));
-        }
+        let slices = Some(spec.pool.resource_slice_count);
+        within(out, &path.child("pool.resourceSliceCount"), slices, 1.., "must be greater than zero");
         not_negative(out, &path.child("pool.generation"), Some(spec.pool.generation));
         if let Some(name) = &spec.node_name {
             required_name(out, &path.child("nodeName"), name, names::check_dns1123_subdomain);

@@ -6,7 +6,7 @@ use k8s_openapi::api::storage::v1::CSIDriver;
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::table;
-use crate::validate::common::{each, immutable, unique};
+use crate::validate::common::{each, immutable, unique, within};
 use crate::validate::one_of;
 
 const COLUMNS: &[Column] = &[
@@ -47,18 +47,15 @@ impl Strategy for CSIDriver {
         let tokens = path.child("tokenRequests");
         unique(out, &tokens, "audience", spec.token_requests.iter().flatten().map(|request| &request.audience));
         for (request, path) in each(&spec.token_requests, &tokens) {
-            if let Some(seconds) = request.expiration_seconds.filter(|seconds| !(600..=1 << 32).contains(seconds)) {
-                let why = "must be between 10 minutes and 2^32 seconds";
-                out.push(FieldError::invalid(&path.child("expirationSeconds"), seconds, why));
-            }
+            let why = "must be between 10 minutes and 2^32 seconds";
+            within(out, &path.child("expirationSeconds"), request.expiration_seconds, 600..=1 << 32, why);
         }
         for mode in spec.volume_lifecycle_modes.iter().flatten() {
             one_of(out, &path.child("volumeLifecycleModes"), Some(mode), &["Persistent", "Ephemeral"]);
         }
-        if let Some(seconds) = spec.node_allocatable_update_period_seconds.filter(|seconds| *seconds < 10) {
-            let why = "must be greater than or equal to 10 seconds";
-            out.push(FieldError::invalid(&path.child("nodeAllocatableUpdatePeriodSeconds"), seconds, why));
-        }
+        let (period, why) =
+            (spec.node_allocatable_update_period_seconds, "must be greater than or equal to 10 seconds");
+        within(out, &path.child("nodeAllocatableUpdatePeriodSeconds"), period, 10.., why);
         if let Some(value) = spec.service_account_token_in_secrets
             && spec.token_requests.as_ref().is_none_or(Vec::is_empty)
         {

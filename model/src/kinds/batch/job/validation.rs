@@ -7,7 +7,7 @@ use super::generated_labels;
 use crate::batch::{Indexes, is_indexed};
 use crate::field::{FieldError, Path};
 use crate::selector::LabelSelector;
-use crate::validate::common::at_most;
+use crate::validate::common::{at_most, within};
 use crate::validate::{IMMUTABLE, complain, meta, not_negative, one_of, pod, shown};
 use crate::{alike, conditions, names};
 
@@ -127,10 +127,8 @@ fn success_policy(spec: &JobSpec, path: &Path, out: &mut Vec<FieldError>) {
                 Err(why) => out.push(FieldError::invalid(&path, text, &why)),
             }
         }
-        if let Some(count) = rule.succeeded_count.filter(|count| !(0..=available).contains(count)) {
-            let why = format!("must be between 0 and {available}, the number of indexes that the rule covers");
-            out.push(FieldError::invalid(&path.child("succeededCount"), count, &why));
-        }
+        let why = format!("must be between 0 and {available}, the number of indexes that the rule covers");
+        within(out, &path.child("succeededCount"), rule.succeeded_count, 0..=available, &why);
     }
 }
 

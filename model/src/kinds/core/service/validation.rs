@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::field::{FieldError, Path};
 use crate::names;
 use crate::service::{HEADLESS, MAX_PORTS, ServiceType, is_externally_accessible, is_headless, needs_health_check};
-use crate::validate::common::{required_name, valid_name};
+use crate::validate::common::{required_name, valid_name, within};
 use crate::validate::{IMMUTABLE, complain, endpoints, meta, one_of, port_number, shown};
 
 /// Each address multiplies the Service's rules on every node.
@@ -147,10 +147,8 @@ fn ports(spec: &ServiceSpec, list: &Path, out: &mut Vec<FieldError>) {
 fn affinity(spec: &ServiceSpec, path: &Path, out: &mut Vec<FieldError>) {
     one_of(out, &path.child("sessionAffinity"), spec.session_affinity.as_deref(), &["ClientIP", "None"]);
     let timeout = spec.session_affinity_config.as_ref().and_then(|c| c.client_ip.as_ref()?.timeout_seconds);
-    if let Some(seconds) = timeout.filter(|seconds| !(1..=MAX_AFFINITY_SECONDS).contains(seconds)) {
-        let why = format!("must be greater than 0 and less than {MAX_AFFINITY_SECONDS}");
-        out.push(FieldError::invalid(&path.child("sessionAffinityConfig.clientIP.timeoutSeconds"), seconds, &why));
-    }
+    let why = format!("must be greater than 0 and less than {MAX_AFFINITY_SECONDS}");
+    within(out, &path.child("sessionAffinityConfig.clientIP.timeoutSeconds"), timeout, 1..=MAX_AFFINITY_SECONDS, &why);
 }
 
 fn load_balancer(spec: &ServiceSpec, path: &Path, out: &mut Vec<FieldError>) {
