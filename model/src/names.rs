@@ -96,6 +96,18 @@ fn max_len(max: usize) -> String {
     format!("must be no more than {max} bytes")
 }
 
+/// One complaint if `s` is too long, and `syntax` unless it is well-formed.
+pub(crate) fn complaints(s: &str, max_bytes: usize, is_well_formed: bool, syntax: &str) -> Vec<String> {
+    let mut out = Vec::new();
+    if s.len() > max_bytes {
+        out.push(max_len(max_bytes));
+    }
+    if !is_well_formed {
+        out.push(syntax.to_owned());
+    }
+    out
+}
+
 fn is_label(s: &str) -> bool {
     let ok = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let b = s.as_bytes();
@@ -115,55 +127,28 @@ fn is_name_part(s: &str) -> bool {
 
 /// Kubernetes' complaints about `s` as a DNS-1123 label; none when it is one.
 pub fn check_dns1123_label(s: &str) -> Vec<String> {
-    let mut out = Vec::new();
-    if s.len() > LABEL_MAX_BYTES {
-        out.push(max_len(LABEL_MAX_BYTES));
-    }
-    if !is_label(s) {
-        out.push(LABEL_MESSAGE.to_owned());
-    }
-    out
+    complaints(s, LABEL_MAX_BYTES, is_label(s), LABEL_MESSAGE)
 }
 
 /// Kubernetes' complaints about `s` as a DNS-1035 label, which starts with a letter; none when it is one.
 pub fn check_dns1035_label(s: &str) -> Vec<String> {
-    let mut out = Vec::new();
-    if s.len() > LABEL_MAX_BYTES {
-        out.push(max_len(LABEL_MAX_BYTES));
-    }
-    if !is_label(s) || !s.starts_with(|c: char| c.is_ascii_lowercase()) {
-        out.push(DNS1035_MESSAGE.to_owned());
-    }
-    out
+    let is_well_formed = is_label(s) && s.starts_with(|c: char| c.is_ascii_lowercase());
+    complaints(s, LABEL_MAX_BYTES, is_well_formed, DNS1035_MESSAGE)
 }
 
 /// Kubernetes' complaints about `s` as a DNS-1123 subdomain; none when it is one.
 pub fn check_dns1123_subdomain(s: &str) -> Vec<String> {
-    let mut out = Vec::new();
-    if s.len() > SUBDOMAIN_MAX_BYTES {
-        out.push(max_len(SUBDOMAIN_MAX_BYTES));
-    }
-    if !s.split('.').all(is_label) {
-        out.push(SUBDOMAIN_MESSAGE.to_owned());
-    }
-    out
+    complaints(s, SUBDOMAIN_MAX_BYTES, s.split('.').all(is_label), SUBDOMAIN_MESSAGE)
 }
 
 /// Kubernetes' complaints about `s` as a DNS-1123 subdomain in which labels may hold and begin with
 /// '_', as service records do; none when it is one.
 pub fn check_dns1123_subdomain_with_underscore(s: &str) -> Vec<String> {
-    let mut out = Vec::new();
-    if s.len() > SUBDOMAIN_MAX_BYTES {
-        out.push(max_len(SUBDOMAIN_MAX_BYTES));
-    }
     let is = |label: &str| {
         let rest = label.strip_prefix('_').unwrap_or(label);
         !rest.starts_with('_') && !rest.ends_with('_') && is_label(&rest.replace('_', "0"))
     };
-    if !s.split('.').all(is) {
-        out.push(UNDERSCORE_MESSAGE.to_owned());
-    }
-    out
+    complaints(s, SUBDOMAIN_MAX_BYTES, s.split('.').all(is), UNDERSCORE_MESSAGE)
 }
 
 /// Kubernetes' complaints about a label or annotation key, `[prefix/]name`.
@@ -198,26 +183,15 @@ pub fn check_qualified_name(s: &str) -> Vec<String> {
 
 /// Kubernetes' complaints about a label's value.
 pub fn check_label_value(s: &str) -> Vec<String> {
-    let mut out = Vec::new();
-    if s.len() > LABEL_MAX_BYTES {
-        out.push(max_len(LABEL_MAX_BYTES));
-    }
-    if !s.is_empty() && !is_name_part(s) {
-        out.push(LABEL_VALUE_MESSAGE.to_owned());
-    }
-    out
+    complaints(s, LABEL_MAX_BYTES, s.is_empty() || is_name_part(s), LABEL_VALUE_MESSAGE)
 }
 
 /// Kubernetes' complaints about a named port (IANA service name, RFC 6335 section 5.1).
 pub fn check_port_name(s: &str) -> Vec<String> {
-    let mut out = Vec::new();
     let b = s.as_bytes();
-    if s.len() > 15 {
-        out.push(max_len(15));
-    }
-    if !b.iter().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || *c == b'-') || s.is_empty() {
-        out.push("must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)".to_owned());
-    }
+    let is_well_formed = !b.is_empty() && b.iter().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || *c == b'-');
+    let syntax = "must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)";
+    let mut out = complaints(s, 15, is_well_formed, syntax);
     if !b.iter().any(u8::is_ascii_lowercase) {
         out.push("must contain at least one letter (a-z)".to_owned());
     }
@@ -240,10 +214,7 @@ const SUFFIX_LEN: usize = 5;
 /// A name made from `metadata.generateName` and randomness of the caller, as Kubernetes does: the
 /// prefix cut so that the whole fits a label, and five safe characters.
 pub fn generated_name(prefix: &str, random: u64) -> String {
-    let mut cut = prefix.len().min(LABEL_MAX_BYTES - SUFFIX_LEN);
-    while !prefix.is_char_boundary(cut) {
-        cut -= 1;
-    }
+    let cut = prefix.floor_char_boundary(LABEL_MAX_BYTES - SUFFIX_LEN);
     let mut name = prefix[..cut].to_owned();
     let mut r = random;
     for _ in 0..SUFFIX_LEN {

@@ -15,9 +15,7 @@ const ONCE_POD: &str = "ReadWriteOncePod";
 
 pub(crate) fn claim_spec(spec: &PersistentVolumeClaimSpec, path: &Path, out: &mut Vec<FieldError>) {
     access_modes(spec.access_modes.as_deref(), &path.child("accessModes"), out);
-    if let Some(selector) = &spec.selector {
-        meta::selector(selector, &path.child("selector"), out);
-    }
+    meta::optional_selector(&spec.selector, &path.child("selector"), out);
     size(spec.resources.as_ref().and_then(|r| r.requests.as_ref()), &path.child("resources"), out);
     class_and_mode(spec.storage_class_name.as_deref(), spec.volume_mode.as_deref(), path, out);
     let attributes_class = spec.volume_attributes_class_name.as_deref();

@@ -92,6 +92,13 @@ pub(crate) fn at_most(out: &mut Vec<FieldError>, path: &Path, length: usize, max
     }
 }
 
+/// Refuses each field below `path` whose flag is true.
+pub(crate) fn forbid(out: &mut Vec<FieldError>, path: &Path, fields: &[(&str, bool)], why: &str) {
+    for (field, _) in fields.iter().filter(|(_, is_refused)| *is_refused) {
+        out.push(FieldError::forbidden(&path.child(field), why));
+    }
+}
+
 /// Refuses repeated keys in a list. `field` is the key's name in an item, or empty if the items are the keys.
 pub(crate) fn unique<'a>(
     out: &mut Vec<FieldError>,

@@ -1,5 +1,6 @@
 //! Rules that ConfigMaps and Secrets share.
 
+use super::common::forbid;
 use crate::field::{FieldError, Path};
 
 /// Keys and values of a ConfigMap or Secret together (Kubernetes' MaxSecretSize).
@@ -14,9 +15,5 @@ pub(crate) fn immutable(old: Option<bool>, new: Option<bool>, changed: &[(&str, 
     if new != Some(true) {
         out.push(FieldError::forbidden(&Path::new("immutable"), WHEN_IMMUTABLE));
     }
-    for (field, changed) in changed {
-        if *changed {
-            out.push(FieldError::forbidden(&Path::new(field), WHEN_IMMUTABLE));
-        }
-    }
+    forbid(out, &Path::default(), changed, WHEN_IMMUTABLE);
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::{Container, ContainerPort, PodSpec, ResourceRequirements, VolumeMount};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as K8sQuantity;
 
-use super::common::required_name;
+use super::common::{forbid, required_name};
 use super::{complain, env, one_of, port_number, probe, security, volume};
 use crate::field::{FieldError, Path};
 use crate::names;
@@ -44,19 +44,13 @@ pub(super) fn containers(s: &PodSpec, volumes: &BTreeSet<String>, path: &Path, o
 }
 
 fn init_only(c: &Container, path: &Path, out: &mut Vec<FieldError>) {
-    for (field, set) in [
+    let set = [
         ("lifecycle", c.lifecycle.is_some()),
         ("livenessProbe", c.liveness_probe.is_some()),
         ("readinessProbe", c.readiness_probe.is_some()),
         ("startupProbe", c.startup_probe.is_some()),
-    ] {
-        if set {
-            out.push(FieldError::forbidden(
-                &path.child(field),
-                "may not be set for init containers without restartPolicy=Always",
-            ));
-        }
-    }
+    ];
+    forbid(out, path, &set, "may not be set for init containers without restartPolicy=Always");
     one_of(out, &path.child("restartPolicy"), c.restart_policy.as_deref(), RESTART_POLICIES);
 }
 

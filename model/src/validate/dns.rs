@@ -1,9 +1,8 @@
 //! Rules for a Pod's names: how it resolves them, and its hosts file.
 
-use std::net::IpAddr;
-
 use k8s_openapi::api::core::v1::{PodDNSConfig, PodSpec};
 
+use super::endpoints::ip;
 use super::{complain, one_of, shown};
 use crate::field::{FieldError, Path};
 use crate::names;
@@ -67,11 +66,5 @@ fn config(c: &PodDNSConfig, path: &Path, out: &mut Vec<FieldError>) {
         if option.name.as_deref().unwrap_or_default().is_empty() {
             out.push(FieldError::required(&path.child("options").index(i), "must not be empty"));
         }
-    }
-}
-
-fn ip(text: &str, path: &Path, out: &mut Vec<FieldError>) {
-    if text.parse::<IpAddr>().is_err() {
-        out.push(FieldError::invalid(path, text, "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)"));
     }
 }

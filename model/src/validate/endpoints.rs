@@ -1,6 +1,8 @@
-//! Rules that Services, Endpoints and EndpointSlices share.
+//! Rules for addresses and ports, most of which Services, Endpoints and EndpointSlices share.
 
 use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
 
 use super::common::{name_or_empty, valid_name};
 use super::{complain, one_of};
@@ -12,6 +14,16 @@ pub(crate) fn ip(text: &str, path: &Path, out: &mut Vec<FieldError>) -> Option<I
     let parsed = text.parse().ok();
     if parsed.is_none() {
         out.push(FieldError::invalid(path, text, "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)"));
+    }
+    parsed
+}
+
+/// Parses a CIDR, or reports why it is not one.
+pub(crate) fn network(text: &str, path: &Path, out: &mut Vec<FieldError>) -> Option<IpNetwork> {
+    // A bare address parses as a network of one; the API wants the prefix.
+    let parsed = text.contains('/').then(|| text.parse::<IpNetwork>().ok()).flatten();
+    if parsed.is_none() {
+        out.push(FieldError::invalid(path, text, "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)"));
     }
     parsed
 }

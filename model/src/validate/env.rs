@@ -38,17 +38,6 @@ const CPU_UNITS: &[&str] = &["1m", "1"];
 /// Units in which bytes are counted.
 const BYTE_UNITS: &[&str] = &["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
 
-/// Kubernetes' words for another unit of bytes.
-macro_rules! bytes_only {
-    ($resource:literal) => {
-        concat!(
-            "only divisor's values 1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei are supported with the ",
-            $resource,
-            " resource"
-        )
-    };
-}
-
 fn check_env_name(name: &str) -> Vec<String> {
     if name.bytes().all(|b| (0x20..0x7f).contains(&b) && b != b'=') {
         return Vec::new();
@@ -159,16 +148,17 @@ pub(super) fn resource_ref(r: &ResourceFieldSelector, path: &Path, volume: bool,
         Ok(value) => value,
         Err(e) => return out.push(FieldError::invalid(&p, divisor.0.as_str(), &e.to_string())),
     };
-    let (units, words) = match r.resource.split_once('.').map(|(_, resource)| resource) {
-        Some("cpu") => (CPU_UNITS, "only divisor's values 1m and 1 are supported with the cpu resource"),
-        Some("memory") => (BYTE_UNITS, bytes_only!("memory")),
-        Some("ephemeral-storage") => (BYTE_UNITS, bytes_only!("local ephemeral storage")),
-        Some(_) => (BYTE_UNITS, bytes_only!("hugepages")),
+    let (units, listed, resource) = match r.resource.split_once('.').map(|(_, resource)| resource) {
+        Some("cpu") => (CPU_UNITS, CPU_UNITS.join(" and "), "cpu"),
+        Some("memory") => (BYTE_UNITS, BYTE_UNITS.join(", "), "memory"),
+        Some("ephemeral-storage") => (BYTE_UNITS, BYTE_UNITS.join(", "), "local ephemeral storage"),
+        Some(_) => (BYTE_UNITS, BYTE_UNITS.join(", "), "hugepages"),
         None => return,
     };
     // Nothing is the unit that suits the resource.
     if value != Quantity::default() && !units.contains(&value.to_string().as_str()) {
-        out.push(FieldError::invalid(&p, r.resource.as_str(), words));
+        let why = format!("only divisor's values {listed} are supported with the {resource} resource");
+        out.push(FieldError::invalid(&p, r.resource.as_str(), &why));
     }
 }
 

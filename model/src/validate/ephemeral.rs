@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{EphemeralContainer, Pod, ResourceRequirements};
 
+use super::common::forbid;
 use super::container::container;
 use crate::ephemeral::as_container;
 use crate::field::{FieldError, Path};
@@ -45,7 +46,7 @@ fn forbidden_fields(c: &EphemeralContainer, path: &Path, out: &mut Vec<FieldErro
     let has_resources = |r: &ResourceRequirements| {
         r.limits.iter().chain(&r.requests).any(|amounts| !amounts.is_empty()) || has_items(r.claims.as_deref())
     };
-    for (field, is_set) in [
+    let set = [
         ("ports", has_items(c.ports.as_deref())),
         ("resources", c.resources.as_ref().is_some_and(has_resources)),
         ("resizePolicy", has_items(c.resize_policy.as_deref())),
@@ -55,11 +56,8 @@ fn forbidden_fields(c: &EphemeralContainer, path: &Path, out: &mut Vec<FieldErro
         ("livenessProbe", c.liveness_probe.is_some()),
         ("readinessProbe", c.readiness_probe.is_some()),
         ("startupProbe", c.startup_probe.is_some()),
-    ] {
-        if is_set {
-            out.push(FieldError::forbidden(&path.child(field), NOT_ALLOWED));
-        }
-    }
+    ];
+    forbid(out, path, &set, NOT_ALLOWED);
     for (i, mount) in c.volume_mounts.iter().flatten().enumerate() {
         for (field, value) in [("subPath", &mount.sub_path), ("subPathExpr", &mount.sub_path_expr)] {
             if value.as_ref().is_some_and(|text| !text.is_empty()) {

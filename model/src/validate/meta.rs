@@ -157,31 +157,36 @@ pub(crate) fn annotations(map: Option<&BTreeMap<String, String>>, path: &Path, o
     }
 }
 
+/// Rules for the set operators, which label and node selectors share.
+pub(super) fn operator_values(operator: &str, values: &[String], path: &Path, out: &mut Vec<FieldError>) {
+    match (operator, values) {
+        ("In" | "NotIn", []) => {
+            let why = "must be specified when `operator` is 'In' or 'NotIn'";
+            out.push(FieldError::required(&path.child("values"), why));
+        }
+        ("Exists" | "DoesNotExist", [_, ..]) => {
+            let why = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
+            out.push(FieldError::forbidden(&path.child("values"), why));
+        }
+        ("In" | "NotIn" | "Exists" | "DoesNotExist", _) => {}
+        _ => out.push(FieldError::invalid(&path.child("operator"), operator, "not a valid selector operator")),
+    }
+}
+
+/// Like [`selector`]; absent passes.
+pub(crate) fn optional_selector(given: &Option<LabelSelector>, path: &Path, out: &mut Vec<FieldError>) {
+    if let Some(given) = given {
+        selector(given, path, out);
+    }
+}
+
 /// Rules for a metav1.LabelSelector.
 pub(crate) fn selector(s: &LabelSelector, path: &Path, out: &mut Vec<FieldError>) {
     labels(s.match_labels.as_ref(), &path.child("matchLabels"), out);
     for (i, e) in s.match_expressions.iter().flatten().enumerate() {
         let p = path.child("matchExpressions").index(i);
         let values = e.values.as_deref().unwrap_or_default();
-        match e.operator.as_str() {
-            "In" | "NotIn" => {
-                if values.is_empty() {
-                    out.push(FieldError::required(
-                        &p.child("values"),
-                        "must be specified when `operator` is 'In' or 'NotIn'",
-                    ));
-                }
-            }
-            "Exists" | "DoesNotExist" => {
-                if !values.is_empty() {
-                    out.push(FieldError::forbidden(
-                        &p.child("values"),
-                        "may not be specified when `operator` is 'Exists' or 'DoesNotExist'",
-                    ));
-                }
-            }
-            other => out.push(FieldError::invalid(&p.child("operator"), other, "not a valid selector operator")),
-        }
+        operator_values(&e.operator, values, &p, out);
         complain(out, &p.child("key"), &e.key, names::check_qualified_name(&e.key));
         for (j, v) in values.iter().enumerate() {
             complain(out, &p.child("values").index(j), v, names::check_label_value(v));

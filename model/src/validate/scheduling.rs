@@ -78,20 +78,13 @@ fn node_term(term: &NodeSelectorTerm, path: &Path, out: &mut Vec<FieldError>) {
 }
 
 fn node_requirement(requirement: &NodeSelectorRequirement, path: &Path, out: &mut Vec<FieldError>) {
-    let (values, list) = (requirement.values.as_deref().unwrap_or_default(), path.child("values"));
-    out.extend(match (requirement.operator.as_str(), values) {
-        ("In" | "NotIn", []) => {
-            Some(FieldError::required(&list, "must be specified when `operator` is 'In' or 'NotIn'"))
-        }
-        ("Exists" | "DoesNotExist", [_, ..]) => {
-            Some(FieldError::forbidden(&list, "may not be specified when `operator` is 'Exists' or 'DoesNotExist'"))
-        }
-        ("Gt" | "Lt", [] | [_, _, ..]) => {
-            Some(FieldError::required(&list, "must be specified single value when `operator` is 'Lt' or 'Gt'"))
-        }
-        ("In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt", _) => None,
-        (other, _) => Some(FieldError::invalid(&path.child("operator"), other, "not a valid selector operator")),
-    });
+    let values = requirement.values.as_deref().unwrap_or_default();
+    if !matches!(requirement.operator.as_str(), "Gt" | "Lt") {
+        meta::operator_values(&requirement.operator, values, path, out);
+    } else if values.len() != 1 {
+        let why = "must be specified single value when `operator` is 'Lt' or 'Gt'";
+        out.push(FieldError::required(&path.child("values"), why));
+    }
 }
 
 fn bounded<'a, T>(
@@ -128,10 +121,8 @@ fn topology_key(key: &str, path: &Path, out: &mut Vec<FieldError>) {
 }
 
 fn pod_term(term: &PodAffinityTerm, path: &Path, out: &mut Vec<FieldError>) {
-    for (field, selector) in [("labelSelector", &term.label_selector), ("namespaceSelector", &term.namespace_selector)]
-    {
-        selector.iter().for_each(|selector| meta::selector(selector, &path.child(field), out));
-    }
+    meta::optional_selector(&term.label_selector, &path.child("labelSelector"), out);
+    meta::optional_selector(&term.namespace_selector, &path.child("namespaceSelector"), out);
     for namespace in term.namespaces.iter().flatten() {
         complain(out, &path.child("namespace"), namespace, names::check_dns1123_label(namespace));
     }
@@ -165,9 +156,6 @@ fn spread(constraints: &[TopologySpreadConstraint], list: &Path, out: &mut Vec<F
         ] {
             one_of(out, &path.child(field), policy.as_deref(), &["Honor", "Ignore"]);
         }
-        constraint
-            .label_selector
-            .iter()
-            .for_each(|selector| meta::selector(selector, &path.child("labelSelector"), out));
+        meta::optional_selector(&constraint.label_selector, &path.child("labelSelector"), out);
     }
 }

@@ -230,14 +230,10 @@ pub(crate) fn local_path(text: &str, path: &Path, out: &mut Vec<FieldError>) {
 
 /// Complaints about a key of a ConfigMap or Secret.
 pub(crate) fn check_config_key(key: &str) -> Vec<String> {
-    let mut out = Vec::new();
-    if key.len() > names::SUBDOMAIN_MAX_BYTES {
-        out.push(format!("must be no more than {} bytes", names::SUBDOMAIN_MAX_BYTES));
-    }
     let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
-    if key.is_empty() || !key.bytes().all(good) {
-        out.push("a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. 'key.name',  or 'KEY_NAME',  or 'key-name', regex used for validation is '[-._a-zA-Z0-9]+')".to_owned());
-    }
+    let is_well_formed = !key.is_empty() && key.bytes().all(good);
+    let syntax = "a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. 'key.name',  or 'KEY_NAME',  or 'key-name', regex used for validation is '[-._a-zA-Z0-9]+')";
+    let mut out = names::complaints(key, names::SUBDOMAIN_MAX_BYTES, is_well_formed, syntax);
     match key {
         "." => out.push("must not be '.'".to_owned()),
         ".." => out.push("must not be '..'".to_owned()),

@@ -9,7 +9,7 @@ use crate::admission::MutatingAdmissionPolicyBinding;
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Strategy};
 use crate::validate::common::{required_name, required_one_of, unique};
-use crate::validate::{complain, one_of};
+use crate::validate::{complain, meta, one_of};
 use crate::{names, table};
 
 const COLUMNS: &[Column] =
@@ -87,7 +87,7 @@ fn binding(policy: &str, params: Option<&ParamRef>, resources: Option<&MatchReso
 fn param_ref(reference: &ParamRef, path: &Path, out: &mut Vec<FieldError>) {
     match (reference.name.as_deref().filter(|name| !name.is_empty()), &reference.selector) {
         (Some(name), None) => complain(out, &path.child("name"), name, names::check_path_segment(name)),
-        (None, Some(_)) => matching::selector(&reference.selector, &path.child("selector"), out),
+        (None, Some(_)) => meta::optional_selector(&reference.selector, &path.child("selector"), out),
         (None, None) => out.push(FieldError::required(path, "one of name or selector must be specified")),
         (Some(_), Some(_)) => {
             let why = "name and selector are mutually exclusive";

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::admissionregistration::v1::{
     MatchCondition, MatchResources, NamedRuleWithOperations, RuleWithOperations,
 };
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use crate::field::{FieldError, Path};
 use crate::names;
@@ -26,18 +25,12 @@ pub(super) fn set_defaults(resources: &mut MatchResources) {
 
 pub(super) fn resources(resources: &MatchResources, path: &Path, out: &mut Vec<FieldError>) {
     one_of(out, &path.child("matchPolicy"), resources.match_policy.as_deref(), MATCH_POLICIES);
-    selector(&resources.namespace_selector, &path.child("namespaceSelector"), out);
-    selector(&resources.object_selector, &path.child("objectSelector"), out);
+    meta::optional_selector(&resources.namespace_selector, &path.child("namespaceSelector"), out);
+    meta::optional_selector(&resources.object_selector, &path.child("objectSelector"), out);
     let included = each(&resources.resource_rules, &path.child("resourceRules"));
     let excluded = each(&resources.exclude_resource_rules, &path.child("excludeResourceRules"));
     for (rule, path) in included.chain(excluded) {
         named_rule(rule, &path, out);
-    }
-}
-
-pub(super) fn selector(selector: &Option<LabelSelector>, path: &Path, out: &mut Vec<FieldError>) {
-    if let Some(selector) = selector {
-        meta::selector(selector, path, out);
     }
 }
 

@@ -7,8 +7,8 @@ use super::{FAILURE_POLICIES, REINVOCATION_POLICIES, matching};
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Strategy};
 use crate::validate::common::{each, required_name, required_one_of, unique, within};
-use crate::validate::one_of;
 use crate::validate::webhook::{client_config, review_versions};
+use crate::validate::{meta, one_of};
 use crate::{names, table};
 
 const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("WEBHOOKS"), Column::new("AGE")];
@@ -55,8 +55,8 @@ macro_rules! strategy {
                     one_of(out, &path.child("matchPolicy"), hook.match_policy.as_deref(), matching::MATCH_POLICIES);
                     required_one_of(out, &path.child("sideEffects"), &hook.side_effects, &["None", "NoneOnDryRun"]);
                     timeout(hook.timeout_seconds, &path.child("timeoutSeconds"), out);
-                    matching::selector(&hook.namespace_selector, &path.child("namespaceSelector"), out);
-                    matching::selector(&hook.object_selector, &path.child("objectSelector"), out);
+                    meta::optional_selector(&hook.namespace_selector, &path.child("namespaceSelector"), out);
+                    meta::optional_selector(&hook.object_selector, &path.child("objectSelector"), out);
                     $(
                         let policy = hook.$reinvocation.as_deref();
                         one_of(out, &path.child("reinvocationPolicy"), policy, REINVOCATION_POLICIES);

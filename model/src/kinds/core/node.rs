@@ -11,7 +11,7 @@ use crate::names;
 use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
 use crate::table;
 use crate::validate::common::{required_name, required_one_of, valid_name};
-use crate::validate::{TAINT_EFFECTS, shown};
+use crate::validate::{TAINT_EFFECTS, endpoints, shown};
 
 const COLUMNS: &[Column] = &[
     Column::new("NAME"),
@@ -78,13 +78,7 @@ impl Strategy for Node {
         }
         let cidrs = s.pod_cidrs.as_deref().unwrap_or_default();
         for (i, c) in cidrs.iter().enumerate() {
-            if !c.contains('/') || c.parse::<IpNetwork>().is_err() {
-                out.push(FieldError::invalid(
-                    &path.child("podCIDRs").index(i),
-                    c.as_str(),
-                    "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)",
-                ));
-            }
+            endpoints::network(c, &path.child("podCIDRs").index(i), out);
         }
         let of_family =
             |v4: bool| cidrs.iter().filter(|c| c.parse::<IpNetwork>().is_ok_and(|c| c.is_ipv4() == v4)).count();

@@ -1,6 +1,5 @@
 //! NetworkPolicy.
 
-use ipnetwork::IpNetwork;
 use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::{IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -10,6 +9,7 @@ use crate::field::{FieldError, Path};
 use crate::names;
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::table;
+use crate::validate::endpoints::network;
 use crate::validate::{complain, meta, one_of, port_number};
 use crate::warnings::{host_bits, items};
 
@@ -56,9 +56,7 @@ impl Strategy for NetworkPolicy {
             out.push(FieldError::required(&path, ""));
             return;
         };
-        if let Some(sel) = &s.pod_selector {
-            meta::selector(sel, &path.child("podSelector"), out);
-        }
+        meta::optional_selector(&s.pod_selector, &path.child("podSelector"), out);
         for (i, r) in s.ingress.iter().flatten().enumerate() {
             let p = path.child("ingress").index(i);
             ports(r.ports.as_deref(), &p.child("ports"), out);
@@ -135,12 +133,8 @@ fn ports(list: Option<&[NetworkPolicyPort]>, path: &Path, out: &mut Vec<FieldErr
 fn peers(list: Option<&[NetworkPolicyPeer]>, path: &Path, out: &mut Vec<FieldError>) {
     for (i, peer) in list.into_iter().flatten().enumerate() {
         let p = path.index(i);
-        if let Some(s) = &peer.pod_selector {
-            meta::selector(s, &p.child("podSelector"), out);
-        }
-        if let Some(s) = &peer.namespace_selector {
-            meta::selector(s, &p.child("namespaceSelector"), out);
-        }
+        meta::optional_selector(&peer.pod_selector, &p.child("podSelector"), out);
+        meta::optional_selector(&peer.namespace_selector, &p.child("namespaceSelector"), out);
         let selectors = peer.pod_selector.is_some() || peer.namespace_selector.is_some();
         match &peer.ip_block {
             None if !selectors => out.push(FieldError::required(&p, "must specify a peer")),
@@ -151,15 +145,6 @@ fn peers(list: Option<&[NetworkPolicyPeer]>, path: &Path, out: &mut Vec<FieldErr
             Some(b) => ip_block(b, &p.child("ipBlock"), out),
         }
     }
-}
-
-fn network(text: &str, path: &Path, out: &mut Vec<FieldError>) -> Option<IpNetwork> {
-    // A bare address parses as a network of one; the API wants the prefix.
-    let parsed = text.contains('/').then(|| text.parse::<IpNetwork>().ok()).flatten();
-    if parsed.is_none() {
-        out.push(FieldError::invalid(path, text, "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)"));
-    }
-    parsed
 }
 
 fn ip_block(b: &IPBlock, path: &Path, out: &mut Vec<FieldError>) {

@@ -52,7 +52,7 @@ impl Strategy for PodDisruptionBudget {
         for (field, value) in [("minAvailable", &spec.min_available), ("maxUnavailable", &spec.max_unavailable)] {
             value.iter().for_each(|value| amount(value, &path.child(field), true, out));
         }
-        spec.selector.iter().for_each(|selector| meta::selector(selector, &path.child("selector"), out));
+        meta::optional_selector(&spec.selector, &path.child("selector"), out);
         let policy = spec.unhealthy_pod_eviction_policy.as_deref();
         one_of(out, &path.child("unhealthyPodEvictionPolicy"), policy, &["AlwaysAllow", "IfHealthyBudget"]);
     }

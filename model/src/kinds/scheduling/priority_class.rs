@@ -6,6 +6,7 @@ use k8s_openapi::api::scheduling::v1::PriorityClass;
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::table;
+use crate::validate::common::forbid;
 use crate::validate::one_of;
 
 /// The names and values of the PriorityClasses that every cluster has.
@@ -49,9 +50,7 @@ impl Strategy for PriorityClass {
     fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
         let changed =
             [("value", self.value != old.value), ("preemptionPolicy", self.preemption_policy != old.preemption_policy)];
-        for (field, _) in changed.into_iter().filter(|(_, changed)| *changed) {
-            out.push(FieldError::forbidden(&Path::new(field), "may not be changed in an update."));
-        }
+        forbid(out, &Path::default(), &changed, "may not be changed in an update.");
     }
 
     fn row(&self, now: Timestamp) -> Vec<String> {

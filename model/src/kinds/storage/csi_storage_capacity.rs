@@ -15,9 +15,7 @@ impl Strategy for CSIStorageCapacity {
     const INFO: ResourceInfo = ResourceInfo::new(Scope::Namespaced, 3, COLUMNS);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
-        if let Some(selector) = &self.node_topology {
-            meta::selector(selector, &Path::new("nodeTopology"), out);
-        }
+        meta::optional_selector(&self.node_topology, &Path::new("nodeTopology"), out);
         required_name(out, &Path::new("storageClassName"), &self.storage_class_name, names::check_dns1123_subdomain);
         for (field, text) in [("capacity", &self.capacity), ("maximumVolumeSize", &self.maximum_volume_size)] {
             let Some(text) = text else { continue };

@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::field::{FieldError, Path};
 use crate::names;
 use crate::service::{HEADLESS, MAX_PORTS, ServiceType, is_externally_accessible, is_headless, needs_health_check};
-use crate::validate::common::{required_name, valid_name, within};
+use crate::validate::common::{forbid, required_name, valid_name, within};
 use crate::validate::{IMMUTABLE, complain, endpoints, meta, one_of, port_number, shown};
 
 /// Each address multiplies the Service's rules on every node.
@@ -62,9 +62,7 @@ fn external_name(spec: &ServiceSpec, path: &Path, out: &mut Vec<FieldError>) {
         ("ipFamilies", spec.ip_families.is_some()),
         ("ipFamilyPolicy", spec.ip_family_policy.is_some()),
     ];
-    for (field, _) in set.into_iter().filter(|(_, set)| *set) {
-        out.push(FieldError::forbidden(&path.child(field), NOT_EXTERNAL_NAME));
-    }
+    forbid(out, path, &set, NOT_EXTERNAL_NAME);
     let name = spec.external_name.as_deref().unwrap_or_default();
     let name = name.strip_suffix('.').unwrap_or(name);
     required_name(out, &path.child("externalName"), name, names::check_dns1123_subdomain);
@@ -158,8 +156,7 @@ fn load_balancer(spec: &ServiceSpec, path: &Path, out: &mut Vec<FieldError>) {
         ("loadBalancerClass", spec.load_balancer_class.is_some()),
     ];
     if ServiceType::of(spec) != ServiceType::LoadBalancer {
-        let set = set.into_iter().filter(|(_, set)| *set);
-        return out.extend(set.map(|(field, _)| FieldError::forbidden(&path.child(field), ONLY_LOAD_BALANCER)));
+        return forbid(out, path, &set, ONLY_LOAD_BALANCER);
     }
     let list = path.child("loadBalancerSourceRanges");
     for (i, range) in bounded(spec.load_balancer_source_ranges.as_deref(), MAX_ADDRESSES, &list, out) {
