@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{
     Probe, Toleration, Volume,
 };
 
+use super::text;
 use crate::taints;
 
 /// Seconds that a Pod may take to end, as in Kubernetes.
@@ -84,12 +85,6 @@ pub fn image_pull_policy(image: &str) -> &'static str {
     match (name.split_once(':'), digest) {
         (Some((_, "latest")), _) | (None, None) => "Always",
         _ => "IfNotPresent",
-    }
-}
-
-fn text(field: &mut Option<String>, default: &str) {
-    if field.as_deref().unwrap_or_default().is_empty() {
-        *field = Some(default.to_owned());
     }
 }
 

@@ -36,10 +36,6 @@ macro_rules! strategy {
                 }
             }
 
-            fn prepare_create(&mut self) {}
-
-            fn copy_status(&mut self, _: &Self) {}
-
             fn spec_changed(&self, old: &Self) -> bool {
                 self.webhooks != old.webhooks
             }
@@ -67,8 +63,6 @@ macro_rules! strategy {
                 }
                 unique(out, &list, "name", self.webhooks.iter().flatten().map(|hook| &hook.name));
             }
-
-            fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
 
             fn row(&self, now: Timestamp) -> Vec<String> {
                 let count = self.webhooks.iter().flatten().count();

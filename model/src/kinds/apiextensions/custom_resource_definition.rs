@@ -34,12 +34,8 @@ impl Strategy for CustomResourceDefinition {
 
     fn set_defaults(&mut self) {
         let CustomResourceDefinitionNames { kind, singular, list_kind, .. } = &mut self.spec.names;
-        if singular.as_ref().is_none_or(String::is_empty) {
-            *singular = Some(kind.to_ascii_lowercase());
-        }
-        if list_kind.as_ref().is_none_or(String::is_empty) {
-            *list_kind = Some(format!("{kind}List"));
-        }
+        crate::defaults::text(singular, &kind.to_ascii_lowercase());
+        crate::defaults::text(list_kind, &format!("{kind}List"));
         let none = || CustomResourceConversion { strategy: "None".into(), webhook: None };
         let webhook = self.spec.conversion.get_or_insert_with(none).webhook.as_mut();
         if let Some(service) = webhook.and_then(|webhook| webhook.client_config.as_mut()?.service.as_mut()) {

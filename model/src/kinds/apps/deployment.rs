@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStrategy, RollingUpdateDeployment};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use crate::defaults::pod::pod_spec;
+use crate::defaults::{self, pod::pod_spec};
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
 use crate::table;
@@ -102,9 +102,7 @@ impl Strategy for Deployment {
 }
 
 fn default_strategy(s: &mut DeploymentStrategy) {
-    if s.type_.as_deref().unwrap_or_default().is_empty() {
-        s.type_ = Some("RollingUpdate".to_owned());
-    }
+    defaults::text(&mut s.type_, "RollingUpdate");
     if s.type_.as_deref() == Some("RollingUpdate") {
         let r = s.rolling_update.get_or_insert_with(RollingUpdateDeployment::default);
         let quarter = || IntOrString::String("25%".to_owned());

@@ -3,7 +3,7 @@
 mod controller_revision;
 mod daemon_set;
 mod deployment;
-mod replica_set;
+pub(super) mod replica_set;
 mod stateful_set;
 #[cfg(test)]
 mod tests;

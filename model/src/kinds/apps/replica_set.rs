@@ -11,7 +11,7 @@ use crate::validate::common::immutable;
 use crate::validate::not_negative;
 use crate::validate::workload::workload_template;
 
-const COLUMNS: &[Column] = &[
+pub(crate) const COLUMNS: &[Column] = &[
     Column::new("NAME"),
     Column::new("DESIRED"),
     Column::new("CURRENT"),

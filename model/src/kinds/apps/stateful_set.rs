@@ -7,7 +7,7 @@ use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetStatus
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, PodTemplateSpec, Volume};
 use serde_json::Value;
 
-use crate::defaults::pod::pod_spec;
+use crate::defaults::{self, pod::pod_spec};
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, NameRule, ResourceInfo, Scope, Strategy, Subresource};
 use crate::validate::common::name_or_empty;
@@ -42,20 +42,20 @@ impl Strategy for StatefulSet {
         let Some(spec) = self.spec.as_mut() else { return };
         spec.replicas.get_or_insert(1);
         spec.revision_history_limit.get_or_insert(10);
-        default_text(&mut spec.pod_management_policy, "OrderedReady");
+        defaults::text(&mut spec.pod_management_policy, "OrderedReady");
         let strategy = spec.update_strategy.get_or_insert_default();
-        if default_text(&mut strategy.type_, "RollingUpdate") {
+        if defaults::text(&mut strategy.type_, "RollingUpdate") {
             strategy.rolling_update.get_or_insert_default();
         }
         if let (Some("RollingUpdate"), Some(rolling)) = (strategy.type_.as_deref(), &mut strategy.rolling_update) {
             rolling.partition.get_or_insert(0);
         }
         let retention = spec.persistent_volume_claim_retention_policy.get_or_insert_default();
-        default_text(&mut retention.when_deleted, "Retain");
-        default_text(&mut retention.when_scaled, "Retain");
+        defaults::text(&mut retention.when_deleted, "Retain");
+        defaults::text(&mut retention.when_scaled, "Retain");
         for claim in spec.volume_claim_templates.iter_mut().flatten() {
-            crate::defaults::claim_spec(claim.spec.get_or_insert_default());
-            default_text(&mut claim.status.get_or_insert_default().phase, "Pending");
+            defaults::claim_spec(claim.spec.get_or_insert_default());
+            defaults::text(&mut claim.status.get_or_insert_default().phase, "Pending");
         }
         if let Some(s) = spec.template.spec.as_mut() {
             pod_spec(s);
@@ -145,15 +145,6 @@ impl Strategy for StatefulSet {
             images,
         ]
     }
-}
-
-/// Returns whether the field was empty.
-fn default_text(field: &mut Option<String>, default: &str) -> bool {
-    let empty = field.as_deref().is_none_or(str::is_empty);
-    if empty {
-        *field = Some(default.to_owned());
-    }
-    empty
 }
 
 fn validate_strategy(strategy: &StatefulSetUpdateStrategy, path: &Path, out: &mut Vec<FieldError>) {

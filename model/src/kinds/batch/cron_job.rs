@@ -40,9 +40,7 @@ impl Strategy for CronJob {
 
     fn set_defaults(&mut self) {
         let Some(spec) = self.spec.as_mut() else { return };
-        if spec.concurrency_policy.as_deref().is_none_or(str::is_empty) {
-            spec.concurrency_policy = Some("Allow".to_owned());
-        }
+        crate::defaults::text(&mut spec.concurrency_policy, "Allow");
         spec.suspend.get_or_insert(false);
         spec.successful_jobs_history_limit.get_or_insert(3);
         spec.failed_jobs_history_limit.get_or_insert(1);

@@ -44,8 +44,7 @@ pub(super) fn template_defaults(spec: &mut JobSpec) {
     }
     let rules = spec.pod_failure_policy.iter_mut().flat_map(|policy| &mut policy.rules);
     for pattern in rules.flat_map(|rule| rule.on_pod_conditions.iter_mut().flatten()) {
-        pattern.status.take_if(|status| status.is_empty());
-        pattern.status.get_or_insert_with(|| "True".to_owned());
+        crate::defaults::text(&mut pattern.status, "True");
     }
 }
 

@@ -48,8 +48,7 @@ impl Strategy for PersistentVolume {
 
     fn set_defaults(&mut self) {
         let spec = self.spec.get_or_insert_default();
-        spec.persistent_volume_reclaim_policy.take_if(|policy| policy.is_empty());
-        spec.persistent_volume_reclaim_policy.get_or_insert_with(|| "Retain".to_owned());
+        defaults::text(&mut spec.persistent_volume_reclaim_policy, "Retain");
         spec.volume_mode.get_or_insert_with(|| "Filesystem".to_owned());
         if let Some(source) = &mut spec.host_path {
             source.type_.get_or_insert_default();

@@ -6,21 +6,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use crate::defaults::pod::pod_spec;
 use crate::field::{FieldError, Path};
-use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
+use crate::kinds::apps::replica_set::COLUMNS;
+use crate::resource::{ResourceInfo, Scope, Strategy, Subresource};
 use crate::table;
 use crate::validate::not_negative;
 use crate::validate::workload::workload_template;
-
-const COLUMNS: &[Column] = &[
-    Column::new("NAME"),
-    Column::new("DESIRED"),
-    Column::new("CURRENT"),
-    Column::new("READY"),
-    Column::new("AGE"),
-    Column::wide("CONTAINERS"),
-    Column::wide("IMAGES"),
-    Column::wide("SELECTOR"),
-];
 
 impl Strategy for ReplicationController {
     const INFO: ResourceInfo = ResourceInfo {

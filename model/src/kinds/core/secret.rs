@@ -23,9 +23,7 @@ impl Strategy for Secret {
     };
 
     fn set_defaults(&mut self) {
-        if self.type_.as_deref().unwrap_or_default().is_empty() {
-            self.type_ = Some("Opaque".to_owned());
-        }
+        crate::defaults::text(&mut self.type_, "Opaque");
         // stringData is write-only: it lands in data.
         if let Some(plain) = self.string_data.take() {
             let data = self.data.get_or_insert_with(BTreeMap::new);

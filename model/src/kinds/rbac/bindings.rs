@@ -104,14 +104,6 @@ macro_rules! binding_strategy {
                 set_defaults(&mut self.role_ref, self.subjects.as_mut());
             }
 
-            fn prepare_create(&mut self) {}
-
-            fn copy_status(&mut self, _: &Self) {}
-
-            fn spec_changed(&self, _: &Self) -> bool {
-                false
-            }
-
             fn validate(&self, out: &mut Vec<FieldError>) {
                 validate(&self.role_ref, self.subjects.as_deref(), $scope, out);
             }

@@ -25,8 +25,7 @@ impl Strategy for StorageClass {
     const INFO: ResourceInfo = ResourceInfo { short_names: &["sc"], ..ResourceInfo::new(Scope::Cluster, 2, COLUMNS) };
 
     fn set_defaults(&mut self) {
-        self.reclaim_policy.take_if(|policy| policy.is_empty());
-        self.reclaim_policy.get_or_insert_with(|| "Delete".to_owned());
+        crate::defaults::text(&mut self.reclaim_policy, "Delete");
         self.volume_binding_mode.get_or_insert_with(|| "Immediate".to_owned());
     }
 
