@@ -168,7 +168,7 @@ impl State {
         }
         let accepted = status.accepted_names.unwrap_or_default();
         let mut versions = std::mem::take(&mut spec.versions);
-        versions.sort_by_cached_key(|version| (Reverse(priority(&version.name)), version.name.clone()));
+        versions.sort_by_cached_key(|version| (Reverse(version_priority(&version.name)), version.name.clone()));
         for version in versions.into_iter().filter(|version| version.served) {
             let info = version.info(&spec, &accepted);
             let compiled = self.shared_schema(version.schema_json());
@@ -187,7 +187,7 @@ impl State {
 }
 
 /// Kubernetes' order of versions: stable above beta above alpha, then by number. Other names rank lowest.
-fn priority(version: &str) -> Option<(u8, u32, u32)> {
+pub fn version_priority(version: &str) -> Option<(u8, u32, u32)> {
     let rest = version.strip_prefix('v')?;
     for (stability, word) in [(0, "alpha"), (1, "beta")] {
         if let Some((major, minor)) = rest.split_once(word) {
@@ -201,7 +201,8 @@ fn priority(version: &str) -> Option<(u8, u32, u32)> {
 mod tests {
     #[test]
     fn versions_rank_as_in_kubernetes() {
-        let ranked = ["v10", "v2", "v1", "v11beta2", "v3beta10", "v3beta1", "v12alpha1", "foo1"].map(super::priority);
+        let ranked =
+            ["v10", "v2", "v1", "v11beta2", "v3beta10", "v3beta1", "v12alpha1", "foo1"].map(super::version_priority);
         assert!(ranked.is_sorted_by(|a, b| a > b), "{ranked:?}");
     }
 }

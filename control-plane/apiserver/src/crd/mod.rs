@@ -14,7 +14,7 @@ mod scale;
 mod schema;
 mod version;
 
-pub use catalog::{Catalog, Definition};
+pub use catalog::{Catalog, Definition, version_priority};
 pub use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 pub use scale::{CustomScale, ScaleError};
 

@@ -1,7 +1,6 @@
 //! `autoscaling/v1`: HorizontalPodAutoscalers with only a CPU utilization target. They are stored as v2.
 
 use bytes::Bytes;
-use http::{HeaderValue, header};
 use serde_json::{Value, json};
 use trellis_apiserver::ops::{ApiError, Target};
 use trellis_model::Resource;
@@ -87,18 +86,7 @@ pub(super) fn convert(document: &mut Value) {
 
 /// Rewrites the body of a request to v2.
 pub(super) async fn to_v2(state: &State, mut request: Request, route: &Route, verb: Verb) -> Result<Request> {
-    let json = match verb {
-        Verb::Create | Verb::Update => {
-            let json = request.json().await?;
-            request.head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-            json
-        }
-        Verb::Patch => {
-            let is_yaml = request.media_type() == "application/apply-patch+yaml";
-            body::to_json(if is_yaml { "application/yaml" } else { "application/json" }, request.bytes().await?)?
-        }
-        _ => return Ok(request),
-    };
+    let Some(json) = request.json_to_convert(verb).await? else { return Ok(request) };
     if verb != Verb::Create {
         refuse_lossy_write(state, &request, route).await?;
     }

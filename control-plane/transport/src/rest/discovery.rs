@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use axum::body::Body;
 use http::{HeaderValue, StatusCode, header};
 use serde_json::{Value, json};
+use trellis_apiserver::crd::version_priority;
 use trellis_apiserver::reviews::{AUTHENTICATION, Review};
 use trellis_model::{Resource, Subresource};
 use trellis_proto::version::{KUBERNETES_MINOR, git_version};
@@ -198,17 +199,6 @@ impl Catalog {
         response.headers_mut().insert(header::VARY, HeaderValue::from_static("Accept"));
         response
     }
-}
-
-/// Kubernetes' order: stable before beta before alpha, then by number. Other names come last.
-fn version_priority(version: &str) -> Option<(u8, u32, u32)> {
-    let numbers = version.strip_prefix('v')?;
-    for (stability, word) in [(1, "beta"), (0, "alpha")] {
-        if let Some((major, minor)) = numbers.split_once(word) {
-            return Some((stability, major.parse().ok()?, minor.parse().ok()?));
-        }
-    }
-    Some((2, numbers.parse().ok()?, 0))
 }
 
 impl Entry {

@@ -1,14 +1,13 @@
 //! `events.k8s.io/v1`: the core Events under other field names.
 
 use bytes::Bytes;
-use http::{HeaderValue, header};
 use serde_json::Value;
 use trellis_apiserver::ops::ApiError;
 use trellis_model::Resource;
 use trellis_model::field::{FieldError, Path};
 
 use super::route::Verb;
-use super::{Error, Request, Result, body};
+use super::{Error, Request, Result};
 
 pub(super) const GROUP: &str = "events.k8s.io";
 pub(super) const API_VERSION: &str = "events.k8s.io/v1";
@@ -67,18 +66,7 @@ pub(super) fn from_core(json: &[u8]) -> serde_json::Result<Bytes> {
 /// Rewrites the field selector and the body of a request to the core group.
 pub(super) async fn to_core(mut request: Request, verb: Verb) -> Result<Request> {
     request.query.rewrite("fieldSelector", |terms| terms.split(',').map(swap).collect::<Vec<_>>().join(","));
-    let json = match verb {
-        Verb::Create | Verb::Update => {
-            let json = request.json().await?;
-            request.head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-            json
-        }
-        Verb::Patch => {
-            let is_yaml = request.media_type() == "application/apply-patch+yaml";
-            body::to_json(if is_yaml { "application/yaml" } else { "application/json" }, request.bytes().await?)?
-        }
-        _ => return Ok(request),
-    };
+    let Some(json) = request.json_to_convert(verb).await? else { return Ok(request) };
     let document =
         serde_json::from_slice(&json).map_err(|e| Error::bad_request(format!("the body is not JSON: {e}")))?;
     if verb == Verb::Create {

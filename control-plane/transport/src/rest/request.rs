@@ -6,11 +6,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use axum::body::Body;
 use bytes::Bytes;
 use http::request::Parts;
+use http::{HeaderValue, header};
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::WriteOptions;
 use trellis_model::FieldError;
 use trellis_model::field::Path;
 
+use super::route::Verb;
 use super::{Error, Result, body};
 use crate::limits::{Permit, Room};
 
@@ -112,6 +114,23 @@ impl Request {
     pub async fn json(&mut self) -> Result<Bytes> {
         let bytes = self.bytes().await?;
         body::to_json(&self.media_type(), bytes).inspect(|json| trellis_apiserver::audit::request_body(json))
+    }
+
+    /// The object or patch of a write as JSON, for conversion to another API version. `None` for other verbs.
+    pub(super) async fn json_to_convert(&mut self, verb: Verb) -> Result<Option<Bytes>> {
+        match verb {
+            Verb::Create | Verb::Update => {
+                let json = self.json().await?;
+                self.head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+                Ok(Some(json))
+            }
+            Verb::Patch => {
+                let is_yaml = self.media_type() == "application/apply-patch+yaml";
+                let media_type = if is_yaml { "application/yaml" } else { "application/json" };
+                body::to_json(media_type, self.bytes().await?).map(Some)
+            }
+            _ => Ok(None),
+        }
     }
 
     pub fn write_options(&self) -> Result<WriteOptions> {

@@ -5,14 +5,8 @@ use trellis_apiserver::reviews::{self, Review};
 use trellis_apiserver::token_request;
 
 use super::route::Verb;
+use super::subresources::check_route;
 use super::{Error, Request, Response, Result, Route, State, response};
-
-fn check_route(route: &Route, verb: Verb, namespaced: bool) -> Result<()> {
-    if route.version != "v1" || !route.rest.is_empty() || namespaced == route.namespace.is_empty() {
-        return Err(Error::no_route());
-    }
-    if verb == Verb::Create { Ok(()) } else { Err(Error::method_not_allowed()) }
-}
 
 pub(super) async fn review(state: &State, mut request: Request, route: &Route, verb: Verb) -> Result<Response> {
     let is_routed = |review: &Review| {
@@ -20,7 +14,7 @@ pub(super) async fn review(state: &State, mut request: Request, route: &Route, v
         group == route.group && plural == route.resource && route.name.is_empty()
     };
     let review = Review::ALL.into_iter().find(is_routed).ok_or_else(Error::no_route)?;
-    check_route(route, verb, review.namespaced())?;
+    check_route(route, review.namespaced(), verb, Verb::Create)?;
     let is_converted = |range: &str| range.split(';').any(|parameter| parameter.trim().starts_with("as="));
     if request.header("accept").unwrap_or_default().split(',').all(is_converted) {
         let message = "a review cannot be returned as a Table or as PartialObjectMetadata";
@@ -32,7 +26,7 @@ pub(super) async fn review(state: &State, mut request: Request, route: &Route, v
 }
 
 pub(super) async fn token(state: &State, mut request: Request, route: &Route, verb: Verb) -> Result<Response> {
-    check_route(route, verb, true)?;
+    check_route(route, true, verb, Verb::Create)?;
     let dry_run = request.write_options()?.dry_run;
     let json = request.json().await?;
     let mut answer = token_request::create(&state.ops, &request.caller, &route.namespace, &route.name, &json).await?;

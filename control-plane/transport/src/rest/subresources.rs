@@ -21,8 +21,8 @@ struct Eviction {
     delete_options: Option<DeleteOptions>,
 }
 
-fn check_route(route: &Route, kind: Resource, verb: Verb, allowed: Verb) -> Result<()> {
-    if route.version != "v1" || !route.rest.is_empty() || kind.namespaced() == route.namespace.is_empty() {
+pub(super) fn check_route(route: &Route, namespaced: bool, verb: Verb, allowed: Verb) -> Result<()> {
+    if route.version != "v1" || !route.rest.is_empty() || namespaced == route.namespace.is_empty() {
         return Err(Error::no_route());
     }
     if verb == allowed { Ok(()) } else { Err(Error::method_not_allowed()) }
@@ -41,7 +41,7 @@ fn pod(route: &Route, body: &ObjectMeta) -> Result<Target> {
 }
 
 pub(super) async fn evict(state: &State, mut request: Request, route: &Route, verb: Verb) -> Result<Response> {
-    check_route(route, Resource::Pod, verb, Verb::Create)?;
+    check_route(route, Resource::Pod.namespaced(), verb, Verb::Create)?;
     let eviction: Eviction = body::decode("Eviction", &request.json().await?)?;
     let target = pod(route, &eviction.metadata)?;
     let deletion = Deletion::new(&request, Resource::Pod, eviction.delete_options.unwrap_or_default())?;
@@ -50,7 +50,7 @@ pub(super) async fn evict(state: &State, mut request: Request, route: &Route, ve
 }
 
 pub(super) async fn bind(state: &State, mut request: Request, route: &Route, verb: Verb) -> Result<Response> {
-    check_route(route, Resource::Pod, verb, Verb::Create)?;
+    check_route(route, Resource::Pod.namespaced(), verb, Verb::Create)?;
     let options = request.write_options()?;
     let binding: Binding = body::decode("Binding", &request.json().await?)?;
     let bound = state.ops.bind(&request.caller, &pod(route, &binding.metadata)?, &binding, &options).await;
@@ -65,7 +65,7 @@ fn created(result: std::result::Result<(), ApiError>, options: &WriteOptions) ->
 }
 
 pub(super) async fn finalize(state: &State, mut request: Request, route: &Route, verb: Verb) -> Result<Response> {
-    check_route(route, Resource::Namespace, verb, Verb::Update)?;
+    check_route(route, Resource::Namespace.namespaced(), verb, Verb::Update)?;
     let view = View::negotiate(&request, Resource::Namespace, route)?;
     let options = request.write_options()?;
     let json = request.json().await?;
