@@ -178,6 +178,11 @@ fn going(terminating: &bool) -> &'static str {
 }
 
 impl ApiError {
+    /// Fails with [`ApiError::Invalid`] if there are any causes.
+    pub fn refuse_invalid(kind: Resource, name: &str, causes: Vec<FieldError>) -> Result<(), Self> {
+        if causes.is_empty() { Ok(()) } else { Err(Self::Invalid { kind, name: name.to_owned(), causes }) }
+    }
+
     /// No such object.
     pub fn not_found(kind: Resource, name: &str) -> Self {
         Self::NotFound { plural: kind.qualified_plural(), name: name.to_owned() }

@@ -197,7 +197,7 @@ impl AdmittedWriter {
         definition.compile().await;
         let new = AnyObject::decode(kind, &object.encode()).map_err(|error| ApiError::Internal(error.to_string()))?;
         let causes = new.validate_change(&decode_as(kind, &old, self.admission.sealer())?, Subresource::Main);
-        if causes.is_empty() { Ok(()) } else { Err(ApiError::Invalid { kind, name: key.name, causes }) }
+        ApiError::refuse_invalid(kind, &key.name, causes)
     }
 
     fn reindex(&self, key: &ObjectKey, revision: u64) -> Result<Option<Op>, ApiError> {

@@ -543,11 +543,7 @@ pub fn set_propagation(meta: &mut ObjectMeta, finalizer: Option<&str>) {
 }
 
 fn refuse_invalid(object: &AnyObject, causes: Vec<FieldError>) -> Result<(), ApiError> {
-    if causes.is_empty() {
-        return Ok(());
-    }
-    let name = object.name().to_owned();
-    Err(ApiError::Invalid { kind: object.kind(), name, causes })
+    ApiError::refuse_invalid(object.kind(), object.name(), causes)
 }
 
 /// A time before the year 0 is read, but written in a way that nobody reads again: what held one could neither be used

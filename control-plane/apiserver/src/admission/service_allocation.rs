@@ -257,10 +257,7 @@ impl Plugin for ServiceAllocation {
             causes
                 .extend(port_problem(request.store, port, &balanced).map(|why| FieldError::invalid(&path, port, &why)));
         }
-        if causes.is_empty() {
-            return Ok(());
-        }
-        Err(ApiError::Invalid { kind: Resource::Service, name: object.name().to_owned(), causes })
+        ApiError::refuse_invalid(Resource::Service, object.name(), causes)
     }
 
     fn extend(&self, _: &Admission, store: &Store, ops: &mut Vec<Op>) -> Result<(), ApiError> {

@@ -20,14 +20,6 @@ struct Preconditions<'a> {
     revision: Option<u64>,
 }
 
-fn refuse_invalid(target: &Target, causes: Vec<FieldError>) -> Result<(), ApiError> {
-    if causes.is_empty() {
-        Ok(())
-    } else {
-        Err(ApiError::Invalid { kind: target.kind, name: target.name.clone(), causes })
-    }
-}
-
 async fn admit_binding(reviewer: &Reviewer<'_>, binding: &Binding, target: &Target) -> Result<Binding, ApiError> {
     let mut body = serde_json::json!(binding);
     body["metadata"]["namespace"] = target.namespace.as_str().into();
@@ -63,7 +55,7 @@ impl Ops {
             causes.push(FieldError::not_supported(&field.child("kind"), kind, &["Node"]));
         }
         let meta = &binding.metadata;
-        refuse_invalid(target, causes)?;
+        ApiError::refuse_invalid(target.kind, &target.name, causes)?;
         let preconditions =
             Preconditions { uid: meta.uid.as_deref(), revision: parse_revision(meta.resource_version.as_deref())? };
         let assign = |object: &mut AnyObject| {
@@ -93,7 +85,7 @@ impl Ops {
                 }
             }
             add_topology_labels(self.store(), object)?;
-            refuse_invalid(target, object.validate_update(&bound))
+            ApiError::refuse_invalid(target.kind, &target.name, object.validate_update(&bound))
         };
         self.rewrite(&call, preconditions, None, &assign).await
     }
@@ -119,7 +111,7 @@ impl Ops {
             let field = Path::new("spec.finalizers").index(index);
             names::check_qualified_name(name).into_iter().map(move |why| FieldError::invalid(&field, &**name, &why))
         });
-        refuse_invalid(target, causes.collect())?;
+        ApiError::refuse_invalid(target.kind, &target.name, causes.collect())?;
         let meta = &wanted.metadata;
         let preconditions =
             Preconditions { uid: meta.uid.as_deref(), revision: revision_of(meta.resource_version.as_deref())? };

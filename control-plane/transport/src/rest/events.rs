@@ -85,8 +85,5 @@ fn check_new(event: &Value) -> std::result::Result<(), ApiError> {
     if event["type"] != "Normal" && event["type"] != "Warning" {
         causes.push(FieldError::not_supported(&Path::new("type"), &text(&event["type"]), &["Normal", "Warning"]));
     }
-    if causes.is_empty() {
-        return Ok(());
-    }
-    Err(ApiError::Invalid { kind: Resource::Event, name: text(&event["metadata"]["name"]), causes })
+    ApiError::refuse_invalid(Resource::Event, &text(&event["metadata"]["name"]), causes)
 }
