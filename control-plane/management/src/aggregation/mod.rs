@@ -25,11 +25,12 @@ use trellis_apiserver::cluster_config::ClusterConfig;
 use trellis_apiserver::front_proxy;
 use trellis_apiserver::ops::{ApiError, Ops};
 use trellis_model::Resource;
+use trellis_store::Derived;
 use trellis_store::raft::Leadership;
-use trellis_store::{Derived, WatchFilter};
 pub(crate) use webhooks::AggregatedWebhooks;
 
 use crate::outbound::{self, ClientCertificate, Dialer, Server};
+use crate::volumes::snapshot::next_change;
 
 /// When a server's client certificate and connections are replaced.
 const RENEW_AFTER: Duration = Duration::from_secs(24 * 3600);
@@ -140,7 +141,7 @@ impl Aggregator {
         let _emptying = AbortOnDropHandle::new(tokio::spawn(namespaces::run(self.clone(), leadership.clone())));
         let mut probes: HashMap<(String, u64), AbortOnDropHandle<()>> = HashMap::new();
         loop {
-            let watcher = store.watch(WatchFilter::kind((kind.group(), kind.name())), store.revision());
+            let change = next_change(store, kind);
             let registrations = self.registrations();
             probes.retain(|(name, revision), _| registrations.get(name).is_some_and(|now| now.revision == *revision));
             self.remotes().retain(|name, _| registrations.contains_key(name));
@@ -151,9 +152,7 @@ impl Aggregator {
                     AbortOnDropHandle::new(tokio::spawn(probing))
                 });
             }
-            if let Ok(mut watcher) = watcher {
-                drop(watcher.next().await);
-            }
+            change.await;
         }
     }
 }

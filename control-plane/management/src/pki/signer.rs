@@ -19,12 +19,12 @@ use trellis_model::Resource;
 use trellis_model::k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use trellis_proto::pki::{self, CERTIFICATE_LIFETIME, CertificateAuthority, PkiError, SigningRequest, UserSubject};
 use trellis_proto::tls::Credentials;
-use trellis_store::WatchFilter;
 use trellis_store::raft::Leadership;
 
 use super::authority;
 use super::revoked::enroll_certificate;
 use crate::leader::while_leading;
+use crate::volumes::snapshot::next_change;
 
 const KIND: Resource = Resource::CertificateSigningRequest;
 const CALLER: Caller = Caller::System("certificate-controller");
@@ -101,12 +101,11 @@ impl Signer {
     async fn follow(mut self) {
         let store = self.ops.store().clone();
         loop {
-            let watcher = store.watch(WatchFilter::kind((KIND.group(), KIND.name())), store.revision());
+            let change = next_change(&store, KIND);
             let is_done = self.sign_all().await;
             tokio::time::sleep(if is_done { PAUSE } else { RETRY }).await;
-            if let (true, Ok(mut watcher)) = (is_done, watcher) {
-                // An expired watch is a reason to look, too.
-                let _ = watcher.next().await;
+            if is_done {
+                change.await;
             }
         }
     }

@@ -25,7 +25,7 @@ use trellis_store::raft::Leadership;
 use trellis_store::{Op, When};
 
 use super::agent::{Detail, Measurement, Users};
-use super::snapshot::{self, next_volume_change};
+use super::snapshot::{self, next_change};
 use super::{Refusal, Volume, VolumeError, VolumeOps, abandon, claim_name, claim_of, node_of, refuse_if_busy, space};
 use crate::agents::Agents;
 use crate::leader::while_leading;
@@ -116,7 +116,7 @@ async fn supervise(ops: VolumeOps) {
     let mut tasks = JoinSet::new();
     let mut running: HashMap<Target, AbortHandle> = HashMap::new();
     loop {
-        let change = next_volume_change(store);
+        let change = next_change(store, Resource::PersistentVolume);
         let volumes = snapshot::list::<PersistentVolume>(store, None, CLONING_FROM);
         let targets: BTreeSet<Target> = volumes.iter().filter_map(Target::of).collect();
         for (_, task) in running.extract_if(|target, task| !targets.contains(target) || task.is_finished()) {

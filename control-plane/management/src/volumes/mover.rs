@@ -20,14 +20,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use trellis_apiserver::ops::{ApiError, WriteOptions};
-use trellis_model::storage;
 use trellis_model::volume_move::{self, Move, Phase};
+use trellis_model::{Resource, storage};
 use trellis_proto::api::WriteVolumeRequest;
 use trellis_store::raft::Leadership;
 
 use super::agent::{Detail, Users};
 use super::passes::Transfer;
-use super::snapshot::{full_name, marked_volumes, moving_volumes, next_volume_change, running_users};
+use super::snapshot::{full_name, marked_volumes, moving_volumes, next_change, running_users};
 use super::{FEATURE_LEVEL, Refusal, Volume, VolumeError, VolumeOps, abandon, cleanup, node_of};
 use crate::agents::{AgentError, Agents};
 use crate::leader::while_leading;
@@ -66,7 +66,7 @@ async fn supervise(ops: &VolumeOps, changed: &Notify) {
     let mut tasks = JoinSet::new();
     let mut running: HashMap<String, AbortHandle> = HashMap::new();
     loop {
-        let change = next_volume_change(store);
+        let change = next_change(store, Resource::PersistentVolume);
         let ids: BTreeSet<_> = marked_volumes(store).iter().filter_map(|v| Some(Move::of(&v.object)?.id)).collect();
         running.extract_if(|id, task| !ids.contains(id) || task.is_finished()).for_each(|(_, task)| task.abort());
         while tasks.try_join_next().is_some() {}

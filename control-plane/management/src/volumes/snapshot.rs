@@ -11,7 +11,7 @@ use trellis_apiserver::ops::encode::key_of;
 use trellis_controllers::reconcile::Item;
 use trellis_model::resources::is_finished;
 use trellis_model::volume_move::{Move, STALE_COPIES};
-use trellis_model::{Typed, conditions, storage};
+use trellis_model::{Resource, Typed, conditions, storage};
 use trellis_store::{Key, Store, Versioned, WatchFilter};
 
 use super::{Volume, claim_of};
@@ -83,9 +83,8 @@ pub(crate) fn list<T: Typed>(store: &Store, namespace: Option<&str>, text: &str)
     matching.filter_map(|stored| decode(stored)).collect()
 }
 
-/// Completes when any PersistentVolume changes after this call, or the watch expires.
-pub(super) fn next_volume_change(store: &Store) -> impl Future<Output = ()> + use<> {
-    let kind = PersistentVolume::RESOURCE;
+/// Completes when any object of this kind changes after this call, or the watch expires.
+pub(crate) fn next_change(store: &Store, kind: Resource) -> impl Future<Output = ()> + use<> {
     let watcher = store.watch(WatchFilter::kind((kind.group(), kind.name())), store.revision());
     async move {
         if let Ok(mut watcher) = watcher {

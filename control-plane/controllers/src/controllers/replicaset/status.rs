@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
-use trellis_model::AnyObject;
 use trellis_model::selector::Labels as _;
 
 use super::Input;
+use crate::controllers::workload::nonzero;
 use crate::reconcile::{Item, Now, Write};
 
 /// Kubernetes' condition of a ReplicaSet that cannot make its Pods.
@@ -25,10 +25,10 @@ pub fn compute(input: &Input<'_>, now: &Now) -> (ReplicaSetStatus, Option<Durati
         conditions: set.status.as_ref().and_then(|s| s.conditions.clone()),
         observed_generation: set.metadata.generation,
         replicas: counts.active,
-        fully_labeled_replicas: some_unless_zero(labelled),
-        ready_replicas: some_unless_zero(counts.ready),
-        available_replicas: some_unless_zero(available),
-        terminating_replicas: some_unless_zero(counts.terminating),
+        fully_labeled_replicas: nonzero(labelled),
+        ready_replicas: nonzero(counts.ready),
+        available_replicas: nonzero(available),
+        terminating_replicas: nonzero(counts.terminating),
     };
     (status, again)
 }
@@ -61,16 +61,10 @@ pub fn set_failure(status: &mut ReplicaSetStatus, message: Option<String>, now: 
     status.conditions = (!list.is_empty()).then_some(list);
 }
 
-fn some_unless_zero(n: i32) -> Option<i32> {
-    (n != 0).then_some(n)
-}
-
 /// The update that brings the new status, if it differs.
 pub fn write(set: &Item<ReplicaSet>, status: ReplicaSetStatus) -> Option<Write> {
     if set.object.status.as_ref() == Some(&status) {
         return None;
     }
-    let mut object = set.object.clone();
-    object.status = Some(status);
-    Some(Write::Update { object: AnyObject::ReplicaSet(Box::new(object)), revision: set.revision })
+    Some(set.update(ReplicaSet { status: Some(status), ..set.object.clone() }))
 }

@@ -14,7 +14,7 @@ use trellis_model::backup::{
 };
 use trellis_model::{Resource, storage};
 use trellis_store::raft::Leadership;
-use trellis_store::{Op, Store, WatchFilter, When};
+use trellis_store::{Op, Store, When};
 
 use super::claims::{has_delete_policy, is_placeholder};
 use super::contents::Contents;
@@ -38,8 +38,8 @@ async fn lead(ops: Ops) {
     }
     let mut supervisor = Supervisor::default();
     loop {
-        let namespace_change = next_change(ops.store(), Resource::Namespace);
-        let volume_change = next_change(ops.store(), Resource::PersistentVolume);
+        let namespace_change = snapshot::next_change(ops.store(), Resource::Namespace);
+        let volume_change = snapshot::next_change(ops.store(), Resource::PersistentVolume);
         let outcome = supervisor.step(&ops, Instant::now()).await;
         tokio::time::sleep(POLL_PERIOD).await;
         match outcome {
@@ -49,15 +49,6 @@ async fn lead(ops: Ops) {
                 () = volume_change => {}
             },
             Err(error) => tracing::warn!(%error, "cannot check the restores of Namespaces; retrying"),
-        }
-    }
-}
-
-fn next_change(store: &Store, kind: Resource) -> impl Future<Output = ()> + use<> {
-    let watcher = store.watch(WatchFilter::kind((kind.group(), kind.name())), store.revision());
-    async move {
-        if let Ok(mut watcher) = watcher {
-            let _ = watcher.next().await;
         }
     }
 }

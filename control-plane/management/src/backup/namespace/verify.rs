@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::{Event, PersistentVolumeClaim, Pod, Service};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use trellis_apiserver::ops::{ApiError, Ops};
+use trellis_apiserver::queries::controller_of;
 use trellis_model::resources::is_finished;
 use trellis_model::service::ServiceType;
 use trellis_model::{AnyObject, Resource, batch, conditions, storage};
@@ -25,15 +25,11 @@ const TRANSIENT_REASONS: [&str; 3] = ["ContainerCreating", "PodInitializing", "C
 /// A kind and a name.
 type Identity<'a> = (&'a str, &'a str);
 
-fn controller(meta: &ObjectMeta) -> Option<&OwnerReference> {
-    owners(meta).iter().find(|owner| owner.controller == Some(true))
-}
-
 /// A rollout replaces ReplicaSets, so their Pods count for the Deployment.
 fn workload_of<'a>(pod: &'a Pod, contents: &'a Contents) -> Identity<'a> {
-    let Some(owner) = controller(&pod.metadata) else { return (Resource::Pod.name(), name_of(pod)) };
+    let Some(owner) = controller_of(&pod.metadata) else { return (Resource::Pod.name(), name_of(pod)) };
     let set = contents.get::<ReplicaSet>(&owner.name).filter(|_| owner.kind == Resource::ReplicaSet.name());
-    let top = set.and_then(|set| controller(&set.metadata)).unwrap_or(owner);
+    let top = set.and_then(|set| controller_of(&set.metadata)).unwrap_or(owner);
     (&top.kind, &top.name)
 }
 
@@ -216,7 +212,7 @@ fn why_not_ready(pod: &Pod) -> (Cause, String) {
 /// The latest reason why the workload, or one of its ReplicaSets, could not create a Pod.
 fn refusal(workload: &AnyObject, current: &Contents, events: &[Event]) -> Option<String> {
     let sets = current.all::<ReplicaSet>().map(|set| &set.metadata);
-    let own_sets = sets.filter(|set| controller(set).is_some_and(|owner| owner.uid == workload.uid()));
+    let own_sets = sets.filter(|set| controller_of(set).is_some_and(|owner| owner.uid == workload.uid()));
     let uids: Vec<&str> = own_sets.filter_map(|set| set.uid.as_deref()).chain([workload.uid()]).collect();
     let own = events.iter().filter(|event| {
         event.reason.as_deref() == Some(FAILED_CREATE)

@@ -6,7 +6,7 @@ use futures::stream::{self, StreamExt as _};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::time::sleep;
 use tonic::Code;
-use trellis_model::{backup, storage};
+use trellis_model::{Resource, backup, storage};
 use trellis_proto::api::SurveyRequest;
 
 use super::nodes::staged;
@@ -16,7 +16,7 @@ use super::strays::{self, Stray};
 use crate::agents::AgentError;
 use crate::volumes::agent::Detail;
 use crate::volumes::placement::{self, Scope};
-use crate::volumes::snapshot::{self, next_volume_change, node_of_pod, running_users};
+use crate::volumes::snapshot::{self, next_change, node_of_pod, running_users};
 use crate::volumes::{Refusal, Volume, VolumeError, VolumeOps, claim_name, node_of, refuse_if_moving};
 
 const POLL_PERIOD: Duration = Duration::from_millis(200);
@@ -33,7 +33,7 @@ enum Next {
 
 pub(super) async fn run(ops: &VolumeOps) {
     loop {
-        let change = next_volume_change(ops.ops().store());
+        let change = next_change(ops.ops().store(), Resource::PersistentVolume);
         match take_step(ops).await {
             Ok(Next::Now) => tokio::task::yield_now().await,
             Ok(Next::After(delay)) => sleep(delay).await,

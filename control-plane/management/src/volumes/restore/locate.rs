@@ -6,12 +6,12 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use tokio::time::{Instant, sleep};
 use trellis_model::backup::{AWAITED_NODE, RESTORE_PENDING, UNLOCATED, awaits_restore, unlocated_since};
-use trellis_model::volume_move;
+use trellis_model::{Resource, volume_move};
 use trellis_proto::api::{SurveyRequest, VolumeCopy};
 use trellis_proto::patience::stretched;
 
 use super::plan::unmark;
-use crate::volumes::snapshot::{self, next_volume_change};
+use crate::volumes::snapshot::{self, next_change};
 use crate::volumes::{Volume, VolumeError, VolumeOps, abandon, agent, claim_of, node_of};
 
 const RETRY_PERIOD: Duration = Duration::from_millis(500);
@@ -87,7 +87,7 @@ fn other_user<'a>(place: Place<'_>, namespace: &str, copies: &'a Copies<'a>) -> 
 pub(super) async fn run(ops: &VolumeOps) {
     let (store, deadline) = (ops.ops().store(), Instant::now() + stretched(ANSWER_TIMEOUT));
     loop {
-        let change = next_volume_change(store);
+        let change = next_change(store, Resource::PersistentVolume);
         let mut volumes = snapshot::list::<PersistentVolume>(store, None, UNLOCATED);
         volumes.retain(|volume| unlocated_since(&volume.object).is_some());
         for batch in volumes.chunks(VOLUMES_PER_SURVEY) {

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Taint};
 use trellis_apiserver::ops::Change;
+use trellis_model::Resource;
 use trellis_model::backup::{MISSED_RESTORE, has_missed_restore};
 use trellis_proto::api::SurveyRequest;
 use trellis_store::{Op, When};
 
 use super::strays;
-use crate::volumes::snapshot::{self, next_volume_change};
+use crate::volumes::snapshot::{self, next_change};
 use crate::volumes::{VolumeError, VolumeOps};
 
 const POLL_PERIOD: Duration = Duration::from_millis(500);
@@ -25,7 +26,7 @@ pub(super) async fn run(ops: &VolumeOps) {
     let store = ops.ops().store();
     loop {
         // A restore changes its volumes after it has tainted a Node.
-        let change = next_volume_change(store);
+        let change = next_change(store, Resource::PersistentVolume);
         let mut nodes = snapshot::list::<Node>(store, None, MISSED_RESTORE);
         nodes.retain(|node| has_missed_restore(&node.object));
         for node in &nodes {
