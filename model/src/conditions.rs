@@ -74,6 +74,17 @@ pub fn set<C: Condition + Clone>(list: &mut Option<Vec<C>>, mut new: C, now: Tim
     }
 }
 
+/// The condition that tells a Pod's disruption from a failure, for [`set`].
+pub fn disruption_target(reason: &str, message: &str) -> PodCondition {
+    PodCondition {
+        type_: "DisruptionTarget".to_owned(),
+        status: "True".to_owned(),
+        reason: Some(reason.to_owned()),
+        message: Some(message.to_owned()),
+        ..PodCondition::default()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]

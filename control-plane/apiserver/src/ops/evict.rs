@@ -3,7 +3,7 @@
 //! The budget is read before the Pods and written in the transaction that deletes the Pod. Of two concurrent evictions,
 //! one therefore fails and counts the Pods again.
 
-use trellis_model::k8s_openapi::api::core::v1::{Node, Pod, PodCondition};
+use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
 use trellis_model::k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{OwnerReference, Time};
 use trellis_model::{AnyObject, Resource, conditions};
@@ -34,13 +34,7 @@ impl Lookup for InStore<'_> {
 /// Sets the condition by which a Job's failure policy tells an eviction from a failure.
 pub(super) fn mark_disrupted(object: &mut AnyObject) {
     let AnyObject::Pod(pod) = object else { return };
-    let disrupted = PodCondition {
-        type_: "DisruptionTarget".to_owned(),
-        status: "True".to_owned(),
-        reason: Some("EvictionByEvictionAPI".to_owned()),
-        message: Some("Eviction API: evicting".to_owned()),
-        ..PodCondition::default()
-    };
+    let disrupted = conditions::disruption_target("EvictionByEvictionAPI", "Eviction API: evicting");
     conditions::set(&mut pod.status.get_or_insert_default().conditions, disrupted, Time(now()));
 }
 

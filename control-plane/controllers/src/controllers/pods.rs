@@ -50,13 +50,7 @@ pub fn availability(pod: &PodSummary, min_ready_seconds: i32, now: &Now) -> Resu
 /// Adds the DisruptionTarget condition to a write that marks a Pod, so that a Job can tell that from a failure.
 pub fn as_disruption(mut write: Write, reason: &str, message: &str, now: &Now) -> Write {
     if let Write::Update { object: AnyObject::Pod(pod), .. } = &mut write {
-        let condition = PodCondition {
-            type_: "DisruptionTarget".to_owned(),
-            status: "True".to_owned(),
-            reason: Some(reason.to_owned()),
-            message: Some(message.to_owned()),
-            ..PodCondition::default()
-        };
+        let condition = conditions::disruption_target(reason, message);
         conditions::set(&mut pod.status.get_or_insert_default().conditions, condition, now.time());
     }
     write

@@ -48,14 +48,8 @@ pub fn preempt(pod: &PodInfo, node: &str, victims: &[Arc<PodInfo>], now: &Now) -
     let message = format!("Preempted by pod {}/{} on node {node}", pod.key.0, pod.key.1);
     for victim in victims {
         let mut object = victim.item.object.decode();
-        let disrupted = PodCondition {
-            type_: "DisruptionTarget".to_owned(),
-            status: "True".to_owned(),
-            reason: Some("PreemptionByScheduler".to_owned()),
-            message: Some(message.clone()),
-            observed_generation: object.metadata.generation,
-            ..PodCondition::default()
-        };
+        let mut disrupted = conditions::disruption_target("PreemptionByScheduler", &message);
+        disrupted.observed_generation = object.metadata.generation;
         conditions::set(&mut object.status.get_or_insert_default().conditions, disrupted, now.time());
         let victim = Item { revision: victim.item.revision, object: PodSummary::from(object) };
         plan.writes.extend(pod_deletion::delete(&victim, now));
