@@ -68,6 +68,7 @@ const LINE_IDLE: Duration = Duration::from_secs(2);
 /// Objects are at most 1.5 MB and a list page holds up to 500.
 pub const MESSAGE_LIMIT_BYTES: usize = 64 << 20;
 
+#[derive(Default)]
 struct State {
     endpoints: Vec<String>,
     current: usize,
@@ -85,16 +86,7 @@ struct State {
 
 impl State {
     fn new(endpoints: Vec<String>, current: usize) -> Self {
-        Self {
-            endpoints,
-            current,
-            generation: 0,
-            departures: tokio::sync::watch::Sender::new(()),
-            channel: None,
-            writer: None,
-            route: Route::default(),
-            closers: Vec::new(),
-        }
+        Self { endpoints, current, ..Self::default() }
     }
 
     /// For a new channel to `endpoint`.

@@ -64,7 +64,7 @@ impl Default for HistoryLimits {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct History {
     events: VecDeque<Event>,
     bytes: usize,
@@ -80,14 +80,7 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn new(limits: HistoryLimits) -> Self {
-        Self {
-            events: VecDeque::new(),
-            bytes: 0,
-            limits,
-            floor: 0,
-            dropped: BTreeMap::new(),
-            step_ends: VecDeque::new(),
-        }
+        Self { limits, ..Self::default() }
     }
 
     /// Restores what [`History::parts`] gave.
