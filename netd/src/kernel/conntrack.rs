@@ -7,6 +7,7 @@ use netlink_bindings::conntrack::{IterableTupleAttrs, Nfgenmsg, OpGetDump, Reque
 use netlink_bindings::traits::NetlinkRequest;
 use nix::sys::socket::SockProtocol;
 
+use super::attributes::Writer;
 use super::socket::{NetlinkSocket, frame};
 use super::{KernelError, sysctl};
 
@@ -122,10 +123,9 @@ impl Conntrack {
 
     /// The IPv4 connections on which no packet has come back.
     pub(crate) fn list_unanswered(&mut self) -> Result<Vec<Tracked>, KernelError> {
-        let mut filter = Vec::new();
-        attribute(&mut filter, CTA_STATUS, &0_u32.to_be_bytes());
-        attribute(&mut filter, CTA_STATUS_MASK, &IPS_SEEN_REPLY.to_be_bytes());
-        let mut found = self.dump(&filter)?;
+        let mut filter = Writer(Vec::new());
+        filter.numbers(&[(CTA_STATUS, 0), (CTA_STATUS_MASK, IPS_SEEN_REPLY)]);
+        let mut found = self.dump(&filter.0)?;
         // Older kernels ignore the filter.
         found.retain(|tracked| !tracked.answered);
         Ok(found)
@@ -135,23 +135,20 @@ impl Conntrack {
         let header = Nfgenmsg { nfgen_family: NFPROTO_IPV4, ..Nfgenmsg::default() };
         let request = Request::new().op_get_dump(&header);
         let mut message = frame(CT_GET, NLM_F_REQUEST | NLM_F_DUMP, &[request.payload(), filter].concat());
-        let replies = self.socket.request(&mut message, true).map_err(|source| KernelError::Refused {
-            verb: "list",
-            object: "tracked connections".into(),
-            source,
-        })?;
+        let replies =
+            self.socket.request(&mut message, true).map_err(KernelError::refused("list", "tracked connections"))?;
         Ok(replies.iter().filter_map(|reply| tracked(&reply.payload)).collect())
     }
 
     /// Forgets one; one that is gone already is fine.
     pub fn delete(&mut self, tracked: &Tracked) -> Result<(), KernelError> {
         let header = Nfgenmsg { nfgen_family: NFPROTO_IPV4, ..Nfgenmsg::default() };
-        let mut payload = header.as_slice().to_vec();
-        attribute(&mut payload, CTA_TUPLE_ORIG, &tracked.tuple);
+        let mut payload = Writer(header.as_slice().to_vec());
+        payload.bytes(CTA_TUPLE_ORIG, &tracked.tuple);
         if let Some(id) = tracked.id {
-            attribute(&mut payload, CTA_ID, &id.to_be_bytes());
+            payload.bytes(CTA_ID, &id.to_be_bytes());
         }
-        let mut message = frame(CT_DELETE, NLM_F_REQUEST | NLM_F_ACK, &payload);
+        let mut message = frame(CT_DELETE, NLM_F_REQUEST | NLM_F_ACK, &payload.0);
         match self.socket.request(&mut message, false) {
             Ok(_) => Ok(()),
             Err(error) if error.raw_os_error() == Some(nix::errno::Errno::ENOENT as i32) => Ok(()),
@@ -166,14 +163,6 @@ fn refused(connection: &Connection, source: io::Error) -> KernelError {
         object: format!("tracked connection {} -> {}", connection.source, connection.destination),
         source,
     }
-}
-
-fn attribute(payload: &mut Vec<u8>, kind: u16, value: &[u8]) {
-    let length = u16::try_from(value.len() + 4).unwrap_or(u16::MAX);
-    payload.extend_from_slice(&length.to_ne_bytes());
-    payload.extend_from_slice(&kind.to_ne_bytes());
-    payload.extend_from_slice(value);
-    payload.resize(payload.len().next_multiple_of(4), 0);
 }
 
 fn tracked(payload: &[u8]) -> Option<Tracked> {

@@ -20,6 +20,7 @@ pub(crate) mod tcp_probe;
 pub mod vxlan;
 pub mod wireguard;
 
+use std::fmt::Display;
 use std::io;
 
 use thiserror::Error;
@@ -56,6 +57,11 @@ pub enum KernelError {
 }
 
 impl KernelError {
+    /// For `map_err`.
+    pub(crate) fn refused<E: Into<io::Error>>(verb: &'static str, object: impl Display) -> impl Fn(E) -> Self {
+        move |source| Self::Refused { verb, object: object.to_string(), source: source.into() }
+    }
+
     /// The errno, when the kernel gave one.
     pub fn errno(&self) -> Option<i32> {
         match self {

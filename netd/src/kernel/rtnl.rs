@@ -234,8 +234,7 @@ impl Rtnl {
     ) -> Result<Vec<Reply>, KernelError> {
         let dump = flags == netlink_packet_core::NLM_F_DUMP;
         let mut bytes = frame(kind, NLM_F_REQUEST | flags | if dump { 0 } else { NLM_F_ACK }, payload);
-        let refused = |source| KernelError::Refused { verb, object: object.into(), source };
-        self.socket.request(&mut bytes, dump).map_err(refused)
+        self.socket.request(&mut bytes, dump).map_err(KernelError::refused(verb, object))
     }
 
     pub(super) fn ask(
@@ -245,20 +244,12 @@ impl Rtnl {
         request: RouteNetlinkMessage,
     ) -> Result<Vec<Reply>, KernelError> {
         let mut bytes = encode(&request, NLM_F_REQUEST | NLM_F_ACK);
-        self.socket.request(&mut bytes, false).map_err(|source| KernelError::Refused {
-            verb,
-            object: object.into(),
-            source,
-        })
+        self.socket.request(&mut bytes, false).map_err(KernelError::refused(verb, object))
     }
 
     pub(super) fn dump(&mut self, verb: &'static str, request: RouteNetlinkMessage) -> Result<Vec<Reply>, KernelError> {
         let mut bytes = encode(&request, NLM_F_REQUEST | netlink_packet_core::NLM_F_DUMP);
-        self.socket.request(&mut bytes, true).map_err(|source| KernelError::Refused {
-            verb,
-            object: String::new(),
-            source,
-        })
+        self.socket.request(&mut bytes, true).map_err(KernelError::refused(verb, ""))
     }
 }
 

@@ -49,13 +49,9 @@ pub struct NetlinkSocket {
 impl NetlinkSocket {
     /// Opens a socket in the calling thread's network namespace, subscribed to `groups`.
     pub fn open(protocol: SockProtocol, groups: u32) -> Result<Self, KernelError> {
-        let failed = |source: nix::Error| KernelError::Refused {
-            verb: "open netlink socket",
-            object: format!("{protocol:?}"),
-            source: source.into(),
-        };
-        let fd = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol).map_err(failed)?;
-        bind(fd.as_raw_fd(), &NetlinkAddr::new(0, groups)).map_err(failed)?;
+        let failed = KernelError::refused("open netlink socket", format!("{protocol:?}"));
+        let fd = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol).map_err(&failed)?;
+        bind(fd.as_raw_fd(), &NetlinkAddr::new(0, groups)).map_err(&failed)?;
         Ok(Self::from_fd(fd))
     }
 

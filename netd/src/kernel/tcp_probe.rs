@@ -60,11 +60,7 @@ impl ProbeSocket {
     pub(crate) fn open() -> Result<Self, KernelError> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let socket = socket_with(AddressFamily::INET, SocketType::RAW, flags, Some(ipproto::RAW));
-        let socket = socket.map_err(|source| KernelError::Refused {
-            verb: "open",
-            object: "a raw socket, which needs CAP_NET_RAW".into(),
-            source: source.into(),
-        })?;
+        let socket = socket.map_err(KernelError::refused("open", "a raw socket, which needs CAP_NET_RAW"))?;
         // Probes that wait for an absent neighbor count against the buffer, and must not block the others.
         let _ = nix::sys::socket::setsockopt(&socket, nix::sys::socket::sockopt::SndBufForce, &(8 << 20));
         Ok(Self(socket))

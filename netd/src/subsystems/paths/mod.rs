@@ -172,7 +172,7 @@ fn remove(host: &mut Host, rtnl: &mut Rtnl) -> Result<(), KernelError> {
 /// Returns the index of the far end. Without ARP, frames arrive there with a foreign address, so the host ignores them.
 fn set_up(host: &mut Host, rtnl: &mut Rtnl) -> Result<u32, KernelError> {
     if host.links.iter().all(|link| link.name != PROBE_INTERFACE) {
-        let refused = |source| KernelError::Refused { verb: "open", object: "the network namespace".into(), source };
+        let refused = KernelError::refused("open", "the network namespace");
         let netns = std::fs::File::open("/proc/thread-self/ns/net").map_err(refused)?;
         rtnl.add_veth(
             PROBE_INTERFACE,
