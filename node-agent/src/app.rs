@@ -123,7 +123,7 @@ pub async fn run_monitored(
     api::renew::start(ctx.conn.clone(), credentials.clone(), pki, config.node_name.clone());
     let projected = ctx.projected.clone();
     let keys = api::keys::follow(ctx.conn.clone(), credentials.clone(), config.node_name.clone(), projected);
-    crate::disk_writer::spawn(keys);
+    trellis_proto::disk_writer::spawn(keys);
     let (config_dir, run_dir) = (settings.config_dir.clone(), settings.run_dir.clone());
     tokio::spawn(api::members::follow(config_dir, run_dir, config.clone(), ctx.conn.clone()));
     if !config.is_control_plane() {

@@ -23,7 +23,6 @@ mod cli;
 mod confinement;
 pub mod context;
 mod disk_health;
-mod disk_writer;
 pub mod end;
 mod evidence;
 #[cfg(test)]

@@ -55,6 +55,7 @@ pub mod address;
 pub mod backup;
 pub mod client;
 pub mod csi;
+pub mod disk_writer;
 pub mod export;
 pub mod file;
 pub mod heartbeat;

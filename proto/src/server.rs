@@ -38,6 +38,7 @@ use crate::pki;
 use crate::quota::{Full, Lease, Quota};
 use split::{Detached, Split};
 pub use split::{SplitIncoming, listen_split};
+use trellis_atomic_file::ignore_missing;
 
 /// A handshake takes two round trips; five seconds leave room for a slow machine.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -271,10 +272,7 @@ fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     if let Some(folder) = path.parent() {
         std::fs::create_dir_all(folder)?;
     }
-    match std::fs::remove_file(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-        _ => {}
-    }
+    ignore_missing(std::fs::remove_file(path))?;
     let listener = UnixListener::bind(path)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o666))?;
     Ok(listener)

@@ -27,6 +27,14 @@ pub fn sync_directory_of(path: &Path) -> io::Result<()> {
     File::open(directory_of(path))?.sync_all()
 }
 
+/// Takes the removal or renaming of a file that does not exist for a success.
+pub fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
+}
+
 /// A temporary file that is removed on drop, unless it has replaced its target.
 ///
 /// The umask applies to the `mode` of every constructor. None of them follows a symbolic link at the temporary path.

@@ -455,8 +455,8 @@ async fn follow_api(
     let watches = Connection::for_daemon(known.clone(), tls.clone());
     let reports = Connection::for_daemon(known, tls);
     tokio::spawn(api::follow_for(watches.clone(), Some(node.node_name.clone()), events.clone()));
-    spawn_disk_writer(keys.run(reports.clone(), credentials.clone(), node.node_name.clone()));
-    spawn_disk_writer(renew::keep_valid(reports.clone(), credentials, pki, node.node_name.clone()));
+    trellis_proto::disk_writer::spawn(keys.run(reports.clone(), credentials.clone(), node.node_name.clone()));
+    trellis_proto::disk_writer::spawn(renew::keep_valid(reports.clone(), credentials, pki, node.node_name.clone()));
     tokio::spawn(api::publish_tunnel(reports.clone(), node.node_name.clone(), outputs.tunnel));
     tokio::spawn(gossip_port::release_when_claimed(reports.clone(), outputs.gossip_port_claimed, release_gossip_port));
     tokio::spawn(paths.report(reports.clone(), node.node_name.clone()));
@@ -481,12 +481,6 @@ async fn follow_api(
         watches.set_endpoints(known.clone());
         reports.set_endpoints(known);
     }
-}
-
-/// Spawns a task that syncs files between its awaits. Other tasks move to another thread whenever it runs.
-fn spawn_disk_writer(task: impl Future<Output = ()> + Send + 'static) {
-    let mut task = Box::pin(task);
-    tokio::spawn(std::future::poll_fn(move |context| tokio::task::block_in_place(|| task.as_mut().poll(context))));
 }
 
 /// The members to dial: this machine's own first, then those that gossip shows alive, then those

@@ -16,6 +16,7 @@ use rustix::net::{
     SocketType, accept_with, bind, listen, recvmsg, send, socket_with,
 };
 use tokio::sync::{mpsc, oneshot};
+use trellis_atomic_file::ignore_missing;
 
 use crate::engine::Event;
 
@@ -28,10 +29,7 @@ const BACKLOG: i32 = 64;
 
 /// Listens at `path`; connections are served one after the other on a thread of its own.
 pub fn serve(path: &Path, events: mpsc::Sender<Event>) -> io::Result<()> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    ignore_missing(std::fs::remove_file(path))?;
     let listener = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     bind(&listener, &SocketAddrUnix::new(path)?)?;
     listen(&listener, BACKLOG)?;

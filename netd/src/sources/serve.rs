@@ -11,6 +11,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_stream::wrappers::{UnixListenerStream, WatchStream};
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
+use trellis_atomic_file::ignore_missing;
 use trellis_gossip::View;
 use trellis_proto::api::node_flows_server::NodeFlowsServer;
 use trellis_proto::api::paths_server::PathsServer;
@@ -104,10 +105,7 @@ pub fn bind(path: &Path, folder_mode: u32, mode: u32) -> io::Result<UnixListener
         std::fs::create_dir_all(folder)?;
         std::fs::set_permissions(folder, std::fs::Permissions::from_mode(folder_mode))?;
     }
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    ignore_missing(std::fs::remove_file(path))?;
     let listener = UnixListener::bind(path)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
     Ok(listener)

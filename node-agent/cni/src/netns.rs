@@ -9,6 +9,7 @@ use std::sync::{Mutex, PoisonError};
 
 use rustix::io::Errno;
 use rustix::mount::MountPropagationFlags;
+use trellis_atomic_file::ignore_missing;
 use trellis_proto::pod_link::{HIDDEN_POD_INTERFACE, POD_INTERFACE};
 use trellis_sandbox::{mounts, netns};
 
@@ -54,10 +55,7 @@ pub(crate) fn unmount(path: &Path) -> io::Result<()> {
     if is_mounted(path) {
         mounts::detach(path).map_err(io::Error::other)?;
     }
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    ignore_missing(fs::remove_file(path))
 }
 
 /// Renames `eth0`, because Multus refuses a Pod that has one before its first delegate has run.

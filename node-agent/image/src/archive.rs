@@ -15,6 +15,7 @@ use std::{
 
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
+use trellis_atomic_file::ignore_missing;
 use trellis_sandbox::page_cache::Writeback;
 
 use crate::{
@@ -50,10 +51,8 @@ impl ImageStore {
         let name = archive.file_name().map_or_else(String::new, |n| n.to_string_lossy().into_owned());
         let place = self.shared.ingest();
         let result = self.import_from(archive, &name, &place);
-        match fs::remove_file(&place) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(ImageError::io(place)(e)),
-            _ => result,
-        }
+        ignore_missing(fs::remove_file(&place)).map_err(ImageError::io(place))?;
+        result
     }
 
     fn import_from(&self, archive: &Path, name: &str, place: &Path) -> Result<Vec<Arc<Image>>, ImageError> {

@@ -10,6 +10,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use trellis_atomic_file::ignore_missing;
 use trellis_shim_protocol::LogConfig;
 
 use crate::clock;
@@ -160,10 +161,7 @@ fn rotate(path: &Path, max_files: u32) -> io::Result<()> {
     };
     let rotated = max_files.clamp(2, 1000) - 1;
     for n in (1..rotated).rev() {
-        match fs::rename(numbered(n), numbered(n + 1)) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-            _ => {}
-        }
+        ignore_missing(fs::rename(numbered(n), numbered(n + 1)))?;
     }
     fs::rename(path, numbered(1))
 }

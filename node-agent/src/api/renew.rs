@@ -14,7 +14,7 @@ use trellis_proto::{
 /// Looks and renews for ever.
 pub fn start(conn: Connection, credentials: Arc<Credentials>, pki_dir: PathBuf, node: String) {
     let files = Files::new(&pki_dir, "agent");
-    crate::disk_writer::spawn(renewal::keep_node_valid(Identity::Agent(node), credentials, files, conn));
+    trellis_proto::disk_writer::spawn(renewal::keep_node_valid(Identity::Agent(node), credentials, files, conn));
 }
 
 /// The value of [`renewal::VALIDITY_ANNOTATION`] for the certificates of this machine's daemons.

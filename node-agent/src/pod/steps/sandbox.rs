@@ -28,6 +28,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
+use trellis_atomic_file::ignore_missing;
 use trellis_model::validate::dotted_sysctl;
 use trellis_sandbox::{
     Cleanup,
@@ -184,10 +185,7 @@ fn remove_files(dir: &PodDir, memory: &Path, keep_logs: bool, keep_volumes: bool
     }
     let id_range = (!keep_volumes).then(|| ranges::record(dir.path()));
     for file in id_range.into_iter().chain([dir.shim_state()]) {
-        match std::fs::remove_file(file) {
-            Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
-            _ => {}
-        }
+        ignore_missing(std::fs::remove_file(file))?;
     }
     if keep_logs {
         return Ok(());

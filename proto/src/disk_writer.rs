@@ -1,9 +1,9 @@
-//! Keeps the tasks that sync files out of the way of probes and status reports, which share the agent's two workers.
+//! Keeps a daemon's tasks that sync files out of the way of its other tasks, which share few workers.
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// Spawns a task that syncs files between its awaits. Other tasks move to another thread whenever it runs.
-pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
         return drop(tokio::spawn(task));
     }
@@ -17,7 +17,7 @@ mod tests {
     use std::time::Duration;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn other_tasks_run_while_a_write_hangs() -> anyhow::Result<()> {
+    async fn other_tasks_run_while_a_write_hangs() -> Result<(), Box<dyn std::error::Error>> {
         let (release, hanging) = mpsc::channel::<()>();
         let (started, has_started) = mpsc::channel();
         super::spawn(async move {
