@@ -1,6 +1,6 @@
 //! What the files of a configMap, secret, downwardAPI or projected volume are. Pure.
 use super::VolumeError;
-use crate::inputs::{Facts, Refs, container_named, field, resource};
+use crate::inputs::{Facts, RefKind, Refs, container_named, field, resource};
 use crate::tokens;
 use k8s_openapi::api::core::v1::{ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, Secret, Volume};
 use std::collections::BTreeMap;
@@ -41,23 +41,23 @@ fn clean(path: &str) -> String {
 pub fn of(volume: &Volume, pod: &Pod, refs: &Refs, facts: &Facts) -> Result<Option<Payload>, VolumeError> {
     let name = &volume.name;
     let mut out = Payload::new();
-    let mut files = Files { volume: name, out: &mut out };
+    let mut files = Files { volume: name, refs, out: &mut out };
     if let Some(source) = &volume.config_map {
         let keys = source.items.as_deref();
-        files.config_map(refs, &source.name, keys, source.default_mode, source.optional == Some(true))?;
+        files.pick(RefKind::ConfigMap, &source.name, keys, source.default_mode, source.optional == Some(true))?;
     } else if let Some(source) = &volume.secret {
         let secret = source.secret_name.clone().unwrap_or_default();
         let keys = source.items.as_deref();
-        files.secret(refs, &secret, keys, source.default_mode, source.optional == Some(true))?;
+        files.pick(RefKind::Secret, &secret, keys, source.default_mode, source.optional == Some(true))?;
     } else if let Some(source) = &volume.downward_api {
         files.downward(source.items.as_deref().unwrap_or_default(), pod, facts, source.default_mode)?;
     } else if let Some(projected) = &volume.projected {
         let mode = projected.default_mode;
         for source in projected.sources.iter().flatten() {
             if let Some(s) = &source.config_map {
-                files.config_map(refs, &s.name, s.items.as_deref(), mode, s.optional == Some(true))?;
+                files.pick(RefKind::ConfigMap, &s.name, s.items.as_deref(), mode, s.optional == Some(true))?;
             } else if let Some(s) = &source.secret {
-                files.secret(refs, &s.name, s.items.as_deref(), mode, s.optional == Some(true))?;
+                files.pick(RefKind::Secret, &s.name, s.items.as_deref(), mode, s.optional == Some(true))?;
             } else if let Some(s) = &source.downward_api {
                 files.downward(s.items.as_deref().unwrap_or_default(), pod, facts, mode)?;
             } else if let Some(s) = &source.service_account_token {
@@ -91,53 +91,31 @@ pub fn restrict_tokens(payload: &mut Payload, volume: &Volume, pod: &Pod) {
 
 struct Files<'a> {
     volume: &'a str,
+    refs: &'a Refs,
     out: &'a mut Payload,
 }
 
 impl Files<'_> {
-    fn config_map(
-        &mut self,
-        refs: &Refs,
-        name: &str,
-        items: Option<&[KeyToPath]>,
-        mode: Option<i32>,
-        optional: bool,
-    ) -> Result<(), VolumeError> {
-        let Some(cm) = refs.config_maps.get(name) else { return self.missing("configmap", name, optional) };
-        self.pick("configmap", name, &config_map_data(cm), items, mode, optional)
-    }
-
-    fn secret(
-        &mut self,
-        refs: &Refs,
-        name: &str,
-        items: Option<&[KeyToPath]>,
-        mode: Option<i32>,
-        optional: bool,
-    ) -> Result<(), VolumeError> {
-        let Some(secret) = refs.secrets.get(name) else { return self.missing("secret", name, optional) };
-        self.pick("secret", name, &secret_data(secret), items, mode, optional)
-    }
-
-    fn missing(&self, kind: &'static str, name: &str, optional: bool) -> Result<(), VolumeError> {
-        if optional {
-            return Ok(());
-        }
-        Err(VolumeError::Missing { volume: self.volume.to_owned(), kind, name: name.to_owned() })
-    }
-
     fn pick(
         &mut self,
-        kind: &'static str,
+        kind: RefKind,
         name: &str,
-        data: &BTreeMap<String, Vec<u8>>,
         items: Option<&[KeyToPath]>,
         mode: Option<i32>,
         optional: bool,
     ) -> Result<(), VolumeError> {
+        let (kind, data) = match kind {
+            RefKind::ConfigMap => ("configmap", self.refs.config_maps.get(name).map(|found| config_map_data(found))),
+            RefKind::Secret => ("secret", self.refs.secrets.get(name).map(|found| secret_data(found))),
+        };
+        let data = match data {
+            Some(data) => data,
+            None if optional => return Ok(()),
+            None => return Err(VolumeError::Missing { volume: self.volume.to_owned(), kind, name: name.to_owned() }),
+        };
         let Some(items) = items.filter(|items| !items.is_empty()) else {
             for (key, value) in data {
-                self.add(key, value.clone(), mode)?;
+                self.add(&key, value, mode)?;
             }
             return Ok(());
         };
