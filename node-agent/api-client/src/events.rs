@@ -383,13 +383,7 @@ fn longer(delay: Duration, before: usize, after: usize) -> Option<Duration> {
 }
 
 fn truncate(text: &mut String, max: usize) {
-    if text.len() > max {
-        let mut end = max;
-        while !text.is_char_boundary(end) {
-            end -= 1;
-        }
-        text.truncate(end);
-    }
+    text.truncate(text.floor_char_boundary(max));
 }
 
 #[cfg(test)]

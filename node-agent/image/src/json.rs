@@ -23,7 +23,8 @@ pub(crate) fn from_slice<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> 
     T::deserialize(Field { name: "the document", values: vec![serde_json::from_str(&text)?] })
 }
 
-fn replace_invalid_utf8(bytes: &[u8]) -> String {
+/// Replaces each invalid byte, as Go's JSON package does.
+pub fn replace_invalid_utf8(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         text.push_str(chunk.valid());

@@ -36,6 +36,7 @@ mod tls;
 pub mod unpack;
 
 pub use error::ImageError;
+pub use json::replace_invalid_utf8;
 pub use lent::Lent;
 pub(crate) use name::parse;
 pub use name::{HUB, HUB_IN_CONFIG};

@@ -37,7 +37,7 @@ pub(super) fn of_run(pod: &Pod, dir: &PodDir, container: &str, id: &str, attempt
     }
     let others = spec.init_containers.iter().flatten().count() + spec.ephemeral_containers.iter().flatten().count();
     message.truncate(POD_MAX_BYTES / (spec.containers.len() + others).max(1));
-    decode(&message)
+    trellis_image::replace_invalid_utf8(&message)
 }
 
 fn end_of(path: &Path, bytes: u64) -> io::Result<Vec<u8>> {
@@ -57,16 +57,6 @@ fn log_tail(path: &Path) -> Vec<u8> {
         log_file::format(record, false, None, false, &mut text);
     }
     text.split_off(text.len().saturating_sub(LOG_MAX_BYTES))
-}
-
-/// Replaces each invalid byte, as Go's JSON encoder does.
-fn decode(bytes: &[u8]) -> String {
-    let mut text = String::new();
-    for chunk in bytes.utf8_chunks() {
-        text.push_str(chunk.valid());
-        text.extend(chunk.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER));
-    }
-    text
 }
 
 #[cfg(test)]
