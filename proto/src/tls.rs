@@ -13,19 +13,14 @@ use std::{
 };
 
 use rustls::{
-    ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
-    client::{
-        ResolvesClientCert, Resumption, WebPkiServerVerifier,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    },
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
+    ClientConfig, RootCertStore, ServerConfig, SignatureScheme,
+    client::{ResolvesClientCert, Resumption},
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
     server::{ClientHello, NoServerSessionStorage, ResolvesServerCert},
     sign::CertifiedKey,
 };
-use sha2::{Digest, Sha256};
 use tokio::sync::{Mutex, MutexGuard, watch};
 
-use crate::pki::hex;
 use files::{Contents, Files};
 pub(crate) use trust::Trust;
 
@@ -250,7 +245,7 @@ impl ClientTls {
     pub fn new(credentials: &Arc<Credentials>, server_name: &str) -> Result<Self, TlsError> {
         let config = ClientConfig::builder()
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(trust::Servers(credentials.trust.subscribe())))
+            .with_custom_certificate_verifier(Arc::new(trust::Servers::Trusted(credentials.trust.subscribe())))
             .with_client_cert_resolver(Arc::new(Resolver(Arc::clone(credentials))));
         Self::to(server_name, config)
     }
@@ -272,7 +267,7 @@ impl ClientTls {
     /// a machine that joins has in its token.
     pub fn pinned(ca_sha256_hex: &str) -> Result<Self, TlsError> {
         install_crypto();
-        let verifier = Arc::new(Pinned { fingerprint: ca_sha256_hex.to_ascii_lowercase() });
+        let verifier = Arc::new(trust::Servers::Pinned(ca_sha256_hex.to_ascii_lowercase()));
         let config =
             ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
         Self::to(crate::identity::MEMBER_SERVER_NAME, config)
@@ -304,61 +299,4 @@ pub(crate) fn blamed_on_the_clock(error: &rustls::Error) -> Option<String> {
         "by this machine's clock the member's certificate {which}: is the clock right? `date` shows it, \
          `timedatectl set-ntp true` keeps it so ({error})"
     ))
-}
-
-/// Believes a chain only if it holds the certificate with the pinned hash and verifies against it.
-#[derive(Debug)]
-struct Pinned {
-    fingerprint: String,
-}
-
-impl ServerCertVerifier for Pinned {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let ca = intermediates.iter().find(|c| hex(&Sha256::digest(c)) == self.fingerprint).ok_or_else(|| {
-            rustls::Error::General(format!(
-                "the server's CA is not the one the join token pins (sha256 {}): wrong cluster or address, a \
-                 token from before a CA rotation, or an intercepted connection",
-                self.fingerprint
-            ))
-        })?;
-        let mut roots = RootCertStore::empty();
-        roots.add(ca.clone().into_owned())?;
-        let verifier = WebPkiServerVerifier::builder(Arc::new(roots))
-            .build()
-            .map_err(|e| rustls::Error::General(e.to_string()))?;
-        verifier
-            .verify_server_cert(end_entity, &[], server_name, ocsp_response, now)
-            .map_err(|error| blamed_on_the_clock(&error).map_or(error, rustls::Error::General))
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, cert, dss, &algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, cert, dss, &algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        rustls::crypto::ring::default_provider().signature_verification_algorithms.supported_schemes()
-    }
 }

@@ -1,23 +1,26 @@
-//! Verifying peers against CAs that can change while listeners and clients are in use.
+//! Verifying peers against a pinned CA, or against CAs that can change while listeners and clients are in use.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use rustls::{
-    DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
+    DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
     client::{
         WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
+    crypto::{self, WebPkiSupportedAlgorithms},
     pki_types::{CertificateDer, ServerName, UnixTime},
     server::{
         WebPkiClientVerifier,
         danger::{ClientCertVerified, ClientCertVerifier},
     },
 };
+use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::{ClientAuth, TlsError, install_crypto, roots};
+use super::{ClientAuth, TlsError, blamed_on_the_clock, install_crypto, roots};
+use crate::pki::hex;
 
 /// The verifiers of one bundle of CAs.
 #[derive(Debug, Clone)]
@@ -45,15 +48,29 @@ impl Trust {
     }
 }
 
-/// Accepts the servers of the CAs that are trusted now.
+/// Which servers a client accepts.
 #[derive(Debug)]
-pub(super) struct Servers(pub watch::Receiver<Trust>);
-
-impl Servers {
-    fn current(&self) -> Arc<WebPkiServerVerifier> {
-        Arc::clone(&self.0.borrow().servers)
-    }
+pub(super) enum Servers {
+    /// Those of the CAs that are trusted now.
+    Trusted(watch::Receiver<Trust>),
+    /// Those whose chain holds the CA with this SHA-256 fingerprint, and verifies against it.
+    Pinned(String),
 }
+
+fn pinned_verifier(fingerprint: &str, chain: &[CertificateDer<'_>]) -> Result<Arc<WebPkiServerVerifier>, Error> {
+    let ca = chain.iter().find(|c| hex(&Sha256::digest(c)) == fingerprint).ok_or_else(|| {
+        Error::General(format!(
+            "the server's CA is not the one the join token pins (sha256 {fingerprint}): wrong cluster or address, a \
+             token from before a CA rotation, or an intercepted connection"
+        ))
+    })?;
+    let mut roots = RootCertStore::empty();
+    roots.add(ca.clone().into_owned())?;
+    WebPkiServerVerifier::builder(Arc::new(roots)).build().map_err(|e| Error::General(e.to_string()))
+}
+
+static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> =
+    LazyLock::new(|| crypto::ring::default_provider().signature_verification_algorithms);
 
 impl ServerCertVerifier for Servers {
     fn verify_server_cert(
@@ -64,7 +81,15 @@ impl ServerCertVerifier for Servers {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.current().verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
+        match self {
+            Self::Trusted(trust) => {
+                let verifier = Arc::clone(&trust.borrow().servers);
+                verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
+            }
+            Self::Pinned(fingerprint) => pinned_verifier(fingerprint, intermediates)?
+                .verify_server_cert(end_entity, &[], server_name, ocsp_response, now)
+                .map_err(|error| blamed_on_the_clock(&error).map_or(error, Error::General)),
+        }
     }
 
     fn verify_tls12_signature(
@@ -73,7 +98,7 @@ impl ServerCertVerifier for Servers {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.current().verify_tls12_signature(message, cert, dss)
+        crypto::verify_tls12_signature(message, cert, dss, &ALGORITHMS)
     }
 
     fn verify_tls13_signature(
@@ -82,11 +107,11 @@ impl ServerCertVerifier for Servers {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.current().verify_tls13_signature(message, cert, dss)
+        crypto::verify_tls13_signature(message, cert, dss, &ALGORITHMS)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.current().supported_verify_schemes()
+        ALGORITHMS.supported_schemes()
     }
 }
 
