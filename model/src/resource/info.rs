@@ -161,4 +161,15 @@ impl ResourceInfo {
             list_merges: &[],
         }
     }
+
+    /// A kind that runs Pods from `spec.template`, and selects them with `spec.selector`.
+    pub(crate) const fn workload(feature_level: u32, columns: &'static [Column]) -> Self {
+        Self {
+            categories: &["all"],
+            has_generation: true,
+            pod_spec_path: &["spec", "template", "spec"],
+            selector_path: &["spec", "selector"],
+            ..Self::new(Scope::Namespaced, feature_level, columns)
+        }
+    }
 }

@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::defaults::pod::pod_spec;
 use crate::field::{FieldError, Path};
-use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
+use crate::resource::{Column, ResourceInfo, Strategy, Subresource};
 use crate::table;
 use crate::validate::common::immutable;
 use crate::validate::workload::{amount, is_zero, workload_template};
@@ -29,12 +29,8 @@ const COLUMNS: &[Column] = &[
 impl Strategy for DaemonSet {
     const INFO: ResourceInfo = ResourceInfo {
         short_names: &["ds"],
-        categories: &["all"],
         subresources: &[Subresource::Status],
-        has_generation: true,
-        pod_spec_path: &["spec", "template", "spec"],
-        selector_path: &["spec", "selector"],
-        ..ResourceInfo::new(Scope::Namespaced, 2, COLUMNS)
+        ..ResourceInfo::workload(2, COLUMNS)
     };
 
     fn set_defaults(&mut self) {

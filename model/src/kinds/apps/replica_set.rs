@@ -5,7 +5,7 @@ use k8s_openapi::api::apps::v1::ReplicaSet;
 
 use crate::defaults::pod::pod_spec;
 use crate::field::{FieldError, Path};
-use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
+use crate::resource::{Column, ResourceInfo, Strategy, Subresource};
 use crate::table;
 use crate::validate::common::immutable;
 use crate::validate::not_negative;
@@ -25,13 +25,9 @@ pub(crate) const COLUMNS: &[Column] = &[
 impl Strategy for ReplicaSet {
     const INFO: ResourceInfo = ResourceInfo {
         short_names: &["rs"],
-        categories: &["all"],
         subresources: &[Subresource::Status, Subresource::Scale],
-        has_generation: true,
-        pod_spec_path: &["spec", "template", "spec"],
-        selector_path: &["spec", "selector"],
         selectable_fields: &["status.replicas"],
-        ..ResourceInfo::new(Scope::Namespaced, 1, COLUMNS)
+        ..ResourceInfo::workload(1, COLUMNS)
     };
 
     fn set_defaults(&mut self) {

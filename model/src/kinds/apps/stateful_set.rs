@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::defaults::{self, pod::pod_spec};
 use crate::field::{FieldError, Path};
-use crate::resource::{Column, NameRule, ResourceInfo, Scope, Strategy, Subresource};
+use crate::resource::{Column, NameRule, ResourceInfo, Strategy, Subresource};
 use crate::validate::common::name_or_empty;
 use crate::validate::workload::{amount, is_zero, workload_template};
 use crate::validate::{complain, meta, not_negative, one_of, shown};
@@ -29,13 +29,9 @@ const MAX_NAME_BYTES: usize = names::LABEL_MAX_BYTES - 11;
 impl Strategy for StatefulSet {
     const INFO: ResourceInfo = ResourceInfo {
         short_names: &["sts"],
-        categories: &["all"],
         name_rule: NameRule::Label,
         subresources: &[Subresource::Status, Subresource::Scale],
-        has_generation: true,
-        pod_spec_path: &["spec", "template", "spec"],
-        selector_path: &["spec", "selector"],
-        ..ResourceInfo::new(Scope::Namespaced, 2, COLUMNS)
+        ..ResourceInfo::workload(2, COLUMNS)
     };
 
     fn set_defaults(&mut self) {

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::batch::{self, BUILT_IN_CONTROLLER};
 use crate::defaults::pod::pod_spec;
 use crate::field::{FieldError, Path};
-use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
+use crate::resource::{Column, ResourceInfo, Strategy, Subresource};
 use crate::table;
 
 const COLUMNS: &[Column] = &[
@@ -50,13 +50,9 @@ pub(super) fn template_defaults(spec: &mut JobSpec) {
 
 impl Strategy for Job {
     const INFO: ResourceInfo = ResourceInfo {
-        categories: &["all"],
         subresources: &[Subresource::Status],
-        has_generation: true,
-        pod_spec_path: &["spec", "template", "spec"],
-        selector_path: &["spec", "selector"],
         selectable_fields: &["status.successful"],
-        ..ResourceInfo::new(Scope::Namespaced, 2, COLUMNS)
+        ..ResourceInfo::workload(2, COLUMNS)
     };
 
     fn set_defaults(&mut self) {

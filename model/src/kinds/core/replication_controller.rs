@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use crate::defaults::pod::pod_spec;
 use crate::field::{FieldError, Path};
 use crate::kinds::apps::replica_set::COLUMNS;
-use crate::resource::{ResourceInfo, Scope, Strategy, Subresource};
+use crate::resource::{ResourceInfo, Strategy, Subresource};
 use crate::table;
 use crate::validate::not_negative;
 use crate::validate::workload::workload_template;
@@ -15,13 +15,9 @@ use crate::validate::workload::workload_template;
 impl Strategy for ReplicationController {
     const INFO: ResourceInfo = ResourceInfo {
         short_names: &["rc"],
-        categories: &["all"],
         subresources: &[Subresource::Status, Subresource::Scale],
-        has_generation: true,
-        pod_spec_path: &["spec", "template", "spec"],
-        selector_path: &["spec", "selector"],
         selectable_fields: &["status.replicas"],
-        ..ResourceInfo::new(Scope::Namespaced, 2, COLUMNS)
+        ..ResourceInfo::workload(2, COLUMNS)
     };
 
     fn set_defaults(&mut self) {
