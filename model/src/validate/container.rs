@@ -18,27 +18,21 @@ pub(super) fn containers(s: &PodSpec, volumes: &BTreeSet<String>, path: &Path, o
         out.push(FieldError::required(&path.child("containers"), ""));
     }
     let mut seen = BTreeSet::new();
-    for (i, c) in s.containers.iter().enumerate() {
-        let p = path.child("containers").index(i);
-        container(c, s, volumes, &p, out);
-        crate::restart::validate(c, &p, out);
-        if !seen.insert(c.name.as_str()) {
-            out.push(FieldError::duplicate(&p.child("name"), c.name.as_str()));
-        }
-        one_of(out, &p.child("restartPolicy"), c.restart_policy.as_deref(), RESTART_POLICIES);
-        probe::all(c, s, &p, out);
-    }
-    for (i, c) in s.init_containers.iter().flatten().enumerate() {
-        let p = path.child("initContainers").index(i);
-        container(c, s, volumes, &p, out);
-        crate::restart::validate(c, &p, out);
-        if !seen.insert(c.name.as_str()) {
-            out.push(FieldError::duplicate(&p.child("name"), c.name.as_str()));
-        }
-        if c.restart_policy.as_deref() == Some("Always") {
-            probe::all(c, s, &p, out);
-        } else {
-            init_only(c, &p, out);
+    let init_containers = s.init_containers.as_deref().unwrap_or_default();
+    for (list, containers) in [("containers", &s.containers[..]), ("initContainers", init_containers)] {
+        for (i, c) in containers.iter().enumerate() {
+            let p = path.child(list).index(i);
+            container(c, s, volumes, &p, out);
+            crate::restart::validate(c, &p, out);
+            if !seen.insert(c.name.as_str()) {
+                out.push(FieldError::duplicate(&p.child("name"), c.name.as_str()));
+            }
+            if list == "containers" || c.restart_policy.as_deref() == Some("Always") {
+                one_of(out, &p.child("restartPolicy"), c.restart_policy.as_deref(), RESTART_POLICIES);
+                probe::all(c, s, &p, out);
+            } else {
+                init_only(c, &p, out);
+            }
         }
     }
 }

@@ -49,16 +49,8 @@ pub(super) fn env(e: &EnvVar, spec: &PodSpec, path: &Path, out: &mut Vec<FieldEr
     required_name(out, &path.child("name"), &e.name, check_env_name);
     let Some(from) = &e.value_from else { return };
     let path = path.child("valueFrom");
-    let count = [
-        from.field_ref.is_some(),
-        from.resource_field_ref.is_some(),
-        from.config_map_key_ref.is_some(),
-        from.secret_key_ref.is_some(),
-        from.file_key_ref.is_some(),
-    ]
-    .into_iter()
-    .filter(|x| *x)
-    .count();
+    // Each field is a source.
+    let count = crate::struct_fields::count(from);
     if count == 0 {
         out.push(FieldError::invalid(
             &path,
