@@ -81,10 +81,12 @@ impl Packer<'_> {
         let mut records = Vec::new();
         match (u64::try_from(metadata.mtime()), metadata.mtime_nsec()) {
             (Ok(seconds), 0) => header.set_mtime(seconds),
-            (_, nanos) => record(&mut records, b"mtime", format!("{}.{nanos:09}", metadata.mtime()).as_bytes()),
+            (_, nanos) => {
+                append_pax_record(&mut records, b"mtime", format!("{}.{nanos:09}", metadata.mtime()).as_bytes())
+            }
         }
         for (name, value) in xattrs.iter().filter(|(name, _)| is_allowed_xattr(name)) {
-            record(&mut records, &[b"SCHILY.xattr.", &name[..]].concat(), value);
+            append_pax_record(&mut records, &[b"SCHILY.xattr.", &name[..]].concat(), value);
         }
         let (entry_type, target) = match self.earlier_name(path, metadata) {
             Some(first) => (EntryType::Link, first.into_os_string().into_vec()),
@@ -127,7 +129,7 @@ impl Packer<'_> {
         let fields = header.as_old_mut();
         for (key, value, field) in [("path", &path[..], &mut fields.name), ("linkpath", target, &mut fields.linkname)] {
             if value.len() > NAME_FIELD_BYTES {
-                record(&mut records, key.as_bytes(), value);
+                append_pax_record(&mut records, key.as_bytes(), value);
             }
             let length = value.len().min(NAME_FIELD_BYTES);
             field[..length].copy_from_slice(&value[..length]);
@@ -173,7 +175,7 @@ fn blank(entry_type: EntryType) -> Header {
 }
 
 /// Appends a PAX record, whose length includes its own digits.
-fn record(records: &mut Vec<u8>, key: &[u8], value: &[u8]) {
+pub fn append_pax_record(records: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     let rest = key.len() + value.len() + 3;
     let digits = |number: usize| number.to_string().len();
     let length = rest + digits(rest + digits(rest));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use rustix::fs::Timespec;
 use tar::{EntryType, Header};
+use trellis_image::sharing::append_pax_record as record;
 
 use super::{BLOCK_BYTES, FORMAT_NAME, LAYOUT_LABEL, padding};
 use crate::layout::Layout;
@@ -171,15 +172,6 @@ fn link(header: &mut Header, records: &mut Vec<u8>, target: &[u8]) {
 fn copy_prefix(field: &mut [u8], text: &[u8]) {
     let bytes = text.len().min(field.len());
     field[..bytes].copy_from_slice(&text[..bytes]);
-}
-
-/// Appends `LENGTH KEY=VALUE\n`. The length includes its own digits.
-fn record(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
-    let rest = key.len() + value.len() + 3;
-    let digits = |number: usize| number.ilog10() as usize + 1;
-    let length = rest + digits(rest + digits(rest));
-    out.extend_from_slice(length.to_string().as_bytes());
-    out.extend_from_slice(&[b" ", key, b"=", value, b"\n"].concat());
 }
 
 fn format_time(time: Timespec) -> String {
