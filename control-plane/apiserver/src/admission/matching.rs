@@ -63,15 +63,10 @@ fn lists(patterns: &[String], value: &str) -> bool {
 
 impl Rule {
     fn named(rule: &NamedRuleWithOperations) -> Self {
-        let rule = rule.clone();
-        Self {
-            operations: rule.operations.unwrap_or_default(),
-            groups: rule.api_groups.unwrap_or_default(),
-            versions: rule.api_versions.unwrap_or_default(),
-            resources: rule.resources.unwrap_or_default(),
-            names: rule.resource_names.unwrap_or_default(),
-            scope: rule.scope,
-        }
+        let NamedRuleWithOperations { api_groups, api_versions, operations, resource_names, resources, scope } =
+            rule.clone();
+        let unnamed = RuleWithOperations { api_groups, api_versions, operations, resources, scope };
+        Self { names: resource_names.unwrap_or_default(), ..Self::unnamed(unnamed) }
     }
 
     fn unnamed(rule: RuleWithOperations) -> Self {
