@@ -18,7 +18,7 @@ pub(crate) mod snapshot;
 mod space;
 #[cfg(test)]
 mod tests;
-mod transaction;
+pub(crate) mod transaction;
 mod trash;
 
 use std::collections::BTreeSet;

@@ -124,7 +124,7 @@ pub(super) fn may_run(pod: &Pod) -> bool {
     node_of_pod(pod).is_some() && is_active && pod.metadata.deletion_grace_period_seconds != Some(0)
 }
 
-pub(super) fn node_of_pod(pod: &Pod) -> Option<&str> {
+pub(crate) fn node_of_pod(pod: &Pod) -> Option<&str> {
     pod.spec.as_ref()?.node_name.as_deref().filter(|name| !name.is_empty())
 }
 

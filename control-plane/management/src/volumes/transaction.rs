@@ -110,11 +110,16 @@ impl<'a> Transaction<'a> {
             return Ok(true);
         }
         self.ops.admission().extend(&mut self.writes)?;
-        match self.ops.backend().propose(Command::new(now_millis(), self.writes)).await? {
-            Outcome::Done { .. } => Ok(true),
-            Outcome::Failed { .. } | Outcome::FencedOut { .. } => Ok(false),
-            Outcome::TooLarge(limit) => Err(ApiError::TooLarge(limit)),
-            Outcome::Refused(why) => Err(ApiError::Internal(why)),
-        }
+        Ok(propose(self.ops, self.writes).await?.is_some())
+    }
+}
+
+/// Returns the revision of each operation, or `None` after a conflict.
+pub(crate) async fn propose(ops: &Ops, transaction: Vec<Op>) -> Result<Option<Vec<u64>>, ApiError> {
+    match ops.backend().propose(Command::new(now_millis(), transaction)).await? {
+        Outcome::Done { revisions, .. } => Ok(Some(revisions)),
+        Outcome::Failed { .. } | Outcome::FencedOut { .. } => Ok(None),
+        Outcome::TooLarge(limit) => Err(ApiError::TooLarge(limit)),
+        Outcome::Refused(why) => Err(ApiError::Internal(why)),
     }
 }

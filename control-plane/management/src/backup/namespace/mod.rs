@@ -50,6 +50,7 @@ use self::plan::{Input, Plan};
 pub use self::supervisor::supervise;
 pub use self::verify::verify;
 use self::writes::Write;
+use crate::volumes::transaction::propose;
 
 /// The level that brought the volume restore.
 const FEATURE_LEVEL: u32 = 4;
@@ -200,7 +201,7 @@ impl Restore {
                 // The allocations that follow them have revisions of the system keyspace.
                 let objects = transaction.len();
                 restored_services::record_allocations(self.ops.admission(), self.ops.store(), &mut transaction)?;
-                let Some(revisions) = writes::propose(&self.ops, transaction).await? else { continue 'attempts };
+                let Some(revisions) = propose(&self.ops, transaction).await? else { continue 'attempts };
                 revision = revisions.into_iter().take(objects).fold(revision, u64::max);
             }
             return Ok((reply, revision));

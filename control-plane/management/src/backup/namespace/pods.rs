@@ -19,6 +19,7 @@ use super::contents::{Contents, Objects, key, name_of};
 use super::plan::{Input, change};
 use super::selection::{is_pod, owners, retain_owners};
 use super::writes::Write;
+use crate::volumes::snapshot::node_of_pod;
 
 const CONTROLLERS: [Resource; 5] =
     [Resource::ReplicaSet, Resource::ReplicationController, Resource::StatefulSet, Resource::DaemonSet, Resource::Job];
@@ -26,10 +27,6 @@ const CONTROLLERS: [Resource; 5] =
 fn built_in_controller(pod: &Pod) -> Option<Resource> {
     let owner = owners(&pod.metadata).iter().find(|owner| owner.controller == Some(true))?;
     Resource::from_api_version_kind(&owner.api_version, &owner.kind).ok().filter(|kind| CONTROLLERS.contains(kind))
-}
-
-fn node_of(pod: &Pod) -> Option<&str> {
-    pod.spec.as_ref()?.node_name.as_deref().filter(|name| !name.is_empty())
 }
 
 /// Whether a Pod of the backup is itself restored.
@@ -78,7 +75,7 @@ pub(super) fn stop(input: &Input<'_>, revision: u64, report: &mut NamespaceResto
             let is_given_up = options.node_map.contains_key(node) && !current.ready_nodes.contains(node);
             is_given_up || current.cluster_uid(Resource::Node, node).is_none()
         };
-        let Some(node) = node_of(pod).filter(|node| !is_finished(pod) && !is_lost(node)) else {
+        let Some(node) = node_of_pod(pod).filter(|node| !is_finished(pod) && !is_lost(node)) else {
             writes.push(Write::Remove(pod.clone().into()));
             continue;
         };
@@ -176,7 +173,7 @@ fn stop_replacements(current: &Contents, wanted: &Objects, controllers: &BTreeSe
         if wanted.contains_key(&key(&object)) || is_finished(pod) || pod.metadata.deletion_timestamp.is_some() {
             continue;
         }
-        writes.push(match node_of(pod) {
+        writes.push(match node_of_pod(pod) {
             Some(_) => Write::Terminate { object, grace_seconds: own_grace(pod).max(1) },
             None => Write::Remove(object),
         });

@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Service;
 use trellis_apiserver::ops::encode::encode;
-use trellis_apiserver::ops::{Admission, ApiError, Ops, now_millis};
+use trellis_apiserver::ops::{Admission, ApiError, Ops};
 use trellis_model::{AnyObject, Resource};
-use trellis_store::{Command, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_OPS, Op, Outcome, When};
+use trellis_store::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_OPS, Op, When};
 
 use super::contents::{Contents, key};
 use super::selection::retain_owners;
+use crate::volumes::transaction::propose;
 
 /// The rest is for keys and indexes.
 const MAX_JSON_BYTES: usize = MAX_TRANSACTION_BYTES / 3;
@@ -77,16 +78,6 @@ pub(super) fn now() -> Timestamp {
 /// Returns false after a conflict.
 pub(super) async fn commit(ops: &Ops, transaction: Vec<Op>) -> Result<bool, ApiError> {
     Ok(transaction.is_empty() || propose(ops, transaction).await?.is_some())
-}
-
-/// Returns the revision of each operation, or `None` after a conflict.
-pub(super) async fn propose(ops: &Ops, transaction: Vec<Op>) -> Result<Option<Vec<u64>>, ApiError> {
-    match ops.backend().propose(Command::new(now_millis(), transaction)).await? {
-        Outcome::Done { revisions, .. } => Ok(Some(revisions)),
-        Outcome::Failed { .. } | Outcome::FencedOut { .. } => Ok(None),
-        Outcome::TooLarge(limit) => Err(ApiError::TooLarge(limit)),
-        Outcome::Refused(why) => Err(ApiError::Internal(why)),
-    }
 }
 
 /// Packs the groups into as few transactions as their order allows. A restore can end between two of them, so an object
