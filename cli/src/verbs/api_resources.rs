@@ -5,7 +5,6 @@ use tonic::{Status, body::Body, client::GrpcService as _};
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::APIGroupList;
 
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::{Kind, builtin};
 use crate::output::{self, table::Table};
 use crate::session::Session;
@@ -36,8 +35,7 @@ pub struct Args {
 }
 
 /// Prints the kinds.
-pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: &Args) -> Result<(), CliError> {
     let served = match session.kinds().await {
         Err(e) if e.is_unreachable() => {
             eprintln!("Warning: the control plane is unreachable; listing the resource types that this client knows");
@@ -68,7 +66,7 @@ pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
 }
 
 /// Prints the group versions. It asks the REST API, because discovery over gRPC has only the stored kinds.
-pub async fn versions(global: &Global) -> Result<(), CliError> {
+pub async fn versions(session: Session) -> Result<(), CliError> {
     const MAX_REPLY_BYTES: usize = 16 << 20;
     let get = |mut channel: trellis_proto::client::Chan| async move {
         let request = hyper::Request::get("/apis").body(Body::empty()).map_err(|e| Status::from_error(e.into()))?;
@@ -78,7 +76,7 @@ pub async fn versions(global: &Global) -> Result<(), CliError> {
         let list = serde_json::from_slice::<APIGroupList>(&body);
         list.map_err(|_| Status::internal(format!("GET /apis returned {} and no list of groups", head.status)))
     };
-    let versions = Session::open(global).conn()?.call(get).await?.groups.into_iter().flat_map(|group| group.versions);
+    let versions = session.conn()?.call(get).await?.groups.into_iter().flat_map(|group| group.versions);
     let mut names: Vec<String> = versions.map(|version| version.group_version).chain(["v1".to_owned()]).collect();
     names.sort();
     output::print(&output::escaped(&(names.join("\n") + "\n")))

@@ -9,7 +9,6 @@ use trellis_model::selector::LabelSelector;
 
 use super::write;
 use crate::error::CliError;
-use crate::global::Global;
 use crate::manifest::{self, Manifest, Source};
 use crate::session::{Session, Write};
 
@@ -43,8 +42,7 @@ pub struct Args {
 }
 
 /// Applies every manifest.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let mut loaded = manifest::load("apply", &args.source, &session, args.options.validate).await?;
     let selector = args.selector.as_deref();
     let mut prune = None;

@@ -7,7 +7,6 @@ use trellis_proto::api::ExecStart;
 
 use super::{container, exec, pod_of};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::session::Session;
 use crate::target;
@@ -37,8 +36,7 @@ pub struct Args {
 }
 
 /// Attaches until the container exits.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (kind, name) = target::one(&session, &args.target, Kind::POD).await?;
     let pod = pod_of(&session, kind, &name).await?;
     let container = container::meant(&pod, args.container.as_deref())?;

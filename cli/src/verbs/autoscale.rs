@@ -6,7 +6,6 @@ use trellis_model::Quantity;
 use super::choice::Choice;
 use super::{Failures, select, write};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::manifest::{Loaded, Source};
 use crate::session::{Session, Write, identity};
@@ -70,11 +69,10 @@ fn memory_target(text: &str) -> Result<Value, String> {
 }
 
 /// Creates an autoscaler for each resource.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     if args.max < args.min {
         return Err(CliError::Usage(format!("--max={} is less than --min={}", args.max, args.min)));
     }
-    let session = Session::open(global);
     let (targets, unusable) =
         Choice::default().targets_or_manifests("autoscale", &args.resources, &args.source, &session).await?;
     if let Some(t) = targets.iter().find(|t| !t.kind.has_subresource("scale")) {

@@ -3,7 +3,6 @@
 use trellis_proto::api::{StatusRequest, cluster_client::ClusterClient};
 
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::Session;
@@ -12,8 +11,7 @@ pub const EXAMPLES: &str = "Examples:
   trellis cluster-info";
 
 /// Prints the addresses, after checking that the control plane answers.
-pub async fn run(global: &Global) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session) -> Result<(), CliError> {
     let conn = session.conn()?;
     conn.call(|c| async move { ClusterClient::new(c).status(StatusRequest {}).await }).await?;
     output::print(&format!("Trellis control plane is running at {}\n", conn.endpoints().join(", ")))?;

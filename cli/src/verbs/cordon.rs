@@ -4,7 +4,6 @@ use serde_json::{Value, json};
 
 use super::{DryRun, Failures, select_all};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Session, identity};
@@ -42,8 +41,7 @@ pub fn targets(nodes: &[String], selector: &str) -> Result<Vec<Target>, CliError
 }
 
 /// Cordons or uncordons.
-pub async fn run(global: &Global, args: Args, on: bool) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args, on: bool) -> Result<(), CliError> {
     let mut failures = Failures::new();
     let targets = targets(&args.nodes, &args.selector)?;
     // As kubectl: here, and for a drain, a name that means nothing stops everything.

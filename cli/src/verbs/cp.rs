@@ -12,7 +12,6 @@ use trellis_proto::api::ExecStart;
 use super::exec::{self, Input};
 use super::{container, pod_of};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::Session;
@@ -59,8 +58,7 @@ fn place(text: &str) -> Option<Place<'_>> {
 }
 
 /// Copies one way or the other.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let mut session = Session::open(global);
+pub async fn run(mut session: Session, args: Args) -> Result<(), CliError> {
     let (from, to) = (place(&args.from), place(&args.to));
     let there = match (&from, &to) {
         (Some(place), None) | (None, Some(place)) => place,

@@ -9,7 +9,6 @@ use trellis_client::object::Named;
 use super::run::{follow, started, variables};
 use super::{exec, pod_of, typed, unless_changed};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::session::{self, Session, Write, identity};
 use crate::{duration, target};
@@ -100,8 +99,7 @@ impl Profile {
 }
 
 /// Starts the debugging container, and attaches to it if asked to.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (kind, name) = target::one(&session, &args.pod, Kind::POD).await?;
     let pod = pod_of(&session, kind, &name).await?;
     let generated = || trellis_model::names::generated_name("debugger-", RandomState::new().hash_one(0));

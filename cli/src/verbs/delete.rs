@@ -10,7 +10,6 @@ use super::until::{self, Awaited};
 use super::{DryRun, Failures};
 use crate::duration;
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::manifest::{self, Loaded, Source, Validate};
 use crate::output;
@@ -77,8 +76,7 @@ impl Args {
 }
 
 /// Deletes, and waits until they are gone.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let how = deletion(&args)?;
     let (victims, unusable) = victims(&session, &args).await?;
     session.conn()?;

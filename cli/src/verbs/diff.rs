@@ -11,7 +11,6 @@ use trellis_proto::client::request_id;
 use super::Failures;
 use super::write::gives_up;
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::manifest::{self, Loaded, Source, Validate};
 use crate::output::{self, Format};
@@ -44,8 +43,8 @@ impl Drop for Folder {
 }
 
 /// Shows the difference of each object; goes on after an error, unless nobody answers.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    compared(global, args).await.map_err(|e| match e {
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
+    compared(session, args).await.map_err(|e| match e {
         CliError::Local(why) => {
             eprintln!("error: {why}");
             CliError::Exit(FAILED)
@@ -54,8 +53,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     })
 }
 
-async fn compared(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+async fn compared(session: Session, args: Args) -> Result<(), CliError> {
     let Loaded { mut manifests, unusable } = manifest::load("apply", &args.source, &session, Validate::Warn).await?;
     session.conn()?;
     manifest::in_order(&mut manifests);

@@ -14,7 +14,6 @@ use super::until::{self, Awaited};
 use super::{DryRun, Failures, cordon, select_all};
 use crate::duration;
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Deletion, Query, Session, identity};
@@ -90,8 +89,7 @@ fn warning(pods: &[Pod]) -> Option<String> {
 }
 
 /// Drains each node.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let targets = cordon::targets(&args.nodes, &args.selector)?;
     let nodes = select_all(&session, &targets, &args.selector).await?;
     for (_, node) in &nodes {

@@ -10,7 +10,6 @@ use trellis_proto::client::request_id;
 
 use super::{Failures, select, unless_changed};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output::{self, Format};
 use crate::session::{Session, identity};
@@ -34,8 +33,7 @@ pub struct Args {
 }
 
 /// Opens one object after the other.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let targets = target::parse(session.kinds().await?, &args.resources)?;
     if let Some(t) = targets.iter().find(|t| t.name.is_none()) {
         return Err(CliError::Usage(format!("specify which {} to edit: `trellis edit TYPE/NAME`", t.kind)));

@@ -4,7 +4,6 @@ use serde_json::Value;
 use trellis_proto::api::EventType;
 
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output::{self, Format, columns, table::Table};
 use crate::session::{Change, Query, Row, Session, identity};
@@ -39,8 +38,7 @@ pub struct Args {
 }
 
 /// Lists events, then follows them.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let mut query = Query { namespace: session.namespace_for(Kind::EVENT, args.all_namespaces), ..Default::default() };
     if let Some(about) = &args.about {
         let (kind, name) = target::one(&session, about, Kind::POD).await?;

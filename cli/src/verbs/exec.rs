@@ -11,7 +11,6 @@ use trellis_proto::api::{ExecInput, ExecStart, TerminalSize, exec_input::Input a
 
 use super::{container, pod_of};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::Session;
@@ -103,8 +102,7 @@ fn size() -> Option<TerminalSize> {
 }
 
 /// Runs the command.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (kind, name) = target::one(&session, &args.target, Kind::POD).await?;
     let pod = pod_of(&session, kind, &name).await?;
     let container = container::meant(&pod, args.container.as_deref())?;

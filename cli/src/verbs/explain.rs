@@ -5,7 +5,6 @@ use std::fmt::Write as _;
 use serde_json::Value;
 
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::{Kind, Kinds};
 use crate::output;
 use crate::session::Session;
@@ -33,8 +32,7 @@ pub struct Args {
 }
 
 /// Prints the documentation.
-pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: &Args) -> Result<(), CliError> {
     let (kind, fields) = split(session.kinds().await?, &args.path)?;
     let api_version = args.api_version.clone().unwrap_or_else(|| kind.api_version());
     let (group, version) = api_version.split_once('/').unwrap_or(("", &api_version));

@@ -5,7 +5,6 @@ use serde_json::{Map, Value, json};
 use super::choice::Choice;
 use super::{Failures, select, write};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::{self, Kind};
 use crate::manifest::{Loaded, Source};
 use crate::output;
@@ -83,8 +82,7 @@ pub struct Args {
 }
 
 /// Creates a Service for each resource.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (targets, unusable) =
         Choice::default().targets_or_manifests("expose", &args.resources, &args.source, &session).await?;
     if let Some(t) = targets.iter().find(|t| t.kind != Kind::SERVICE && t.kind.pod_spec_pointer().is_none()) {

@@ -10,7 +10,6 @@ use trellis_proto::api::Consistency;
 
 use super::choice::Choice;
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::manifest::Source;
 use crate::output::{self, Format, Output, OutputParser, columns, table::Table};
@@ -123,8 +122,7 @@ fn sort<T>(args: &Args, found: &mut [T], object: fn(&T) -> &Value) -> Result<(),
 }
 
 /// Lists, prints or watches.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let mut session = Session::open(global);
+pub async fn run(mut session: Session, args: Args) -> Result<(), CliError> {
     if args.stale {
         session.consistency = Consistency::Stale;
     }

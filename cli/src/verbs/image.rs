@@ -22,7 +22,6 @@ use archive::Archive;
 use super::Failures;
 use super::volume::progress::{Progress, REDRAW_PERIOD};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output::{self, Format, table};
 use crate::session::{Query, Session, identity};
@@ -89,8 +88,7 @@ pub enum Action {
 }
 
 /// Imports, removes, lists or prunes.
-pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, action: Action) -> Result<(), CliError> {
     match action {
         Action::Import { file, node, all_nodes } => {
             let all_nodes = all_nodes || node.is_empty();

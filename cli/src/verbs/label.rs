@@ -5,7 +5,6 @@ use serde_json::{Map, Value, json};
 use super::choice::Choice;
 use super::{DryRun, Failures, select};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::output;
 use crate::session::{Session, identity};
 use crate::target;
@@ -68,8 +67,7 @@ fn changes(words: &[String]) -> Result<Map<String, Value>, CliError> {
 }
 
 /// Changes the map of each object.
-pub async fn run(global: &Global, args: Args, field: Field) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args, field: Field) -> Result<(), CliError> {
     let (name, one, done) = match field {
         Field::Labels => ("labels", "label", "labeled"),
         Field::Annotations => ("annotations", "annotation", "annotated"),

@@ -12,7 +12,6 @@ use trellis_proto::api::{LogsRequest, pods_client::PodsClient};
 use super::{Failures, container, pods_of};
 use crate::duration;
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Query, Session};
@@ -75,8 +74,7 @@ pub struct Args {
 }
 
 /// Prints the logs of each container meant.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let pods = match (&args.target, &args.selector) {
         (Some(t), _) => {
             let (kind, name) = target::one(&session, t, Kind::POD).await?;

@@ -8,7 +8,6 @@ use trellis_model::schema::Schema;
 use super::edit::difference;
 use super::{DryRun, Failures, select, unless_changed};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::{Kind, builtin};
 use crate::session::{Session, identity};
 use crate::{output, target, yaml};
@@ -53,8 +52,7 @@ enum Form {
 }
 
 /// Changes one object after the other.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let targets = target::parse(session.kinds().await?, &args.resources)?;
     if let Some(t) = targets.iter().find(|t| t.name.is_none()) {
         return Err(CliError::Usage(format!("specify which {} to patch: `trellis patch TYPE/NAME`", t.kind)));

@@ -16,7 +16,6 @@ use trellis_proto::client::Connection;
 use super::until::{self, Seen};
 use super::{pod_of, typed};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Query, Session};
@@ -66,8 +65,7 @@ enum Listener {
 }
 
 /// Listens and forwards until it is interrupted.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (kind, name) = target::one(&session, &args.target, Kind::POD).await?;
     check(&args)?;
     let pod = pod_of(&session, kind, &name).await?;

@@ -7,7 +7,6 @@ use tokio::time::Instant;
 use super::until::{self, Awaited};
 use super::write;
 use crate::error::CliError;
-use crate::global::Global;
 use crate::manifest::{self, Manifest, Source};
 use crate::session::{Deletion, Session, Write, identity};
 use crate::{duration, output};
@@ -35,11 +34,10 @@ pub struct Args {
 }
 
 /// Replaces every manifest.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     if args.force && args.options.dry_run.is_on() {
         return Err(CliError::Usage("--dry-run cannot be used with --force".into()));
     }
-    let session = Session::open(global);
     let mut loaded = manifest::load("replace", &args.source, &session, args.options.validate).await?;
     if !args.force {
         return write::all(&session, loaded, Write::Replace, &args.options, None).await;

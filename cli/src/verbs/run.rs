@@ -14,7 +14,6 @@ use super::expose::label_map;
 use super::until::{self, Awaited};
 use super::{attach, container, exec, logs, typed, write};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::manifest::Loaded;
 use crate::session::{self, Deletion, Session, Write, identity};
@@ -100,8 +99,7 @@ impl Args {
 }
 
 /// Creates the Pod, and attaches to it if asked to.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let mut pod = pod(&args).map_err(CliError::Usage)?;
     // A control plane without discovery has no attach either. There the command runs by exec beside a sleep.
     let by_exec = args.attaches() && args.stdin && !args.words.is_empty() && !session.kinds().await?.discovered;

@@ -5,7 +5,6 @@ use serde_json::{Value, json};
 use super::choice::Choice;
 use super::{DryRun, Failures, select, unless_changed};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Session, identity};
@@ -40,8 +39,7 @@ pub struct Args {
 }
 
 /// Sets the number of replicas.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let choice = Choice { labels: &args.selector, all: args.all, ..Choice::default() };
     let targets = choice.targets(&session, &args.resources).await?;
     if let Some(t) = targets.iter().find(|t| !t.kind.has_subresource("scale")) {

@@ -5,7 +5,6 @@ use serde_json::{Value, json};
 use super::choice::Choice;
 use super::{DryRun, Failures, select, unless_changed};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Session, identity};
@@ -98,8 +97,7 @@ fn edited(before: &[Value], edits: &[Edit], overwrite: bool) -> Result<Vec<Value
 }
 
 /// Edits the taints of each node.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (resources, changes) = target::split_changes(&taint_words(&args.args));
     let choice = Choice { labels: &args.selector, all: args.all, ..Choice::default() };
     let targets = choice.targets(&session, &resources).await?;

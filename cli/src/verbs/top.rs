@@ -8,7 +8,6 @@ use trellis_model::Quantity;
 use trellis_proto::api::{NodeSample, ResourceUsage, SampleRequest};
 
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output::{self, table::Table};
 use crate::session::{Query, Session, identity, warn};
@@ -77,8 +76,7 @@ fn amounts(usage: &ResourceUsage) -> [String; 2] {
 }
 
 /// Prints the table. Nodes that do not answer get a warning.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (kind, name, all_namespaces) = match &args.subject {
         Subject::Pod { name, all_namespaces, .. } => (Kind::POD, name, *all_namespaces),
         Subject::Node { name } => (Kind::NODE, name, false),

@@ -12,7 +12,6 @@ use super::until::{self, Awaited, Seen};
 use super::{Failures, condition};
 use crate::duration;
 use crate::error::CliError;
-use crate::global::Global;
 use crate::manifest::Source;
 use crate::output;
 use crate::session::{Query, Session, identity};
@@ -112,8 +111,7 @@ fn is_met(wanted: &Wanted, object: Option<&Value>) -> bool {
 }
 
 /// Waits for all objects, in any order.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let deadline = Instant::now() + args.timeout;
     let choice = Choice { labels: &args.selector, all: args.all, ..Choice::default() };
     let (targets, unusable) = choice.targets_or_manifests("wait", &args.resources, &args.source, &session).await?;

@@ -6,7 +6,6 @@ use trellis_diagnose::{Error, Report, Scope, Survey, Url, gateway_api};
 use trellis_model::{AnyObject, Resource};
 
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::session::Session;
 use crate::verbs::cluster;
@@ -36,8 +35,7 @@ pub struct Args {
 }
 
 /// Prints the diagnosis. Finding a problem is not a failure.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let problems = if args.all_namespaces { Vec::new() } else { cluster::write_problems(&session).await };
     let outcome = diagnose(&session, &args).await;
     if !problems.is_empty() {

@@ -14,7 +14,6 @@ use super::destination::{Destination, Output};
 use super::location::{self, Location};
 use super::{backups, left_out, prompt};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::output;
 use crate::session::Session;
 use crate::verbs::volume::progress::Progress;
@@ -59,10 +58,9 @@ pub fn explain(status: Status) -> CliError {
 }
 
 /// Makes the backup.
-pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
-    let Some(file) = &args.file else { return backups::run_now(global).await };
+pub async fn run(session: Session, args: &Args) -> Result<(), CliError> {
+    let Some(file) = &args.file else { return backups::run_now(session).await };
     let destination = Destination::check(file, args.force)?;
-    let session = Session::open(global);
     session.conn()?;
     let passphrase = prompt::new_passphrase()?;
     let interruption = destination.interruption().map_err(CliError::local)?;

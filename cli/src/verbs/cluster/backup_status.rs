@@ -9,7 +9,6 @@ use trellis_proto::export::ExportReport;
 use super::backup::explain;
 use super::left_out::count;
 use crate::error::CliError;
-use crate::global::Global;
 use crate::output;
 use crate::session::Session;
 use crate::verbs::volume::report;
@@ -22,8 +21,7 @@ pub struct Args {
     output: Option<String>,
 }
 
-pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: &Args) -> Result<(), CliError> {
     let get = |chan| async move { BackupsClient::new(chan).get_status(GetBackupStatusRequest {}).await };
     let reply = session.conn()?.call(get).await.map_err(explain)?;
     let last = ExportReport::from_metadata(reply.metadata());

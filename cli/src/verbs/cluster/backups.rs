@@ -16,7 +16,6 @@ use super::backup_status::time;
 use super::left_out::count;
 
 use crate::error::CliError;
-use crate::global::Global;
 use crate::output::{self, escaped, table};
 use crate::session::Session;
 use crate::verbs::volume::progress::size;
@@ -35,8 +34,7 @@ pub struct Args {
     output: Option<String>,
 }
 
-pub async fn list(global: &Global, args: &Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn list(session: Session, args: &Args) -> Result<(), CliError> {
     let call = |chan| async move { ScheduledBackupsClient::new(chan).list(ListBackupsRequest::default()).await };
     let reply = session.conn()?.call_within(stretched(LIST_TIMEOUT), call).await.map_err(explain)?.into_inner();
     if args.output.is_some() {
@@ -93,8 +91,7 @@ fn to_json(reply: &ListBackupsReply) -> Value {
 }
 
 /// Succeeds only once the backup is complete and in all of its destinations.
-pub async fn run_now(global: &Global) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run_now(session: Session) -> Result<(), CliError> {
     let connection = session.conn()?;
     let trigger = |chan| async move { ScheduledBackupsClient::new(chan).trigger(TriggerBackupRequest {}).await };
     let ticket = connection.call(trigger).await.map_err(explain)?.into_inner();

@@ -42,6 +42,7 @@ use trellis_proto::node_config::{MemberAddress, NodeConfig, Role, VERSION, write
 use crate::error::CliError;
 use crate::global::Global;
 use crate::machine::{ports, services};
+use crate::session::Session;
 
 pub const EXAMPLES: &str = "Examples:
   sudo trellis cluster init --name home --advertise-address 192.168.1.10
@@ -182,6 +183,7 @@ struct Machine {
 
 /// Does what was asked.
 pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
+    let session = || Session::open(global);
     match action {
         Action::Init(a) => init::run(global, &a),
         Action::Join(a) => join::run(&a).await,
@@ -192,16 +194,16 @@ pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
         Action::TransferLeader { member } => members::transfer(global, member.unwrap_or_default()).await,
         Action::Status(a) => members::status(global, &a).await,
         Action::SupportBundle(a) => support_bundle::run(global, &a).await,
-        Action::Settings(a) => settings::run(global, a).await,
+        Action::Settings(a) => settings::run(session(), a).await,
         Action::Context(a) => context::run(global, &a).await,
-        Action::Backup(a) => backup::run(global, &a).await,
-        Action::Backups(a) => backups::list(global, &a).await,
-        Action::BackupStatus(a) => backup_status::run(global, &a).await,
+        Action::Backup(a) => backup::run(session(), &a).await,
+        Action::Backups(a) => backups::list(session(), &a).await,
+        Action::BackupStatus(a) => backup_status::run(session(), &a).await,
         Action::Restore(a) => restore::run(global, &a).await,
-        Action::RestoreStatus(a) => restore_status::show(global, &a).await,
-        Action::RestoreCancel { force } => restore_status::cancel(global, force).await,
+        Action::RestoreStatus(a) => restore_status::show(session(), &a).await,
+        Action::RestoreCancel { force } => restore_status::cancel(session(), force).await,
         Action::Recover(a) => recover::run(&a).await,
-        Action::Replace { node } => replace::run(global, &node).await,
+        Action::Replace { node } => replace::run(session(), &node).await,
         Action::Rotate(a) => rotate::run(global, &a).await,
         Action::Upgrade(action) => upgrade::run(global, action).await,
         Action::Admin(action) => admin::run(global, action).await,

@@ -4,13 +4,11 @@ use trellis_proto::api::{ReplaceMachineRequest, recovery_client::RecoveryClient}
 
 use super::backup::explain;
 use crate::error::CliError;
-use crate::global::Global;
 use crate::output;
 use crate::session::Session;
 
 /// Frees the node's name for one join.
-pub async fn run(global: &Global, node: &str) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, node: &str) -> Result<(), CliError> {
     let request = ReplaceMachineRequest { node: node.to_owned() };
     let call = session.conn()?.call(|chan| async { RecoveryClient::new(chan).replace_machine(request.clone()).await });
     call.await.map_err(explain)?;

@@ -13,7 +13,6 @@ use trellis_proto::api::{CancelRestoreRequest, GetRestoreRequest, RestoreStatus,
 use super::left_out::{bullets, count};
 use super::restore_namespace::unfinished;
 use crate::error::CliError;
-use crate::global::Global;
 use crate::output::{self, escaped, table};
 use crate::session::Session;
 use crate::verbs::volume::progress::size;
@@ -32,8 +31,7 @@ pub struct Args {
     output: Option<String>,
 }
 
-pub async fn show(global: &Global, args: &Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn show(session: Session, args: &Args) -> Result<(), CliError> {
     let status = get(&session).await?.ok_or_else(unsupported)?;
     let namespaces = unfinished::list(&session).await?;
     if args.output.is_some() {
@@ -49,8 +47,7 @@ pub async fn show(global: &Global, args: &Args) -> Result<(), CliError> {
     output::print(&text)
 }
 
-pub async fn cancel(global: &Global, force: bool) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn cancel(session: Session, force: bool) -> Result<(), CliError> {
     let before = get(&session).await?.ok_or_else(unsupported)?;
     let had_namespaces = unfinished::cancel(&session, force).await?;
     if !is_in_progress(&before) && before.pending_volumes.is_empty() {

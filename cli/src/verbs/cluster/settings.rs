@@ -5,7 +5,6 @@ use trellis_proto::api::cluster_settings_client::ClusterSettingsClient;
 use trellis_proto::api::{ClusterSetting, ListSettingsRequest, SettingChange, UpdateSettingsRequest};
 
 use crate::error::CliError;
-use crate::global::Global;
 use crate::output::{self, Format, table};
 use crate::session::Session;
 use crate::verbs::if_unimplemented;
@@ -48,13 +47,12 @@ fn assignment(text: &str) -> Result<SettingChange, String> {
 }
 
 /// Runs the command.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (wanted, changes) = match args.action.unwrap_or(Action::Get { name: None }) {
         Action::Get { name } => (name, Vec::new()),
         Action::Set { changes } => (None, changes),
         Action::Reset { names } => (None, names.into_iter().map(|name| SettingChange { name, value: None }).collect()),
     };
-    let session = Session::open(global);
     let mut settings = call(&session, &changes).await?;
     let api_address = changes.iter().rfind(|change| change.name == trellis_model::settings::API_ADDRESS.name);
     if let Some(address) = api_address.and_then(|change| change.value.as_ref()?.trim().parse().ok()) {

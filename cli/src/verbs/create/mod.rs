@@ -18,7 +18,6 @@ use serde_json::{Value, json};
 
 use super::{DryRun, write};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::{Kind, builtin};
 use crate::manifest::{self, Loaded, Source};
 use crate::session::{Session, Write};
@@ -144,8 +143,7 @@ impl Generator {
 }
 
 /// Creates every object.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let mut session = Session::open(global);
+pub async fn run(mut session: Session, args: Args) -> Result<(), CliError> {
     if args.options.dry_run == DryRun::Client {
         session.skip_discovery();
     }

@@ -31,7 +31,6 @@ use self::access::Access;
 use self::lab::Lab;
 use self::store::Store;
 use crate::error::CliError;
-use crate::global::Global;
 use crate::output;
 use crate::session::Session;
 use crate::verbs::items;
@@ -62,8 +61,7 @@ struct Dashboard {
 }
 
 /// Prints the URL, and serves until the process is interrupted.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     session.conn()?;
     let cannot_listen = |error| CliError::Local(format!("cannot listen on 127.0.0.1:{}: {error}", args.port));
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await.map_err(cannot_listen)?;

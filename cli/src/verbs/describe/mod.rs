@@ -18,7 +18,6 @@ use trellis_model::{AnyObject, k8s_openapi::apimachinery::pkg::apis::meta::v1::O
 use super::Failures;
 use super::choice::Choice;
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::{self, Kind, builtin};
 use crate::manifest::Source;
 use crate::output::{self, columns};
@@ -65,8 +64,7 @@ async fn details(session: &Session, object: &Value, out: &mut Description<'_>) -
 }
 
 /// Describes each object.
-pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let choice = Choice { labels: &args.selector, type_alone: true, ..Choice::default() };
     let (targets, unusable) = choice.targets_or_manifests("describe", &args.resources, &args.source, &session).await?;
     session.conn()?;

@@ -22,7 +22,6 @@ pub(super) use trellis_diagnose::net::{graph, ports};
 use self::graph::Graph;
 use self::world::Objects;
 use crate::error::CliError;
-use crate::global::Global;
 use crate::manifest::Source;
 use crate::output;
 use crate::session::Session;
@@ -73,8 +72,7 @@ pub struct Connectivity {
 }
 
 /// Runs the subcommand.
-pub async fn run(global: &Global, command: Command) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, command: Command) -> Result<(), CliError> {
     match command {
         Command::CanReach(args) => can_reach::run(&session, &args).await,
         Command::Connectivity(args) => connectivity(&session, &args).await,

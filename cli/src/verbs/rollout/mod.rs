@@ -13,7 +13,6 @@ use super::choice::Choice;
 use super::until::{self, Awaited};
 use super::{Failures, select, unless_changed};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::{self, Kind};
 use crate::manifest::Source;
 use crate::output::{self, Format, columns, table};
@@ -106,8 +105,7 @@ pub enum Action {
 }
 
 /// Runs the action on each workload.
-pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
-    let session = &Session::open(global);
+pub async fn run(session: &Session, action: Action) -> Result<(), CliError> {
     let which = match &action {
         Action::Status { which, .. }
         | Action::Restart(which)

@@ -11,7 +11,6 @@ use super::edit::difference;
 use super::write::Printer;
 use super::{DryRun, Failures, select, unless_changed};
 use crate::error::CliError;
-use crate::global::Global;
 use crate::kinds::Kind;
 use crate::manifest::{self, Loaded, Source, Validate};
 use crate::output::{self, Format};
@@ -37,8 +36,7 @@ pub enum Action {
 }
 
 /// Runs the subcommand.
-pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, action: Action) -> Result<(), CliError> {
     match action {
         Action::Image(args) => image::run(session, args).await,
         Action::Env(args) => env::run(session, args).await,

@@ -20,7 +20,6 @@ use trellis_proto::client::Chan;
 pub use self::contents::{send_archive, upload};
 use crate::duration;
 use crate::error::CliError;
-use crate::global::Global;
 use crate::session::Session;
 
 pub const EXAMPLES: &str = "Examples:
@@ -99,8 +98,7 @@ pub enum Action {
     Purge(trash::PurgeArgs),
 }
 
-pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
-    let session = Session::open(global);
+pub async fn run(session: Session, action: Action) -> Result<(), CliError> {
     match action {
         Action::Export { claim, file } => contents::export(&session, claim_name(&claim), &file).await,
         Action::Import { claim, file, replace, node } => {
