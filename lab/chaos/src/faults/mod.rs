@@ -32,6 +32,7 @@ pub(crate) mod trigger;
 
 use std::collections::BTreeMap;
 
+use self::node::{Outage, Stop};
 pub(crate) use self::{
     calls::{Callers, targets::Calls},
     dns::{is_service as is_dns_service, server as dns_server},
@@ -103,10 +104,10 @@ pub(crate) trait Injector {
 pub(crate) fn injector(fault: &Fault, targets: Targets) -> Box<dyn Injector> {
     let nodes = targets.nodes();
     match &fault.action {
-        Action::Kill => Box::new(node::PowerCut::new(nodes)),
-        Action::Shutdown => Box::new(node::PowerCut::after_shutdown(nodes)),
-        Action::Wipe => Box::new(node::Wipe::new(nodes)),
-        Action::Pause => Box::new(node::Pause::new(nodes)),
+        Action::Kill => Box::new(Outage::new(nodes, Stop::PowerCut)),
+        Action::Shutdown => Box::new(Outage::new(nodes, Stop::Shutdown)),
+        Action::Wipe => Box::new(Outage::new(nodes, Stop::Wipe)),
+        Action::Pause => Box::new(Outage::new(nodes, Stop::Pause)),
         Action::Crash { daemon } => Box::new(node::Crash::new(nodes, daemon)),
         Action::DeviceFailure => Box::new(device::DeviceFailure::new(nodes)),
         Action::DiskFull => Box::new(node::DiskFull::new(nodes)),

@@ -46,13 +46,10 @@ struct Witness {
 }
 
 impl Witness {
-    fn start_all(lab: &dyn ChaosBackend, nodes: &[String]) -> Result<Vec<Self>> {
-        let start = |node: &String| {
-            let mut helper = Helper::start(lab, node)?;
-            let boot = helper.call(&Request::Boot)?;
-            Ok(Self { node: node.clone(), helper, boot })
-        };
-        nodes.iter().map(start).collect()
+    fn start(lab: &dyn ChaosBackend, node: &str) -> Result<Self> {
+        let mut helper = Helper::start(lab, node)?;
+        let boot = helper.call(&Request::Boot)?;
+        Ok(Self { node: node.to_owned(), helper, boot })
     }
 
     fn observe_stopped(&mut self, lab: &dyn ChaosBackend, expected: Power) -> Result<Observation> {
@@ -82,142 +79,92 @@ fn observe_daemons(lab: &dyn ChaosBackend, node: &str, evidence: String) -> Resu
     Ok(Observation::Seen(evidence))
 }
 
-pub(super) struct PowerCut {
+/// How an [`Outage`] stops its nodes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stop {
+    PowerCut,
+    Shutdown,
+    /// A power cut that also erases the disks.
+    Wipe,
+    Pause,
+}
+
+/// Stops all processes of some nodes.
+pub(super) struct Outage {
     nodes: Vec<String>,
+    how: Stop,
     witnesses: Vec<Witness>,
-    is_clean: bool,
 }
 
-impl PowerCut {
-    pub fn new(nodes: Vec<String>) -> Self {
-        Self { nodes, witnesses: Vec::new(), is_clean: false }
-    }
-
-    pub fn after_shutdown(nodes: Vec<String>) -> Self {
-        Self { is_clean: true, ..Self::new(nodes) }
+impl Outage {
+    pub fn new(nodes: Vec<String>, how: Stop) -> Self {
+        Self { nodes, how, witnesses: Vec::new() }
     }
 }
 
-impl Injector for PowerCut {
+impl Injector for Outage {
     fn prepare(&mut self, cx: &Context<'_>) -> Result<()> {
-        self.witnesses = Witness::start_all(cx.lab, &self.nodes)?;
+        if self.how == Stop::Wipe {
+            for node in &self.nodes {
+                shell(cx.lab, node, &format!("touch {WIPE_MARKER}; sync {WIPE_MARKER} /var/lib/trellis"))?;
+            }
+        }
+        self.witnesses = self.nodes.iter().map(|node| Witness::start(cx.lab, node)).collect::<Result<_>>()?;
         Ok(())
     }
 
     fn describe(&self, cx: &Context<'_>, _: &str, record: &mut FaultRecord) {
         record.impaired.clone_from(&self.nodes);
-        record.erases_helpers = cx.lab.remote().is_some();
+        record.erases_helpers = self.how != Stop::Pause && cx.lab.remote().is_some();
     }
 
     fn inject(&mut self, cx: &Context<'_>) -> Result<()> {
-        if self.is_clean { cx.lab.shut_down_all(&self.nodes, SHUTDOWN_GRACE) } else { cx.lab.kill_all(&self.nodes) }
+        match self.how {
+            Stop::PowerCut => cx.lab.kill_all(&self.nodes),
+            Stop::Shutdown => cx.lab.shut_down_all(&self.nodes, SHUTDOWN_GRACE),
+            Stop::Wipe => cx.lab.wipe_all(&self.nodes),
+            Stop::Pause => cx.lab.pause_all(&self.nodes),
+        }
     }
 
     fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation> {
-        Observation::of_each(&mut self.witnesses, |witness| witness.observe_stopped(cx.lab, Power::Off))
+        let expected = if self.how == Stop::Pause { Power::Paused } else { Power::Off };
+        Observation::of_each(&mut self.witnesses, |witness| witness.observe_stopped(cx.lab, expected))
     }
 
     fn undo(&mut self, cx: &Context<'_>) -> Result<()> {
-        self.nodes.iter().try_for_each(|node| up::restart(cx.lab, cx.lab.lab_layout(), node))
+        self.nodes.iter().try_for_each(|node| match self.how {
+            Stop::PowerCut | Stop::Shutdown | Stop::Wipe => up::restart(cx.lab, cx.lab.lab_layout(), node),
+            Stop::Pause => cx.lab.resume(node),
+        })
     }
 
     fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {
         Observation::of_each(&self.witnesses, |Witness { node, boot, .. }| {
-            cx.observe_on(node, || {
-                if helper::ask::<String>(cx.lab, node, &Request::Boot)? == *boot {
-                    return Ok(Observation::NotYet(format!("{node} has not rebooted")));
-                }
-                if cx.lab.remote().is_some() {
-                    return Ok(Observation::Seen(format!("{node} has a new boot ID, and runs Pods again")));
-                }
-                observe_daemons(cx.lab, node, format!("{node} booted again and runs its daemons"))
+            cx.observe_on(node, || match self.how {
+                Stop::PowerCut | Stop::Shutdown => observe_reboot(cx.lab, node, boot),
+                Stop::Wipe => observe_wipe(cx.lab, node),
+                Stop::Pause => observe_daemons(cx.lab, node, format!("{node} answers again and runs its daemons")),
             })
         })
     }
 }
 
-pub(super) struct Wipe(PowerCut);
-
-impl Wipe {
-    pub fn new(nodes: Vec<String>) -> Self {
-        Self(PowerCut::new(nodes))
+fn observe_reboot(lab: &dyn ChaosBackend, node: &str, earlier_boot: &str) -> Result<Observation> {
+    if helper::ask::<String>(lab, node, &Request::Boot)? == earlier_boot {
+        return Ok(Observation::NotYet(format!("{node} has not rebooted")));
     }
+    if lab.remote().is_some() {
+        return Ok(Observation::Seen(format!("{node} has a new boot ID, and runs Pods again")));
+    }
+    observe_daemons(lab, node, format!("{node} booted again and runs its daemons"))
 }
 
-impl Injector for Wipe {
-    fn prepare(&mut self, cx: &Context<'_>) -> Result<()> {
-        for node in &self.0.nodes {
-            shell(cx.lab, node, &format!("touch {WIPE_MARKER}; sync {WIPE_MARKER} /var/lib/trellis"))?;
-        }
-        self.0.prepare(cx)
+fn observe_wipe(lab: &dyn ChaosBackend, node: &str) -> Result<Observation> {
+    if !shell(lab, node, &format!("test ! -e {WIPE_MARKER} || echo kept"))?.is_empty() {
+        return Ok(Observation::NotYet(format!("{node} still has a file from before the wipe")));
     }
-
-    fn describe(&self, cx: &Context<'_>, targets: &str, record: &mut FaultRecord) {
-        self.0.describe(cx, targets, record);
-    }
-
-    fn inject(&mut self, cx: &Context<'_>) -> Result<()> {
-        cx.lab.wipe_all(&self.0.nodes)
-    }
-
-    fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation> {
-        self.0.prove_effect(cx)
-    }
-
-    fn undo(&mut self, cx: &Context<'_>) -> Result<()> {
-        self.0.undo(cx)
-    }
-
-    fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {
-        Observation::of_each(&self.0.nodes, |node| {
-            cx.observe_on(node, || {
-                if !shell(cx.lab, node, &format!("test ! -e {WIPE_MARKER} || echo kept"))?.is_empty() {
-                    return Ok(Observation::NotYet(format!("{node} still has a file from before the wipe")));
-                }
-                observe_daemons(cx.lab, node, format!("{node} runs its daemons again, without its old files"))
-            })
-        })
-    }
-}
-
-pub(super) struct Pause {
-    nodes: Vec<String>,
-    witnesses: Vec<Witness>,
-}
-
-impl Pause {
-    pub fn new(nodes: Vec<String>) -> Self {
-        Self { nodes, witnesses: Vec::new() }
-    }
-}
-
-impl Injector for Pause {
-    fn prepare(&mut self, cx: &Context<'_>) -> Result<()> {
-        self.witnesses = Witness::start_all(cx.lab, &self.nodes)?;
-        Ok(())
-    }
-
-    fn describe(&self, _: &Context<'_>, _: &str, record: &mut FaultRecord) {
-        record.impaired.clone_from(&self.nodes);
-    }
-
-    fn inject(&mut self, cx: &Context<'_>) -> Result<()> {
-        cx.lab.pause_all(&self.nodes)
-    }
-
-    fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation> {
-        Observation::of_each(&mut self.witnesses, |witness| witness.observe_stopped(cx.lab, Power::Paused))
-    }
-
-    fn undo(&mut self, cx: &Context<'_>) -> Result<()> {
-        self.nodes.iter().try_for_each(|node| cx.lab.resume(node))
-    }
-
-    fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {
-        Observation::of_each(&self.nodes, |node| {
-            cx.observe_on(node, || observe_daemons(cx.lab, node, format!("{node} answers again and runs its daemons")))
-        })
-    }
+    observe_daemons(lab, node, format!("{node} runs its daemons again, without its old files"))
 }
 
 pub(super) struct Crash {

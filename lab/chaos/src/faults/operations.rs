@@ -11,7 +11,7 @@ use trellis_proto::patience::stretched;
 use super::{
     Context, Injector, Observation,
     journal::{Entry, Undo},
-    node::PowerCut,
+    node::{Outage, Stop},
     shell,
 };
 use crate::{
@@ -151,12 +151,12 @@ impl Injector for Drain {
 pub(super) struct RestartNode {
     nodes: Vec<String>,
     drain: Drain,
-    power: PowerCut,
+    power: Outage,
 }
 
 impl RestartNode {
     pub fn new(nodes: Vec<String>) -> Self {
-        Self { drain: Drain::new(nodes.clone()), power: PowerCut::new(nodes.clone()), nodes }
+        Self { drain: Drain::new(nodes.clone()), power: Outage::new(nodes.clone(), Stop::PowerCut), nodes }
     }
 
     fn parts(&mut self) -> Vec<&mut dyn Injector> {
