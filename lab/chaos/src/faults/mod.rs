@@ -92,7 +92,10 @@ pub(crate) trait Injector {
     /// Looks once for the fault's effect. The runner tries again after [`Observation::NotYet`] and after an error.
     fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation>;
 
-    fn undo(&mut self, cx: &Context<'_>) -> Result<()>;
+    /// Does nothing by default, for a fault that the cluster ends by restarting or replacing its target.
+    fn undo(&mut self, _cx: &Context<'_>) -> Result<()> {
+        Ok(())
+    }
 
     /// After `undo`: adds to the record what it has counted, and notes, which do not change the verdict.
     fn conclude(&self, _record: &mut FaultRecord) {}

@@ -213,11 +213,6 @@ impl Injector for Crash {
         })
     }
 
-    /// The node's init restarts the daemon.
-    fn undo(&mut self, _: &Context<'_>) -> Result<()> {
-        Ok(())
-    }
-
     fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {
         let daemon = &self.daemon;
         Observation::of_each(&self.nodes, |node| {

@@ -274,11 +274,6 @@ impl Injector for RestartWorkload {
         Ok(Observation::seen_if(old < self.old.len() || new > 0, self.describe_count(old, new)))
     }
 
-    /// The rollout ends by itself.
-    fn undo(&mut self, _: &Context<'_>) -> Result<()> {
-        Ok(())
-    }
-
     fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {
         let (old, new) = self.count(cx);
         Ok(Observation::seen_if(old == 0 && new > 0, self.describe_count(old, new)))

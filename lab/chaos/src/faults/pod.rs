@@ -109,11 +109,6 @@ impl Injector for KillPod {
         observe_killed(&self.killed)
     }
 
-    /// The Pod's controller replaces it.
-    fn undo(&mut self, _: &Context<'_>) -> Result<()> {
-        Ok(())
-    }
-
     fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {
         Observation::of_each(&self.victims.pods, |pod| {
             Ok(match current(cx, pod) {
@@ -163,11 +158,6 @@ impl Injector for KillContainer {
 
     fn prove_effect(&mut self, _: &Context<'_>) -> Result<Observation> {
         observe_killed(&self.killed)
-    }
-
-    /// The agent restarts the container.
-    fn undo(&mut self, _: &Context<'_>) -> Result<()> {
-        Ok(())
     }
 
     fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {

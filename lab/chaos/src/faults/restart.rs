@@ -66,11 +66,6 @@ impl Injector for RestartPod {
         })
     }
 
-    /// The Pod's controller replaces it.
-    fn undo(&mut self, _: &Context<'_>) -> Result<()> {
-        Ok(())
-    }
-
     fn conclude(&self, record: &mut FaultRecord) {
         let overdue = self.terminations.iter().filter(|one| one.took.is_some_and(|took| took >= one.grace));
         let note = |Termination { pod, grace, .. }: &Termination| {
