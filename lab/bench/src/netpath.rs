@@ -23,8 +23,7 @@ use super::traffic::Ends;
 use crate::{
     Error, Result,
     fault::underlay::{Plug, Underlay},
-    netlink::{add_address, add_route, add_veth, connect, must_index, up_by_name},
-    netns,
+    netlink::{self, add_address, add_route, add_veth, must_index, up_by_name},
 };
 
 /// Host part of the two machines' underlay addresses, and their ports at the switch: far behind
@@ -135,8 +134,7 @@ fn host(side: usize, number: u32) -> Ipv4Addr {
 
 fn connect_pod(node: &Holder, pod: &Holder, side: usize) -> Result<()> {
     let pod_ns = pod.file()?;
-    netns::inside_async(node.tid, move || async move {
-        let net = connect()?;
+    netlink::inside(node.tid, async move |net| {
         add_veth(&net, NODE_END, POD_END, &pod_ns, None).await?;
         add_address(&net, NODE_END, host(side, 1), PREFIX).await?;
         up_by_name(&net, NODE_END).await?;
@@ -144,8 +142,7 @@ fn connect_pod(node: &Holder, pod: &Holder, side: usize) -> Result<()> {
         let forward = "/proc/sys/net/ipv4/ip_forward";
         fs::write(forward, "1").map_err(Error::io(forward))
     })?;
-    netns::inside_async(pod.tid, move || async move {
-        let net = connect()?;
+    netlink::inside(pod.tid, async move |net| {
         up_by_name(&net, "lo").await?;
         add_address(&net, POD_END, host(side, 2), PREFIX).await?;
         up_by_name(&net, POD_END).await?;
@@ -161,14 +158,12 @@ fn tunnel_address(side: usize) -> Ipv4Addr {
 fn add_vxlan(node: &Holder, pod: &Holder, side: usize, remote: Ipv4Addr) -> Result<()> {
     const DEVICE: &str = "vxlan0";
     const MTU: u32 = 1450;
-    netns::inside_async(node.tid, move || async move {
-        let net = connect()?;
+    netlink::inside(node.tid, async move |net| {
         let device = LinkVxlan::new(DEVICE, 1).remote(remote).port(4789).mtu(MTU).up().build();
         net.link().add(device).execute().await.map_err(Error::netlink("create a VXLAN device"))?;
         add_address(&net, DEVICE, tunnel_address(side), PREFIX).await
     })?;
-    netns::inside_async(pod.tid, move || async move {
-        let net = connect()?;
+    netlink::inside(pod.tid, async move |net| {
         let mtu = LinkUnspec::new_with_index(must_index(&net, POD_END).await?).mtu(MTU).build();
         net.link().set(mtu).execute().await.map_err(Error::netlink("set the Pod's MTU"))
     })
@@ -176,7 +171,7 @@ fn add_vxlan(node: &Holder, pod: &Holder, side: usize, remote: Ipv4Addr) -> Resu
 
 fn route(node: &Holder, to: usize, via: Ipv4Addr) -> Result<()> {
     let to = network(host(to, 0), PREFIX)?;
-    netns::inside_async(node.tid, move || async move { add_route(&connect()?, to, via).await })
+    netlink::inside(node.tid, async move |net| add_route(&net, to, via).await)
 }
 
 fn network(address: Ipv4Addr, prefix: u8) -> Result<Ipv4Network> {

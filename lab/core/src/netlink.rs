@@ -20,6 +20,11 @@ pub fn connect() -> Result<Handle> {
     Ok(handle)
 }
 
+/// Runs `work` with a netlink socket in the network namespace of the process `pid`.
+pub fn inside<T: Send + 'static>(pid: i32, work: impl AsyncFnOnce(Handle) -> Result<T> + Send + 'static) -> Result<T> {
+    crate::netns::inside_async(pid, move || async move { work(connect()?).await })
+}
+
 pub(crate) async fn get(net: &Handle, name: &str) -> Result<Option<LinkMessage>> {
     match net.link().get().match_name(name.to_owned()).execute().try_next().await {
         Ok(found) => Ok(found),

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Error, Result,
     fault::underlay::{MAIN_BRIDGE, NODE_INTERFACE},
-    netlink, netns,
+    netlink,
     outside::egress::{ROUTER_MAC, sysctl},
     topology::Topology,
 };
@@ -89,8 +89,7 @@ pub(crate) fn create(topology: &Topology, underlay_pid: i32) -> Result<()> {
     if gateways.is_empty() {
         return Ok(());
     }
-    netns::inside_async(underlay_pid, move || async move {
-        let net = netlink::connect()?;
+    netlink::inside(underlay_pid, async move |net| {
         let index = netlink::must_index(&net, MAIN_BRIDGE).await?;
         let mac = LinkUnspec::new_with_index(index).address(ROUTER_MAC.to_vec()).build();
         net.link().set(mac).execute().await.map_err(Error::netlink("set the router's MAC address"))?;
@@ -112,8 +111,7 @@ pub(crate) fn connect_node(topology: &Topology, node: &str, node_pid: i32) -> Re
     let Some(gateway) = topology.routing.gateways(range).find(|gateway| gateway.contains(address)) else {
         return Ok(());
     };
-    netns::inside_async(node_pid, move || async move {
-        let net = netlink::connect()?;
+    netlink::inside(node_pid, async move |net| {
         let to_router = RouteMessageBuilder::<Ipv4Addr>::new()
             .destination_prefix(gateway.ip(), 32)
             .output_interface(netlink::must_index(&net, NODE_INTERFACE).await?)

@@ -16,7 +16,7 @@ use rtnetlink::Handle;
 use super::{filter, netem, state::Rule};
 use crate::{
     Error, Result,
-    netlink::{add_address, add_bridge, add_veth, connect, index_of, set_controller, up_by_name},
+    netlink::{self, add_address, add_bridge, add_veth, index_of, set_controller, up_by_name},
     netns,
 };
 
@@ -63,8 +63,7 @@ impl Underlay {
 
     /// Makes the switch.
     pub fn create(self) -> Result<()> {
-        netns::inside_async(self.pid, || async {
-            let net = connect()?;
+        netlink::inside(self.pid, async |net| {
             up_by_name(&net, "lo").await?;
             add_bridge(&net, MAIN_BRIDGE).await
         })
@@ -74,8 +73,7 @@ impl Underlay {
     pub fn plug(self, node_pid: i32, plug: Plug) -> Result<()> {
         let path = format!("/proc/{node_pid}/ns/net");
         let node_ns: OwnedFd = File::open(&path).map_err(Error::io(path))?.into();
-        netns::inside_async(self.pid, move || async move {
-            let net = connect()?;
+        netlink::inside(self.pid, async move |net| {
             let port = port_name(plug.index);
             if let Some(stale) = index_of(&net, &port).await? {
                 match net.link().del(stale).execute().await {
@@ -90,8 +88,7 @@ impl Underlay {
             set_controller(&net, &port, Some(&bridge)).await?;
             up_by_name(&net, &port).await
         })?;
-        netns::inside_async(node_pid, move || async move {
-            let net = connect()?;
+        netlink::inside(node_pid, async move |net| {
             up_by_name(&net, "lo").await?;
             add_address(&net, NODE_INTERFACE, plug.address, plug.prefix).await?;
             up_by_name(&net, NODE_INTERFACE).await
@@ -100,8 +97,7 @@ impl Underlay {
 
     /// Connects a namespace to the first free client port, and returns the one of `addresses` that belongs to it.
     pub(crate) fn plug_client(self, namespace: Arc<File>, addresses: Vec<Ipv4Addr>) -> Result<Option<Ipv4Addr>> {
-        netns::inside_async(self.pid, move || async move {
-            let net = connect()?;
+        netlink::inside(self.pid, async move |net| {
             for (number, address) in addresses.into_iter().enumerate() {
                 let port = client_port(number);
                 if index_of(&net, &port).await?.is_some() {
@@ -120,8 +116,7 @@ impl Underlay {
 
     /// Puts all outside clients on one side of a partition, or on the main switch.
     pub(crate) fn move_clients(self, group: Option<usize>) -> Result<()> {
-        netns::inside_async(self.pid, move || async move {
-            let net = connect()?;
+        netlink::inside(self.pid, async move |net| {
             let bridge = group.map_or_else(|| MAIN_BRIDGE.to_owned(), group_bridge);
             for port in (0..MAX_CLIENTS).map(client_port) {
                 match set_controller(&net, &port, Some(&bridge)).await {
@@ -136,17 +131,13 @@ impl Underlay {
 
     /// Drops everything from and to a node, whose link stays up.
     pub fn silence(self, index: usize) -> Result<()> {
-        netns::inside_async(self.pid, move || async move {
-            let net = connect()?;
-            set_controller(&net, &port_name(index), None).await
-        })
+        netlink::inside(self.pid, async move |net| set_controller(&net, &port_name(index), None).await)
     }
 
     /// Splits the nodes: each group on a switch of its own. Nodes in no group stay together on
     /// the main one.
     pub fn partition(self, groups: Vec<Vec<usize>>) -> Result<()> {
-        netns::inside_async(self.pid, move || async move {
-            let net = connect()?;
+        netlink::inside(self.pid, async move |net| {
             for (number, group) in groups.iter().enumerate() {
                 let bridge = group_bridge(number);
                 ensure_bridge(&net, &bridge).await?;
@@ -161,8 +152,7 @@ impl Underlay {
     /// Everybody back on the main bridge. `ports` are the nodes that are switched on.
     pub fn heal(self, ports: Vec<usize>) -> Result<()> {
         self.move_clients(None)?;
-        netns::inside_async(self.pid, move || async move {
-            let net = connect()?;
+        netlink::inside(self.pid, async move |net| {
             for index in ports {
                 set_controller(&net, &port_name(index), Some(MAIN_BRIDGE)).await?;
             }

@@ -54,8 +54,7 @@ pub(crate) fn gateway(topology: &Topology) -> Result<Ipv4Addr> {
 pub(crate) fn create_router(topology: &Topology, underlay_pid: i32) -> Result<()> {
     let (gateway, prefix) = (gateway(topology)?, topology.subnet.prefix());
     let blocked: Vec<Ipv4Network> = cluster_networks(topology).into_iter().chain(HOST_LOCAL).collect();
-    netns::inside_async(underlay_pid, move || async move {
-        let net = netlink::connect()?;
+    netlink::inside(underlay_pid, async move |net| {
         let index = netlink::must_index(&net, MAIN_BRIDGE).await?;
         let mac = LinkUnspec::new_with_index(index).address(ROUTER_MAC.to_vec()).build();
         net.link().set(mac).execute().await.map_err(Error::netlink("set the gateway's MAC address"))?;
@@ -97,7 +96,7 @@ pub(super) fn start(lab: &Namespaces, underlay_pid: i32) -> Result<()> {
 /// Gives a node its default route.
 pub(crate) fn connect_node(topology: &Topology, node_pid: i32) -> Result<()> {
     let gateway = gateway(topology)?;
-    netns::inside_async(node_pid, move || async move { netlink::add_route(&netlink::connect()?, ANY, gateway).await })
+    netlink::inside(node_pid, async move |net| netlink::add_route(&net, ANY, gateway).await)
 }
 
 /// Sets an IPv4 sysctl of the calling thread's network namespace.

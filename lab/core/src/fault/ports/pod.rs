@@ -19,7 +19,7 @@ use crate::{
         nft::{Chain, Family, Hook, OwnedTable, Rule, Table},
         shaper::{Packets, Port, Protocol, Shape, Shaper, unique_name},
     },
-    netlink::{connect, get, index_of},
+    netlink::{self, connect, get, index_of},
     netns, wait,
 };
 
@@ -193,7 +193,7 @@ fn send_reply(pid: i32, from: SocketAddr, client: Option<Ipv4Addr>) -> Result<()
 }
 
 fn has_interface(pid: i32, name: String) -> bool {
-    let index = netns::inside_async(pid, move || async move { index_of(&connect()?, &name).await });
+    let index = netlink::inside(pid, async move |net| index_of(&net, &name).await);
     matches!(index, Ok(Some(_)))
 }
 
