@@ -53,7 +53,7 @@ impl LineIndex {
 }
 
 /// Reads a JSON file that the lab itself wrote.
-pub(crate) fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T> {
+pub fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T> {
     let bytes = std::fs::read(path).map_err(Error::io(path.display().to_string()))?;
     serde_json::from_slice(&bytes).map_err(|error| Error::format(path.display(), error))
 }

@@ -26,6 +26,7 @@ use crate::{
         up,
     },
     layout::Layout,
+    lifecycle::nodes_with,
     progress::Progress,
     topology::{Node, Topology},
     wait,
@@ -156,13 +157,7 @@ impl Stage<'_> {
     }
 
     fn alive(&self) -> Result<Vec<String>> {
-        let mut names = Vec::new();
-        for node in &self.backend.topology().nodes {
-            if self.backend.power(&node.name)? == Power::On {
-                names.push(node.name.clone());
-            }
-        }
-        Ok(names)
+        Ok(nodes_with(self.backend, Power::On)?.into_iter().map(|node| node.name.clone()).collect())
     }
 
     fn ask(&self, pod: &Pod, from: &str) -> Result<String> {

@@ -6,7 +6,8 @@ use std::{
     process::Command,
 };
 
-use serde::{Deserialize, de::DeserializeOwned};
+use serde::Deserialize;
+use trellis_lab_core::text_file::read_json;
 
 use super::registry::ADDRESS;
 use crate::{
@@ -99,12 +100,6 @@ impl LargeImage {
 
 fn blob(directory: &Path, digest: &str) -> PathBuf {
     directory.join("blobs").join(digest.replace(':', "/"))
-}
-
-fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T> {
-    let what = path.display().to_string();
-    let bytes = fs::read(path).map_err(Error::io(&what))?;
-    serde_json::from_slice(&bytes).map_err(|error| Error::Format { what, why: error.to_string() })
 }
 
 fn layer(root: &str, files: usize, bytes: usize, content: &mut Content) -> Vec<Entry> {

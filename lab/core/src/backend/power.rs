@@ -10,7 +10,14 @@ use rustix::fs::{Mode, OFlags};
 use trellis_sandbox::mountinfo::{Mount, MountTable};
 
 use super::{Backend, Namespaces, directories, disk, legacy_root};
-use crate::{Error, Result, cgroup, cgroup::CgroupDir, fault::delay_line, layout::NodeLayout, topology::Node};
+use crate::{
+    Error, Result,
+    cgroup::{self, CgroupDir},
+    cluster::up::in_parallel,
+    fault::delay_line,
+    layout::NodeLayout,
+    topology::Node,
+};
 
 /// The nice value of the highest priority.
 const HIGHEST_PRIORITY: i32 = -20;
@@ -19,12 +26,8 @@ impl Namespaces {
     /// Gives each node a file system of its own. Call it before the nodes are started. A node for which that fails
     /// keeps its directory, and works.
     pub fn add_disks(&self, size_bytes: u64) -> Result<()> {
-        thread::scope(|scope| {
-            let nodes = self.topology().nodes.iter().map(|node| self.layout().node(&node.name));
-            let threads: Vec<_> = nodes.map(|node| scope.spawn(move || disk::create(&node, size_bytes))).collect();
-            let results: Vec<_> = threads.into_iter().map(|thread| thread.join()).collect();
-            results.into_iter().try_for_each(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-        })
+        let nodes: Vec<&Node> = self.topology().nodes.iter().collect();
+        in_parallel(&nodes, |node| disk::create(&self.layout().node(&node.name), size_bytes))
     }
 
     /// Like [`Backend::kill`], but what the node has written stays.

@@ -2,9 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
-    path::Path,
-    thread,
+    fs, thread,
     time::Duration,
 };
 
@@ -301,12 +299,8 @@ fn take_context(backend: &dyn Backend, layout: &Layout) -> Result<ClusterContext
     let path = layout.node(first).path("lab").join("config.json");
     let mut context = contexts::read(&path)?;
     context.endpoints = topology.control_planes().map(|n| backend.api_endpoint(&n.name)).collect();
-    remove(&path)?;
+    fs::remove_file(&path).map_err(Error::io(path.display().to_string()))?;
     Ok(context)
-}
-
-fn remove(path: &Path) -> Result<()> {
-    fs::remove_file(path).map_err(Error::io(path.display().to_string()))
 }
 
 /// Waits until all nodes that run Pods are Ready.

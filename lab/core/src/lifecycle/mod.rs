@@ -94,7 +94,8 @@ fn start(lab: &dyn Lifecycle, progress: &Progress) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn nodes_with(lab: &dyn Backend, power: Power) -> Result<Vec<&Node>> {
+/// The nodes that are in this state, in the order of the topology.
+pub fn nodes_with(lab: &dyn Backend, power: Power) -> Result<Vec<&Node>> {
     let mut nodes = Vec::new();
     for node in &lab.topology().nodes {
         if lab.power(&node.name)? == power {

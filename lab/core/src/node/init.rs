@@ -34,7 +34,7 @@ use super::{
     spawn,
     supervisor::Supervisor,
 };
-use crate::{Error, Result, text_file::read_json};
+use crate::{Error, Result, netns, text_file::read_json};
 
 /// Who connects speaks at once; a stuck one must not hold the init.
 const REQUEST_LIMIT: Duration = Duration::from_secs(2);
@@ -49,9 +49,7 @@ pub fn main(spec_path: &Path) -> Result<()> {
     let spec: NodeSpec = read_json(spec_path)?;
     raise_open_files().map_err(Error::io("raise the limit of open files"))?;
     rootfs::enter(&spec)?;
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::io("start a runtime"))?;
-    runtime.block_on(serve())
+    netns::block_on(serve())
 }
 
 /// Gives the daemons, and through them the containers, the limit of an installed node as far as this machine allows.

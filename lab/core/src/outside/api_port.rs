@@ -23,6 +23,7 @@ use crate::{
     Error, Result,
     backend::{Backend, Namespaces},
     cluster::{api::key, contexts},
+    netns,
 };
 
 const NAME: &str = "api-port";
@@ -69,9 +70,7 @@ pub fn main(lab: Namespaces) -> Result<()> {
     let ready = Helper::new(&lab, NAME).file("ready");
     fs::write(&ready, "").map_err(Error::io(ready.display().to_string()))?;
     let balancer = Arc::new(Balancer { lab, chosen: Mutex::new(None) });
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::io("start a runtime"))?;
-    runtime.block_on(async {
+    netns::block_on(async {
         let listener = TcpListener::from_std(listener).map_err(io())?;
         let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         while let Ok(slot) = slots.clone().acquire_owned().await {

@@ -84,11 +84,9 @@ pub(super) fn start(helper: &Helper<'_>, subcommand: &str, node_port: u16) -> Re
 
 /// Forwards until the process is killed.
 pub(super) fn run(lab: Namespaces, helper_name: &str, route: Route) -> Result<()> {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::io("start a runtime"))?;
     let ready = Helper::new(&lab, helper_name).file("ready");
     let forwarder = Arc::new(Forwarder { lab, route, slots: Arc::new(Semaphore::new(MAX_CONNECTIONS)) });
-    runtime.block_on(async {
+    netns::block_on(async {
         let mut nodes = BTreeMap::new();
         forwarder.follow(&mut nodes);
         fs::write(&ready, forwarder.route.node_port.to_string()).map_err(Error::io(ready.display().to_string()))?;

@@ -48,6 +48,7 @@ use super::{
 use crate::{
     Error, Result,
     backend::{Backend, Namespaces},
+    netns,
     topology::Topology,
 };
 
@@ -104,9 +105,7 @@ pub(super) fn start(lab: &Namespaces) -> Result<()> {
 
 /// The body of the hidden `relay` subcommand. Runs until it is killed.
 pub fn main(lab: Namespaces) -> Result<()> {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::io("start a runtime"))?;
-    runtime.block_on(async {
+    netns::block_on(async {
         let relay = Arc::new(Relay {
             client: client(false),
             insecure_client: client(true),

@@ -12,6 +12,7 @@ use flate2::{Compression, write::GzEncoder};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use tar::{EntryType, Header};
+use trellis_proto::pki::hex;
 
 use crate::{Error, Result};
 
@@ -102,7 +103,6 @@ impl Blob {
 /// Writes the archive.
 pub fn write(image: &Image, archive: &Path) -> Result<()> {
     let shown = archive.display().to_string();
-    let json_error = |e: serde_json::Error| Error::Format { what: shown.clone(), why: e.to_string() };
     let mut layers = Vec::with_capacity(image.layers.len());
     let mut diff_ids = Vec::with_capacity(image.layers.len());
     for entries in &image.layers {
@@ -115,13 +115,13 @@ pub fn write(image: &Image, archive: &Path) -> Result<()> {
         "config": {"Entrypoint": image.entrypoint, "User": image.user, "Env": image.env},
         "rootfs": {"type": "layers", "diff_ids": diff_ids},
     });
-    let config = Blob::new(serde_json::to_vec(&config).map_err(json_error)?);
+    let config = Blob::new(config.to_string().into_bytes());
     let manifest = json!({
         "schemaVersion": 2, "mediaType": "application/vnd.oci.image.manifest.v1+json",
         "config": config.descriptor("application/vnd.oci.image.config.v1+json"),
         "layers": layers.iter().map(|l| l.descriptor("application/vnd.oci.image.layer.v1.tar+gzip")).collect::<Vec<_>>(),
     });
-    let manifest = Blob::new(serde_json::to_vec(&manifest).map_err(json_error)?);
+    let manifest = Blob::new(manifest.to_string().into_bytes());
     let mut entry = manifest.descriptor("application/vnd.oci.image.manifest.v1+json");
     entry["annotations"] = json!({
         "io.containerd.image.name": image.name,
@@ -129,7 +129,7 @@ pub fn write(image: &Image, archive: &Path) -> Result<()> {
     });
     let index =
         json!({"schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json", "manifests": [entry]});
-    let index = serde_json::to_vec(&index).map_err(json_error)?;
+    let index = index.to_string().into_bytes();
 
     let mut out = tar::Builder::new(File::create(archive).map_err(Error::io(shown.clone()))?);
     let mut add = |path: &str, bytes: &[u8]| {
@@ -199,10 +199,6 @@ fn architecture() -> &'static str {
         "aarch64" => "arm64",
         other => other,
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ use crate::{
     fault::state::Wires,
     http::{self, Response},
     layout::Layout,
-    lifecycle::files,
+    lifecycle::{files, nodes_with},
     node::control::{DaemonSpec, DaemonState},
     topology::{Options, Topology},
     wait,
@@ -209,13 +209,7 @@ impl Vagrant {
     }
 
     fn running(&self) -> Result<Vec<String>> {
-        let mut names = Vec::new();
-        for node in &self.topology.nodes {
-            if self.power(&node.name)? == Power::On {
-                names.push(node.name.clone());
-            }
-        }
-        Ok(names)
+        Ok(nodes_with(self, Power::On)?.into_iter().map(|node| node.name.clone()).collect())
     }
 
     /// Waits for a node that was off or stood still, and brings it to its side: neither `partition` nor `heal`

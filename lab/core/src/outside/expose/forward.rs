@@ -74,9 +74,7 @@ pub fn main(lab: Namespaces, initial_ip: Ipv4Addr) -> Result<()> {
     });
 
     let forwarder = Arc::new(Forwarder { lab, exposed, cluster_ip: current_ip, entry_node: AtomicUsize::new(0) });
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::io("start a runtime"))?;
-    runtime.block_on(async {
+    netns::block_on(async {
         let listener = TcpListener::from_std(listener).map_err(io())?;
         fs::write(&ready, "").map_err(Error::io(ready.display().to_string()))?;
         let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
