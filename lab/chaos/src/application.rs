@@ -27,6 +27,7 @@ use crate::{
     Error, Result,
     backend::{ChaosBackend, KubeContext},
     cluster::Client,
+    error::{indented, require_success},
     wait,
     workload::web,
 };
@@ -224,11 +225,8 @@ impl<'a> Application<'a> {
         let what = format!("trellis {}", words.join(" "));
         let output = command.env_remove("TRELLIS_CONTEXT").stdin(Stdio::null()).output();
         let output = output.map_err(Error::io(what.clone()))?;
-        if output.status.success() {
-            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-        }
-        let printed = String::from_utf8_lossy(&output.stderr).lines().map(|line| format!("\n    {line}")).collect();
-        Err(Error::Command { what, status: output.status.to_string(), output: printed })
+        let output = require_success(what, output, |stderr| indented(stderr.lines()))?;
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 }
 

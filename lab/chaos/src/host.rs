@@ -9,7 +9,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::{Error, Result, backend::ChaosBackend, cluster::Kubectl};
+use crate::{Error, Result, backend::ChaosBackend, cluster::Kubectl, error::require_success};
 
 const KUBECONFIG: &str = "chaos.kubeconfig";
 
@@ -80,11 +80,7 @@ fn lab_kubeconfig(lab: &dyn ChaosBackend) -> Result<Vec<u8>> {
     let what = "trellis config kubeconfig";
     let argv = [lab.cli().display().to_string(), "config".to_owned(), "kubeconfig".to_owned()];
     let output = command(lab, &argv, Path::new(".")).output().map_err(Error::io(what))?;
-    if !output.status.success() {
-        let printed = format!(": {}", String::from_utf8_lossy(&output.stderr).trim());
-        return Err(Error::Command { what: what.to_owned(), status: output.status.to_string(), output: printed });
-    }
-    Ok(output.stdout)
+    Ok(require_success(what, output, |stderr| format!(": {}", stderr.trim()))?.stdout)
 }
 
 fn absolute(path: PathBuf) -> PathBuf {

@@ -1,6 +1,6 @@
 //! The lab's errors; each names what it was about and, where there is one, the way out.
 
-use std::{fmt::Display, io, path::PathBuf};
+use std::{fmt::Display, io, path::PathBuf, process::Output};
 
 /// Result with the lab's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -160,4 +160,18 @@ impl Error {
         let what = what.into();
         move |status| Self::Api { what, message: format!("{} ({:?})", status.message(), status.code()) }
     }
+}
+
+/// Passes on the output of a program that succeeded. `quote` makes the end of the error from its stderr.
+pub fn require_success(what: impl Display, output: Output, quote: impl FnOnce(&str) -> String) -> Result<Output> {
+    if output.status.success() {
+        return Ok(output);
+    }
+    let quoted = quote(&String::from_utf8_lossy(&output.stderr));
+    Err(Error::Command { what: what.to_string(), status: output.status.to_string(), output: quoted })
+}
+
+/// For [`require_success`]: each line on a new line, indented.
+pub fn indented<'a>(lines: impl Iterator<Item = &'a str>) -> String {
+    lines.map(|line| format!("\n    {line}")).collect()
 }

@@ -10,6 +10,7 @@ use std::{
 use crate::{
     Error, Options, Report, Result,
     backend::{ChaosBackend, Lifecycle, Namespaces},
+    error::{indented, require_success},
     interrupt,
     layout::Layout,
     lifecycle::snapshot::{self, Snapshot},
@@ -129,13 +130,8 @@ impl FreshLab {
         // The user's current context stays as it is.
         command.env("TRELLIS_CONFIG", Layout::of(name).root.join("caller-contexts.json"));
         let output = command.output().map_err(Error::io(what.clone()))?;
-        if output.status.success() {
-            return Ok(());
-        }
-        let printed = String::from_utf8_lossy(&output.stderr);
-        let lines = printed.lines().filter(|line| !line.starts_with("the lab was kept"));
-        let indented = lines.map(|line| format!("\n    {line}")).collect();
-        Err(Error::Command { what, status: output.status.to_string(), output: indented })
+        let quote = |stderr: &str| indented(stderr.lines().filter(|line| !line.starts_with("the lab was kept")));
+        require_success(what, output, quote).map(drop)
     }
 }
 

@@ -19,7 +19,7 @@ use trellis_sandbox::{
     loop_device::LoopDevice,
 };
 
-use crate::{Error, Result, layout::NodeLayout, node::NODE_PATH};
+use crate::{Error, Result, error::require_success, layout::NodeLayout, node::NODE_PATH};
 
 /// The size of a node's disk, unless the lab was created with another.
 pub const DEFAULT_DISK_BYTES: u64 = 64 << 30;
@@ -134,11 +134,7 @@ fn format(node: &NodeLayout, image: &Path) -> Result<()> {
         what: format!("cannot run mke2fs ({error})"),
         how: "apt-get install e2fsprogs".to_owned(),
     })?;
-    if output.status.success() {
-        return Ok(());
-    }
-    let printed = format!("\n    {}", String::from_utf8_lossy(&output.stderr).trim());
-    Err(Error::Command { what: "mke2fs".to_owned(), status: output.status.to_string(), output: printed })
+    require_success("mke2fs", output, |stderr| format!("\n    {}", stderr.trim())).map(drop)
 }
 
 /// Mounts the node's image, if it has one that is not mounted, as after a power cut or a reboot of this machine.

@@ -10,7 +10,10 @@ use std::{
     thread,
 };
 
-use crate::{Error, Result};
+use crate::{
+    Error, Result,
+    error::{indented, require_success},
+};
 
 /// Marks what only an interrupted command leaves behind.
 const TEMPORARY_PREFIX: &str = ".tmp-";
@@ -80,15 +83,8 @@ fn copy(command: &mut Command, sources: impl IntoIterator<Item = PathBuf>, direc
     }
     command.args(["--archive", "--reflink=auto", "--target-directory"]).arg(directory).arg("--").args(sources);
     let output = command.stdin(Stdio::null()).output().map_err(Error::io("run cp"))?;
-    if output.status.success() {
-        return Ok(());
-    }
-    let printed = String::from_utf8_lossy(&output.stderr);
-    Err(Error::Command {
-        what: format!("copying to {}", directory.display()),
-        status: output.status.to_string(),
-        output: printed.lines().take(3).map(|line| format!("\n    {line}")).collect(),
-    })
+    let what = format!("copying to {}", directory.display());
+    require_success(what, output, |stderr| indented(stderr.lines().take(3))).map(drop)
 }
 
 /// Calls `visit` for the path and everything below it, children first, until it fails.

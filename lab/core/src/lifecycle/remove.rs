@@ -13,6 +13,7 @@ use crate::{
     Error, Result,
     backend::{Backend, ChaosBackend, Namespaces, Power},
     cluster::{Api, up},
+    error::{indented, require_success},
     progress::Progress,
     topology::Node,
     wait,
@@ -154,21 +155,12 @@ impl Remover<'_> {
         command.args(force.then_some("--force")).args(move_volumes.then_some("--move-volumes"));
         command.env("TRELLIS_CONFIG", self.lab.layout().contexts()).env_remove("TRELLIS_CONTEXT");
         let output = command.stdin(Stdio::null()).output().map_err(Error::io("run trellis drain"))?;
-        if output.status.success() {
-            self.progress.done(&format!("{name} is drained"));
-            return Ok(());
+        let reasons = |stderr: &str| indented(stderr.lines().filter(|line| !line.contains("stays cordoned")));
+        match require_success(format!("draining node {name}"), output, reasons) {
+            Ok(_) => self.progress.done(&format!("{name} is drained")),
+            Err(error) if force => self.progress.done(&format!("Warning: {error}")),
+            Err(error) => return Err(error),
         }
-        let printed = String::from_utf8_lossy(&output.stderr);
-        let reasons = printed.lines().filter(|line| !line.contains("stays cordoned"));
-        let error = Error::Command {
-            what: format!("draining node {name}"),
-            status: output.status.to_string(),
-            output: reasons.map(|line| format!("\n    {line}")).collect(),
-        };
-        if !force {
-            return Err(error);
-        }
-        self.progress.done(&format!("Warning: {error}"));
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::{Error, Result, layout::Layout};
+use crate::{Error, Result, error::require_success, layout::Layout};
 
 /// Makes the web application's image present on all nodes that are on.
 pub fn provide(layout: &Layout, bin_dir: &Path) -> Result<()> {
@@ -21,10 +21,5 @@ pub fn provide(layout: &Layout, bin_dir: &Path) -> Result<()> {
         .stdin(Stdio::null())
         .output()
         .map_err(Error::io("run trellis"))?;
-    if output.status.success() {
-        return Ok(());
-    }
-    let what = "trellis image import".to_owned();
-    let output_text = format!("\n{}", String::from_utf8_lossy(&output.stderr));
-    Err(Error::Command { what, status: output.status.to_string(), output: output_text })
+    require_success("trellis image import", output, |stderr| format!("\n{stderr}")).map(drop)
 }

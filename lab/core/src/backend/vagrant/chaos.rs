@@ -14,6 +14,7 @@ use crate::{
         ChaosBackend,
         chaos::{CLIENT_SUBCOMMAND, LOG_LIMIT_BYTES},
     },
+    error::require_success,
     layout::Layout,
 };
 
@@ -34,11 +35,8 @@ impl Vagrant {
         let script = format!("sudo sh -ec 'cat >{COPY}; chmod 755 {COPY}; sync {COPY}; {COPY} --version'");
         let output = self.ssh_command(node, &script).stdin(program).stdout(Stdio::null()).output();
         let output = output.map_err(Error::io(what.clone()))?;
-        if output.status.success() {
-            return Ok(COPY.to_owned());
-        }
-        let printed = format!(": {}", String::from_utf8_lossy(&output.stderr).trim());
-        Err(Error::Command { what, status: output.status.to_string(), output: printed })
+        require_success(what, output, |stderr| format!(": {}", stderr.trim()))?;
+        Ok(COPY.to_owned())
     }
 }
 
