@@ -1,5 +1,6 @@
 //! What went wrong, in words for a person and a code for a script.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use tonic::{Code, Status};
@@ -229,6 +230,11 @@ pub fn server_text(s: &Status) -> String {
         text.push_str(&l);
     }
     text
+}
+
+/// Turns an error into one that names the file.
+pub fn about<E: std::fmt::Display>(path: &Path) -> impl Fn(E) -> CliError {
+    move |error| CliError::Local(format!("{}: {error}", path.display()))
 }
 
 #[cfg(test)]

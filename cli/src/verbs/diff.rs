@@ -10,7 +10,7 @@ use trellis_proto::client::request_id;
 
 use super::Failures;
 use super::write::gives_up;
-use crate::error::CliError;
+use crate::error::{CliError, about};
 use crate::kinds::Kind;
 use crate::manifest::{self, Loaded, Source, Validate};
 use crate::output::{self, Format};
@@ -61,8 +61,7 @@ async fn compared(session: Session, args: Args) -> Result<(), CliError> {
     let [live, merged] = ["LIVE", "MERGED"].map(|side| folder.0.join(side));
     for side in [&folder.0, &live, &merged] {
         use std::os::unix::fs::DirBuilderExt;
-        let made = fs::DirBuilder::new().mode(0o700).create(side);
-        made.map_err(|e| CliError::Local(format!("{}: {e}", side.display())))?;
+        fs::DirBuilder::new().mode(0o700).create(side).map_err(about(side))?;
     }
     let mut failures = Failures::of(&unusable);
     for (i, m) in manifests.iter().enumerate() {
@@ -101,7 +100,7 @@ async fn compared(session: Session, args: Args) -> Result<(), CliError> {
 fn write(path: &Path, object: Option<Value>) -> Result<(), CliError> {
     let Some(object) = object else { return Ok(()) };
     let text = output::whole(Format::Yaml, vec![object], true);
-    fs::write(path, text).map_err(|e| CliError::Local(format!("{}: {e}", path.display())))
+    fs::write(path, text).map_err(about(path))
 }
 
 /// Without what changes with every write, and Secrets' values masked. Pure.

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use super::program;
-use crate::error::CliError;
+use crate::error::{CliError, about};
 use crate::yaml;
 
 /// Largest file, or stream on stdin.
@@ -79,7 +79,7 @@ impl Source {
 
 /// Reads one UTF-8 or UTF-16 file.
 pub fn read_file(path: &Path) -> Result<Input, CliError> {
-    input(path.display().to_string(), File::open(path).map_err(|e| failed(path, &e))?)
+    input(path.display().to_string(), File::open(path).map_err(about(path))?)
 }
 
 /// Reads standard input to its end.
@@ -105,10 +105,6 @@ pub fn build_kustomization(dir: &Path, limits: Option<program::Limits>) -> Resul
 #[deprecated(note = "use `program::kustomize`")]
 pub fn can_kustomize() -> bool {
     program::kustomize(Path::new(".")).is_some()
-}
-
-fn failed(path: &Path, why: &io::Error) -> CliError {
-    CliError::Local(format!("{}: {why}", path.display()))
 }
 
 fn input(origin: String, from: impl Read) -> Result<Input, CliError> {
@@ -140,7 +136,7 @@ fn files(path: &Path, recursive: bool) -> Result<Vec<PathBuf>, CliError> {
 
 fn walk(dir: &Path, recursive: bool, found: &mut Vec<PathBuf>) -> Result<(), CliError> {
     let entries = dir.read_dir().and_then(|entries| entries.map(|e| e.map(|e| e.path())).collect());
-    let mut entries: Vec<PathBuf> = entries.map_err(|e| failed(dir, &e))?;
+    let mut entries: Vec<PathBuf> = entries.map_err(about(dir))?;
     entries.sort();
     for path in entries {
         if !path.is_dir() {

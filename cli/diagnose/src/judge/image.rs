@@ -1,5 +1,6 @@
 //! Why an image cannot be pulled, and why the node tried to.
 
+use trellis_model::images::repository;
 use trellis_model::k8s_openapi::api::core::v1::{Node, Secret};
 use trellis_proto::evidence::{Pull, PullOutcome, PullTrigger};
 
@@ -42,11 +43,6 @@ fn because(cause: impl Into<String>, fix: impl Into<String>) -> Finding {
     Finding::new(Reason::ImagePull, cause, fix)
 }
 
-fn without_tag(image: &str) -> &str {
-    let image = image.split('@').next().unwrap_or(image);
-    image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(image, |(name, _)| name)
-}
-
 /// The node has the image, or one that was probably meant.
 fn on_node(container: &Suspect<'_>, pull: &Pull) -> Option<Finding> {
     if pull.outcome() == PullOutcome::WrongPlatform {
@@ -66,13 +62,13 @@ fn on_node(container: &Suspect<'_>, pull: &Pull) -> Option<Finding> {
     if container.warning(COPY_FAILED).is_some() {
         return None;
     }
-    let (full, written) = (without_tag(&pull.image), without_tag(text(&container.spec.image)));
+    let (full, written) = (repository(&pull.image), repository(text(&container.spec.image)));
     let is_meant = |other: &str| other.ends_with(&format!("/{written}")) || strsim::osa_distance(other, full) <= 2;
-    let similar = pull.similar_images.iter().find(|other| **other != pull.image && is_meant(without_tag(other)))?;
+    let similar = pull.similar_images.iter().find(|other| **other != pull.image && is_meant(repository(other)))?;
     if !matches!(pull.outcome(), PullOutcome::NotFound | PullOutcome::NeverPull | PullOutcome::RegistryFailed) {
         return None;
     }
-    let part = if without_tag(similar) == full { "tag" } else { "name" };
+    let part = if repository(similar) == full { "tag" } else { "name" };
     let policy =
         if text(&container.spec.image_pull_policy) == "Always" { " with imagePullPolicy: IfNotPresent" } else { "" };
     let fix = format!("use {similar}{policy} if that was meant; otherwise push it, or {IMPORT}");

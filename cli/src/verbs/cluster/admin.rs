@@ -11,8 +11,8 @@ use trellis_proto::client::{ClusterContext, Connection, Contexts};
 use trellis_proto::identity::Identity;
 use trellis_proto::pki;
 
-use super::backup::{about, explain};
-use crate::error::CliError;
+use super::backup::explain;
+use crate::error::{CliError, about};
 use crate::global::Global;
 use crate::output::{self, table};
 

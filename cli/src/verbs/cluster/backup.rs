@@ -1,7 +1,5 @@
 //! `cluster backup`: streams the store, the cluster's keys and the volumes from a member, and encrypts them.
 
-use std::path::Path;
-
 use tonic::{Code, Status};
 use trellis_proto::api::backup_part::Part;
 use trellis_proto::api::backups_client::BackupsClient;
@@ -42,11 +40,6 @@ pub struct Args {
     /// another transfer or a stopping container keeps them busy
     #[arg(long, requires = "volumes")]
     skip_unavailable: bool,
-}
-
-/// Turns an error into one that names the file.
-pub fn about<E: std::fmt::Display>(path: &Path) -> impl Fn(E) -> CliError {
-    move |error| CliError::Local(format!("{}: {error}", path.display()))
 }
 
 /// Explains the answer of a member that does not have the Recovery service.

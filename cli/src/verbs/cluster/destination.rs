@@ -11,9 +11,8 @@ use trellis_proto::backup::{self, Partial};
 use trellis_s3::{Bucket, Upload};
 use trellis_sandbox::page_cache::Writeback;
 
-use super::backup::about;
 use super::location::{Location, bucket_of};
-use crate::error::CliError;
+use crate::error::{CliError, about};
 
 /// A location that may be written.
 pub enum Destination {

@@ -21,9 +21,8 @@ use trellis_proto::recovery::{
 use trellis_proto::tls::{ClientTls, Credentials};
 use zeroize::Zeroizing;
 
-use super::backup::about;
 use super::upgrade;
-use crate::error::CliError;
+use crate::error::{CliError, about};
 use crate::machine::durable;
 
 /// A running control plane restarts first, which takes a few seconds.

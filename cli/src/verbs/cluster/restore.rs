@@ -17,7 +17,6 @@ use trellis_proto::pki::{self, CertificateAuthority, Key};
 use trellis_proto::recovery::{self, Manifest, SNAPSHOT_FILE};
 use trellis_proto::rotation::{self, SNAPSHOT_KEY_FILE};
 
-use super::backup::about;
 use super::context::{self, Place};
 use super::location::Location;
 use super::restore_volumes::{self, Archives, Consent};
@@ -26,7 +25,7 @@ use super::staging::Staging;
 use super::{
     Machine, backups, left_out, member_at, missing_images, ports_free, prompt, rebuild, restore_namespace, roles, start,
 };
-use crate::error::CliError;
+use crate::error::{CliError, about};
 use crate::global::Global;
 use crate::machine::{durable, owners};
 use crate::output;

@@ -9,8 +9,7 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 use trellis_proto::backup::Partial;
 use trellis_proto::recovery::{REQUEST_FILE, SNAPSHOT_FILE};
 
-use super::backup::about;
-use crate::error::CliError;
+use crate::error::{CliError, about};
 use crate::machine::durable;
 
 /// Removes its files when it is dropped, unless they were handed over.

@@ -18,7 +18,7 @@ use trellis_proto::export::ExportReport;
 
 use super::progress::{Progress, size};
 use super::{bound_volume, call, explain, inspect, volume_of};
-use crate::error::CliError;
+use crate::error::{CliError, about};
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::Session;
@@ -32,21 +32,17 @@ fn is_standard_stream(path: &Path) -> bool {
     path == Path::new("-")
 }
 
-fn file_error(path: &Path) -> impl Fn(io::Error) -> CliError {
-    move |error| CliError::Local(format!("{}: {error}", path.display()))
-}
-
 pub(super) async fn export(session: &Session, claim: &str, path: &Path) -> Result<(), CliError> {
     if is_standard_stream(path) && io::stdout().is_terminal() {
         return Err(CliError::Usage("refusing to write an archive to a terminal".into()));
     }
     let volume = bound_volume(session, claim).await?;
-    let mut destination = Destination::open(path).map_err(file_error(path))?;
+    let mut destination = Destination::open(path).map_err(about(path))?;
     let summary = tokio::select! {
         summary = download(session, claim, volume, &mut destination) => summary?,
         _ = tokio::signal::ctrl_c() => return Err(CliError::local("interrupted")),
     };
-    destination.finish().map_err(file_error(path))?;
+    destination.finish().map_err(about(path))?;
     if is_standard_stream(path) {
         return Ok(());
     }
@@ -68,7 +64,7 @@ async fn download(
     let mut chunks = call(session, request, |mut client, request| async move { client.export(request).await }).await?;
     let (mut summary, mut received) = (None, 0);
     while let Some(chunk) = chunks.message().await? {
-        output::at_the_readers_pace(|| to.write_all(&chunk.data)).map_err(file_error(&to.path))?;
+        output::at_the_readers_pace(|| to.write_all(&chunk.data)).map_err(about(&to.path))?;
         received += chunk.data.len() as u64;
         progress.set(received);
         summary = chunk.end;
@@ -129,16 +125,16 @@ pub(super) async fn import(
     let (mut input, total): (Box<dyn Read + Send>, u64) = if is_standard_stream(path) {
         (Box::new(io::stdin()), 0)
     } else {
-        let file = File::open(path).map_err(file_error(path))?;
-        let metadata = file.metadata().map_err(file_error(path))?;
+        let file = File::open(path).map_err(about(path))?;
+        let metadata = file.metadata().map_err(about(path))?;
         if metadata.is_dir() {
-            return Err(file_error(path)(io::ErrorKind::IsADirectory.into()));
+            return Err(about(path)(io::Error::from(io::ErrorKind::IsADirectory)));
         }
         (Box::new(file), metadata.len())
     };
     let mut head = Vec::new();
     let read = Read::take(&mut input, EXPORT_MAGIC.len() as u64).read_to_end(&mut head);
-    read.map_err(file_error(path))?;
+    read.map_err(about(path))?;
     let has_checksum = head == EXPORT_MAGIC;
     let input = io::Cursor::new(head).chain(input);
     refuse_pending_clone(session, claim).await?;
