@@ -248,6 +248,14 @@ impl Session {
         self.run(self.api(kind, namespace)?.get(name)).await
     }
 
+    /// Like [`Session::get`], for an object that need not exist.
+    pub async fn get_opt(&self, kind: Kind, namespace: &str, name: &str) -> Result<Option<Value>, CliError> {
+        match self.get(kind, namespace, name).await {
+            Err(error) if error.is_not_found() => Ok(None),
+            object => object.map(Some),
+        }
+    }
+
     /// One object of a known kind. It lacks the fields of newer releases, so it must not be written back.
     pub async fn get_typed<K: Typed>(&self, namespace: &str, name: &str) -> Result<K, CliError> {
         self.run(Api::namespaced(self.conn()?, namespace).consistency(self.consistency).get(name)).await

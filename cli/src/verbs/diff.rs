@@ -66,18 +66,7 @@ async fn compared(session: Session, args: Args) -> Result<(), CliError> {
     let mut failures = Failures::of(&unusable);
     for (i, m) in manifests.iter().enumerate() {
         let (namespace, name) = identity(&m.object);
-        let now = match session.get(m.kind, namespace, name).await {
-            Err(e) if e.is_not_found() => Ok(None),
-            other => other.map(Some),
-        };
-        let both = match now {
-            Ok(now) => session.write(Write::Apply, m.kind, &m.object, true).await.map(|then| {
-                session::warn(&then.warnings);
-                (now, then.object)
-            }),
-            Err(e) => Err(e),
-        };
-        match both {
+        match versions(&session, m.kind, &m.object).await {
             Ok((now, then)) => {
                 let file = format!("{}.{namespace}.{name}", m.kind.qualified_singular());
                 let (now, then) = shown(m.kind, now, then);
@@ -95,6 +84,15 @@ async fn compared(session: Session, args: Args) -> Result<(), CliError> {
     let differ = differ(&live, &merged)?;
     failures.end().map_err(|_| CliError::Exit(FAILED))?;
     if differ { Err(CliError::Exit(DIFFERENT)) } else { Ok(()) }
+}
+
+/// The object as it is, if it exists, and as `apply` would leave it.
+async fn versions(session: &Session, kind: Kind, manifest: &Value) -> Result<(Option<Value>, Value), CliError> {
+    let (namespace, name) = identity(manifest);
+    let now = session.get_opt(kind, namespace, name).await?;
+    let then = session.write(Write::Apply, kind, manifest, true).await?;
+    session::warn(&then.warnings);
+    Ok((now, then.object))
 }
 
 fn write(path: &Path, object: Option<Value>) -> Result<(), CliError> {

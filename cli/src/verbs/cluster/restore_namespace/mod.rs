@@ -251,12 +251,8 @@ async fn check_idle(session: &Session, request: &Request<'_>) -> Result<(), CliE
 async fn wait_for_deletion(session: &Session, namespace: &str) -> Result<(), CliError> {
     eprintln!("Namespace {namespace} is terminating; waiting up to {} s for it to go.", DELETION_TIMEOUT.as_secs());
     let deadline = Instant::now() + DELETION_TIMEOUT;
-    while Instant::now() < deadline {
-        match session.get(Kind::NAMESPACE, "", namespace).await {
-            Ok(_) => tokio::time::sleep(POLL).await,
-            Err(error) if error.is_not_found() => break,
-            Err(error) => return Err(error),
-        }
+    while Instant::now() < deadline && session.get_opt(Kind::NAMESPACE, "", namespace).await?.is_some() {
+        tokio::time::sleep(POLL).await;
     }
     Ok(())
 }

@@ -132,10 +132,8 @@ impl Operation<'_> {
 
     /// Also as JSON, which has the fields of newer releases.
     async fn pod(&self, namespace: &str, name: &str) -> Result<Option<(Pod, Value)>, CliError> {
-        match self.session.get(Kind::POD, namespace, name).await {
-            Err(error) if error.is_not_found() => Ok(None),
-            found => found.and_then(|object| Ok(Some((typed(&object)?, object)))),
-        }
+        let Some(object) = self.session.get_opt(Kind::POD, namespace, name).await? else { return Ok(None) };
+        Ok(Some((typed(&object)?, object)))
     }
 
     async fn import(&self, candidate: &Candidate) -> Result<(), CliError> {

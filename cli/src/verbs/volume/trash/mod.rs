@@ -136,10 +136,7 @@ pub(super) async fn undelete(session: &Session, args: &UndeleteArgs) -> Result<(
 
 /// A claim that waits for its first Pod gets its volume on `node`, where the data need not be copied.
 async fn bind_if_waiting(session: &Session, claim: &str, node: &str) -> Result<(), CliError> {
-    let object = match session.get(Kind::CLAIM, &session.namespace, claim).await {
-        Err(error) if error.is_not_found() => return Ok(()),
-        object => object?,
-    };
+    let Some(object) = session.get_opt(Kind::CLAIM, &session.namespace, claim).await? else { return Ok(()) };
     if object["spec"]["volumeName"].as_str().is_none_or(str::is_empty) {
         contents::provision(session, claim, node).await?;
     }

@@ -35,10 +35,7 @@ pub(super) fn check_listed_fully(trash: &ListTrashReply, newest: &TrashEntry) ->
 
 /// Running `undelete CLAIM --replace` a second time would replace what the first run has brought back to `target`.
 pub(super) async fn check_not_repeated(session: &Session, newest: &TrashEntry, target: &str) -> Result<(), CliError> {
-    let object = match session.get(Kind::CLAIM, &session.namespace, target).await {
-        Err(error) if error.is_not_found() => return Ok(()),
-        object => object?,
-    };
+    let Some(object) = session.get_opt(Kind::CLAIM, &session.namespace, target).await? else { return Ok(()) };
     let volume = object["spec"]["volumeName"].as_str().unwrap_or_default();
     let last_restore = restore_status::get(session).await?.unwrap_or_default();
     if !may_be_repeated(newest, volume, &last_restore) {
