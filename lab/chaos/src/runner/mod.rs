@@ -209,16 +209,12 @@ impl<'a> Runner<'a> {
         })
     }
 
-    fn check_interrupt(&self) -> Result<()> {
-        interrupt::check()
-    }
-
     /// Polls until `attempt` succeeds. The inner error is its last one at the deadline; the outer is an interrupt.
     fn poll<T, E>(&self, limit: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> Result<Result<T, E>> {
         let deadline = Instant::now() + limit;
         self.begin_wait();
         loop {
-            self.check_interrupt()?;
+            interrupt::check()?;
             match attempt() {
                 Err(_) if Instant::now() < deadline => thread::sleep(POLL_PERIOD),
                 finished => return Ok(finished),

@@ -10,6 +10,7 @@ use crate::{
     Error, Result, causes,
     checks::{Outcome, Violation},
     clock::Seconds,
+    interrupt,
     report::printable,
     scenario::{Check, When},
 };
@@ -59,7 +60,7 @@ impl<'a> Runner<'a> {
         let deadline = Instant::now() + limit;
         let mut attempts = Attempts { check: index, count: 0, start: self.clock.now(), error: None, first_error: None };
         loop {
-            self.check_interrupt()?;
+            interrupt::check()?;
             attempts.count += 1;
             attempts.error = self.traffic.probe_once(index, 0)?.error;
             if attempts.error.is_none() || check.invariant || Instant::now() + check.interval >= deadline {
@@ -67,7 +68,7 @@ impl<'a> Runner<'a> {
             }
             let (error, next) = (attempts.error.clone().unwrap_or_default(), Instant::now() + check.interval);
             while Instant::now() < next {
-                self.check_interrupt()?;
+                interrupt::check()?;
                 self.announce_wait(&format!("check {:?} fails: {error}", check.name));
                 thread::sleep(POLL_PERIOD);
             }

@@ -9,6 +9,7 @@ use crate::{
     Error, Result,
     clock::Seconds,
     impact::Impact,
+    interrupt,
     objects::Workload,
     report::printable,
     scenario::{Survival, When},
@@ -56,7 +57,7 @@ impl Runner<'_> {
         let deadline = self.faults[record].start + self.scenario.converge_within.as_secs_f64();
         self.begin_wait();
         loop {
-            self.check_interrupt()?;
+            interrupt::check()?;
             self.record_fates(record);
             let may_wait = survival.wait && !self.faults[record].lost_quorum && self.clock.now() < deadline;
             let Some(awaited) = self.undecided(record).filter(|_| may_wait) else { return Ok(()) };

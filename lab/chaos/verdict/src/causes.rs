@@ -25,13 +25,14 @@ pub fn explain(fault: &FaultRecord, dependencies: &Dependencies) -> Vec<String> 
         return dependency.causes();
     }
     let own = fault.impacts.iter().filter(|impact| dependencies.direct.contains(&impact.workload));
-    let (own_lost, own_reduced): (Vec<&Impact>, Vec<&Impact>) = own.clone().partition(|impact| lost_all(impact));
+    let (own_lost, own_reduced): (Vec<&Impact>, Vec<&Impact>) = own.clone().partition(|impact| impact.lost_all());
     let mut causes: Vec<String> = own_lost.iter().flat_map(|impact| outage_of(impact, fault)).collect();
     let indirect = fault.impacts.iter().filter(|impact| dependencies.indirect.contains(&impact.workload));
     if fault.lost_quorum && (own.clone().count() + indirect.clone().count() > 0 || dependencies.direct.is_empty()) {
         causes.push("The control plane had no quorum, so it could not answer or replace any Pod.".to_owned());
     }
-    let (indirect_lost, indirect_reduced): (Vec<&Impact>, Vec<&Impact>) = indirect.partition(|impact| lost_all(impact));
+    let (indirect_lost, indirect_reduced): (Vec<&Impact>, Vec<&Impact>) =
+        indirect.partition(|impact| impact.lost_all());
     for impact in indirect_lost.into_iter().take(MAX_DEPENDENCIES) {
         causes.push(format!("The application refers to {}, which lost all of its Pods.", impact.workload));
         causes.extend(outage_of(impact, fault));
@@ -62,7 +63,7 @@ pub fn after_healing(faults: &[FaultRecord], dependencies: &Dependencies) -> Vec
     let mut causes: Vec<String> = Vec::new();
     for fault in faults {
         let hit = fault.impacts.iter().filter(|impact| dependencies.contains(&impact.workload));
-        causes.extend(hit.filter(|impact| lost_all(impact)).filter_map(|impact| lost_state_of(impact, fault)));
+        causes.extend(hit.filter(|impact| impact.lost_all()).filter_map(|impact| lost_state_of(impact, fault)));
     }
     causes.dedup();
     causes.truncate(MAX_DEPENDENCIES);
@@ -123,9 +124,9 @@ pub fn explain_losses(lost: &[Symptom<'_>], faults: &[FaultRecord], dependencies
             format!("{count} of the writes were lost around \"{label}\". {workload} seems to acknowledge writes that its disk refused.")
         } else if fault.end.is_some_and(|end| lost.iter().all(|write| write.at > end)) {
             format!("{count} of the lost writes were acknowledged after {label} had ended. {workload} seems to have come back dropping writes.")
-        } else if let Some(cause) = lost_state_of(impact, fault).filter(|_| lost_all(impact)) {
+        } else if let Some(cause) = lost_state_of(impact, fault).filter(|_| impact.lost_all()) {
             cause
-        } else if stops_processes(fault) && recent && lost_all(impact) {
+        } else if stops_processes(fault) && recent && impact.lost_all() {
             format!(
                 "{count} of the lost writes were acknowledged before {label}. {workload} seems to acknowledge writes \
                  before it has synced them to its disk."
@@ -203,10 +204,6 @@ fn follows_isolation(write: &Symptom<'_>, fault: &FaultRecord) -> bool {
 fn stops_processes(fault: &FaultRecord) -> bool {
     fault.kind.contains("kill")
         || matches!(fault.kind, "wipe" | "drain" | "rolling-restart" | "restart-pod" | "rollout")
-}
-
-fn lost_all(impact: &Impact) -> bool {
-    impact.hit.len() == impact.ready
 }
 
 /// Why a workload's data cannot have outlived the fault.

@@ -208,6 +208,10 @@ pub(crate) fn may_match(term: &NodeSelectorTerm, node: &Node) -> bool {
 }
 
 impl Impact {
+    pub(crate) fn lost_all(&self) -> bool {
+        self.hit.len() == self.ready
+    }
+
     /// Fills in what became of the workload between the `start` of a fault on `nodes` and `until`.
     pub fn follow_up(&mut self, history: &History, nodes: &[String], start: Seconds, until: Seconds) {
         let others = history.pods.iter().filter(|(uid, pod)| pod.workload == self.workload && !self.hit.contains(*uid));

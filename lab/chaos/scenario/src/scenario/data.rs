@@ -16,7 +16,7 @@ use self::{
 };
 use super::{
     Consistency, Delivery, Isolation, MessageOrder,
-    source::{Source, Time, time_or},
+    source::{Source, Time, span, time_or, value},
 };
 use crate::{
     Result,
@@ -232,14 +232,6 @@ fn is_dns_label(text: &str) -> bool {
 fn is_variable_name(text: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || c == '_';
     text.starts_with(|c: char| !c.is_ascii_digit()) && text.chars().all(allowed)
-}
-
-fn value<T: Clone>(field: &Option<Spanned<T>>) -> Option<T> {
-    field.clone().map(Spanned::into_inner)
-}
-
-fn span<T>(field: &Option<Spanned<T>>) -> Option<Range<usize>> {
-    field.as_ref().map(Spanned::span)
 }
 
 impl Source<'_> {

@@ -11,7 +11,7 @@ mod targets;
 mod tests;
 mod trigger;
 
-use std::{ops::Range, path::PathBuf, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
 use clap::ValueEnum;
 use serde::Deserialize;
@@ -32,7 +32,7 @@ use self::{
 };
 use super::{
     DEFAULT_DURATION, DurationRange, MAX_FAULTS, Target,
-    source::{Source, Time, time_or},
+    source::{Source, Time, span, time_or, value},
     values::{Argv, PodSelector},
 };
 use crate::{
@@ -207,14 +207,6 @@ pub(super) struct FaultTable {
     names: Option<Spanned<Strings>>,
     answer: Option<Spanned<DnsAnswer>>,
     required: Option<Spanned<bool>>,
-}
-
-fn span<T>(field: &Option<Spanned<T>>) -> Option<Range<usize>> {
-    field.as_ref().map(Spanned::span)
-}
-
-fn value<T: Clone>(field: &Option<Spanned<T>>) -> Option<T> {
-    field.clone().map(Spanned::into_inner)
 }
 
 fn article(kind: &str) -> &'static str {

@@ -30,6 +30,14 @@ pub(super) fn time_or(given: Option<Time>, default: Duration) -> Duration {
     or_default(given.map(|time| time.0), default)
 }
 
+pub(super) fn span<T>(field: &Option<Spanned<T>>) -> Option<Range<usize>> {
+    field.as_ref().map(Spanned::span)
+}
+
+pub(super) fn value<T: Clone>(field: &Option<Spanned<T>>) -> Option<T> {
+    field.clone().map(Spanned::into_inner)
+}
+
 pub(super) struct Source<'a> {
     pub path: &'a Path,
     /// What relative paths refer to, and where commands run.

@@ -19,7 +19,7 @@ use crate::{
     Error, Result,
     clock::Seconds,
     faults::{self, Context, Injector, Observation, Overlap},
-    impact,
+    impact, interrupt,
     job::Progress,
     objects::{self, Metadata},
     outages::senders::Senders,
@@ -359,7 +359,7 @@ impl<'a> Runner<'a> {
         let deadline = Instant::now() + limit;
         self.begin_wait();
         let last = loop {
-            self.check_interrupt()?;
+            interrupt::check()?;
             match self.observe(batch, index) {
                 Observation::Seen(_) => return Ok(()),
                 Observation::Partly(evidence) => {
@@ -399,7 +399,7 @@ impl<'a> Runner<'a> {
                 }
             }
             self.poll_triggers(batch)?;
-            self.check_interrupt()?;
+            interrupt::check()?;
             let period = if batch.armed.is_empty() { POLL_PERIOD } else { triggers::POLL_PERIOD };
             match Duration::try_from_secs_f64(at - self.clock.now()) {
                 Ok(left) if !left.is_zero() => thread::sleep(left.min(period)),

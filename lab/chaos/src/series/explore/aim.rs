@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use toml::{Table, Value};
+use trellis_model::images::repository;
 use trellis_proto::{node_config::Role, patience::stretched};
 
 use super::{strategy::Strategy, survey::Component};
@@ -317,10 +318,4 @@ impl Aim<'_> {
     fn require_claims(&self) -> Result<(), Unsuitable> {
         if self.component.has_claims { Ok(()) } else { Err(Unsuitable::NoClaims) }
     }
-}
-
-/// An image reference without its tag and digest.
-fn repository(image: &str) -> &str {
-    let name = image.split_once('@').map_or(image, |(name, _)| name);
-    name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(repository, _)| repository)
 }

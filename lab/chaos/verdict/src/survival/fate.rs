@@ -47,8 +47,7 @@ impl Fate {
     pub fn of(impact: &Impact, all: &Objects, volumes: &[PersistentVolume]) -> Self {
         let is_new = |pod: &&Pod| Workload::of(pod) == impact.workload && !impact.hit.contains(pod.uid());
         let others: Vec<&Pod> = all.pods().filter(is_new).collect();
-        let lost_all = impact.hit.len() == impact.ready;
-        if lost_all {
+        if impact.lost_all() {
             if others.iter().any(|pod| PodState::of(pod) == PodState::Ready) {
                 return Self::Replaced;
             }
@@ -60,7 +59,7 @@ impl Fate {
         if nodes.any(|node| objects::has_condition(node, "Ready")) {
             return Self::Unnoticed;
         }
-        if !lost_all {
+        if !impact.lost_all() {
             return Self::Reduced;
         }
         let pending = others.into_iter().filter(|pod| PodState::of(pod) == PodState::NotReady);

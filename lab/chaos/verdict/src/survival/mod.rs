@@ -147,10 +147,6 @@ pub(crate) fn judge(run: &Run, measured: &mut [Availability], data: &[DataResult
     kills
 }
 
-fn has_lost_all(impact: &Impact) -> bool {
-    impact.hit.len() == impact.ready
-}
-
 fn is_connection(check: &Availability) -> bool {
     check.name.starts_with(CONNECTION)
 }
@@ -237,9 +233,10 @@ impl Judge<'_> {
     }
 
     fn change(&self, hit: &[&Impact], evidence: String) -> Finding {
-        let volatile = |impact: &Impact| has_lost_all(impact) && !impact.has_claim;
+        let volatile = |impact: &Impact| impact.lost_all() && !impact.has_claim;
         let databases = select(hit, |impact| volatile(impact) && self.is_database(&impact.workload));
-        let groups = [databases, select(hit, volatile), select(hit, has_lost_all), hit.to_vec(), self.impacts.clone()];
+        let groups =
+            [databases, select(hit, volatile), select(hit, Impact::lost_all), hit.to_vec(), self.impacts.clone()];
         let finding = Finding::new(0, KillOutcome::ChangedAfterwards, Status::Failed);
         Finding { evidence, ..finding.blaming(most_likely(groups), Cause::of_change) }
     }
@@ -300,9 +297,9 @@ impl Judge<'_> {
             }
             let is_quorum_member = |impact: &Impact| impact.workload.kind != "Deployment";
             let unlisted = [select(&self.impacts, is_stuck), select(hit, is_quorum_member)].concat();
-            let unready = select(hit, |impact| has_lost_all(impact) && impact.fate != Some(Fate::Replaced));
-            let databases = select(hit, |impact| has_lost_all(impact) && self.is_database(&impact.workload));
-            culprits = most_likely([databases, unready, unlisted, select(hit, has_lost_all), hit.to_vec()]);
+            let unready = select(hit, |impact| impact.lost_all() && impact.fate != Some(Fate::Replaced));
+            let databases = select(hit, |impact| impact.lost_all() && self.is_database(&impact.workload));
+            culprits = most_likely([databases, unready, unlisted, select(hit, Impact::lost_all), hit.to_vec()]);
         }
         let is_accepted = |impact: &&Impact| self.rules.accepted.contains(&impact.workload);
         let accepted = !culprits.is_empty() && culprits.iter().all(is_accepted);
@@ -352,7 +349,7 @@ impl Judge<'_> {
             let affected = findings.iter().filter(|finding| finding.outcome != KillOutcome::NotAffected);
             affected.filter_map(|finding| measured.get(finding.check)).map(outage_of).fold(0.0, f64::max)
         };
-        let is_absent = |impact: &Impact| has_lost_all(impact) && impact.fate != Some(Fate::Replaced);
+        let is_absent = |impact: &Impact| impact.lost_all() && impact.fate != Some(Fate::Replaced);
         let unobserved = select(&self.impacts, |impact| is_absent(impact) && !findings.iter().any(|one| is_down(&one)));
         Kill {
             node: self.fault.nodes.join(", "),
