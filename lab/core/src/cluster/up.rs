@@ -322,10 +322,10 @@ pub fn wait_ready(api: &Api, topology: &Topology, progress: &Progress) -> Result
 }
 
 /// Does `work` for each node on a thread of its own; the first error wins.
-pub(crate) fn in_parallel(nodes: &[&Node], work: impl Fn(&Node) -> Result<()> + Sync) -> Result<()> {
+pub(crate) fn in_parallel<T: Copy + Sync>(nodes: &[T], work: impl Fn(T) -> Result<()> + Sync) -> Result<()> {
     let work = &work;
     thread::scope(|scope| {
-        let threads: Vec<_> = nodes.iter().map(|node| scope.spawn(move || work(node))).collect();
+        let threads: Vec<_> = nodes.iter().map(|node| scope.spawn(move || work(*node))).collect();
         let results: Vec<_> = threads.into_iter().map(|t| t.join()).collect();
         results.into_iter().try_for_each(|r| r.unwrap_or_else(|panicked| std::panic::resume_unwind(panicked)))
     })

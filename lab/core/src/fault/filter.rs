@@ -17,9 +17,8 @@ use super::{
     nft::{self, Chain, Compare, Family, Hook, Meta, Table},
     state::{Rule, WHOLE},
     underlay::port_name,
-    wire::refused,
 };
-use crate::Result;
+use crate::{Error, Result};
 
 const ETHERTYPE_ARP: u16 = 0x0806;
 
@@ -28,7 +27,7 @@ pub(super) fn apply(rules: &[Rule]) -> Result<()> {
     let what = "install the switch's rules";
     let chain = Chain { name: "forward", hook: Hook::Forward, rules: rules.iter().map(encode).collect() };
     let chains = if rules.is_empty() { Vec::new() } else { vec![chain] };
-    Table { family: Family::Bridge, name: "lab", chains }.replace().map_err(refused(what))
+    Table { family: Family::Bridge, name: "lab", chains }.replace().map_err(Error::io(what))
 }
 
 fn encode(rule: &Rule) -> nft::Rule {

@@ -9,9 +9,9 @@ use nix::{
     sys::socket::SockProtocol,
 };
 
-use super::wire::{ACK, Attributes, Batch, CREATE, REPLACE, lacking, refused};
+use super::wire::{ACK, Attributes, Batch, CREATE, REPLACE};
 use crate::{
-    Result,
+    Error, Result,
     netlink::{connect, index_of},
 };
 
@@ -36,11 +36,11 @@ pub(super) async fn apply(interface: &str, by: Duration) -> Result<()> {
         Ok(_) => Ok(()),
         // Without a delay there is nothing to delete.
         Err(e) if by.is_zero() && matches!(e.raw_os_error(), Some(ENOENT | EINVAL | EOPNOTSUPP)) => Ok(()),
-        Err(e) if matches!(e.raw_os_error(), Some(ENOENT | EOPNOTSUPP)) => lacking(
+        Err(e) if matches!(e.raw_os_error(), Some(ENOENT | EOPNOTSUPP)) => Err(Error::lacking(
             format!("{what}: this kernel lacks sch_netem"),
             "`modprobe sch_netem`, or a kernel with CONFIG_NET_SCH_NETEM",
-        ),
-        Err(e) => Err(refused(&what)(e)),
+        )),
+        Err(e) => Err(Error::io(what)(e)),
     }
 }
 

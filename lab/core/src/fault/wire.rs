@@ -14,8 +14,6 @@ use nix::sys::{
     time::TimeVal,
 };
 
-use crate::{Error, Result};
-
 pub(super) const REQUEST: u16 = 0x01;
 pub(super) const ACK: u16 = 0x04;
 pub(super) const REPLACE: u16 = 0x100;
@@ -172,16 +170,6 @@ fn messages(mut bytes: &[u8]) -> Vec<(u16, &[u8])> {
         bytes = &bytes[length.next_multiple_of(4).min(bytes.len())..];
     }
     found
-}
-
-/// An error about `what`.
-pub(super) fn refused(what: &str) -> impl FnOnce(io::Error) -> Error {
-    Error::io(what.to_owned())
-}
-
-/// Used where a lack has advice of its own.
-pub(super) fn lacking<T>(what: String, how: &str) -> Result<T> {
-    Err(Error::Lacking { what, how: how.to_owned() })
 }
 
 #[cfg(test)]

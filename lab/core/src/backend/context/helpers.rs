@@ -159,11 +159,7 @@ impl Helpers {
         let archive = program::archive()?;
         let pods = self.wait_for_pods()?;
         for batch in Vec::from_iter(&pods).chunks(CONCURRENT_UPLOADS) {
-            thread::scope(|scope| {
-                let uploads: Vec<_> =
-                    batch.iter().map(|(node, pod)| scope.spawn(|| self.access.upload(node, pod, &archive))).collect();
-                uploads.into_iter().try_for_each(|one| one.join().unwrap_or_else(|e| std::panic::resume_unwind(e)))
-            })?;
+            up::in_parallel(batch, |(node, pod)| self.access.upload(node, pod, &archive))?;
         }
         *self.pods.lock().unwrap_or_else(PoisonError::into_inner) = pods;
         Ok(())
