@@ -9,6 +9,7 @@ use std::{
 
 use crate::{
     cluster::Cluster,
+    groups::Group,
     scenarios::{self, upgrade::Release},
     workers,
 };
@@ -25,7 +26,39 @@ pub type Body = fn(&mut Cluster) -> Outcome;
 /// A sentence about the cluster, and what shows it.
 pub struct Scenario {
     pub name: &'static str,
-    pub body: Body,
+    body: Body,
+    long: bool,
+    group: Option<Group>,
+}
+
+impl Scenario {
+    pub const fn new(name: &'static str, body: Body) -> Self {
+        Self { name, body, long: false, group: None }
+    }
+
+    /// Moves it from `make test` to `make test-long`, to keep CI short.
+    pub const fn long(self) -> Self {
+        Self { long: true, ..self }
+    }
+
+    /// Puts it in [`Group::Quiet`].
+    pub const fn quiet(self) -> Self {
+        Self { group: Some(Group::Quiet), ..self }
+    }
+
+    /// Puts it in [`Group::NoFaults`].
+    pub const fn no_faults(self) -> Self {
+        Self { group: Some(Group::NoFaults), ..self }
+    }
+
+    /// Keeps a long scenario in [`Group::Faults`], which runs fewer labs at once.
+    pub const fn faults(self) -> Self {
+        Self { group: Some(Group::Faults), ..self }
+    }
+
+    pub fn group(&self) -> Group {
+        self.group.unwrap_or(if self.long { Group::Long } else { Group::Faults })
+    }
 }
 
 pub fn main() -> ExitCode {
@@ -46,7 +79,7 @@ pub fn main() -> ExitCode {
     let words = words(&args);
     let long = args.iter().any(|a| a == "--long");
     let is_chosen = |scenario: &&Scenario| match words.as_slice() {
-        [] => scenarios::is_long(scenario.name) == long,
+        [] => scenario.long == long,
         words => words.iter().any(|word| scenario.name.contains(word)),
     };
     let chosen: Vec<&Scenario> = all.iter().copied().filter(is_chosen).collect();

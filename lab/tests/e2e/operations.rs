@@ -20,7 +20,7 @@ pub const FLAG: &str = "--operations";
 const PROGRAM: &str = "trellis-test-operations";
 const IMAGE: &str = "trellis.local/test/operations:1";
 
-pub const LONG: &[Scenario] = &[Scenario { name: "random_operations_under_faults_keep_the_data", body: short_seed }];
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("random_operations_under_faults_keep_the_data", short_seed).long()];
 
 #[derive(Parser, Default)]
 struct Options {

@@ -23,7 +23,7 @@ use trellis_proto::patience;
 
 use crate::{
     cluster::Cluster,
-    groups::{self, Group},
+    groups::Group,
     harness::{Lab, Progress, Scenario},
     scenarios,
 };
@@ -45,10 +45,9 @@ pub fn jobs_for(scenarios: usize) -> Option<usize> {
 
 /// Runs one group after another. Returns how many scenarios passed or were skipped.
 pub fn run(chosen: &[&Scenario], jobs: usize, progress: &Progress) -> usize {
-    groups::check_names();
     let mut passed = 0;
     for group in Group::ALL {
-        let names: VecDeque<_> = chosen.iter().map(|s| s.name).filter(|name| Group::of(name) == group).collect();
+        let names: VecDeque<_> = chosen.iter().filter(|s| s.group() == group).map(|s| s.name).collect();
         let (count, started) = (names.len(), Instant::now());
         let labs = group.labs(jobs).min(count.div_ceil(MIN_SCENARIOS_PER_LAB));
         let queue = Mutex::new(names);

@@ -14,10 +14,10 @@ use crate::{
 };
 
 pub const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "addon_vault_logs_a_pod_in", body: vault },
-    Scenario { name: "addon_prometheus_has_every_target_up", body: prometheus },
-    Scenario { name: "addon_log_collector_reads_var_log", body: log_collector },
-    Scenario { name: "addon_sidecar_receives_redirected_traffic", body: sidecar },
+    Scenario::new("addon_vault_logs_a_pod_in", vault).long(),
+    Scenario::new("addon_prometheus_has_every_target_up", prometheus).long().no_faults(),
+    Scenario::new("addon_log_collector_reads_var_log", log_collector).no_faults(),
+    Scenario::new("addon_sidecar_receives_redirected_traffic", sidecar).long(),
 ];
 
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";

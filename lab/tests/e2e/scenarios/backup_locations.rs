@@ -24,12 +24,12 @@ use crate::{
     pty::Pty,
 };
 
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "backup_location_may_be_a_pipe_but_not_a_terminal", body: pipes },
-    Scenario { name: "backup_location_pipe_restores_volumes_and_a_lab", body: piped_volumes },
-    Scenario { name: "backup_location_s3_holds_manual_and_scheduled_backups", body: s3 },
-    Scenario { name: "backup_location_may_be_both_a_disk_and_s3", body: disk_and_s3 },
-    Scenario { name: "backup_location_s3_restores_etcd_although_the_leader_is_killed", body: etcd },
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("backup_location_may_be_a_pipe_but_not_a_terminal", pipes).long(),
+    Scenario::new("backup_location_pipe_restores_volumes_and_a_lab", piped_volumes).long(),
+    Scenario::new("backup_location_s3_holds_manual_and_scheduled_backups", s3).long(),
+    Scenario::new("backup_location_may_be_both_a_disk_and_s3", disk_and_s3).long(),
+    Scenario::new("backup_location_s3_restores_etcd_although_the_leader_is_killed", etcd).long(),
 ];
 
 const ONE_CLAIM: &str = "--volumes-only --claim default/data";

@@ -13,7 +13,9 @@ use crate::{
 };
 
 pub const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "chaos_context_touches_only_what_is_allowed_and_leaves_nothing", body: guards_and_undo }];
+    &[Scenario::new("chaos_context_touches_only_what_is_allowed_and_leaves_nothing", guards_and_undo)
+        .long()
+        .no_faults()];
 
 const CHECK: &str = "settle = '200ms'\n[expect]\nmax_outage = '60s'\n[[check]]\nhttp = 'http://web.default/'\n";
 const FROZEN: &str = "grep -rlx -e 1 -e FROZEN --include=cgroup.freeze --include=freezer.state /sys/fs/cgroup || true";

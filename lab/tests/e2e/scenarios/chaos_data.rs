@@ -11,17 +11,15 @@ use crate::{
     images,
 };
 
-pub const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "chaos_data_redis_survives_a_power_cut_only_with_fsync", body: fsync }];
-
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "chaos_data_redis_examples_start_from_a_log_that_ends_in_zeros", body: zeros_in_log },
-    Scenario { name: "chaos_data_sentinel_loses_writes", body: sentinel },
-    Scenario { name: "chaos_data_etcd_keeps_writes", body: etcd },
-    Scenario { name: "chaos_data_patroni_keeps_commits", body: patroni },
-    Scenario { name: "chaos_data_url_works_in_a_locked_down_namespace", body: locked_down },
-    Scenario { name: "chaos_data_names_what_is_wrong_with_the_reads", body: bad_reads },
-    Scenario { name: "chaos_data_clients_return_without_a_control_plane", body: without_control_plane },
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("chaos_data_redis_survives_a_power_cut_only_with_fsync", fsync),
+    Scenario::new("chaos_data_redis_examples_start_from_a_log_that_ends_in_zeros", zeros_in_log).long(),
+    Scenario::new("chaos_data_sentinel_loses_writes", sentinel).long(),
+    Scenario::new("chaos_data_etcd_keeps_writes", etcd).long(),
+    Scenario::new("chaos_data_patroni_keeps_commits", patroni).long(),
+    Scenario::new("chaos_data_url_works_in_a_locked_down_namespace", locked_down).long(),
+    Scenario::new("chaos_data_names_what_is_wrong_with_the_reads", bad_reads).long(),
+    Scenario::new("chaos_data_clients_return_without_a_control_plane", without_control_plane).long(),
 ];
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/chaos");

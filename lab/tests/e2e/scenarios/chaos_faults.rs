@@ -17,23 +17,21 @@ use crate::{
     harness::{Outcome, Scenario},
 };
 
-pub const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "chaos_faults_follow_a_command_and_remove_only_new_claims", body: command_target_and_claims }];
-
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "chaos_faults_of_pods_are_proven", body: pods },
-    Scenario { name: "chaos_faults_follow_a_replaced_pod", body: replaced_pod },
-    Scenario { name: "chaos_faults_of_pressure_are_proven", body: pressure },
-    Scenario { name: "chaos_faults_of_overload_are_proven", body: overload },
-    Scenario { name: "chaos_faults_of_maintenance_are_proven", body: maintenance },
-    Scenario { name: "chaos_faults_of_nodes_are_proven_while_they_overlap", body: nodes },
-    Scenario { name: "chaos_faults_stall_an_established_connection", body: established_connection },
-    Scenario { name: "chaos_faults_without_proof_or_support_exit_2", body: unproven },
-    Scenario { name: "chaos_faults_end_after_the_test_is_killed", body: killed_test },
-    Scenario { name: "chaos_faults_of_disks_and_clocks_reach_a_pod_and_end_with_the_test", body: disks_and_clocks },
-    Scenario { name: "chaos_faults_of_partial_partitions_are_proven", body: partial_partitions },
-    Scenario { name: "chaos_faults_end_while_another_waits_for_its_target", body: waiting_for_target },
-    Scenario { name: "chaos_faults_start_on_events_and_undo_planned_work", body: moments::events_and_planned_work },
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("chaos_faults_follow_a_command_and_remove_only_new_claims", command_target_and_claims),
+    Scenario::new("chaos_faults_of_pods_are_proven", pods).long(),
+    Scenario::new("chaos_faults_follow_a_replaced_pod", replaced_pod).long(),
+    Scenario::new("chaos_faults_of_pressure_are_proven", pressure).long().quiet(),
+    Scenario::new("chaos_faults_of_overload_are_proven", overload).long().quiet(),
+    Scenario::new("chaos_faults_of_maintenance_are_proven", maintenance).long(),
+    Scenario::new("chaos_faults_of_nodes_are_proven_while_they_overlap", nodes).long(),
+    Scenario::new("chaos_faults_stall_an_established_connection", established_connection).long(),
+    Scenario::new("chaos_faults_without_proof_or_support_exit_2", unproven).long(),
+    Scenario::new("chaos_faults_end_after_the_test_is_killed", killed_test).long(),
+    Scenario::new("chaos_faults_of_disks_and_clocks_reach_a_pod_and_end_with_the_test", disks_and_clocks).long(),
+    Scenario::new("chaos_faults_of_partial_partitions_are_proven", partial_partitions).long(),
+    Scenario::new("chaos_faults_end_while_another_waits_for_its_target", waiting_for_target).long(),
+    Scenario::new("chaos_faults_start_on_events_and_undo_planned_work", moments::events_and_planned_work).long(),
 ];
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/chaos");

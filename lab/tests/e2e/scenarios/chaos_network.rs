@@ -9,11 +9,9 @@ use crate::{
     harness::{Outcome, Scenario},
 };
 
-pub const SCENARIOS: &[Scenario] = &[];
-
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "chaos_faults_of_services_and_dns_reach_the_clients", body: services_and_dns },
-    Scenario { name: "chaos_faults_between_services_reach_only_their_callers", body: between_services },
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("chaos_faults_of_services_and_dns_reach_the_clients", services_and_dns).long(),
+    Scenario::new("chaos_faults_between_services_reach_only_their_callers", between_services).long(),
 ];
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/chaos");

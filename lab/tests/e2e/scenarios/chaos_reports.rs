@@ -20,13 +20,12 @@ use crate::{
     images,
 };
 
-pub const SCENARIOS: &[Scenario] = &[Scenario { name: "chaos_report_has_checks_output_and_logs", body: checks }];
-
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "chaos_report_of_kill_nodes_is_replayed", body: replay },
-    Scenario { name: "chaos_report_of_sentinel_shrinks_to_two_faults", body: shrink },
-    Scenario { name: "chaos_explore_finds_the_lost_writes_of_sentinel", body: explore },
-    Scenario { name: "chaos_report_of_fresh_labs_leaves_no_lab", body: fresh },
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("chaos_report_has_checks_output_and_logs", checks).long().faults(),
+    Scenario::new("chaos_report_of_kill_nodes_is_replayed", replay).long(),
+    Scenario::new("chaos_report_of_sentinel_shrinks_to_two_faults", shrink).long(),
+    Scenario::new("chaos_explore_finds_the_lost_writes_of_sentinel", explore).long(),
+    Scenario::new("chaos_report_of_fresh_labs_leaves_no_lab", fresh).long(),
 ];
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/chaos");

@@ -10,8 +10,8 @@ use crate::{
     harness::{Outcome, Scenario},
 };
 
-pub const LONG: &[Scenario] =
-    &[Scenario { name: "check_runs_helm_and_kustomize_within_limits", body: with_helm_and_kustomize }];
+pub const SCENARIOS: &[Scenario] =
+    &[Scenario::new("check_runs_helm_and_kustomize_within_limits", with_helm_and_kustomize).long()];
 
 const WEB: &str = "{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {containers: [{name: c, image: web}]}}
 ---

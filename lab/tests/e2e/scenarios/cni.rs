@@ -13,7 +13,7 @@ use crate::{
     own_lab::{OwnLab, until},
 };
 
-pub const LONG: &[Scenario] = &[Scenario { name: "cni_plugins_are_chained_and_leak_nothing", body: chained }];
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("cni_plugins_are_chained_and_leak_nothing", chained).long()];
 
 const DNSMASQ: &str = "/usr/sbin/dnsmasq";
 const NODE: &str = "n2";

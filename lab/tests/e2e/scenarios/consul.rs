@@ -13,7 +13,7 @@ use crate::{
     own_lab::until,
 };
 
-pub const LONG: &[Scenario] = &[Scenario { name: "mesh_of_consul_carries_mutual_tls_across_nodes", body: consul }];
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("mesh_of_consul_carries_mutual_tls_across_nodes", consul).long()];
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/consul");
 /// Each file of the example, and the node for its Pods.

@@ -12,7 +12,7 @@ use crate::{
     own_lab::{OwnLab, until},
 };
 
-pub const LONG: &[Scenario] = &[Scenario { name: "coredns_serves_kube_dns_and_netd_stands_in", body: coredns }];
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("coredns_serves_kube_dns_and_netd_stands_in", coredns).long()];
 
 const EXAMPLE: &str = include_str!("../../../../examples/coredns/coredns.yaml");
 const DNSMASQ: &str = "/usr/sbin/dnsmasq";

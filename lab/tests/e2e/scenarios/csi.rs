@@ -17,10 +17,11 @@ use crate::harness::{Outcome, Scenario};
 use crate::images::{self, Builder};
 
 pub const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "a_csi_volume_follows_its_fenced_pod_and_is_mounted_again_after_a_reboot", body: failover },
-    Scenario { name: "a_csi_driver_takes_the_volumes_of_terminating_pods_from_a_dead_node", body: driver_failover },
+    Scenario::new("a_csi_volume_follows_its_fenced_pod_and_is_mounted_again_after_a_reboot", failover),
+    Scenario::new("a_csi_driver_takes_the_volumes_of_terminating_pods_from_a_dead_node", driver_failover)
+        .long()
+        .faults(),
 ];
-pub const LONG: &[Scenario] = &[];
 
 const IMAGE: &str = "csi-test:1";
 const FIRST: &str = "n5";

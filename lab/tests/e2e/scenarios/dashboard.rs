@@ -21,13 +21,10 @@ use crate::{
 };
 
 pub const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "dashboard_kills_a_node_and_shows_html_logs_as_text", body: in_a_browser },
-    Scenario { name: "dashboard_checks_token_host_and_origin_and_hides_secrets", body: over_http },
-];
-
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "dashboard_injects_every_fault_and_outlives_a_lost_quorum", body: every_fault },
-    Scenario { name: "dashboard_shows_200_nodes_and_5000_pods", body: large_cluster },
+    Scenario::new("dashboard_kills_a_node_and_shows_html_logs_as_text", in_a_browser).long().faults(),
+    Scenario::new("dashboard_checks_token_host_and_origin_and_hides_secrets", over_http).no_faults(),
+    Scenario::new("dashboard_injects_every_fault_and_outlives_a_lost_quorum", every_fault).long(),
+    Scenario::new("dashboard_shows_200_nodes_and_5000_pods", large_cluster).long().quiet(),
 ];
 
 const HTML: &str = "<img src=x onerror=window.injected=1><script>window.injected=1</script><b>bold</b>";

@@ -17,9 +17,10 @@ use crate::{
     own_lab::OwnLab,
 };
 
-pub const SCENARIOS: &[Scenario] = &[Scenario { name: "devices_reach_only_the_pods_that_hold_them", body: plugins }];
-
-pub const LONG: &[Scenario] = &[Scenario { name: "devices_fail_in_a_chaos_test_and_on_the_dashboard", body: chaos }];
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("devices_reach_only_the_pods_that_hold_them", plugins).no_faults(),
+    Scenario::new("devices_fail_in_a_chaos_test_and_on_the_dashboard", chaos).long(),
+];
 
 const TOPOLOGY: &str = "[[nodes]]\nname = 'n1'\nroles = ['control-plane', 'worker']\ndevices = 2\n";
 /// Like NVIDIA's, it has a device, a library, and a hook that adds a link to the container's root.

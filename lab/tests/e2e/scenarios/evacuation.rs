@@ -12,10 +12,10 @@ use crate::{
     own_lab::{OwnLab, until},
 };
 
-pub const SCENARIOS: &[Scenario] = &[Scenario { name: "a_clean_reboot_fails_no_request", body: |_| reboots(1) }];
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "ten_clean_reboots_fail_no_request", body: |_| reboots(10) },
-    Scenario { name: "a_node_with_a_hanging_or_aborted_disk_says_so_and_loses_its_pods", body: sick_disk },
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("a_clean_reboot_fails_no_request", |_| reboots(1)),
+    Scenario::new("ten_clean_reboots_fail_no_request", |_| reboots(10)).long(),
+    Scenario::new("a_node_with_a_hanging_or_aborted_disk_says_so_and_loses_its_pods", sick_disk).long(),
 ];
 
 const VIRTUAL_IP: &str = "172.30.0.200";

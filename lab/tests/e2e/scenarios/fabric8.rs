@@ -10,8 +10,8 @@ use crate::{
 };
 use trellis_lab::{backend::Backend as _, workload::web};
 
-pub const LONG: &[Scenario] =
-    &[Scenario { name: "fabric8_works_and_keeps_its_informer_across_a_leader_kill", body: test }];
+pub const SCENARIOS: &[Scenario] =
+    &[Scenario::new("fabric8_works_and_keeps_its_informer_across_a_leader_kill", test).long()];
 
 /// Where `scripts/need test-long` installs the client, below the home directory.
 const JARS: &str = ".cache/trellis/fabric8-7.6";

@@ -10,12 +10,10 @@ use crate::{
     own_lab::until,
 };
 
-pub const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "flows_overflow_in_a_port_scan_and_nothing_gets_through", body: port_scan }];
-
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "flows_are_counted_explained_and_limited_to_the_users_namespaces", body: explained },
-    Scenario { name: "flows_suggest_policies_for_the_guestbook", body: super::guestbook::under_suggested_policies },
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("flows_overflow_in_a_port_scan_and_nothing_gets_through", port_scan).no_faults(),
+    Scenario::new("flows_are_counted_explained_and_limited_to_the_users_namespaces", explained).long(),
+    Scenario::new("flows_suggest_policies_for_the_guestbook", super::guestbook::under_suggested_policies).long(),
 ];
 
 const BASH: &str = "/bin/bash";

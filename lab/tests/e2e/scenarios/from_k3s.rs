@@ -14,7 +14,7 @@ use crate::{
     own_lab::{OwnLab, until},
 };
 
-pub const LONG: &[Scenario] = &[Scenario { name: "the_move_from_k3s_runs_as_written", body: guide }];
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("the_move_from_k3s_runs_as_written", guide).long()];
 
 const NODE: &str = "attic";
 const TOPOLOGY: &str = "subnet = '192.168.1.0/24'\n[[nodes]]\nname = 'attic'\nroles = ['control-plane', 'worker']\n";

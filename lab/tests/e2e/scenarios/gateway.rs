@@ -13,7 +13,8 @@ use crate::{
     own_lab::until,
 };
 
-pub const LONG: &[Scenario] = &[Scenario { name: "traefik_serves_a_gateway_and_why_follows_its_route", body: gateway }];
+pub const SCENARIOS: &[Scenario] =
+    &[Scenario::new("traefik_serves_a_gateway_and_why_follows_its_route", gateway).long()];
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/gateway");
 const GROUP: &str = "gateway.networking.k8s.io";

@@ -10,7 +10,7 @@ use crate::{
     own_lab::OwnLab,
 };
 
-pub const LONG: &[Scenario] = &[Scenario { name: "grpcurl_and_grpcio_see_the_documented_errors", body: test }];
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("grpcurl_and_grpcio_see_the_documented_errors", test).long()];
 
 const PYTHON: &str = "/usr/bin/python3";
 

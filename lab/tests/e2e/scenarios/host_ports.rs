@@ -15,9 +15,10 @@ use crate::{
     own_lab::{OwnLab, until},
 };
 
-pub const SCENARIOS: &[Scenario] = &[Scenario { name: "host_ports_are_reachable_only_on_request", body: on_request }];
-pub const LONG: &[Scenario] =
-    &[Scenario { name: "host_ports_follow_restarts_new_nodes_and_snapshots", body: lifecycle }];
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("host_ports_are_reachable_only_on_request", on_request).no_faults(),
+    Scenario::new("host_ports_follow_restarts_new_nodes_and_snapshots", lifecycle).long(),
+];
 
 /// Answers every HTTP request with `text`. Returns its port.
 fn serve(listener: TcpListener, text: &'static str) -> u16 {

@@ -16,8 +16,8 @@ use crate::{
 };
 
 pub const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "nodes_copy_images_from_each_other_and_private_ones_stay_private", body: copies },
-    Scenario { name: "rebooted_pods_start_without_their_registry_unless_it_refused", body: power_cuts },
+    Scenario::new("nodes_copy_images_from_each_other_and_private_ones_stay_private", copies).long().faults(),
+    Scenario::new("rebooted_pods_start_without_their_registry_unless_it_refused", power_cuts),
 ];
 
 const REPLACES: &str = "trellis.dev/replaces";

@@ -17,13 +17,10 @@ use crate::{
 };
 
 pub const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "lifecycle_members_and_workers_are_added_and_removed", body: add_and_remove },
-    Scenario { name: "lifecycle_a_node_has_its_limits_and_stays_reset", body: limits_and_reset },
-];
-
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "lifecycle_a_stopped_lab_starts_again_with_its_database", body: stop_and_start },
-    Scenario { name: "lifecycle_faults_and_published_ports_follow_changes_of_nodes", body: faults_and_ports },
+    Scenario::new("lifecycle_members_and_workers_are_added_and_removed", add_and_remove).long().no_faults(),
+    Scenario::new("lifecycle_a_node_has_its_limits_and_stays_reset", limits_and_reset).no_faults(),
+    Scenario::new("lifecycle_a_stopped_lab_starts_again_with_its_database", stop_and_start).long(),
+    Scenario::new("lifecycle_faults_and_published_ports_follow_changes_of_nodes", faults_and_ports).long(),
 ];
 
 fn members(lab: &OwnLab) -> Vec<String> {

@@ -21,14 +21,11 @@ use crate::{
 };
 
 pub const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "snapshot_of_a_stopped_lab_without_disks_is_restored", body: without_disks },
-    Scenario { name: "snapshot_restores_objects_volumes_images_and_nodes", body: everything },
-    Scenario { name: "snapshot_commands_survive_sigkill_and_refuse_damage", body: interrupted },
-];
-
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "snapshot_of_a_busy_database_has_every_committed_row", body: busy_database },
-    Scenario { name: "snapshot_starts_every_chaos_seed_from_the_same_state", body: chaos_seeds },
+    Scenario::new("snapshot_of_a_stopped_lab_without_disks_is_restored", without_disks).long().no_faults(),
+    Scenario::new("snapshot_restores_objects_volumes_images_and_nodes", everything).long().no_faults(),
+    Scenario::new("snapshot_commands_survive_sigkill_and_refuse_damage", interrupted).no_faults(),
+    Scenario::new("snapshot_of_a_busy_database_has_every_committed_row", busy_database).long(),
+    Scenario::new("snapshot_starts_every_chaos_seed_from_the_same_state", chaos_seeds).long(),
 ];
 
 fn snapshots(lab: &OwnLab) -> Vec<String> {

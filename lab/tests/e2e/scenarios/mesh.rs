@@ -17,8 +17,10 @@ use crate::{
     sidecar::{self, ADMIN, INBOUND, OUTBOUND},
 };
 
-pub const SCENARIOS: &[Scenario] = &[Scenario { name: "mesh_sidecars_carry_traffic_and_are_explained", body: traffic }];
-pub const LONG: &[Scenario] = &[Scenario { name: "mesh_clients_meet_a_port_fault", body: port_fault }];
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("mesh_sidecars_carry_traffic_and_are_explained", traffic).no_faults(),
+    Scenario::new("mesh_clients_meet_a_port_fault", port_fault).long(),
+];
 
 const IMAGE: &str = "mesh:1";
 const NFT: &str = "/usr/sbin/nft";

@@ -9,9 +9,9 @@ use crate::{
     images::{self, Builder},
 };
 
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "one_namespace_is_restored_and_the_others_stay_current", body: one_namespace },
-    Scenario { name: "a_namespace_is_copied_and_its_restore_outlives_the_command", body: copy_and_dead_command },
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("one_namespace_is_restored_and_the_others_stay_current", one_namespace).long(),
+    Scenario::new("a_namespace_is_copied_and_its_restore_outlives_the_command", copy_and_dead_command).long(),
 ];
 
 const PASSPHRASE: (&str, &str) = ("TRELLIS_BACKUP_PASSPHRASE", "correct horse battery");

@@ -13,7 +13,7 @@ use crate::cluster::{Cluster, LIMIT, run};
 use crate::harness::{Outcome, Scenario};
 
 pub const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "nfs_is_shared_and_a_dead_server_stalls_only_its_pods", body: shared_and_dead }];
+    &[Scenario::new("nfs_is_shared_and_a_dead_server_stalls_only_its_pods", shared_and_dead).no_faults()];
 
 const FIRST: &str = "n4";
 const SECOND: &str = "n5";

@@ -14,10 +14,8 @@ use crate::{
     harness::{Outcome, Scenario},
 };
 
-pub const SCENARIOS: &[Scenario] = &[];
-
-pub const LONG: &[Scenario] =
-    &[Scenario { name: "kubernetes_timing_is_slow_and_is_restored", body: kubernetes_timing }];
+pub const SCENARIOS: &[Scenario] =
+    &[Scenario::new("kubernetes_timing_is_slow_and_is_restored", kubernetes_timing).long()];
 
 fn settings(cluster: &Cluster) -> String {
     cluster.trellis(&["cluster", "settings"]).ok()

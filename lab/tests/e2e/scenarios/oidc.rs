@@ -9,7 +9,7 @@ use crate::cluster::Cluster;
 use crate::harness::{Outcome, Scenario};
 use crate::own_lab::OwnLab;
 
-pub const LONG: &[Scenario] = &[Scenario { name: "oidc_login_through_vault", body: login }];
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("oidc_login_through_vault", login).long()];
 
 fn login(_: &mut Cluster) -> Outcome {
     let mut env = BTreeMap::new();

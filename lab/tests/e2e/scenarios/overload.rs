@@ -22,10 +22,10 @@ use crate::{
     harness::{Outcome, Scenario},
 };
 
-pub const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "a_saturated_api_changes_no_health_and_a_dead_node_is_detected", body: |c| saturated(c, 60) }];
-pub const LONG: &[Scenario] =
-    &[Scenario { name: "a_saturated_api_still_starts_300_pods", body: |c| saturated(c, 300) }];
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("a_saturated_api_changes_no_health_and_a_dead_node_is_detected", |c| saturated(c, 60)).quiet(),
+    Scenario::new("a_saturated_api_still_starts_300_pods", |c| saturated(c, 300)).long().quiet(),
+];
 
 /// The flood lasts two of these, with the kill between them.
 const HALF: Duration = Duration::from_secs(15);

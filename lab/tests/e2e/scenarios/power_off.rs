@@ -11,10 +11,8 @@ use crate::{
     harness::{Outcome, Scenario},
 };
 
-pub const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "pods_leave_a_powered_off_node_and_never_run_twice",
-    body: |cluster| run(cluster, Agent::Current),
-}];
+pub const SCENARIOS: &[Scenario] =
+    &[Scenario::new("pods_leave_a_powered_off_node_and_never_run_twice", |cluster| run(cluster, Agent::Current))];
 
 const NODE: &str = "n4";
 /// Each workload's name, kind and restart policy.

@@ -13,14 +13,12 @@ use trellis_lab::workload::web;
 use crate::cluster::{Cluster, LIMIT};
 use crate::harness::{Outcome, Scenario};
 
-pub const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "memory_pressure_evicts_the_pod_above_its_request_and_spares_the_daemons", body: memory }];
-
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "pid_pressure_evicts_a_fork_bomb_and_spares_the_daemons", body: pids },
-    Scenario { name: "memory_pressure_spares_running_pods_when_their_limit_is_lowered", body: lowered_limit },
-    Scenario { name: "disk_pressure_evicts_a_volumes_writer_and_deletes_work_on_full_members", body: disk },
-    Scenario { name: "inode_pressure_evicts_the_pod_with_the_files", body: inodes },
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("memory_pressure_evicts_the_pod_above_its_request_and_spares_the_daemons", memory),
+    Scenario::new("pid_pressure_evicts_a_fork_bomb_and_spares_the_daemons", pids).long().quiet(),
+    Scenario::new("memory_pressure_spares_running_pods_when_their_limit_is_lowered", lowered_limit).long(),
+    Scenario::new("disk_pressure_evicts_a_volumes_writer_and_deletes_work_on_full_members", disk).long(),
+    Scenario::new("inode_pressure_evicts_the_pod_with_the_files", inodes).long(),
 ];
 
 const WORKER: &str = "n5";

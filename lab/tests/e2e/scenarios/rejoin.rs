@@ -13,14 +13,11 @@ use crate::cluster::{Cluster, LIMIT};
 use crate::harness::Scenario;
 
 pub const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "rejoin_after_certificates_expired_while_switched_off", body: expiry::while_switched_off },
-    Scenario { name: "rejoin_after_members_swapped_addresses", body: addresses::swapped },
-];
-
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "rejoin_after_one_member_and_then_all_machines_moved", body: addresses::three_members },
-    Scenario { name: "rejoin_after_the_only_member_and_its_worker_moved", body: addresses::single_member },
-    Scenario { name: "rejoin_is_awaited_by_why_and_the_status_check", body: expiry::is_reported },
+    Scenario::new("rejoin_after_certificates_expired_while_switched_off", expiry::while_switched_off).long().faults(),
+    Scenario::new("rejoin_after_members_swapped_addresses", addresses::swapped),
+    Scenario::new("rejoin_after_one_member_and_then_all_machines_moved", addresses::three_members).long(),
+    Scenario::new("rejoin_after_the_only_member_and_its_worker_moved", addresses::single_member).long(),
+    Scenario::new("rejoin_is_awaited_by_why_and_the_status_check", expiry::is_reported).long(),
 ];
 
 const PORT: u16 = 8080;

@@ -20,7 +20,7 @@ use crate::{
     images::{self, Builder},
 };
 
-pub const LONG: &[Scenario] = &[Scenario { name: "every_key_is_rotated_under_traffic", body: under_traffic }];
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("every_key_is_rotated_under_traffic", under_traffic).long().quiet()];
 
 const IMAGE: &str = "trellis.local/test/curl:1";
 const CURL: &str = "/usr/bin/curl";

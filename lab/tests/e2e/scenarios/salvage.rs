@@ -13,7 +13,7 @@ use crate::{
 };
 
 pub const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "a_salvage_keeps_what_precedes_the_damage_and_names_the_rest", body: only_member }];
+    &[Scenario::new("a_salvage_keeps_what_precedes_the_damage_and_names_the_rest", only_member)];
 
 fn revision(object: &Value) -> u64 {
     object["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap()

@@ -14,9 +14,9 @@ use crate::{
 };
 
 pub const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "shared_images_are_downloaded_once_and_private_ones_stay_private", body: pull_cache },
-    Scenario { name: "shared_images_are_pushed_to_the_labs_registry", body: registry },
-    Scenario { name: "shared_images_are_imported_from_several_files", body: import },
+    Scenario::new("shared_images_are_downloaded_once_and_private_ones_stay_private", pull_cache).long().faults(),
+    Scenario::new("shared_images_are_pushed_to_the_labs_registry", registry),
+    Scenario::new("shared_images_are_imported_from_several_files", import),
 ];
 
 fn pod(name: &str, node: &str, image: &str) -> Value {

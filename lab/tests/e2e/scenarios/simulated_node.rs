@@ -11,7 +11,7 @@ use crate::{
     own_lab::{OwnLab, until},
 };
 
-pub const LONG: &[Scenario] = &[Scenario { name: "a_simulated_node_makes_the_calls_of_an_agent", body: compare }];
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("a_simulated_node_makes_the_calls_of_an_agent", compare).long()];
 
 fn compare(_: &mut Cluster) -> Outcome {
     let lab = OwnLab::up_with("sim", &["--control-planes", "1", "--workers", "0"]);

@@ -10,7 +10,7 @@ use crate::{
     own_lab::{OwnLab, until},
 };
 
-pub const LONG: &[Scenario] = &[Scenario { name: "sites_behind_nat_reach_each_other_through_the_hub", body: sites }];
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("sites_behind_nat_reach_each_other_through_the_hub", sites).long()];
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/sites/lab.yaml");
 const BROKEN: &str = "Pods on node shop-1 cannot reach the Pods on shop-2,";

@@ -15,7 +15,7 @@ use crate::{
     own_lab::{OwnLab, until},
 };
 
-pub const LONG: &[Scenario] = &[Scenario { name: "a_small_node_with_slow_syncs_carries_a_real_load", body: carry }];
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("a_small_node_with_slow_syncs_carries_a_real_load", carry).long()];
 
 /// Two rounds of the CronJobs.
 const DEFAULT_SECONDS: u64 = 120;

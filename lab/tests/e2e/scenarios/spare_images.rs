@@ -21,7 +21,7 @@ use crate::{
     web_server::{Answer, Request, WebServer},
 };
 
-pub const LONG: &[Scenario] = &[Scenario { name: "spare_images_follow_their_tags_and_leave_room", body: spares }];
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("spare_images_follow_their_tags_and_leave_room", spares).long()];
 
 const ON_N3: &str = "get node n3 -o jsonpath={.status.images}";
 /// Longer than a replacement waits for the registry's answer.

@@ -11,8 +11,7 @@ use crate::{
     own_lab::until,
 };
 
-pub const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "a_support_bundle_has_no_credentials_and_needs_no_quorum", body: bundle }];
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("a_support_bundle_has_no_credentials_and_needs_no_quorum", bundle)];
 
 const PASSWORD: &str = "correct-horse-battery";
 

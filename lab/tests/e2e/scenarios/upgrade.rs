@@ -51,7 +51,7 @@ pub static SCENARIOS: LazyLock<Vec<(Release, Scenario)>> = LazyLock::new(|| {
         let applicable = TEMPLATES.iter().filter(move |(levels, ..)| levels.contains(&release.level));
         applicable.map(move |&(_, name, body)| {
             let name = name.replace("{level}", &release.level.to_string());
-            (release, Scenario { name: name.leak(), body })
+            (release, Scenario::new(name.leak(), body))
         })
     };
     Release::all().flat_map(scenarios_of).collect()

@@ -10,8 +10,7 @@ use crate::cluster::Cluster;
 use crate::harness::{Outcome, Scenario};
 use crate::own_lab::until;
 
-pub const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "user_namespaces_map_root_and_keep_volume_owners", body: mapped }];
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("user_namespaces_map_root_and_keep_volume_owners", mapped)];
 
 fn mapped(cluster: &mut Cluster) -> Outcome {
     let tenant = Tenant::create(cluster, "userns");

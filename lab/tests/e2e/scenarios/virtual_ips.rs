@@ -12,12 +12,12 @@ use crate::{
     own_lab::{OwnLab, until},
 };
 
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "virtual_ips_give_two_services_port_443", body: two_services_on_one_port },
-    Scenario { name: "virtual_ips_have_one_holder_after_a_partition_and_need_no_quorum", body: one_holder },
-    Scenario { name: "virtual_ips_survive_a_restart_of_netd_and_avoid_a_broken_path", body: restart_and_broken_path },
-    Scenario { name: "virtual_ips_keep_kubectl_working_while_each_member_is_killed", body: api_address },
-    Scenario { name: "virtual_ips_pass_a_chaos_test_from_outside", body: chaos_from_outside },
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("virtual_ips_give_two_services_port_443", two_services_on_one_port).long(),
+    Scenario::new("virtual_ips_have_one_holder_after_a_partition_and_need_no_quorum", one_holder).long(),
+    Scenario::new("virtual_ips_survive_a_restart_of_netd_and_avoid_a_broken_path", restart_and_broken_path).long(),
+    Scenario::new("virtual_ips_keep_kubectl_working_while_each_member_is_killed", api_address).long(),
+    Scenario::new("virtual_ips_pass_a_chaos_test_from_outside", chaos_from_outside).long().quiet(),
 ];
 
 const POOL: &str = "load-balancer-pool=172.30.0.200-172.30.0.201";

@@ -24,20 +24,17 @@ use crate::{
 };
 
 pub const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "scheduled_backups_are_pruned_and_reported_by_every_member", body: scheduled },
-    Scenario { name: "a_backup_shows_replicas_at_one_instant", body: instant::with_local_copies },
-];
-
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "a_backup_without_room_shows_one_instant_and_always_thaws", body: instant::without_room },
-    Scenario { name: "twenty_backups_and_a_move_under_load_are_consistent", body: under_load::backups_and_moves },
-    Scenario { name: "a_backup_never_leaves_a_volume_out_silently", body: left_out },
-    Scenario { name: "a_backup_replaces_newer_volume_data_only_when_confirmed", body: same_cluster },
-    Scenario { name: "a_backup_restores_volumes_on_nodes_with_other_names", body: other_nodes },
-    Scenario { name: "a_restore_survives_its_client_its_leader_and_a_power_cut", body: operation::interrupted },
-    Scenario { name: "a_restore_finds_moved_volumes_and_replaces_a_lost_node", body: operation::relocated },
-    Scenario { name: "a_restore_does_not_trust_what_a_dead_node_may_hold", body: operation::dead_node },
-    Scenario { name: "a_restore_spares_backups_and_disks_and_can_be_ended", body: safeguards::all },
+    Scenario::new("scheduled_backups_are_pruned_and_reported_by_every_member", scheduled).long().faults(),
+    Scenario::new("a_backup_shows_replicas_at_one_instant", instant::with_local_copies),
+    Scenario::new("a_backup_without_room_shows_one_instant_and_always_thaws", instant::without_room).long(),
+    Scenario::new("twenty_backups_and_a_move_under_load_are_consistent", under_load::backups_and_moves).long(),
+    Scenario::new("a_backup_never_leaves_a_volume_out_silently", left_out).long(),
+    Scenario::new("a_backup_replaces_newer_volume_data_only_when_confirmed", same_cluster).long(),
+    Scenario::new("a_backup_restores_volumes_on_nodes_with_other_names", other_nodes).long(),
+    Scenario::new("a_restore_survives_its_client_its_leader_and_a_power_cut", operation::interrupted).long(),
+    Scenario::new("a_restore_finds_moved_volumes_and_replaces_a_lost_node", operation::relocated).long(),
+    Scenario::new("a_restore_does_not_trust_what_a_dead_node_may_hold", operation::dead_node).long(),
+    Scenario::new("a_restore_spares_backups_and_disks_and_can_be_ended", safeguards::all).long(),
 ];
 
 pub(super) const PASSPHRASE: (&str, &str) = ("TRELLIS_BACKUP_PASSPHRASE", "correct horse battery");

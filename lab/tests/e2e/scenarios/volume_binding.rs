@@ -8,12 +8,10 @@ use crate::cluster::{Cluster, LIMIT};
 use crate::harness::{Outcome, Scenario};
 use crate::images::{self, Builder};
 
-pub const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "a_retained_volume_keeps_its_data_when_rebound_or_renamed", body: rebinding }];
-
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "a_size_limited_volume_fills_grows_and_survives_a_power_cut", body: size_limit },
-    Scenario { name: "pods_share_a_volume_by_its_access_mode_and_first_fs_group", body: sharing },
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("a_retained_volume_keeps_its_data_when_rebound_or_renamed", rebinding).no_faults(),
+    Scenario::new("a_size_limited_volume_fills_grows_and_survives_a_power_cut", size_limit).long(),
+    Scenario::new("pods_share_a_volume_by_its_access_mode_and_first_fs_group", sharing).long(),
 ];
 
 const NODE: &str = "n5";

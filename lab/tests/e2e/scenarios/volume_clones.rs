@@ -6,7 +6,7 @@ use super::volume_trash::{A, B, Tenant};
 use crate::cluster::Cluster;
 use crate::harness::{Outcome, Scenario};
 
-pub const SCENARIOS: &[Scenario] = &[Scenario { name: "volume_clones_start_with_their_sources_data", body: clones }];
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("volume_clones_start_with_their_sources_data", clones)];
 
 fn clones(cluster: &mut Cluster) -> Outcome {
     let shop = Tenant::create(cluster, "clones");

@@ -14,15 +14,13 @@ use crate::harness::{Outcome, Scenario};
 use crate::images::{self, Builder};
 use crate::postgres::{self, Load};
 
-pub const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "volume_transfer_exports_imports_and_moves", body: export_import_move }];
-
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "volume_transfer_freezes_and_always_thaws", body: freeze },
-    Scenario { name: "volume_transfer_drains_a_node_with_size_limited_volumes", body: drain },
-    Scenario { name: "volume_transfer_cancels_and_abandons", body: cancel_and_abandon },
-    Scenario { name: "volume_transfer_needs_its_own_rights", body: rights },
-    Scenario { name: "volume_transfer_keeps_postgres_rows_through_power_cuts", body: postgres_move },
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("volume_transfer_exports_imports_and_moves", export_import_move).no_faults(),
+    Scenario::new("volume_transfer_freezes_and_always_thaws", freeze).long(),
+    Scenario::new("volume_transfer_drains_a_node_with_size_limited_volumes", drain).long(),
+    Scenario::new("volume_transfer_cancels_and_abandons", cancel_and_abandon).long(),
+    Scenario::new("volume_transfer_needs_its_own_rights", rights).long(),
+    Scenario::new("volume_transfer_keeps_postgres_rows_through_power_cuts", postgres_move).long(),
 ];
 
 const VOLUMES: &str = "/var/lib/trellis/node-agent/persistent-volumes";

@@ -10,12 +10,11 @@ use crate::harness::{Outcome, Scenario};
 use crate::images::{self, Builder};
 use crate::postgres::{self, Load};
 
-pub const SCENARIOS: &[Scenario] = &[Scenario { name: "volume_trash_undoes_deletions_and_imports", body: undo }];
-
-pub const LONG: &[Scenario] = &[
-    Scenario { name: "volume_trash_belongs_to_its_namespace_and_passes_admission", body: ownership },
-    Scenario { name: "volume_trash_survives_a_power_cut_and_gives_way_oldest_first", body: power_cut_and_pressure },
-    Scenario { name: "volume_trash_keeps_the_postgres_rows_of_a_deleted_namespace", body: deleted_postgres },
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("volume_trash_undoes_deletions_and_imports", undo),
+    Scenario::new("volume_trash_belongs_to_its_namespace_and_passes_admission", ownership).long(),
+    Scenario::new("volume_trash_survives_a_power_cut_and_gives_way_oldest_first", power_cut_and_pressure).long(),
+    Scenario::new("volume_trash_keeps_the_postgres_rows_of_a_deleted_namespace", deleted_postgres).long(),
 ];
 
 /// The workers.

@@ -14,7 +14,7 @@ use crate::harness::{Outcome, Scenario};
 use crate::images::{self, Builder};
 use crate::scenarios::ecosystem::{TRAEFIK, install_traefik};
 
-pub const LONG: &[Scenario] = &[Scenario { name: "why_explains_the_table_of_mistakes", body: run }];
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("why_explains_the_table_of_mistakes", run).long()];
 
 /// Relative to the package. It is read at run time, so that editing a case needs no build.
 const TABLE: &str = "tests/e2e/scenarios/why/table.toml";
