@@ -7,6 +7,7 @@ use std::{
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    sync::LazyLock,
     thread,
     time::Duration,
 };
@@ -24,7 +25,6 @@ use trellis_lab::{
     status, wait,
 };
 
-pub const EXE: &str = env!("CARGO_BIN_EXE_trellis-lab");
 /// What takes seconds on a quiet machine is given this on a loaded one.
 pub const LIMIT: Duration = Duration::from_secs(60);
 /// A command of `trellis` that does not wait for something ends by then.
@@ -39,6 +39,15 @@ pub const REGISTRY_BASIC: &str = "172.30.0.11:5001";
 pub const REGISTRY_TOKEN: &str = "172.30.0.11:5002";
 pub const TOKEN_SERVER: &str = "172.30.0.11:5003";
 pub const REGISTRY_LYING: &str = "172.30.0.11:5004";
+
+/// The `trellis-lab` to test. `make release-check` copies it beside this program, which cargo does not.
+pub fn lab_exe() -> &'static Path {
+    static PATH: LazyLock<PathBuf> = LazyLock::new(|| {
+        let copy = std::env::current_exe().unwrap().with_file_name("trellis-lab");
+        if copy.exists() { copy } else { env!("CARGO_BIN_EXE_trellis-lab").into() }
+    });
+    &PATH
+}
 
 pub struct Cluster {
     pub lab: Namespaces,
@@ -82,11 +91,11 @@ impl Cluster {
 
     /// Three members and `workers` workers, running the programs in `bin_dir` or else the current build.
     pub fn up_with(workers: usize, bin_dir: Option<&Path>) -> Result<Self, String> {
-        Self::up_by(Path::new(EXE), workers, bin_dir)
+        Self::up_by(lab_exe(), workers, bin_dir)
     }
 
     /// The same, created by another build of `trellis-lab`.
-    pub fn up_by(lab_exe: &Path, workers: usize, bin_dir: Option<&Path>) -> Result<Self, String> {
+    pub fn up_by(exe: &Path, workers: usize, bin_dir: Option<&Path>) -> Result<Self, String> {
         if !nix::unistd::geteuid().is_root() {
             return Err("SKIPPED: a lab needs root".to_owned());
         }
@@ -99,10 +108,8 @@ impl Cluster {
         let text = format!("control_planes = 3\nworkers = {workers}\ninsecure_registries = {plain:?}\n{more}\n");
         fs::write(&topology, text).map_err(|e| e.to_string())?;
         let bin_dir = bin_dir.into_iter().flat_map(|dir| [Path::new("--bin-dir"), dir]);
-        let ran = run(
-            lab_command_of(lab_exe, &name, folder.path()).arg("up").arg("-f").arg(&topology).args(bin_dir),
-            LIMIT * 3,
-        );
+        let ran =
+            run(lab_command_of(exe, &name, folder.path()).arg("up").arg("-f").arg(&topology).args(bin_dir), LIMIT * 3);
         Self::opened(name, folder, &ran)
     }
 
@@ -117,7 +124,7 @@ impl Cluster {
     /// Opens the lab that `up` has made, or removes it if `up` failed.
     fn opened(name: String, folder: tempfile::TempDir, ran: &Ran) -> Result<Self, String> {
         eprint!("{}", ran.stderr);
-        let opened = Namespaces::open(&name, EXE.into()).map_err(|e| e.to_string());
+        let opened = Namespaces::open(&name, lab_exe().into()).map_err(|e| e.to_string());
         if ran.code != 0 {
             if let Ok(lab) = opened {
                 tell(&lab);
@@ -368,7 +375,7 @@ impl Pod {
 
 /// `trellis-lab --name NAME`, with contexts in the folder.
 pub fn lab_command(name: &str, folder: &Path) -> Command {
-    lab_command_of(Path::new(EXE), name, folder)
+    lab_command_of(lab_exe(), name, folder)
 }
 
 fn lab_command_of(lab_exe: &Path, name: &str, folder: &Path) -> Command {

@@ -7,6 +7,8 @@ use std::{
     time::Instant,
 };
 
+use trellis_proto::version::ROLLBACK_LEVEL;
+
 use crate::{
     cluster::Cluster,
     groups::Group,
@@ -67,24 +69,26 @@ pub fn main() -> ExitCode {
         workers::serve();
         return ExitCode::SUCCESS;
     }
-    let upgrade = args.iter().any(|a| a == "--upgrade");
-    let all =
-        if upgrade { scenarios::UPGRADE.iter().map(|(_, scenario)| scenario).collect() } else { scenarios::all() };
-    if args.iter().any(|a| a == "--list") {
-        for scenario in all {
+    let has = |flag: &str| args.iter().any(|a| a == flag);
+    let (upgrade, long, exact) = (has("--upgrade"), has("--long"), has("--exact"));
+    let oldest_level = if has("--previous") { ROLLBACK_LEVEL } else { 1 };
+    let upgrades = || scenarios::UPGRADE.iter().filter(|(release, _)| release.level >= oldest_level);
+    let all = if upgrade { upgrades().map(|(_, scenario)| scenario).collect() } else { scenarios::all() };
+    if has("--list") {
+        for scenario in all.iter().filter(|scenario| scenario.long || !long) {
             println!("{}: test", scenario.name);
         }
         return ExitCode::SUCCESS;
     }
     let words = words(&args);
-    let long = args.iter().any(|a| a == "--long");
     let is_chosen = |scenario: &&Scenario| match words.as_slice() {
         [] => scenario.long == long,
+        names if exact => names.contains(&scenario.name),
         words => words.iter().any(|word| scenario.name.contains(word)),
     };
     let chosen: Vec<&Scenario> = all.iter().copied().filter(is_chosen).collect();
     println!("\nrunning {} tests", chosen.len());
-    let unknown = unknown_words(&words, &Vec::from_iter(all.iter().map(|scenario| scenario.name)));
+    let unknown = unknown_words(&words, &Vec::from_iter(chosen.iter().map(|scenario| scenario.name)));
     if chosen.is_empty() || !unknown.is_empty() {
         eprintln!("no scenario's name contains {}; --list names them", unknown.join(" or "));
         summary(0, 1, all.len());
@@ -93,7 +97,7 @@ pub fn main() -> ExitCode {
     let begin = Instant::now();
     let progress = Progress { finished: AtomicUsize::new(0), total: chosen.len() };
     let passed = if upgrade {
-        let upgrades = scenarios::UPGRADE.iter().filter(|(_, scenario)| is_chosen(&scenario));
+        let upgrades = upgrades().filter(|(_, scenario)| is_chosen(&scenario));
         upgrades.map(|(release, scenario)| run_upgrade(*release, scenario, &progress)).sum()
     } else if let Some(jobs) = workers::jobs_for(chosen.len()) {
         workers::run(&chosen, jobs, &progress)

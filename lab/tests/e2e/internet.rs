@@ -17,7 +17,7 @@ use trellis_lab::{
 use trellis_proto::patience::stretched;
 
 use crate::{
-    cluster::{EXE, LIMIT, Ran, run},
+    cluster::{LIMIT, Ran, lab_exe, run},
     images::{self, Builder},
 };
 
@@ -94,7 +94,7 @@ impl Internet {
         command.args(["--target", &self.pid().to_string(), "--net", "--mount", "env", "-C"]).arg(repository());
         command.args(["sh", "-c", script]).stdin(Stdio::null()).env_clear();
         command.envs(std::env::vars().filter(|(name, _)| ["TRELLIS_LAB_DIR", "TRELLIS_PATIENCE"].contains(&&**name)));
-        command.env("PATH", format!("{}:{SYSTEM_PATH}", Path::new(EXE).parent().unwrap().display()));
+        command.env("PATH", format!("{}:{SYSTEM_PATH}", lab_exe().parent().unwrap().display()));
         command.env("HOME", self.dir.path()).env("DIR", self.dir.path()).env("TRELLIS_LAB", &self.lab);
         command.env("TRELLIS_LAB_CACHE_DIR", self.dir.path().join("cache"));
         command.env("SSL_CERT_FILE", self.dir.path().join("ca.crt"));
@@ -163,7 +163,7 @@ impl Internet {
 
 impl Drop for Internet {
     fn drop(&mut self) {
-        if let Ok(lab) = Namespaces::open(&self.lab, EXE.into()) {
+        if let Ok(lab) = Namespaces::open(&self.lab, lab_exe().into()) {
             if std::thread::panicking() {
                 eprintln!("{}", self.sh("trellis get pods -o wide; trellis events | tail -n 20").stdout);
                 eprintln!("relay:{}", spawn::tail_of(&lab.layout().root.join("relay.log")));

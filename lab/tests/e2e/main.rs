@@ -2,9 +2,9 @@
 //!
 //! Scenarios share labs, so this is a program of its own rather than
 //! libtest's: it prints the same lines. `cargo test -p trellis-lab --test e2e -- NAME…` runs the
-//! scenarios whose name contains one of the words. Needs root.
+//! scenarios whose name contains one of the words, or with `--exact` is one. Needs root.
 //! Without words it leaves out the long scenarios; `--long` runs only those.
-//! With `--upgrade` it runs the upgrade scenarios instead, each on a lab of its own.
+//! With `--upgrade` it runs the upgrade scenarios instead, each on a lab of its own; `--previous` leaves out older releases.
 //! With `--verdicts` it tests the chaos verdicts on a store with planted bugs, and with `--explore` the search for them.
 //! With `--operations` it runs random cluster operations under faults.
 #![allow(clippy::unwrap_used, missing_docs)]

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Command, ExitCode},
 };
 
@@ -11,7 +11,7 @@ use trellis_lab::layout::Layout;
 use trellis_proto::patience;
 
 use crate::{
-    cluster::{self, Cluster, EXE, LIMIT},
+    cluster::{self, Cluster, LIMIT, lab_exe},
     harness::{self, Outcome, Scenario},
     images::Builder,
 };
@@ -56,7 +56,7 @@ fn short_seed(_: &mut Cluster) -> Outcome {
 }
 
 fn run(seed: u64, options: &Options) -> bool {
-    let programs = Path::new(EXE).parent().unwrap();
+    let programs = lab_exe().parent().unwrap();
     let (program, results) = (programs.join(PROGRAM), programs.with_file_name("operations"));
     let output = results.join(format!("seed-{seed}"));
     if output.exists() {

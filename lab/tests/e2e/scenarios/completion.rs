@@ -19,7 +19,7 @@ fn command(cluster: &Cluster, program: &str) -> Command {
     let home = cluster.folder().join("completion");
     if fs::create_dir(&home).is_ok() {
         symlink(cluster.program("trellis"), home.join("trellis")).unwrap();
-        symlink(env!("CARGO_BIN_EXE_trellis-lab"), home.join("trellis-lab")).unwrap();
+        symlink(crate::cluster::lab_exe(), home.join("trellis-lab")).unwrap();
         // Without it, fish converts all manual pages in the background.
         fs::create_dir_all(home.join("fish/generated_completions")).unwrap();
         let manifest = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "from-file"}});

@@ -24,7 +24,7 @@ use super::{
     streams::{Running, lines_of},
 };
 use crate::{
-    cluster::{Cluster, EXE, LIMIT, Ran, lab_command, run, wait_for},
+    cluster::{Cluster, LIMIT, Ran, lab_command, lab_exe, run, wait_for},
     harness::Outcome,
 };
 
@@ -298,7 +298,7 @@ pub fn backup_and_restore(cluster: &mut Cluster) -> Outcome {
     refused(other.up(&damaged), "the backup is damaged");
     assert!(!Layout::of(&other.0).root.exists());
     other.up(&file).ok();
-    let lab = Namespaces::open(&other.0, EXE.into()).unwrap();
+    let lab = Namespaces::open(&other.0, lab_exe().into()).unwrap();
     let api = Api::open(&lab.layout().contexts()).unwrap();
     voters(&api);
     assert_eq!(uids(&api), objects);

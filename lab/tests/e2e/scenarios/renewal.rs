@@ -30,7 +30,7 @@ use trellis_proto::{
 };
 
 use crate::{
-    cluster::{Cluster, EXE, LIMIT, Ran, lab_command, run},
+    cluster::{Cluster, LIMIT, Ran, lab_command, lab_exe, run},
     harness::Outcome,
 };
 
@@ -64,7 +64,7 @@ impl Short {
         let text = format!("control_planes = 1\nworkers = 1\ncertificate_lifetime = {LIFETIME:?}\n");
         fs::write(&topology, text).unwrap();
         let ran = run(lab_command(name, folder).arg("up").arg("-f").arg(&topology), LIMIT * 2);
-        let lab = Namespaces::open(name, EXE.into()).unwrap();
+        let lab = Namespaces::open(name, lab_exe().into()).unwrap();
         let api = Api::open(&lab.layout().contexts());
         let api = api.unwrap_or_else(|e| panic!("{e}\n{}{}", ran.stdout, ran.stderr));
         let short = Self { name: name.to_owned(), folder: folder.to_owned(), api, lab };

@@ -5,7 +5,7 @@ use std::process::Command;
 use trellis_lab::{wait, workload::web};
 
 use crate::{
-    cluster::{Cluster, EXE, LIMIT, run},
+    cluster::{Cluster, LIMIT, lab_exe, run},
     harness::Outcome,
     pty::Pty,
 };
@@ -57,7 +57,7 @@ pub fn exec(cluster: &mut Cluster) -> Outcome {
 }
 
 pub fn lab_shell(cluster: &mut Cluster) -> Outcome {
-    let mut command = Command::new(EXE);
+    let mut command = Command::new(lab_exe());
     command.args(["--name", &cluster.name, "shell", "n4"]);
     let mut pty = Pty::spawn(&command, 30, 100);
     pty.expect("root@n4");

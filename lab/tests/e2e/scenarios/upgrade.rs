@@ -32,7 +32,7 @@ use trellis_proto::version::ROLLBACK_LEVEL;
 pub use self::releases::Release;
 use super::power_off;
 use crate::{
-    cluster::{Cluster, EXE, LIMIT, Pod, Ran, run},
+    cluster::{Cluster, LIMIT, Pod, Ran, lab_exe, run},
     harness::{Body, Outcome, Scenario},
 };
 
@@ -90,15 +90,14 @@ impl Release {
         let old = directories.into_iter().find(|programs| Self::of(programs) == Some(self));
         let old = old.ok_or_else(|| format!("SKIPPED: TRELLIS_OLD_BIN_DIR has no programs of {}", self.commit))?;
         let dir = tempfile::tempdir().map_err(|e| e.to_string())?;
-        let both =
-            [(Programs::within(&old), dir.path().to_owned()), (Programs::of(Path::new(EXE)), dir.path().join(NEW))];
+        let both = [(Programs::within(&old), dir.path().to_owned()), (Programs::of(lab_exe()), dir.path().join(NEW))];
         for (programs, to) in both {
             programs.and_then(|programs| programs.gather(&to)).map_err(|e| e.to_string())?;
             // The control plane does not run as root.
             fs::set_permissions(&to, Permissions::from_mode(0o755)).map_err(|e| e.to_string())?;
         }
         // The first release's `trellis-lab` has no offline mode.
-        let lab_exe = if self.level == 1 { EXE.into() } else { old.join("trellis-lab") };
+        let lab_exe = if self.level == 1 { lab_exe().into() } else { old.join("trellis-lab") };
         Ok(MixedPrograms { dir, lab_exe })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Command, ExitCode},
     sync::Mutex,
     thread,
@@ -20,7 +20,7 @@ use super::{
     verdict::Verdict,
 };
 use crate::{
-    cluster::{self, EXE, LIMIT},
+    cluster::{self, LIMIT, lab_exe},
     images::Builder,
 };
 
@@ -59,7 +59,7 @@ pub fn main() -> ExitCode {
         eprintln!("no case's name contains {}; see lab/tests/e2e/verdicts/cases.rs", unknown.join(" or "));
         return ExitCode::FAILURE;
     }
-    let programs = bin_dir.unwrap_or_else(|| Path::new(EXE).with_file_name("")).canonicalize().unwrap();
+    let programs = bin_dir.unwrap_or_else(|| lab_exe().with_file_name("")).canonicalize().unwrap();
     let output = programs.with_file_name("explore");
     fs::create_dir_all(&output).unwrap();
     let image = Builder::scratch(IMAGE).program_at(&programs.join(PROGRAM), &format!("/bin/{PROGRAM}")).write(&output);

@@ -8,7 +8,7 @@ mod verdict;
 
 use std::{
     fs,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Command, ExitCode},
     sync::Mutex,
     thread,
@@ -19,7 +19,7 @@ use clap::{Parser, value_parser};
 
 use self::{batch::Batch, cases::Case, verdict::Verdict};
 use crate::{
-    cluster::{self, EXE, LIMIT},
+    cluster::{self, LIMIT, lab_exe},
     images::Builder,
 };
 
@@ -76,7 +76,7 @@ fn batches(cases: &[Case], seeds: Option<u16>) -> Vec<Batch<'_>> {
 }
 
 fn run<'a>(batches: &[Batch<'a>], labs: u8) -> Vec<Row<'a>> {
-    let programs = Path::new(EXE).parent().unwrap();
+    let programs = lab_exe().parent().unwrap();
     let output = programs.with_file_name("verdicts");
     if output.exists() {
         fs::remove_dir_all(&output).unwrap();

@@ -6,7 +6,7 @@ use trellis_lab::backend::{Backend, ChaosBackend, Durability};
 
 use super::{WORKER, released_level};
 use crate::{
-    cluster::{Cluster, EXE, LIMIT, run},
+    cluster::{Cluster, LIMIT, lab_exe, run},
     harness::Outcome,
 };
 
@@ -16,7 +16,7 @@ const ALL: &str = "/etc/trellis/note /var/lib/trellis/note /var/lib/kubelet/note
 
 pub fn open_with_their_data(cluster: &mut Cluster) -> Outcome {
     let released = fs::read_link(format!("/proc/{}/exe", cluster.lab.init_of(WORKER).unwrap().pid)).unwrap();
-    let current = Path::new(EXE);
+    let current = lab_exe();
     let lab = |program: &Path, line: &str| {
         let mut command = Command::new(program);
         command.env("TRELLIS_CONFIG", cluster.folder().join("contexts.json")).env("TRELLIS_LAB_OFFLINE", "1");
