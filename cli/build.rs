@@ -1,14 +1,20 @@
 //! Lists the text that a support bundle may contain: the fixed parts of the daemons' string literals, and `::MODULE`s.
 
 use std::collections::BTreeSet;
+use std::error::Error;
 use std::path::Path;
-use std::{env, fs, io};
+use std::{env, fs};
+
+use proc_macro2::{TokenStream, TokenTree};
+use syn::Lit;
 
 const SOURCES: [&str; 7] =
     ["../control-plane", "../gossip", "../model", "../netd", "../node-agent", "../proto", "src/verbs/cluster"];
+/// The list of 0.7.0, whose daemons and logs outlast an upgrade of the CLI.
+const RELEASED: &str = include_str!("released-phrases.txt");
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let mut phrases = BTreeSet::new();
+fn main() -> Result<(), Box<dyn Error>> {
+    let mut phrases: BTreeSet<String> = RELEASED.lines().map(str::to_owned).collect();
     println!("cargo:rerun-if-changed=build.rs");
     for source in SOURCES {
         collect(Path::new(source), &mut phrases)?;
@@ -20,7 +26,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(fs::write(Path::new(&env::var("OUT_DIR")?).join("phrases.txt"), Vec::from_iter(phrases).join("\n"))?)
 }
 
-fn collect(path: &Path, phrases: &mut BTreeSet<String>) -> io::Result<()> {
+fn collect(path: &Path, phrases: &mut BTreeSet<String>) -> Result<(), Box<dyn Error>> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     if name.contains("tests") || name.starts_with('.') {
         return Ok(());
@@ -29,18 +35,33 @@ fn collect(path: &Path, phrases: &mut BTreeSet<String>) -> io::Result<()> {
     if path.is_dir() {
         return path.read_dir()?.try_for_each(|entry| collect(&entry?.path(), phrases));
     }
-    if !name.ends_with(".rs") {
-        return Ok(());
-    }
-    let joined: String = fs::read_to_string(path)?.split("\\\n").map(str::trim_start).collect();
-    let code = joined.lines().take_while(|line| *line != "mod tests {");
-    for line in code.filter(|line| line.contains('"') && !line.trim_start().starts_with("//")) {
-        // An escape ends a phrase, as a placeholder does.
-        let line = line.replace("\\\"", "{}").replace("\\n", "{}");
-        let literals = line.split('"').skip(1).step_by(2);
-        for fixed in literals.flat_map(|literal| literal.split(['{', '}']).step_by(2)) {
-            phrases.insert(fixed.trim_matches(|c: char| !c.is_alphanumeric()).to_owned());
-        }
+    if name.ends_with(".rs") {
+        let tokens = fs::read_to_string(path)?.parse().map_err(|error| format!("{}: {error}", path.display()))?;
+        collect_literals(tokens, phrases);
     }
     Ok(())
+}
+
+fn collect_literals(tokens: TokenStream, phrases: &mut BTreeSet<String>) {
+    let tokens = Vec::from_iter(tokens);
+    for (index, token) in tokens.iter().enumerate() {
+        match (&tokens[..index], token) {
+            // The tokenizer turns a doc comment into `#[doc = "…"]`.
+            ([TokenTree::Ident(name), TokenTree::Punct(_)], TokenTree::Literal(_)) if name == "doc" => {}
+            ([.., TokenTree::Ident(keyword), TokenTree::Ident(name)], _) if keyword == "mod" && name == "tests" => {}
+            (_, TokenTree::Group(group)) => collect_literals(group.stream(), phrases),
+            (_, TokenTree::Literal(literal)) => {
+                if let Lit::Str(text) = Lit::new(literal.clone()) {
+                    phrases.extend(fixed_parts(&text.value()));
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// A quote or a line break ends a phrase, as a placeholder does.
+fn fixed_parts(literal: &str) -> impl Iterator<Item = String> {
+    let parts = literal.split(['{', '}']).step_by(2).flat_map(|part| part.split(['"', '\n']));
+    parts.map(|part| part.trim_matches(|c: char| !c.is_alphanumeric()).to_owned())
 }
