@@ -171,11 +171,11 @@ test-vagrant: ## Run Vagrant through random commands and failures, with stand-in
 	@scripts/need test
 	@ruby packaging/tests/vagrant/sequences.rb named $(or $(SEEDS),1-100)
 
-test-vm: dist-static next ## Test the static release on emulated VMs; takes over an hour and can be resumed (see docs/develop/testing.md)
+test-vm: dist-static next ## Test the static release on emulated VMs; takes over an hour (SCENARIO="up powercut"; see docs/develop/testing.md)
 	@scripts/need vm
 	@test -e $(TARGET)/box/libvirt.box || $(MAKE) --no-print-directory box ARCH=
 	@scripts/deb $$(ls -td $(TARGET)/dist/trellis-*-x86_64-linux/ | head -1)
-	@$(ROOT) packaging/vm/test
+	@$(ROOT) packaging/vm/test $(SCENARIO)
 
 test-vm-smoke: ## Run Pods on three emulated VMs with cgroup v2 and WireGuard, with the programs of make vagrant
 	@scripts/need test-vm-smoke
@@ -191,7 +191,7 @@ test-vm-chaos: ## Run vagrant up and chaos kill-nodes on four emulated VMs, with
 	@scripts/need vm
 	@test -e $(TARGET)/box/libvirt.box || $(MAKE) --no-print-directory box ARCH=
 	@$(MAKE) --no-print-directory dist-static ARCH= PROFILE=release
-	@$(ROOT) packaging/vm/test --again box
+	@$(ROOT) packaging/vm/test box
 
 test-arm64: ## Build the static arm64 release and run Pods and a node kill on three emulated arm64 VMs
 	@scripts/need test-arm64

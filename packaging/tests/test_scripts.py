@@ -82,7 +82,8 @@ class VmRunner(unittest.TestCase):
         for name, text in [
             ("settings", (ROOT / "packaging/vm/settings").read_text() + "need_root() { :; }\n"),
             ("lab", '#!/bin/sh\necho "$*" >>"$0.calls"\n'),
-            ("scenarios/words", ""),
+            ("scenarios/words", 'in_lab() { "$here/lab" "$@"; }\nuntil_true() { :; }\n'),
+            ("scenarios/05-up", "true\n"),
             ("scenarios/10-works", "true\n"),
             ("scenarios/20-skips", "exit 77\n"),
         ]:
@@ -97,8 +98,22 @@ class VmRunner(unittest.TestCase):
         for words, code in [(["skips"], 1), (["works", "skips"], 0), (["works"], 0), (["--list"], 0)]:
             self.assertEqual(self.run_suite(*words).returncode, code, words)
 
+    def test_a_failure_ends_the_run_and_names_the_rest(self):
+        (self.root / "scenarios/15-fails").write_text("false\ntrue\n")
+        result = self.run_suite()
+        self.assertEqual(result.returncode, 1)
+        self.assertTrue(result.stderr.endswith("/test up fails skips\n"), result.stderr)
+
+    def test_only_up_replaces_existing_vms(self):
+        (self.root / "vms/dot/machines/n1/libvirt").mkdir(parents=True)
+        (self.root / "vms/dot/machines/n1/libvirt/id").touch()
+        self.run_suite("works", "skips")
+        self.run_suite("up", "works")
+        calls = ["true", "vagrant up --provider=libvirt", "true", "vagrant destroy --force"]
+        self.assertEqual((self.root / "lab.calls").read_text().splitlines(), calls)
+
     def test_refuses_an_unknown_name_before_it_touches_a_vm(self):
-        result = self.run_suite("--fresh", "works", "wroks")
+        result = self.run_suite("works", "wroks")
         self.assertEqual((result.returncode, (self.root / "lab.calls").exists()), (1, False))
         self.assertIn("there is no scenario wroks", result.stderr)
 
