@@ -190,8 +190,8 @@ test-vm-hosts: ## Install on two emulated Debian 13 VMs with Docker, NetworkMana
 test-vm-chaos: ## Run vagrant up and chaos kill-nodes on four emulated VMs, with the users' box and a static release
 	@scripts/need vm
 	@test -e $(TARGET)/box/libvirt.box || $(MAKE) --no-print-directory box ARCH=
-	@$(MAKE) --no-print-directory dist-static ARCH= PROFILE=release
-	@$(ROOT) packaging/vm/test box
+	@test -n "$$TRELLIS_DIST" || $(MAKE) --no-print-directory dist-static ARCH= PROFILE=release
+	@$(if $(ROOT),$(ROOT) --preserve-env=TRELLIS_DIST) packaging/vm/test box
 
 test-arm64: ## Build the static arm64 release and run Pods and a node kill on three emulated arm64 VMs
 	@scripts/need test-arm64
@@ -230,7 +230,10 @@ bench-tables: ## Rewrite the tables and the chart of docs/reference/benchmarks.m
 	@scripts/bench-tables $(ARGS)
 
 ##@ Release
-.PHONY: dist release dist-static deb image box next artifacts publish
+.PHONY: release-check dist release dist-static deb image box next artifacts publish
+
+release-check: ## Run what a release needs and has not passed yet (ONLY=names, PROGRAMS=dir, AGAIN=1; see docs/develop/releasing.md)
+	@scripts/release-check $(if $(PROGRAMS),--programs $(PROGRAMS)) $(if $(AGAIN),--again) $(ONLY)
 
 dist: ## Pack a release tarball into target/dist
 	@scripts/need build
