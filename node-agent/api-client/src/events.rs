@@ -278,12 +278,10 @@ impl Writer {
     async fn create_all(&mut self, mut unsent: Vec<Event>, batch_limit: usize) {
         let mut limit = batch_limit;
         while !unsent.is_empty() {
-            let batch = event_batches::take(&mut unsent, limit).into_iter();
-            let calls: Vec<_> = batch.map(|event| tokio::spawn(try_create(self.conn.clone(), event))).collect();
-            let (sent, mut failed) = (calls.len(), Vec::new());
-            for call in calls {
-                failed.extend(call.await.unwrap_or_default());
-            }
+            let batch = event_batches::take(&mut unsent, limit);
+            let sent = batch.len();
+            let calls = batch.into_iter().map(|event| try_create(&self.conn, event));
+            let failed: Vec<Event> = futures::future::join_all(calls).await.into_iter().flatten().collect();
             // Only an outage makes it send one at a time, and not an Event that was refused.
             limit = if failed.len() == sent { 1 } else { batch_limit };
             if let Some(dropped) = event_batches::requeue(&mut unsent, failed) {
@@ -340,8 +338,8 @@ impl Writer {
 }
 
 /// Returns the Event if it failed. It exists already if the reply to an earlier attempt was lost.
-async fn try_create(conn: Connection, event: Event) -> Option<Event> {
-    let error = create(&conn, &key_of(&event), &event).await.err()?;
+async fn try_create(conn: &Connection, event: Event) -> Option<Event> {
+    let error = create(conn, &key_of(&event), &event).await.err()?;
     tracing::debug!(%error, "cannot create an Event");
     (!matches!(error, ApiError::AlreadyExists(_))).then_some(event)
 }

@@ -105,11 +105,13 @@ impl FakeControlPlane {
         self.state.lock().unwrap().log.iter().filter(|(_, _, k, _)| *k == key).map(|(.., v)| v.clone()).collect()
     }
 
-    /// Reasons of the Events about a Pod.
+    /// Reasons of the Events about a Pod, ordered by name as in a list.
     pub fn reasons(&self, pod: &str) -> Vec<String> {
         let state = self.state.lock().unwrap();
         let events = state.objects.iter().filter(|(k, v)| k.kind == "Event" && v["involvedObject"]["name"] == pod);
-        events.map(|(_, v)| v["reason"].as_str().unwrap().to_owned()).collect()
+        let mut events: Vec<_> = events.collect();
+        events.sort_by_key(|(key, _)| &key.name);
+        events.iter().map(|(_, v)| v["reason"].as_str().unwrap().to_owned()).collect()
     }
 
     /// The Events about a Pod that have this reason.
