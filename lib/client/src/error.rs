@@ -72,7 +72,7 @@ impl Error {
         let says = |words| status.message().contains(words);
         let variant = match (status.code(), reason.as_str()) {
             (Code::PermissionDenied, _) if says("exceeded quota") => Self::QuotaExceeded,
-            (Code::FailedPrecondition, "ServiceUnavailable") if says("cannot be reached") => Self::NodeUnreachable,
+            (Code::FailedPrecondition, "ServiceUnavailable" | "") if says("cannot be reached") => Self::NodeUnreachable,
             (Code::Internal, _) if says("No space left on device") => Self::DiskFull,
             (Code::NotFound, _) | (_, "NotFound") => Self::NotFound,
             (Code::Aborted | Code::FailedPrecondition, "") | (_, "Conflict") => Self::Conflict,

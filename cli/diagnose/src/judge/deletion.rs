@@ -94,7 +94,7 @@ pub(super) fn of_pod(cx: Context<'_>, pod: &Pod) -> Finding {
     }
     let overdue = pod.metadata.deletion_timestamp.as_ref().map(|end| cx.now().duration_since(end.0).as_secs());
     if let Some(seconds) = overdue.filter(|seconds| *seconds > CLEANUP_SECONDS) {
-        let cause = format!("the Pod's grace period ended {seconds} s ago, and its node has not removed it");
+        let cause = format!("the Pod was deleted and its grace period ended {seconds} s ago, but it is still there");
         return Finding::new(
             Reason::Terminating,
             cause,
