@@ -56,6 +56,9 @@ fn a_status_change_costs_the_same_reads_with_100_and_1000_replicas() {
         let waiting = sim.agent_work();
         assert_eq!(waiting.len(), usize::try_from(replicas).unwrap() + 2 * nodes);
         let reads = ["web", "daemonset", "job"].map(|workload| {
+            // Counts that follow another write closely would be planned twice.
+            sim.pass(Duration::from_secs(1));
+            sim.settle();
             let before = sim.engine.cache().objects_read();
             sim.agent(waiting.iter().find(|pod| pod.name.starts_with(workload)).unwrap());
             sim.settle();

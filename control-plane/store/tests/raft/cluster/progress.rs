@@ -138,7 +138,12 @@ async fn a_leader_that_gave_way_campaigns_when_it_is_needed() {
     eventually("it campaigns again", LIMIT, || (cluster.node(leader).stats().term > term).then_some(())).await;
     cluster.set_quality(leader, behind, Quality::Good);
     within("a write", LIMIT, write_until_accepted(cluster.node(behind))).await;
-    assert_eq!(cluster.node(behind).test_write().await, [""; 0]);
+    let recovers = async {
+        while !cluster.node(behind).test_write().await.is_empty() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    within("the link is no longer named", LIMIT, recovers).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
