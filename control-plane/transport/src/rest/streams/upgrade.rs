@@ -1,7 +1,7 @@
 //! Upgrades a request to WebSocket or SPDY, and moves bytes between the connection and a session.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::response::IntoResponse as _;
 use bytes::Bytes;
@@ -29,8 +29,7 @@ const SPDY: &str = "SPDY/3.1";
 const SPDY_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
 /// Limit of a client's WebSocket message.
 const MAX_MESSAGE_BYTES: usize = 4 << 20;
-/// An idle connection is pinged. That keeps load balancers from closing it, and shows that a client has left while
-/// its input is not being read.
+/// An idle connection is pinged. That keeps load balancers from closing it, and shows that a client has left.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a client has to read the last output and close. Closing first could reset the connection and lose it.
 const LINGER: Duration = Duration::from_secs(60);
@@ -221,6 +220,7 @@ async fn drive<M: Clone, F: Future<Output = ()>>(
 ) {
     let ((received, incoming), (outgoing, mut to_send)) = (mpsc::channel(1), mpsc::channel(4));
     let (gone, ended) = (CancellationToken::new(), CancellationToken::new());
+    let backlog = received.downgrade();
     let read = async {
         while let Some(bytes) = source.next().await {
             // Discarded once the session has ended.
@@ -231,12 +231,17 @@ async fn drive<M: Clone, F: Future<Output = ()>>(
         std::future::pending::<()>().await;
     };
     let write = async move {
+        let is_backed_up = || backlog.upgrade().is_some_and(|input| input.capacity() == 0);
+        let mut last_sent = Instant::now();
         loop {
             let message = match timeout(PING_INTERVAL, to_send.recv()).await {
                 Ok(bytes) => encode(bytes?),
+                // A client that has closed its socket would answer with a reset, and drop the input that it still holds.
+                Err(_) if is_backed_up() && last_sent.elapsed() < DELIVERY_TIMEOUT => continue,
                 Err(_) => ping.clone(),
             };
             sink.send(message).await.ok()?;
+            last_sent = Instant::now();
         }
     };
     let write = gone.run_until_cancelled(write).map(|_: Option<Option<()>>| gone.cancel());
@@ -252,4 +257,30 @@ async fn drive<M: Clone, F: Future<Output = ()>>(
 pub(super) async fn after(event: &CancellationToken, delay: Duration) {
     event.cancelled().await;
     tokio::time::sleep(delay).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::channel::mpsc::{UnboundedReceiver, unbounded};
+    use futures::stream;
+
+    use super::*;
+
+    /// Returns what is sent to a client whose session reads none of its messages.
+    fn unread(messages: usize) -> UnboundedReceiver<Bytes> {
+        let (sink, sent) = unbounded();
+        let source = stream::repeat(Bytes::from("input")).take(messages).chain(stream::pending());
+        let session = |link: Link| std::future::pending::<()>().map(move |()| drop(link));
+        tokio::spawn(drive(source, sink, std::convert::identity, Bytes::from("ping"), session));
+        sent
+    }
+
+    #[tokio::test]
+    async fn a_client_whose_input_is_backed_up_gets_no_ping() {
+        let (mut backed_up, mut idle) = (unread(3), unread(0));
+        for _ in 0..2 {
+            assert_eq!(timeout(PING_INTERVAL * 6, idle.next()).await, Ok(Some(Bytes::from("ping"))));
+        }
+        assert_eq!(backed_up.next().now_or_never(), None);
+    }
 }
