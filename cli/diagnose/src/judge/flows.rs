@@ -65,6 +65,11 @@ fn denied(cx: Context<'_>, is_wanted: impl Fn(&Flow) -> bool) -> Vec<Finding> {
         let ends = [&flow.source, &flow.destination].into_iter().filter_map(End::pod);
         let namespaces: Vec<&str> = ends.map(|seen| seen.view.namespace.as_str()).collect();
         let (from, to, port) = (describe(&flow.source), describe(&flow.destination), flow.port_text());
+        if [&flow.source, &flow.destination].iter().any(|end| matches!(end.peer, Peer::UnknownPod)) {
+            cx.skipped(format!(
+                "why connections from {from} to {to} were denied: you may not read that Pod, or it is gone"
+            ));
+        }
         for denial in denials(flow, &policy::load(cx, &namespaces)) {
             let cause = format!(
                 "NetworkPolicy {} blocks connections from {from} to {to} on port {port}",

@@ -9,7 +9,7 @@ use trellis_diagnose::net::flows::{Scope, Verdict, suggest};
 use trellis_model::k8s_openapi::api::core::v1::{Pod, Service};
 
 use super::observed::{self, Selection, Visible, human};
-use super::policies::Policies;
+use super::policies::{Policies, refuse_if_labels_matter};
 use crate::error::CliError;
 use crate::output::{self, escaped};
 use crate::session::{Query, Session, identity};
@@ -32,14 +32,19 @@ pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
     let (visible, none) = (Visible::read(session, &observed).await?, Policies::default());
     // Without the right to read it, the policies allow the built-in server.
     let dns = session.get_typed::<Service>("kube-system", "kube-dns").await.ok();
+    // Without the labels of the Namespaces that a policy selects, an allowed flow can look forbidden.
+    let can_judge = visible.is_complete || refuse_if_labels_matter(&visible.policies, "").is_ok();
     let scope = Scope {
         namespace: Some(request.namespace.as_str()).filter(|namespace| !namespace.is_empty()),
-        // Without every Namespace's labels, an allowed flow can look forbidden.
-        policies: if visible.is_complete { &visible.policies } else { &none },
+        policies: if can_judge { &visible.policies } else { &none },
         pod_cidr: args.pod_cidr,
         dns: dns.as_ref(),
     };
     let mut warnings = observed.gaps(&[Verdict::Allowed]);
+    if !can_judge {
+        let why = "they select Namespaces by labels that you may not read";
+        warnings.push(format!("these rules may allow what the current policies forbid, because {why}"));
+    }
     if !visible.is_complete && observed.flows.iter().any(|flow| flow.verdict == Verdict::Unconfirmed) {
         observed.flows.retain(|flow| flow.verdict != Verdict::Unconfirmed);
         warnings.push("no rules for unconfirmed flows: they may have been denied".to_owned());

@@ -143,6 +143,18 @@ fn explained(cluster: &mut Cluster) -> Outcome {
     cluster.lab_command(&["daemon", "start", "n2", "node-agent"]).ok();
     assert!(partial["warnings"].to_string().contains("no flows from node n2"), "{partial}");
     assert!(flows(&partial, "unconfirmed").any(|flow| flow["destination"]["name"] == "server"), "{partial}");
+
+    admit_only(cluster, "servers", &json!([{}]));
+    start(cluster, "servers", "neighbour", "n3", web::IMAGE);
+    until("the neighbour to connect", || {
+        let ran = cluster.trellis(&["exec", "-n", "servers", "neighbour", "--", "sh", "-c", &connect]);
+        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+    });
+    admit_only(cluster, "servers", &json!([]));
+    until("a user of one Namespace to get no rule for what is now forbidden", || {
+        let ran = as_user("suggest");
+        if ran.stderr.contains("the current policies forbid it") { Ok(()) } else { Err(format!("{ran:?}")) }
+    });
     for namespace in ["callers", "servers"] {
         cluster.api.delete("Namespace", "", namespace, None).unwrap();
     }
