@@ -183,7 +183,7 @@ pub async fn converse(
         tokio::spawn(pump_size(tx.clone()));
     }
     let mut code = None;
-    while let Some(reply) = replies.message().await? {
+    while let Some(reply) = replies.message().await.map_err(interrupted)? {
         match reply.output {
             Some(Output::Stdout(data)) => output(&data)?,
             Some(Output::Stderr(data)) => {
@@ -201,6 +201,14 @@ pub async fn converse(
     drop(raw);
     drop(tx);
     code.ok_or_else(|| CliError::Local("the connection closed before the process exited".into()))
+}
+
+/// A status with a source comes from the connection, and not from the server.
+fn interrupted(status: tonic::Status) -> CliError {
+    if std::error::Error::source(&status).is_none() {
+        return status.into();
+    }
+    CliError::Local(format!("the connection was lost, and the process may still be running ({})", status.message()))
 }
 
 /// Reads on a thread of its own: a read of stdin cannot be cancelled, and the process must end
