@@ -156,7 +156,9 @@ pub(crate) fn create(r: &mut Rollout<'_>, replicas: i32) {
     set_sizes(&mut set, r.wanted(), r.wanted() + max_surge(&r.spec));
     set_deployment_number(r, number);
     status::created(r, &name);
-    r.event("ScalingReplicaSet", format!("Scaled up replica set {name} from 0 to {replicas}"));
+    if replicas > 0 {
+        r.event("ScalingReplicaSet", format!("Scaled up replica set {name} from 0 to {replicas}"));
+    }
     r.create = Some(set);
 }
 

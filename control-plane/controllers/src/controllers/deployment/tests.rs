@@ -156,3 +156,15 @@ fn a_controller_revision_that_admission_changes_is_created_once() {
         assert_eq!(revisions[0].to_value()["data"]["spec"]["template"]["spec"]["hostname"], "changed");
     }
 }
+
+#[test]
+fn only_a_new_replica_set_with_replicas_is_reported_as_scaled() {
+    for replicas in [0, 2] {
+        let mut sim = Sim::with_nodes(1);
+        sim.create(crate::simulation::deployment("web", replicas, "1m"));
+        sim.settle();
+        let events = sim.all(Resource::Event);
+        let is_reported = events.iter().any(|event| event.to_value()["reason"] == "ScalingReplicaSet");
+        assert_eq!(is_reported, replicas > 0);
+    }
+}
