@@ -7,8 +7,6 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use openraft::async_runtime::watch::WatchReceiver;
-
 use super::consensus::{Consensus, Inner};
 use super::membership;
 use super::types::{Member, MemberError};
@@ -61,11 +59,11 @@ impl AddressBook {
 }
 
 pub(super) async fn follow_membership(inner: Arc<Inner>) {
-    let mut metrics = inner.raft.server_metrics();
+    let mut changes = inner.membership.clone();
     loop {
-        let membership = metrics.borrow_watched().membership_config.clone();
+        let membership = changes.borrow_and_update().clone();
         inner.peers.addresses.set_membership(membership.nodes().map(|(id, member)| (*id, member.clone())).collect());
-        if metrics.changed().await.is_err() {
+        if changes.changed().await.is_err() {
             return;
         }
     }

@@ -13,7 +13,7 @@ use tonic::Status;
 use trellis_proto::peer::leader_client::LeaderClient;
 use trellis_proto::peer::{AddMember, ChangeMembersRequest, RenewLeaseRequest, change_members_request::Change};
 
-use super::config::{Tuning, TypeConfig};
+use super::config::{StoredMembership, Tuning, TypeConfig};
 use super::election::Election;
 use super::lockout::Lockout;
 use super::log::{LogStore, SyncTimes};
@@ -52,6 +52,7 @@ pub(super) struct Inner {
     pub(super) hooks: Arc<dyn LeaderHooks>,
     pub(super) tuning: Tuning,
     pub(super) leadership: watch::Receiver<Leadership>,
+    pub(super) membership: watch::Receiver<Arc<StoredMembership>>,
     pub(super) applied: watch::Receiver<Applied>,
     /// Membership changes run one at a time.
     pub(super) changing: Mutex<()>,

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use trellis_proto::status::WITHOUT_QUORUM;
 
-use super::config::Payload;
+use super::config::{Payload, StoredMembership};
 use super::consensus::{Inner, RaftHandle};
 use super::machine::Applied;
 use super::space::PeerProblem;
@@ -193,15 +193,21 @@ pub(super) async fn hear_news(inner: Arc<Inner>) {
     }
 }
 
-/// Keeps [`Leadership`] up to date until raft stops.
+/// Keeps [`Leadership`] and the membership up to date until raft stops. Others watch those instead of openraft's
+/// server metrics, which change with every message from the leader.
 pub(super) async fn follow(
     raft: RaftHandle,
     id: u64,
     mut applied: watch::Receiver<Applied>,
     tell: watch::Sender<Leadership>,
+    tell_membership: watch::Sender<Arc<StoredMembership>>,
 ) {
     let mut metrics = raft.server_metrics();
     loop {
+        let membership = metrics.borrow_watched().membership_config.clone();
+        if *tell_membership.borrow() != membership {
+            tell_membership.send_replace(membership);
+        }
         let now = observe(&raft, id, *applied.borrow_and_update());
         let becoming = now.leader_id == Some(id) && !now.is_leader;
         tell.send_if_modified(|known| {

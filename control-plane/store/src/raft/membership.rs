@@ -99,7 +99,7 @@ async fn finish(inner: &Inner) -> Result<(), MemberError> {
 /// A leader of release 0.7.0 changes the voters in two steps, and may have died after the first: then the present
 /// leader takes the second.
 pub(super) async fn see_through(inner: Arc<Inner>) {
-    let mut metrics = inner.raft.server_metrics();
+    let mut membership = inner.membership.clone();
     loop {
         if is_changing(&inner) && is_halfway(&inner) && inner.leadership.borrow().is_leader {
             let _one_at_a_time = inner.changing.lock().await;
@@ -110,7 +110,7 @@ pub(super) async fn see_through(inner: Arc<Inner>) {
         if is_changing(&inner) {
             // Nothing may tell of the moment from which it can go on.
             tokio::time::sleep(FINISH).await;
-        } else if metrics.changed().await.is_err() {
+        } else if membership.changed().await.is_err() {
             return;
         }
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use futures::future::BoxFuture;
+use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
@@ -138,7 +139,9 @@ async fn start_on_raft_thread(
     let refused = |e: &dyn std::fmt::Display| StartError::Raft(e.to_string());
     let raft = RaftHandle::new(options.id, config, network, log.clone(), machine).await.map_err(|e| refused(&e))?;
     let (tell_leadership, leadership) = watch::channel(Leadership::default());
-    let following = leader::follow(raft.clone(), options.id, applied.clone(), tell_leadership);
+    let (tell_membership, membership) =
+        watch::channel(raft.server_metrics().borrow_watched().membership_config.clone());
+    let following = leader::follow(raft.clone(), options.id, applied.clone(), tell_leadership, tell_membership);
     let inner = Arc::new(Inner {
         id: options.id,
         store: store.clone(),
@@ -147,6 +150,7 @@ async fn start_on_raft_thread(
         hooks: options.hooks,
         tuning: options.tuning.clone(),
         leadership,
+        membership,
         applied,
         changing: Mutex::new(()),
         advertised: Default::default(),

@@ -11,7 +11,6 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::future::join_all;
-use openraft::async_runtime::watch::WatchReceiver;
 use tonic::Code;
 use trellis_proto::patience::stretched;
 use trellis_proto::peer::raft_client::RaftClient;
@@ -146,7 +145,7 @@ impl Consensus {
     /// Tracks the members' feature levels and, while this member leads, raises the cluster's. Runs until Raft stops.
     pub async fn negotiate_feature_level(&self) {
         let mut leadership = self.leadership();
-        let mut membership = self.inner.raft.server_metrics();
+        let mut membership = self.inner.membership.clone();
         loop {
             leadership.mark_unchanged();
             let settled = self.negotiate_once().await;

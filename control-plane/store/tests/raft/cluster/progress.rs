@@ -234,3 +234,20 @@ async fn a_follower_that_gets_no_entries_is_named_and_not_relied_on() {
     within("a write", LIMIT, write_until_accepted(leader)).await;
     assert_eq!(leader.stats().term, term);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn writes_do_not_make_followers_ask_for_versions() {
+    const WRITES: u64 = 200;
+    let cluster = Cluster::new(3, calm()).await;
+    let writes = async {
+        for number in 0..WRITES {
+            cluster.node(1).propose(put("a", &number.to_string())).await.unwrap();
+        }
+    };
+    tokio::select! {
+        () = within("the writes", LIMIT, writes) => {}
+        () = cluster.node(2).negotiate_feature_level() => panic!("Raft has stopped"),
+    }
+    let asked = cluster.asked(3, "Version");
+    assert!((1..WRITES / 10).contains(&asked), "{asked} calls");
+}
