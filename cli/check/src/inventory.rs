@@ -41,8 +41,6 @@ pub struct Cluster {
     pub kinds: Vec<(String, String)>,
     /// Its settings; `None` if the user may not list them.
     pub settings: Option<Settings>,
-    /// The kinds that the user may not list. `objects` may still have some of them.
-    pub unread: Vec<Resource>,
 }
 
 /// Where the manifests are to run.
@@ -97,7 +95,7 @@ pub(crate) struct Inventory<'a> {
 }
 
 impl<'a> Inventory<'a> {
-    pub fn new(target: &'a Target, existing: &'a [Object], input: &'a [Object]) -> Self {
+    pub fn new(target: &'a Target, unread: &'a [Resource], existing: &'a [Object], input: &'a [Object]) -> Self {
         let mut this = Self {
             objects: BTreeMap::new(),
             custom_kinds: BTreeSet::new(),
@@ -108,7 +106,7 @@ impl<'a> Inventory<'a> {
             lacks_settings: false,
             providers: Providers::default(),
             volumes: OnceLock::new(),
-            unread: if let Target::Cluster(cluster) = target { &cluster.unread } else { &[] },
+            unread,
         };
         let moved = input.iter().filter(|object| !object.is_cluster_state());
         for object in existing.iter().chain(moved).filter(|object| object.typed.is_some()) {
@@ -129,7 +127,7 @@ impl<'a> Inventory<'a> {
                 let mut nodes: Vec<Node> = nodes.filter_map(|value| Node::from_manifest(value).ok()).collect();
                 let ranges = nodes.iter().filter_map(|node| node.spec.as_ref()?.pod_cidr.as_ref());
                 this.pod_ranges.extend(ranges.filter_map(|range| range.parse::<Ipv4Network>().ok()));
-                if cluster.unread.contains(&Resource::Node) {
+                if unread.contains(&Resource::Node) {
                     // What is true of every node. Whatever needs more gets a finding, which is then withheld.
                     let labels = json!({"kubernetes.io/os": "linux", "kubernetes.io/hostname": ""});
                     nodes.extend(Node::from_manifest(&json!({"metadata": {"labels": labels}})));

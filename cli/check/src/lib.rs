@@ -41,11 +41,16 @@ use values::Scan;
 
 /// Judges everything that was read. `namespace` is for objects that name none.
 pub fn check(inputs: Inputs, target: &Target, namespace: &str) -> Report {
+    check_without(&[], inputs, target, namespace)
+}
+
+/// Like [`check`], for a user who may not list the kinds `unread`. The target may still have some objects of them.
+pub fn check_without(unread: &[trellis_model::Resource], inputs: Inputs, target: &Target, namespace: &str) -> Report {
     let Inputs { documents, charts, mut skipped, errors, .. } = inputs;
     let documents = documents.all.into_iter().filter(|document| !document.is_repeated);
     let objects: Vec<Object> = documents.map(|document| Object::new(document, namespace)).collect();
     let existing = target.objects();
-    let mut inventory = Inventory::new(target, &existing, &objects);
+    let mut inventory = Inventory::new(target, unread, &existing, &objects);
     for chart in objects.iter().flat_map(|object| &object.charts).chain(charts.iter().map(|(_, chart)| chart)) {
         inventory.providers.add(chart);
     }

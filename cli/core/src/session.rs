@@ -1,6 +1,7 @@
 //! A connection to the cluster of a context, and the calls that verbs make.
 
 mod watch;
+mod writes;
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
@@ -9,7 +10,6 @@ use serde_json::Value;
 use tokio::sync::OnceCell;
 use tonic::{Code, Status};
 use trellis_client::{Api, List, Typed};
-pub use trellis_client::{Deletion, Write, Written};
 use trellis_proto::api::{self, EventType, GetRequest, TableRow, evictions_client::EvictionsClient};
 use trellis_proto::client::{Connection, ContextEndpoints, Contexts, Expiring};
 
@@ -18,6 +18,7 @@ use crate::global::Global;
 use crate::kinds::{Kind, Kinds, builtin};
 use crate::lab::Lab;
 pub use crate::object::{Row, identity};
+pub use writes::{Deletion, Write, Written};
 
 /// Which objects of a kind.
 #[derive(Clone, Debug, Default)]
@@ -304,7 +305,9 @@ impl Session {
     /// Writes a whole object. Its warnings are not printed.
     pub async fn write(&self, how: Write, kind: Kind, object: &Value, dry_run: bool) -> Result<Written, CliError> {
         let (namespace, name) = identity(object);
-        self.run(self.api(kind, namespace)?.dry_run(dry_run).write_json(how, name, object.to_string().into())).await
+        let api = self.api(kind, namespace)?.dry_run(dry_run);
+        let written = self.run(api.write_json(how.into(), name, object.to_string().into())).await?;
+        Ok(Written { object: written.object, outcome: written.outcome, warnings: written.warnings })
     }
 
     /// Merges a JSON merge patch into an object; prints warnings.
@@ -342,13 +345,14 @@ impl Session {
         name: &str,
         how: &Deletion,
     ) -> Result<(bool, String), CliError> {
-        let (removed, object) = self.run(self.api(kind, namespace)?.delete(name, how)).await?;
+        let (removed, object) = self.run(self.api(kind, namespace)?.delete(name, &how.into())).await?;
         Ok((removed, object["metadata"]["uid"].as_str().unwrap_or_default().to_owned()))
     }
 
     /// Deletes a Pod if its PodDisruptionBudget allows it. A server of release 0.1 has no budgets, and just deletes it.
     pub async fn evict(&self, namespace: &str, name: &str, how: &Deletion) -> Result<(), CliError> {
-        let (conn, request) = (self.conn()?, how.request(key(Kind::POD, Some(namespace), name)));
+        let request = trellis_client::Deletion::from(how).request(key(Kind::POD, Some(namespace), name));
+        let conn = self.conn()?;
         match self.run(conn.call(|chan| async { EvictionsClient::new(chan).evict(request.clone()).await })).await {
             Err(error) if is_unimplemented(&error) => self.delete(Kind::POD, namespace, name, how).await.map(drop),
             evicted => evicted.map(drop),

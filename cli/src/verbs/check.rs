@@ -85,9 +85,9 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     } else {
         let session = Session::open(global);
         let inputs = read(&args, &session.namespace)?;
-        let cluster =
+        let (cluster, unread) =
             gather(&session).await.inspect_err(|_| eprintln!("To check without a cluster, pass --offline."))?;
-        trellis_check::check(inputs, &Target::Cluster(cluster), &session.namespace)
+        trellis_check::check_without(&unread, inputs, &Target::Cluster(cluster), &session.namespace)
     };
     match args.output {
         Some(_) => output::print(&output::json_text(&serde_json::to_value(&report).map_err(CliError::local)?))?,
@@ -125,7 +125,8 @@ fn read(args: &Args, namespace: &str) -> Result<Inputs, CliError> {
     Inputs::read(&Sources { paths, stdin, kustomization, fetch_charts: args.fetch_charts, namespace })
 }
 
-async fn gather(session: &Session) -> Result<Cluster, CliError> {
+/// Also returns the kinds that the user may not list.
+async fn gather(session: &Session) -> Result<(Cluster, Vec<trellis_model::Resource>), CliError> {
     let connection = session.conn()?;
     let served = session.kinds().await?;
     let (mut objects, mut unread) = (Vec::new(), Vec::new());
@@ -149,10 +150,6 @@ async fn gather(session: &Session) -> Result<Cluster, CliError> {
         Err(status) if status.code() == tonic::Code::PermissionDenied => None,
         reply => Some(reply?.into_inner().settings.into_iter().map(|one| (one.name, one.value)).collect()),
     };
-    Ok(Cluster {
-        objects,
-        unread,
-        kinds: served.iter().map(|kind| (kind.group().to_owned(), kind.name().to_owned())).collect(),
-        settings,
-    })
+    let kinds = served.iter().map(|kind| (kind.group().to_owned(), kind.name().to_owned())).collect();
+    Ok((Cluster { objects, kinds, settings }, unread))
 }

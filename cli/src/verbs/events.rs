@@ -61,7 +61,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
         return Ok(());
     }
     session
-        .watch(kind, &query, revision, true, |Change { event, object, cells }| {
+        .watch_rows(kind, &query, revision, |Change { event, object, cells }| {
             if matches!(event, EventType::Added | EventType::Modified) && wanted(&object, &args) {
                 output::print(&printer.more(&[Row { object, cells }], false))?;
             }

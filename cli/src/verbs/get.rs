@@ -299,7 +299,7 @@ async fn watch(session: &Session, args: &Args, targets: &[Target]) -> Result<(),
         show(&items, true)?;
     }
     let each = |Change { object, cells, .. }| show(&[Row { object, cells }], false).map(|()| true);
-    session.watch(t.kind, &query, revision, true, each).await
+    session.watch_rows(t.kind, &query, revision, each).await
 }
 
 #[cfg(test)]

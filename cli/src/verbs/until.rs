@@ -31,7 +31,7 @@ pub async fn follow(
         if look(Seen::All(&items))? {
             return Ok(true);
         }
-        let watched = session.watch(kind, query, revision, false, |change| Ok(!look(Seen::Change(&change))?));
+        let watched = session.watch(kind, query, revision, |change| Ok(!look(Seen::Change(&change))?));
         let ended = match deadline {
             Some(deadline) => tokio::time::timeout_at(deadline, watched).await,
             None => Ok(watched.await),

@@ -23,7 +23,6 @@ fn needs_are_compared_with_what_the_cluster_has() {
         ],
         kinds: vec![("cert-manager.io".to_owned(), "Certificate".to_owned())],
         settings: Some([("load-balancer-pool".to_owned(), "192.0.2.8/30".to_owned())].into_iter().collect()),
-        ..Cluster::default()
     });
     let limits = |amounts: &str| format!("resources: {{limits: {{{amounts}}}}}");
     for (manifest, rules) in [
@@ -57,18 +56,21 @@ fn needs_are_compared_with_what_the_cluster_has() {
 fn no_verdict_depends_on_what_the_user_may_not_list() {
     let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
     let own = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "default", "labels": labels}});
-    let target =
-        Target::Cluster(Cluster { objects: vec![own], unread: crate::CLUSTER_KINDS.to_vec(), ..Cluster::default() });
+    let target = Target::Cluster(Cluster { objects: vec![own], ..Cluster::default() });
     let absent_claim = with_volume("persistentVolumeClaim: {claimName: absent}");
     for (manifest, rules) in [
         (deployment("", ""), ""),
         (deployment("nodeSelector: {kubernetes.io/os: linux}", ""), ""),
         (deployment("nodeName: attic", "securityContext: {privileged: true}"), "pod-security"),
     ] {
-        assert_eq!(first_rules(&checked_on(&target, &[&manifest])), rules, "{manifest}");
+        assert_eq!(
+            first_rules(&super::checked_without(&crate::CLUSTER_KINDS, &target, &[&manifest])),
+            rules,
+            "{manifest}"
+        );
     }
     let sysctl = deployment("securityContext: {sysctls: [{name: net.core.somaxconn, value: '9'}]}", "");
-    let report = checked_on(&target, &[&sysctl]);
+    let report = super::checked_without(&crate::CLUSTER_KINDS, &target, &[&sysctl]);
     assert_eq!((&*first_rules(&report), report.has_gaps()), ("pod-security", true));
     for (manifest, kind) in [
         (deployment("nodeName: attic", ""), "nodes"),
@@ -95,7 +97,7 @@ fn no_verdict_depends_on_what_the_user_may_not_list() {
             "ingressclasses",
         ),
     ] {
-        let report = checked_on(&target, &[&manifest]);
+        let report = super::checked_without(&crate::CLUSTER_KINDS, &target, &[&manifest]);
         assert_eq!((report.verdict(), report.has_gaps()), (None, true), "{manifest}: {report:?}");
         assert!(report.skipped[0].detail.ends_with(&format!("depends on {kind}")), "{manifest}: {report:?}");
     }

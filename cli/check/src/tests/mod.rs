@@ -76,9 +76,13 @@ fn new_cluster() -> Target {
 }
 
 fn checked_on(target: &Target, documents: &[&str]) -> Report {
+    checked_without(&[], target, documents)
+}
+
+fn checked_without(unread: &[trellis_model::Resource], target: &Target, documents: &[&str]) -> Report {
     let stdin = Some(Input { origin: "f".to_owned(), text: documents.join("\n---\n") });
     let inputs = Inputs::read_with(&Sources { stdin, ..Sources::default() }, &mut FakeTools::default()).unwrap();
-    check(inputs, target, "default")
+    crate::check_without(unread, inputs, target, "default")
 }
 
 fn checked(documents: &[&str]) -> Report {

@@ -30,8 +30,29 @@ async fn open_watch(
 }
 
 impl Session {
-    /// Shows `each` the changes after `revision` until it answers false. They have cells if `table` is set.
+    /// Shows `each` the changes after `revision` until it answers false.
     pub async fn watch(
+        &self,
+        kind: Kind,
+        query: &Query,
+        revision: u64,
+        each: impl FnMut(Change) -> Result<bool, CliError>,
+    ) -> Result<(), CliError> {
+        self.follow(kind, query, revision, false, each).await
+    }
+
+    /// Like [`Session::watch`], with table cells.
+    pub async fn watch_rows(
+        &self,
+        kind: Kind,
+        query: &Query,
+        revision: u64,
+        each: impl FnMut(Change) -> Result<bool, CliError>,
+    ) -> Result<(), CliError> {
+        self.follow(kind, query, revision, true, each).await
+    }
+
+    async fn follow(
         &self,
         kind: Kind,
         query: &Query,
