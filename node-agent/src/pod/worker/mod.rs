@@ -197,6 +197,7 @@ impl Worker {
         self.pod = Arc::new(Pod::clone(&self.pod));
         self.keeper = Keeper::new(self.dir.clone(), self.pod.clone());
         self.object.send_replace(self.pod.clone());
+        (self.images, self.probes) = Default::default();
         // This ends the status writer, which has its own copies.
         self.wishes = watch::Sender::default();
         self.publish();
