@@ -62,7 +62,9 @@ impl Planner<'_> {
         let subject = self.subject(pod);
         let fails_over =
             !self.input.suspended && self.loss_taint().is_some_and(|taint| toleration(pod, taint).is_some());
-        if fails_over && !subject.has_host_data() && subject.is_rescheduled() && vacancies.reserve(pod) {
+        let may_move = fails_over && !subject.has_host_data() && subject.is_rescheduled();
+        // A replacement's original may start again while this node is off.
+        if subject.original().is_some() || (may_move && vacancies.reserve(pod)) {
             self.tell(pod, Order::Hold, plan);
         } else if pod.object.start_allowed.is_some() {
             let mut kept = pod.object.decode();

@@ -150,7 +150,9 @@ impl<'a> Planner<'a> {
             workload => workload,
         };
         let is_back_soon = cause == Cause::NotReady && subject.is_exclusive() && self.has_just_returned(plan);
-        let waits_for_node = subject.has_host_data() || self.starts_after_boot(subject) || is_back_soon;
+        // A further replacement would take the place that the original is about to get back.
+        let gives_way = subject.is_exclusive() && subject.original().is_some_and(|first| self.has_ready_node(&first));
+        let waits_for_node = subject.has_host_data() || self.starts_after_boot(subject) || is_back_soon || gives_way;
         let elapsed = match self.elapsed(pod, cause, taint, plan) {
             _ if workload == Workload::Stopped && pod.deleting() => Elapsed::Toleration,
             elapsed if !waits_for_node || pod.deleting() || pod.object.replaced => elapsed,

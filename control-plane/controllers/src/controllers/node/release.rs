@@ -179,7 +179,7 @@ impl Planner<'_> {
         Some(&self.cache.get::<Node>("", node_of(pod)?)?.object)
     }
 
-    fn has_ready_node(&self, pod: &Item<PodSummary>) -> bool {
+    pub(super) fn has_ready_node(&self, pod: &Item<PodSummary>) -> bool {
         self.host(pod).and_then(ready_status) == Some("True")
     }
 

@@ -76,6 +76,12 @@ impl<'a> Subject<'a> {
         }
     }
 
+    /// The Pod that this one replaces, while that may still return.
+    pub(super) fn original(self) -> Option<Arc<Item<PodSummary>>> {
+        let name = trellis_model::node_loss::replaces(&self.pod.object.metadata)?;
+        self.owned().into_iter().find(|other| other.name() == name && other.object.replaced && !other.deleting())
+    }
+
     /// The Pods of the same owner, this one included.
     pub(super) fn owned(self) -> Vec<Arc<Item<PodSummary>>> {
         let Some(owner) = self.pod.controller() else { return Vec::new() };

@@ -45,7 +45,8 @@ impl Pod {
             self.tolerated_for =
                 if self.unheard_for > GRACE_PERIOD { self.tolerated_for + STEP } else { Duration::ZERO };
         }
-        if is_off {
+        // Only an agent that is heard can report that a Pod has become Ready.
+        if is_off || (!is_heard && self.serves_at.is_some_and(|since| since > at)) {
             self.serves_at = None;
         } else if is_heard && !has(Fault::FailedDisk) {
             self.serves_at.get_or_insert(at + history.start_delay);

@@ -294,9 +294,15 @@ impl Observer {
         let mut known = run.machines.iter().flat_map(|machine| machine.pods.values());
         if known.any(|pod| pod.app == app && pod.follows_shutdown) {
             let has_restarted = run.processes(app).any(|(.., pod)| pod.follows_shutdown);
-            // A copy on a node that has lost contact for another reason is out of the control plane's reach.
-            let is_accountable =
-                |(machine, _, pod): &(&Machine, _, &Local)| pod.follows_shutdown || machine.silent_since.is_none();
+            // A copy on a node that was cut off is out of the control plane's reach, and then needs time to stop.
+            let is_stopping = |uid: &str| run.pods(app).iter().any(|pod| pod.uid() == uid && pod.deleting());
+            let was_cut_off = |machine: &Machine| {
+                let mut begun = history.on(machine.index).filter(|incident| incident.during.start <= run.at);
+                begun.any(|incident| matches!(incident.fault, Fault::Partition | Fault::Silence))
+            };
+            let is_accountable = |(machine, uid, pod): &(&Machine, &String, &Local)| {
+                pod.follows_shutdown || (machine.silent_since.is_none() && !(was_cut_off(machine) && is_stopping(uid)))
+            };
             let accountable = run.processes(app).filter(is_accountable).count();
             self.require(!has_restarted || accountable <= 1, Violation::RanTwiceAfterShutdown, app, run);
         }

@@ -43,6 +43,14 @@ fn a_replacement_that_has_just_started_does_not_displace_an_old_agents_pod() {
     assert_eq!(judge(1902).violations, BTreeMap::new());
 }
 
+/// An exclusive replacement's node shuts down while the original's is dead, and then boots without the control plane.
+#[test]
+fn a_replacement_that_was_shut_down_does_not_start_beside_its_original() {
+    assert_eq!(judge(3174).violations, BTreeMap::new());
+    // Here the original's node returns first, and no third Pod may take the place.
+    assert_eq!(judge(5355).violations, BTreeMap::new());
+}
+
 #[test]
 fn failover_is_no_worse_than_waiting() {
     let number = |text: &str| text.parse::<u64>().unwrap();
