@@ -24,8 +24,8 @@ use std::process::ExitCode;
 use clap::FromArgMatches;
 use tokio::runtime::{Builder, Runtime};
 use trellis_cli_core::{
-    api_address, duration, error, global, kinds, kubeconfig, lab, login, machine, manifest, object, output, session,
-    target, yaml,
+    api_address, duration, error, global, kinds, kubeconfig, lab, login, machine, manifest, object, output, platform,
+    session, target, yaml,
 };
 use trellis_completion::{Position, Values};
 

@@ -25,6 +25,8 @@ pub mod machine;
 pub mod manifest;
 pub mod object;
 pub mod output;
+#[doc(hidden)]
+pub mod platform;
 pub mod session;
 pub mod target;
 pub mod yaml;

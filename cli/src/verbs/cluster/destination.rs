@@ -2,17 +2,15 @@
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Write};
-use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 
-use tokio::signal::unix::{SignalKind, signal};
 use trellis_model::s3::Url;
 use trellis_proto::backup::{self, Partial};
 use trellis_s3::{Bucket, Upload};
-use trellis_sandbox::page_cache::Writeback;
 
 use super::location::{Location, bucket_of};
 use crate::error::{CliError, about};
+use crate::platform::{self, Writeback};
 
 /// A location that may be written.
 pub enum Destination {
@@ -63,12 +61,9 @@ impl Destination {
             Self::File(_) => None,
             Self::S3 { bucket, .. } => Some(bucket.cancel_on_drop()),
         };
-        let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let stop = platform::stop_requested()?;
         Ok(tokio::spawn(async move {
-            tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-            }
+            stop.await;
             drop(cancel);
         }))
     }
@@ -78,7 +73,7 @@ impl Destination {
             Self::File(path) => {
                 Partial::create(path).map(|partial| Output::File(partial, path.clone(), Writeback::default()))
             }
-            Self::Stdout => io::stdout().as_fd().try_clone_to_owned().map(|fd| Output::Stdout(fd.into())),
+            Self::Stdout => platform::duplicate(io::stdout()).map(Output::Stdout),
             Self::S3 { bucket, url, .. } => {
                 bucket.upload(url.key()).map(|upload| Output::S3(Box::new(upload))).map_err(io::Error::from)
             }

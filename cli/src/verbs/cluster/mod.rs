@@ -5,43 +5,31 @@ mod backup;
 mod backup_status;
 mod backups;
 mod check;
-mod context;
 mod destination;
-mod init;
-mod join;
-mod left_out;
+pub(super) mod left_out;
 mod location;
 pub(super) mod members;
 pub(super) mod missing_images;
-mod preflight;
 pub mod prompt;
-mod rebuild;
-mod recover;
 mod replace;
-mod restore;
+pub(super) mod restore;
 mod restore_namespace;
 pub(super) mod restore_status;
 mod restore_volumes;
 mod rotate;
-mod salvage;
 mod settings;
 mod source;
-mod staging;
 mod support_bundle;
 pub(super) mod upgrade;
 
 pub(super) use self::check::{member_problems, write_problems};
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::net::IpAddr;
+use std::path::PathBuf;
 
-use trellis_model::names;
-use trellis_proto::node_config::{MemberAddress, NodeConfig, Role, VERSION, write_private};
-
+use super::node::cluster::{context, init, join, recover};
 use crate::error::CliError;
 use crate::global::Global;
-use crate::machine::{ports, services};
 use crate::session::Session;
 
 pub const EXAMPLES: &str = "Examples:
@@ -80,9 +68,6 @@ pub const EXAMPLES: &str = "Examples:
   trellis cluster upgrade status
   trellis cluster upgrade finalize
   sudo trellis cluster context         # on a member, to recover administrator access";
-
-/// Label of Nodes that carry the control plane, as kubeadm sets it.
-const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Action {
@@ -149,36 +134,44 @@ pub enum Action {
     Admin(admin::Action),
 }
 
-/// An address for documents (TEST-NET-1): the default route leads there.
-pub const TEST_NET: &str = "192.0.2.1:9";
-
 /// What `init` and `join` ask about this machine.
 #[derive(clap::Args, Debug, Clone)]
-struct Machine {
+pub struct Machine {
     /// Name of this machine's Node [default: the hostname]
     #[arg(long)]
-    node_name: Option<String>,
+    pub node_name: Option<String>,
     /// IP address that other machines use to reach this one [default: the source address of the route to the cluster, or for init of the default route]
     #[arg(long, value_name = "IP")]
-    advertise_address: Option<IpAddr>,
+    pub advertise_address: Option<IpAddr>,
     /// Directory to write the node configuration to
     #[arg(long, default_value = "/etc/trellis", env = "TRELLIS_CONFIG_DIR", value_name = "DIR")]
-    config_dir: PathBuf,
+    pub config_dir: PathBuf,
     /// Do not start or enable the systemd services
     #[arg(long)]
-    no_start: bool,
+    pub no_start: bool,
     /// Also serve the API on this Unix socket
     #[arg(long, value_name = "PATH")]
-    api_unix_socket: Option<PathBuf>,
+    pub api_unix_socket: Option<PathBuf>,
     /// Labels of the Node, such as zone=a,disk=ssd
     #[arg(long, value_delimiter = ',', value_name = "KEY=VALUE")]
-    labels: Vec<String>,
+    pub labels: Vec<String>,
     /// Taints of the Node, such as dedicated=gpu:NoSchedule
     #[arg(long, value_delimiter = ',', value_name = "KEY[=VALUE]:EFFECT")]
-    taints: Vec<String>,
+    pub taints: Vec<String>,
     /// Registries that may be reached without verified TLS
     #[arg(long, value_delimiter = ',', value_name = "HOST[:PORT]")]
-    insecure_registries: Vec<String>,
+    pub insecure_registries: Vec<String>,
+}
+
+/// Where an administrator's context goes.
+#[derive(clap::Args, Debug, Clone)]
+pub struct Place {
+    /// File to write the administrator's context to [default: the same as --config]
+    #[arg(long, value_name = "FILE")]
+    pub context_out: Option<PathBuf>,
+    /// Name of the context [default: the cluster's]
+    #[arg(long, value_name = "NAME")]
+    pub context_name: Option<String>,
 }
 
 /// Does what was asked.
@@ -209,159 +202,3 @@ pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
         Action::Admin(action) => admin::run(global, action).await,
     }
 }
-
-impl Machine {
-    fn node_name(&self) -> Result<String, CliError> {
-        let name = match &self.node_name {
-            Some(n) => n.clone(),
-            None => rustix::system::uname().nodename().to_string_lossy().to_ascii_lowercase(),
-        };
-        match names::check_dns1123_subdomain(&name).into_iter().next() {
-            None => Ok(name),
-            Some(why) => Err(CliError::Usage(format!("node name {name:?}: {why}; choose one with --node-name"))),
-        }
-    }
-
-    /// The address given, or the one that the kernel would send from: to one of `servers`, which are machines of the
-    /// same network, else to anywhere.
-    fn address(&self, servers: &[String]) -> Result<IpAddr, CliError> {
-        if let Some(ip) = self.advertise_address {
-            if ip.is_unspecified() || ip.is_loopback() {
-                return Err(CliError::Usage(format!(
-                    "--advertise-address={ip}: other machines cannot reach this address"
-                )));
-            }
-            return Ok(ip);
-        }
-        let endpoints: Vec<String> = servers.iter().map(|s| join::endpoint(s)).collect();
-        let peers = endpoints.iter().filter_map(|e| e.strip_prefix("https://"));
-        peers.chain([TEST_NET]).find_map(trellis_proto::address::source_for).ok_or_else(|| {
-            CliError::Usage(
-                "cannot detect this machine's address because it has no route; specify --advertise-address".into(),
-            )
-        })
-    }
-
-    /// It is not an error, because the interface may be configured later.
-    fn warn_if_address_is_unassigned(&self) {
-        if let Some(ip) = self.advertise_address.filter(|ip| !trellis_proto::address::is_assigned(*ip)) {
-            eprintln!(
-                "Warning: no interface of this machine has the advertised address {ip}; configure it, or change the \
-                 node's address with `sudo trellis node set-address`"
-            );
-        }
-    }
-
-    fn labels(&self, control_plane: bool) -> Result<BTreeMap<String, String>, CliError> {
-        let mut out = BTreeMap::new();
-        for text in &self.labels {
-            let (k, v) =
-                text.split_once('=').ok_or_else(|| CliError::Usage(format!("--labels {text}: expected KEY=VALUE")))?;
-            let bad = names::check_qualified_name(k).into_iter().chain(names::check_label_value(v)).next();
-            if let Some(why) = bad {
-                return Err(CliError::Usage(format!("--labels {text}: {why}")));
-            }
-            if trellis_model::node_labels::is_restricted(k) && !(control_plane && k == CONTROL_PLANE_LABEL) {
-                eprintln!(
-                    "Warning: a node cannot give itself the label {k}; set it with `trellis label node NAME {text}`"
-                );
-                continue;
-            }
-            out.insert(k.to_owned(), v.to_owned());
-        }
-        if control_plane {
-            out.insert(CONTROL_PLANE_LABEL.to_owned(), String::new());
-        }
-        Ok(out)
-    }
-
-    fn taints(&self) -> Result<Vec<serde_json::Value>, CliError> {
-        self.taints
-            .iter()
-            .map(|t| {
-                let (left, effect) = t
-                    .split_once(':')
-                    .filter(|(_, e)| matches!(*e, "NoSchedule" | "PreferNoSchedule" | "NoExecute"))
-                    .ok_or_else(|| CliError::Usage(format!("--taints {t}: expected KEY[=VALUE]:EFFECT")))?;
-                let (key, value) = left.split_once('=').unwrap_or((left, ""));
-                let mut taint = serde_json::json!({"key": key, "effect": effect});
-                if !value.is_empty() {
-                    taint["value"] = value.into();
-                }
-                Ok(taint)
-            })
-            .collect()
-    }
-
-    /// The configuration of a node with these flags. The caller adds the members.
-    fn config(&self, cluster: &str, node: &str, ip: IpAddr, roles: Vec<Role>) -> Result<NodeConfig, CliError> {
-        Ok(NodeConfig {
-            version: VERSION,
-            node_name: node.to_owned(),
-            cluster_name: cluster.to_owned(),
-            advertise_address: ip,
-            members: Vec::new(),
-            api_unix_socket: self.api_unix_socket.clone(),
-            labels: self.labels(roles.contains(&Role::ControlPlane))?,
-            roles,
-            taints: self.taints()?,
-            insecure_registries: self.insecure_registries.clone(),
-        })
-    }
-
-    /// What this machine is already, if anything.
-    fn existing(&self) -> Result<Option<NodeConfig>, CliError> {
-        match NodeConfig::load(&self.config_dir) {
-            Ok(c) => Ok(Some(c)),
-            Err(e) if e.is_missing() => Ok(None),
-            Err(e) => Err(CliError::local(e)),
-        }
-    }
-}
-
-fn member_at(id: u64, name: &str, ip: IpAddr) -> MemberAddress {
-    MemberAddress { id, name: name.to_owned(), api_address: api_address(ip), peer_address: peer_address(ip) }
-}
-
-fn host_port(ip: IpAddr, port: u16) -> String {
-    SocketAddr::new(ip, port).to_string()
-}
-
-fn api_address(ip: IpAddr) -> String {
-    host_port(ip, trellis_proto::ports::API)
-}
-
-fn peer_address(ip: IpAddr) -> String {
-    host_port(ip, trellis_proto::ports::PEER)
-}
-
-/// Refuses when a port is taken that a daemon of this machine will need: it would say so in its
-/// log only. A configuration in a place of its own may be for another network namespace.
-fn ports_free(config_dir: &Path, roles: &[Role]) -> Result<(), CliError> {
-    if config_dir != Path::new(services::CONFIG_DIR) {
-        return Ok(());
-    }
-    match ports::taken(roles) {
-        none if none.is_empty() => Ok(()),
-        some => Err(CliError::Local(format!("{}: free the ports first; nothing was written", some.join("; ")))),
-    }
-}
-
-/// Starts the services, where an installation brought them and they were wanted.
-fn start(machine: &Machine) -> Result<bool, CliError> {
-    if machine.no_start { Ok(false) } else { services::start(&machine.config_dir) }
-}
-
-/// Writes a file below the configuration folder, for its owner only.
-fn write(dir: &Path, name: &str, content: &[u8]) -> Result<(), CliError> {
-    let path = dir.join(name);
-    write_private(&path, content).map_err(|e| CliError::Local(format!("{}: {e}", path.display())))
-}
-
-fn roles(control_plane: bool, worker: bool) -> Vec<Role> {
-    let all = [(control_plane, Role::ControlPlane), (worker, Role::Worker)];
-    all.into_iter().filter(|(on, _)| *on).map(|(_, r)| r).collect()
-}
-
-#[cfg(test)]
-mod tests;

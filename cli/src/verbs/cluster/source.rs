@@ -2,8 +2,6 @@
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Read, Seek, SeekFrom, Write as _};
-use std::os::fd::AsFd as _;
-use std::os::unix::fs::{FileExt as _, FileTypeExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -11,12 +9,12 @@ use std::time::SystemTime;
 use trellis_model::s3::Url;
 use trellis_proto::backup::{self, Intact};
 use trellis_s3::Object;
-use trellis_sandbox::page_cache::Writeback;
 
 use super::location::{Location, bucket_of};
 use super::prompt;
 use crate::error::CliError;
 use crate::output;
+use crate::platform::{self, Writeback};
 use crate::verbs::volume::progress::{Progress, size};
 
 /// `/tmp` is often in memory.
@@ -26,7 +24,6 @@ const RESERVED_BYTES: u64 = 128 << 20;
 const CHUNK_BYTES: u64 = 1 << 20;
 /// A download takes at most a quarter of the free space, because the volumes may be restored to the same disk.
 const SPACE_PER_DOWNLOADED_BYTE: u64 = 4;
-const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 
 /// An open backup. If the original is replaced, readers get the old bytes or an error.
 #[derive(Clone)]
@@ -88,7 +85,7 @@ fn modified(file: &File) -> Option<SystemTime> {
 
 fn open_path(path: &Path) -> Result<File, backup::Error> {
     let kind = fs::metadata(path)?.file_type();
-    if !kind.is_file() && !kind.is_fifo() {
+    if !kind.is_file() && !platform::is_pipe(kind) {
         return Err(io::Error::other("not a regular file").into());
     }
     if path == Path::new("/dev/stdin") {
@@ -102,8 +99,8 @@ fn open_stdin() -> Result<File, CliError> {
         return Err(CliError::Usage("cannot read a backup from a terminal; redirect standard input".into()));
     }
     prompt::use_controlling_terminal();
-    let stdin = io::stdin().as_fd().try_clone_to_owned().map_err(Location::Stdio.about())?;
-    seekable(stdin.into()).map_err(Location::Stdio.about())
+    let stdin = platform::duplicate(io::stdin()).map_err(Location::Stdio.about())?;
+    seekable(stdin).map_err(Location::Stdio.about())
 }
 
 /// With a local copy, the restore no longer depends on the server, which may run in the cluster that is restored.
@@ -135,6 +132,7 @@ impl Spool {
     fn create() -> io::Result<Self> {
         let directory = match std::env::var_os("TMPDIR").filter(|path| !path.is_empty()) {
             Some(chosen) => chosen.into(),
+            None if cfg!(windows) => std::env::temp_dir(),
             None if Path::new(DEFAULT_SPOOL_DIRECTORY).is_dir() => DEFAULT_SPOOL_DIRECTORY.into(),
             None => PathBuf::from("/tmp"),
         };
@@ -143,12 +141,11 @@ impl Spool {
     }
 
     fn available_bytes(&self) -> io::Result<u64> {
-        let filesystem = rustix::fs::fstatvfs(&self.file)?;
-        Ok(filesystem.f_bavail.saturating_mul(filesystem.f_frsize).saturating_sub(RESERVED_BYTES))
+        Ok(platform::available_bytes(&self.file)?.saturating_sub(RESERVED_BYTES))
     }
 
     fn suits_download(&self, bytes: u64) -> bool {
-        let is_on_disk = rustix::fs::fstatfs(&self.file).is_ok_and(|filesystem| filesystem.f_type != TMPFS_MAGIC);
+        let is_on_disk = platform::is_on_disk(&self.file);
         is_on_disk && self.available_bytes().is_ok_and(|available| bytes <= available / SPACE_PER_DOWNLOADED_BYTE)
     }
 
@@ -195,7 +192,7 @@ impl Read for SourceReader {
             Data::File(file, opened) if modified(file) != *opened => {
                 return Err(io::Error::other("the backup file was modified while it was being read"));
             }
-            Data::File(file, _) => file.read_at(out, self.position)?,
+            Data::File(file, _) => platform::read_at(file, out, self.position)?,
             Data::Remote(object) => object.read_at(out, self.position)?,
         };
         self.position += length as u64;
@@ -219,6 +216,7 @@ impl Seek for SourceReader {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use std::os::fd::OwnedFd;
+    use std::os::unix::fs::FileExt as _;
 
     use super::*;
 

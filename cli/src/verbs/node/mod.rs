@@ -1,7 +1,8 @@
-//! `node`: this machine as a node, without a context.
+//! The commands that work on this machine as a node, which need Linux: `node`, and parts of `cluster`.
 
 mod check;
 mod check_rollback;
+pub mod cluster;
 mod disks;
 mod reset;
 mod set_address;

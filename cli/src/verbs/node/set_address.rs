@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use trellis_proto::address;
 use trellis_proto::node_config::NodeConfig;
 
+use super::cluster::TEST_NET;
 use crate::error::CliError;
 use crate::output;
-use crate::verbs::cluster::TEST_NET;
 
 /// Arguments of `node set-address`.
 #[derive(clap::Args, Debug)]

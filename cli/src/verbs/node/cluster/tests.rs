@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 use super::*;
+use crate::global::Global;
 use clap::Parser;
 use trellis_proto::client::Contexts;
 use trellis_proto::pki::{CertificateAuthority, Key, from_base64};

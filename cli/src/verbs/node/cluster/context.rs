@@ -11,6 +11,7 @@ use trellis_proto::node_config::NodeConfig;
 use trellis_proto::pki::{self, KeyAnd};
 use trellis_proto::tls::{ClientTls, Credentials};
 
+use super::Place;
 use crate::api_address;
 use crate::error::CliError;
 use crate::global::Global;
@@ -23,17 +24,6 @@ pub struct Args {
     /// Directory of the node configuration
     #[arg(long, default_value = "/etc/trellis", env = "TRELLIS_CONFIG_DIR", value_name = "DIR")]
     config_dir: PathBuf,
-}
-
-/// Where an administrator's context goes.
-#[derive(clap::Args, Debug, Clone)]
-pub struct Place {
-    /// File to write the administrator's context to [default: the same as --config]
-    #[arg(long, value_name = "FILE")]
-    pub context_out: Option<PathBuf>,
-    /// Name of the context [default: the cluster's]
-    #[arg(long, value_name = "NAME")]
-    pub context_name: Option<String>,
 }
 
 impl Place {

@@ -11,7 +11,7 @@ use trellis_proto::node_config::NodeConfig;
 use trellis_proto::pki::{self, CertificateAuthority, Key, base64};
 
 use super::preflight::Preflight;
-use super::{Machine, context::Place, member_at, ports_free, roles, start, write};
+use super::{Machine, Place, member_at, ports_free, roles, start, write};
 use crate::duration;
 use crate::error::CliError;
 use crate::global::Global;
