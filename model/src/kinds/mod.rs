@@ -1,5 +1,29 @@
 //! The served kinds: one strategy file each, under its API group.
 
+/// Defines the named methods of a [`Strategy`](crate::resource::Strategy) as most kinds need them: a new object has
+/// an empty status, the status is the field `status`, and any change of `spec` is a new generation.
+macro_rules! standard_methods {
+    (prepare_create) => {
+        fn prepare_create(&mut self) {
+            self.status = Some(Default::default());
+        }
+    };
+    (copy_status) => {
+        fn copy_status(&mut self, from: &Self) {
+            self.status.clone_from(&from.status);
+        }
+    };
+    (spec_changed) => {
+        fn spec_changed(&self, old: &Self) -> bool {
+            self.spec != old.spec
+        }
+    };
+    ($first:ident, $($rest:ident),+) => {
+        standard_methods!($first);
+        standard_methods!($($rest),+);
+    };
+}
+
 mod admissionregistration;
 pub(crate) mod apiextensions;
 mod apiregistration;

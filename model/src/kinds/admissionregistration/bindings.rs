@@ -22,9 +22,7 @@ impl Strategy for ValidatingAdmissionPolicyBinding {
         self.spec.get_or_insert_default().match_resources.iter_mut().for_each(matching::set_defaults);
     }
 
-    fn spec_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    standard_methods!(spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let Some(spec) = &self.spec else { return };
@@ -50,9 +48,7 @@ impl Strategy for MutatingAdmissionPolicyBinding {
         self.spec.get_or_insert_default().match_resources.iter_mut().for_each(matching::set_defaults);
     }
 
-    fn spec_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    standard_methods!(spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let Some(spec) = &self.spec else { return };

@@ -32,17 +32,7 @@ impl Strategy for ValidatingAdmissionPolicy {
         spec.match_constraints.iter_mut().for_each(matching::set_defaults);
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(Default::default());
-    }
-
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
-    }
-
-    fn spec_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    standard_methods!(prepare_create, copy_status, spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let Some(spec) = &self.spec else { return };
@@ -99,9 +89,7 @@ impl Strategy for MutatingAdmissionPolicy {
         spec.match_constraints.iter_mut().for_each(matching::set_defaults);
     }
 
-    fn spec_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    standard_methods!(spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let Some(spec) = &self.spec else { return };

@@ -54,13 +54,7 @@ impl Strategy for CustomResourceDefinition {
         record_storage_version(self);
     }
 
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
-    }
-
-    fn spec_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    standard_methods!(copy_status, spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let (spec, path) = (&self.spec, Path::new("spec"));

@@ -39,9 +39,7 @@ impl Strategy for APIService {
         self.status = Some(APIServiceStatus { conditions: is_local.then(|| vec![available()]) });
     }
 
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
-    }
+    standard_methods!(copy_status);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let Some(spec) = &self.spec else { return };

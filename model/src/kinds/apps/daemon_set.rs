@@ -1,7 +1,7 @@
 //! DaemonSet.
 
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetStatus, DaemonSetUpdateStrategy};
+use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetUpdateStrategy};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::defaults::pod::pod_spec;
@@ -48,17 +48,7 @@ impl Strategy for DaemonSet {
         }
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(DaemonSetStatus::default());
-    }
-
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
-    }
-
-    fn spec_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    standard_methods!(prepare_create, copy_status, spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let path = Path::new("spec");

@@ -62,13 +62,7 @@ impl Strategy for StatefulSet {
         self.status = Some(StatefulSetStatus { available_replicas: Some(0), ..StatefulSetStatus::default() });
     }
 
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
-    }
-
-    fn spec_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    standard_methods!(copy_status, spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let name = self.metadata.name.as_deref().unwrap_or_default();

@@ -49,17 +49,7 @@ impl Strategy for CronJob {
         }
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(Default::default());
-    }
-
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
-    }
-
-    fn spec_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    standard_methods!(prepare_create, copy_status, spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         if let Some(name) = self.metadata.name.as_deref().filter(|name| name.len() > MAX_NAME_BYTES) {

@@ -89,13 +89,7 @@ impl Strategy for Job {
         selector.match_labels.get_or_insert_default().entry(UID_LABEL.to_owned()).or_insert(uid);
     }
 
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
-    }
-
-    fn spec_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    standard_methods!(copy_status, spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let path = Path::new("spec");

@@ -55,16 +55,10 @@ impl Strategy for CertificateSigningRequest {
         ..ResourceInfo::new(Scope::Cluster, 3, COLUMNS)
     };
 
-    fn prepare_create(&mut self) {
-        self.status = Some(Default::default());
-    }
+    standard_methods!(prepare_create, copy_status);
 
     fn prepare_update(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
-    }
-
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
     }
 
     fn copy_subresource(&mut self, from: &Self, _: Subresource) {

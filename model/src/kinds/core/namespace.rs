@@ -37,9 +37,7 @@ impl Strategy for Namespace {
         self.spec.clone_from(&old.spec);
     }
 
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
-    }
+    standard_methods!(copy_status);
 
     fn validate(&self, _: &mut Vec<FieldError>) {}
 

@@ -58,9 +58,7 @@ impl Strategy for Node {
     /// Agents register with their status, so it is kept.
     fn prepare_create(&mut self) {}
 
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
-    }
+    standard_methods!(copy_status);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         crate::node_loss::validate_node(&self.metadata, out);

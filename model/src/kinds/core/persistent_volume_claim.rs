@@ -50,9 +50,7 @@ impl Strategy for PersistentVolumeClaim {
         spec.storage_class_name = spec.storage_class_name.take().or(old.storage_class_name);
     }
 
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
-    }
+    standard_methods!(copy_status);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         if let Some(spec) = &self.spec {

@@ -1,7 +1,7 @@
 //! ReplicationController: a ReplicaSet whose selector is a plain, mutable map of labels.
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{ReplicationController, ReplicationControllerStatus};
+use k8s_openapi::api::core::v1::ReplicationController;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use crate::defaults::pod::pod_spec;
@@ -36,17 +36,7 @@ impl Strategy for ReplicationController {
         }
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(ReplicationControllerStatus::default());
-    }
-
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
-    }
-
-    fn spec_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    standard_methods!(prepare_create, copy_status, spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let path = Path::new("spec");

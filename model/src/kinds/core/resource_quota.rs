@@ -24,13 +24,7 @@ impl Strategy for ResourceQuota {
         self.spec.get_or_insert_default();
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(Default::default());
-    }
-
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
-    }
+    standard_methods!(prepare_create, copy_status);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let Some(spec) = &self.spec else { return };

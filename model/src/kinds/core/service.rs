@@ -54,9 +54,7 @@ impl Strategy for Service {
         }
     }
 
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
-    }
+    standard_methods!(copy_status);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         validation::service(self, out);

@@ -41,13 +41,7 @@ impl Strategy for Ingress {
         self.set_defaults();
     }
 
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
-    }
-
-    fn spec_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    standard_methods!(copy_status, spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let (Some(spec), path) = (&self.spec, Path::new("spec")) else { return };

@@ -22,9 +22,7 @@ impl Strategy for IngressClass {
         }
     }
 
-    fn spec_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    standard_methods!(spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let (path, controller) = (Path::new("spec.controller"), controller(self));

@@ -46,9 +46,7 @@ impl Strategy for NetworkPolicy {
         }
     }
 
-    fn spec_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    standard_methods!(spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let path = Path::new("spec");

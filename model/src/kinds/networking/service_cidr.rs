@@ -15,13 +15,7 @@ impl Strategy for ServiceCIDR {
     const INFO: ResourceInfo =
         ResourceInfo { subresources: &[Subresource::Status], ..ResourceInfo::new(Scope::Cluster, 3, COLUMNS) };
 
-    fn prepare_create(&mut self) {
-        self.status = Some(Default::default());
-    }
-
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
-    }
+    standard_methods!(prepare_create, copy_status);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let (path, cidrs) = (Path::new("spec.cidrs"), cidrs(self));

@@ -14,9 +14,7 @@ const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("AGE")];
 impl Strategy for DeviceClass {
     const INFO: ResourceInfo = ResourceInfo { has_generation: true, ..ResourceInfo::new(Scope::Cluster, 3, COLUMNS) };
 
-    fn spec_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    standard_methods!(spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let path = Path::new("spec");

@@ -24,13 +24,7 @@ impl Strategy for ResourceClaim {
         set_defaults(&mut self.spec);
     }
 
-    fn prepare_create(&mut self) {
-        self.status = Some(Default::default());
-    }
-
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
-    }
+    standard_methods!(prepare_create, copy_status);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         validate_spec(&self.spec, &Path::new("spec"), out);

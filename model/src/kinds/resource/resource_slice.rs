@@ -21,9 +21,7 @@ impl Strategy for ResourceSlice {
         ..ResourceInfo::new(Scope::Cluster, 3, COLUMNS)
     };
 
-    fn spec_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    standard_methods!(spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let (spec, path) = (&self.spec, Path::new("spec"));

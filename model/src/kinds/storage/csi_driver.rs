@@ -36,9 +36,7 @@ impl Strategy for CSIDriver {
         }
     }
 
-    fn spec_changed(&self, old: &Self) -> bool {
-        self.spec != old.spec
-    }
+    standard_methods!(spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let (spec, path) = (&self.spec, Path::new("spec"));

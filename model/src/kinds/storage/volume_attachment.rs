@@ -28,13 +28,7 @@ impl Strategy for VolumeAttachment {
         ..ResourceInfo::new(Scope::Cluster, 3, COLUMNS)
     };
 
-    fn prepare_create(&mut self) {
-        self.status = Some(Default::default());
-    }
-
-    fn copy_status(&mut self, from: &Self) {
-        self.status.clone_from(&from.status);
-    }
+    standard_methods!(prepare_create, copy_status);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         const ONE_SOURCE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
