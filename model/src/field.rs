@@ -8,7 +8,8 @@ use serde_json::Value;
 const QUOTED_BYTES: usize = 300;
 
 /// One problem: the field, Kubernetes' reason for it, and the message that a person reads.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{field}: {message}")]
 pub struct FieldError {
     /// `spec.containers[0].image`
     pub field: String,
@@ -19,14 +20,6 @@ pub struct FieldError {
     /// `Invalid value: "x": must be …`; without the field.
     pub message: String,
 }
-
-impl fmt::Display for FieldError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.field, self.message)
-    }
-}
-
-impl std::error::Error for FieldError {}
 
 /// A value as an error quotes it: as JSON, and no more than its beginning where it is long.
 fn quoted(value: impl Into<Value>) -> String {

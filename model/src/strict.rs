@@ -33,7 +33,8 @@ fn canonical_base64(text: &str) -> String {
 }
 
 /// A value that does not fit its field.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{field}: {message}")]
 pub struct StrictError {
     /// Path of the field, `(root)` for the document itself.
     pub field: String,
@@ -48,13 +49,6 @@ impl StrictError {
         Self { field: field.to_owned(), message: message.to_owned(), pointer: Vec::new() }
     }
 }
-
-impl std::fmt::Display for StrictError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: {}", self.field, self.message)
-    }
-}
-impl std::error::Error for StrictError {}
 
 impl de::Error for StrictError {
     fn custom<T: std::fmt::Display>(msg: T) -> Self {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{
     Container, DownwardAPIVolumeFile, EnvVar, EphemeralContainer, HTTPGetAction, LocalObjectReference, Pod, PodSpec,
-    Probe, Toleration, Volume,
+    PodTemplateSpec, Probe, Toleration, Volume,
 };
 
 use super::text;
@@ -31,6 +31,12 @@ pub(crate) fn pod(o: &mut Pod) {
     }
     spec.ephemeral_containers.iter_mut().flatten().for_each(ephemeral_container);
     tolerate_lost_node(spec, TOLERATION_SECONDS);
+}
+
+pub(crate) fn template(template: &mut PodTemplateSpec) {
+    if let Some(spec) = &mut template.spec {
+        pod_spec(spec);
+    }
 }
 
 /// What a Pod and a Pod template have in common.

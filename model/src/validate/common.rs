@@ -92,6 +92,12 @@ pub(crate) fn at_most(out: &mut Vec<FieldError>, path: &Path, length: usize, max
     }
 }
 
+pub(crate) fn at_most_bytes(out: &mut Vec<FieldError>, path: &Path, bytes: usize, max: usize) {
+    if bytes > max {
+        out.push(FieldError::too_long(path, max));
+    }
+}
+
 /// Refuses each field below `path` whose flag is true.
 pub(crate) fn forbid(out: &mut Vec<FieldError>, path: &Path, fields: &[(&str, bool)], why: &str) {
     for (field, _) in fields.iter().filter(|(_, is_refused)| *is_refused) {
@@ -143,8 +149,6 @@ pub(crate) fn conditions(list: &Option<Vec<Condition>>, out: &mut Vec<FieldError
         one_of(out, &path.child("status"), Some(&condition.status), CONDITION_STATUSES);
         not_negative(out, &path.child("observedGeneration"), condition.observed_generation);
         required(out, &path.child("reason"), &condition.reason);
-        if condition.message.len() > MAX_MESSAGE_BYTES {
-            out.push(FieldError::too_long(&path.child("message"), MAX_MESSAGE_BYTES));
-        }
+        at_most_bytes(out, &path.child("message"), condition.message.len(), MAX_MESSAGE_BYTES);
     }
 }

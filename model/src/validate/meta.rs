@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 
+use super::common::at_most_bytes;
 use super::{IMMUTABLE, complain, shown};
 use crate::field::{FieldError, Path};
 use crate::names;
@@ -152,9 +153,7 @@ pub(crate) fn annotations(map: Option<&BTreeMap<String, String>>, path: &Path, o
         complain(out, path, k, names::check_qualified_name(&k.to_ascii_lowercase()));
         total += k.len() + v.len();
     }
-    if total > ANNOTATIONS_MAX_BYTES {
-        out.push(FieldError::too_long(path, ANNOTATIONS_MAX_BYTES));
-    }
+    at_most_bytes(out, path, total, ANNOTATIONS_MAX_BYTES);
 }
 
 /// Rules for the set operators, which label and node selectors share.

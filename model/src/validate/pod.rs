@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec, PodTemplateSpec, Toleration};
 
-use super::common::{name_or_empty, within};
+use super::common::{at_most_bytes, name_or_empty, within};
 use super::{complain, container, dns, meta, one_of, security, volume};
 use crate::field::{FieldError, Path};
 use crate::names;
@@ -133,9 +133,7 @@ fn hostname_override(s: &PodSpec, path: &Path, out: &mut Vec<FieldError>) {
             out.push(FieldError::forbidden(path, &format!("may not be specified when {field} is true")));
         }
     }
-    if name.len() > MAX_BYTES {
-        out.push(FieldError::too_long(path, MAX_BYTES));
-    }
+    at_most_bytes(out, path, name.len(), MAX_BYTES);
     complain(out, path, name, names::check_dns1123_subdomain(name));
 }
 

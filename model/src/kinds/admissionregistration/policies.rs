@@ -10,7 +10,7 @@ use super::{FAILURE_POLICIES, REINVOCATION_POLICIES, matching};
 use crate::admission::{MutatingAdmissionPolicy, Mutation};
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Strategy, Subresource};
-use crate::validate::common::{self, at_most, each, required, required_name, required_one_of, unique};
+use crate::validate::common::{self, at_most, at_most_bytes, each, required, required_name, required_one_of, unique};
 use crate::validate::{complain, one_of};
 use crate::{names, table};
 
@@ -190,9 +190,7 @@ fn audit_annotations(policy: &str, annotations: &Option<Vec<AuditAnnotation>>, o
         complain(out, &path.child("key"), &key, names::check_qualified_name(&key));
         let path = path.child("valueExpression");
         required(out, &path, &annotation.value_expression);
-        if annotation.value_expression.trim().len() > MAX_AUDIT_EXPRESSION_BYTES {
-            out.push(FieldError::too_long(&path, MAX_AUDIT_EXPRESSION_BYTES));
-        }
+        at_most_bytes(out, &path, annotation.value_expression.trim().len(), MAX_AUDIT_EXPRESSION_BYTES);
     }
     unique(out, &list, "key", annotations.iter().flatten().map(|annotation| &annotation.key));
 }

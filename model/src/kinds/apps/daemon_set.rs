@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetUpdateStrategy};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use crate::defaults::pod::pod_spec;
+use crate::defaults;
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Strategy, Subresource};
 use crate::table;
@@ -43,9 +43,7 @@ impl Strategy for DaemonSet {
             rolling.max_unavailable.get_or_insert(IntOrString::Int(1));
             rolling.max_surge.get_or_insert(IntOrString::Int(0));
         }
-        if let Some(s) = spec.template.spec.as_mut() {
-            pod_spec(s);
-        }
+        defaults::pod::template(&mut spec.template);
     }
 
     standard_methods!(prepare_create, copy_status, spec_changed);

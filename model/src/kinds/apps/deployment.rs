@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStrategy, RollingUpdateDeployment};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use crate::defaults::{self, pod::pod_spec};
+use crate::defaults;
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Strategy, Subresource};
 use crate::table;
@@ -36,9 +36,7 @@ impl Strategy for Deployment {
         spec.revision_history_limit.get_or_insert(10);
         spec.progress_deadline_seconds.get_or_insert(600);
         default_strategy(spec.strategy.get_or_insert_default());
-        if let Some(s) = spec.template.spec.as_mut() {
-            pod_spec(s);
-        }
+        defaults::pod::template(&mut spec.template);
     }
 
     standard_methods!(prepare_create, copy_status, spec_changed);

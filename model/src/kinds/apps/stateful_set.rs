@@ -7,7 +7,7 @@ use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetStatus
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, PodTemplateSpec, Volume};
 use serde_json::Value;
 
-use crate::defaults::{self, pod::pod_spec};
+use crate::defaults;
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, NameRule, ResourceInfo, Strategy, Subresource};
 use crate::validate::common::name_or_empty;
@@ -53,9 +53,7 @@ impl Strategy for StatefulSet {
             defaults::claim_spec(claim.spec.get_or_insert_default());
             defaults::text(&mut claim.status.get_or_insert_default().phase, "Pending");
         }
-        if let Some(s) = spec.template.spec.as_mut() {
-            pod_spec(s);
-        }
+        defaults::pod::template(&mut spec.template);
     }
 
     fn prepare_create(&mut self) {

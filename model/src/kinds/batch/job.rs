@@ -7,7 +7,7 @@ use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use serde_json::Value;
 
 use crate::batch::{self, BUILT_IN_CONTROLLER};
-use crate::defaults::pod::pod_spec;
+use crate::defaults;
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Strategy, Subresource};
 use crate::table;
@@ -39,12 +39,10 @@ fn generated_labels(job: &Job) -> [(&'static str, String); 4] {
 
 /// The defaults that a CronJob's template gets too.
 pub(super) fn template_defaults(spec: &mut JobSpec) {
-    if let Some(pod) = &mut spec.template.spec {
-        pod_spec(pod);
-    }
+    defaults::pod::template(&mut spec.template);
     let rules = spec.pod_failure_policy.iter_mut().flat_map(|policy| &mut policy.rules);
     for pattern in rules.flat_map(|rule| rule.on_pod_conditions.iter_mut().flatten()) {
-        crate::defaults::text(&mut pattern.status, "True");
+        defaults::text(&mut pattern.status, "True");
     }
 }
 

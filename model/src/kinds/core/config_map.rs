@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::table;
+use crate::validate::common::at_most_bytes;
 use crate::validate::config::{DATA_MAX_BYTES, immutable};
 use crate::validate::{complain, volume};
 
@@ -29,9 +30,7 @@ impl Strategy for ConfigMap {
             complain(out, &Path::new("binaryData").key(k), k, volume::check_config_key(k));
             total += v.0.len();
         }
-        if total > DATA_MAX_BYTES {
-            out.push(FieldError::too_long(&Path::new("data"), DATA_MAX_BYTES));
-        }
+        at_most_bytes(out, &Path::new("data"), total, DATA_MAX_BYTES);
     }
 
     fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {

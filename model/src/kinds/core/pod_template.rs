@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PodTemplate;
 
-use crate::defaults::pod::pod_spec;
+use crate::defaults;
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::{table, validate};
@@ -19,9 +19,7 @@ impl Strategy for PodTemplate {
     };
 
     fn set_defaults(&mut self) {
-        if let Some(spec) = self.template.get_or_insert_default().spec.as_mut() {
-            pod_spec(spec);
-        }
+        defaults::pod::template(self.template.get_or_insert_default());
     }
 
     fn spec_changed(&self, old: &Self) -> bool {

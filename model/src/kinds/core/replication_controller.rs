@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ReplicationController;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use crate::defaults::pod::pod_spec;
+use crate::defaults;
 use crate::field::{FieldError, Path};
 use crate::kinds::apps::replica_set::COLUMNS;
 use crate::resource::{ResourceInfo, Strategy, Subresource};
@@ -31,9 +31,7 @@ impl Strategy for ReplicationController {
                 }
             }
         }
-        if let Some(s) = template.spec.as_mut() {
-            pod_spec(s);
-        }
+        defaults::pod::template(template);
     }
 
     standard_methods!(prepare_create, copy_status, spec_changed);

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Secret;
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::table;
+use crate::validate::common::at_most_bytes;
 use crate::validate::config::{DATA_MAX_BYTES, immutable};
 use crate::validate::{IMMUTABLE, complain, volume};
 
@@ -40,9 +41,7 @@ impl Strategy for Secret {
             complain(out, &path.key(k), k, volume::check_config_key(k));
             total += v.0.len();
         }
-        if total > DATA_MAX_BYTES {
-            out.push(FieldError::too_long(&path, DATA_MAX_BYTES));
-        }
+        at_most_bytes(out, &path, total, DATA_MAX_BYTES);
         let has = |k: &str| self.data.as_ref().is_some_and(|d| d.contains_key(k));
         let mut need = |keys: &[&str]| {
             for k in keys.iter().filter(|k| !has(k)) {

@@ -9,6 +9,7 @@ use crate::field::{FieldError, Path};
 use crate::names;
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::table;
+use crate::validate::common::within;
 use crate::validate::endpoints::network;
 use crate::validate::{complain, meta, one_of, port_number};
 use crate::warnings::{host_bits, items};
@@ -101,29 +102,21 @@ fn ports(list: Option<&[NetworkPolicyPort]>, path: &Path, out: &mut Vec<FieldErr
         let p = path.index(i);
         one_of(out, &p.child("protocol"), port.protocol.as_deref(), &["SCTP", "TCP", "UDP"]);
         match &port.port {
+            Some(IntOrString::Int(n)) => port_number(out, &p.child("port"), *n),
+            Some(IntOrString::String(name)) => complain(out, &p.child("port"), name, names::check_port_name(name)),
+            None => {}
+        }
+        let Some(end) = port.end_port else { continue };
+        let at = p.child("endPort");
+        match &port.port {
             Some(IntOrString::Int(n)) => {
-                port_number(out, &p.child("port"), *n);
-                if let Some(end) = port.end_port {
-                    port_number(out, &p.child("endPort"), end);
-                    if end < *n {
-                        let m = "must be greater than or equal to `port`";
-                        out.push(FieldError::invalid(&p.child("endPort"), end, m));
-                    }
-                }
+                port_number(out, &at, end);
+                within(out, &at, Some(end), *n.., "must be greater than or equal to `port`");
             }
-            Some(IntOrString::String(name)) => {
-                complain(out, &p.child("port"), name, names::check_port_name(name));
-                if let Some(end) = port.end_port {
-                    let m = "may not be specified when `port` is non-numeric";
-                    out.push(FieldError::invalid(&p.child("endPort"), end, m));
-                }
+            Some(IntOrString::String(_)) => {
+                out.push(FieldError::invalid(&at, end, "may not be specified when `port` is non-numeric"));
             }
-            None => {
-                if let Some(end) = port.end_port {
-                    let m = "may not be specified when `port` is not specified";
-                    out.push(FieldError::invalid(&p.child("endPort"), end, m));
-                }
-            }
+            None => out.push(FieldError::invalid(&at, end, "may not be specified when `port` is not specified")),
         }
     }
 }

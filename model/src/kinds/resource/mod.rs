@@ -7,7 +7,7 @@ mod resource_slice;
 use k8s_openapi::api::resource::v1::DeviceSelector;
 
 use crate::field::{FieldError, Path};
-use crate::validate::common::{at_most, each, required};
+use crate::validate::common::{at_most, at_most_bytes, each, required};
 
 const NO_EFFECT: &str = "this object is stored but has no effect: Trellis does not allocate devices";
 /// Requests, constraints, selectors or configurations in one list.
@@ -21,8 +21,6 @@ fn selectors(selectors: &Option<Vec<DeviceSelector>>, path: &Path, out: &mut Vec
     for (selector, path) in each(selectors, &list) {
         let expression = selector.cel.as_ref().map_or("", |cel| &cel.expression);
         required(out, &path.child("cel.expression"), expression);
-        if expression.len() > MAX_EXPRESSION_BYTES {
-            out.push(FieldError::too_long(&path.child("cel.expression"), MAX_EXPRESSION_BYTES));
-        }
+        at_most_bytes(out, &path.child("cel.expression"), expression.len(), MAX_EXPRESSION_BYTES);
     }
 }

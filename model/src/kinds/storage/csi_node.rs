@@ -7,7 +7,7 @@ use k8s_openapi::api::storage::v1::CSINode;
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
-use crate::validate::common::{check_driver_name, each, immutable, required, required_name, unique};
+use crate::validate::common::{at_most_bytes, check_driver_name, each, immutable, required, required_name, unique};
 use crate::validate::not_negative;
 use crate::{names, table};
 
@@ -23,9 +23,7 @@ impl Strategy for CSINode {
             let path = list.index(i);
             required_name(out, &path.child("name"), &driver.name, check_driver_name);
             required(out, &path.child("nodeID"), &driver.node_id);
-            if driver.node_id.len() > MAX_NODE_ID_BYTES {
-                out.push(FieldError::too_long(&path.child("nodeID"), MAX_NODE_ID_BYTES));
-            }
+            at_most_bytes(out, &path.child("nodeID"), driver.node_id.len(), MAX_NODE_ID_BYTES);
             let count = driver.allocatable.as_ref().and_then(|allocatable| allocatable.count);
             not_negative(out, &path.child("allocatable.count"), count.map(i64::from));
             let keys = path.child("topologyKeys");

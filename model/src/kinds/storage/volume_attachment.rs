@@ -5,7 +5,7 @@ use k8s_openapi::api::storage::v1::{VolumeAttachment, VolumeAttachmentStatus};
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
-use crate::validate::common::{check_driver_name, immutable, required_name};
+use crate::validate::common::{at_most_bytes, check_driver_name, immutable, required_name};
 use crate::validate::not_negative;
 use crate::{names, table};
 
@@ -72,9 +72,7 @@ impl Strategy for VolumeAttachment {
 
 fn validate_status(status: &VolumeAttachmentStatus, path: &Path, out: &mut Vec<FieldError>) {
     let bytes: usize = status.attachment_metadata.iter().flatten().map(|(key, value)| key.len() + value.len()).sum();
-    if bytes > MAX_METADATA_BYTES {
-        out.push(FieldError::too_long(&path.child("attachmentMetadata"), MAX_METADATA_BYTES));
-    }
+    at_most_bytes(out, &path.child("attachmentMetadata"), bytes, MAX_METADATA_BYTES);
     for (field, error) in [("attachError", &status.attach_error), ("detachError", &status.detach_error)] {
         let Some(error) = error else { continue };
         if error.message.as_ref().is_some_and(|message| message.len() > MAX_MESSAGE_BYTES) {
