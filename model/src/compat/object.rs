@@ -134,21 +134,6 @@ impl Object {
         self.strategy().to_value().unwrap_or_default()
     }
 
-    /// Its kind.
-    pub fn kind(&self) -> Kind {
-        match self {
-            Object::Namespace(_) => Kind::Namespace,
-            Object::Node(_) => Kind::Node,
-            Object::Pod(_) => Kind::Pod,
-            Object::ReplicaSet(_) => Kind::ReplicaSet,
-            Object::Deployment(_) => Kind::Deployment,
-            Object::NetworkPolicy(_) => Kind::NetworkPolicy,
-            Object::ConfigMap(_) => Kind::ConfigMap,
-            Object::Secret(_) => Kind::Secret,
-            Object::Event(_) => Kind::Event,
-        }
-    }
-
     /// Its metadata.
     pub fn meta(&self) -> &ObjectMeta {
         each_kind!(self, o => &o.metadata)
@@ -205,6 +190,15 @@ macro_rules! conversions {
             }
         }
     )*
+
+        impl Object {
+            /// Its kind.
+            pub fn kind(&self) -> Kind {
+                match self {
+                    $(Self::$variant(_) => Kind::$variant,)*
+                }
+            }
+        }
 
         impl From<Kind> for Resource {
             fn from(kind: Kind) -> Self {

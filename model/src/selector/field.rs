@@ -75,20 +75,13 @@ impl FieldSelector {
 }
 
 fn split_terms(text: &str) -> Vec<&str> {
-    let (mut parts, mut start, mut escaped) = (Vec::new(), 0, false);
-    for (i, c) in text.char_indices() {
-        match c {
-            _ if escaped => escaped = false,
-            '\\' => escaped = true,
-            ',' => {
-                parts.push(&text[start..i]);
-                start = i + 1;
-            }
-            _ => {}
-        }
-    }
-    parts.push(&text[start..]);
-    parts
+    let mut escaped = false;
+    let is_separator = |c: char| {
+        let was_escaped = escaped;
+        escaped = c == '\\' && !was_escaped;
+        c == ',' && !was_escaped
+    };
+    text.split(is_separator).collect()
 }
 
 fn split_operator(part: &str) -> Option<(&str, &str, bool)> {

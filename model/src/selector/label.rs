@@ -122,20 +122,16 @@ fn bad(text: &str, why: &str) -> SelectorError {
 }
 
 fn split_outside_parentheses(text: &str) -> Vec<&str> {
-    let (mut depth, mut start, mut parts) = (0_i32, 0, Vec::new());
-    for (i, c) in text.char_indices() {
+    let mut depth = 0_i32;
+    let is_separator = |c: char| {
         match c {
             '(' => depth += 1,
             ')' => depth -= 1,
-            ',' if depth <= 0 => {
-                parts.push(&text[start..i]);
-                start = i + 1;
-            }
             _ => {}
         }
-    }
-    parts.push(&text[start..]);
-    parts
+        c == ',' && depth <= 0
+    };
+    text.split(is_separator).collect()
 }
 
 fn requirement(part: &str) -> Result<Requirement, String> {

@@ -133,19 +133,12 @@ fn volume_mounts(
         }
         let sub = |field: &Option<String>| field.clone().unwrap_or_default();
         let (sub_path, expr) = (sub(&m.sub_path), sub(&m.sub_path_expr));
-        if !sub_path.is_empty() {
-            volume::local_path(&sub_path, &p.child("subPath"), out);
-            if !expr.is_empty() {
-                out.push(FieldError::invalid(
-                    &p.child("subPathExpr"),
-                    expr.as_str(),
-                    "subPathExpr and subPath are mutually exclusive",
-                ));
-            }
+        volume::local_path(&sub_path, &p.child("subPath"), out);
+        if !sub_path.is_empty() && !expr.is_empty() {
+            let why = "subPathExpr and subPath are mutually exclusive";
+            out.push(FieldError::invalid(&p.child("subPathExpr"), expr.as_str(), why));
         }
-        if !expr.is_empty() {
-            volume::local_path(&expr, &p.child("subPathExpr"), out);
-        }
+        volume::local_path(&expr, &p.child("subPathExpr"), out);
         let (at, propagation) = (p.child("mountPropagation"), m.mount_propagation.as_deref());
         one_of(out, &at, propagation, &["Bidirectional", "HostToContainer", "None"]);
         if propagation == Some("Bidirectional") && !privileged {
@@ -194,16 +187,11 @@ fn resources(r: &ResourceRequirements, path: &Path, out: &mut Vec<FieldError>) {
         // What cannot be shared is asked for as a whole.
         let exclusive = name.starts_with("hugepages-") || name.contains('/') && !name.contains("kubernetes.io/");
         match limits.get(name) {
-            Some(limit) if exclusive && request != limit => out.push(FieldError::invalid(
-                &path.child("requests"),
-                request.to_string(),
-                &format!("must be equal to {name} limit of {limit}"),
-            )),
-            Some(limit) if request > limit => out.push(FieldError::invalid(
-                &path.child("requests"),
-                request.to_string(),
-                &format!("must be less than or equal to {name} limit of {limit}"),
-            )),
+            Some(limit) if request > limit || (exclusive && request != limit) => {
+                let relation = if exclusive { "equal to" } else { "less than or equal to" };
+                let why = format!("must be {relation} {name} limit of {limit}");
+                out.push(FieldError::invalid(&path.child("requests"), request.to_string(), &why));
+            }
             None if exclusive => out.push(FieldError::required(
                 &path.child("limits"),
                 "Limit must be set for non overcommitable resources",

@@ -33,12 +33,9 @@ pub(crate) fn workload_template(
     let t = path.child("template");
     pod::template(template, &t, out);
     let Some(spec) = &template.spec else { return };
-    if let Some(r) = spec.restart_policy.as_deref().filter(|r| *r != "Always") {
-        let p = t.child("spec").child("restartPolicy");
-        // An unknown word has been told by the Pod's own rules.
-        if matches!(r, "Never" | "OnFailure") {
-            out.push(FieldError::not_supported(&p, r, &["Always"]));
-        }
+    // An unknown word has been told by the Pod's own rules.
+    if let Some(policy @ ("Never" | "OnFailure")) = spec.restart_policy.as_deref() {
+        out.push(FieldError::not_supported(&t.child("spec.restartPolicy"), policy, &["Always"]));
     }
     if spec.active_deadline_seconds.is_some() {
         out.push(FieldError::forbidden(

@@ -67,7 +67,7 @@ impl Strategy for PersistentVolumeClaim {
             after.storage_class_name = None;
         }
         let (was, is) = (storage::requested(old), storage::requested(self));
-        if was == is || phase(old) == "Bound" {
+        if was == is || storage::claim_phase(old) == "Bound" {
             after.resources.clone_from(&before.resources);
         }
         let has_attributes = old.status.as_ref().is_some_and(|s| s.current_volume_attributes_class_name.is_some());
@@ -77,7 +77,7 @@ impl Strategy for PersistentVolumeClaim {
             let why = "cannot be removed while status.currentVolumeAttributesClassName is set";
             out.push(FieldError::forbidden(&Path::new("spec.volumeAttributesClassName"), why));
         }
-        if phase(old) == "Bound" {
+        if storage::claim_phase(old) == "Bound" {
             after.volume_attributes_class_name.clone_from(&before.volume_attributes_class_name);
         }
         if !semantically_equal(&before, &after) {
@@ -104,9 +104,10 @@ impl Strategy for PersistentVolumeClaim {
 
     fn row(&self, now: Timestamp) -> Vec<String> {
         let status = self.status.clone().unwrap_or_default();
+        let phase = if self.metadata.deletion_timestamp.is_some() { "Terminating" } else { storage::claim_phase(self) };
         vec![
             table::name(&self.metadata),
-            if self.metadata.deletion_timestamp.is_some() { "Terminating" } else { phase(self) }.to_owned(),
+            phase.to_owned(),
             storage::volume_name(self).unwrap_or_default().to_owned(),
             status.capacity.and_then(|mut all| all.remove("storage")).map(|size| size.0).unwrap_or_default(),
             table::access_modes(status.access_modes.as_deref()),
@@ -119,8 +120,4 @@ impl Strategy for PersistentVolumeClaim {
 
 fn status_capacity(claim: &PersistentVolumeClaim) -> Option<Quantity> {
     Quantity::try_from(claim.status.as_ref()?.capacity.as_ref()?.get("storage")?).ok()
-}
-
-fn phase(claim: &PersistentVolumeClaim) -> &str {
-    claim.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
 }

@@ -56,14 +56,8 @@ impl Strategy for Secret {
                     out.push(FieldError::required(&p, ""));
                 }
             }
-            "kubernetes.io/dockerconfigjson" => {
-                need(&[".dockerconfigjson"]);
-                json_object(self, ".dockerconfigjson", &path, out);
-            }
-            "kubernetes.io/dockercfg" => {
-                need(&[".dockercfg"]);
-                json_object(self, ".dockercfg", &path, out);
-            }
+            "kubernetes.io/dockerconfigjson" => json_object(self, ".dockerconfigjson", &path, out),
+            "kubernetes.io/dockercfg" => json_object(self, ".dockercfg", &path, out),
             "kubernetes.io/tls" => need(&["tls.crt", "tls.key"]),
             "kubernetes.io/ssh-auth" => need(&["ssh-privatekey"]),
             "kubernetes.io/basic-auth" if !has("username") && !has("password") => {
@@ -91,7 +85,9 @@ impl Strategy for Secret {
 }
 
 fn json_object(o: &Secret, key: &str, path: &Path, out: &mut Vec<FieldError>) {
-    let Some(bytes) = o.data.as_ref().and_then(|d| d.get(key)) else { return };
+    let Some(bytes) = o.data.as_ref().and_then(|d| d.get(key)) else {
+        return out.push(FieldError::required(&path.key(key), ""));
+    };
     if let Err(e) = serde_json::from_slice::<serde_json::Map<String, serde_json::Value>>(&bytes.0) {
         // Never the content: it is a secret.
         out.push(FieldError::invalid(&path.key(key), "<secret contents redacted>", &e.to_string()));

@@ -34,16 +34,10 @@ impl Strategy for NetworkPolicy {
             spec.policy_types = Some(types);
         }
         spec.pod_selector.get_or_insert_default();
-        let ports = |list: &mut Option<Vec<NetworkPolicyPort>>| {
-            for p in list.iter_mut().flatten() {
-                p.protocol.get_or_insert_with(|| "TCP".to_owned());
-            }
-        };
-        for rule in spec.ingress.iter_mut().flatten() {
-            ports(&mut rule.ports);
-        }
-        for rule in spec.egress.iter_mut().flatten() {
-            ports(&mut rule.ports);
+        let ingress = spec.ingress.iter_mut().flatten().map(|rule| &mut rule.ports);
+        let egress = spec.egress.iter_mut().flatten().map(|rule| &mut rule.ports);
+        for port in ingress.chain(egress).flatten().flatten() {
+            port.protocol.get_or_insert_with(|| "TCP".to_owned());
         }
     }
 
