@@ -8,8 +8,7 @@ use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::table;
 use crate::validate::{IMMUTABLE, not_negative, shown};
 
-const COLUMNS: &[Column] =
-    &[Column::new("NAME"), Column::new("CONTROLLER"), Column::new("REVISION"), Column::new("AGE")];
+const COLUMNS: &[Column] = columns!["NAME", "CONTROLLER", "REVISION", "AGE"];
 
 impl Strategy for ControllerRevision {
     const INFO: ResourceInfo = ResourceInfo::new(Scope::Namespaced, 2, COLUMNS);

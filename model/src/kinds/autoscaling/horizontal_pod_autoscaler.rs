@@ -11,15 +11,7 @@ use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
 use crate::{table, warnings};
 
-const COLUMNS: &[Column] = &[
-    Column::new("NAME"),
-    Column::new("REFERENCE"),
-    Column::new("TARGETS"),
-    Column::new("MINPODS"),
-    Column::new("MAXPODS"),
-    Column::new("REPLICAS"),
-    Column::new("AGE"),
-];
+const COLUMNS: &[Column] = columns!["NAME", "REFERENCE", "TARGETS", "MINPODS", "MAXPODS", "REPLICAS", "AGE"];
 
 const DEFAULT_CPU_UTILIZATION: i32 = 80;
 

@@ -10,13 +10,7 @@ use crate::table;
 use crate::validate::workload::amount;
 use crate::validate::{meta, one_of, shown};
 
-const COLUMNS: &[Column] = &[
-    Column::new("NAME"),
-    Column::new("MIN AVAILABLE"),
-    Column::new("MAX UNAVAILABLE"),
-    Column::new("ALLOWED DISRUPTIONS"),
-    Column::new("AGE"),
-];
+const COLUMNS: &[Column] = columns!["NAME", "MIN AVAILABLE", "MAX UNAVAILABLE", "ALLOWED DISRUPTIONS", "AGE"];
 
 impl Strategy for PodDisruptionBudget {
     const INFO: ResourceInfo = ResourceInfo {
