@@ -7,4 +7,5 @@ pub mod command_reference;
 pub mod files;
 pub mod oidc;
 pub mod ports;
+pub mod restic;
 pub mod seaweedfs;

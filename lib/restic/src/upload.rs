@@ -1,0 +1,106 @@
+//! Splits the stream of a backup into snapshots.
+
+use std::fs::File;
+use std::io::{self, Seek as _, Write as _};
+use std::process::Stdio;
+
+use serde::{Deserialize, Serialize};
+use trellis_proto::api::backup_part::Part;
+use trellis_proto::api::backup_volume_end::State;
+use trellis_proto::recovery::Manifest;
+
+use crate::process::Process;
+use crate::{BYTES_TAG, Error, GROUP_TAG, NAME_TAG, OBJECTS_FILE, Repository, TAG};
+
+/// Where a volume's archive is. The objects have it as JSON.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Reference {
+    pub(crate) snapshot: String,
+    pub(crate) file: String,
+    /// The size of the archive.
+    pub bytes: u64,
+}
+
+impl Reference {
+    /// From the data that the objects have for a volume.
+    pub fn read(data: impl io::Read) -> io::Result<Self> {
+        Ok(serde_json::from_reader(data)?)
+    }
+}
+
+/// An unfinished backup. Dropping it ends restic.
+pub struct Upload {
+    repository: Repository,
+    group: String,
+    name: String,
+    cluster: String,
+    bytes: u64,
+    volume: Reference,
+    process: Option<Process>,
+}
+
+impl Upload {
+    /// Fails if the repository cannot be written, so call it before Pods are frozen. `name` ends in `.backup`.
+    pub fn begin(repository: Repository, name: String) -> io::Result<Self> {
+        repository.check_version()?;
+        // This takes a lock, as a backup does.
+        repository.run(&["cat", "config"])?;
+        let (cluster, volume) = (String::new(), Reference::default());
+        Ok(Self { repository, group: name.clone(), name, cluster, bytes: 0, volume, process: None })
+    }
+
+    /// Stores the data of volumes, and returns the parts that belong in the file of the objects.
+    pub fn divert(&mut self, part: Part) -> io::Result<Vec<Part>> {
+        match &part {
+            Part::Head(head) => self.cluster = serde_json::from_slice::<Manifest>(&head.manifest)?.cluster_name,
+            Part::Volume(id) => {
+                let name = if id.claim.is_empty() { &id.name } else { &id.claim };
+                self.volume = Reference { file: format!("{}.tar", name.replace('/', "_")), ..Reference::default() };
+            }
+            Part::VolumeData(data) => return self.write(data).map(|()| Vec::new()),
+            Part::VolumeEnd(end) => match (end.state(), self.process.take()) {
+                (State::Included, Some(process)) => {
+                    self.volume.snapshot = snapshot_of(process)?;
+                    self.bytes += self.volume.bytes;
+                    return Ok(vec![Part::VolumeData(serde_json::to_vec(&self.volume)?.into()), part]);
+                }
+                (State::Unavailable, _) => self.name = self.group.replace(".backup", ".incomplete.backup"),
+                _ => {}
+            },
+            _ => {}
+        }
+        Ok(vec![part])
+    }
+
+    /// Completes the backup, and returns its name and size. Unlike a pipe, a file cannot end early if this process dies.
+    pub fn finish(self, mut objects: File) -> io::Result<(String, u64)> {
+        let bytes = self.bytes + objects.metadata()?.len();
+        objects.rewind()?;
+        let tags = format!("{TAG},{NAME_TAG}{},{BYTES_TAG}{bytes}", self.name);
+        snapshot_of(self.start(OBJECTS_FILE, &tags, objects.into())?)?;
+        Ok((self.name, bytes))
+    }
+
+    fn write(&mut self, data: &[u8]) -> io::Result<()> {
+        let process = match &mut self.process {
+            Some(process) => process,
+            None => self.process.insert(self.start(&self.volume.file, TAG, Stdio::piped())?),
+        };
+        self.volume.bytes += data.len() as u64;
+        let written = process.stdin.as_ref().ok_or(io::ErrorKind::BrokenPipe)?.write_all(data);
+        // restic has ended, and says why.
+        written.map_err(|error| process.finish().err().unwrap_or(error))
+    }
+
+    fn start(&self, file: &str, tags: &str, input: Stdio) -> io::Result<Process> {
+        let tags = format!("{tags},{GROUP_TAG}{}", self.group);
+        let labels = ["--stdin-filename", file, "--host", &self.cluster, "--tag", &tags];
+        self.repository.spawn(&[&["backup", "--stdin", "--json", "--quiet"], &labels[..]].concat(), input)
+    }
+}
+
+fn snapshot_of(mut process: Process) -> io::Result<String> {
+    let summary: serde_json::Value = serde_json::from_str(process.finish()?.lines().last().unwrap_or("{}"))?;
+    let id = summary["snapshot_id"].as_str().ok_or_else(|| Error::Failed("it saved no snapshot".into()))?;
+    Ok(id.to_owned())
+}
