@@ -319,7 +319,7 @@ pub struct Up {
     /// Give nodes and Pods outbound network access (needs slirp4netns)
     #[arg(long)]
     pub egress: bool,
-    /// Restore the cluster from a backup: a file, s3://BUCKET/PATH or - (passphrase: prompt or TRELLIS_BACKUP_PASSPHRASE)
+    /// Restore the cluster from a backup: a file, s3://BUCKET/PATH, restic:REPOSITORY or - (passphrase: prompt or TRELLIS_BACKUP_PASSPHRASE)
     #[arg(long, value_name = "FILE", conflicts_with_all = ["bare", "if_missing"])]
     pub restore: Option<PathBuf>,
     /// Size of each node's disk, a sparse image, in GiB (1 to 4096) [default: 64]

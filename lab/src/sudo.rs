@@ -6,7 +6,7 @@ use std::{convert::Infallible, ffi::OsStr, fs, io, process::Command};
 
 use crate::{Error, backend::INVOKED_AS, outside::relay::PROXY_VARIABLES};
 
-/// Kept in addition to the proxy variables, `TRELLIS_*` and, for a backup in S3, `AWS_*`.
+/// Kept in addition to the proxy variables, `TRELLIS_*` and, for a backup in S3 or restic, `AWS_*` and `RESTIC_*`.
 const PRESERVED: [&str; 7] =
     ["HOME", "NO_PROXY", "no_proxy", "SSL_CERT_FILE", "SSL_CERT_DIR", "RUST_LOG", "RUST_BACKTRACE"];
 
@@ -51,8 +51,9 @@ pub(crate) fn inherit_environment() -> io::Result<Infallible> {
 }
 
 fn is_preserved(name: &str) -> bool {
-    let uses_s3 = || std::env::args_os().any(|arg| arg.to_string_lossy().contains("s3://"));
-    (name.starts_with("AWS_") && uses_s3())
+    let uses = |location| std::env::args_os().any(|arg| arg.to_string_lossy().contains(location));
+    (name.starts_with("AWS_") && uses("s3:"))
+        || (name.starts_with("RESTIC_") && uses("restic:"))
         || name.starts_with("TRELLIS_")
         || PRESERVED.contains(&name)
         || PROXY_VARIABLES.contains(&name)

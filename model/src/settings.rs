@@ -251,7 +251,7 @@ pub const BACKUP_RETENTION: Setting<usize> = Setting {
 pub const BACKUP_DESTINATION: Setting<BackupDestination> = Setting {
     name: BACKUP_DIRECTORY.name,
     default: BACKUP_DIRECTORY.default,
-    help: "Where scheduled backups go: s3://BUCKET/PATH, or a directory on each member; auto is in its data directory",
+    help: "Where scheduled backups go: s3://BUCKET/PATH, restic:REPOSITORY, or a directory on each member; auto is in its data directory",
     parse: backup_destination,
 };
 
@@ -266,6 +266,8 @@ pub enum BackupDestination {
     Directory(PathBuf),
     /// A prefix in a bucket.
     S3(s3::Url),
+    /// A restic repository: an absolute path on the member that leads, or a server.
+    Restic(String),
 }
 
 /// [`BACKUP_DESTINATION`], if it is an absolute path.
@@ -330,6 +332,14 @@ fn secret_name(text: &str) -> Result<String, String> {
 }
 
 fn backup_destination(text: &str) -> Result<BackupDestination, String> {
+    if let Some(repository) = text.strip_prefix("restic:") {
+        // For sftp: and rclone:, restic would start another program.
+        let is_allowed = ["/", "s3:", "rest:"].iter().any(|start| repository.starts_with(start));
+        if !is_allowed || s3::may_hold_credentials(text) || text.contains(char::is_control) {
+            return Err("must be restic:/PATH, restic:s3:URL or restic:rest:URL, without credentials".to_owned());
+        }
+        return Ok(BackupDestination::Restic(repository.to_owned()));
+    }
     if !text.starts_with('/') && text.contains("://") {
         return text.parse().map(BackupDestination::S3).map_err(|why: InvalidAddress| why.to_string());
     }
@@ -501,6 +511,10 @@ mod tests {
             ("backup-volumes", "yes", "true or false"),
             ("backup-directory", "backups", "absolute"),
             ("backup-directory", "/mnt/../etc", "absolute"),
+            ("backup-directory", "restic:sftp:host:/backups", "restic:/PATH"),
+            ("backup-directory", "restic:rclone:remote:backups", "restic:/PATH"),
+            ("backup-directory", "restic:--password-command=id", "restic:/PATH"),
+            ("backup-directory", "restic:backups", "restic:/PATH"),
             ("backup-passphrase-secret", "correct horse", "name of a Secret"),
         ] {
             assert!(find(name).unwrap().validate(text).unwrap_err().contains(why), "{name}={text}");
@@ -515,6 +529,7 @@ mod tests {
             ("backup-s3-endpoint", "https://id:Hunter2@s3.example"),
             ("backup-s3-endpoint", "https://s3.example/?key=Hunter2"),
             ("backup-s3-secret", "Hunter2"),
+            ("backup-directory", "restic:rest:https://id:Hunter2@backups.example/"),
         ] {
             assert!(!find(name).unwrap().validate(text).unwrap_err().contains("Hunter2"), "{name}={text}");
         }

@@ -5,7 +5,7 @@ use trellis_proto::api::backup_part::Part;
 use trellis_proto::api::backups_client::BackupsClient;
 use trellis_proto::api::recovery_client::RecoveryClient;
 use trellis_proto::api::{BackupHead, BackupRequest, CreateBackupRequest};
-use trellis_proto::backup::{Contents, Cost, Writer};
+use trellis_proto::backup::{Contents, Cost, Error, Writer};
 use trellis_proto::export::ExportReport;
 
 use super::destination::{Destination, Output};
@@ -21,7 +21,7 @@ use crate::verbs::volume::report;
 #[derive(clap::Args, Debug)]
 #[command(after_help = location::HELP)]
 pub struct Args {
-    /// Where to write: a file, s3://BUCKET/PATH, or - for standard output
+    /// Where to write: a file, s3://BUCKET/PATH, restic:REPOSITORY, or - for standard output
     #[arg(required_unless_present = "now")]
     file: Option<Location>,
     /// Run the scheduled backup now, with the cluster's backup settings, and wait until it is stored
@@ -57,7 +57,7 @@ pub async fn run(session: Session, args: &Args) -> Result<(), CliError> {
     session.conn()?;
     let passphrase = prompt::new_passphrase()?;
     let interruption = destination.interruption().map_err(CliError::local)?;
-    let out = destination.create()?;
+    let out = destination.create(&passphrase)?;
     let Contents { manifest, volumes, .. } = tokio::select! {
         written = download(&session, args, &passphrase, &destination, &out) => written?,
         _ = interruption => return Err(CliError::Local("interrupted; nothing was written".into())),
@@ -100,7 +100,7 @@ async fn download(
     let call = conn.call(|chan| async move { BackupsClient::new(chan).create(request).await }).await;
     let mut parts = match call {
         Err(status) if status.code() == Code::Unimplemented && !args.volumes => {
-            return download_from_older_member(session, args, destination, writer).await;
+            return download_from_older_member(session, args, destination, out, writer).await;
         }
         other => other.map_err(explain)?.into_inner(),
     };
@@ -111,13 +111,12 @@ async fn download(
                 message.part.ok_or_else(|| CliError::local("the member is newer than this trellis; upgrade it"))?;
             match (&part, &progress) {
                 (Part::Head(head), _) if args.volumes => {
-                    out.expect_size(head.expected_bytes);
                     progress = Some(Progress::new("backing up", head.expected_bytes));
                 }
                 (Part::Snapshot(data) | Part::VolumeData(data), Some(progress)) => progress.advance(data.len() as u64),
                 _ => {}
             }
-            output::at_the_readers_pace(|| writer.append(part)).map_err(failed)?;
+            output::at_the_readers_pace(|| append(&mut writer, out, part)).map_err(failed)?;
         }
         Ok::<(), CliError>(())
     };
@@ -131,6 +130,10 @@ async fn download(
     export.check_instants(contents.volumes.iter().flatten());
     report::print(&export);
     Ok(contents)
+}
+
+fn append(writer: &mut Writer<&Output>, out: &Output, part: Part) -> Result<(), Error> {
+    out.prepare(part)?.into_iter().try_for_each(|part| writer.append(part))
 }
 
 fn explain_stream_error(status: Status, args: &Args) -> CliError {
@@ -151,6 +154,7 @@ async fn download_from_older_member(
     session: &Session,
     args: &Args,
     destination: &Destination,
+    out: &Output,
     mut writer: Writer<&Output>,
 ) -> Result<Contents, CliError> {
     let failed = |error| destination.failed(error);
@@ -159,7 +163,7 @@ async fn download_from_older_member(
     let call = conn.call(|chan| async move { RecoveryClient::new(chan).backup(request).await }).await;
     let mut chunks = call.map_err(explain)?.into_inner();
     let manifest = chunks.message().await?.unwrap_or_default().manifest;
-    writer.append(Part::Head(BackupHead { manifest, expected_bytes: 0 })).map_err(failed)?;
+    append(&mut writer, out, Part::Head(BackupHead { manifest, expected_bytes: 0 })).map_err(failed)?;
     while let Some(chunk) = chunks.message().await? {
         output::at_the_readers_pace(|| writer.append(Part::Snapshot(chunk.data))).map_err(failed)?;
     }

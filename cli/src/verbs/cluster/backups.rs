@@ -10,10 +10,13 @@ use trellis_proto::api::{
     BackupResult, GetBackupStatusRequest, ListBackupsReply, ListBackupsRequest, StoredBackup, TriggerBackupRequest,
 };
 use trellis_proto::patience::stretched;
+use trellis_restic::{Catalog, Repository};
 
 use super::backup::explain;
 use super::backup_status::time;
 use super::left_out::count;
+use super::location::{InvalidUrl, Location};
+use super::prompt;
 
 use crate::error::CliError;
 use crate::output::{self, escaped, table};
@@ -29,6 +32,9 @@ const POLL_PERIOD: Duration = Duration::from_millis(300);
 /// Arguments of `cluster backups`.
 #[derive(clap::Args, Debug)]
 pub struct Args {
+    /// List the backups in this repository instead, which needs no cluster
+    #[arg(value_name = "restic:REPOSITORY")]
+    repository: Option<Location>,
     /// Output format
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
@@ -36,7 +42,10 @@ pub struct Args {
 
 pub async fn list(session: Session, args: &Args) -> Result<(), CliError> {
     let call = |chan| async move { ScheduledBackupsClient::new(chan).list(ListBackupsRequest::default()).await };
-    let reply = session.conn()?.call_within(stretched(LIST_TIMEOUT), call).await.map_err(explain)?.into_inner();
+    let reply = match &args.repository {
+        Some(location) => list_repository(location)?,
+        None => session.conn()?.call_within(stretched(LIST_TIMEOUT), call).await.map_err(explain)?.into_inner(),
+    };
     if args.output.is_some() {
         output::print(&output::json_text(&to_json(&reply)))?;
     } else if !reply.backups.is_empty() {
@@ -54,6 +63,13 @@ pub async fn list(session: Session, args: &Args) -> Result<(), CliError> {
         eprintln!("Backups that predate the restore are kept until you set backup-retention again.");
     }
     if reply.backups.is_empty() && !reply.errors.is_empty() { Err(CliError::Exit(1)) } else { Ok(()) }
+}
+
+fn list_repository(location: &Location) -> Result<ListBackupsReply, CliError> {
+    let Location::Restic(repository, None) = location else { return Err((&InvalidUrl::Repository).into()) };
+    let catalog = Catalog::read(&Repository::new(repository, &prompt::passphrase()?)).map_err(location.about())?;
+    let backups = catalog.backups().map(|one| StoredBackup { location: format!("{location}#{}", one.location), ..one });
+    Ok(ListBackupsReply { backups: backups.collect(), ..ListBackupsReply::default() })
 }
 
 /// For a cluster that has just been restored.

@@ -1,14 +1,17 @@
 //! Where `cluster backup` writes. A file or an object gets its name only when the backup is complete.
 
+use std::cell::RefCell;
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Write};
 use std::path::PathBuf;
 
 use trellis_model::s3::Url;
+use trellis_proto::api::backup_part::Part;
 use trellis_proto::backup::{self, Partial};
+use trellis_restic::Repository;
 use trellis_s3::{Bucket, Upload};
 
-use super::location::{Location, bucket_of};
+use super::location::{InvalidUrl, Location, bucket_of};
 use crate::error::{CliError, about};
 use crate::platform::{self, Writeback};
 
@@ -17,6 +20,7 @@ pub enum Destination {
     File(PathBuf),
     Stdout,
     S3 { bucket: Bucket, url: Url, force: bool },
+    Restic(String),
 }
 
 impl Destination {
@@ -33,11 +37,13 @@ impl Destination {
             }
             Location::Stdio => Ok(Self::Stdout),
             Location::S3(url) => {
-                let url = url.as_ref()?;
                 let destination = Self::S3 { bucket: bucket_of(url)?, url: url.clone(), force };
                 destination.refuse_existing_object()?;
                 Ok(destination)
             }
+            Location::Restic(repository, None) => Ok(Self::Restic(repository.clone())),
+            Location::Restic(..) => Err((&InvalidUrl::Repository).into()),
+            Location::Invalid(error) => Err(error.into()),
         }
     }
 
@@ -54,10 +60,10 @@ impl Destination {
 
     /// Completes at a signal that ends the command, and then also unblocks a write to S3.
     ///
-    /// With standard output, signals keep their default action: there is nothing to remove, and a write may block forever.
+    /// With standard output or restic, signals keep their default action: there is nothing to remove, and a write may block forever.
     pub fn interruption(&self) -> io::Result<impl Future + use<>> {
         let cancel = match self {
-            Self::Stdout => return Ok(tokio::spawn(std::future::pending())),
+            Self::Stdout | Self::Restic(_) => return Ok(tokio::spawn(std::future::pending())),
             Self::File(_) => None,
             Self::S3 { bucket, .. } => Some(bucket.cancel_on_drop()),
         };
@@ -68,7 +74,7 @@ impl Destination {
         }))
     }
 
-    pub fn create(&self) -> Result<Output, CliError> {
+    pub fn create(&self, passphrase: &[u8]) -> Result<Output, CliError> {
         let output = match self {
             Self::File(path) => {
                 Partial::create(path).map(|partial| Output::File(partial, path.clone(), Writeback::default()))
@@ -76,6 +82,11 @@ impl Destination {
             Self::Stdout => platform::duplicate(io::stdout()).map(Output::Stdout),
             Self::S3 { bucket, url, .. } => {
                 bucket.upload(url.key()).map(|upload| Output::S3(Box::new(upload))).map_err(io::Error::from)
+            }
+            Self::Restic(location) => {
+                let name = jiff::Timestamp::now().strftime("manual-%Y%m%dT%H%M%S%3fZ.backup").to_string();
+                let upload = trellis_restic::Upload::begin(Repository::new(location, passphrase), name);
+                upload.and_then(|upload| Ok(Output::Restic(tempfile::tempfile()?, Box::new(upload.into()))))
             }
         };
         output.map_err(|error| self.failed(error.into()))
@@ -90,6 +101,7 @@ impl Destination {
             Output::Stdout(file) if file.metadata().is_ok_and(|found| found.is_file()) => file.sync_all(),
             Output::Stdout(_) => Ok(()),
             Output::S3(upload) => upload.finish().map(drop).map_err(io::Error::from),
+            Output::Restic(objects, upload) => upload.into_inner().finish(objects).map(drop),
         };
         committed.map_err(|error| self.failed(error.into()))
     }
@@ -100,6 +112,7 @@ impl Destination {
             (Self::Stdout, backup::Error::Io(error)) => CliError::unwritten(&error),
             (Self::Stdout, error) => CliError::local(error),
             (Self::S3 { url, .. }, error) => CliError::Local(format!("cannot upload {url}: {error}")),
+            (Self::Restic(location), error) => CliError::Local(format!("cannot write to restic:{location}: {error}")),
         }
     }
 }
@@ -109,13 +122,19 @@ pub enum Output {
     File(Partial, PathBuf, Writeback),
     Stdout(File),
     S3(Box<Upload>),
+    /// With a temporary file for the objects.
+    Restic(File, Box<RefCell<trellis_restic::Upload>>),
 }
 
 impl Output {
-    pub fn expect_size(&self, bytes: u64) {
-        if let Self::S3(upload) = self {
-            upload.expect_size(bytes);
+    /// Sees each part first, and returns those to write.
+    pub fn prepare(&self, part: Part) -> io::Result<Vec<Part>> {
+        match (self, &part) {
+            (Self::Restic(_, upload), _) => return upload.borrow_mut().divert(part),
+            (Self::S3(upload), Part::Head(head)) => upload.expect_size(head.expected_bytes),
+            _ => {}
         }
+        Ok(vec![part])
     }
 }
 
@@ -126,7 +145,7 @@ impl Write for &Output {
                 let written = partial.file().write(bytes)?;
                 writeback.wrote(partial.file(), written as u64).map(|()| written)
             }
-            Output::Stdout(file) => (&*file).write(bytes),
+            Output::Stdout(file) | Output::Restic(file, _) => (&*file).write(bytes),
             Output::S3(upload) => upload.as_ref().write(bytes),
         }
     }

@@ -13,15 +13,22 @@ use crate::error::CliError;
 pub const HELP: &str = "The passphrase is read from TRELLIS_BACKUP_PASSPHRASE, or else from the terminal.
 
 S3 credentials are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or else from ~/.aws/credentials. Set \
-AWS_REGION for AWS, and AWS_ENDPOINT_URL for any other server.";
+AWS_REGION for AWS, and AWS_ENDPOINT_URL for any other server.
+
+restic:REPOSITORY takes what restic's --repo does, and restic reads its own variables. The repository's password is \
+RESTIC_PASSWORD if that is set, or else the passphrase.";
+const MAX_REPOSITORY_BYTES: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Location {
     File(PathBuf),
     /// Standard input or output.
     Stdio,
-    /// An invalid URL is reported when it is used, because clap would print it with any password in it.
-    S3(Result<s3::Url, InvalidUrl>),
+    S3(s3::Url),
+    /// A repository, and the name of one of its backups.
+    Restic(String, Option<String>),
+    /// Reported when it is used, because clap would print it with any password in it.
+    Invalid(InvalidUrl),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -30,6 +37,8 @@ pub enum InvalidUrl {
     Address(#[from] InvalidAddress),
     #[error("the URL must name an object, such as s3://BUCKET/home.backup")]
     Prefix,
+    #[error("expected restic:REPOSITORY, of at most {MAX_REPOSITORY_BYTES} bytes; only a restore takes #NAME")]
+    Repository,
 }
 
 impl From<&InvalidUrl> for CliError {
@@ -42,7 +51,8 @@ impl From<OsString> for Location {
     fn from(argument: OsString) -> Self {
         match argument.to_str() {
             Some("-") => Self::Stdio,
-            Some(text) if is_url(text) => Self::S3(object_url(text)),
+            Some(text) if let Some(rest) = text.strip_prefix("restic:") => repository(rest),
+            Some(text) if is_url(text) => object_url(text).map_or_else(Self::Invalid, Self::S3),
             _ => Self::File(argument.into()),
         }
     }
@@ -55,6 +65,16 @@ fn is_url(text: &str) -> bool {
 fn object_url(text: &str) -> Result<s3::Url, InvalidUrl> {
     let url: s3::Url = text.parse()?;
     if url.key().is_empty() || text.ends_with('/') { Err(InvalidUrl::Prefix) } else { Ok(url) }
+}
+
+fn repository(text: &str) -> Location {
+    let user = text.split_once("://").and_then(|(_, rest)| rest.split_once('@'));
+    match text.rsplit_once('#') {
+        _ if user.is_some_and(|(user, _)| user.contains(':')) => Location::Invalid(InvalidAddress::Credentials.into()),
+        _ if text.is_empty() || text.len() > MAX_REPOSITORY_BYTES => Location::Invalid(InvalidUrl::Repository),
+        Some((repository, name)) => Location::Restic(repository.into(), Some(name.into())),
+        None => Location::Restic(text.into(), None),
+    }
 }
 
 /// A client with the endpoint and the credentials of the environment.
@@ -92,8 +112,10 @@ impl fmt::Display for Location {
         match self {
             Self::File(path) => write!(f, "{}", path.display()),
             Self::Stdio => f.write_str("-"),
-            Self::S3(Ok(url)) => write!(f, "{url}"),
-            Self::S3(Err(_)) => f.write_str("s3://BUCKET/PATH"),
+            Self::S3(url) => write!(f, "{url}"),
+            Self::Restic(repository, None) => write!(f, "restic:{repository}"),
+            Self::Restic(repository, Some(name)) => write!(f, "restic:{repository}#{name}"),
+            Self::Invalid(_) => f.write_str("s3://BUCKET/PATH"),
         }
     }
 }
@@ -113,9 +135,18 @@ mod tests {
             assert_eq!(location(file), Location::File(file.into()));
         }
         for prefix in ["s3://abc", "s3://abc/daily/"] {
-            assert_eq!(location(prefix), Location::S3(Err(InvalidUrl::Prefix)));
+            assert_eq!(location(prefix), Location::Invalid(InvalidUrl::Prefix));
         }
-        assert_eq!(location("gs://abc/x"), Location::S3(Err(InvalidAddress::Scheme.into())));
+        assert_eq!(location("gs://abc/x"), Location::Invalid(InvalidAddress::Scheme.into()));
+    }
+
+    #[test]
+    fn a_repository_may_name_a_user_and_a_backup_but_no_password() {
+        assert_eq!(location("restic:sftp:me@host:/r"), Location::Restic("sftp:me@host:/r".into(), None));
+        assert_eq!(location("restic:/r#x.backup"), Location::Restic("/r".into(), Some("x.backup".into())));
+        assert_eq!(location("restic:/r#x.backup").argument(), "'restic:/r#x.backup'");
+        assert_eq!(location("restic:rest:https://me:pw@host/"), Location::Invalid(InvalidAddress::Credentials.into()));
+        assert_eq!(location("restic:"), Location::Invalid(InvalidUrl::Repository));
     }
 
     #[test]

@@ -23,7 +23,7 @@ use crate::verbs::volume::report::warn_of_instants;
 #[derive(clap::Args, Debug)]
 #[command(after_help = super::location::HELP)]
 pub struct Args {
-    /// A backup: a file, s3://BUCKET/PATH, or - for standard input
+    /// A backup: a file, s3://BUCKET/PATH, restic:REPOSITORY[#NAME] (by default its newest), or - for standard input
     file: Location,
     /// Only verify and describe the backup, which works on any machine; if the cluster is reachable, also check that
     /// its nodes have room for the volumes
@@ -59,6 +59,15 @@ pub struct Args {
     pub place: Place,
 }
 
+impl Args {
+    fn may_restore(&self, volume: &Volume) -> bool {
+        let claim = &volume.id.claim;
+        let is_in_namespace = self.only_namespace.as_deref().is_none_or(|name| claim.split('/').next() == Some(name));
+        let is_claimed = self.volumes.claim.is_empty() || self.volumes.claim.contains(claim);
+        !self.objects_only && is_in_namespace && is_claimed
+    }
+}
+
 /// A verified backup.
 pub struct Backup {
     pub manifest: Manifest,
@@ -76,18 +85,16 @@ pub struct Restored {
 }
 
 impl Backup {
-    fn open(
-        location: &Location,
-        passphrase: impl FnOnce() -> Result<prompt::Passphrase, CliError>,
-    ) -> Result<Self, CliError> {
-        let source = Source::open(location)?;
+    fn open(args: &Args, ask: impl Fn() -> Result<prompt::Passphrase, CliError>) -> Result<Self, CliError> {
+        let (location, mut entered) = (&args.file, None);
+        let source = Source::open(location, || ask().inspect(|typed| entered = Some(typed.clone())))?;
         let file = Unverified::open(source.reader()).map_err(location.about())?;
-        let passphrase = passphrase();
+        let passphrase = entered.map_or_else(ask, Ok);
         if matches!(passphrase, Err(CliError::Usage(_))) {
             // Damage is reported without a passphrase too.
             Intact::check(source.reader()).map_err(location.about())?;
         }
-        let (Contents { manifest, volumes, .. }, reader) = file.unlock(&passphrase?).map_err(location.about())?;
+        let (Contents { manifest, mut volumes, .. }, reader) = file.unlock(&passphrase?).map_err(location.about())?;
         let own = env!("CARGO_PKG_VERSION");
         if minor_release(&manifest.release) > minor_release(own) {
             let why = format!("written by release {:?}, and this is {own}; install a newer release", manifest.release);
@@ -97,6 +104,8 @@ impl Backup {
             Key::from_hex(&manifest.gossip_key)?;
             CertificateAuthority::open(&manifest.ca_certificate, &pki::from_base64(&manifest.ca_key_sealed)?, &kek)
         });
+        let listed = volumes.as_deref_mut().unwrap_or_default();
+        source.verify_volumes(&reader, listed, |volume| args.may_restore(volume)).map_err(location.about())?;
         Ok(Self { ca: ca.map_err(location.about())?, manifest, volumes, source, reader })
     }
 
@@ -156,15 +165,14 @@ fn minor_release(version: &str) -> Vec<u64> {
 
 /// Restores the backup.
 pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
-    restore(global, args, Backup::open(&args.file, prompt::passphrase)?).await
+    restore(global, args, output::at_the_readers_pace(|| Backup::open(args, prompt::passphrase))?).await
 }
 
 async fn restore_only(namespace: &str, global: &Global, args: &Args, backup: &Backup) -> Result<(), CliError> {
     if args.output.is_none() {
         output::print(&backup.describe(false))?;
     }
-    let is_in_namespace = |volume: &&Volume| volume.id.claim.split('/').next() == Some(namespace);
-    warn_of_instants(backup.to_restore(args).into_iter().filter(is_in_namespace));
+    warn_of_instants(backup.included().into_iter().filter(|volume| args.may_restore(volume)));
     let request = restore_namespace::Request {
         namespace,
         args: &args.namespace_options,
@@ -213,7 +221,7 @@ async fn restore(global: &Global, args: &Args, mut backup: Backup) -> Result<(),
     }
     let Some(Restored { session, was_member }) = node::cluster::restore::run(global, args, &mut backup).await? else {
         if !backup.to_restore(args).is_empty() {
-            let command = restore_volumes::command(&args.file, &args.volumes);
+            let command = restore_volumes::command(backup.source.location(), &args.volumes);
             eprintln!("Then run `{command}`. Until then, no Pod starts on the backup's volumes.");
         }
         return Ok(());
@@ -238,7 +246,7 @@ async fn restore_data(session: &Session, args: &Args, backup: &Backup, consent: 
     }
     let restored = restore_volumes::run(session, &backup.archives(), &args.volumes, consent).await;
     if let Err(CliError::Server(_)) = restored {
-        let command = restore_volumes::command(&args.file, &args.volumes);
+        let command = restore_volumes::command(backup.source.location(), &args.volumes);
         eprintln!("The objects were restored, but not the volumes. To continue, run `{command}`.");
     }
     restored
@@ -315,7 +323,7 @@ mod tests {
         let machine = ["--node-name", "n1", "--advertise-address", "172.30.0.11", "--no-start"];
         let places = ["restore", &path, "--config-dir", &etc, "--context-out", &context];
         let args = Line::parse_from([&places[..], &machine, more].concat()).args;
-        let backup = Backup::open(&args.file, || Ok(PASSPHRASE.to_vec().into())).map_err(|e| e.to_string())?;
+        let backup = Backup::open(&args, || Ok(PASSPHRASE.to_vec().into())).map_err(|e| e.to_string())?;
         let global = Global { config: Some(dir.join("no-contexts.json")), ..Global::default() };
         restore(&global, &args, backup).await.map_err(|e| e.to_string())
     }

@@ -10,6 +10,7 @@ pub(super) mod replicas;
 mod scheduling;
 
 use std::collections::BTreeSet;
+use std::io::Read;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -22,7 +23,7 @@ use trellis_model::storage;
 use trellis_proto::api::restore_status::Phase;
 use trellis_proto::api::restore_volume::State;
 use trellis_proto::api::{BackupVolume, CancelRestoreRequest, RestoreStatus, RestoreVolume, VolumeUsage};
-use trellis_proto::backup::{Reader, Volume, VolumeData};
+use trellis_proto::backup::{Reader, Volume};
 
 use self::moves::located_volumes;
 pub use self::moves::report_moves;
@@ -118,8 +119,8 @@ impl Archives<'_> {
         format!("{}, revision {}, {bytes} bytes of volumes", self.taken, self.revision)
     }
 
-    fn open(&self, index: usize) -> Result<VolumeData<SourceReader>, CliError> {
-        self.reader.volume_data(self.source.reader(), self.volumes[index]).map_err(self.source.location().about())
+    fn open(&self, index: usize) -> Result<Box<dyn Read + Send>, CliError> {
+        self.source.volume_data(self.reader, self.volumes[index]).map_err(self.source.location().about())
     }
 
     /// The archive for a volume of a restore that another command began.

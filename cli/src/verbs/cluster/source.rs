@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use trellis_model::s3::Url;
-use trellis_proto::backup::{self, Intact};
+use trellis_proto::backup::{self, Intact, Reader, Volume};
+use trellis_restic::{Catalog, Reference, Repository};
 use trellis_s3::Object;
 
 use super::location::{Location, bucket_of};
-use super::prompt;
+use super::prompt::{self, Passphrase};
 use crate::error::CliError;
-use crate::output;
 use crate::platform::{self, Writeback};
 use crate::verbs::volume::progress::{Progress, size};
 
@@ -26,10 +26,11 @@ const CHUNK_BYTES: u64 = 1 << 20;
 const SPACE_PER_DOWNLOADED_BYTE: u64 = 4;
 
 /// An open backup. If the original is replaced, readers get the old bytes or an error.
-#[derive(Clone)]
 pub struct Source {
     location: Location,
     data: Data,
+    /// The volumes' data, if the backup is in a repository.
+    catalog: Option<Catalog>,
 }
 
 #[derive(Clone)]
@@ -59,14 +60,62 @@ impl Data {
 }
 
 impl Source {
-    /// Blocks until a pipe or a download has ended.
-    pub fn open(location: &Location) -> Result<Self, CliError> {
-        let data = output::at_the_readers_pace(|| match location {
-            Location::File(path) => open_path(path).map(Data::file).map_err(location.about()),
-            Location::Stdio => open_stdin().map(Data::file),
-            Location::S3(url) => open_object(url.as_ref()?, location),
-        })?;
-        Ok(Self { location: location.clone(), data })
+    /// Blocks until a pipe or a download has ended. Only a repository needs the passphrase.
+    pub fn open(
+        location: &Location,
+        passphrase: impl FnOnce() -> Result<Passphrase, CliError>,
+    ) -> Result<Self, CliError> {
+        let data = match location {
+            Location::File(path) => Data::file(open_path(path).map_err(location.about())?),
+            Location::Stdio => Data::file(open_stdin()?),
+            Location::S3(url) => open_object(url, location)?,
+            Location::Restic(repository, name) => {
+                return Self::open_snapshots(repository, name.as_deref(), &passphrase()?).map_err(location.about());
+            }
+            Location::Invalid(error) => return Err(error.into()),
+        };
+        Ok(Self { location: location.clone(), data, catalog: None })
+    }
+
+    fn open_snapshots(repository: &str, name: Option<&str>, passphrase: &[u8]) -> Result<Self, backup::Error> {
+        let catalog = Catalog::read(&Repository::new(repository, passphrase))?;
+        let name = name.map_or_else(|| catalog.newest(), Ok)?;
+        let objects = Spool::create()?.fill(catalog.objects(name)?, &Progress::new("downloading", 0))?;
+        // A resumed restore must not take a newer backup.
+        let location = Location::Restic(repository.to_owned(), Some(name.to_owned()));
+        Ok(Self { location, data: Data::file(objects), catalog: Some(catalog) })
+    }
+
+    pub fn volume_data(
+        &self,
+        reader: &Reader<SourceReader>,
+        volume: &Volume,
+    ) -> Result<Box<dyn Read + Send>, backup::Error> {
+        let data = reader.volume_data(self.reader(), volume)?;
+        let Some(catalog) = &self.catalog else { return Ok(Box::new(data)) };
+        Ok(Box::new(catalog.volume(&Reference::read(data)?)?))
+    }
+
+    /// Finds the sizes of the volumes in a repository, and reads those that are needed. A file is verified already.
+    pub fn verify_volumes(
+        &self,
+        reader: &Reader<SourceReader>,
+        volumes: &mut [Volume],
+        is_needed: impl Fn(&Volume) -> bool,
+    ) -> Result<(), backup::Error> {
+        let Some(catalog) = &self.catalog else { return Ok(()) };
+        for volume in volumes.iter_mut().filter(|volume| volume.is_included()) {
+            let reference = Reference::read(reader.volume_data(self.reader(), volume)?)?;
+            volume.bytes = reference.bytes;
+            if is_needed(volume) {
+                let progress = Progress::new(&format!("verifying {}", volume.id.claim), volume.bytes);
+                let mut archive = catalog.volume(&reference)?;
+                while let bytes @ 1.. = io::copy(&mut archive.by_ref().take(CHUNK_BYTES), &mut io::sink())? {
+                    progress.advance(bytes);
+                }
+            }
+        }
+        Ok(())
     }
 
     pub fn location(&self) -> &Location {

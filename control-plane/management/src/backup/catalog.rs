@@ -15,7 +15,6 @@ use trellis_proto::patience::stretched;
 use trellis_proto::tls::ClientTls;
 use trellis_store::raft::Member;
 
-use super::destination::Destination;
 use super::retention::Kind;
 use super::schedule::Record;
 use super::scheduled::Scheduler;
@@ -36,7 +35,7 @@ impl Scheduler {
         let mut others: Vec<Member> = self.consensus.members().into_iter().map(|status| status.member).collect();
         others.retain(|member| member.id != self.consensus.id());
         if request.this_member_only {
-            places.retain(|place| !matches!(place, BackupDestination::S3(_)));
+            places.retain(is_on_member);
             others.clear();
         }
         let own = join_all(places.iter().map(|place| self.list_place(place, &settings)));
@@ -84,7 +83,7 @@ impl Scheduler {
             listed => listed?,
         };
         let retention = Record::read(store).retention(store, settings);
-        let member = if matches!(destination, Destination::S3 { .. }) { "" } else { &self.member };
+        let member = if is_on_member(place) { &self.member } else { "" };
         let backups = files.into_iter().filter_map(|file| {
             let (started, kind) = names.parse(&file.name).filter(|(_, kind)| *kind != Kind::Partial)?;
             Some(StoredBackup {
@@ -109,6 +108,13 @@ impl Scheduler {
             Err(status) if status.code() == tonic::Code::Unimplemented => anyhow::bail!("it runs an earlier release"),
             Err(status) => anyhow::bail!("it does not answer: {}", status.message()),
         }
+    }
+}
+
+fn is_on_member(place: &BackupDestination) -> bool {
+    match place {
+        BackupDestination::Restic(location) => location.starts_with('/'),
+        other => !matches!(other, BackupDestination::S3(_)),
     }
 }
 

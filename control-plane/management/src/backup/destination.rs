@@ -1,4 +1,4 @@
-//! Writes a scheduled backup to a directory or to S3, and applies the retention. Everything here blocks.
+//! Writes a scheduled backup to a directory, S3 or a restic repository, and applies the retention. Everything here blocks.
 
 use std::fmt;
 use std::fs::File;
@@ -12,7 +12,8 @@ use trellis_proto::api::backup_part::Part;
 use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::backup::{Contents, Cost, Error, Partial, Writer};
 use trellis_proto::export::ExportReport;
-use trellis_s3::{Bucket, CancelOnDrop, Listed};
+use trellis_restic::{Catalog, Repository, Upload};
+use trellis_s3::{Bucket, Listed};
 use zeroize::Zeroizing;
 
 use super::directory::{Directory, GuardedFile, check_space};
@@ -22,13 +23,15 @@ use super::retention::{Kind, Names, Retention};
 pub(super) enum Destination {
     Directory(Directory),
     S3 { bucket: Bucket, prefix: Url },
+    Restic { repository: Repository, location: String },
 }
 
 impl Destination {
-    pub fn cancel_on_drop(&self) -> Option<CancelOnDrop> {
+    pub fn cancel_on_drop(&self) -> Option<Box<dyn Send>> {
         match self {
             Self::Directory(_) => None,
-            Self::S3 { bucket, .. } => Some(bucket.cancel_on_drop()),
+            Self::S3 { bucket, .. } => Some(Box::new(bucket.cancel_on_drop())),
+            Self::Restic { repository, .. } => Some(Box::new(repository.cancel_on_drop())),
         }
     }
 
@@ -37,30 +40,38 @@ impl Destination {
         match self {
             Self::Directory(directory) => directory.list(),
             Self::S3 { bucket, prefix } => Ok(bucket.list(prefix.join(&names.prefix).key())?),
+            Self::Restic { repository, .. } => {
+                let catalog = Catalog::read(repository)?;
+                Ok(catalog.backups().map(|backup| Listed { name: backup.location, bytes: backup.bytes }).collect())
+            }
         }
     }
 
     /// One backup that cannot be deleted, such as a locked object, does not keep the others.
     pub fn prune(&self, names: &Names, written: &str, retention: Retention) -> io::Result<()> {
         let listed = self.list(names)?.into_iter().map(|file| file.name).collect();
-        let mut outcome = Ok(());
-        for name in names.expired(listed, written, retention) {
-            let removed = match self {
-                Self::Directory(directory) => directory.remove(&name),
-                Self::S3 { bucket, prefix } => match bucket.delete(prefix.join(&name).key()) {
-                    Err(error) if !error.is_access_denied() => return Err(error.into()),
-                    other => other.map_err(io::Error::from),
-                },
-            };
-            outcome = outcome.and(removed);
+        let expired = names.expired(listed, written, retention);
+        match self {
+            Self::Directory(directory) => expired.iter().map(|name| directory.remove(name)).fold(Ok(()), Result::and),
+            Self::S3 { bucket, prefix } => {
+                let mut outcome = Ok(());
+                for name in &expired {
+                    match bucket.delete(prefix.join(name).key()) {
+                        Err(error) if !error.is_access_denied() => return Err(error.into()),
+                        removed => outcome = outcome.and(removed),
+                    }
+                }
+                Ok(outcome?)
+            }
+            Self::Restic { repository, .. } => Catalog::read(repository)?.forget(&expired, &names.prefix),
         }
-        outcome
     }
 
     pub fn path_of(&self, name: &str) -> String {
         match self {
             Self::Directory(directory) => directory.path.join(name).display().to_string(),
             Self::S3 { prefix, .. } => prefix.join(name).to_string(),
+            Self::Restic { .. } => format!("{self}#{name}"),
         }
     }
 }
@@ -70,6 +81,7 @@ impl fmt::Display for Destination {
         match self {
             Self::Directory(directory) => write!(f, "{}", directory.path.display()),
             Self::S3 { prefix, .. } => write!(f, "{prefix}"),
+            Self::Restic { location, .. } => write!(f, "restic:{location}"),
         }
     }
 }
@@ -101,57 +113,70 @@ pub(super) struct Written {
     pub report: Option<ExportReport>,
 }
 
-struct Stored {
-    name: String,
-    bytes: u64,
-    contents: Contents,
-}
-
 impl Job {
     pub fn write(self, input: Input) -> Result<Written, Error> {
-        let Stored { name, bytes, contents } = match &self.destination {
-            Destination::Directory(directory) => self.write_file(directory, input)?,
-            Destination::S3 { bucket, prefix } => self.upload(bucket, prefix, input)?,
-        };
-        Ok(Written { report: None, path: self.destination.path_of(&name), name, bytes, contents })
+        match &self.destination {
+            Destination::Directory(directory) => self.write_file(directory, input),
+            Destination::S3 { bucket, prefix } => self.upload(bucket, prefix, input),
+            Destination::Restic { repository, location } => self.write_snapshots(repository, location, input),
+        }
     }
 
-    fn write_file(&self, directory: &Directory, input: Input) -> Result<Stored, Error> {
+    fn written(&self, name: String, bytes: u64, contents: Contents) -> Written {
+        Written { report: None, path: self.destination.path_of(&name), name, bytes, contents }
+    }
+
+    fn write_file(&self, directory: &Directory, input: Input) -> Result<Written, Error> {
         directory.prepare(&self.names)?;
         let partial = Partial::create(&directory.path.join(self.name(Kind::Complete)))?;
         let file = partial.file();
-        let contents = self.encrypt(input, GuardedFile::new(file), |bytes| check_space(file, bytes))?;
+        let contents = self.encrypt(input, GuardedFile::new(file), |part| {
+            expected_bytes(&part).map_or(Ok(()), |bytes| check_space(file, bytes))?;
+            Ok(vec![part])
+        })?;
         let (name, bytes) = (self.name(kind_of(&contents)), file.metadata()?.len());
         partial.persist(&directory.path.join(&name))?;
-        Ok(Stored { name, bytes, contents })
+        Ok(self.written(name, bytes, contents))
     }
 
     /// An object is named before it is written, so one that may lack a volume is named incomplete.
-    fn upload(&self, bucket: &Bucket, prefix: &Url, input: Input) -> Result<Stored, Error> {
+    fn upload(&self, bucket: &Bucket, prefix: &Url, input: Input) -> Result<Written, Error> {
         let name = self.name(if self.skip_unavailable { Kind::Incomplete } else { Kind::Complete });
         let upload = bucket.upload(prefix.join(&name).key()).map_err(io::Error::from)?;
-        let contents = self.encrypt(input, &upload, |bytes| {
-            upload.expect_size(bytes);
-            Ok(())
+        let contents = self.encrypt(input, &upload, |part| {
+            expected_bytes(&part).inspect(|bytes| upload.expect_size(*bytes));
+            Ok(vec![part])
         })?;
         let bytes = upload.finish().map_err(io::Error::from)?;
-        Ok(Stored { name, bytes, contents })
+        Ok(self.written(name, bytes, contents))
     }
 
+    fn write_snapshots(&self, repository: &Repository, location: &str, input: Input) -> Result<Written, Error> {
+        // A leader that died has left one.
+        repository.remove_stale_locks()?;
+        let mut upload = Upload::begin(repository.clone(), self.name(Kind::Complete))?;
+        let local = location.starts_with('/').then(|| File::open(location)).transpose()?;
+        let objects = tempfile::tempfile()?;
+        let contents = self.encrypt(input, &objects, |part| {
+            local.as_ref().map_or(Ok(()), |directory| check_space(directory, 0))?;
+            upload.divert(part)
+        })?;
+        let (name, bytes) = upload.finish(objects)?;
+        Ok(self.written(name, bytes, contents))
+    }
+
+    /// `prepare` sees each part first, and returns those to write.
     fn encrypt(
         &self,
         mut input: Input,
         out: impl Write,
-        expect_size: impl Fn(u64) -> io::Result<()>,
+        mut prepare: impl FnMut(Part) -> io::Result<Vec<Part>>,
     ) -> Result<Contents, Error> {
         let mut writer = Writer::new(out, &self.passphrase, Cost::DEFAULT, self.with_volumes)?;
         // If the receiver is gone, `parts` is closed too.
         let _ = input.ready.send(());
         while let Some(part) = input.parts.blocking_recv() {
-            if let Part::Head(head) = &part {
-                expect_size(head.expected_bytes)?;
-            }
-            writer.append(part)?;
+            prepare(part)?.into_iter().try_for_each(|part| writer.append(part))?;
         }
         writer.finish()
     }
@@ -168,6 +193,10 @@ pub(super) fn upload_file(path: &Path, bucket: &Bucket, url: &Url) -> io::Result
     io::copy(&mut file, &mut &upload)?;
     upload.finish()?;
     Ok(())
+}
+
+fn expected_bytes(part: &Part) -> Option<u64> {
+    if let Part::Head(head) = part { Some(head.expected_bytes) } else { None }
 }
 
 fn kind_of(contents: &Contents) -> Kind {

@@ -24,3 +24,5 @@ pub const FEATURE_LEVEL: u32 = 3;
 pub const S3_FEATURE_LEVEL: u32 = 4;
 /// The first level whose leaders run a backup on request, and copy scheduled backups to S3.
 pub const TRIGGER_AND_COPY_FEATURE_LEVEL: u32 = 5;
+/// The first level whose leaders write scheduled backups to a restic repository.
+pub const RESTIC_FEATURE_LEVEL: u32 = 8;

@@ -264,6 +264,11 @@ impl Scheduler {
     pub(super) async fn open(&self, place: BackupDestination, settings: &Settings) -> anyhow::Result<Destination> {
         Ok(match place {
             BackupDestination::S3(prefix) => Destination::S3 { bucket: self.bucket(&prefix, settings).await?, prefix },
+            BackupDestination::Restic(location) => {
+                let mut repository = secrets::repository(&self.source.ops, settings, &location)?;
+                repository.set_variable("RESTIC_CACHE_DIR", &self.data_dir.join("restic-cache").to_string_lossy());
+                Destination::Restic { repository, location }
+            }
             BackupDestination::Directory(path) => Destination::Directory(Directory { path }),
             _ => Destination::Directory(Directory { path: self.data_dir.join(DEFAULT_DIRECTORY) }),
         })

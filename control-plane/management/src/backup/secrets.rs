@@ -1,4 +1,4 @@
-//! Reads the passphrase and the S3 credentials of scheduled backups from their Secrets.
+//! Reads the passphrase and the credentials of scheduled backups from their Secrets.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,15 @@ use trellis_model::settings::{
 };
 use trellis_model::{AnyObject, Resource};
 use trellis_proto::backup::PASSPHRASE_BYTES;
+use trellis_restic::Repository;
 use trellis_s3::{Config, Credentials};
 use zeroize::Zeroizing;
 
 const CA_KEY: &str = "ca.crt";
+/// The keys that reach restic. Others, such as `RESTIC_PASSWORD_COMMAND`, would let a Secret start a program.
+const S3_VARIABLES: [&str; 4] =
+    ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_DEFAULT_REGION"];
+const RESTIC_VARIABLES: [&str; 3] = ["RESTIC_PASSWORD", "RESTIC_REST_USERNAME", "RESTIC_REST_PASSWORD"];
 
 type Data = BTreeMap<String, Zeroizing<Vec<u8>>>;
 
@@ -50,6 +55,23 @@ pub(super) fn s3_config(ops: &Ops, settings: &Settings) -> anyhow::Result<Config
     let name = settings.get(&BACKUP_S3_SECRET);
     let data = read(ops, &name, "--from-literal=AWS_ACCESS_KEY_ID=ID --from-file=AWS_SECRET_ACCESS_KEY=FILE")?;
     config_from(&data, settings).with_context(|| format!("Secret {NAMESPACE}/{name}"))
+}
+
+pub(super) fn repository(ops: &Ops, settings: &Settings, location: &str) -> anyhow::Result<Repository> {
+    let mut repository = Repository::new(location, &passphrase(ops, settings)?);
+    let mut secrets = vec![(BACKUP_PASSPHRASE_SECRET, &RESTIC_VARIABLES[..])];
+    if location.starts_with("s3:") {
+        // Without keys, restic would ask for the role of an EC2 instance.
+        s3_config(ops, settings)?;
+        secrets.push((BACKUP_S3_SECRET, &S3_VARIABLES));
+    }
+    for (setting, variables) in secrets {
+        let data = read(ops, &settings.get(&setting), "")?;
+        for (name, value) in variables.iter().filter_map(|name| Some((name, data.get(*name)?))) {
+            repository.set_variable(name, String::from_utf8_lossy(value).trim());
+        }
+    }
+    Ok(repository)
 }
 
 /// Only an administrator may decide where the cluster's keys go, so the endpoint never comes from the Secret.

@@ -49,6 +49,9 @@ fn required_level(change: &api::SettingChange) -> Option<u32> {
     if change.name == BACKUP_DESTINATION.name && value.starts_with(s3::SCHEME) {
         return Some(backup::S3_FEATURE_LEVEL);
     }
+    if change.name == BACKUP_DESTINATION.name && value.starts_with("restic:") {
+        return Some(backup::RESTIC_FEATURE_LEVEL);
+    }
     if change.name.starts_with(oidc::NAME_PREFIX) {
         return Some(OIDC_FEATURE_LEVEL);
     }
@@ -93,7 +96,9 @@ impl SettingsService {
             return Err(status(ApiError::Precondition(why.to_owned())));
         }
         let after = self.settings_after(changes);
-        if after.get(&BACKUP_S3_COPY).is_some() && matches!(after.get(&BACKUP_DESTINATION), BackupDestination::S3(_)) {
+        let is_file =
+            matches!(after.get(&BACKUP_DESTINATION), BackupDestination::Auto | BackupDestination::Directory(_));
+        if after.get(&BACKUP_S3_COPY).is_some() && !is_file {
             let why = "backup-s3-copy uploads a local file, so backup-directory must be auto or a directory";
             return Err(status(ApiError::BadRequest(why.to_owned())));
         }
@@ -199,10 +204,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backups_to_s3_and_oidc_need_feature_level_4() {
+    fn later_settings_and_destinations_need_their_feature_level() {
         for (name, value, level) in [
             ("backup-directory", Some("s3://bucket/home"), Some(4)),
             ("backup-directory", Some("/mnt/backups"), None),
+            ("backup-directory", Some("restic:/mnt/backups"), Some(8)),
             ("backup-s3-endpoint", Some("https://s3.example"), Some(4)),
             ("backup-s3-endpoint", None, None),
             ("api-address", Some("192.0.2.9"), Some(4)),
