@@ -109,7 +109,8 @@ module Trellis
     end
 
     def add_host_context
-      path = ENV["TRELLIS_CONFIG"] || File.join(Dir.home, ".config/trellis/config.json")
+      folder = ENV.fetch("XDG_CONFIG_HOME", "").empty? ? File.join(Dir.home, ".config") : ENV.fetch("XDG_CONFIG_HOME")
+      path = Trellis.setting("CONFIG", File.join(folder, "trellis/config.json"))
       name = Trellis.setting("CONTEXT", "vagrant")
       guest = read_contexts(@machine)
       host = File.exist?(path) ? JSON.parse(File.read(path)) : { "version" => 1, "contexts" => {} }
