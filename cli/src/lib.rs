@@ -6,6 +6,8 @@
 #![forbid(unsafe_code)]
 // Doc comments of arguments are their help texts: brackets in them are the grammar's, not links.
 #![allow(rustdoc::broken_intra_doc_links)]
+// Some items serve only the commands for the local node.
+#![cfg_attr(not(target_os = "linux"), allow(dead_code))]
 
 // Replaces the standard `eprintln!`.
 #[macro_use]
@@ -23,9 +25,11 @@ use std::process::ExitCode;
 
 use clap::FromArgMatches;
 use tokio::runtime::{Builder, Runtime};
+#[cfg(target_os = "linux")]
+use trellis_cli_core::machine;
 use trellis_cli_core::{
-    api_address, duration, error, global, kinds, kubeconfig, lab, login, machine, manifest, object, output, platform,
-    session, target, yaml,
+    api_address, duration, error, global, kinds, kubeconfig, lab, login, manifest, object, output, platform, session,
+    target, yaml,
 };
 use trellis_completion::{Position, Values};
 
@@ -39,6 +43,10 @@ fn runtime() -> std::io::Result<Runtime> {
 /// Runs the command in this process's arguments. `version` includes the commit.
 pub fn main(version: &'static str) -> ExitCode {
     trellis_proto::version::set(version);
+    platform::run_main(run)
+}
+
+fn run() -> ExitCode {
     trellis_proto::tls::install_crypto();
     let values = |at: &Position<'_>| {
         let Ok(runtime) = runtime() else { return Values::NONE };

@@ -88,6 +88,14 @@ struct Versioned {
     version: u32,
 }
 
+/// On Windows, all files count as one user's.
+pub(crate) fn owner(file: &std::fs::Metadata) -> u32 {
+    cfg_select! {
+        unix => std::os::unix::fs::MetadataExt::uid(file),
+        windows => 0,
+    }
+}
+
 fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
     let (file, mut bytes) = (std::fs::File::open(path)?, Vec::new());
     // A device or a pipe has no length.

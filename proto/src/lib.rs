@@ -8,6 +8,8 @@
 //!
 #![doc = concat!("```no_run\n", include_str!("../examples/list_pods.rs"), "```")]
 #![forbid(unsafe_code)]
+// Other systems have only the client.
+#![cfg_attr(not(target_os = "linux"), allow(unused))]
 
 pub mod pki;
 
@@ -68,7 +70,9 @@ mod quota;
 pub mod recovery;
 pub mod renewal;
 pub mod rotation;
+#[cfg(target_os = "linux")]
 pub mod server;
+#[cfg(target_os = "linux")]
 pub mod service;
 pub mod status;
 pub mod support;

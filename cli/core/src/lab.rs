@@ -2,13 +2,12 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use trellis_proto::node_config::Role;
 
-use crate::output;
+use crate::{output, platform};
 
 /// The position of `starttime` in /proc/PID/stat, counted from the field after the program's name.
 const START_TIME_FIELD: usize = 19;
@@ -76,7 +75,7 @@ impl Lab {
             Ok(record) => is_running(&record),
             Err(error) => error.kind() != ErrorKind::NotFound,
         };
-        !has_init && UnixStream::connect(directory.join("run/api.sock")).is_err()
+        !has_init && !platform::socket::is_listening(&directory.join("run/api.sock"))
     }
 }
 

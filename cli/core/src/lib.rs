@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 // Doc comments of arguments are their help texts: brackets in them are the grammar's, not links.
 #![allow(rustdoc::broken_intra_doc_links)]
+#![cfg_attr(not(target_os = "linux"), allow(unused))]
 
 /// As the standard library's, but a reader of stderr that has gone ends nothing: what is under way, other
 /// connections among it, goes on. Messages quote servers and files, so control characters are escaped.
@@ -21,6 +22,7 @@ pub mod kinds;
 pub mod kubeconfig;
 pub mod lab;
 pub mod login;
+#[cfg(target_os = "linux")]
 pub mod machine;
 pub mod manifest;
 pub mod object;

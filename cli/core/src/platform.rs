@@ -1,19 +1,27 @@
 //! What the client does differently on Linux, macOS and Windows.
 
-use std::fs::{File, FileType};
+pub mod socket;
+pub mod terminal;
+
+use std::ffi::OsStr;
+use std::fs::{DirBuilder, File, FileType};
 use std::io;
 #[cfg(unix)]
 use std::os::fd::AsFd as AsStream;
 #[cfg(windows)]
 use std::os::windows::io::AsHandle as AsStream;
+use std::path::Path;
+use std::process::{Command, ExitCode};
 
 #[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
 #[cfg(target_os = "linux")]
 pub use trellis_sandbox::page_cache::Writeback;
 
-#[cfg(target_os = "linux")]
-const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
+pub const DEFAULT_EDITOR: &str = if cfg!(windows) { "notepad" } else { "vi" };
+pub const DEFAULT_DIFF: &str = if cfg!(windows) { "git --no-pager diff --no-index" } else { "diff -u -N" };
+/// Characters that Linux allows in a file's name, and this system does not.
+pub const RESERVED_IN_NAMES: &[char] = if cfg!(windows) { &['\\', ':', '*', '?', '"', '<', '>', '|'] } else { &[] };
 
 /// Pacing writes protects a member on the same disk, and members run only on Linux.
 #[cfg(not(target_os = "linux"))]
@@ -25,6 +33,71 @@ pub struct Writeback;
 impl Writeback {
     pub fn wrote(&self, _: &File, _: u64) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// Runs the program with the stack and the terminal escape sequences that it has on Linux.
+pub fn run_main(main: fn() -> ExitCode) -> ExitCode {
+    cfg_select! {
+        unix => main(),
+        windows => {
+            crossterm::ansi_support::supports_ansi();
+            let thread = std::thread::Builder::new().stack_size(8 << 20).spawn(main);
+            thread.ok().and_then(|thread| thread.join().ok()).unwrap_or(ExitCode::FAILURE)
+        }
+    }
+}
+
+/// Runs `command`, which may have arguments, with `paths` after them.
+pub fn shell(command: &str, paths: &[&Path]) -> Command {
+    let mut shell = Command::new(if cfg!(windows) { "cmd" } else { "sh" });
+    cfg_select! {
+        unix => {
+            shell.args(["-c", &format!("{command} \"$@\""), "sh"]).args(paths);
+        }
+        windows => {
+            let quoted: String = paths.iter().map(|path| format!(" \"{}\"", path.display())).collect();
+            std::os::windows::process::CommandExt::raw_arg(&mut shell, format!("/D /S /C \"{command}{quoted}\""));
+        }
+    }
+    shell
+}
+
+/// Opens the URL that is added as an argument.
+pub fn browser() -> Command {
+    match std::env::var_os("BROWSER") {
+        Some(program) => Command::new(program),
+        None if cfg!(windows) => {
+            let mut command = Command::new("rundll32");
+            command.arg("url.dll,FileProtocolHandler");
+            command
+        }
+        None => Command::new(if cfg!(target_os = "macos") { "open" } else { "xdg-open" }),
+    }
+}
+
+/// False if Windows takes the name for a drive, a stream or a device such as `NUL`, or drops its last dots or spaces.
+pub fn is_file_name(name: &OsStr) -> bool {
+    let is_kept = || std::path::absolute(name).is_ok_and(|path| path.file_name() == Some(name));
+    cfg!(unix) || (!name.to_string_lossy().contains(RESERVED_IN_NAMES) && is_kept())
+}
+
+/// On Windows, a directory inherits its parent's permissions.
+pub fn private_directory() -> DirBuilder {
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    builder
+}
+
+/// On Windows, this needs Developer Mode.
+pub fn symlink(original: &Path, link: &Path) -> io::Result<()> {
+    cfg_select! {
+        unix => std::os::unix::fs::symlink(original, link),
+        windows => {
+            use std::os::windows::fs::{symlink_dir, symlink_file};
+            if original.is_dir() { symlink_dir(original, link) } else { symlink_file(original, link) }
+        }
     }
 }
 
@@ -61,6 +134,8 @@ pub fn available_bytes(file: &File) -> io::Result<u64> {
 
 /// False for a file in memory.
 pub fn is_on_disk(file: &File) -> bool {
+    #[cfg(target_os = "linux")]
+    const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
     cfg_select! {
         target_os = "linux" => rustix::fs::fstatfs(file).is_ok_and(|found| found.f_type != TMPFS_MAGIC),
         _ => true,

@@ -122,6 +122,7 @@ impl Session {
             let expiring = Expiring::find(&contexts, &path, name, SystemTime::now());
             let (conn, endpoints) =
                 (crate::login::connect(&path, name, context)?, ContextEndpoints::new(&path, name, context));
+            #[cfg(target_os = "linux")]
             endpoints.add_those_of_node(&conn, &crate::machine::services::config_dir());
             Ok((conn, context.namespace.clone(), expiring, endpoints))
         });

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::io::{self, Read, Write};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Component, MAIN_SEPARATOR, Path, PathBuf};
 use std::{fs, thread};
 
 use tar::{Archive, Builder, EntryType};
@@ -13,8 +13,8 @@ use super::exec::{self, Input};
 use super::{container, pod_of};
 use crate::error::CliError;
 use crate::kinds::Kind;
-use crate::output;
 use crate::session::Session;
+use crate::{output, platform};
 
 pub const EXAMPLES: &str = "Examples:
   trellis cp page.html web-1:/srv/                 # into an existing directory
@@ -52,7 +52,8 @@ struct Place<'a> {
 
 /// `POD:PATH`, `NAMESPACE/POD:PATH`; None: a path here.
 fn place(text: &str) -> Option<Place<'_>> {
-    let (pod, path) = text.split_once(':').filter(|(pod, _)| !pod.starts_with(['.', '/']))?;
+    let has_drive = matches!(Path::new(text).components().next(), Some(Component::Prefix(_)));
+    let (pod, path) = text.split_once(':').filter(|(pod, _)| !has_drive && !pod.starts_with(['.', '/']))?;
     let (namespace, pod) = pod.split_once('/').map_or((None, pod), |(namespace, pod)| (Some(namespace), pod));
     (!pod.is_empty() && !pod.contains('/') && !path.is_empty()).then_some(Place { namespace, pod, path })
 }
@@ -107,7 +108,7 @@ impl Remote<'_> {
             Err(e) if e.is_unreachable() => return Err(e),
             _ => to.ends_with('/'),
         };
-        let (dir, name) = placement(from, to, is_dir);
+        let (dir, name) = placement(&from.replace(MAIN_SEPARATOR, "/"), to, is_dir);
         let (reader, writer) = io::pipe().map_err(CliError::local)?;
         let source = PathBuf::from(from);
         let packing = thread::spawn(move || pack(&source, name.as_deref(), writer));
@@ -218,6 +219,9 @@ fn pack(from: &Path, name: Option<&Path>, to: impl Write) -> io::Result<()> {
 /// links are skipped, because later entries could be written through them.
 fn unpack(from: impl Read, to: &Path, is_named: bool) -> io::Result<()> {
     let place = |path: &Path| {
+        if cfg!(windows) && path.to_string_lossy().contains('\\') {
+            return Err(invalid_name(path.as_os_str()));
+        }
         let parts: Vec<&OsStr> = path
             .components()
             .filter(|part| *part != Component::CurDir)
@@ -227,7 +231,7 @@ fn unpack(from: impl Read, to: &Path, is_named: bool) -> io::Result<()> {
             })
             .collect::<Result<_, _>>()?;
         // Joined with nothing, it would be a folder's.
-        Ok::<_, io::Error>(parts.iter().skip(usize::from(is_named)).fold(to.to_owned(), |at, part| at.join(part)))
+        parts.into_iter().skip(usize::from(is_named)).try_fold(to.to_owned(), child)
     };
     let mut archive = Archive::new(from);
     for entry in archive.entries()? {
@@ -242,7 +246,7 @@ fn unpack(from: impl Read, to: &Path, is_named: bool) -> io::Result<()> {
             }
             kind if kind.is_file() => {
                 if at == to && to.is_dir() {
-                    at.extend(path.file_name());
+                    at = path.file_name().into_iter().try_fold(at, child)?;
                 }
                 at.parent().map(fs::create_dir_all).transpose()?;
                 entry.unpack(&at)?;
@@ -255,6 +259,14 @@ fn unpack(from: impl Read, to: &Path, is_named: bool) -> io::Result<()> {
     }
     // tar pads the archive, and the sender fails if nobody reads the padding.
     io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
+}
+
+fn child(directory: PathBuf, name: &OsStr) -> io::Result<PathBuf> {
+    if platform::is_file_name(name) { Ok(directory.join(name)) } else { Err(invalid_name(name)) }
+}
+
+fn invalid_name(name: &OsStr) -> io::Error {
+    io::Error::other(format!("{} is not a valid file name on Windows", name.display()))
 }
 
 #[cfg(test)]

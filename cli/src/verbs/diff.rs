@@ -1,12 +1,10 @@
 //! `diff`: what `apply` would change.
 
 use std::path::Path;
-use std::process::Command;
 use std::{env, fs};
 
 use serde_json::{Value, json};
 use trellis_model::apply::LAST_APPLIED;
-use trellis_proto::client::request_id;
 
 use super::Failures;
 use super::write::gives_up;
@@ -14,6 +12,7 @@ use crate::error::{CliError, about};
 use crate::kinds::Kind;
 use crate::manifest::{self, Loaded, Source, Validate};
 use crate::output::{self, Format};
+use crate::platform;
 use crate::session::{self, Session, Write, identity};
 
 pub const EXAMPLES: &str = "Examples:
@@ -32,16 +31,6 @@ pub struct Args {
     source: Source,
 }
 
-/// A folder that goes with whoever made it. Secrets are masked in it, and nobody else may look all the same.
-struct Folder(std::path::PathBuf);
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        // What is left lies where such things are cleaned up.
-        let _ = trellis_sandbox::remove_tree(&self.0);
-    }
-}
-
 /// Shows the difference of each object; goes on after an error, unless nobody answers.
 pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     compared(session, args).await.map_err(|e| match e {
@@ -57,11 +46,10 @@ async fn compared(session: Session, args: Args) -> Result<(), CliError> {
     let Loaded { mut manifests, unusable } = manifest::load("apply", &args.source, &session, Validate::Warn).await?;
     session.conn()?;
     manifest::in_order(&mut manifests);
-    let folder = Folder(env::temp_dir().join(format!("trellis-diff-{}", request_id())));
-    let [live, merged] = ["LIVE", "MERGED"].map(|side| folder.0.join(side));
-    for side in [&folder.0, &live, &merged] {
-        use std::os::unix::fs::DirBuilderExt;
-        fs::DirBuilder::new().mode(0o700).create(side).map_err(about(side))?;
+    let folder = tempfile::TempDir::with_prefix("trellis-diff-").map_err(CliError::local)?;
+    let [live, merged] = ["LIVE", "MERGED"].map(|side| folder.path().join(side));
+    for side in [&live, &merged] {
+        platform::private_directory().create(side).map_err(about(side))?;
     }
     let mut failures = Failures::of(&unusable);
     for (i, m) in manifests.iter().enumerate() {
@@ -69,6 +57,7 @@ async fn compared(session: Session, args: Args) -> Result<(), CliError> {
         match versions(&session, m.kind, &m.object).await {
             Ok((now, then)) => {
                 let file = format!("{}.{namespace}.{name}", m.kind.qualified_singular());
+                let file = file.replace(platform::RESERVED_IN_NAMES, "_");
                 let (now, then) = shown(m.kind, now, then);
                 write(&live.join(&file), now)?;
                 write(&merged.join(&file), Some(then))?;
@@ -140,10 +129,8 @@ fn shown(kind: Kind, mut now: Option<Value>, mut then: Value) -> (Option<Value>,
 /// Whether diff(1), or what the caller has named instead, finds a difference; it prints it.
 fn differ(live: &Path, merged: &Path) -> Result<bool, CliError> {
     let program = env::var("KUBECTL_EXTERNAL_DIFF").ok().filter(|p| !p.is_empty());
-    let program = program.as_deref().unwrap_or("diff -u -N");
-    // By a shell: it may have arguments.
-    let mut command = Command::new("sh");
-    command.args(["-c", &format!("{program} \"$1\" \"$2\""), "sh"]).args([live, merged]);
+    let program = program.as_deref().unwrap_or(platform::DEFAULT_DIFF);
+    let mut command = platform::shell(program, &[live, merged]);
     match output::at_the_readers_pace(|| command.status()).map_err(CliError::local)?.code() {
         Some(0) => Ok(false),
         Some(1) => Ok(true),

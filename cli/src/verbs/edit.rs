@@ -1,8 +1,7 @@
 //! `edit`: change objects in an editor.
 
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::{env, fs, io, process::Command};
+use std::{env, fs, io};
 
 use serde_json::{Map, Value};
 use tonic::Status;
@@ -13,7 +12,7 @@ use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::output::{self, Format};
 use crate::session::{Session, identity};
-use crate::{target, yaml};
+use crate::{platform, target, yaml};
 
 pub const EXAMPLES: &str = "Examples:
   trellis edit deploy/web
@@ -56,9 +55,9 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
 async fn edit(session: &Session, kind: Kind, object: &Value, path: &Path) -> Result<(), CliError> {
     let bad = |e: io::Error| CliError::Local(format!("{}: {e}", path.display()));
     let editor = ["KUBE_EDITOR", "EDITOR"].into_iter().filter_map(|v| env::var(v).ok()).find(|e| !e.is_empty());
-    let editor = editor.as_deref().unwrap_or("vi");
+    let editor = editor.as_deref().unwrap_or(platform::DEFAULT_EDITOR);
     // It may be a Secret.
-    fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(bad)?;
+    trellis_atomic_file::write_options(0o600).create_new(true).open(path).map_err(bad)?;
     let before = output::whole(Format::Yaml, vec![object.clone()], true);
     let (mut text, mut reason) = (before.clone(), String::new());
     loop {
@@ -86,10 +85,8 @@ async fn edit(session: &Session, kind: Kind, object: &Value, path: &Path) -> Res
     }
 }
 
-/// By a shell: an editor may have arguments.
 fn open(editor: &str, path: &Path) -> Result<(), CliError> {
-    let ended = Command::new("sh").args(["-c", &format!("{editor} \"$1\""), "sh"]).arg(path).status();
-    match ended.map_err(CliError::local)? {
+    match platform::shell(editor, &[path]).status().map_err(CliError::local)? {
         status if status.success() => Ok(()),
         status => Err(CliError::Local(format!("the editor {editor:?} failed ({status}); set EDITOR to use another"))),
     }

@@ -2,17 +2,17 @@
 
 use std::io::{self, IsTerminal, Read, Write};
 
-use rustix::termios::{self, OptionalActions, Termios};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use futures::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use trellis_client::{k8s_openapi::api::core::v1::Pod, object::Named};
-use trellis_proto::api::{ExecInput, ExecStart, TerminalSize, exec_input::Input as Sent, exec_output::Output};
+use trellis_proto::api::{ExecInput, ExecStart, exec_input::Input as Sent, exec_output::Output};
 
 use super::{container, pod_of};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::output;
+use crate::platform::terminal::{self, RawMode};
 use crate::session::Session;
 use crate::target;
 
@@ -46,47 +46,6 @@ pub struct Args {
     command: Vec<String>,
 }
 
-/// A terminal in raw mode; as it was when dropped.
-struct RawMode(Termios);
-
-impl RawMode {
-    fn enter() -> Option<RawMode> {
-        let before = termios::tcgetattr(std::io::stdin()).ok()?;
-        let mut raw = before.clone();
-        raw.make_raw();
-        termios::tcsetattr(std::io::stdin(), OptionalActions::Now, &raw).ok()?;
-        Some(RawMode(before))
-    }
-}
-
-impl Drop for RawMode {
-    fn drop(&mut self) {
-        // Nothing can be done when the terminal is gone.
-        let _ = termios::tcsetattr(std::io::stdin(), OptionalActions::Now, &self.0);
-    }
-}
-
-/// The signals that end a program and would leave its terminal in raw mode.
-struct Ending {
-    terminate: Signal,
-    hangup: Signal,
-}
-
-impl Ending {
-    /// From now on they no longer end this process by themselves.
-    fn listen() -> io::Result<Ending> {
-        Ok(Ending { terminate: signal(SignalKind::terminate())?, hangup: signal(SignalKind::hangup())? })
-    }
-
-    /// Waits for one; answers the exit code that a shell tells of it.
-    async fn came(&mut self) -> u8 {
-        tokio::select! {
-            _ = self.terminate.recv() => 128 + 15,
-            _ = self.hangup.recv() => 128 + 1,
-        }
-    }
-}
-
 /// Whether the command gets a terminal. Not without stdin: nobody would read ours, whose Ctrl-C is mere input then.
 pub fn gets_terminal((stdin, tty): (bool, bool), stdin_is_terminal: bool) -> bool {
     let wanted = tty && stdin;
@@ -94,11 +53,6 @@ pub fn gets_terminal((stdin, tty): (bool, bool), stdin_is_terminal: bool) -> boo
         eprintln!("Unable to use a TTY - input is not a terminal or the right kind of file");
     }
     wanted && stdin_is_terminal
-}
-
-fn size() -> Option<TerminalSize> {
-    let w = termios::tcgetwinsize(std::io::stdout()).ok()?;
-    Some(TerminalSize { rows: u32::from(w.ws_row), columns: u32::from(w.ws_col) })
 }
 
 /// Runs the command.
@@ -139,18 +93,18 @@ pub fn exit_with(code: i32) -> Result<(), CliError> {
 /// Connects this program's stdin, stdout and terminal to a remote process, and returns its exit code.
 pub async fn interact(session: &Session, mut start: ExecStart) -> Result<i32, CliError> {
     let tty = start.tty;
-    start.size = if tty { size() } else { None };
+    start.size = if tty { terminal::size() } else { None };
     let mut print = output::write;
     let input = start.stdin.then(|| Box::new(io::stdin()) as Input);
     let conversation = converse(session, start, input, &mut print);
     if !tty {
         return conversation.await;
     }
-    let mut ending = Ending::listen().map_err(CliError::local)?;
+    let ending = terminal::ending_signal().map_err(CliError::local)?;
     // Dropping the conversation restores the terminal.
     tokio::select! {
         code = conversation => code,
-        signalled = ending.came() => Err(CliError::Exit(signalled)),
+        signalled = ending => Err(CliError::Exit(signalled)),
     }
 }
 
@@ -174,10 +128,10 @@ pub async fn converse(
     // sure that a member answers.
     let (mut pods, requests) = (conn.pods(), ReceiverStream::new(rx));
     let mut replies = if attaches { pods.attach(requests).await? } else { pods.exec(requests).await? }.into_inner();
-    let raw = if tty { RawMode::enter() } else { None };
+    let raw = if tty { RawMode::enter().ok() } else { None };
     if let Some(input) = input {
         let tx = tx.clone();
-        std::thread::spawn(move || pump(input, &tx));
+        std::thread::spawn(move || pump(input, tty, &tx));
     }
     if tty {
         tokio::spawn(pump_size(tx.clone()));
@@ -213,11 +167,13 @@ fn interrupted(status: tonic::Status) -> CliError {
 
 /// Reads on a thread of its own: a read of stdin cannot be cancelled, and the process must end
 /// without it.
-fn pump(mut from: Input, tx: &mpsc::Sender<ExecInput>) {
+fn pump(mut from: Input, tty: bool, tx: &mpsc::Sender<ExecInput>) {
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         let input = match from.read(&mut buffer) {
             Err(e) if e.kind() == std::io::ErrorKind::Interrupted => continue,
+            // The standard library reads Ctrl-Z on a console as the end of the input.
+            Ok(0) if tty && cfg!(windows) => Sent::Stdin(b"\x1a"[..].into()),
             Ok(0) | Err(_) => Sent::StdinEof(true),
             Ok(n) => Sent::Stdin(buffer[..n].to_vec().into()),
         };
@@ -229,15 +185,17 @@ fn pump(mut from: Input, tx: &mpsc::Sender<ExecInput>) {
 }
 
 async fn pump_size(tx: mpsc::Sender<ExecInput>) {
-    let Ok(mut changed) = signal(SignalKind::window_change()) else { return };
+    let Ok(mut resizes) = terminal::resizes() else { return };
+    let mut sent = None;
     loop {
-        // Once at first: it may have changed between the start message and the line above.
-        if let Some(s) = size()
-            && tx.send(ExecInput { input: Some(Sent::Resize(s)) }).await.is_err()
+        // Once at first: it may have changed since the start message.
+        if let Some(size) = terminal::size()
+            && sent.replace(size) != Some(size)
+            && tx.send(ExecInput { input: Some(Sent::Resize(size)) }).await.is_err()
         {
             return;
         }
-        if changed.recv().await.is_none() {
+        if resizes.next().await.is_none() {
             return;
         }
     }
@@ -269,9 +227,9 @@ mod tests {
     #[tokio::test]
     async fn a_signal_is_waited_for_and_ends_nothing_by_itself() {
         for (sent, code) in [(Signal::TERM, 143), (Signal::HUP, 129)] {
-            let mut ending = Ending::listen().unwrap();
+            let ending = terminal::ending_signal().unwrap();
             kill_process(getpid(), sent).unwrap();
-            assert_eq!(ending.came().await, code);
+            assert_eq!(ending.await, code);
         }
     }
 }

@@ -31,6 +31,7 @@ pub mod image;
 pub mod label;
 pub mod logs;
 pub mod net;
+#[cfg_attr(not(target_os = "linux"), path = "node/unavailable.rs")]
 pub mod node;
 pub mod patch;
 pub mod port_forward;

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use trellis_client::k8s_openapi::api::core::v1::{Pod, Service};
@@ -18,6 +18,7 @@ use super::{pod_of, typed};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::output;
+use crate::platform::{self, socket};
 use crate::session::{Query, Session};
 use crate::target;
 
@@ -61,7 +62,7 @@ fn address(text: &str) -> Result<IpAddr, String> {
 
 enum Listener {
     Tcp(TcpListener),
-    Unix(UnixListener),
+    Unix(socket::UnixListener),
 }
 
 /// Listens and forwards until it is interrupted.
@@ -97,8 +98,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     for (listener, start) in listeners {
         tasks.spawn(accept(listener, session.conn()?.clone(), start, permits.clone()));
     }
-    let mut terminate =
-        tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()).map_err(CliError::local)?;
+    let stop = platform::stop_requested().map_err(CliError::local)?;
     let ended = tokio::select! {
         gone = until_gone(&session, &pod) => gone,
         done = tasks.join_next() => match done {
@@ -106,8 +106,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
             Some(Err(e)) => Err(CliError::local(e)),
             None => Ok(()),
         },
-        _ = tokio::signal::ctrl_c() => Ok(()),
-        _ = terminate.recv() => Ok(()),
+        () = stop => Ok(()),
     };
     if let Some(path) = args.listen.as_deref().and_then(unix_path) {
         // It is ours: we made it.
@@ -204,15 +203,9 @@ fn named(pod: &Pod, name: &str) -> Option<u16> {
 
 async fn listen(args: &Args, port: u16) -> Result<Vec<(Listener, String)>, CliError> {
     if let Some((l, path)) = args.listen.as_ref().and_then(|l| Some((l, unix_path(l)?))) {
-        // A socket that nobody listens on any more is left from a run that was killed.
-        if tokio::net::UnixStream::connect(&path)
+        let bound = socket::listen(&path)
             .await
-            .is_err_and(|e| e.kind() == std::io::ErrorKind::ConnectionRefused)
-        {
-            let _ = std::fs::remove_file(&path);
-        }
-        let bound =
-            UnixListener::bind(&path).map_err(|e| CliError::Local(format!("listening on {}: {e}", path.display())))?;
+            .map_err(|e| CliError::Local(format!("listening on {}: {e}", path.display())))?;
         return Ok(vec![(Listener::Unix(bound), l.clone())]);
     }
     let mut out = Vec::new();

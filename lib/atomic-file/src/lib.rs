@@ -3,18 +3,29 @@
 //! [`write()`] covers the common case. Use [`AtomicFile`] to stream the content, set an owner, choose the temporary name
 //! or skip the syncs. The crate has no dependencies, so that even the shim can use it.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File, OpenOptions};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Write};
+#[cfg(unix)]
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 /// Durably replaces `target` with a file that has exactly this mode, whatever the umask. The directory must exist.
 pub fn write(target: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let mut replacement = AtomicFile::create_for(target, mode)?;
-    replacement.file().set_permissions(Permissions::from_mode(mode))?;
+    #[cfg(unix)]
+    replacement.file().set_permissions(fs::Permissions::from_mode(mode))?;
     replacement.write_all(content)?;
     replacement.persist(target)
+}
+
+/// Options for writing a file that is created with this mode. On Windows, it inherits its directory's permissions instead.
+pub fn write_options(#[cfg_attr(windows, expect(unused_variables))] mode: u32) -> OpenOptions {
+    let mut options = File::options();
+    options.write(true);
+    #[cfg(unix)]
+    options.mode(mode);
+    options
 }
 
 /// The directory that contains `path`. For a bare file name it is `.`, where [`Path::parent`] gives an empty path.
@@ -22,9 +33,9 @@ pub fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Makes the creation, renaming or removal of `path` durable.
+/// Makes the creation, renaming or removal of `path` durable. Windows cannot open a directory for that.
 pub fn sync_directory_of(path: &Path) -> io::Result<()> {
-    File::open(directory_of(path))?.sync_all()
+    if cfg!(windows) { Ok(()) } else { File::open(directory_of(path))?.sync_all() }
 }
 
 /// Takes the removal or renaming of a file that does not exist for a success.
@@ -58,7 +69,7 @@ impl AtomicFile {
     /// Creates `temporary`, which must not exist.
     pub fn create(temporary: impl Into<PathBuf>, mode: u32) -> io::Result<Self> {
         let temporary = temporary.into();
-        let file = File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
+        let file = write_options(mode).create_new(true).open(&temporary)?;
         Ok(Self { file, temporary, is_renamed: false })
     }
 

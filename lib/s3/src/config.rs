@@ -143,8 +143,9 @@ impl Config {
 }
 
 fn load_profile(variable: &impl Fn(&str) -> Option<String>) -> Result<Section, ConfigError> {
+    let home = if cfg!(windows) { "USERPROFILE" } else { "HOME" };
     let file = |path_variable: &str, name: &str| {
-        let path = variable(path_variable).or_else(|| Some(format!("{}/.aws/{name}", variable("HOME")?)));
+        let path = variable(path_variable).or_else(|| Some(format!("{}/.aws/{name}", variable(home)?)));
         let Some(path) = path else { return Ok(String::new()) };
         match read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),

@@ -54,7 +54,7 @@ pub(crate) fn parse(text: &str) -> Result<PathBuf, InvalidPath> {
     }
     let path: PathBuf = Path::new(text).components().collect();
     let ascends = path.components().any(|part| part == Component::ParentDir);
-    if !path.is_absolute() || ascends || text.contains(char::is_control) {
+    if !path.has_root() || ascends || text.contains(char::is_control) {
         return Err(InvalidPath::Malformed);
     }
     if path.parent().is_none() {

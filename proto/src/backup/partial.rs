@@ -1,6 +1,5 @@
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::time::Duration;
@@ -22,7 +21,10 @@ impl Partial {
         let mut path = target.as_os_str().to_owned();
         path.push(format!(".{}.partial", std::process::id()));
         let file = AtomicFile::create(path, 0o600)?;
-        let flusher = flush_periodically(file.file()).ok();
+        let flusher = cfg_select! {
+            target_os = "linux" => flush_periodically(file.file()).ok(),
+            _ => None,
+        };
         Ok(Self { file, _flusher: flusher })
     }
 
@@ -38,7 +40,9 @@ impl Partial {
 }
 
 /// Writes the file to disk while it grows, which shortens the final sync. Dropping the result ends that.
+#[cfg(target_os = "linux")]
 fn flush_periodically(file: &File) -> io::Result<Sender<()>> {
+    use std::os::fd::AsRawFd as _;
     // Linux reports a write error once to each open file, so a mere duplicate would hide it from the final sync.
     let reopened = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
     let (running, stopped) = mpsc::channel::<()>();

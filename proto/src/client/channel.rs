@@ -8,8 +8,7 @@ use std::{
 };
 
 use hyper_util::rt::TokioIo;
-use rustix::net::sockopt;
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::{
     Status,
@@ -69,8 +68,10 @@ impl Keepalive {
         ..Self::PEER
     };
 
+    /// On other systems, only the pings notice a failure.
+    #[cfg(target_os = "linux")]
     fn configure(&self, stream: &TcpStream) -> io::Result<()> {
-        stream.set_nodelay(true)?;
+        use rustix::net::sockopt;
         let millis = u32::try_from(stretched(self.ack_timeout).as_millis()).unwrap_or(u32::MAX);
         sockopt::set_tcp_user_timeout(stream, millis)?;
         if let Some(idle) = self.tcp_probe_after {
@@ -122,12 +123,19 @@ impl Dial {
         self.closer.check()?;
         let closer = self.closer.clone();
         match target {
-            Target::Unix(path) => Ok(Box::new(Closable { stream: UnixStream::connect(path).await?, closer })),
+            #[cfg(windows)]
+            Target::Unix(_) => Err(io::ErrorKind::Unsupported.into()),
+            #[cfg(unix)]
+            Target::Unix(path) => {
+                Ok(Box::new(Closable { stream: tokio::net::UnixStream::connect(path).await?, closer }))
+            }
             Target::Tcp(address) => {
                 let limit = stretched(CONNECT_TIMEOUT);
                 let late =
                     |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {} s", limit.as_secs()));
                 let stream = tokio::time::timeout(limit, TcpStream::connect(address)).await.map_err(late)??;
+                stream.set_nodelay(true)?;
+                #[cfg(target_os = "linux")]
                 self.keepalive.configure(&stream)?;
                 Ok(Box::new(Closable { stream, closer }))
             }

@@ -110,13 +110,14 @@ pub enum ContextError {
 
 impl Contexts {
     /// `$TRELLIS_CONFIG`, else `$XDG_CONFIG_HOME/trellis/config.json`, else
-    /// `~/.config/trellis/config.json`.
+    /// `~/.config/trellis/config.json`. On Windows, `~` is the user's profile unless `HOME` is set.
     #[must_use]
     pub fn default_path() -> PathBuf {
         let set = |name| std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
+        let home = set("HOME").or_else(|| set("USERPROFILE").filter(|_| cfg!(windows)));
         set("TRELLIS_CONFIG").unwrap_or_else(|| {
             set("XDG_CONFIG_HOME")
-                .or_else(|| set("HOME").map(|h| h.join(".config")))
+                .or_else(|| home.map(|h| h.join(".config")))
                 .unwrap_or_else(|| PathBuf::from("/etc"))
                 .join("trellis/config.json")
         })
@@ -168,7 +169,9 @@ fn lock(path: &Path) -> Result<File, ContextError> {
     let folder = trellis_atomic_file::directory_of(path);
     let io = || FileError::io(folder);
     fs::create_dir_all(folder).map_err(io())?;
-    let file = File::open(folder).map_err(io())?;
+    // Windows cannot lock a folder.
+    let file = if cfg!(windows) { File::create(folder.join("trellis.lock")) } else { File::open(folder) };
+    let file = file.map_err(io())?;
     let end = Instant::now() + LOCK_LIMIT;
     loop {
         match file.try_lock() {

@@ -3,7 +3,6 @@
 
 use std::{
     fs,
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
@@ -122,8 +121,10 @@ impl Expiring {
 
 /// Under sudo, say, the file would become root's by being written, and its owner's no more.
 pub(super) fn is_ours(path: &Path) -> bool {
-    let owner = |path: &Path| fs::metadata(path).map(|m| m.uid()).ok();
-    owner(path).is_some_and(|uid| owner(Path::new("/proc/self")) == Some(uid))
+    cfg_select! {
+        unix => fs::metadata(path).is_ok_and(|file| crate::file::owner(&file) == rustix::process::geteuid().as_raw()),
+        windows => path.exists(),
+    }
 }
 
 fn seconds(at: SystemTime) -> u64 {

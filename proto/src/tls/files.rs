@@ -12,12 +12,12 @@
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use zeroize::Zeroizing;
 
 use super::TlsError;
+use crate::file;
 use crate::node_config::write_atomically;
 
 const SHARED_CA: &str = "ca.crt";
@@ -67,8 +67,8 @@ impl Files {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
             result => result.map_err(about(&path))?,
         };
-        let owner = fs::metadata(&key).map_err(about(&key))?.uid();
-        let is_own = found.is_file() && [0, owner].contains(&found.uid());
+        let owner = file::owner(&fs::metadata(&key).map_err(about(&key))?);
+        let is_own = found.is_file() && [0, owner].contains(&file::owner(&found));
         if !is_own {
             tracing::warn!(path = %path.display(), "ignoring a file that this daemon did not write; remove it");
         }

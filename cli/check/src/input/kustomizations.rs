@@ -220,7 +220,8 @@ impl Reader<'_> {
     /// Builds a copy that has only local entries, and the output of the charts that can be rendered.
     fn build_copy(&mut self, root: &Kustomization, parts: &[&Kustomization]) -> Result<String, BuildError> {
         let scratch = tempfile::tempdir()?;
-        let copy_of = |path: &Path| scratch.path().join(path.strip_prefix("/").unwrap_or(path));
+        let root_of = |path: &Path| path.ancestors().last().map(Path::to_owned).unwrap_or_default();
+        let copy_of = |path: &Path| scratch.path().join(path.strip_prefix(root_of(path)).unwrap_or(path));
         for file in parts.iter().flat_map(|part| part.files()).collect::<BTreeSet<_>>() {
             let bytes = usize::try_from(file.metadata()?.len()).unwrap_or(usize::MAX);
             self.inputs.budget.charge_text(&file.display().to_string(), bytes).ok_or(BuildError::Budget)?;

@@ -1,8 +1,7 @@
 //! Reading, locking and replacing a user's kubeconfig.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -11,10 +10,10 @@ use trellis_atomic_file::AtomicFile;
 use trellis_model::message::shorten;
 use trellis_model::yaml::Reader;
 
-use super::entries::{self, LISTS};
+use super::entries::LISTS;
 use super::text;
 use crate::error::CliError;
-use crate::{output, yaml};
+use crate::{output, platform, yaml};
 
 const MAX_BYTES: u64 = 16 << 20;
 const MAX_SYMLINKS: usize = 40;
@@ -77,22 +76,27 @@ impl Kubeconfig {
             if old.permissions().readonly() {
                 return Err(io::Error::other("the file is read-only"));
             }
-            let gains_key = entries::keys(new).any(|key| entries::keys(&self.value).all(|known| known != key));
-            if gains_key && old.mode() & 0o077 != 0 {
-                eprintln!(
-                    "Warning: changing the mode of {} to 0600, because it gets a private key",
-                    self.path.display()
-                );
-            }
-            let mode = if !gains_key && old.mode() & 0o007 == 0 { old.mode() & 0o770 } else { 0o600 };
-            let owned = fchown(replacement.file(), Some(old.uid()), Some(old.gid()));
-            if mode & 0o070 != 0 || old.uid() != replacement.file().metadata()?.uid() {
-                owned?;
-            }
-            replacement.file().set_permissions(Permissions::from_mode(mode))?;
+            #[cfg(unix)]
+            self.keep_access(&old, new, replacement.file())?;
         }
         replacement.write_all(self.render(new, directory)?.as_bytes())?;
         replacement.persist(target)
+    }
+
+    #[cfg(unix)]
+    fn keep_access(&self, old: &fs::Metadata, new: &Value, replacement: &File) -> io::Result<()> {
+        use super::entries::keys;
+        use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+        let gains_key = keys(new).any(|key| keys(&self.value).all(|known| known != key));
+        if gains_key && old.mode() & 0o077 != 0 {
+            eprintln!("Warning: changing the mode of {} to 0600, because it gets a private key", self.path.display());
+        }
+        let mode = if !gains_key && old.mode() & 0o007 == 0 { old.mode() & 0o770 } else { 0o600 };
+        let owned = fchown(replacement, Some(old.uid()), Some(old.gid()));
+        if mode & 0o070 != 0 || old.uid() != replacement.metadata()?.uid() {
+            owned?;
+        }
+        replacement.set_permissions(fs::Permissions::from_mode(mode))
     }
 
     /// If the text cannot be edited in place, the original is saved in `directory`.
@@ -118,7 +122,7 @@ pub(super) struct Lock(PathBuf);
 impl Lock {
     pub fn acquire(kubeconfig: &Path) -> Result<Self, CliError> {
         if let Some(directory) = kubeconfig.parent() {
-            let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
+            let created = platform::private_directory().recursive(true).create(directory);
             created.map_err(|error| failure(kubeconfig, error))?;
         }
         let path = kubeconfig.with_added_extension("lock");

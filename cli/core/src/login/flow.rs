@@ -46,7 +46,6 @@ impl Flow {
 
 /// A failure is not reported: the user has the URL.
 fn open_browser(url: &str) {
-    let program = std::env::var_os("BROWSER").unwrap_or_else(|| "xdg-open".into());
-    let mut command = tokio::process::Command::new(program);
+    let mut command = tokio::process::Command::from(crate::platform::browser());
     drop(command.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn());
 }

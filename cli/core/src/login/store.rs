@@ -3,8 +3,7 @@
 //! It is apart from the contexts, so that they can be shared without tokens, and so that an older CLI keeps it intact.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, TryLockError};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -64,7 +63,7 @@ impl Slot {
     /// Waits until no other process is changing the file.
     pub async fn lock(&self) -> Result<Locked<'_>, LoginError> {
         let path = self.path.with_added_extension("lock");
-        let opened = fs::OpenOptions::new().create(true).append(true).mode(0o600).open(&path);
+        let opened = trellis_atomic_file::write_options(0o600).create(true).open(&path);
         let file = opened.map_err(FileError::io(&path))?;
         let deadline = Instant::now() + LOCK_TIMEOUT;
         loop {

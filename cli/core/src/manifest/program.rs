@@ -6,8 +6,6 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
-
 use super::source::MAX_FILE_BYTES;
 
 /// Programs that can build a kustomization, in order of preference, with their subcommand.
@@ -53,7 +51,7 @@ pub enum RunError {
 /// Whether the program is on `PATH`.
 pub fn is_installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|dir| dir.join(program).is_file())
+    std::env::split_paths(&path).any(|dir| dir.join(format!("{program}{}", std::env::consts::EXE_SUFFIX)).is_file())
 }
 
 /// The command that builds the kustomization in `dir`, if kustomize or kubectl is installed.
@@ -80,7 +78,9 @@ pub fn run(mut command: Command, limits: Option<Limits>) -> Result<Printed, RunE
 }
 
 fn supervise(child: &mut Child, limits: Option<Limits>) -> Result<Printed, RunError> {
+    #[cfg(target_os = "linux")]
     if let Some(limits) = limits {
+        use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
         let bytes = Some(limits.memory_bytes.min(getrlimit(Resource::Data).current.unwrap_or(u64::MAX)));
         // This fails for a set-user-ID launcher, such as snap's. The other limits still hold.
         let _ = prlimit(Some(Pid::from_child(child)), Resource::Data, Rlimit { current: bytes, maximum: bytes });

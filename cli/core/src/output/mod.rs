@@ -4,7 +4,7 @@ pub mod columns;
 pub mod table;
 
 use std::ffi::OsStr;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 
 use clap::ValueEnum;
 use clap::builder::{EnumValueParser, PossibleValue, TypedValueParser};
@@ -99,6 +99,9 @@ pub fn print(text: &str) -> Result<(), CliError> {
 pub fn write(data: &[u8]) -> Result<(), CliError> {
     at_the_readers_pace(|| {
         let mut out = std::io::stdout().lock();
+        // The console of Windows fails a write that is not UTF-8.
+        let text = (cfg!(windows) && out.is_terminal()).then(|| String::from_utf8_lossy(data));
+        let data = text.as_ref().map_or(data, |text| text.as_bytes());
         out.write_all(data).and_then(|()| out.flush()).map_err(|e| CliError::unwritten(&e))
     })
 }
@@ -193,7 +196,6 @@ pub fn print_message(line: &str) {
 
 /// An error with its control characters escaped, and its first word in red on a terminal; for stderr.
 pub fn coloured_error(text: &str) -> String {
-    use std::io::IsTerminal;
     let text = escaped(text);
     let colour = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     match text.split_once(':') {

@@ -2,15 +2,13 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead as _, BufReader, IsTerminal, Write as _, stdin};
-use std::os::fd::AsFd as _;
-use std::os::unix::ffi::OsStringExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use rustix::termios::{self, LocalModes, OptionalActions, SpecialCodeIndex};
 use trellis_proto::backup::PASSPHRASE_BYTES;
 use zeroize::Zeroizing;
 
 use crate::error::CliError;
+use crate::platform;
 
 const VARIABLE: &str = "TRELLIS_BACKUP_PASSPHRASE";
 
@@ -26,9 +24,9 @@ pub fn use_controlling_terminal() {
 /// Where answers are read from. A script that merely redirects standard input is never asked.
 fn terminal() -> Option<File> {
     let input = if STDIN_IS_DATA.load(Ordering::Relaxed) {
-        File::open("/dev/tty")
+        File::open(platform::terminal::INPUT)
     } else {
-        stdin().as_fd().try_clone_to_owned().map(File::from)
+        platform::duplicate(stdin())
     };
     input.ok().filter(IsTerminal::is_terminal)
 }
@@ -54,7 +52,7 @@ pub fn new_passphrase() -> Result<Passphrase, CliError> {
 }
 
 fn from_environment() -> Option<Passphrase> {
-    std::env::var_os(VARIABLE).filter(|value| !value.is_empty()).map(|value| Zeroizing::new(value.into_vec()))
+    std::env::var_os(VARIABLE).filter(|value| !value.is_empty()).map(|value| Zeroizing::new(value.into_encoded_bytes()))
 }
 
 /// Reads a line from the terminal without echo.
@@ -62,21 +60,9 @@ fn hidden(question: &str) -> Result<Passphrase, CliError> {
     let Some(terminal) = terminal() else {
         return Err(CliError::Usage(format!("cannot ask for the passphrase without a terminal; set {VARIABLE}")));
     };
-    let before = termios::tcgetattr(&terminal).map_err(CliError::local)?;
-    // Ctrl-C ends the line instead of the process, so that echo is always turned on again.
-    let mut quiet = before.clone();
-    quiet.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
-    quiet.local_modes.insert(LocalModes::ICANON);
-    quiet.special_codes[SpecialCodeIndex::VEOL] = before.special_codes[SpecialCodeIndex::VINTR];
-    termios::tcsetattr(&terminal, OptionalActions::Now, &quiet).map_err(CliError::local)?;
-    show(question);
-    // A terminal's longest line.
-    let mut line = Zeroizing::new(vec![0; 4096]);
-    let length = rustix::io::retry_on_intr(|| rustix::io::read(&terminal, &mut line[..]));
-    termios::tcsetattr(&terminal, OptionalActions::Now, &before).map_err(CliError::local)?;
+    let line = platform::terminal::read_hidden(&terminal, || show(question));
     show("\n");
-    line.truncate(length.map_err(CliError::local)?);
-    if line.pop() == Some(b'\n') { Ok(line) } else { Err(CliError::Local("cancelled; nothing was changed".into())) }
+    line.map_err(CliError::local)?.ok_or_else(|| CliError::Local("cancelled; nothing was changed".into()))
 }
 
 /// Writes to the terminal even if stderr is redirected.
@@ -95,7 +81,7 @@ pub fn confirm(yes: bool, consequences: &str) -> Result<(), CliError> {
     let Some(terminal) = terminal() else {
         return Err(CliError::Usage(format!("{consequences} Pass --yes to confirm")));
     };
-    eprint!("{consequences} Continue? [y/N] ");
+    write!(std::io::stderr(), "{consequences} Continue? [y/N] ").map_err(CliError::local)?;
     let mut answer = String::new();
     BufReader::new(terminal).read_line(&mut answer).map_err(CliError::local)?;
     if matches!(answer.trim(), "y" | "Y" | "yes") { Ok(()) } else { Err(CliError::Local("nothing was changed".into())) }

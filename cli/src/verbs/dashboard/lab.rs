@@ -4,16 +4,14 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
-use std::io;
-use std::os::fd::AsFd;
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 
 use super::Dashboard;
 use crate::error::CliError;
+use crate::platform::socket::{self, UnixStream};
 
 const MAX_PENDING_FAULTS: usize = 32;
 
@@ -41,13 +39,8 @@ pub(super) struct Link {
 
 impl Lab {
     pub fn on_stdin() -> Result<(Self, Link), CliError> {
-        let open = || {
-            let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-            socket.local_addr()?;
-            socket.set_nonblocking(true)?;
-            UnixStream::from_std(socket)
-        };
-        let socket = open().map_err(|error| CliError::Local(format!("stdin is not a socket to the lab: {error}")))?;
+        let socket = socket::from_stdin()
+            .map_err(|error| CliError::Local(format!("stdin is not a socket to the lab: {error}")))?;
         let (sender, requests) = mpsc::channel(MAX_PENDING_FAULTS);
         let lab = Self { requests: sender, pending: RefCell::default(), next_id: Cell::new(0) };
         Ok((lab, Link { socket, requests }))

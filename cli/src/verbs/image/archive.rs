@@ -2,12 +2,11 @@
 
 use std::fs::File;
 use std::io::{self, Cursor, IsTerminal, Read};
-use std::os::fd::AsFd;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use super::checked;
 use crate::error::CliError;
+use crate::platform;
 
 /// The most that a node accepts.
 const MAX_BYTES: u64 = 32 << 30;
@@ -28,7 +27,7 @@ impl Archive {
         let is_stdin = path == "-";
         let name = if is_stdin { "stdin" } else { path };
         let unreadable = |error: io::Error| CliError::Local(format!("{name}: {error}"));
-        let opened = if is_stdin { io::stdin().as_fd().try_clone_to_owned().map(File::from) } else { File::open(path) };
+        let opened = if is_stdin { platform::duplicate(io::stdin()) } else { File::open(path) };
         let mut file = opened.map_err(unreadable)?;
         if file.is_terminal() {
             return Err(CliError::Usage(format!("{name} is a terminal; pipe an archive into it, or name a file")));
@@ -74,7 +73,7 @@ struct PositionedReader {
 
 impl Read for PositionedReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.file.read_at(buffer, self.offset)?;
+        let count = platform::read_at(&self.file, buffer, self.offset)?;
         self.offset += count as u64;
         Ok(count)
     }

@@ -2,7 +2,7 @@
 //! taken away again. The cluster is not asked: it may be gone, or this machine cut off from it.
 
 use std::fs;
-use std::io::{BufRead, ErrorKind, IsTerminal, Write};
+use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -15,6 +15,7 @@ use super::disks;
 use crate::error::CliError;
 use crate::machine::{durable, lab_node, services};
 use crate::output;
+use crate::verbs::cluster::prompt;
 
 /// What lies in the configuration folder; anything else in it is not ours.
 const CONFIGURATION: &[&str] = &[
@@ -172,17 +173,7 @@ fn confirm(args: &Args, node: Option<&NodeConfig>) -> Result<(), CliError> {
     );
     let data = if args.keep_data { "" } else { ", and its data: images, logs, and on a member the Raft log" };
     let question = format!("{who} will be removed: its Pods, network, configuration and keys{data}.");
-    if !std::io::stdin().is_terminal() {
-        return Err(CliError::Usage(format!("{question} Pass --yes to confirm")));
-    }
-    // Who does not see it cannot answer it either.
-    write!(std::io::stderr(), "{question} Continue? [y/N] ").map_err(CliError::local)?;
-    let mut answer = String::new();
-    std::io::stdin().lock().read_line(&mut answer).map_err(CliError::local)?;
-    if matches!(answer.trim(), "y" | "Y" | "yes") {
-        return Ok(());
-    }
-    Err(CliError::Local("nothing was changed".into()))
+    prompt::confirm(false, &question)
 }
 
 fn end_pods(args: &Args) -> Result<(), CliError> {

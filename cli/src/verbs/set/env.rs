@@ -51,7 +51,7 @@ pub async fn run(mut session: Session, args: Args) -> Result<(), CliError> {
     let (resources, mut words) = Common::split(&args.operands);
     for word in &args.env {
         if word == "-" {
-            let text = manifest::read_file("/dev/stdin".as_ref())?.text;
+            let text = manifest::read_stdin()?.text;
             let lines = env_lines(&text).map_err(|why| CliError::Local(format!("standard input: {why}")))?;
             words.extend(lines.map(|(line, _)| line.trim_end().to_owned()));
         } else {

@@ -90,7 +90,7 @@ impl Destination {
     fn open(path: &Path) -> io::Result<Self> {
         let direct = |file| Ok(Self { output: Output::Direct(file), path: path.to_owned() });
         if is_standard_stream(path) {
-            return direct(std::os::fd::AsFd::as_fd(&io::stdout()).try_clone_to_owned()?.into());
+            return direct(crate::platform::duplicate(io::stdout())?);
         }
         if path.metadata().is_ok_and(|found| !found.is_file()) {
             return direct(OpenOptions::new().write(true).open(path)?);

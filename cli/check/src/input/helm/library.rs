@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs;
-use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use semver::{Version, VersionReq};
 use tempfile::TempDir;
+use trellis_cli_core::platform::symlink;
 
 use super::CHART_FILE;
 use crate::charts::elements;
@@ -143,7 +143,7 @@ impl Reader<'_> {
         let (subcharts, vendored) = (linked.join("charts"), entries(&original.join("charts")));
         fs::create_dir_all(&subcharts)?;
         for entry in entries(&original).iter().filter(|entry| !entry.ends_with("charts")).chain(&vendored) {
-            symlink(entry, linked.join(entry.strip_prefix(&original).map_err(std::io::Error::other)?))?;
+            symlink(entry, &linked.join(entry.strip_prefix(&original).map_err(std::io::Error::other)?))?;
         }
         let content = self.inputs.budget.first_in(&original.join(CHART_FILE));
         let mut dependencies = BTreeSet::new();

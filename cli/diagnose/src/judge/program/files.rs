@@ -1,6 +1,6 @@
 //! Explains a file error by the file's owner, mode and mount.
 
-use std::path::{Path, PathBuf};
+use std::path::{MAIN_SEPARATOR, Path, PathBuf};
 
 use trellis_model::k8s_openapi::api::core::v1::{Volume, VolumeMount};
 use trellis_proto::evidence::{FileKind, PathFacts};
@@ -28,6 +28,11 @@ fn file_name(path: &str) -> &str {
     path.trim_end_matches('/').rsplit('/').next().unwrap_or(path)
 }
 
+/// A container's path has slashes, also for a client on Windows.
+fn with_slashes(path: &Path) -> String {
+    path.display().to_string().replace(MAIN_SEPARATOR, "/")
+}
+
 /// The missing path, with its first missing name replaced by a similar one that exists.
 pub(super) fn near_path(missing: &PathFacts) -> Option<String> {
     let path = Path::new(&missing.path);
@@ -35,7 +40,7 @@ pub(super) fn near_path(missing: &PathFacts) -> Option<String> {
     let similar = near_match(rest.next()?.to_str()?, missing.entries.iter().map(String::as_str))?;
     let mut near = Path::new(&missing.resolved).join(similar);
     near.extend(rest);
-    Some(near.display().to_string())
+    Some(with_slashes(&near))
 }
 
 pub(super) fn listing(file: &PathFacts) -> Option<String> {
@@ -128,7 +133,7 @@ impl Inspected<'_> {
         let program = Path::new(&self.files.program.as_ref()?.file.as_ref()?.resolved);
         let covers_files = file.kind() == FileKind::File || program.starts_with(directory);
         let is_system = ["/", "/etc", "/usr", "/var", "/var/lib"].map(Path::new).contains(&directory);
-        (!covers_files && !is_system).then(|| directory.display().to_string())
+        (!covers_files && !is_system).then(|| with_slashes(directory))
     }
 
     fn scratch_fix(&self, file: &PathFacts) -> String {
@@ -192,7 +197,7 @@ impl Inspected<'_> {
         let is_mounted = |volume: &&Volume| items(&self.container.volume_mounts).any(|mount| mount.name == volume.name);
         let unmounted = items(&self.pod.spec().volumes).find(|volume| !is_mounted(volume));
         let directory = Path::new(&self.files.working_directory).join(path);
-        let directory = directory.parent().unwrap_or(&directory).display();
+        let directory = with_slashes(directory.parent().unwrap_or(&directory));
         let fix = if let Some(mount) = holder {
             format!("use {}/{name}, or mount that file of volume {:?} in {directory}", mount.path, mount.volume)
         } else if let Some(near) = near_path(file) {

@@ -140,16 +140,12 @@ fn member_at(id: u64, name: &str, ip: IpAddr) -> MemberAddress {
     MemberAddress { id, name: name.to_owned(), api_address: api_address(ip), peer_address: peer_address(ip) }
 }
 
-fn host_port(ip: IpAddr, port: u16) -> String {
-    SocketAddr::new(ip, port).to_string()
-}
-
 fn api_address(ip: IpAddr) -> String {
-    host_port(ip, trellis_proto::ports::API)
+    SocketAddr::new(ip, trellis_proto::ports::API).to_string()
 }
 
 fn peer_address(ip: IpAddr) -> String {
-    host_port(ip, trellis_proto::ports::PEER)
+    SocketAddr::new(ip, trellis_proto::ports::PEER).to_string()
 }
 
 /// Refuses when a port is taken that a daemon of this machine will need: it would say so in its

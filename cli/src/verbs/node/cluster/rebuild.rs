@@ -6,7 +6,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::signal::unix::{SignalKind, signal};
 use tonic::Status;
 use trellis_proto::api::{StatusReply, StatusRequest};
 use trellis_proto::client::{Connection, request_id};
@@ -24,6 +23,7 @@ use zeroize::Zeroizing;
 use super::upgrade;
 use crate::error::{CliError, about};
 use crate::machine::durable;
+use crate::platform::terminal;
 
 /// A running control plane restarts first, which takes a few seconds.
 const ACCEPT_WITHIN: Duration = Duration::from_secs(30);
@@ -96,16 +96,13 @@ pub fn withdraw(config_dir: &Path) -> bool {
 
 /// Ends the program at SIGTERM or SIGHUP, as by default, but without leaving a request and its snapshot behind.
 fn withdraw_when_terminated(config_dir: &Path) {
-    for kind in [SignalKind::terminate(), SignalKind::hangup()] {
-        let Ok(mut signals) = signal(kind) else { continue };
-        let config_dir = config_dir.to_owned();
-        tokio::spawn(async move {
-            if signals.recv().await.is_some() {
-                withdraw(&config_dir);
-                std::process::exit(128 + kind.as_raw_value());
-            }
-        });
-    }
+    let Ok(signal) = terminal::ending_signal() else { return };
+    let config_dir = config_dir.to_owned();
+    tokio::spawn(async move {
+        let code = signal.await;
+        withdraw(&config_dir);
+        std::process::exit(code.into());
+    });
 }
 
 /// Waits for the report. A request that is not accepted in time is withdrawn, so that it cannot take effect later.
