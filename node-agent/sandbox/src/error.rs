@@ -38,3 +38,8 @@ fn advice(source: &io::Error) -> &'static str {
         _ => "",
     }
 }
+
+/// The result of a raw system call, or the error in `errno` if it is negative.
+pub(crate) fn check<T: Copy + Into<i64>>(result: T) -> io::Result<T> {
+    if result.into() < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
+}

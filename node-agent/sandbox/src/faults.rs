@@ -7,6 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use crate::SandboxError;
+use crate::error::check;
 use crate::loop_device::LoopDevice;
 
 const EXT4_IOC_SHUTDOWN: libc::Ioctl = libc::_IOR::<u32>(b'X' as u32, 125);
@@ -23,9 +24,7 @@ pub fn shut_down_file_system(mount_point: &Path, device: &LoopDevice) -> Result<
         let Some(root) = open_root(mount_point, device)? else { return Ok(false) };
         let flags = EXT4_GOING_FLAGS_NOLOGFLUSH;
         // SAFETY: the ioctl reads one u32, and `flags` outlives the call.
-        if unsafe { libc::ioctl(root.as_raw_fd(), EXT4_IOC_SHUTDOWN, &raw const flags) } != 0 {
-            return Err(io::Error::last_os_error());
-        }
+        check(unsafe { libc::ioctl(root.as_raw_fd(), EXT4_IOC_SHUTDOWN, &raw const flags) })?;
         Ok(true)
     };
     shut_down().map_err(|e| SandboxError::new("shut down the file system at", mount_point.display(), e))
@@ -80,9 +79,7 @@ pub fn create_tap(name: &str) -> Result<File, SandboxError> {
                 *target = byte as libc::c_char;
             }
             request.ifr_ifru.ifru_flags = (libc::IFF_TAP | libc::IFF_NO_PI) as libc::c_short;
-            if libc::ioctl(tap.as_raw_fd(), libc::TUNSETIFF, &raw mut request) != 0 {
-                return Err(io::Error::last_os_error());
-            }
+            check(libc::ioctl(tap.as_raw_fd(), libc::TUNSETIFF, &raw mut request))?;
         }
         Ok(tap)
     };

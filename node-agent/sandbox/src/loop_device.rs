@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, FileType, Mode};
 
 use crate::SandboxError;
+use crate::error::check;
 
 const LOOP_SET_STATUS64: libc::Ioctl = 0x4C04;
 const LOOP_GET_STATUS64: libc::Ioctl = 0x4C05;
@@ -22,6 +23,7 @@ const ATTACH_ATTEMPTS: usize = 256;
 const FENCED_BYTES: u64 = 512;
 
 /// `struct loop_info64` of linux/loop.h.
+#[derive(Default)]
 #[repr(C)]
 struct Info {
     device: u64,
@@ -45,18 +47,6 @@ struct Config {
 }
 
 const _: () = assert!(size_of::<Info>() == 232 && size_of::<Config>() == 304);
-
-const EMPTY_INFO: Info = Info {
-    device: 0,
-    inode: 0,
-    rdevice: 0,
-    offset: 0,
-    size_limit: 0,
-    number: 0,
-    encryption: [0; 2],
-    flags: 0,
-    unused: [0; 22],
-};
 
 /// An open loop device. It detaches itself when it is neither open nor mounted.
 #[derive(Debug)]
@@ -124,7 +114,7 @@ impl LoopDevice {
     }
 
     fn info(&self) -> io::Result<Info> {
-        let mut info = EMPTY_INFO;
+        let mut info = Info::default();
         // SAFETY: the ioctl writes one `loop_info64`, which `Info` is, and `info` outlives the call.
         check(unsafe { libc::ioctl(self.file.as_raw_fd(), LOOP_GET_STATUS64, &raw mut info) })?;
         Ok(info)
@@ -136,7 +126,7 @@ impl LoopDevice {
         let config = Config {
             fd: image.as_raw_fd().cast_unsigned(),
             block_size: 0,
-            info: Info { flags: LO_FLAGS_AUTOCLEAR, ..EMPTY_INFO },
+            info: Info { flags: LO_FLAGS_AUTOCLEAR, ..Info::default() },
             reserved: [0; 8],
         };
         for _ in 0..ATTACH_ATTEMPTS {
@@ -173,8 +163,4 @@ impl LoopDevice {
 fn parse_device(numbers: &str) -> Option<u64> {
     let (major, minor) = numbers.trim().split_once(':')?;
     Some(rustix::fs::makedev(major.parse().ok()?, minor.parse().ok()?))
-}
-
-fn check(result: libc::c_int) -> io::Result<libc::c_int> {
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }

@@ -9,6 +9,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use rustix::thread::LinkNameSpaceType;
 
 use crate::SandboxError;
+use crate::error::check;
 
 /// This thread's network namespace.
 ///
@@ -76,13 +77,9 @@ pub fn loopback_up() -> Result<(), SandboxError> {
         request.ifr_name[0] = b'l' as libc::c_char;
         request.ifr_name[1] = b'o' as libc::c_char;
         let fd = socket.as_fd().as_raw_fd();
-        if libc::ioctl(fd, libc::SIOCGIFFLAGS, &raw mut request) != 0 {
-            return Err(error(io::Error::last_os_error()));
-        }
+        check(libc::ioctl(fd, libc::SIOCGIFFLAGS, &raw mut request)).map_err(error)?;
         request.ifr_ifru.ifru_flags |= (libc::IFF_UP | libc::IFF_RUNNING) as libc::c_short;
-        if libc::ioctl(fd, libc::SIOCSIFFLAGS, &raw const request) != 0 {
-            return Err(error(io::Error::last_os_error()));
-        }
+        check(libc::ioctl(fd, libc::SIOCSIFFLAGS, &raw const request)).map_err(error)?;
     }
     Ok(())
 }
@@ -106,13 +103,9 @@ pub fn rename_link(from: &str, to: &str) -> io::Result<bool> {
             return if error.raw_os_error() == Some(libc::ENODEV) { Ok(false) } else { Err(error) };
         }
         request.ifr_ifru.ifru_flags &= !(libc::IFF_UP as libc::c_short);
-        if libc::ioctl(fd, libc::SIOCSIFFLAGS, &raw const request) != 0 {
-            return Err(io::Error::last_os_error());
-        }
+        check(libc::ioctl(fd, libc::SIOCSIFFLAGS, &raw const request))?;
         request.ifr_ifru.ifru_newname = to;
-        if libc::ioctl(fd, libc::SIOCSIFNAME, &raw mut request) != 0 {
-            return Err(io::Error::last_os_error());
-        }
+        check(libc::ioctl(fd, libc::SIOCSIFNAME, &raw mut request))?;
     }
     Ok(true)
 }

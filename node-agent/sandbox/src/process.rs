@@ -10,6 +10,7 @@ use nix::sys::signal::SigSet;
 use rustix::process::{Pid, PidfdFlags};
 
 use crate::SandboxError;
+use crate::error::check;
 
 /// Forks; the child has no descriptors but 0, 1, 2 and `keep`, runs `child`, and exits with its
 /// result. `child` must not use what owns other descriptors.
@@ -91,9 +92,7 @@ pub fn reset_signals() -> io::Result<()> {
     for signal in (1..=LAST_SIGNAL).filter(|signal| ![libc::SIGKILL, libc::SIGSTOP].contains(signal)) {
         let no_old = std::ptr::null_mut::<u64>();
         // SAFETY: `default` is as large as the kernel's struct, and names no handler that could run at a bad moment.
-        if unsafe { libc::syscall(libc::SYS_rt_sigaction, signal, default.as_ptr(), no_old, size_of::<u64>()) } < 0 {
-            return Err(io::Error::last_os_error());
-        }
+        check(unsafe { libc::syscall(libc::SYS_rt_sigaction, signal, default.as_ptr(), no_old, size_of::<u64>()) })?;
     }
     SigSet::empty().thread_set_mask()?;
     Ok(())
@@ -158,7 +157,7 @@ pub fn pid_as_seen_by(proc: impl AsFd, pidfd: &OwnedFd) -> Result<i32, SandboxEr
 /// What the kernel says.
 pub fn set_parent_death_signal(signal: i32) -> io::Result<()> {
     // SAFETY: PR_SET_PDEATHSIG takes a number.
-    if unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, signal) } == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    check(unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, signal) }).map(drop)
 }
 
 /// Makes this process the reaper of its orphaned descendants.
@@ -167,7 +166,7 @@ pub fn set_parent_death_signal(signal: i32) -> io::Result<()> {
 /// What the kernel says.
 pub fn set_child_subreaper() -> io::Result<()> {
     // SAFETY: PR_SET_CHILD_SUBREAPER takes a number.
-    if unsafe { libc::prctl(libc::PR_SET_CHILD_SUBREAPER, 1) } == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    check(unsafe { libc::prctl(libc::PR_SET_CHILD_SUBREAPER, 1) }).map(drop)
 }
 
 /// Sets a resource limit of this process (`resource`: `libc::RLIMIT_…` as a number).
@@ -178,7 +177,7 @@ pub fn set_rlimit(resource: u32, soft: u64, hard: u64) -> io::Result<()> {
     let limit = libc::rlimit64 { rlim_cur: soft, rlim_max: hard };
     // SAFETY: `limit` lives across the call; a null old limit is allowed; pid 0 is this process.
     let done = unsafe { libc::prlimit64(0, resource as _, &raw const limit, std::ptr::null_mut()) };
-    if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    check(done).map(drop)
 }
 
 /// Makes all threads share two heaps. glibc's default is eight for each core, and each retains the free memory of its

@@ -8,6 +8,8 @@ use std::time::Duration;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::time::TimeSpec;
 
+use crate::error::check;
+
 const CONT: usize = 7;
 const POKEUSER: usize = 6;
 const DETACH: usize = 17;
@@ -155,7 +157,7 @@ impl Tracee {
 
     fn request(self, request: usize, address: usize, data: u64) -> io::Result<()> {
         // SAFETY: none of the requests that this module passes here takes a pointer into this process.
-        check(unsafe { libc::syscall(libc::SYS_ptrace, request, libc::c_long::from(self.0), address, data) })
+        check(unsafe { libc::syscall(libc::SYS_ptrace, request, libc::c_long::from(self.0), address, data) }).map(drop)
     }
 }
 
@@ -187,8 +189,4 @@ pub fn wait_for_stop(limit: Duration) {
     let (signals, limit) = (SigSet::from(Signal::SIGCHLD), TimeSpec::from(limit));
     // SAFETY: the call reads one set and one timespec, which outlive it, and accepts null for the signal's details.
     unsafe { libc::sigtimedwait(signals.as_ref(), std::ptr::null_mut(), limit.as_ref()) };
-}
-
-fn check(result: libc::c_long) -> io::Result<()> {
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

@@ -63,7 +63,6 @@ pub struct NsCommand {
     stdio: [Option<OwnedFd>; 3],
     kept: Vec<(OwnedFd, RawFd)>,
     cgroup_procs: Vec<File>,
-    new_session: bool,
     parent_death_signal: Option<i32>,
     error: Option<io::Error>,
 }
@@ -81,20 +80,18 @@ impl NsCommand {
     /// `program` is a path; it is not looked up in PATH. The environment starts empty.
     pub fn new(program: impl Into<PathBuf>, namespaces: Namespaces) -> Self {
         let program = program.into();
-        let mut command = Self {
+        let command = Self {
             args: Vec::new(),
             env: Vec::new(),
             namespaces,
             stdio: [None, None, None],
             kept: Vec::new(),
             cgroup_procs: Vec::new(),
-            new_session: true,
             parent_death_signal: None,
             error: None,
             program: program.clone(),
         };
-        command = command.arg(program);
-        command
+        command.arg(program)
     }
 
     fn text(&mut self, text: &OsStr) -> CString {
@@ -270,9 +267,7 @@ unsafe fn child(command: &NsCommand, plan: &Plan) -> ! {
         if command.namespaces.cgroup {
             check(libc::c_long::from(libc::unshare(libc::CLONE_NEWCGROUP)));
         }
-        if command.new_session {
-            check(libc::c_long::from(libc::setsid()));
-        }
+        check(libc::c_long::from(libc::setsid()));
         if let Some(signal) = command.parent_death_signal {
             check(libc::c_long::from(libc::prctl(libc::PR_SET_PDEATHSIG, signal)));
         }

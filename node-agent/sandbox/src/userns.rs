@@ -8,6 +8,8 @@ use nix::unistd::{Gid, Uid};
 use rustix::mount::MountAttrFlags;
 use rustix::process::DumpableBehavior;
 
+use crate::error::check;
+
 /// Makes this process the root of a user namespace, with no identity left on the node.
 ///
 /// # Errors
@@ -55,8 +57,6 @@ pub fn change_mount(tree: impl AsFd, change: MountChange<'_>) -> io::Result<()> 
     let depth = if matches!(change, MountChange::ReadOnly) { 0 } else { libc::AT_RECURSIVE };
     let (fd, flags, size) = (tree.as_fd().as_raw_fd(), libc::AT_EMPTY_PATH | depth, size_of_val(&attr));
     // SAFETY: the path is NUL-terminated, and `attr` has the stated size and outlives the call.
-    if unsafe { libc::syscall(libc::SYS_mount_setattr, fd, c"".as_ptr(), flags, &raw const attr, size) } < 0 {
-        return Err(io::Error::last_os_error());
-    }
+    check(unsafe { libc::syscall(libc::SYS_mount_setattr, fd, c"".as_ptr(), flags, &raw const attr, size) })?;
     Ok(())
 }

@@ -65,10 +65,7 @@ pub struct Create {
 impl Create {
     /// The helper's whole life; its exit code.
     pub fn run(self) -> i32 {
-        let socket = match self.socket.try_clone() {
-            Ok(socket) => socket,
-            Err(_) => return 1,
-        };
+        let Ok(socket) = self.socket.try_clone() else { return 1 };
         let mut notes = Vec::new();
         match self.make(&mut notes) {
             Ok((pid, console)) => {
@@ -234,10 +231,7 @@ impl Create {
             .and_then(|b| b.as_init(&self.bundle).with_systemd(false).with_detach(true).build())
             .map_err(|e| words(&e))?;
         let pid = container.pid().map(|p| p.as_raw()).ok_or("libcontainer returned no process ID")?;
-        let master = match console {
-            Some(listener) => Some(receive_master(&listener).map_err(|e| words(&e))?),
-            None => None,
-        };
+        let master = console.as_ref().map(receive_master).transpose().map_err(|e| words(&e))?;
         Ok((pid, master))
     }
 }

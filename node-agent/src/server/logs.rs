@@ -284,10 +284,7 @@ impl Reader {
 
     /// The file after this one, by inode. Names change while one looks: then once more.
     fn successor(&self, live: &Path) -> io::Result<Option<File>> {
-        let own = match &self.file {
-            Some(file) => Some(file.metadata()?),
-            None => None,
-        };
+        let own = self.file.as_ref().map(File::metadata).transpose()?;
         let is_own = |m: &Metadata| own.as_ref().is_some_and(|own| same(own, m));
         if std::fs::metadata(live).is_ok_and(|m| is_own(&m)) {
             return Ok(None);

@@ -1,7 +1,6 @@
 //! How much memory and how many PIDs a group may use, and does use, on both versions.
 
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use super::{Cgroup, Hierarchy, Version, write};
@@ -127,8 +126,7 @@ impl Cgroup {
     /// What the kernel says, or that the controller is not mounted.
     pub fn set_limit(&self, resource: Resource, limit: u64) -> Result<(), SandboxError> {
         let Some((hierarchy, dir)) = self.controlled_by(resource) else {
-            let what = format!("{}: no hierarchy has controller {}", self.path.display(), resource.controller());
-            return Err(SandboxError::new("limit cgroup", what, io::Error::from(io::ErrorKind::Unsupported)));
+            return Err(super::limits::no_hierarchy(resource.controller(), &self.path));
         };
         let file = dir.join(resource.limit_file(hierarchy.version));
         if !file.exists() {

@@ -1,6 +1,7 @@
 //! Where this machine mounts its cgroup hierarchies, and which folder of each is our root.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::Cgroup;
@@ -96,11 +97,7 @@ impl Cgroups {
             fs::read_to_string("/proc/self/cgroup").map_err(|e| SandboxError::new("read", "/proc/self/cgroup", e))?;
         let found = Self::from(&mounts::all()?, &own, root);
         if found.hierarchies.is_empty() {
-            return Err(SandboxError::new(
-                "find",
-                "a cgroup hierarchy in /proc/self/mountinfo",
-                std::io::Error::from(std::io::ErrorKind::NotFound),
-            ));
+            return Err(SandboxError::new("find", "a cgroup hierarchy in /proc/self/mountinfo", ErrorKind::NotFound));
         }
         Ok(found)
     }
@@ -175,18 +172,16 @@ impl Cgroups {
 
 /// The path of this process' group in a hierarchy, from lines like `4:memory:/a/b` and `0::/c`.
 fn own_path(own: &str, version: Version, controllers: &[String]) -> PathBuf {
-    own.lines()
-        .filter_map(|line| {
-            let mut parts = line.splitn(3, ':');
-            let (_, names, path) = (parts.next()?, parts.next()?, parts.next()?);
-            let matches = match version {
-                Version::V2 => names.is_empty(),
-                Version::V1 => names.split(',').any(|n| controllers.iter().any(|c| c == n)),
-            };
-            matches.then(|| PathBuf::from(path))
-        })
-        .next()
-        .unwrap_or_else(|| PathBuf::from("/"))
+    let path = own.lines().find_map(|line| {
+        let mut parts = line.splitn(3, ':');
+        let (_, names, path) = (parts.next()?, parts.next()?, parts.next()?);
+        let matches = match version {
+            Version::V2 => names.is_empty(),
+            Version::V1 => names.split(',').any(|n| controllers.iter().any(|c| c == n)),
+        };
+        matches.then_some(path)
+    });
+    PathBuf::from(path.unwrap_or("/"))
 }
 
 /// A hierarchy may be mounted from a part of it on: paths are then relative to that part.

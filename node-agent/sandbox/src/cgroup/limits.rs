@@ -59,13 +59,7 @@ fn settings(limits: &Limits) -> Vec<Setting> {
 
 pub(super) fn apply(hierarchies: &[Hierarchy], path: &Path, limits: &Limits) -> Result<(), SandboxError> {
     for (controller, v1_file, v1_text, v2_file, v2_text) in settings(limits) {
-        let Some(hierarchy) = hierarchies.iter().find(|h| h.has(controller)) else {
-            return Err(SandboxError::new(
-                "limit cgroup",
-                format!("{}: no hierarchy has controller {controller}", path.display()),
-                io::Error::from(io::ErrorKind::Unsupported),
-            ));
-        };
+        let hierarchy = hierarchies.iter().find(|h| h.has(controller)).ok_or_else(|| no_hierarchy(controller, path))?;
         let (file, text) = match hierarchy.version {
             Version::V1 => (v1_file, v1_text),
             Version::V2 => (v2_file, v2_text),
@@ -83,6 +77,11 @@ pub(super) fn apply(hierarchies: &[Hierarchy], path: &Path, limits: &Limits) -> 
         write(&dir.join(file), &text)?;
     }
     Ok(())
+}
+
+pub(super) fn no_hierarchy(controller: &str, path: &Path) -> SandboxError {
+    let what = format!("{}: no hierarchy has controller {controller}", path.display());
+    SandboxError::new("limit cgroup", what, io::ErrorKind::Unsupported)
 }
 
 /// On v2 a group that holds processes hands no controller down to those below it.

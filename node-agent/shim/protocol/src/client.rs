@@ -176,11 +176,9 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub fn netns(&mut self) -> Result<(OwnedFd, OwnedFd), ClientError> {
-        match self.call(&Request::GetNetns)? {
-            Reply::Netns => match (self.fds.pop_front(), self.fds.pop_front()) {
-                (Some(netns), Some(rtnetlink)) => Ok((netns, rtnetlink)),
-                _ => Err(self.unexpected("get_netns")),
-            },
+        let reply = self.call(&Request::GetNetns)?;
+        match (reply, self.fds.pop_front(), self.fds.pop_front()) {
+            (Reply::Netns, Some(netns), Some(rtnetlink)) => Ok((netns, rtnetlink)),
             _ => Err(self.unexpected("get_netns")),
         }
     }
@@ -247,11 +245,9 @@ impl Client {
     /// See [`ClientError`].
     pub fn exec_tty(&mut self, exec: Exec) -> Result<(u64, OwnedFd), ClientError> {
         let exec = Exec { tty: true, ..exec };
-        match self.call_with(&Request::Exec(Box::new(exec)), &[], Some(HELPER_REQUEST_TIMEOUT))? {
-            Reply::ExecStarted { exec_id } => match self.fds.pop_front() {
-                Some(master) => Ok((exec_id, master)),
-                None => Err(self.unexpected("exec")),
-            },
+        let reply = self.call_with(&Request::Exec(Box::new(exec)), &[], Some(HELPER_REQUEST_TIMEOUT))?;
+        match (reply, self.fds.pop_front()) {
+            (Reply::ExecStarted { exec_id }, Some(master)) => Ok((exec_id, master)),
             _ => Err(self.unexpected("exec")),
         }
     }

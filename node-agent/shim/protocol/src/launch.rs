@@ -84,10 +84,7 @@ pub fn launch_with(
         .stderr(Stdio::piped())
         .spawn()
         .map_err(spawn)?;
-    let written = match child.stdin.take() {
-        Some(mut stdin) => stdin.write_all(&text),
-        None => Ok(()),
-    };
+    let written = child.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(&text));
     let mut words = String::new();
     if let Some(stderr) = child.stderr.take() {
         // Ends when the detached process has pointed its own stderr at its log file.

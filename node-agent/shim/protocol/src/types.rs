@@ -116,21 +116,17 @@ pub const SHIM_LOG: &str = "shim.log";
 
 /// Limits of one cgroup; `None` means unlimited.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct CgroupLimits {
     /// Memory with its page cache.
-    #[serde(default)]
     pub memory_bytes: Option<u64>,
     /// CPU time per period.
-    #[serde(default)]
     pub cpu_quota_micros: Option<u64>,
     /// The period, 100 ms if unset.
-    #[serde(default)]
     pub cpu_period_micros: Option<u64>,
     /// cgroup v1 shares (1024 a CPU); converted to a weight on v2.
-    #[serde(default)]
     pub cpu_shares: Option<u64>,
     /// Processes and threads.
-    #[serde(default)]
     pub pids: Option<u64>,
 }
 
