@@ -60,38 +60,30 @@ pub fn pod_limits(pod: &Pod) -> trellis_shim_protocol::CgroupLimits {
 
 /// Starts the shim. What an earlier one left is removed first.
 pub async fn create(step: Step) -> Event {
-    if let Err(message) = etc::check_hostname(&step.pod) {
-        return Event::SandboxFailed { message };
+    match launch(&step).await {
+        Ok(()) => Event::SandboxCreated,
+        Err(message) => Event::SandboxFailed { message },
     }
+}
+
+async fn launch(step: &Step) -> Result<(), String> {
+    etc::check_hostname(&step.pod)?;
     // Before a start slot is taken: this may wait for netd.
-    if step.host_network()
-        && let Err(message) = dns::write_etc(&step, &step.pod_ips()).await
-    {
-        return Event::SandboxFailed { message };
+    if step.host_network() {
+        dns::write_etc(step, &step.pod_ips()).await?;
     }
-    let Ok(_slot) = step.ctx.starts.acquire().await else {
-        return Event::SandboxFailed { message: "the node agent is shutting down".into() };
-    };
+    let _slot = step.ctx.starts.acquire().await.map_err(|_| "the node agent is shutting down")?;
     // The shim makes its folder before all else, and it is removed after all else: without it there
     // is nothing to look for.
-    if step.ctx.shim_dir(step.uid()).exists()
-        && let Err(message) = remove(&step.ctx, step.uid()).await
-    {
-        return Event::SandboxFailed { message };
+    if step.ctx.shim_dir(step.uid()).exists() {
+        remove(&step.ctx, step.uid()).await?;
     }
     step.ctx.cni.publish_list();
-    let config = config(&step);
-    let ids = match user_namespace::ids(&step).await {
-        Ok(ids) => ids,
-        Err(error) => return Event::SandboxFailed { message: error.to_string() },
-    };
-    match Shim::launch(&step.ctx.shim_program, config, ids).await {
-        Ok(_) => Event::SandboxCreated,
-        Err(error) => {
-            let containers = step.pod.spec.as_ref().map_or(&[][..], |spec| &spec.containers);
-            Event::SandboxFailed { message: resources::start_failure(&error, containers) }
-        }
-    }
+    let config = config(step);
+    let ids = user_namespace::ids(step).await.map_err(|error| error.to_string())?;
+    let containers = step.pod.spec.as_ref().map_or(&[][..], |spec| &spec.containers);
+    let launched = Shim::launch(&step.ctx.shim_program, config, ids).await;
+    launched.map(drop).map_err(|error| resources::start_failure(&error, containers))
 }
 
 fn config(step: &Step) -> SandboxConfig {
@@ -116,27 +108,23 @@ fn config(step: &Step) -> SandboxConfig {
 
 /// Hands the netns to netd, runs the CNI plugins, and writes what depends on the addresses.
 pub async fn attach(step: Step) -> Event {
-    let failed = |message: String| Event::NetworkFailed { message };
-    let fds = match step.shim.netns().await {
-        Ok(fds) => fds,
-        Err(error) => return failed(error.to_string()),
-    };
-    let name = step.pod.metadata.name.clone().unwrap_or_default();
-    match step.ctx.netd.attach(step.uid(), step.namespace(), &name, fds).await {
-        Ok(reply) => {
-            if let Err(error) = cni::add(&step, &reply).await {
-                return failed(error.to_string());
-            }
-            let etc = step.dir.etc();
-            // Attached once more, under containers that run: what they wrote into these files is theirs.
-            let is_written = reply.addresses == step.addresses && etc.join("hostname").exists();
-            if !is_written && let Err(message) = dns::write_etc(&step, &reply.addresses).await {
-                return failed(message);
-            }
-            Event::NetworkAttached { addresses: reply.addresses }
-        }
-        Err(error) => failed(error.to_string()),
+    match attach_network(&step).await {
+        Ok(addresses) => Event::NetworkAttached { addresses },
+        Err(error) => Event::NetworkFailed { message: error.to_string() },
     }
+}
+
+async fn attach_network(step: &Step) -> anyhow::Result<Vec<String>> {
+    let fds = step.shim.netns().await?;
+    let name = step.pod.metadata.name.as_deref().unwrap_or_default();
+    let reply = step.ctx.netd.attach(step.uid(), step.namespace(), name, fds).await?;
+    cni::add(step, &reply).await?;
+    // Attached once more, under containers that run: what they wrote into these files is theirs.
+    let is_written = reply.addresses == step.addresses && step.dir.etc().join("hostname").exists();
+    if !is_written {
+        dns::write_etc(step, &reply.addresses).await.map_err(anyhow::Error::msg)?;
+    }
+    Ok(reply.addresses)
 }
 
 /// Tells the CNI plugins, and then netd, that the Pod goes.

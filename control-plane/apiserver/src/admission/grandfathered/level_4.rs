@@ -2,14 +2,14 @@
 //! admitted a Pod that names its node whatever it requested.
 
 use trellis_model::capabilities::LEGACY_NODE_RULES;
-use trellis_model::k8s_openapi::api::core::v1::{Pod, PodSpec};
+use trellis_model::k8s_openapi::api::core::v1::PodSpec;
 use trellis_model::resources::{Amounts, pod_requests};
 use trellis_model::restart::{self, Rules};
 use trellis_model::service_account::has_private_tokens;
 use trellis_model::{AnyObject, FieldError};
 use trellis_store::Store;
 
-use super::{IgnoredFields, lineage, reference_to};
+use super::{IgnoredFields, lineage, mark, reference_to};
 use crate::admission::Request;
 use crate::auth::Caller;
 use crate::names::LEVEL_4_SINCE;
@@ -31,7 +31,7 @@ pub(super) fn adapt(store: &Store, object: &mut AnyObject) -> Option<IgnoredFiel
     let outermost = owners.last()?;
     let AnyObject::Pod(pod) = object else { return None };
     if needs_legacy_rules {
-        keep_legacy_rules(pod);
+        mark(&mut pod.metadata, LEGACY_NODE_RULES);
     }
     if !has_overrides || owners.iter().any(has_opted_in) {
         return None;
@@ -47,18 +47,13 @@ pub(super) fn adapt_for_operator(request: &Request<'_>, object: &mut AnyObject) 
         && pod.spec.as_ref().is_some_and(needs_legacy_rules)
         && lineage::has_operator_owner_before(request.store, &pod.metadata, LEVEL_4_SINCE)
     {
-        keep_legacy_rules(pod);
+        mark(&mut pod.metadata, LEGACY_NODE_RULES);
     }
 }
 
 fn needs_legacy_rules(spec: &PodSpec) -> bool {
     let may_not_fit = spec.node_name.is_some() && pod_requests(spec) != Amounts::default();
     may_not_fit || has_private_tokens(spec)
-}
-
-fn keep_legacy_rules(pod: &mut Pod) {
-    let annotations = pod.metadata.annotations.get_or_insert_default();
-    annotations.entry(LEGACY_NODE_RULES.to_owned()).or_insert_with(|| "true".to_owned());
 }
 
 /// Whether a problem of a controller's copy of a template is in a field that its Pods will not have.
@@ -77,8 +72,7 @@ pub(super) fn record_opt_in(request: &Request<'_>, workload: &mut AnyObject) {
         return;
     }
     if request.old.is_none_or(|old| has_opted_in(old) || overrides(old) != wanted) {
-        let annotations = workload.meta_mut().annotations.get_or_insert_default();
-        annotations.entry(RESTART_RULES.to_owned()).or_insert_with(|| "true".to_owned());
+        mark(workload.meta_mut(), RESTART_RULES);
     }
 }
 

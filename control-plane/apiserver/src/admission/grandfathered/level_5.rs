@@ -6,7 +6,7 @@ use trellis_model::k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequ
 use trellis_model::{AnyObject, FieldError, linux_capabilities, pod_resources};
 use trellis_store::Store;
 
-use super::{IgnoredFields, lineage, reference_to, template_spec};
+use super::{IgnoredFields, lineage, mark, reference_to, template_spec};
 use crate::admission::Request;
 use crate::auth::Caller;
 use crate::names::LEVEL_5_SINCE;
@@ -69,7 +69,7 @@ pub(super) fn adapt(store: &Store, object: &mut AnyObject) -> Option<IgnoredFiel
     }
     let owners = lineage::owners_before(store, object, LEVEL_5_SINCE);
     let outermost = owners.last()?;
-    mark(object);
+    mark(object.meta_mut(), LEVEL_4_BEHAVIOR);
     let AnyObject::Pod(pod) = object else { return None };
     let spec = pod.spec.as_mut()?;
     let ignored = Ignored::of(spec).filter(|_| !owners.iter().any(has_opted_in))?;
@@ -81,13 +81,8 @@ pub(super) fn adapt(store: &Store, object: &mut AnyObject) -> Option<IgnoredFiel
 pub(super) fn adapt_for_operator(request: &Request<'_>, object: &mut AnyObject) {
     let is_new_pod = matches!(object, AnyObject::Pod(_)) && request.old.is_none();
     if is_new_pod && lineage::has_operator_owner_before(request.store, object.meta(), LEVEL_5_SINCE) {
-        mark(object);
+        mark(object.meta_mut(), LEVEL_4_BEHAVIOR);
     }
-}
-
-fn mark(pod: &mut AnyObject) {
-    let annotations = pod.meta_mut().annotations.get_or_insert_default();
-    annotations.entry(LEVEL_4_BEHAVIOR.to_owned()).or_insert_with(|| "true".to_owned());
 }
 
 /// Whether a problem of a controller's copy of a template is in a field that its Pods will not have.
@@ -106,8 +101,7 @@ pub(super) fn record_opt_in(request: &Request<'_>, workload: &mut AnyObject) {
         return;
     }
     if request.old.is_none_or(|old| has_opted_in(old) || Ignored::of_workload(old) != Some(wanted)) {
-        let annotations = workload.meta_mut().annotations.get_or_insert_default();
-        annotations.entry(APPLY_FIELDS.to_owned()).or_insert_with(|| "true".to_owned());
+        mark(workload.meta_mut(), APPLY_FIELDS);
     }
 }
 

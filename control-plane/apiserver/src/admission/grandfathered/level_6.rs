@@ -6,7 +6,7 @@ use trellis_model::k8s_openapi::api::core::v1::PodSpec;
 use trellis_model::{AnyObject, FieldError};
 use trellis_store::Store;
 
-use super::{IgnoredFields, lineage, reference_to, template_spec};
+use super::{IgnoredFields, lineage, mark, reference_to, template_spec};
 use crate::admission::Request;
 use crate::auth::Caller;
 use crate::encode::kind_of;
@@ -77,8 +77,7 @@ pub(super) fn record_opt_in(request: &Request<'_>, workload: &mut AnyObject) {
         return;
     }
     if request.old.is_none_or(|old| has_opted_in(old) || !is_requested_by(old)) {
-        let annotations = workload.meta_mut().annotations.get_or_insert_default();
-        annotations.entry(USER_NAMESPACE.to_owned()).or_insert_with(|| "true".to_owned());
+        mark(workload.meta_mut(), USER_NAMESPACE);
     }
 }
 

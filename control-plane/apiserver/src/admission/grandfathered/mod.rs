@@ -13,6 +13,7 @@ mod lineage;
 
 use trellis_model::capabilities::{BEST_EFFORT_PROPAGATION, Capabilities, Capability};
 use trellis_model::k8s_openapi::api::core::v1::{ObjectReference, Pod, PodStatus};
+use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_model::{AnyObject, FieldError, Resource, Subresource, pod_resources};
 use trellis_store::{Store, Versioned};
 
@@ -91,6 +92,11 @@ fn reference_to(workload: &AnyObject) -> ObjectReference {
         uid: Some(workload.uid().to_owned()),
         ..ObjectReference::default()
     }
+}
+
+/// Sets an annotation to `true`, unless it has a value.
+fn mark(metadata: &mut ObjectMeta, key: &str) {
+    metadata.annotations.get_or_insert_default().entry(key.to_owned()).or_insert_with(|| "true".to_owned());
 }
 
 /// Whether an invalid object is a controller's copy of a grandfathered template that yields valid Pods. The copy keeps
