@@ -11,40 +11,14 @@ use crate::cel::{Error, ListType, Result};
 
 macro_rules! ordering {
     ($name:literal, $accepts:expr) => {
-        (
-            concat!(
-                $name,
-                "(int, int) bool; ",
-                $name,
-                "(string, string) bool; ",
-                $name,
-                "(double, double) bool; ",
-                $name,
-                "(int, double) bool; ",
-                $name,
-                "(double, int) bool; ",
-                $name,
-                "(uint, uint) bool; ",
-                $name,
-                "(int, uint) bool; ",
-                $name,
-                "(uint, int) bool; ",
-                $name,
-                "(uint, double) bool; ",
-                $name,
-                "(double, uint) bool; ",
-                $name,
-                "(bool, bool) bool; ",
-                $name,
-                "(bytes, bytes) bool; ",
-                $name,
-                "(duration, duration) bool; ",
-                $name,
-                "(timestamp, timestamp) bool"
-            ),
-            Cost::Compare,
-            |c| compare(c, $accepts),
+        ordering!($name, $accepts, for
+            "int, int", "string, string", "double, double", "int, double", "double, int",
+            "uint, uint", "int, uint", "uint, int", "uint, double", "double, uint",
+            "bool, bool", "bytes, bytes", "duration, duration", "timestamp, timestamp"
         )
+    };
+    ($name:literal, $accepts:expr, for $($operands:literal),+) => {
+        (concat!($($name, "(", $operands, ") bool; "),+), Cost::Compare, |c| compare(c, $accepts))
     };
 }
 
