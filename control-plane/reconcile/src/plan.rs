@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, PodCondition};
+use k8s_openapi::api::core::v1::{Event, EventSource, Node, ObjectReference, Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use trellis_apiserver::admission::copy_topology_labels;
 use trellis_model::{AnyObject, Resource, conditions};
 use trellis_store::{MAX_OBJECT_BYTES, MAX_TRANSACTION_BYTES};
 
 use super::{Item, ObjectKey};
+use crate::recorder::MAX_MESSAGE_BYTES;
 
 /// One write of a transaction.
 #[derive(Debug, Clone, PartialEq)]
@@ -199,6 +200,24 @@ impl EventRecord {
     pub fn warning(mut self) -> Self {
         self.warning = true;
         self
+    }
+
+    /// The Event for its first occurrence, with the message cut to the length that Kubernetes allows.
+    pub fn into_event(mut self, name: String, namespace: Option<String>, time: Time) -> Event {
+        self.message.truncate(self.message.floor_char_boundary(MAX_MESSAGE_BYTES));
+        Event {
+            metadata: ObjectMeta { name: Some(name), namespace, ..ObjectMeta::default() },
+            involved_object: self.about,
+            reason: Some(self.reason.to_owned()),
+            message: Some(self.message),
+            type_: Some(if self.warning { "Warning" } else { "Normal" }.to_owned()),
+            count: Some(1),
+            first_timestamp: Some(time.clone()),
+            last_timestamp: Some(time),
+            source: Some(EventSource { component: Some(self.component.to_owned()), host: None }),
+            reporting_component: Some(self.component.to_owned()),
+            ..Event::default()
+        }
     }
 }
 

@@ -3,9 +3,8 @@
 //! Best effort by design: an Event that cannot be written is lost, and nothing waits for it.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Event, EventSource};
+use k8s_openapi::api::core::v1::Event;
 use trellis_model::names::event_name;
 use trellis_model::{AnyObject, Resource};
 
@@ -27,17 +26,12 @@ type DedupKey = (String, String, &'static str, String);
 #[derive(Debug, Default)]
 pub struct Recorder {
     pending: VecDeque<EventRecord>,
-    remembered: HashMap<DedupKey, Remembered>,
+    remembered: HashMap<DedupKey, Event>,
     order: VecDeque<DedupKey>,
     dropped: u64,
     sequence: u64,
     /// Makes names of this leader's Events differ from any other's.
     prefix: String,
-}
-
-#[derive(Debug, Clone)]
-struct Remembered {
-    event: Arc<Event>,
 }
 
 impl Recorder {
@@ -90,11 +84,9 @@ impl Recorder {
         let text = |o: &Option<String>| o.clone().unwrap_or_default();
         let same = (text(&record.about.uid), text(&record.about.name), record.reason, record.message.clone());
         if let Some(known) = self.remembered.get_mut(&same) {
-            let mut event = (*known.event).clone();
-            event.count = Some(event.count.unwrap_or(1) + 1);
-            event.last_timestamp = Some(now.time());
-            known.event = Arc::new(event.clone());
-            return event;
+            known.count = Some(known.count.unwrap_or(1) + 1);
+            known.last_timestamp = Some(now.time());
+            return known.clone();
         }
         self.sequence += 1;
         // Clients order the Events of one second by name, and Scheduled must precede those of the node.
@@ -104,24 +96,8 @@ impl Recorder {
         if !trellis_model::names::check_dns1123_subdomain(&subject).is_empty() {
             subject = text(&record.about.kind).to_lowercase();
         }
-        let event = Event {
-            metadata: k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta {
-                name: Some(event_name(&subject, &suffix)),
-                namespace: Some(namespace),
-                ..Default::default()
-            },
-            involved_object: record.about,
-            reason: Some(record.reason.to_owned()),
-            message: Some(record.message),
-            type_: Some(if record.warning { "Warning" } else { "Normal" }.to_owned()),
-            count: Some(1),
-            first_timestamp: Some(now.time()),
-            last_timestamp: Some(now.time()),
-            source: Some(EventSource { component: Some(record.component.to_owned()), host: None }),
-            reporting_component: Some(record.component.to_owned()),
-            ..Event::default()
-        };
-        self.remembered.insert(same.clone(), Remembered { event: Arc::new(event.clone()) });
+        let event = record.into_event(event_name(&subject, &suffix), Some(namespace), now.time());
+        self.remembered.insert(same.clone(), event.clone());
         self.order.push_back(same);
         if self.order.len() > MAX_REMEMBERED
             && let Some(oldest) = self.order.pop_front()

@@ -1,10 +1,9 @@
 //! Atomic changes to volumes and their Pods. They skip validation, which keeps users from changing a volume's node.
 
-use k8s_openapi::api::core::v1::{Event, EventSource, Pod, PodStatus};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use trellis_apiserver::ops::encode::key_of;
 use trellis_apiserver::ops::{ApiError, Change, Ops, now_millis};
-use trellis_controllers::reconcile::{Item, Now};
+use trellis_controllers::reconcile::{EventRecord, Item, Now};
 use trellis_model::names::event_name;
 use trellis_model::{Resource, Typed};
 use trellis_store::{Command, Op, Outcome, When};
@@ -12,7 +11,6 @@ use trellis_store::{Command, Op, Outcome, When};
 use super::Volume;
 
 const COMPONENT: &str = "volume-mover";
-const MAX_MESSAGE_BYTES: usize = 1024;
 
 pub(super) struct Transaction<'a> {
     ops: &'a Ops,
@@ -38,6 +36,16 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
+    /// Unlike [`Self::update`], adds nothing to the transaction unless the object is to be written.
+    pub fn replace<T: Typed>(&mut self, item: &Item<T>, edited: T) -> Result<(), ApiError> {
+        let change = self.ops.admission().prepare_trusted_update(&item.object.clone().into(), edited.into())?;
+        if let Change::Put(prepared) = change {
+            let when = When::Revision(item.revision);
+            self.writes.push(Op::Put { key: prepared.key, when, object: prepared.stored });
+        }
+        Ok(())
+    }
+
     /// Assigns a Pod to another node, where it starts afresh under the same UID.
     pub fn rebind(&mut self, pod: &Item<Pod>, node: &str) -> Result<(), ApiError> {
         let mut moved = pod.object.clone();
@@ -51,16 +59,7 @@ impl<'a> Transaction<'a> {
             resources,
             ..PodStatus::default()
         });
-        if let Change::Put(prepared) =
-            self.ops.admission().prepare_trusted_update(&pod.object.clone().into(), moved.into())?
-        {
-            self.writes.push(Op::Put {
-                key: prepared.key,
-                when: When::Revision(pod.revision),
-                object: prepared.stored,
-            });
-        }
-        Ok(())
+        self.replace(pod, moved)
     }
 
     pub fn push(&mut self, op: Op) {
@@ -74,31 +73,20 @@ impl<'a> Transaction<'a> {
     }
 
     /// An Event about the claim of a bound volume.
-    pub fn event(&mut self, volume: &Volume, reason: &str, message: String, warning: bool) {
+    pub fn event(&mut self, volume: &Volume, reason: &'static str, message: String, warning: bool) {
         if trellis_model::storage::volume_phase(&volume.object) == "Bound" {
             self.claim_event(volume, reason, message, warning);
         }
     }
 
     /// An Event about the claim in `claimRef`. It is left out if it cannot be created.
-    pub fn claim_event(&mut self, volume: &Volume, reason: &str, mut message: String, warning: bool) {
+    pub fn claim_event(&mut self, volume: &Volume, reason: &'static str, message: String, warning: bool) {
         let Some(claim) = volume.object.spec.as_ref().and_then(|spec| spec.claim_ref.clone()) else { return };
-        message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
         let now = Now::read();
         let name = event_name(claim.name.as_deref().unwrap_or_default(), &format!("{:016x}", rand::random::<u64>()));
-        let event = Event {
-            metadata: ObjectMeta { name: Some(name), namespace: claim.namespace.clone(), ..ObjectMeta::default() },
-            involved_object: claim,
-            reason: Some(reason.to_owned()),
-            message: Some(message),
-            type_: Some(if warning { "Warning" } else { "Normal" }.to_owned()),
-            count: Some(1),
-            first_timestamp: Some(now.time()),
-            last_timestamp: Some(now.time()),
-            source: Some(EventSource { component: Some(COMPONENT.to_owned()), host: None }),
-            reporting_component: Some(COMPONENT.to_owned()),
-            ..Event::default()
-        };
+        let namespace = claim.namespace.clone();
+        let record = EventRecord { about: claim, warning, reason, message, component: COMPONENT };
+        let event = record.into_event(name, namespace, now.time());
         if let Ok(prepared) = self.ops.admission().prepare_create(event.into(), now.wall) {
             self.writes.push(Op::Put { key: prepared.key, when: When::Absent, object: prepared.stored });
         }

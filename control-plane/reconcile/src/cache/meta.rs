@@ -35,7 +35,7 @@ pub struct Meta {
 }
 
 /// One owner reference.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Owner {
     /// The owner's uid.
     pub uid: Arc<str>,
@@ -121,13 +121,7 @@ pub(super) fn sealed_meta(revision: u64, stored: &Stored) -> Result<Meta, serde_
     let meta = match index.field(IN_CLEAR) {
         Some(said) => serde_json::from_str::<SlimMeta<'_>>(said)?.meta(revision),
         None => {
-            let owner = |uid: &String| Owner {
-                uid: Arc::from(uid.as_str()),
-                resource: None,
-                custom_kind: None,
-                controller_name: None,
-                blocks: false,
-            };
+            let owner = |uid: &String| Owner { uid: Arc::from(uid.as_str()), ..Owner::default() };
             let owners: Vec<Owner> = index.owners.iter().map(owner).collect();
             Meta { revision, outdated: !owners.is_empty(), owners, ..Meta::default() }
         }

@@ -5,11 +5,9 @@
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Taint};
-use trellis_apiserver::ops::Change;
 use trellis_model::Resource;
 use trellis_model::backup::{MISSED_RESTORE, has_missed_restore};
 use trellis_proto::api::SurveyRequest;
-use trellis_store::{Op, When};
 
 use super::strays;
 use crate::volumes::snapshot::{self, next_change};
@@ -63,15 +61,7 @@ async fn set_taint(ops: &VolumeOps, name: &str, is_wanted: bool) -> Result<(), V
             taints.push(Taint { key: MISSED_RESTORE.to_owned(), effect: "NoSchedule".to_owned(), ..Taint::default() });
         }
         spec.taints = (!taints.is_empty()).then_some(taints);
-        let change = ops.ops().admission().prepare_trusted_update(&node.object.clone().into(), edited.into())?;
-        if let Change::Put(prepared) = change {
-            transaction.push(Op::Put {
-                key: prepared.key,
-                when: When::Revision(node.revision),
-                object: prepared.stored,
-            });
-        }
-        Ok(())
+        Ok(transaction.replace(&node, edited)?)
     })
     .await
 }
