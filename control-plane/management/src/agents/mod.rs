@@ -24,6 +24,7 @@ pub use self::answers::AgentChannel;
 use self::answers::readable;
 pub use self::breakable::{Breakable, breakable};
 pub use self::error::AgentError;
+use crate::volumes::snapshot;
 
 /// Channels kept; a channel to a node that is not called any more goes when this is reached.
 const MAX_CHANNELS: usize = 256;
@@ -156,8 +157,7 @@ impl Agents {
 
     /// The names of all Nodes.
     pub fn nodes(&self) -> Vec<String> {
-        let (mut lists, _) = self.ops.store().list_kinds(&[(Resource::Node.group(), Resource::Node.name())]);
-        lists.pop().unwrap_or_default().iter().map(|n| n.key.name.clone()).collect()
+        snapshot::all(self.ops.store(), Resource::Node).iter().map(|n| n.key.name.clone()).collect()
     }
 
     fn read(&self, target: &Target) -> Result<AnyObject, ApiError> {

@@ -32,6 +32,7 @@ use trellis_store::{Command, Op, Store, SysWhen, Versioned};
 
 use self::catalog::{Assignment, Entry, PUBLIC};
 use crate::agents::{AgentError, Agents};
+use crate::volumes::snapshot;
 
 pub const FEATURE_LEVEL: u32 = 5;
 const PREFIX: &str = "images/";
@@ -232,7 +233,7 @@ impl ImageOps {
     }
 
     fn stored_nodes(&self) -> Vec<Arc<Versioned>> {
-        self.store().list_kinds(&[(Resource::Node.group(), Resource::Node.name())]).0.pop().unwrap_or_default()
+        snapshot::all(self.store(), Resource::Node)
     }
 
     fn entry(&self, key: &str) -> Option<(Entry, u64)> {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::{Namespace, Secret, ServiceAccount};
+use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -20,7 +20,6 @@ use trellis_apiserver::keys::KeyState;
 use trellis_apiserver::ops::delete::DeleteArgs;
 use trellis_apiserver::ops::encode::{key_of, kind_of};
 use trellis_apiserver::ops::{ApiError, Change, Ops, Part, Target, WriteOptions, now_millis};
-use trellis_model::backup::paused_by;
 use trellis_model::service_account::ROOT_CA_KEY;
 use trellis_model::{Resource, Typed};
 use trellis_proto::tls::Credentials;
@@ -102,9 +101,8 @@ impl TokenSecrets {
     }
 
     async fn reconcile_all(&self) -> Progress {
-        let (lists, _) = self.ops.store().list_kinds(&[("", Resource::Secret.name())]);
-        let secrets: Vec<_> =
-            lists.into_iter().flatten().filter(|stored| stored.object.index.field("type") == Some(TYPE)).collect();
+        let mut secrets = snapshot::all(self.ops.store(), Resource::Secret);
+        secrets.retain(|stored| stored.object.index.field("type") == Some(TYPE));
         let mut progress = Progress::Done;
         for stored in secrets {
             match self.reconcile(&stored).await {
@@ -125,7 +123,8 @@ impl TokenSecrets {
         if secret.metadata.deletion_timestamp.is_some() {
             return Ok(Progress::Done);
         }
-        if self.is_paused(stored) {
+        // While its Namespace is being restored, its ServiceAccount may be about to change.
+        if snapshot::is_paused(self.ops.store(), &stored.key.namespace) {
             return Ok(Progress::Retry);
         }
         let Some(account) = self.account_of(&secret) else { return self.delete_orphan(stored, &secret).await };
@@ -177,12 +176,6 @@ impl TokenSecrets {
         Ok(if outcome.done().is_some() { Progress::Done } else { Progress::Retry })
     }
 
-    /// Whether the Secret's Namespace is being restored, so that its ServiceAccount may be about to change.
-    fn is_paused(&self, secret: &Versioned) -> bool {
-        let namespace = snapshot::get::<Namespace>(self.ops.store(), "", &secret.key.namespace);
-        namespace.is_some_and(|namespace| paused_by(&namespace.object).is_some())
-    }
-
     async fn delete_orphan(&self, stored: &Versioned, secret: &Secret) -> Result<Progress, ApiError> {
         if annotation(secret, ACCOUNT_UID).is_none() {
             // The user supplied this token, and it may be the only copy.
@@ -211,7 +204,8 @@ impl TokenSecrets {
         let mut references = self.decode::<ServiceAccount>(&account)?.secrets.unwrap_or_default();
         let before = references.len();
         references.retain(|reference| reference.name.as_ref() != Some(&deleted.key.name));
-        if references.len() == before || self.is_paused(deleted) || self.ops.store().get(&deleted.key).is_some() {
+        let is_paused = || snapshot::is_paused(self.ops.store(), &deleted.key.namespace);
+        if references.len() == before || is_paused() || self.ops.store().get(&deleted.key).is_some() {
             return Ok(());
         }
         self.patch(&account, json!({"secrets": Some(references).filter(|rest| !rest.is_empty())})).await

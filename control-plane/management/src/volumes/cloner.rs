@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
@@ -218,7 +218,7 @@ impl Cloner {
 
     fn source(&self, volume: &Volume) -> Result<Volume, CloneError> {
         let (store, (namespace, _)) = (self.ops.ops().store(), claim_of(volume).unwrap_or_default());
-        if self.is_paused(&namespace) {
+        if snapshot::is_paused(self.ops.ops().store(), &namespace) {
             return Err(CloneError::Paused);
         }
         let name = cloning_from(&volume.object).unwrap_or_default();
@@ -230,11 +230,6 @@ impl Cloner {
         }
         refuse_if_unsettled(&source)?;
         Ok(source)
-    }
-
-    fn is_paused(&self, namespace: &str) -> bool {
-        let namespace = snapshot::get::<Namespace>(self.ops.ops().store(), "", namespace);
-        namespace.is_some_and(|namespace| backup::paused_by(&namespace.object).is_some())
     }
 
     /// No Pod is frozen for a copy that cannot work. Returns the bytes that the source uses.
@@ -298,7 +293,7 @@ impl Cloner {
             .transact(|transaction| {
                 let volume = self.volume_at(attempt)?;
                 let claim = self.claim(&volume)?;
-                if self.is_paused(claim.namespace()) {
+                if snapshot::is_paused(self.ops.ops().store(), claim.namespace()) {
                     return Err(Refusal::Restoring(claim.name().to_owned()).into());
                 }
                 transaction.update(&volume, |object| {

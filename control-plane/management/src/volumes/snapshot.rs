@@ -9,6 +9,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use memchr::memmem;
 use trellis_apiserver::ops::encode::key_of;
 use trellis_controllers::reconcile::Item;
+use trellis_model::backup::paused_by;
 use trellis_model::resources::is_finished;
 use trellis_model::volume_move::{Move, STALE_COPIES};
 use trellis_model::{Resource, Typed, conditions, storage};
@@ -81,6 +82,16 @@ pub(crate) fn list<T: Typed>(store: &Store, namespace: Option<&str>, text: &str)
     let all = page.map(|page| page.items).unwrap_or_default();
     let matching = all.iter().filter(|stored| memmem::find(&stored.object.json, text.as_bytes()).is_some());
     matching.filter_map(|stored| decode(stored)).collect()
+}
+
+/// All objects of a kind, not decoded.
+pub(crate) fn all(store: &Store, kind: Resource) -> Vec<Arc<Versioned>> {
+    store.list_kinds(&[(kind.group(), kind.name())]).0.pop().unwrap_or_default()
+}
+
+/// Whether a restore has paused the Namespace.
+pub(crate) fn is_paused(store: &Store, namespace: &str) -> bool {
+    get::<Namespace>(store, "", namespace).is_some_and(|namespace| paused_by(&namespace.object).is_some())
 }
 
 /// Completes when any object of this kind changes after this call, or the watch expires.

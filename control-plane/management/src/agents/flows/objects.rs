@@ -16,14 +16,11 @@ use trellis_proto::api::{AddressLease, FlowPod, FlowPodPort};
 use trellis_store::Versioned;
 
 use super::merge::NodeReport;
+use crate::volumes::snapshot;
 
 /// The kinds whose `spec.selector` a user writes as a label selector.
 const SELECTING: [Resource; 4] =
     [Resource::Deployment, Resource::ReplicaSet, Resource::StatefulSet, Resource::DaemonSet];
-
-fn all(ops: &Ops, kind: Resource) -> Vec<Arc<Versioned>> {
-    ops.store().list_kinds(&[(kind.group(), kind.name())]).0.pop().unwrap_or_default()
-}
 
 /// Every Node, without its report. One that is known to be down has an error, so that no request waits for it.
 pub(super) fn nodes(ops: &Ops) -> Vec<NodeReport> {
@@ -44,13 +41,13 @@ pub(super) fn nodes(ops: &Ops) -> Vec<NodeReport> {
             ..NodeReport::default()
         }
     };
-    all(ops, Resource::Node).iter().map(describe).collect()
+    snapshot::all(ops.store(), Resource::Node).iter().map(describe).collect()
 }
 
 /// Finds the running Pod with an address. The first call lists the Pods.
 pub(super) fn stored_leases(ops: &Ops) -> impl Fn(Ipv4Addr) -> Option<AddressLease> {
     let by_address = LazyCell::new(move || {
-        let mut pods = all(ops, Resource::Pod);
+        let mut pods = snapshot::all(ops.store(), Resource::Pod);
         // Finished Pods keep their address in the status, so the newest wins.
         pods.sort_by_key(|pod| pod.create_revision);
         pods.into_iter().filter_map(|pod| Some((address_of(&pod)?, pod))).collect::<HashMap<_, _>>()

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use trellis_apiserver::cluster_config::to_json;
 use trellis_apiserver::ops::ApiError;
 use trellis_proto::api::restore_status::Phase;
 use trellis_proto::api::{RestoreStatus, RestoreVolume, restore_volume};
@@ -137,8 +138,7 @@ impl Record {
     }
 
     pub fn to_op(&self, when: SysWhen) -> Result<Op, ApiError> {
-        let value = serde_json::to_vec(self).map_err(|error| ApiError::Internal(error.to_string()))?;
-        Ok(Op::SysPut { key: KEY.to_owned(), when, value: value.into() })
+        Ok(Op::SysPut { key: KEY.to_owned(), when, value: to_json(self)? })
     }
 
     pub fn limit_messages(&mut self) {
