@@ -249,27 +249,18 @@ fn named(op: &Op) -> Option<Result<&Key, &str>> {
 }
 
 fn holds(found: Option<&Arc<Versioned>>, when: &When) -> Result<(), OpError> {
-    let existing = |check: &dyn Fn(&Versioned) -> Result<(), OpError>| match found {
-        None => Err(OpError::NotFound),
-        Some(object) => check(object),
-    };
-    let uid_is = |object: &Versioned, uid: &str| match object.object.index.uid == uid {
-        true => Ok(()),
-        false => Err(OpError::UidMismatch),
-    };
-    let revision_is = |object: &Versioned, revision: u64| match object.revision == revision {
-        true => Ok(()),
-        false => Err(OpError::RevisionMismatch),
-    };
-    match when {
-        When::Always => Ok(()),
-        When::Absent if found.is_none() => Ok(()),
-        When::Absent => Err(OpError::AlreadyExists),
-        When::Exists => existing(&|_| Ok(())),
-        When::Revision(revision) => existing(&|o| revision_is(o, *revision)),
-        When::Uid(uid) => existing(&|o| uid_is(o, uid)),
+    match (when, found) {
+        (When::Always, _) | (When::Absent, None) => Ok(()),
+        (When::Absent, Some(_)) => Err(OpError::AlreadyExists),
+        (_, None) => Err(OpError::NotFound),
         // The uid first: another object of the name is the more telling answer.
-        When::RevisionAndUid(revision, uid) => existing(&|o| uid_is(o, uid).and_then(|()| revision_is(o, *revision))),
+        (When::Uid(uid) | When::RevisionAndUid(_, uid), Some(found)) if found.object.index.uid != *uid => {
+            Err(OpError::UidMismatch)
+        }
+        (When::Revision(revision) | When::RevisionAndUid(revision, _), Some(found)) if found.revision != *revision => {
+            Err(OpError::RevisionMismatch)
+        }
+        (When::Exists | When::Uid(_) | When::Revision(_) | When::RevisionAndUid(..), Some(_)) => Ok(()),
     }
 }
 
