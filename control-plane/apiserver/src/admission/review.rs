@@ -24,10 +24,6 @@ pub(crate) struct Payload<'a> {
 }
 
 impl<'a> Payload<'a> {
-    pub fn none() -> Self {
-        Self::default()
-    }
-
     pub fn borrowed(object: &'a AnyObject) -> Self {
         Self { typed: Some(Cow::Borrowed(object)), json: OnceLock::new() }
     }
@@ -190,14 +186,13 @@ impl<'a> Review<'a> {
             Some((group, version, kind)) => json!({"group": group, "version": version, "kind": kind}),
             None => json!({"group": v.group(), "version": v.name(), "kind": kind.name()}),
         };
-        let user = attributes.user();
         let mut request = json!({
             "kind": kind_in(version),
             "resource": resource(version),
             "requestKind": kind_in(self.requested()),
             "requestResource": resource(self.requested()),
             "operation": attributes.operation.name(),
-            "userInfo": {"username": user.name, "groups": user.groups},
+            "userInfo": attributes.user().to_json(),
             "dryRun": attributes.dry_run,
             "options": attributes.options_json(),
         });
@@ -210,12 +205,6 @@ impl<'a> Review<'a> {
         ];
         for (field, text) in optional.into_iter().filter(|(_, text)| !text.is_empty()) {
             request[field] = text.into();
-        }
-        if !user.uid.is_empty() {
-            request["userInfo"]["uid"] = user.uid.into();
-        }
-        if !user.extra.is_empty() {
-            request["userInfo"]["extra"] = json!(user.extra);
         }
         request
     }

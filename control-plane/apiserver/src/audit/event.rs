@@ -105,17 +105,6 @@ fn cut(text: &str) -> &str {
     &text[..text.floor_char_boundary(MAX_TEXT_BYTES)]
 }
 
-fn user_json(user: &UserInfo) -> Value {
-    let mut value = json!({"username": user.name, "groups": user.groups});
-    if !user.uid.is_empty() {
-        value["uid"] = json!(user.uid);
-    }
-    if !user.extra.is_empty() {
-        value["extra"] = json!(user.extra);
-    }
-    value
-}
-
 fn micro_time(time: Timestamp) -> String {
     format!("{time:.6}")
 }
@@ -255,7 +244,7 @@ impl Record {
         }
         let mut event = json!({"kind": "Event", "apiVersion": API_VERSION, "level": decision.level, "auditID": self.id,
             "stage": stage, "requestURI": cut(&self.request.uri), "verb": cut(&self.request.verb),
-            "user": self.user.as_ref().map_or_else(|| json!({}), user_json)});
+            "user": self.user.as_ref().map_or_else(|| json!({}), UserInfo::to_json)});
         let object = self.request.object.as_ref().map(|object| {
             let mut object = json!(object);
             for field in object.as_object_mut().into_iter().flat_map(serde_json::Map::values_mut) {
@@ -264,7 +253,7 @@ impl Record {
             object
         });
         let optional = [
-            ("impersonatedUser", self.impersonated.as_ref().map(user_json)),
+            ("impersonatedUser", self.impersonated.as_ref().map(UserInfo::to_json)),
             ("sourceIPs", self.source.ip.map(|ip| json!([ip]))),
             ("userAgent", Some(cut(&self.source.user_agent)).filter(|agent| !agent.is_empty()).map(Value::from)),
             ("objectRef", object),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
+use serde_json::{Value, json};
 use trellis_model::Resource;
 use trellis_model::rbac::{Access, ResourceAccess};
 
@@ -50,6 +51,18 @@ impl UserInfo {
     /// Whether it is in `group`.
     pub fn is_in(&self, group: &str) -> bool {
         self.groups.iter().any(|own| own == group)
+    }
+
+    /// As audit events and admission reviews show it.
+    pub(crate) fn to_json(&self) -> Value {
+        let mut value = json!({"username": self.name, "groups": self.groups});
+        if !self.uid.is_empty() {
+            value["uid"] = json!(self.uid);
+        }
+        if !self.extra.is_empty() {
+            value["extra"] = json!(self.extra);
+        }
+        value
     }
 }
 

@@ -252,10 +252,7 @@ impl Ops {
             let why = "this namespace may not be deleted";
             return Err(ApiError::forbidden(target.kind, &target.name, why));
         }
-        let grace = match old {
-            AnyObject::Pod(_) => grace_of(args, old)?,
-            _ => 0,
-        };
+        let grace = grace_of(args, old)?;
         let begun = begun(old);
         // A grace period that is running is shortened by one that is asked for, and changed by nothing else.
         let running = begun.map(|(_, seconds)| seconds).filter(|seconds| *seconds > 0);

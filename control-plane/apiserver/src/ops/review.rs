@@ -68,14 +68,14 @@ impl<'a> Reviewer<'a> {
 
     /// Admits the deletion of `old`, which must be in the version of the request.
     pub async fn deletion(&self, old: &AnyObject) -> Result<(), ApiError> {
-        let mut review = Review::new(self.ops, &self.attributes, Payload::none(), Payload::borrowed(old));
+        let mut review = Review::new(self.ops, &self.attributes, Payload::default(), Payload::borrowed(old));
         self.hooks.mutate(&mut review).await?;
         self.hooks.validate(&review).await
     }
 
     /// Admits the body of a subresource that is not stored, such as a Binding. Returns it as it was mutated.
     pub async fn action(&self, body: Value) -> Result<Value, ApiError> {
-        let mut review = Review::new(self.ops, &self.attributes, Payload::json(body), Payload::none());
+        let mut review = Review::new(self.ops, &self.attributes, Payload::json(body), Payload::default());
         self.hooks.mutate(&mut review).await?;
         self.hooks.validate(&review).await?;
         Ok(Value::clone(review.into_object().value()))

@@ -2,16 +2,16 @@
 
 use tonic::{Request, Response, Status};
 use trellis_apiserver::audit;
+use trellis_apiserver::ops::Ops;
 use trellis_apiserver::ops::delete::DeleteArgs;
-use trellis_apiserver::ops::{Ops, WriteOptions};
 use trellis_proto::api;
 use trellis_proto::api::evictions_server::Evictions;
 
-use super::audited;
 use super::login::authorized;
 use super::resources::{object, target};
 use super::response_buffer::answer;
 use super::status::status;
+use super::writes;
 use crate::limits::Limits;
 
 /// The service.
@@ -33,17 +33,13 @@ impl Evictions for EvictionsService {
     async fn evict(&self, request: Request<api::DeleteRequest>) -> Result<Response<api::DeleteReply>, Status> {
         let call = self.limits.call(&request)?;
         let r = request.into_inner();
-        let (target, mut options) = (
-            target(&self.ops, r.key).await?,
-            WriteOptions { request_id: r.request_id, dry_run: r.dry_run, ..WriteOptions::default() },
-        );
+        let (target, mut options) = (target(&self.ops, r.key).await?, writes::options(r.request_id, r.dry_run));
         let args = DeleteArgs {
             grace_seconds: r.grace_period_seconds,
             uid: r.uid,
             revision: r.revision,
             ..DeleteArgs::default()
         };
-        audited::dry_run(options.dry_run);
         let caller = authorized(&self.ops, &call.0, "create", &target, "eviction").await?;
         audit::deletion(&args);
         self.ops.scope_request_id(&caller, ["create", "eviction"], &target, &mut options);

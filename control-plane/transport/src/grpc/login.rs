@@ -7,6 +7,7 @@ use serde::Deserialize;
 use tonic::Status;
 use tonic::body::Body;
 use trellis_apiserver::audit;
+use trellis_apiserver::auth::rules::{NodeRole, speaks_for};
 use trellis_apiserver::auth::{Access, Caller, access_to};
 use trellis_apiserver::ops::{Ops, Target};
 
@@ -126,4 +127,9 @@ pub(super) fn completed(target: &Target, json: &[u8]) -> Target {
 /// Refuses the certificates of nodes, before the message is read that says what to authorize a user for.
 pub(super) fn refuse_nodes(caller: &Caller, what: &str) -> Result<(), Status> {
     if caller.is_trusted() || matches!(caller, Caller::User(_)) { Ok(()) } else { Err(forbidden(caller, what)) }
+}
+
+/// Refuses everybody but the netd of `node`.
+pub(super) fn require_netd(caller: &Caller, node: &str, what: &str) -> Result<(), Status> {
+    if speaks_for(caller, NodeRole::Netd, node) { Ok(()) } else { Err(forbidden(caller, what)) }
 }

@@ -3,7 +3,6 @@
 use serde_json::json;
 use tonic::{Request, Response, Status};
 use trellis_apiserver::auth::Caller;
-use trellis_apiserver::auth::rules::{NodeRole, speaks_for};
 use trellis_apiserver::ops::{ApiError, Part, Target, WriteOptions};
 use trellis_apiserver::virtual_ips::{HolderReport, record_holder};
 use trellis_management::agents::flows;
@@ -18,9 +17,9 @@ use trellis_proto::{api, client};
 
 use super::agents::{Agents, explain};
 use super::audited;
-use super::login::{authorized, refuse_nodes};
+use super::login::{authorized, refuse_nodes, require_netd};
 use super::status::status;
-use crate::limits::{Limits, forbidden};
+use crate::limits::Limits;
 
 /// All of these services.
 #[derive(Debug, Clone)]
@@ -44,9 +43,7 @@ impl Tunnels for NetworkService {
     ) -> Result<Response<api::PublishTunnelReply>, Status> {
         let (caller, _permit) = self.limits.call(&request)?;
         let api::PublishTunnelRequest { node, json } = request.into_inner();
-        if !speaks_for(&caller, NodeRole::Netd, &node) {
-            return Err(forbidden(&caller, "publishing another node's tunnel"));
-        }
+        require_netd(&caller, &node, "publishing another node's tunnel")?;
         if json.len() > MAX_NODE_ANNOTATION_BYTES || serde_json::from_str::<NodeTunnel>(&json).is_err() {
             let why = format!("the tunnel must be a JSON description of at most {MAX_NODE_ANNOTATION_BYTES} bytes");
             return Err(status(ApiError::BadRequest(why)));
@@ -78,9 +75,7 @@ impl VirtualIps for NetworkService {
     ) -> Result<Response<api::ReportHolderReply>, Status> {
         let (caller, _permit) = self.limits.call(&request)?;
         let api::ReportHolderRequest { node, namespace, service, address, held } = request.get_ref();
-        if !speaks_for(&caller, NodeRole::Netd, node) {
-            return Err(forbidden(&caller, "reporting another node's virtual IPs"));
-        }
+        require_netd(&caller, node, "reporting another node's virtual IPs")?;
         let address = address.parse().map_err(|_| Status::invalid_argument("the address must be an IPv4 address"))?;
         let report = HolderReport { node, namespace, service, address, held: *held };
         record_holder(self.agents.ops(), report).await.map_err(status)?;

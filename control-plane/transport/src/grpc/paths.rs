@@ -3,7 +3,6 @@
 use serde_json::json;
 use tonic::{Request, Response, Status};
 use trellis_apiserver::auth::Caller;
-use trellis_apiserver::auth::rules::{NodeRole, speaks_for};
 use trellis_apiserver::ops::{Part, Target, WriteOptions};
 use trellis_model::Resource;
 use trellis_model::forwarding::{Forwarding, NODE_ANNOTATION};
@@ -14,10 +13,9 @@ use trellis_proto::api::paths_client::PathsClient;
 use trellis_proto::api::paths_server::Paths;
 
 use super::agents::explain;
-use super::login::{authorized, refuse_nodes};
+use super::login::{authorized, refuse_nodes, require_netd};
 use super::network::NetworkService;
 use super::status::status;
-use crate::limits::forbidden;
 
 const SYSTEM: Caller = Caller::System("paths");
 
@@ -43,9 +41,7 @@ impl PathReports for NetworkService {
     ) -> Result<Response<api::PathReportReply>, Status> {
         let (caller, _permit) = self.limits.call(&request)?;
         let api::PublishForwardingRequest { node, state } = request.into_inner();
-        if !speaks_for(&caller, NodeRole::Netd, &node) {
-            return Err(forbidden(&caller, "reporting another node's paths"));
-        }
+        require_netd(&caller, &node, "reporting another node's paths")?;
         if state.as_deref().is_some_and(|state| Forwarding::parse(state).is_none()) {
             return Err(Status::invalid_argument("the state must be Working, Blocked or Isolated"));
         }
@@ -61,9 +57,7 @@ impl PathReports for NetworkService {
     ) -> Result<Response<api::PathReportReply>, Status> {
         let (caller, _permit) = self.limits.call(&request)?;
         let api::NetworkEvent { node, reason, message, warning } = request.into_inner();
-        if !speaks_for(&caller, NodeRole::Netd, &node) {
-            return Err(forbidden(&caller, "recording another node's Events"));
-        }
+        require_netd(&caller, &node, "recording another node's Events")?;
         if reason.len() > 64 || message.len() > 1024 {
             return Err(Status::invalid_argument("the limits are 64 bytes for the reason and 1,024 for the message"));
         }

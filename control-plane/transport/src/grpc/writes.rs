@@ -40,7 +40,7 @@ pub(super) struct Writes {
     ops: Ops,
 }
 
-fn options(request_id: String, dry_run: bool) -> WriteOptions {
+pub(super) fn options(request_id: String, dry_run: bool) -> WriteOptions {
     audited::dry_run(dry_run);
     WriteOptions { request_id, dry_run, ..WriteOptions::default() }
 }

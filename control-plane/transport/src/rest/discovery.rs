@@ -11,7 +11,7 @@ use trellis_model::{Resource, Subresource};
 use trellis_proto::version::{KUBERNETES_MINOR, git_version};
 
 use super::route::api_version;
-use super::{Error, Request, Response, Result, State, delete, metrics, registry, response};
+use super::{Error, Request, Response, Result, State, delete, metrics, response};
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
@@ -151,7 +151,7 @@ struct Catalog(Vec<Entry>);
 
 impl Catalog {
     fn new(state: &State) -> Self {
-        Self(registry::served(state).into_iter().flat_map(entries_of).chain(EXTRA.iter().copied()).collect())
+        Self(state.ops.served().into_iter().flat_map(entries_of).chain(EXTRA.iter().copied()).collect())
     }
 
     /// The named groups. Clients resolve an ambiguous name to the first group that has it, so built-in groups lead.

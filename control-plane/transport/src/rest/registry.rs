@@ -17,8 +17,3 @@ pub(super) async fn resolve(state: &State, route: &Route) -> Result<Resource> {
     let kind = state.ops.resolve(&route.group, &route.version, &route.resource).await?;
     kind.ok_or_else(Error::no_route)
 }
-
-/// The kinds that discovery lists.
-pub(super) fn served(state: &State) -> Vec<Resource> {
-    state.ops.served()
-}

@@ -20,7 +20,7 @@ use trellis_apiserver::ops::{ApiError, Ops};
 use trellis_model::Resource;
 
 use self::schemas::KIND_EXTENSION;
-use super::{Error, Request, Response, Result, State, registry, response};
+use super::{Error, Request, Response, Result, State, response};
 
 /// Building a document takes several megabytes, so few are built at once.
 static BUILDS: Semaphore = Semaphore::const_new(2);
@@ -54,7 +54,7 @@ pub(super) async fn serve(state: &State, request: &Request, path: &[&str]) -> Re
         _ => return Err(Error::no_route()),
     };
     let mut groups: BTreeMap<String, Vec<Resource>> = BTreeMap::new();
-    for kind in registry::served(state) {
+    for kind in state.ops.served() {
         groups.entry(prefix(kind)).or_default().push(kind);
     }
     if group_version.is_empty() {
@@ -74,7 +74,7 @@ pub(super) async fn serve(state: &State, request: &Request, path: &[&str]) -> Re
 async fn serve_v2(state: &State, request: &Request) -> Result<Response> {
     let accepts_protobuf = |range: &str| range.trim().starts_with("application/com.github.proto-openapi.spec.v2");
     let protobuf = request.header("accept").unwrap_or_default().split(',').next().is_some_and(accepts_protobuf);
-    let kinds: Vec<Kind> = registry::served(state).into_iter().map(|kind| Kind::new(&state.ops, kind)).collect();
+    let kinds: Vec<Kind> = state.ops.served().into_iter().map(|kind| Kind::new(&state.ops, kind)).collect();
     let (kinds, etag) = build(move || {
         let etag = etag(&kinds, protobuf);
         (kinds, etag)

@@ -1,5 +1,7 @@
 //! The protobuf wire format.
 
+use prost::encoding::encode_varint;
+
 use super::DecodeError;
 
 /// The encoded value of a field.
@@ -94,12 +96,12 @@ pub(super) struct Writer(pub Vec<u8>);
 
 impl Writer {
     pub fn integer(&mut self, number: u64, value: i64) {
-        self.varint(number << 3);
-        self.varint(value.cast_unsigned());
+        encode_varint(number << 3, &mut self.0);
+        encode_varint(value.cast_unsigned(), &mut self.0);
     }
 
     pub fn double(&mut self, number: u64, value: f64) {
-        self.varint((number << 3) | 1);
+        encode_varint((number << 3) | 1, &mut self.0);
         self.0.extend(value.to_le_bytes());
     }
 
@@ -110,15 +112,7 @@ impl Writer {
 
     /// The caller appends the content.
     pub fn begin_bytes(&mut self, number: u64, length: usize) {
-        self.varint((number << 3) | 2);
-        self.varint(length as u64);
-    }
-
-    fn varint(&mut self, mut value: u64) {
-        while value >= 0x80 {
-            self.0.push(value as u8 | 0x80);
-            value >>= 7;
-        }
-        self.0.push(value as u8);
+        encode_varint((number << 3) | 2, &mut self.0);
+        encode_varint(length as u64, &mut self.0);
     }
 }
