@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Pod, PodCondition};
+use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, PodSpec};
 use trellis_model::{AnyObject, conditions, node_loss};
 
 pub use crate::reconcile::bound_since;
@@ -17,6 +17,12 @@ pub fn active(pod: &Item<PodSummary>) -> bool {
 /// Its phase; Pending before anybody said.
 pub fn phase(pod: &Pod) -> &str {
     pod.status.as_ref().and_then(|s| s.phase.as_deref()).unwrap_or("Pending")
+}
+
+/// The containers that run as long as the Pod does: its main containers, then its sidecars.
+pub(crate) fn lasting_containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
+    let sidecars = spec.init_containers.iter().flatten().filter(|c| c.restart_policy.as_deref() == Some("Always"));
+    spec.containers.iter().chain(sidecars)
 }
 
 /// Its condition of that type.

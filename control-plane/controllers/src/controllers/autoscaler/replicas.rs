@@ -123,10 +123,7 @@ fn requests(pod: &Item<PodSummary>, metric: ResourceMetric<'_>) -> Result<f64, S
             || format!("missing request for {} in container {} of Pod {}", metric.resource, container.name, pod.name());
         request.map(|request| request.nano() as f64 / 1e6).ok_or_else(missing)
     };
-    let all = pod.object.spec().into_iter().flat_map(|spec| {
-        let sidecars = spec.init_containers.iter().flatten().filter(|c| c.restart_policy.as_deref() == Some("Always"));
-        spec.containers.iter().chain(sidecars)
-    });
+    let all = pod.object.spec().into_iter().flat_map(pods::lasting_containers);
     let selected: Vec<&Container> = all.filter(|c| metric.container.is_none_or(|name| name == c.name)).collect();
     if selected.is_empty() {
         return Err(format!("Pod {} has no container {}", pod.name(), metric.container.unwrap_or_default()));

@@ -10,6 +10,7 @@ use trellis_model::service::is_headless;
 use super::selection;
 use crate::controllers::node::decision::Traffic;
 use crate::controllers::node::situation::Subject;
+use crate::controllers::pods::lasting_containers;
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Cache, Item, PodSummary};
 
@@ -106,10 +107,7 @@ fn resolve(port: &ServicePort, pod: &PodSummary) -> Option<EndpointPort> {
         None => port.port,
         Some(IntOrString::Int(number)) => *number,
         Some(IntOrString::String(name)) => {
-            let spec = pod.spec()?;
-            let sidecars =
-                spec.init_containers.iter().flatten().filter(|c| c.restart_policy.as_deref() == Some("Always"));
-            let mut ports = spec.containers.iter().chain(sidecars).flat_map(|c| c.ports.iter().flatten());
+            let mut ports = lasting_containers(pod.spec()?).flat_map(|c| c.ports.iter().flatten());
             ports
                 .find(|p| p.name.as_ref() == Some(name) && p.protocol.as_deref().unwrap_or("TCP") == protocol)?
                 .container_port

@@ -10,6 +10,7 @@ use trellis_model::virtual_ip::EXCLUDE_LABEL;
 
 use super::{ingress, ports};
 use crate::controllers::node::{AGENT_READY, NETWORK_UNAVAILABLE, reach};
+use crate::controllers::pods::lasting_containers;
 use crate::controllers::service::backends::HEADLESS_LABEL;
 use crate::controllers::service::slices;
 use crate::reconcile::builtin::{is_dead, node_of, ready_status};
@@ -115,10 +116,7 @@ pub(super) fn host_ports(pod: &Item<PodSummary>) -> Vec<String> {
 /// The host ports that netd forwards to a Pod. A hostNetwork Pod has none.
 fn published_ports(pod: &PodSummary) -> impl Iterator<Item = (String, &ContainerPort)> {
     let spec = pod.spec().filter(|spec| spec.host_network != Some(true) && !pod.is_finished());
-    let containers = spec.into_iter().flat_map(|spec| {
-        let sidecars = spec.init_containers.iter().flatten().filter(|c| c.restart_policy.as_deref() == Some("Always"));
-        spec.containers.iter().chain(sidecars)
-    });
+    let containers = spec.into_iter().flat_map(lasting_containers);
     let declared = containers.flat_map(|container| container.ports.iter().flatten());
     declared.filter_map(|port| Some((ports::name(port.host_port.filter(|n| *n != 0)?, port.protocol.as_deref()), port)))
 }
