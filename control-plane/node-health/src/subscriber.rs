@@ -32,25 +32,18 @@ pub fn socket_path(run_dir: &Path) -> PathBuf {
 pub async fn run(run_dir: PathBuf, shared: SharedGossip, stop: CancellationToken) {
     let path = socket_path(&run_dir);
     let mut complained: Option<Instant> = None;
-    loop {
-        let result = tokio::select! {
-            () = stop.cancelled() => return,
-            result = follow(&path, &shared) => result,
-        };
-        shared.lost(Instant::now());
-        let why = match result {
-            Ok(()) => "netd closed the stream".to_owned(),
-            Err(why) => why,
-        };
-        if complained.is_none_or(|t| t.elapsed() >= COMPLAIN_EVERY) {
-            complained = Some(Instant::now());
-            tracing::info!(socket = %path.display(), %why, "no gossip view: waiting for netd");
+    let subscribe = async {
+        loop {
+            let why = follow(&path, &shared).await.err().unwrap_or_else(|| "netd closed the stream".to_owned());
+            shared.lost(Instant::now());
+            if complained.is_none_or(|t| t.elapsed() >= COMPLAIN_EVERY) {
+                complained = Some(Instant::now());
+                tracing::info!(socket = %path.display(), %why, "no gossip view: waiting for netd");
+            }
+            tokio::time::sleep(RETRY_EVERY).await;
         }
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = tokio::time::sleep(RETRY_EVERY) => {}
-        }
-    }
+    };
+    stop.run_until_cancelled(subscribe).await;
 }
 
 async fn follow(path: &Path, shared: &SharedGossip) -> Result<(), String> {
