@@ -7,7 +7,7 @@
 use ipnetwork::Ipv4Network;
 
 use crate::kernel::KernelError;
-use crate::kernel::rtnl::{LinkAddress, ROUTE_PROTOCOL, Route, Rtnl};
+use crate::kernel::rtnl::{LinkAddress, ROUTE_PROTOCOL, Rtnl};
 use crate::kernel::short;
 use crate::sources::gossip_port;
 use crate::state::interfaces::is_own_link;
@@ -35,7 +35,7 @@ pub fn withdraw(store: &Store) -> Result<Withdrawn, KernelError> {
     let mut done = Withdrawn::default();
     let mut rtnl = Rtnl::open()?;
     host::withdraw(&mut rtnl)?;
-    for route in ours(rtnl.routes()?) {
+    for route in rtnl.routes()?.into_iter().filter(|route| route.protocol == ROUTE_PROTOCOL) {
         rtnl.delete_route(&route)?;
         done.routes += 1;
     }
@@ -69,8 +69,4 @@ pub fn withdraw(store: &Store) -> Result<Withdrawn, KernelError> {
         }
     }
     Ok(done)
-}
-
-fn ours(routes: Vec<Route>) -> impl Iterator<Item = Route> {
-    routes.into_iter().filter(|route| route.protocol == ROUTE_PROTOCOL)
 }

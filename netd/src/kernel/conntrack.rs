@@ -1,10 +1,10 @@
 //! Connections that the kernel tracks: listing them, and forgetting single ones.
 
-use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use netlink_bindings::conntrack::{IterableTupleAttrs, Nfgenmsg, OpGetDump, Request};
 use netlink_bindings::traits::NetlinkRequest;
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
 use nix::sys::socket::SockProtocol;
 
 use super::attributes::Writer;
@@ -12,9 +12,6 @@ use super::socket::{NetlinkSocket, frame};
 use super::{KernelError, sysctl};
 
 const NFPROTO_IPV4: u8 = 2;
-const NLM_F_REQUEST: u16 = 1;
-const NLM_F_ACK: u16 = 4;
-const NLM_F_DUMP: u16 = 0x300;
 /// nfnetlink: subsystem 1 (ctnetlink), IPCTNL_MSG_CT_GET and IPCTNL_MSG_CT_DELETE.
 const CT_GET: u16 = (1 << 8) | 1;
 const CT_DELETE: u16 = (1 << 8) | 2;
@@ -152,16 +149,11 @@ impl Conntrack {
         match self.socket.request(&mut message, false) {
             Ok(_) => Ok(()),
             Err(error) if error.raw_os_error() == Some(nix::errno::Errno::ENOENT as i32) => Ok(()),
-            Err(source) => Err(refused(&tracked.connection, source)),
+            Err(error) => {
+                let Connection { source, destination, .. } = tracked.connection;
+                Err(KernelError::refused("delete", format!("tracked connection {source} -> {destination}"))(error))
+            }
         }
-    }
-}
-
-fn refused(connection: &Connection, source: io::Error) -> KernelError {
-    KernelError::Refused {
-        verb: "delete",
-        object: format!("tracked connection {} -> {}", connection.source, connection.destination),
-        source,
     }
 }
 

@@ -26,7 +26,7 @@ pub const ROUTE_PROTOCOL: u8 = 84;
 pub type Mac = [u8; 6];
 
 /// A network interface.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Link {
     /// ifindex
     pub index: u32,

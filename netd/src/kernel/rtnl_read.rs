@@ -18,10 +18,7 @@ use super::rtnl::{Link, LinkAddress, Neighbour, Route, Rtnl, Target};
 impl Rtnl {
     /// All interfaces.
     pub fn links(&mut self) -> Result<Vec<Link>, KernelError> {
-        let verb = "list interfaces";
-        let replies = self.dump(verb, RouteNetlinkMessage::GetLink(LinkMessage::default()))?;
-        let links = replies.iter().map(|reply| link(&reply.payload));
-        links.collect::<Result<_, _>>().map_err(|error| KernelError::Decode { verb, what: error.to_string() })
+        self.list("list interfaces", RouteNetlinkMessage::GetLink(LinkMessage::default()), link)
     }
 
     /// One interface, by name.
@@ -42,54 +39,38 @@ impl Rtnl {
 
     /// All IPv4 addresses.
     pub fn addresses(&mut self) -> Result<Vec<LinkAddress>, KernelError> {
-        let verb = "list addresses";
         let mut request = AddressMessage::default();
         request.header.family = AddressFamily::Inet;
-        let replies = self.dump(verb, RouteNetlinkMessage::GetAddress(request))?;
-        let mut addresses = Vec::new();
-        for reply in &replies {
-            let message = AddressMessage::parse(&reply.payload)
-                .map_err(|error| KernelError::Decode { verb, what: error.to_string() })?;
-            let local = message.attributes.iter().find_map(|attribute| match attribute {
-                AddressAttribute::Local(IpAddr::V4(ip)) => Some(*ip),
-                _ => None,
-            });
-            let network = local.and_then(|ip| Ipv4Network::new(ip, message.header.prefix_len).ok());
-            addresses.extend(network.map(|network| LinkAddress { index: message.header.index, network }));
-        }
-        Ok(addresses)
+        let messages = self.list("list addresses", RouteNetlinkMessage::GetAddress(request), AddressMessage::parse)?;
+        Ok(messages.iter().filter_map(address).collect())
     }
 
     /// All permanent IPv4 neighbour entries.
     pub fn neighbours(&mut self) -> Result<Vec<Neighbour>, KernelError> {
-        let verb = "list neighbours";
         let mut request = NeighbourMessage::default();
         request.header.family = AddressFamily::Inet;
-        let replies = self.dump(verb, RouteNetlinkMessage::GetNeighbour(request))?;
-        let mut neighbours = Vec::new();
-        for reply in &replies {
-            let message = NeighbourMessage::parse(&reply.payload)
-                .map_err(|error| KernelError::Decode { verb, what: error.to_string() })?;
-            neighbours.extend(neighbour(&message));
-        }
-        Ok(neighbours)
+        let messages =
+            self.list("list neighbours", RouteNetlinkMessage::GetNeighbour(request), NeighbourMessage::parse)?;
+        Ok(messages.iter().filter_map(neighbour).collect())
     }
 
     /// All IPv4 routes of the main table.
     pub fn routes(&mut self) -> Result<Vec<Route>, KernelError> {
-        let verb = "list routes";
         let mut request = RouteMessage::default();
         request.header.address_family = AddressFamily::Inet;
-        let replies = self.dump(verb, RouteNetlinkMessage::GetRoute(request))?;
-        let mut routes = Vec::new();
-        for reply in &replies {
-            let message = RouteMessage::parse(&reply.payload)
-                .map_err(|error| KernelError::Decode { verb, what: error.to_string() })?;
-            if message.header.table == RouteHeader::RT_TABLE_MAIN {
-                routes.extend(route(&message));
-            }
-        }
-        Ok(routes)
+        let messages = self.list("list routes", RouteNetlinkMessage::GetRoute(request), RouteMessage::parse)?;
+        let main = messages.iter().filter(|message| message.header.table == RouteHeader::RT_TABLE_MAIN);
+        Ok(main.filter_map(route).collect())
+    }
+
+    fn list<T>(
+        &mut self,
+        verb: &'static str,
+        request: RouteNetlinkMessage,
+        parse: fn(&[u8]) -> Result<T, DecodeError>,
+    ) -> Result<Vec<T>, KernelError> {
+        let parsed: Result<_, _> = self.dump(verb, request)?.iter().map(|reply| parse(&reply.payload)).collect();
+        parsed.map_err(|error| KernelError::Decode { verb, what: error.to_string() })
     }
 }
 
@@ -101,14 +82,9 @@ fn link(payload: &[u8]) -> Result<Link, DecodeError> {
     let header = LinkHeader::parse(payload)?;
     let mut found = Link {
         index: header.index,
-        name: String::new(),
         up: header.flags.contains(LinkFlags::Up),
-        mtu: 0,
-        mac: None,
-        alias: None,
-        operational: false,
         carrier: header.flags.contains(LinkFlags::LowerUp),
-        packets: 0,
+        ..Link::default()
     };
     for raw in NlasIterator::new(&payload[header.buffer_len()..]) {
         let raw = raw?;
@@ -126,6 +102,15 @@ fn link(payload: &[u8]) -> Result<Link, DecodeError> {
         }
     }
     Ok(found)
+}
+
+fn address(message: &AddressMessage) -> Option<LinkAddress> {
+    let local = message.attributes.iter().find_map(|attribute| match attribute {
+        AddressAttribute::Local(IpAddr::V4(ip)) => Some(*ip),
+        _ => None,
+    });
+    let network = Ipv4Network::new(local?, message.header.prefix_len).ok()?;
+    Some(LinkAddress { index: message.header.index, network })
 }
 
 fn neighbour(message: &NeighbourMessage) -> Option<Neighbour> {

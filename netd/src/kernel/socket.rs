@@ -6,6 +6,7 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
+use netlink_packet_core::{NLM_F_DUMP_INTR, NLMSG_DONE, NLMSG_ERROR};
 use nix::sys::socket::{
     AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, sendto, setsockopt, socket,
     sockopt,
@@ -23,9 +24,6 @@ const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 const DATAGRAM_BYTES: usize = 64 << 10;
 const HEADER_BYTES: usize = 16;
 
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
-const NLM_F_DUMP_INTR: u16 = 0x10;
 /// Tries of a dump that kept being interrupted by changes.
 const DUMP_TRIES: usize = 8;
 
@@ -95,29 +93,20 @@ impl NetlinkSocket {
     /// first error among the answers is the result.
     pub fn transact(&mut self, messages: &[u8], last: u32) -> io::Result<()> {
         self.send(messages)?;
-        let mut failure: Option<io::Error> = None;
         loop {
-            let length = match self.receive() {
-                Ok(length) => length,
-                // After an error the kernel may have given up before the last message.
-                Err(error) => return Err(failure.unwrap_or(error)),
-            };
+            let length = self.receive()?;
             for (header, payload) in Messages::new(&self.buffer[..length]) {
                 if header.kind != NLMSG_ERROR {
                     continue;
                 }
                 if let Some(error) = error_of(payload) {
                     tracing::debug!(message = header.sequence, %last, %error, "netlink refused one of several messages");
-                    failure.get_or_insert(error);
+                    // After an error the kernel may have given up before the last message.
+                    self.drain();
+                    return Err(error);
                 }
-                if header.sequence == last || failure.is_some() {
-                    return match failure {
-                        Some(error) => {
-                            self.drain();
-                            Err(error)
-                        }
-                        None => Ok(()),
-                    };
+                if header.sequence == last {
+                    return Ok(());
                 }
             }
         }

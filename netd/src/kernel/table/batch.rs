@@ -2,16 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST};
+
 use super::{Chain, Contents, Element, Set, TableId, Type, Update, Value, tag, userdata};
 use crate::kernel::attributes::Writer;
 use crate::kernel::socket::frame;
 
-pub(super) const NLM_F_REQUEST: u16 = 1;
-pub(super) const NLM_F_ACK: u16 = 4;
 pub(super) const POLICY_ACCEPT: u32 = 1;
 pub(super) const ELEMENT_INTERVAL_END: u32 = 1;
-const NLM_F_CREATE: u16 = 0x400;
-const NLM_F_APPEND: u16 = 0x800;
 const DATA_VERDICT: u32 = 0xffff_ff00;
 /// An attribute's length has 16 bits, and an element takes up to about 100 bytes. An even number keeps the two
 /// bounds of an interval together.

@@ -2,9 +2,9 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use nix::libc::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP};
+use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST};
 
-use super::batch::{Batch, Message, NLM_F_REQUEST, POLICY_ACCEPT};
+use super::batch::{Batch, Message, POLICY_ACCEPT};
 use super::{Expr, Family, Table, Verdict, ct_state, userdata};
 use crate::kernel::KernelError;
 use crate::kernel::attributes::{Reader, Writer};
@@ -176,7 +176,7 @@ impl Firewall {
     fn dump(&mut self, kind: Message, family: Family, filter: &[&str]) -> Result<Vec<Vec<u8>>, KernelError> {
         let mut request = Writer(vec![family as u8, 0, 0, 0]);
         (1..).zip(filter).for_each(|(attribute, name)| request.string(attribute, name));
-        let mut request = frame((10 << 8) | kind as u16, NLM_F_REQUEST | NLM_F_DUMP as u16, &request.0);
+        let mut request = frame((10 << 8) | kind as u16, NLM_F_REQUEST | NLM_F_DUMP, &request.0);
         let replies = self.0.socket.request(&mut request, true).map_err(|error| self.0.refused("list", error))?;
         Ok(replies.iter().filter_map(|reply| Some(reply.payload.get(4..)?.to_vec())).collect())
     }
@@ -241,7 +241,7 @@ impl Firewall {
             });
         }
         for (comment, accepted) in new {
-            batch.push(Message::NewRule, (NLM_F_CREATE | NLM_F_APPEND) as u16, |out| {
+            batch.push(Message::NewRule, NLM_F_CREATE | NLM_F_APPEND, |out| {
                 out.string(2, chain);
                 out.nested(4, |list| {
                     [accepted, &Expr::Verdict(Verdict::Accept)].iter().for_each(|expr| expr.encode(list))

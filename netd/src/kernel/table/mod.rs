@@ -15,6 +15,7 @@ mod userdata;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use netlink_packet_core::{NLM_F_ACK, NLM_F_REQUEST};
 use nix::sys::socket::SockProtocol;
 use sha2::{Digest, Sha256};
 
@@ -23,7 +24,7 @@ pub use ranges::AddressRanges;
 pub(crate) use set::Counter;
 pub use set::{Contents, Element, Name, Set, SetFlags, Type, Value};
 
-use self::batch::{Batch, NLM_F_ACK, NLM_F_REQUEST};
+use self::batch::Batch;
 use super::KernelError;
 use super::socket::{NetlinkSocket, frame};
 

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use nix::errno::Errno;
 
-use super::batch::{ELEMENT_INTERVAL_END, Message, NLM_F_ACK, POLICY_ACCEPT, message};
+use super::batch::{ELEMENT_INTERVAL_END, Message, POLICY_ACCEPT, message};
 use super::{Counter, Element, Hook, Name, SetFlags, Snapshot, Table, Value, Verdict, userdata};
 use crate::kernel::KernelError;
 use crate::kernel::attributes::{Reader, Writer};
 use crate::kernel::socket::Reply;
 
-const NLM_F_DUMP: u16 = 0x300;
 /// The size of `nfgenmsg`.
 const HEADER_BYTES: usize = 4;
 

@@ -496,7 +496,7 @@ impl Cluster {
     }
 }
 
-fn v4(ip: IpAddr) -> Option<Ipv4Addr> {
+pub(crate) fn v4(ip: IpAddr) -> Option<Ipv4Addr> {
     match ip {
         IpAddr::V4(ip) => Some(ip),
         IpAddr::V6(_) => None,

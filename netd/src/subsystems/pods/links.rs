@@ -162,22 +162,17 @@ pub fn plan(desired: &DesiredLinks, actual: &ActualLinks) -> Vec<Step> {
 
 fn plan_pod(pod: &PodLink, desired: &DesiredLinks, actual: &ActualLinks, steps: &mut Vec<Step>) {
     let host = actual.host.get(&host_interface(&pod.uid));
-    let empty = PodSide::default();
-    let (inside, looked_at) = match actual.pods.get(&pod.uid) {
-        Some(side) => (side, true),
-        None => (&empty, false),
-    };
+    let inside = actual.pods.get(&pod.uid);
     let Some(gateway) = desired.gateway else { return };
-    let create = host.is_none();
-    if create && !looked_at {
-        // The pair can only be made through the Pod's own socket, which nobody handed over yet.
-        return;
-    }
-    if create {
+    if host.is_none() {
+        if inside.is_none() {
+            // The pair can only be made through the Pod's own socket, which nobody handed over yet.
+            return;
+        }
         steps.push(Step::Create(pod.clone()));
     }
-    if looked_at {
-        let inside = if create { &empty } else { inside };
+    if let Some(inside) = inside {
+        let inside = if host.is_none() { &PodSide::default() } else { inside };
         plan_inside(pod, gateway, desired.mtu, host, inside, steps);
         if let Some(node) = desired.node.filter(|node| is_diverted(inside, *node)) {
             steps.push(Step::PodNodeRoute(pod.uid.clone(), node));

@@ -95,7 +95,7 @@ impl Pods {
             Step::Delete(name) => self.rtnl.delete_link(name),
             Step::GatewayAddress(ip) => {
                 self.rtnl.set_link(LOOPBACK_INDEX, true, None, None)?;
-                self.rtnl.add_address(LOOPBACK_INDEX, host_route(*ip))
+                self.rtnl.add_address(LOOPBACK_INDEX, Ipv4Network::from(*ip))
             }
             Step::Create(pod) => self.create(pod),
             Step::HostUp(pod) => self.host_up(pod),
@@ -108,16 +108,16 @@ impl Pods {
                 None => Ok(()),
             },
             Step::PodAddress(pod) => {
-                self.inside(&pod.uid, |rtnl, index, _| rtnl.add_address(index, host_route(pod.address)))
+                self.inside(&pod.uid, |rtnl, index, _| rtnl.add_address(index, Ipv4Network::from(pod.address)))
             }
             Step::PodUp(uid) => self.inside(uid, |rtnl, index, mtu| rtnl.set_link(index, true, Some(mtu), None)),
             Step::PodNeighbour(uid) => self
                 .inside(uid, |rtnl, index, _| rtnl.set_neighbour(Neighbour { index, address: gateway, mac: HOST_MAC })),
-            Step::PodGatewayRoute(uid) => {
-                self.inside(uid, |rtnl, index, _| rtnl.set_route(&pod_route(host_route(gateway), Target::Link(index))))
-            }
+            Step::PodGatewayRoute(uid) => self.inside(uid, |rtnl, index, _| {
+                rtnl.set_route(&pod_route(Ipv4Network::from(gateway), Target::Link(index)))
+            }),
             Step::PodNodeRoute(uid, node) => self.inside(uid, |rtnl, index, _| {
-                rtnl.set_route(&pod_route(host_route(*node), Target::Gateway(gateway, index)))
+                rtnl.set_route(&pod_route(Ipv4Network::from(*node), Target::Gateway(gateway, index)))
             }),
             Step::PodDefaultRoute(uid) => self.inside(uid, |rtnl, index, _| {
                 rtnl.set_route(&pod_route(any_address(), Target::Gateway(gateway, index)))
@@ -220,10 +220,6 @@ fn index_of(rtnl: &mut Rtnl, name: &str) -> Result<u32, KernelError> {
         Some(link) => Ok(link.index),
         None => Err(KernelError::NoInterface { verb: "set up", name: name.into() }),
     }
-}
-
-fn host_route(address: Ipv4Addr) -> Ipv4Network {
-    Ipv4Network::from(address)
 }
 
 fn any_address() -> Ipv4Network {

@@ -116,11 +116,7 @@ impl Routes {
         });
         let now = Unrouted { network, peers: named.take(MAX_PEERS).collect() };
         self.pathless = pathless;
-        self.unrouted.send_if_modified(|reported| {
-            let changed = *reported != now;
-            *reported = now;
-            changed
-        });
+        self.unrouted.send_if_modified(|reported| std::mem::replace(reported, now.clone()) != now);
     }
 }
 

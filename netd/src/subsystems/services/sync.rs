@@ -1,7 +1,7 @@
 //! Keeps the Service table in the kernel, and removes the state that points to former endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::{Duration, Instant};
 
 use ipnetwork::Ipv4Network;
@@ -15,7 +15,7 @@ use super::{HealthChecks, LoopbackPorts, UDP, loopback};
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
 use crate::kernel::table::{Table, Update};
-use crate::state::cluster::{HostPort, PodRecord};
+use crate::state::cluster::{HostPort, PodRecord, v4};
 use crate::state::inputs::Inputs;
 use crate::state::interfaces::Host;
 use crate::state::ipam::Ipam;
@@ -201,10 +201,7 @@ impl Proxy {
         let addresses: BTreeSet<Ipv4Addr> =
             own.filter(|address| !address.is_loopback() && *address != gateway).collect();
         // A control-plane machine need not have a Node, but it takes part in gossip.
-        let members = inputs.view.members.iter().filter_map(|member| match member.identity.address.ip() {
-            IpAddr::V4(address) => Some(address),
-            IpAddr::V6(_) => None,
-        });
+        let members = inputs.view.members.iter().filter_map(|member| v4(member.identity.address.ip()));
         let machines = inputs.cluster.nodes.values().filter_map(|node| node.address).chain(members);
         let peers = machines.filter(|address| !addresses.contains(address)).collect();
         let dead = inputs.view.members.iter().filter(|m| m.liveness == Liveness::Dead && m.identity.name != name);
