@@ -15,7 +15,6 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use std::{
-    collections::BTreeSet,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -96,7 +95,7 @@ async fn announce(what: &Ending) -> Option<Announcement> {
     let made = Announcement::make(&what.config_dir, &what.run_dir).await;
     let announcement = made.inspect_err(|error| tracing::warn!("cannot announce the shutdown: {error:#}")).ok()?;
     let shims = what.run_dir.join("shims");
-    for uid in names(&shims) {
+    for uid in persist::entry_names(&shims) {
         if let Some(pod) = persist::read_json::<Pod>(&PodDir::new(&what.data_dir, &uid).object()) {
             tokio::spawn(announcement.clone().keep_confirming(pod.metadata, Shim::at(&shims.join(&uid))));
         }
@@ -111,7 +110,7 @@ async fn terminate_all(what: &Ending) -> (Ended, Option<anyhow::Error>) {
     let shims = what.run_dir.join("shims");
     let mut failed = None;
     let mut loading = JoinSet::new();
-    for uid in names(&shims) {
+    for uid in persist::entry_names(&shims) {
         let (shim, data_dir, host_ip) = (Shim::at(&shims.join(&uid)), what.data_dir.clone(), what.host_ip.clone());
         loading.spawn(async move { (uid.clone(), RunningPod::load(shim, &uid, &data_dir, host_ip).await) });
     }
@@ -160,10 +159,7 @@ async fn join_all<T: 'static>(
 
 fn remove(what: &Ending) -> anyhow::Result<usize> {
     let root = CgroupRoot::parse(&what.cgroup_root);
-    let mut uids = names(&what.run_dir.join("shims"));
-    uids.extend(names(&what.run_dir.join("agent").join("volumes")));
-    uids.extend(persist::known_uids(&what.data_dir));
-    uids.extend(volume::kubelet::recorded(&what.data_dir));
+    let uids = persist::uids_with_state(&what.run_dir, &what.data_dir);
     let (mut removed, mut failed) = (0, None);
     for uid in &uids {
         match remove_one(what, &root, uid) {
@@ -197,11 +193,6 @@ fn remove_one(what: &Ending, root: &CgroupRoot, uid: &str) -> anyhow::Result<()>
     volume::kubelet::remove_recorded(&what.data_dir, uid)?;
     volume::local::remove(&volume::memory_dir(&what.run_dir, uid))?;
     Ok(volume::local::remove(&PodDir::new(&what.data_dir, uid).volumes())?)
-}
-
-fn names(dir: &Path) -> BTreeSet<String> {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.filter_map(|e| e.file_name().into_string().ok()).collect()
 }
 
 #[cfg(test)]

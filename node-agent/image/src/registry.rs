@@ -57,43 +57,40 @@ impl ImageError {
 pub(crate) fn explain(name: &str, registry: &str, auth: &Auth, error: &OciDistributionError) -> ImageError {
     let (name, registry) = (name.to_owned(), registry.to_owned());
     let words = quote(error);
-    match (kind(error), auth) {
+    let kind = kind(error);
+    let reason = match (kind, auth) {
         (RegistryFailure::Credentials, Auth::Basic { user, .. }) => {
-            let reason = format!("it refused user {user:?} ({words}): correct the Secret that imagePullSecrets names");
-            ImageError::Refused { name, registry, reason }
+            format!("it refused user {user:?} ({words}): correct the Secret that imagePullSecrets names")
         }
         (RegistryFailure::Credentials, Auth::Anonymous) => {
-            let reason = format!(
+            format!(
                 "it asks for credentials ({words}): name a Secret of type kubernetes.io/dockerconfigjson for it in \
                  the Pod's imagePullSecrets, or correct the image's name"
-            );
-            ImageError::Refused { name, registry, reason }
+            )
         }
         (RegistryFailure::Missing, _) => {
-            let reason = format!("{MISSING} ({words}): correct its name or tag");
-            ImageError::Registry { name, registry, reason }
+            format!("{MISSING} ({words}): correct its name or tag")
         }
         (RegistryFailure::Platform, _) => {
-            let reason = format!("{PLATFORM} linux/{}", crate::platform::native());
-            ImageError::Registry { name, registry, reason }
+            format!("{PLATFORM} linux/{}", crate::platform::native())
         }
         (RegistryFailure::PlainHttp, _) => {
-            let reason = format!(
+            format!(
                 "{PLAIN_HTTP}: if that is meant, name {registry} in insecure_registries \
                  of this node's node.json (--insecure-registries of init and join)"
-            );
-            ImageError::Registry { name, registry, reason }
+            )
         }
         (RegistryFailure::Certificate, _) => {
-            let reason = format!("{words}; {CERTIFICATE}, set ca_file in this node's registries.json");
-            ImageError::Registry { name, registry, reason }
+            format!("{words}; {CERTIFICATE}, set ca_file in this node's registries.json")
         }
         (RegistryFailure::Other, _) if is_unreachable(error) && crate::relay::is_offline_lab() => {
-            let reason =
-                format!("{words}; this lab is offline, so use `trellis image import` for images from outside it");
-            ImageError::Registry { name, registry, reason }
+            format!("{words}; this lab is offline, so use `trellis image import` for images from outside it")
         }
-        (RegistryFailure::Other, _) => ImageError::Registry { name, registry, reason: words },
+        (RegistryFailure::Other, _) => words,
+    };
+    match kind {
+        RegistryFailure::Credentials => ImageError::Refused { name, registry, reason },
+        _ => ImageError::Registry { name, registry, reason },
     }
 }
 

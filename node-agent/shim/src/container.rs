@@ -216,7 +216,7 @@ impl Shim {
             users,
             late_sysctls: self.surface.late_sysctls.clone(),
             filters: self.config.filters.clone(),
-            v2_group: if self.surface.is_v2 { self.containers_v2_dir(&id) } else { None },
+            v2_group: if self.surface.is_v2 { self.surface.group.child(&id).dirs().next() } else { None },
             node_mounts: Some(node_mounts),
             stdio,
             socket: theirs,
@@ -247,10 +247,6 @@ impl Shim {
             Pids::Own => Pids::Shared(PathBuf::from(format!("/proc/{}/ns/pid", state.pid))),
             shared => shared,
         })
-    }
-
-    fn containers_v2_dir(&self, id: &str) -> Option<PathBuf> {
-        self.surface.group.child(id).dirs().next()
     }
 
     /// The helper has reported.

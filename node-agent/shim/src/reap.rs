@@ -99,19 +99,13 @@ impl Shim {
             self.container_ended(&id, exit);
             return true;
         }
-        let exec = self.execs.iter().find(|(_, e)| e.pid == pid && e.exit.is_none()).map(|(id, _)| *id);
-        match exec {
-            Some(id) => {
-                if let Some(record) = self.execs.get_mut(&id) {
-                    record.exit = Some(exit.clone());
-                }
-                self.drains.iter_mut().filter(|d| d.exec_id == id).for_each(OutputDrain::command_exited);
-                self.answer_waiting(&Waiting::Exec(id), &Reply::Exited(exit));
-                self.forget_old_execs();
-                true
-            }
-            None => false,
-        }
+        let exec = self.execs.iter_mut().find(|(_, e)| e.pid == pid && e.exit.is_none());
+        let Some((&id, record)) = exec else { return false };
+        record.exit = Some(exit.clone());
+        self.drains.iter_mut().filter(|d| d.exec_id == id).for_each(OutputDrain::command_exited);
+        self.answer_waiting(&Waiting::Exec(id), &Reply::Exited(exit));
+        self.forget_old_execs();
+        true
     }
 
     fn container_ended(&mut self, id: &str, mut exit: Exit) {

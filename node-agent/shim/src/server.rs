@@ -321,10 +321,7 @@ impl Shim {
 
     /// Reads one chunk of a container's output into its log.
     pub fn read_output(&mut self, id: &str, which: usize) -> bool {
-        match self.containers.get_mut(id) {
-            Some(container) => container.read_output(which, &mut self.buffer),
-            None => false,
-        }
+        self.containers.get_mut(id).is_some_and(|container| container.read_output(which, &mut self.buffer))
     }
 }
 

@@ -10,6 +10,7 @@
 //! acted on. What no Pod refers to any more is removed, and so is an object that the control plane
 //! says is gone.
 use super::{describe, key};
+use crate::pod::persist::entry_names;
 use crate::runtime::spec::env::RefKind;
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
@@ -170,10 +171,10 @@ impl Kept {
 
     /// Removes everything that no Pod needs: what an agent left that ended in between. Blocking.
     pub fn sweep(&self) {
-        for (word, kind) in [(RefKind::ConfigMap.word(), RefKind::ConfigMap), (RefKind::Secret.word(), RefKind::Secret)]
-        {
-            for namespace in names(&self.dir.join(word)) {
-                for name in names(&self.dir.join(word).join(&namespace)) {
+        for kind in [RefKind::ConfigMap, RefKind::Secret] {
+            let word = kind.word();
+            for namespace in entry_names(&self.dir.join(word)) {
+                for name in entry_names(&self.dir.join(word).join(&namespace)) {
                     if name.starts_with('.') {
                         // Half written when the power went.
                         drop(fs::remove_file(self.dir.join(word).join(&namespace).join(&name)));
@@ -214,11 +215,6 @@ fn unpin(pinned: &mut HashMap<Id, BTreeSet<String>>, uid: &str) -> Vec<Id> {
 
 fn context(id: &Id) -> String {
     describe(&key(id.0.word(), &id.1, &id.2))
-}
-
-fn names(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    entries.filter_map(|e| e.file_name().into_string().ok()).collect()
 }
 
 fn private(folder: &Path) -> io::Result<()> {
@@ -312,11 +308,7 @@ mod tests {
         for name in ["a", "b", "c", "stale"] {
             kept.save(&id(RefKind::Secret, name), &secret(name)).unwrap();
         }
-        let there = || {
-            let mut all = names(&dir.path().join("objects/Secret/default"));
-            all.sort();
-            all
-        };
+        let there = || Vec::from_iter(entry_names(&dir.path().join("objects/Secret/default")));
         kept.sweep();
         assert_eq!(there(), ["a", "b", "c"]);
         kept.unpin("one");

@@ -135,11 +135,7 @@ async fn views(
         dead.difference(&known_dead).for_each(|endpoint| conn.abandon(endpoint));
         known_dead = dead;
         let alive = alive(&view);
-        send.send_if_modified(|known| {
-            let changed = *known != alive;
-            *known = alive;
-            changed
-        });
+        send.send_if_modified(|known| std::mem::replace(known, alive.clone()) != alive);
     }
     Ok(())
 }

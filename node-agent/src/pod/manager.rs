@@ -280,25 +280,13 @@ impl Manager {
 
     /// Hands netns over again after netd's restart, and takes back what nobody wants any more.
     fn on_netd(&mut self, held: Result<StatusReply, NetdError>, network: &watch::Sender<Result<(), String>>) {
-        let status = match held {
-            Ok(status) => status,
-            Err(error) => {
-                let text = error.to_string();
-                network.send_if_modified(|now| {
-                    let change = now.is_ok() || now.as_ref().err() != Some(&text);
-                    *now = Err(text);
-                    change
-                });
-                return;
-            }
+        let ready = match &held {
+            Ok(status) if status.pod_cidr.is_empty() => Err("netd has no pod CIDR for this node yet".to_owned()),
+            Ok(_) => Ok(()),
+            Err(error) => Err(error.to_string()),
         };
-        let ready =
-            if status.pod_cidr.is_empty() { Err("netd has no pod CIDR for this node yet".to_owned()) } else { Ok(()) };
-        network.send_if_modified(|now| {
-            let change = *now != ready;
-            *now = ready;
-            change
-        });
+        network.send_if_modified(|now| std::mem::replace(now, ready.clone()) != ready);
+        let Ok(status) = held else { return };
         let held: HashMap<&str, bool> = status.attached.iter().map(|a| (a.pod_uid.as_str(), a.netns_held)).collect();
         for (uid, mailbox) in &self.workers {
             let Some(view) = self.ctx.registry.get(uid) else { continue };
@@ -325,15 +313,8 @@ async fn remove_orphans(ctx: Arc<Context>, keep: BTreeSet<String>) {
     let kept = Arc::clone(ctx.refs.kept());
     // Err: the agent is ending.
     drop(tokio::task::spawn_blocking(move || kept.sweep()).await);
-    let names = |dir: std::path::PathBuf| -> Vec<String> {
-        let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-        entries.filter_map(|e| e.file_name().into_string().ok()).collect()
-    };
-    let mut all: BTreeSet<String> = names(ctx.run_dir.join("shims")).into_iter().collect();
-    all.extend(persist::known_uids(&ctx.data_dir));
-    all.extend(names(ctx.run_dir.join("agent").join("volumes")));
+    let mut all = persist::uids_with_state(&ctx.run_dir, &ctx.data_dir);
     all.extend(ctx.csi.pods());
-    all.extend(volume::kubelet::recorded(&ctx.data_dir));
     all.retain(|uid| !keep.contains(uid));
     until_done(all, |uid| remove_orphan(Arc::clone(&ctx), uid)).await;
 }

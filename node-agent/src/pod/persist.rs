@@ -5,6 +5,7 @@ use super::machine::Machine;
 use k8s_openapi::api::core::v1::Pod;
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
+    collections::BTreeSet,
     fs,
     io::{self, Write as _},
     path::{Path, PathBuf},
@@ -187,8 +188,19 @@ pub(super) fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), Per
 
 /// The uids that have a folder below `<data>/pods`.
 pub fn known_uids(data: &Path) -> Vec<String> {
-    let Ok(entries) = fs::read_dir(data.join("pods")) else { return Vec::new() };
-    entries.flatten().filter_map(|e| e.file_name().into_string().ok()).collect()
+    entry_names(&data.join("pods")).into_iter().collect()
+}
+
+/// The uids of the Pods that have a shim's folder, volumes or saved state on this node.
+pub(crate) fn uids_with_state(run_dir: &Path, data: &Path) -> BTreeSet<String> {
+    let dirs = [run_dir.join("shims"), run_dir.join("agent").join("volumes"), data.join("pods")];
+    dirs.iter().flat_map(|dir| entry_names(dir)).chain(crate::volume::kubelet::recorded(data)).collect()
+}
+
+/// The names in a directory; none if it cannot be read.
+pub(crate) fn entry_names(dir: &Path) -> BTreeSet<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
 #[cfg(test)]

@@ -35,10 +35,7 @@ pub async fn run(shim: &Shim, id: &str, argv: Vec<String>, timeout: Duration) ->
     let collect = async {
         let mut buffer = [0; 1024];
         // Read on beyond the limit: a full pipe would block the command.
-        while let Ok(n) = output.read(&mut buffer).await {
-            if n == 0 {
-                break;
-            }
+        while let Ok(n @ 1..) = output.read(&mut buffer).await {
             let room = OUTPUT_LIMIT_BYTES.saturating_sub(text.len()).min(n);
             text.extend_from_slice(&buffer[..room]);
         }

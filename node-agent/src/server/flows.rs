@@ -5,22 +5,19 @@ use trellis_proto::api::node_flows_server::NodeFlows;
 use trellis_proto::api::paths_server::Paths;
 use trellis_proto::api::{FlowReport, FlowReportRequest, TestPathsReply, TestPathsRequest};
 
+use super::exec::refused;
 use super::service::Service;
 
 #[tonic::async_trait]
 impl NodeFlows for Service {
     async fn report(&self, request: Request<FlowReportRequest>) -> Result<Response<FlowReport>, Status> {
-        match self.ctx.netd.flows(request.into_inner()).await {
-            Ok(report) => Ok(Response::new(report)),
-            Err(error) => Err(Status::failed_precondition(error.to_string())),
-        }
+        self.ctx.netd.flows(request.into_inner()).await.map(Response::new).map_err(refused)
     }
 }
 
 #[tonic::async_trait]
 impl Paths for Service {
     async fn test(&self, request: Request<TestPathsRequest>) -> Result<Response<TestPathsReply>, Status> {
-        let reply = self.ctx.netd.test_paths(request.into_inner()).await;
-        reply.map(Response::new).map_err(|error| Status::failed_precondition(error.to_string()))
+        self.ctx.netd.test_paths(request.into_inner()).await.map(Response::new).map_err(refused)
     }
 }

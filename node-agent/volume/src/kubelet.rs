@@ -328,6 +328,6 @@ fn failed(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SandboxE
     move |error| SandboxError::new(verb, path.display(), error)
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

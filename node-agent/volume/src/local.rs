@@ -146,9 +146,8 @@ pub fn host_path(volume: &str, source: &HostPathVolumeSource) -> Result<(), Volu
 #[expect(clippy::disallowed_methods, reason = "a Pod's directory, which only links to persistent volumes")]
 pub fn remove(dir: &Path) -> io::Result<()> {
     let entries = match fs::read_dir(dir) {
-        Ok(entries) => entries,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(e) => return Err(e),
+        other => other?,
     };
     for entry in entries {
         let entry = entry?;

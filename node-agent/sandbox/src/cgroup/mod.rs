@@ -319,9 +319,8 @@ fn remove_tree(dir: &Path) -> io::Result<()> {
     walk(dir, &mut |d| dirs.push(d.to_owned()));
     for dir in dirs.iter().rev() {
         match fs::remove_dir(dir) {
-            Ok(()) => {}
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-            Err(e) => return Err(e),
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+            _ => {}
         }
     }
     Ok(())

@@ -199,14 +199,9 @@ impl Machine {
         }
         // Everything in it died with it, unseen. What is still being started is awaited: its start
         // must not come to pass in the next sandbox.
-        for c in &mut self.containers {
-            let State::Running { since } = c.state else { continue };
-            let id = std::mem::take(&mut c.id);
+        for c in self.containers.iter_mut().filter(|c| c.running_since().is_some()) {
             out.push(Effect::StopProbes { container: c.plan.name.clone(), readiness: true });
-            c.state = State::Ended(unknown_end(id, Some(since), now.wall));
-            c.stopping = None;
-            c.started = false;
-            c.probe_ready = false;
+            c.lose_run(now);
         }
         self.end(Then::Recreate, Duration::ZERO, now);
     }

@@ -163,14 +163,10 @@ impl Machine {
             self.update_restarting_condition(phase, now);
         }
         let completed = if phase == Phase::Succeeded { "PodCompleted" } else { "" };
-        let uninit: Vec<String> = self
-            .unready(|c| {
-                c.plan.role == Role::Init && !matches!(&c.state, State::Ended(e) if e.exit.code == 0)
-                    || c.plan.role == Role::Sidecar && !c.started
-            })
-            .into_iter()
-            .map(str::to_owned)
-            .collect();
+        let uninit = self.unready(|c| {
+            c.plan.role == Role::Init && !matches!(&c.state, State::Ended(e) if e.exit.code == 0)
+                || c.plan.role == Role::Sidecar && !c.started
+        });
         let was_initialized =
             self.initialized || self.restart_all.as_ref().is_some_and(|restart| restart.was_initialized);
         let (reason, message) = if was_initialized {
@@ -182,11 +178,7 @@ impl Machine {
         let initialized = was_initialized || uninit.is_empty();
         let reason = if initialized && !was_initialized { "" } else { reason };
         self.condition("Initialized", initialized, reason, message, now);
-        let unready: Vec<String> = self
-            .unready(|c| matches!(c.plan.role, Role::Main | Role::Sidecar) && !c.ready())
-            .into_iter()
-            .map(str::to_owned)
-            .collect();
+        let unready = self.unready(|c| matches!(c.plan.role, Role::Main | Role::Sidecar) && !c.ready());
         let ready = unready.is_empty() && !over && sandbox;
         let (reason, message) = match phase {
             _ if ready => ("", String::new()),
@@ -213,8 +205,8 @@ impl Machine {
         self.condition(ALL_RESTARTING, status, reason, message, now);
     }
 
-    fn unready(&self, which: impl Fn(&Record) -> bool) -> Vec<&str> {
-        self.containers.iter().filter(|c| which(c)).map(|c| c.plan.name.as_str()).collect()
+    fn unready(&self, which: impl Fn(&Record) -> bool) -> Vec<String> {
+        self.containers.iter().filter(|c| which(c)).map(|c| c.plan.name.clone()).collect()
     }
 
     fn condition(&mut self, kind: &'static str, status: bool, reason: &str, message: String, now: Timestamp) {

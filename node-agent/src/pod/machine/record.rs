@@ -303,6 +303,23 @@ impl Record {
         self.stopping.is_some()
     }
 
+    /// When the current run began, if it is running.
+    pub(crate) fn running_since(&self) -> Option<Timestamp> {
+        match self.state {
+            State::Running { since } => Some(since),
+            _ => None,
+        }
+    }
+
+    /// Ends the current run, whose exit nobody saw.
+    pub(super) fn lose_run(&mut self, now: Now) {
+        let id = std::mem::take(&mut self.id);
+        self.state = State::Ended(super::advance::unknown_end(id, self.running_since(), now.wall));
+        self.stopping = None;
+        self.started = false;
+        self.probe_ready = false;
+    }
+
     pub(crate) fn alive(&self) -> bool {
         matches!(self.state, State::Starting | State::Running { .. })
     }

@@ -6,7 +6,6 @@ use super::{
         plan::{PodPlan, Role},
     },
     Condition, DownStep, Ended, Ending, GONE_GRACE, Machine, State, Step, Stopping, Then,
-    advance::unknown_end,
     containers::{crash_loop_message, pod_label},
     restart_all::RestartAll,
     waiting,
@@ -180,10 +179,7 @@ impl Machine {
             name: c.plan.name.clone(),
             next: c.next,
             alive: c.alive(),
-            since: match c.state {
-                State::Running { since } => Some(since),
-                _ => None,
-            },
+            since: c.running_since(),
             ended: match &c.state {
                 State::Ended(e) => Some(e.clone()),
                 _ => None,
@@ -403,15 +399,8 @@ impl Machine {
                     c.next = c.next.saturating_sub(1);
                     c.state = waiting("ContainerCreating");
                 }
-                _ => {
-                    if let State::Running { since } = c.state {
-                        let id = std::mem::take(&mut c.id);
-                        c.state = State::Ended(unknown_end(id, Some(since), now.wall));
-                        c.stopping = None;
-                        c.started = false;
-                        c.probe_ready = false;
-                    }
-                }
+                _ if c.running_since().is_some() => c.lose_run(now),
+                _ => {}
             }
         }
         for (name, attempt, id, exit) in replay {
@@ -432,15 +421,7 @@ impl Machine {
             self.exited(&s.name, s.attempt, &s.id, exit.clone(), None, now, &mut Vec::new());
         }
         for c in self.containers.iter_mut().filter(|c| c.alive()) {
-            let id = std::mem::take(&mut c.id);
-            let since = match c.state {
-                State::Running { since } => Some(since),
-                _ => None,
-            };
-            c.state = State::Ended(unknown_end(id, since, now.wall));
-            c.stopping = None;
-            c.started = false;
-            c.probe_ready = false;
+            c.lose_run(now);
         }
     }
 

@@ -336,10 +336,7 @@ impl Worker {
     fn on_exit(&mut self, id: &str, exit: &trellis_shim_protocol::Exit) {
         let Some((container, attempt)) = self.ids.get(id).cloned() else { return };
         let message = super::termination_message::of_run(&self.pod, &self.dir, &container, id, attempt, exit.code);
-        let started = self.machine.running().find(|(c, _)| c.id == id).and_then(|(c, _)| match c.state {
-            State::Running { since } => Some(since),
-            _ => None,
-        });
+        let started = self.machine.running().find(|(c, _)| c.id == id).and_then(|(c, _)| c.running_since());
         let mut exit = shim::exit(exit, None, message);
         exit.started = started;
         // Persisted by the machine's first effect; only then may the shim forget it.

@@ -4,7 +4,7 @@ use super::{
         devices,
         event::{Effect, Event, ProbeKind, Retry, StopKind},
         handback,
-        machine::{Phase, State},
+        machine::Phase,
         metrics::Operation,
         steps::{self, hooks::Instance, probe, runtime_class::Handler, volumes},
         stop_report,
@@ -63,12 +63,12 @@ impl Worker {
             }
             Effect::PostStart { container, attempt } => {
                 if let Some(instance) = self.instance(&container, attempt) {
-                    self.step(|_| Box::pin(instance.post_start()));
+                    self.step(|_| instance.post_start());
                 }
             }
             Effect::PreStop { container, attempt, grace } => {
                 if let Some(instance) = self.instance(&container, attempt) {
-                    self.step(move |_| Box::pin(async move { instance.pre_stop(grace).await }));
+                    self.step(move |_| async move { instance.pre_stop(grace).await });
                 }
             }
             Effect::Stop { container, attempt, kind } => self.stop(&container, attempt, kind),
@@ -84,7 +84,7 @@ impl Worker {
             }
             Effect::DetachNetwork => self.detach(),
             Effect::Cleanup { keep_logs, keep_volumes } => self.cleanup(keep_logs, keep_volumes),
-            Effect::DeleteFromApi => self.step(|s| Box::pin(steps::delete_from_api(s))),
+            Effect::DeleteFromApi => self.step(steps::delete_from_api),
             Effect::Persist if self.silent => {}
             Effect::Persist => {
                 if let Err(error) = self.dir.save_state(&self.machine) {
@@ -119,10 +119,7 @@ impl Worker {
     }
 
     /// Runs a step whose outcome is an event.
-    fn step(
-        &mut self,
-        run: impl FnOnce(steps::Step) -> std::pin::Pin<Box<dyn Future<Output = Event> + Send>> + Send + 'static,
-    ) {
+    fn step<F: Future<Output = Event> + Send>(&mut self, run: impl FnOnce(steps::Step) -> F + Send + 'static) {
         let (step, began) = (self.snapshot(), Instant::now());
         self.tasks.spawn(async move {
             let outcome = run(step.clone()).await;
@@ -162,41 +159,37 @@ impl Worker {
         let turn = handback::wait_for_turn(self.object.subscribe());
         let (waiting, cancelled) = tokio::sync::oneshot::channel();
         self.sandbox_wait = Some(waiting);
-        self.step(move |s| {
-            Box::pin(async move {
-                tokio::select! {
-                    () = turn => {}
-                    _ = cancelled => {}
+        self.step(move |s| async move {
+            tokio::select! {
+                () = turn => {}
+                _ = cancelled => {}
+            }
+            if let Err(error) = stop_report::withdraw(&s).await {
+                return Event::SandboxFailed { message: error.to_string() };
+            }
+            let mut handler = Handler::Default;
+            if !has_run {
+                match steps::runtime_class::handler(&s.ctx.conn, &s.pod, was_refused).await {
+                    Ok(found) => handler = found,
+                    Err(refusal) => return *refusal,
                 }
-                if let Err(error) = stop_report::withdraw(&s).await {
-                    return Event::SandboxFailed { message: error.to_string() };
-                }
-                let mut handler = Handler::Default;
-                if !has_run {
-                    match steps::runtime_class::handler(&s.ctx.conn, &s.pod, was_refused).await {
-                        Ok(found) => handler = found,
-                        Err(refusal) => return *refusal,
-                    }
-                }
-                // A Pod that an earlier release started has run without devices.
-                if !(has_run && s.predates_level_5)
-                    && let Err(error) = devices::allocate(&s.ctx, &s.pod, handler == Handler::Nvidia).await
-                {
-                    return Event::SandboxFailed { message: error.to_string() };
-                }
-                let record = recorder(&s, Operation::RunSandbox);
-                record(steps::sandbox::create(s).await)
-            })
+            }
+            // A Pod that an earlier release started has run without devices.
+            if !(has_run && s.predates_level_5)
+                && let Err(error) = devices::allocate(&s.ctx, &s.pod, handler == Handler::Nvidia).await
+            {
+                return Event::SandboxFailed { message: error.to_string() };
+            }
+            let record = recorder(&s, Operation::RunSandbox);
+            record(steps::sandbox::create(s).await)
         });
     }
 
     fn attach(&mut self) {
         let network = Arc::clone(&self.network);
-        self.step(move |s| {
-            Box::pin(async move {
-                let _held = network.lock().await;
-                steps::sandbox::attach(s).await
-            })
+        self.step(move |s| async move {
+            let _held = network.lock().await;
+            steps::sandbox::attach(s).await
         });
     }
 
@@ -217,11 +210,9 @@ impl Worker {
 
     fn detach(&mut self) {
         let network = Arc::clone(&self.network);
-        self.step(move |s| {
-            Box::pin(async move {
-                let _held = network.lock().await;
-                steps::sandbox::detach(s).await
-            })
+        self.step(move |s| async move {
+            let _held = network.lock().await;
+            steps::sandbox::detach(s).await
         });
     }
 
@@ -308,7 +299,7 @@ impl Worker {
     }
 
     fn later(&mut self, event: Event) {
-        self.step(move |_| Box::pin(async move { event }));
+        self.step(move |_| async move { event });
     }
 
     fn stop(&mut self, container: &str, attempt: u32, kind: StopKind) {
@@ -345,10 +336,7 @@ impl Worker {
         let run = probe::Run {
             id,
             attempt,
-            since: running.and_then(|(c, _)| match c.state {
-                State::Running { since } => Some(since),
-                _ => None,
-            }),
+            since: running.and_then(|(c, _)| c.running_since()),
             ready: running.is_some_and(|(c, _)| c.ready()),
         };
         let snapshot = self.snapshot();
@@ -372,16 +360,14 @@ impl Worker {
             task.abort();
         }
         let keeper = self.keeper.clone();
-        self.step(move |s| {
-            Box::pin(async move {
-                if !keep_logs {
-                    keeper.close().await;
-                } else if !keep_volumes {
-                    s.ctx.registry.history.release_volumes(s.uid()).await;
-                }
-                let record = recorder(&s, Operation::RemoveSandbox);
-                record(steps::sandbox::cleanup(s, keep_logs, keep_volumes).await)
-            })
+        self.step(move |s| async move {
+            if !keep_logs {
+                keeper.close().await;
+            } else if !keep_volumes {
+                s.ctx.registry.history.release_volumes(s.uid()).await;
+            }
+            let record = recorder(&s, Operation::RemoveSandbox);
+            record(steps::sandbox::cleanup(s, keep_logs, keep_volumes).await)
         });
     }
 }

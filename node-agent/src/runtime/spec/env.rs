@@ -3,7 +3,7 @@
 use super::env_file::{self, EnvFileError};
 use super::{SpecError, expand::expand};
 use k8s_openapi::api::core::v1::{Container, EnvVarSource, FileKeySelector, Pod};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use trellis_model::{pod_resources, resources::Amounts};
 use trellis_volume::Places;
 pub use trellis_volume::inputs::{Facts, RefKind, Refs, container_named, field, resource};
@@ -33,25 +33,15 @@ pub fn resolve(
     let mut out = facts.service_variables.clone();
     for from in c.env_from.iter().flatten() {
         let prefix = from.prefix.as_deref().unwrap_or_default();
-        if let Some(r) = &from.config_map_ref {
-            match refs.config_maps.get(&r.name) {
-                Some(cm) => {
-                    let data = cm.data.iter().flatten().map(|(k, v)| (k.as_str(), v.clone()));
-                    push_all(&mut out, prefix, data);
-                }
-                None if r.optional == Some(true) => {}
-                None => return Err(missing("configmap", &r.name)),
-            }
+        if let Some(r) = &from.config_map_ref
+            && let Some(cm) = lookup(&refs.config_maps, "configmap", &r.name, r.optional)?
+        {
+            push_all(&mut out, prefix, cm.data.iter().flatten().map(|(k, v)| (k.as_str(), v.clone())));
         }
-        if let Some(r) = &from.secret_ref {
-            match refs.secrets.get(&r.name) {
-                Some(s) => {
-                    let data = s.data.iter().flatten().map(|(k, v)| (k.as_str(), text(&v.0)));
-                    push_all(&mut out, prefix, data);
-                }
-                None if r.optional == Some(true) => {}
-                None => return Err(missing("secret", &r.name)),
-            }
+        if let Some(r) = &from.secret_ref
+            && let Some(s) = lookup(&refs.secrets, "secret", &r.name, r.optional)?
+        {
+            push_all(&mut out, prefix, s.data.iter().flatten().map(|(k, v)| (k.as_str(), text(&v.0))));
         }
     }
     for var in c.env.iter().flatten() {
@@ -78,12 +68,20 @@ fn push_all<'a>(out: &mut Vec<(String, String)>, prefix: &str, data: impl Iterat
 
 /// An OCI spec is JSON, so each byte that is not UTF-8 becomes U+FFFD, as it does with containerd.
 fn text(bytes: &[u8]) -> String {
-    let chunks = bytes.utf8_chunks();
-    chunks.flat_map(|c| c.valid().chars().chain(c.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER))).collect()
+    trellis_image::replace_invalid_utf8(bytes)
 }
 
-fn missing(kind: &'static str, name: &str) -> SpecError {
-    SpecError::MissingObject { kind, name: name.to_owned() }
+/// Only an optional object may be missing.
+fn lookup<'a, T>(
+    objects: &'a BTreeMap<String, T>,
+    kind: &'static str,
+    name: &str,
+    optional: Option<bool>,
+) -> Result<Option<&'a T>, SpecError> {
+    match objects.get(name) {
+        None if optional != Some(true) => Err(SpecError::MissingObject { kind, name: name.to_owned() }),
+        found => Ok(found),
+    }
 }
 
 fn from_file(file: &FileKeySelector, pod: &Pod, places: &Places) -> Result<Option<String>, SpecError> {
@@ -137,26 +135,20 @@ fn from_source(
             .ok_or_else(|| no_field(&r.resource));
     }
     if let Some(r) = &source.config_map_key_ref {
-        let optional = r.optional == Some(true);
-        let Some(cm) = refs.config_maps.get(&r.name) else {
-            return if optional { Ok(None) } else { Err(missing("configmap", &r.name)) };
-        };
+        let Some(cm) = lookup(&refs.config_maps, "configmap", &r.name, r.optional)? else { return Ok(None) };
         return match cm.data.as_ref().and_then(|d| d.get(&r.key)) {
             Some(value) => Ok(Some(value.clone())),
-            None if optional => Ok(None),
+            None if r.optional == Some(true) => Ok(None),
             None => {
                 Err(SpecError::MissingKey { kind: "ConfigMap", namespace, name: r.name.clone(), key: r.key.clone() })
             }
         };
     }
     if let Some(r) = &source.secret_key_ref {
-        let optional = r.optional == Some(true);
-        let Some(secret) = refs.secrets.get(&r.name) else {
-            return if optional { Ok(None) } else { Err(missing("secret", &r.name)) };
-        };
+        let Some(secret) = lookup(&refs.secrets, "secret", &r.name, r.optional)? else { return Ok(None) };
         return match secret.data.as_ref().and_then(|d| d.get(&r.key)) {
             Some(value) => Ok(Some(text(&value.0))),
-            None if optional => Ok(None),
+            None if r.optional == Some(true) => Ok(None),
             None => Err(SpecError::MissingKey { kind: "Secret", namespace, name: r.name.clone(), key: r.key.clone() }),
         };
     }

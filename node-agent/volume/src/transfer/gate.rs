@@ -4,7 +4,7 @@
 //! start a container on it. Locks are always taken in the order of their keys.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
@@ -13,6 +13,7 @@ use trellis_proto::patience::stretched;
 
 use super::error::TransferError;
 use super::volume::User;
+use crate::kubelet::locked;
 
 /// Longer than it takes to notice that the member behind another transfer is gone.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(35);
@@ -143,10 +144,6 @@ impl Gate {
         locks.insert(key, Arc::downgrade(&lock));
         lock
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

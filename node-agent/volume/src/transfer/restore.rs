@@ -47,7 +47,7 @@ impl Job {
         let unpacked = unpacked.await;
         let locked = self.ctx.gate.lock([Key::volume(&self.volume.object)].into()).await;
         // A slow upload for a cancelled restore must not displace the data of the next one.
-        let is_wanted = is_wanted(&self.ctx, &self.owner).await;
+        let is_wanted = wanted(&self.ctx).await.map(|wanted| wanted.contains(&self.owner));
         blocking(move || {
             forwarded?;
             let ((staging, summary), _lock) = (unpacked?, locked?);
@@ -188,10 +188,6 @@ async fn wanted(ctx: &Context) -> Result<Vec<Owner>, Status> {
         ctx.conn.call(|channel| async move { RestoresClient::new(channel).list_staged(ListStagedRequest {}).await });
     let reply = call.await?.into_inner();
     Ok(reply.volumes.iter().map(|volume| Owner::new(&reply.restore_id, volume)).collect())
-}
-
-async fn is_wanted(ctx: &Context, owner: &Owner) -> Result<bool, Status> {
-    Ok(wanted(ctx).await?.contains(owner))
 }
 
 /// Releases the volumes of restores that ended without this node. Without an answer, they stay closed.

@@ -109,6 +109,13 @@ fn over_limit(path: &[u8], limit: usize, what: &'static str) -> ArchiveError {
     ArchiveError::Limit { path: shown(path), limit, what }
 }
 
+fn read_error(error: io::Error) -> ArchiveError {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof => ArchiveError::Truncated,
+        _ => ArchiveError::Stream(error),
+    }
+}
+
 fn read_number(input: &mut dyn io::Read) -> io::Result<u64> {
     let mut bytes = [0; 8];
     input.read_exact(&mut bytes).map(|()| u64::from_le_bytes(bytes))

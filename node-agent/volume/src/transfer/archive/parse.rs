@@ -12,7 +12,7 @@ use super::digest::is_zero;
 use super::entry::{Entry, Extent, Kind, Metadata, SELINUX_LABEL, XATTR_PREFIX};
 use super::{
     BLOCK_BYTES, FORMAT_NAME, FORMAT_PREFIX, LAYOUT_LABEL, MAX_DEPTH, MAX_EXTENTS, MAX_METADATA_BYTES, over_limit,
-    padding, parse_trailer, refused,
+    padding, parse_trailer, read_error, refused,
 };
 use crate::layout::Layout;
 
@@ -54,10 +54,7 @@ impl<'a> Parser<'a> {
     }
 
     pub fn read(&mut self, buffer: &mut [u8]) -> Result<(), ArchiveError> {
-        self.input.read_exact(buffer).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => ArchiveError::Truncated,
-            _ => ArchiveError::Stream(error),
-        })?;
+        self.input.read_exact(buffer).map_err(read_error)?;
         self.checksum.update(buffer);
         self.position += buffer.len() as u64;
         Ok(())

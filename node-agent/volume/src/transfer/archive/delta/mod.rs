@@ -11,12 +11,12 @@
 mod receive;
 mod send;
 
-use std::io::{self, Read, Write};
+use std::io::{Read, Write};
 
 pub(crate) use self::receive::{read_layout, receive};
 pub(crate) use self::send::Sender;
 use super::entry::Extent;
-use super::{ArchiveError, BUFFER_BYTES, read_number};
+use super::{ArchiveError, BUFFER_BYTES, read_error, read_number};
 
 const BAD_FRAME: ArchiveError = ArchiveError::Damaged("a pass has an invalid frame");
 
@@ -68,12 +68,5 @@ impl Frame {
             [7, 0, 0] => Self::Listing,
             _ => return Err(BAD_FRAME),
         })
-    }
-}
-
-fn read_error(error: io::Error) -> ArchiveError {
-    match error.kind() {
-        io::ErrorKind::UnexpectedEof => ArchiveError::Truncated,
-        _ => ArchiveError::Stream(error),
     }
 }
