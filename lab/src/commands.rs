@@ -307,10 +307,8 @@ fn is_there(layout: &Layout, exe: PathBuf, options: &Up, mounts: &[Mount]) -> Re
         mounts.iter().find(|mount| !lab.topology().mounts.contains(mount)).map(|mount| format!("--mount {mount}"))
     };
     if let Some(flag) = missing_flag {
-        return Err(Error::Lacking {
-            what: format!("lab {} exists and was created without {flag}", layout.name),
-            how: format!("remove it with `trellis-lab down --name {}` and create it again", layout.name),
-        });
+        let how = format!("remove it with `trellis-lab down --name {}` and create it again", layout.name);
+        return Err(Error::lacking(format!("lab {} exists and was created without {flag}", layout.name), how));
     }
     if lab.underlay().is_ok() {
         outside::restart_helpers(&lab)?;
@@ -427,13 +425,11 @@ pub fn partition(lab: &impl Backend, words: &[String], one_way: bool) -> Result<
     if !one_way {
         return lab.partition(&groups);
     }
-    match groups.as_slice() {
-        [from, to] => lab.cut_one_way(from, to),
-        _ => Err(Error::Format {
-            what: format!("partition --one-way {:?}", words.join(" ")),
-            why: format!("expected two groups, as in `partition --one-way n1 / n2,n3`, but got {}", groups.len()),
-        }),
-    }
+    let [from, to] = groups.as_slice() else {
+        let why = format!("expected two groups, as in `partition --one-way n1 / n2,n3`, but got {}", groups.len());
+        return Err(Error::format(format!("partition --one-way {:?}", words.join(" ")), why));
+    };
+    lab.cut_one_way(from, to)
 }
 
 /// `a,b / c` as separate words, as one, or without blanks.
@@ -506,11 +502,8 @@ fn logs(lab: &Namespaces, node: &str, daemon: &str, follow: bool) -> Result<()> 
 pub(crate) fn control_daemon(lab: &dyn Backend, action: &str, node: &str, daemon: &str) -> Result<()> {
     let start = || -> Result<()> {
         let all = up::daemons_of(lab.topology().node(node)?);
-        let spec = all.into_iter().find(|d| d.name == daemon).ok_or_else(|| Error::Format {
-            what: format!("daemon {daemon:?}"),
-            why: format!("node {node} has no such daemon"),
-        })?;
-        lab.start_daemon(node, spec)
+        let unknown = || Error::format(format!("daemon {daemon:?}"), format!("node {node} has no such daemon"));
+        lab.start_daemon(node, all.into_iter().find(|d| d.name == daemon).ok_or_else(unknown)?)
     };
     match action {
         "stop" => lab.stop_daemon(node, daemon),

@@ -56,10 +56,8 @@ fn expose_service(lab: &Namespaces, service: &str, ports: &Ports, options: &Expo
 
 fn expose_host(lab: &Namespaces, service: &str, ports: &Ports, options: &Expose) -> Result<()> {
     if options.address != Ipv4Addr::LOCALHOST {
-        return Err(Error::Lacking {
-            what: format!("--address does not apply to host/{service}"),
-            how: "Pods reach only the loopback interface this way; for other addresses, use `up --egress`".to_owned(),
-        });
+        let how = "Pods reach only the loopback interface this way; for other addresses, use `up --egress`";
+        return Err(Error::lacking(format!("--address does not apply to host/{service}"), how));
     }
     if options.stop {
         let stopped = host_ports::stop(lab, &options.namespace, service, ports.local)?;

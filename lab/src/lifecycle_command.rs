@@ -161,11 +161,10 @@ impl Command {
             Self::List(output) => print_labs(&[list::summarize(lab)?], output),
             Self::Snapshot(command) => command.run(lab),
             Self::ResumeOnExit { nodes } => snapshot::resume_on_exit(lab, nodes),
-            Self::Add(_) | Self::Remove(_) => Err(Error::Lacking {
-                what: "add and remove are not available with --vagrant".to_owned(),
-                how: "change TRELLIS_WORKERS or the topology file, and use `vagrant up` or `vagrant destroy`"
-                    .to_owned(),
-            }),
+            Self::Add(_) | Self::Remove(_) => Err(Error::lacking(
+                "add and remove are not available with --vagrant",
+                "change TRELLIS_WORKERS or the topology file, and use `vagrant up` or `vagrant destroy`",
+            )),
         }
     }
 }
@@ -296,8 +295,9 @@ impl Output {
         row: impl Fn(&T) -> [String; N],
     ) -> Result<()> {
         let text = match self.output {
-            Format::Json => serde_json::to_string_pretty(items)
-                .map_err(|error| Error::Format { what: format!("the {plural}"), why: error.to_string() })?,
+            Format::Json => {
+                serde_json::to_string_pretty(items).map_err(|error| Error::format(format!("the {plural}"), error))?
+            }
             Format::Table if items.is_empty() => {
                 eprintln!("No {plural} found.");
                 return Ok(());

@@ -28,10 +28,8 @@ pub fn reexec(exe: &std::path::Path) -> Error {
         sudo.arg("--").arg(exe).arg(INHERIT);
     }
     let error = sudo.args(args).env(INVOKED_AS, invoked_as).exec();
-    Error::Lacking {
-        what: format!("the lab needs root to create namespaces, and sudo cannot be run ({error})"),
-        how: "run trellis-lab as root".to_owned(),
-    }
+    let how = "run trellis-lab as root";
+    Error::lacking(format!("the lab needs root to create namespaces, and sudo cannot be run ({error})"), how)
 }
 
 /// Runs this command again without [`INHERIT`], and with the variables that its parent, sudo, was started with. Returns

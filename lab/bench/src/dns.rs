@@ -115,8 +115,7 @@ fn start_dnsmasq(bench: &Bench<'_>, node: &str, address: SocketAddrV4) -> Result
 
 pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     if !Path::new(DNSMASQ).exists() {
-        let (what, how) = ("dnsmasq is not installed".to_owned(), "apt-get install dnsmasq-base".to_owned());
-        return Err(Error::Lacking { what, how });
+        return Err(Error::lacking("dnsmasq is not installed", "apt-get install dnsmasq-base"));
     }
     let node = bench.lab.topology().nodes.last().ok_or_else(|| Error::Topology("no node".to_owned()))?;
     let (node, dnsmasq) = (node.name.clone(), SocketAddrV4::new(node.address, DNSMASQ_PORT));

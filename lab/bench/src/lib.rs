@@ -207,13 +207,10 @@ pub fn run(exe: PathBuf, programs: &Programs, request: &Request) -> Result<()> {
 
 fn check_selection(only: &[String]) -> Result<()> {
     let names = || GROUPS.iter().map(|(name, _)| *name).chain([STARTUP]);
-    match only.iter().find(|word| names().all(|name| !name.contains(word.as_str()))) {
-        Some(word) => Err(Error::Lacking {
-            what: format!("no group of measurements has {word:?} in its name"),
-            how: "see `trellis-lab bench --help` for the groups".to_owned(),
-        }),
-        None => Ok(()),
-    }
+    let is_unknown = |word: &&String| names().all(|name| !name.contains(word.as_str()));
+    let Some(word) = only.iter().find(is_unknown) else { return Ok(()) };
+    let what = format!("no group of measurements has {word:?} in its name");
+    Err(Error::lacking(what, "see `trellis-lab bench --help` for the groups"))
 }
 
 /// Runs each group on a thread of its own, which is abandoned at the deadline or on a signal. That ends the run,
@@ -272,10 +269,8 @@ fn find_peer(program: &str, version: &str, variable: &str) -> Result<PathBuf> {
     let installed = env::home_dir().map(|home| home.join(format!(".cache/trellis/{program}-{version}/bin")));
     let mut files = env::split_paths(&path).chain(installed).map(|directory| directory.join(program));
     let found = env::var_os(variable).map(PathBuf::from).or_else(|| files.find(|file| file.is_file()));
-    found.filter(|file| file.is_file()).ok_or_else(|| Error::Lacking {
-        what: format!("no {program} on this machine"),
-        how: format!("install micromamba and run make bench again, or set {variable}"),
-    })
+    let how = format!("install micromamba and run make bench again, or set {variable}");
+    found.filter(|file| file.is_file()).ok_or_else(|| Error::lacking(format!("no {program} on this machine"), how))
 }
 
 fn run_command(command: &mut Command) -> Result<()> {

@@ -160,9 +160,7 @@ impl Podman {
         }
         // The last line says most; the whole would not fit a table.
         let why = output.stderr.lines().rev().find(|l| !l.trim().is_empty()).unwrap_or("it said nothing");
-        Err(Error::Lacking {
-            what: format!("podman does not run here: {why}"),
-            how: "apt-get install podman runc conmon containernetworking-plugins iptables".to_owned(),
-        })
+        let how = "apt-get install podman runc conmon containernetworking-plugins iptables";
+        Err(Error::lacking(format!("podman does not run here: {why}"), how))
     }
 }

@@ -33,10 +33,8 @@ enum Kind {
 
 pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     if bench.request.old_bin_dirs.is_empty() {
-        return Err(Error::Lacking {
-            what: "no programs of an earlier release".to_owned(),
-            how: "pass their directory with --old-bin-dir or TRELLIS_OLD_BIN_DIR".to_owned(),
-        });
+        let how = "pass their directory with --old-bin-dir or TRELLIS_OLD_BIN_DIR";
+        return Err(Error::lacking("no programs of an earlier release", how));
     }
     for directory in &bench.request.old_bin_dirs {
         if let Err(error) = compare(bench, directory) {

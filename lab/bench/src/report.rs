@@ -232,7 +232,7 @@ impl Report {
     pub fn json(&self) -> Result<String> {
         let rows: Vec<Row> = self.figures.iter().map(Figure::row).collect();
         serde_json::to_string_pretty(&serde_json::json!({ "run": self.run, "results": rows, "missing": self.missing }))
-            .map_err(|e| Error::Format { what: "the report".to_owned(), why: e.to_string() })
+            .map_err(|e| Error::format("the report", e))
     }
 
     /// The table of the group that is being measured.

@@ -61,10 +61,8 @@ pub fn hierarchies() -> Result<Vec<Hierarchy>> {
     let cgroups = fs::read_to_string("/proc/self/cgroup").map_err(Error::io("/proc/self/cgroup"))?;
     let found = parse(&table, &cgroups);
     if found.is_empty() {
-        return Err(Error::Lacking {
-            what: "no cgroup hierarchy is mounted".to_owned(),
-            how: "mount one: `mount -t cgroup2 none /sys/fs/cgroup`".to_owned(),
-        });
+        let how = "mount one: `mount -t cgroup2 none /sys/fs/cgroup`";
+        return Err(Error::lacking("no cgroup hierarchy is mounted", how));
     }
     Ok(found)
 }
@@ -210,10 +208,8 @@ pub fn freeze(dirs: &[CgroupDir], frozen: bool) -> Result<()> {
         });
     }
     let Some(v1) = dirs.iter().find(|d| d.controllers.split(',').any(|c| c == "freezer")) else {
-        return Err(Error::Lacking {
-            what: "no freezer: neither cgroup v2 nor the v1 controller is mounted".to_owned(),
-            how: "mount one: `mount -t cgroup -o freezer none /sys/fs/cgroup/freezer`".to_owned(),
-        });
+        let how = "mount one: `mount -t cgroup -o freezer none /sys/fs/cgroup/freezer`";
+        return Err(Error::lacking("no freezer: neither cgroup v2 nor the v1 controller is mounted", how));
     };
     let file = v1.path.join("freezer.state");
     let wanted = if frozen { "FROZEN" } else { "THAWED" };

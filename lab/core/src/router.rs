@@ -53,10 +53,8 @@ impl Routing {
         if !self.is_routed() {
             return Ok(());
         }
-        Err(Error::Lacking {
-            what: format!("{feature} is not supported in a lab with a router"),
-            how: "create the lab without --subnets and --host-prefix".to_owned(),
-        })
+        let how = "create the lab without --subnets and --host-prefix";
+        Err(Error::lacking(format!("{feature} is not supported in a lab with a router"), how))
     }
 
     /// The subnet of the node with this index: they take turns.

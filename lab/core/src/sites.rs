@@ -37,10 +37,8 @@ pub fn check(topology: &Topology) -> Result<()> {
     }
     let missing = ["wireguard-go", "wg"].into_iter().find(|program| outside::find_program(program, "").is_err());
     missing.map_or(Ok(()), |program| {
-        Err(Error::Lacking {
-            what: format!("a node with `nat` needs {program}, which is not on the PATH"),
-            how: "install it (`apt-get install wireguard-go wireguard-tools`)".to_owned(),
-        })
+        let how = "install it (`apt-get install wireguard-go wireguard-tools`)";
+        Err(Error::lacking(format!("a node with `nat` needs {program}, which is not on the PATH"), how))
     })
 }
 
@@ -49,10 +47,8 @@ pub(crate) fn refuse(topology: &Topology, feature: &str) -> Result<()> {
     if topology.hub.is_none() {
         return Ok(());
     }
-    Err(Error::Lacking {
-        what: format!("{feature} is not supported in a lab with nodes behind NAT"),
-        how: "remove `nat` from the topology file".to_owned(),
-    })
+    let how = "remove `nat` from the topology file";
+    Err(Error::lacking(format!("{feature} is not supported in a lab with nodes behind NAT"), how))
 }
 
 /// The address of `eth0` on this port of the switch.

@@ -12,10 +12,8 @@ const MAX_DEPTH: usize = 100;
 
 /// Errors begin with `path` and the line.
 pub fn decode<T: DeserializeOwned>(text: &str, path: &str) -> Result<T> {
-    let error_at = |offset: usize, why: &str| Error::Format {
-        what: format!("{path}:{}", LineIndex::new(text).line(offset)),
-        why: shorten(why),
-    };
+    let line = |offset| LineIndex::new(text).line(offset);
+    let error_at = |offset: usize, why: &str| Error::format(format!("{path}:{}", line(offset)), shorten(why));
     let malformed = |error: toml::de::Error| error_at(error.span().unwrap_or_default().start, error.message());
     let root = DeTable::parse(text).map_err(malformed)?;
     if let Some(offset) = find_too_deep(root.get_ref()) {

@@ -110,10 +110,8 @@ impl Link {
         let lab = self.open()?;
         let own_contexts = lab.lab_layout().contexts();
         if !own_contexts.exists() {
-            return Err(Error::Lacking {
-                what: format!("lab {} has no cluster to show", lab.topology().name),
-                how: "create it with `trellis-lab up`, without --bare".to_owned(),
-            });
+            let how = "create it with `trellis-lab up`, without --bare";
+            return Err(Error::lacking(format!("lab {} has no cluster to show", lab.topology().name), how));
         }
         // The lab's own programs may be of an older release.
         let beside = self.exe.with_file_name("trellis");

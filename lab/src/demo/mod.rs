@@ -108,8 +108,7 @@ impl Stage<'_> {
         let manifest = self.layout.root.join("demo-web.json");
         let objects =
             json!({"apiVersion": "v1", "kind": "List", "items": [web::service(NAME), web::deployment(NAME, 3)]});
-        let text = serde_json::to_vec_pretty(&objects)
-            .map_err(|e| Error::Format { what: "the manifest".to_owned(), why: e.to_string() })?;
+        let text = serde_json::to_vec_pretty(&objects).map_err(|e| Error::format("the manifest", e))?;
         std::fs::write(&manifest, text).map_err(Error::io(manifest.display().to_string()))?;
         self.trellis(&["apply", "-f", &manifest.display().to_string()])
     }
@@ -161,10 +160,8 @@ impl Stage<'_> {
     }
 
     fn ask(&self, pod: &Pod, from: &str) -> Result<String> {
-        let address: std::net::IpAddr = pod
-            .address
-            .parse()
-            .map_err(|_| Error::Format { what: format!("the address of {}", pod.name), why: pod.address.clone() })?;
+        let address: std::net::IpAddr =
+            pod.address.parse().map_err(|_| Error::format(format!("the address of {}", pod.name), &pod.address))?;
         let answer = self.backend.http_get(from, SocketAddr::new(address, web::PORT), "/", stretched(ASK_LIMIT))?;
         Ok(answer.body.trim().to_owned())
     }
@@ -216,10 +213,9 @@ impl Stage<'_> {
     fn choose_victim(&self, pods: &[Pod]) -> Result<String> {
         let spare = spare_nodes(self.backend.topology())?;
         let carries = |node: &&&Node| pods.iter().any(|p| p.node == node.name);
-        spare.iter().find(carries).map(|n| n.name.clone()).ok_or_else(|| Error::Lacking {
-            what: "no Pod of the demo runs on a node that can be killed without losing quorum".to_owned(),
-            how: "`demo --no-kill` skips the kill; or create the lab with more --workers".to_owned(),
-        })
+        let what = "no Pod of the demo runs on a node that can be killed without losing quorum";
+        let how = "`demo --no-kill` skips the kill; or create the lab with more --workers";
+        spare.iter().find(carries).map(|n| n.name.clone()).ok_or_else(|| Error::lacking(what, how))
     }
 
     fn kill_one(&self, before: &[Pod]) -> Result<String> {

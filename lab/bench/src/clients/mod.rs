@@ -68,10 +68,8 @@ fn require_programs() -> Result<()> {
     if has_libraries && Path::new(REDIS).exists() && Path::new(REDIS_CLI).exists() {
         return Ok(());
     }
-    Err(Error::Lacking {
-        what: format!("Redis, or grpcio or Requests for {PYTHON}, is missing"),
-        how: "apt-get install redis-server python3-grpcio python3-requests".to_owned(),
-    })
+    let how = "apt-get install redis-server python3-grpcio python3-requests";
+    Err(Error::lacking(format!("Redis, or grpcio or Requests for {PYTHON}, is missing"), how))
 }
 
 impl Setup<'_> {
@@ -89,13 +87,11 @@ impl Setup<'_> {
         let mut clients = Clients::start(self.client_pod, self.service, victim, kinds)?;
         clients.record(LIMIT, |log| kinds.iter().all(|kind| log.was_connected(*kind, Instant::now())))?;
         clients.record(SETTLE, |_| false)?;
-        match kinds.iter().find(|kind| !clients.log.was_connected(**kind, Instant::now())) {
-            None => Ok((node, clients)),
-            Some(kind) => Err(Error::Format {
-                what: format!("the client {:?}", kind.label()),
-                why: format!("it did not keep a connection to the Pod on {node}"),
-            }),
+        if let Some(kind) = kinds.iter().find(|kind| !clients.log.was_connected(**kind, Instant::now())) {
+            let why = format!("it did not keep a connection to the Pod on {node}");
+            return Err(Error::format(format!("the client {:?}", kind.label()), why));
         }
+        Ok((node, clients))
     }
 
     fn power_cuts(&self, bench: &mut Bench<'_>) -> Result<()> {

@@ -70,10 +70,8 @@ impl Kubelet {
     pub(crate) fn start(lab: &Namespaces, lab_exe: &Path) -> Result<Self> {
         let script = env::var_os(SCRIPT_VARIABLE).map_or_else(|| SCRIPT.into(), PathBuf::from);
         if !script.is_file() {
-            return Err(Error::Lacking {
-                what: format!("{} does not exist", script.display()),
-                how: format!("run the benchmark in the repository's root, or set {SCRIPT_VARIABLE}"),
-            });
+            let how = format!("run the benchmark in the repository's root, or set {SCRIPT_VARIABLE}");
+            return Err(Error::lacking(format!("{} does not exist", script.display()), how));
         }
         // On the file system of the lab's nodes, and removed with the lab.
         let directory = std::path::absolute(&lab.layout().root).map_err(Error::io("find the lab's directory"))?;

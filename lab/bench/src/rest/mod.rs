@@ -39,11 +39,9 @@ pub(super) fn failed(why: String) -> Error {
 }
 
 pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
+    let invalid = || Error::format("TRELLIS_BENCH_PODS", "expected a number from 1 to 100000");
     let count = match std::env::var("TRELLIS_BENCH_PODS") {
-        Ok(text) => text.parse().ok().filter(|count| (1..=100_000).contains(count)).ok_or_else(|| Error::Format {
-            what: "TRELLIS_BENCH_PODS".to_owned(),
-            why: "expected a number from 1 to 100000".to_owned(),
-        })?,
+        Ok(text) => text.parse().ok().filter(|count| (1..=100_000).contains(count)).ok_or_else(invalid)?,
         Err(_) => PODS,
     };
     let runtime = load::runtime()?;

@@ -121,10 +121,8 @@ pub fn run(exe: &Path, programs: &Programs, request: &Request) -> Result<()> {
         && replicas.get() > nodes
         && request.workloads.contains(&Variant::AntiAffinity)
     {
-        return Err(Error::Lacking {
-            what: format!("{replicas} replicas with anti-affinity do not fit on {nodes} nodes"),
-            how: "lower --replicas, or select other --workloads".to_owned(),
-        });
+        let how = "lower --replicas, or select other --workloads";
+        return Err(Error::lacking(format!("{replicas} replicas with anti-affinity do not fit on {nodes} nodes"), how));
     }
     output::check(&request.output)?;
     // Each simulated node has its own connections.
@@ -232,12 +230,10 @@ fn add_figures(report: &mut Report, workload: Workload, ours: &[Measured], their
     }
     if workload.variant != Variant::Services {
         let aim = Aim::AtMost(WHY_SECONDS_PER_1000_PODS * (workload.pods() as f64 / 1e3).max(1.0));
+        let incomplete = Error::format("the survey", "it failed, or left objects unexamined");
         match ours.iter().map(|run| run.why_seconds).collect() {
             Some(seconds) => report.add(Figure::limit(name("why -A"), "s", seconds, aim)),
-            None => {
-                let (what, why) = ("the survey".to_owned(), "it failed, or left objects unexamined".to_owned());
-                report.failed(&name("why -A"), &Error::Format { what, why });
-            }
+            None => report.failed(&name("why -A"), &incomplete),
         }
     }
     let members = ours.iter().filter_map(|run| run.members);
@@ -296,8 +292,7 @@ impl<'a> Run<'a> {
         let (client, term) = (self.connect(&context)?, api.status()?.term);
         // A real node's heartbeats do not wait for the watches of a thousand other nodes.
         let heartbeats = load::runtime()?;
-        let admin = context.connect("bench");
-        let admin = admin.map_err(|error| Error::Format { what: "the context".to_owned(), why: error.to_string() })?;
+        let admin = context.connect("bench").map_err(|error| Error::format("the context", error))?;
         let feature_level = api.status()?.feature_level;
         let cluster =
             node::Cluster { admin, context, heartbeats: heartbeats.handle().clone(), all_pods, feature_level };

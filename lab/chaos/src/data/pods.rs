@@ -173,12 +173,8 @@ fn resources(quotas: &[ResourceQuota]) -> ResourceRequirements {
 /// Clients that a Service selects would receive the application's traffic.
 fn refuse_selected(client: &Pod, lookup: &impl Lookup) -> Result<()> {
     let services = lookup.list::<Service>("")?;
-    match services.iter().find(|service| objects::selects(service, client)) {
-        Some(service) => {
-            Err(Error::format("labels", format!("Service {} would select the client Pods", service.name())))
-        }
-        None => Ok(()),
-    }
+    let Some(service) = services.iter().find(|service| objects::selects(service, client)) else { return Ok(()) };
+    Err(Error::format("labels", format!("Service {} would select the client Pods", service.name())))
 }
 
 /// Lets the clients through the namespace's `existing` policies. No other Pod gains or loses access.

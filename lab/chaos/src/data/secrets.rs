@@ -69,8 +69,7 @@ impl Redactor {
         for variable in spec.containers.iter().flat_map(|container| items(&container.env)) {
             let reference = variable.value_from.as_ref().and_then(|source| source.secret_key_ref.as_ref());
             if let Some(SecretKeySelector { name, key, optional }) = reference {
-                let missing =
-                    || Error::Format { what: format!("Secret {name}"), why: format!("it has no key {key:?}") };
+                let missing = || Error::format(format!("Secret {name}"), format!("it has no key {key:?}"));
                 match lookup.secret(name).and_then(|mut entries| entries.remove(key).ok_or_else(missing)) {
                     Ok(value) => secrets.push(value),
                     Err(_) if *optional == Some(true) => {}

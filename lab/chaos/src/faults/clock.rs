@@ -50,10 +50,8 @@ impl Injector for ClockJump {
         if !shares_kernel(lab, &lab.topology().nodes[0].name)? {
             return Ok(());
         }
-        Err(Error::Lacking {
-            what: "the nodes of a namespace lab share this machine's clock, which a clock-jump would change".to_owned(),
-            how: "give it a `pod` instead, or run the scenario on VMs, with --vagrant".to_owned(),
-        })
+        let what = "the nodes of a namespace lab share this machine's clock, which a clock-jump would change";
+        Err(Error::lacking(what, "give it a `pod` instead, or run the scenario on VMs, with --vagrant"))
     }
 
     fn prepare(&mut self, cx: &Context<'_>) -> Result<()> {

@@ -66,10 +66,8 @@ impl Injector for DeviceFailure {
         if lab.topology().nodes.iter().any(|node| node.devices > 0) {
             return Ok(());
         }
-        Err(Error::Lacking {
-            what: "a device-failure fault needs test devices".to_owned(),
-            how: "set `devices` for a node in the lab's topology file".to_owned(),
-        })
+        let how = "set `devices` for a node in the lab's topology file";
+        Err(Error::lacking("a device-failure fault needs test devices", how))
     }
 
     fn prepare(&mut self, cx: &Context<'_>) -> Result<()> {

@@ -248,8 +248,7 @@ fn require_own_disk(lab: &dyn ChaosBackend, node: &str) -> Result<()> {
     if lab.has_own_disk(node) {
         return Ok(());
     }
-    let why = "its data directory is on this machine's own disk".to_owned();
-    Err(Error::Format { what: format!("cannot fill the disk of {node}"), why })
+    Err(Error::format(format!("cannot fill the disk of {node}"), "its data directory is on this machine's own disk"))
 }
 
 impl Injector for DiskFull {

@@ -52,10 +52,8 @@ impl Pressure {
         if wanted <= limit {
             return Ok(());
         }
-        Err(Error::Lacking {
-            what: format!("the fault would take {} MiB of this machine's memory", wanted >> 20),
-            how: format!("the limit in a namespace lab is half of what is available, now {} MiB", limit >> 20),
-        })
+        let how = format!("the limit in a namespace lab is half of what is available, now {} MiB", limit >> 20);
+        Err(Error::lacking(format!("the fault would take {} MiB of this machine's memory", wanted >> 20), how))
     }
 }
 

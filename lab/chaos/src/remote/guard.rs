@@ -71,10 +71,8 @@ pub(crate) fn check_support(context: &KubeContext, fault: &Fault) -> Result<()> 
     }
     for node in context.topology().nodes.iter().filter(|_| fault.action.cuts_power()) {
         if context.power(&node.name)? != Power::On {
-            return Err(Error::Lacking {
-                what: format!("the power command reports that node {} is off", node.name),
-                how: "switch it on; after a killed test, `chaos clean` does".to_owned(),
-            });
+            let how = "switch it on; after a killed test, `chaos clean` does";
+            return Err(Error::lacking(format!("the power command reports that node {} is off", node.name), how));
         }
     }
     Ok(())
@@ -88,18 +86,14 @@ pub(super) fn check_scenario(scenario: &Scenario, allowed: &Allowed, settings: &
     for check in &scenario.data {
         allowed.require_namespace(&check.namespace).map_err(at(&check.origin))?;
         if !settings.allow_writes {
-            return Err(Error::Lacking {
-                what: format!("{}: data check {:?} writes test data, which stays", check.origin, check.name),
-                how: "add --allow-writes".to_owned(),
-            });
+            let what = format!("{}: data check {:?} writes test data, which stays", check.origin, check.name);
+            return Err(Error::lacking(what, "add --allow-writes"));
         }
     }
     // Without one, the test would wait for no workload.
     if allowed.namespaces.is_empty() {
-        return Err(Error::Lacking {
-            what: "no Namespace allows chaos tests".to_owned(),
-            how: format!("run `kubectl label namespace NAME {SELECTOR}` for the application's"),
-        });
+        let how = format!("run `kubectl label namespace NAME {SELECTOR}` for the application's");
+        return Err(Error::lacking("no Namespace allows chaos tests", how));
     }
     Ok(())
 }

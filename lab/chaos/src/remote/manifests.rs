@@ -141,9 +141,8 @@ impl Manifests {
     pub fn read(kubectl: &Kubectl, paths: &[PathBuf]) -> Result<Self> {
         let mut objects = Vec::new();
         for path in paths {
-            let invalid = |why: String| Error::Format { what: path.display().to_string(), why };
             for object in manifest::read(path)? {
-                flatten(object, &mut objects).map_err(|error| invalid(error.to_string()))?;
+                flatten(object, &mut objects).map_err(|error| Error::format(path.display(), error))?;
             }
         }
         // A scenario's names do not depend on the context's namespace.
@@ -167,10 +166,8 @@ impl Manifests {
         for owner in owners {
             let (kind, others) = if owner.kind == "Deployment" { ("ReplicaSet", &sets) } else { ("Pod", &pods) };
             if let Some(other) = others.iter().find(|other| owner.would_adopt(other)) {
-                return Err(Error::Lacking {
-                    what: format!("{owner} would adopt {kind} {}, and the cleanup would delete it", text(&other.name)),
-                    how: "change its selector, or create it yourself before the test".to_owned(),
-                });
+                let what = format!("{owner} would adopt {kind} {}, and the cleanup would delete it", text(&other.name));
+                return Err(Error::lacking(what, "change its selector, or create it yourself before the test"));
             }
         }
         Ok(())
@@ -181,10 +178,8 @@ impl Manifests {
         let (namespaces, others): (Vec<&Object>, Vec<&Object>) = self.new.iter().partition(|one| one.is_namespace());
         allowed.namespaces.extend(namespaces.iter().map(|namespace| namespace.metadata.name.clone()));
         if let Some(object) = others.iter().find(|object| object.metadata.namespace.is_empty()) {
-            return Err(Error::Lacking {
-                what: format!("{object} would affect the whole cluster"),
-                how: "create it yourself before the test".to_owned(),
-            });
+            let how = "create it yourself before the test";
+            return Err(Error::lacking(format!("{object} would affect the whole cluster"), how));
         }
         for object in others.into_iter().chain(&self.existing).filter(|object| !object.metadata.namespace.is_empty()) {
             allowed.require_namespace(&object.metadata.namespace).map_err(at(&object.to_string()))?;

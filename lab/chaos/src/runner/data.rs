@@ -44,9 +44,7 @@ impl Runner<'_> {
 
     fn refuse_broken_clients(&self) -> Result<()> {
         self.data.stages().into_iter().try_for_each(|(check, stage)| match stage {
-            Stage::Broken(why) => {
-                Err(Error::Format { what: format!("data check {:?}", check.name), why: printable(&why) })
-            }
+            Stage::Broken(why) => Err(Error::format(format!("data check {:?}", check.name), printable(&why))),
             _ => Ok(()),
         })
     }

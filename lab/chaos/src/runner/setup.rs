@@ -28,8 +28,7 @@ impl Runner<'_> {
         faults::heal_all(lab)?;
         host::write_kubeconfig(lab)?;
         for fault in &scenario.faults {
-            let unsupported = |error: Error| Error::Format { what: fault.origin.clone(), why: error.to_string() };
-            faults::check_support(lab, fault).map_err(unsupported)?;
+            faults::check_support(lab, fault).map_err(|error| Error::format(&fault.origin, error))?;
         }
         self.wait_for_nodes()?;
         if scenario.faults.iter().any(|fault| fault.action == Action::DiskFull) {

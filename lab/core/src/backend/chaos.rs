@@ -30,12 +30,13 @@ pub fn chaos_lock(lab: &dyn ChaosBackend) -> Result<Flock<File>> {
     let file = File::create(&path).map_err(Error::io(path.display().to_string()))?;
     match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
         Ok(lock) => Ok(lock),
-        Err((_, Errno::EWOULDBLOCK)) => Err(Error::Lacking {
-            what: format!("another chaos test is running on lab {}", lab.topology().name),
-            how: "wait for it to finish".to_owned(),
-        }),
+        Err((_, Errno::EWOULDBLOCK)) => Err(test_is_running(&format!("lab {}", lab.topology().name))),
         Err((_, errno)) => Err(Error::errno(path.display().to_string())(errno)),
     }
+}
+
+pub(super) fn test_is_running(place: &str) -> Error {
+    Error::lacking(format!("another chaos test is running on {place}"), "wait for it to finish")
 }
 
 /// A backend that chaos tests can run on.

@@ -130,10 +130,8 @@ pub(super) fn create(node: &NodeLayout, size_bytes: u64) -> Result<()> {
 fn format(node: &NodeLayout, image: &Path) -> Result<()> {
     let mut command = Command::new("mke2fs");
     command.args(FORMAT_OPTIONS).arg("-d").arg(mount_point(node)).arg(image);
-    let output = command.env("PATH", NODE_PATH).stdin(Stdio::null()).output().map_err(|error| Error::Lacking {
-        what: format!("cannot run mke2fs ({error})"),
-        how: "apt-get install e2fsprogs".to_owned(),
-    })?;
+    let missing = |error| Error::lacking(format!("cannot run mke2fs ({error})"), "apt-get install e2fsprogs");
+    let output = command.env("PATH", NODE_PATH).stdin(Stdio::null()).output().map_err(missing)?;
     require_success("mke2fs", output, |stderr| format!("\n    {}", stderr.trim())).map(drop)
 }
 

@@ -160,10 +160,8 @@ fn check_complete(snapshot: &Snapshot) -> Result<()> {
     for node in &snapshot.topology().nodes {
         let saved = node_in(snapshot.directory(), &node.name);
         if !directories::is_complete(&saved, snapshot.manifest.disk_bytes.get(&node.name).copied()) {
-            return Err(Error::Format {
-                what: format!("snapshot {} is damaged", snapshot.name()),
-                why: format!("files in {} are missing or truncated; the lab was not changed", saved.root.display()),
-            });
+            let why = format!("files in {} are missing or truncated; the lab was not changed", saved.root.display());
+            return Err(Error::format(format!("snapshot {} is damaged", snapshot.name()), why));
         }
     }
     Ok(())

@@ -78,10 +78,8 @@ impl Feature {
             Error::Lacking { what, .. } => what,
             other => other.to_string(),
         };
-        Error::Lacking {
-            what: format!("{needed_by} will not work, because this machine lacks {name} ({cause})"),
-            how: format!("it needs {remedy}"),
-        }
+        let how = format!("it needs {remedy}");
+        Error::lacking(format!("{needed_by} will not work, because this machine lacks {name} ({cause})"), how)
     }
 
     fn description(self) -> Description {

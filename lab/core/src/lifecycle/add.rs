@@ -47,10 +47,8 @@ fn refuse_name_in_use(api: &Api, name: &str) -> Result<()> {
     if !is_member && api.get("Node", "", name)?.is_none() {
         return Ok(());
     }
-    Err(Error::Lacking {
-        what: format!("the cluster already has a node {name}, which is not one of the lab's"),
-        how: "choose another name".to_owned(),
-    })
+    let how = "choose another name";
+    Err(Error::lacking(format!("the cluster already has a node {name}, which is not one of the lab's"), how))
 }
 
 fn join(lab: &Namespaces, api: &Api, node: &Node, progress: &Progress) -> Result<()> {

@@ -112,7 +112,7 @@ impl Image {
 fn hex(digest: &str) -> Result<&str> {
     let hex = digest.split_once(':').map(|(_, hex)| hex);
     hex.filter(|hex| !hex.is_empty() && hex.bytes().all(|byte| byte.is_ascii_hexdigit()))
-        .ok_or_else(|| Error::Format { what: format!("{digest:?}"), why: "not a digest".to_owned() })
+        .ok_or_else(|| Error::format(format!("{digest:?}"), "not a digest"))
 }
 
 #[cfg(test)]

@@ -57,7 +57,7 @@ impl Exclusive {
         }
         let chaos_lock = chaos_lock(lab).map_err(|error| match error {
             Error::Lacking { how, .. } => {
-                Error::Lacking { what: format!("a chaos test is running on lab {}", layout.name), how }
+                Error::lacking(format!("a chaos test is running on lab {}", layout.name), how)
             }
             other => other,
         })?;
@@ -106,10 +106,8 @@ pub fn nodes_with(lab: &dyn Backend, power: Power) -> Result<Vec<&Node>> {
 }
 
 pub(crate) fn unfinished_restore(lab: &dyn Backend) -> Error {
-    Error::Lacking {
-        what: format!("the restore of a snapshot of lab {} has not finished", lab.topology().name),
-        how: format!("`{} start --all` finishes it", lab.command()),
-    }
+    let how = format!("`{} start --all` finishes it", lab.command());
+    Error::lacking(format!("the restore of a snapshot of lab {} has not finished", lab.topology().name), how)
 }
 
 /// The API of a cluster that has a quorum. `None` in a lab of bare nodes.
@@ -117,10 +115,8 @@ fn open_cluster(lab: &Namespaces) -> Result<Option<Api>> {
     if !lab.layout().contexts().exists() {
         return Ok(None);
     }
-    let refuse = |state: &str| Error::Lacking {
-        what: format!("lab {} {state}", lab.topology().name),
-        how: format!("run `{} start --all`", lab.command()),
-    };
+    let how = format!("run `{} start --all`", lab.command());
+    let refuse = |state: &str| Error::lacking(format!("lab {} {state}", lab.topology().name), &how);
     if !lab.has_running_member()? {
         return Err(refuse("is stopped"));
     }

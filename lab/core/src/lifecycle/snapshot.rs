@@ -118,12 +118,9 @@ fn check_name(name: &str) -> Result<()> {
     {
         return Ok(());
     }
-    Err(Error::Format {
-        what: format!("snapshot name {name:?}"),
-        why: format!(
-            "expected 1 to {MAX_NAME_BYTES} letters, digits, '-', '_' or '.', starting with a letter or digit"
-        ),
-    })
+    let why =
+        format!("expected 1 to {MAX_NAME_BYTES} letters, digits, '-', '_' or '.', starting with a letter or digit");
+    Err(Error::format(format!("snapshot name {name:?}"), why))
 }
 
 /// The names of the lab's snapshots, sorted.
@@ -143,10 +140,8 @@ fn find(layout: &Layout, name: &str) -> Result<PathBuf> {
         return Ok(directory);
     }
     let known = names(layout);
-    Err(Error::Lacking {
-        what: format!("lab {} has no snapshot {name:?}", layout.name),
-        how: if known.is_empty() { "it has none".to_owned() } else { format!("it has {}", known.join(", ")) },
-    })
+    let how = if known.is_empty() { "it has none".to_owned() } else { format!("it has {}", known.join(", ")) };
+    Err(Error::lacking(format!("lab {} has no snapshot {name:?}", layout.name), how))
 }
 
 /// The lab's snapshots, oldest first.

@@ -214,10 +214,8 @@ fn delete_stale_services(api: &Api, all: &[HostPort]) -> Result<()> {
 fn apply_service(lab: &Namespaces, api: &Api, all: &[HostPort], namespace: &str, name: &str) -> Result<()> {
     for kind in KINDS {
         if api.get(kind, namespace, name)?.is_some_and(|existing| !is_own(&existing)) {
-            return Err(Error::Lacking {
-                what: format!("{kind} {name:?} already exists in namespace {namespace:?}"),
-                how: "delete it, or expose the host's port under another name".to_owned(),
-            });
+            let how = "delete it, or expose the host's port under another name";
+            return Err(Error::lacking(format!("{kind} {name:?} already exists in namespace {namespace:?}"), how));
         }
     }
     let own = all.iter().filter(|port| port.is_of(namespace, name));

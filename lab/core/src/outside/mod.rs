@@ -92,10 +92,9 @@ pub(crate) fn start_helpers(lab: &Namespaces, underlay_pid: i32) -> Result<()> {
 /// Finds a program, which Debian's package of the same name installs, for the feature `user`.
 pub(crate) fn find_program(name: &str, user: &str) -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).map(|dir| dir.join(name)).find(|p| p.is_file()).ok_or_else(|| Error::Lacking {
-        what: format!("{user} needs {name}, which is not on the PATH"),
-        how: format!("install it (`apt-get install {name}`)"),
-    })
+    let found = std::env::split_paths(&path).map(|dir| dir.join(name)).find(|p| p.is_file());
+    let how = format!("install it (`apt-get install {name}`)");
+    found.ok_or_else(|| Error::lacking(format!("{user} needs {name}, which is not on the PATH"), how))
 }
 
 pub(crate) const fn network(address: Ipv4Addr, prefix: u8) -> Ipv4Network {

@@ -57,10 +57,8 @@ pub fn start(lab: &Namespaces, wanted: Option<u16>) -> Result<String> {
     let port = match port(lab).filter(|_| is_running(lab)) {
         Some(port) if wanted.is_none_or(|wanted| [0, port].contains(&wanted)) => port,
         Some(port) => {
-            return Err(Error::Lacking {
-                what: format!("the lab's registry already runs on port {port}"),
-                how: "stop it with `trellis-lab registry --stop` to change the port".to_owned(),
-            });
+            let how = "stop it with `trellis-lab registry --stop` to change the port";
+            return Err(Error::lacking(format!("the lab's registry already runs on port {port}"), how));
         }
         None => {
             let port = match wanted.or(port(lab)) {
@@ -138,10 +136,9 @@ fn host(port: u16) -> String {
 
 fn free_port(wanted: u16) -> Result<u16> {
     let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, wanted)).and_then(|listener| listener.local_addr());
-    bound.map(|address| address.port()).map_err(|error| Error::Lacking {
-        what: format!("cannot listen on 127.0.0.1:{wanted} ({error})"),
-        how: "choose another port with `trellis-lab registry --port`".to_owned(),
-    })
+    let how = "choose another port with `trellis-lab registry --port`";
+    let taken = |error| Error::lacking(format!("cannot listen on 127.0.0.1:{wanted} ({error})"), how);
+    bound.map(|address| address.port()).map_err(taken)
 }
 
 fn run(helper: &Helper<'_>, port: u16) -> Result<()> {

@@ -69,10 +69,9 @@ pub fn image() -> Result<Image> {
 /// A static busybox of this machine.
 pub fn busybox() -> Result<PathBuf> {
     let is_static = |path: &&&str| std::fs::read(path).is_ok_and(|bytes| !has_interpreter(&bytes));
-    BUSYBOX.iter().find(is_static).map(PathBuf::from).ok_or_else(|| Error::Lacking {
-        what: "the demo's image needs a static busybox".to_owned(),
-        how: "apt-get install busybox-static; on Fedora and Arch, the package is busybox".to_owned(),
-    })
+    let how = "apt-get install busybox-static; on Fedora and Arch, the package is busybox";
+    let missing = || Error::lacking("the demo's image needs a static busybox", how);
+    BUSYBOX.iter().find(is_static).map(PathBuf::from).ok_or_else(missing)
 }
 
 /// Does a 64-bit ELF name a dynamic loader (program header PT_INTERP)? Anything else: no.

@@ -120,8 +120,8 @@ pub fn main() -> Result<()> {
     if let Ok(config) = serde_json::from_str(&line) {
         return relay::main(config);
     }
-    let config: Config = serde_json::from_str(&line)
-        .map_err(|error| Error::Format { what: "the client's configuration".to_owned(), why: error.to_string() })?;
+    let config: Config =
+        serde_json::from_str(&line).map_err(|error| Error::format("the client's configuration", error))?;
     let (close, closed) = oneshot::channel::<()>();
     std::thread::spawn(move || {
         let _ = io::copy(&mut io::stdin(), &mut io::sink());

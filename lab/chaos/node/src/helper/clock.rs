@@ -83,8 +83,7 @@ pub(super) fn base() -> Result<f64> {
 
 pub(super) fn require_own_kernel(protected_kernel: &str) -> Result<()> {
     if protected_kernel.is_empty() || kernel_boot_id()? == protected_kernel || Path::new(LAB_DIRECTORY).exists() {
-        let why = "the node shares it with the machine that runs the test".to_owned();
-        return Err(Error::Format { what: "cannot set the clock".to_owned(), why });
+        return Err(Error::format("cannot set the clock", "the node shares it with the machine that runs the test"));
     }
     Ok(())
 }

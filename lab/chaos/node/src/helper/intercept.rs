@@ -217,10 +217,8 @@ pub(super) fn check_support() -> Result<()> {
     if cfg!(target_arch = "x86_64") && !is_forbidden {
         return Ok(());
     }
-    Err(Error::Lacking {
-        what: "this fault traces a Pod's system calls".to_owned(),
-        how: "it needs x86-64 nodes, and kernel.yama.ptrace_scope below 3".to_owned(),
-    })
+    let how = "it needs x86-64 nodes, and kernel.yama.ptrace_scope below 3";
+    Err(Error::lacking("this fault traces a Pod's system calls", how))
 }
 
 /// Uses a file without a name, which the Pod cannot see.

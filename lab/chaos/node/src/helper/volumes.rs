@@ -75,10 +75,8 @@ impl VolumePaths {
     pub fn of(pod: &Pod, name: Option<&str>) -> Result<Self> {
         let Some(volumes) = objects::data_volumes(pod, name) else {
             let named = name.map(|name| format!(" named {name:?}")).unwrap_or_default();
-            return Err(Error::Format {
-                what: format!("Pod {}/{}", pod.namespace(), pod.name()),
-                why: format!("it has no claim, emptyDir or hostPath volume{named}"),
-            });
+            let why = format!("it has no claim, emptyDir or hostPath volume{named}");
+            return Err(Error::format(format!("Pod {}/{}", pod.namespace(), pod.name()), why));
         };
         let directory = Path::new(AGENT_PODS_DIRECTORY).join(pod.uid()).join("volumes");
         let located = volumes.into_iter().map(|volume| {
@@ -99,10 +97,8 @@ impl VolumePaths {
                 Ok(None) => "is a host folder, in memory or on another mount".to_owned(),
                 Err(error) => format!("is not a local directory ({error})"),
             };
-            Err(Error::Lacking {
-                what: format!("volume {name:?} {problem}"),
-                how: "disk faults act only on a node's own disk; choose a volume there with `volume`".to_owned(),
-            })
+            let how = "disk faults act only on a node's own disk; choose a volume there with `volume`";
+            Err(Error::lacking(format!("volume {name:?} {problem}"), how))
         };
         self.0.iter().map(open).collect()
     }

@@ -181,10 +181,8 @@ impl Reversal {
 }
 
 pub fn ended_early(kind: &str, name: &str) -> Error {
-    Error::Format {
-        what: "the fault ended early".to_owned(),
-        why: format!("the helpers lost contact with the test and undid it, or someone else changed {kind} {name}"),
-    }
+    let why = format!("the helpers lost contact with the test and undid it, or someone else changed {kind} {name}");
+    Error::format("the fault ended early", why)
 }
 
 /// The container's path in the Pod spec, if it has this image.
@@ -214,8 +212,7 @@ pub fn finish_abandoned(context: &KubeContext) -> Result<()> {
             Change::Cordon => allowed.require_node(&reversal.target.name),
             Change::Image { .. } => allowed.require_namespace(&reversal.target.namespace),
         };
-        let skipped =
-            |error: Error| Error::Format { what: format!("skipped {reversal}"), why: printable(&error.to_string()) };
+        let skipped = |error: Error| Error::format(format!("skipped {reversal}"), printable(&error.to_string()));
         finished = finished.and(permitted.map_err(skipped).and_then(|()| reversal.finish(kubectl)));
     }
     finished
@@ -230,8 +227,6 @@ pub fn check_support(lab: &dyn ChaosBackend) -> Result<()> {
             break;
         }
     }
-    reached.map_err(|error| Error::Format {
-        what: "no helper can reach the Service default/kubernetes to undo this fault if the connection is lost".into(),
-        why: error.to_string(),
-    })
+    let what = "no helper can reach the Service default/kubernetes to undo this fault if the connection is lost";
+    reached.map_err(|error| Error::format(what, error))
 }

@@ -31,10 +31,8 @@ impl<'a> FileGuard<'a> {
         let mut helper = Helper::start(lab, objects::node_of(pod))?;
         let request = Request::WatchFiles { pod_uid: pod.uid().to_owned(), since: end_of_startup(pod) };
         let Some(file) = helper.call::<Option<String>>(&request)? else { return Ok(Self { pod, helper }) };
-        Err(Error::Lacking {
-            what: format!("Pod {} would lose {file:?} if the fault made it restart", pod.name()),
-            how: "move the file to a volume, or leave out --read-only".to_owned(),
-        })
+        let how = "move the file to a volume, or leave out --read-only";
+        Err(Error::lacking(format!("Pod {} would lose {file:?} if the fault made it restart", pod.name()), how))
     }
 
     /// Saves the files of the containers that have exited, and fails if there were any.

@@ -27,10 +27,8 @@ impl KubeContext {
 
     fn switch<'a>(&'a self, node: &'a str) -> Result<Switch<'a>> {
         self.require_node(node)?;
-        let program = self.settings.power_command.as_deref().ok_or_else(|| Error::Lacking {
-            what: format!("cannot switch the power of node {node}"),
-            how: "add --power-command".to_owned(),
-        })?;
+        let missing = || Error::lacking(format!("cannot switch the power of node {node}"), "add --power-command");
+        let program = self.settings.power_command.as_deref().ok_or_else(missing)?;
         Ok(Switch { program, node, state: &self.layout.root })
     }
 }

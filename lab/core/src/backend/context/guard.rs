@@ -41,8 +41,6 @@ impl Allowed {
 }
 
 pub(super) fn refusal(kind: &str, name: &str) -> Error {
-    Error::Lacking {
-        what: format!("{kind} {name} does not allow chaos tests"),
-        how: format!("if it should, run `kubectl label {kind} {name} {SELECTOR}`"),
-    }
+    let how = format!("if it should, run `kubectl label {kind} {name} {SELECTOR}`");
+    Error::lacking(format!("{kind} {name} does not allow chaos tests"), how)
 }

@@ -51,8 +51,7 @@ impl HelperPod {
     /// pressure that it causes.
     pub fn enter_node() -> Result<Self> {
         let Ok(uid) = env::var(POD_UID_VARIABLE) else {
-            let why = "it runs only in the helper Pods of a chaos test".to_owned();
-            return Err(Error::Format { what: program::SUBCOMMAND.to_owned(), why });
+            return Err(Error::format(program::SUBCOMMAND, "it runs only in the helper Pods of a chaos test"));
         };
         // An ancestor may exit during the search, as runc does.
         let (pod, namespaces) = wait::until("the node's mount namespace", stretched(START_LIMIT), || {

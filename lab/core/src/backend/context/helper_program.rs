@@ -27,10 +27,8 @@ pub(super) fn check_platform(node: &str, platform: &str) -> Result<()> {
     if platform.strip_prefix("linux/") == Some(architecture) {
         return Ok(());
     }
-    Err(Error::Lacking {
-        what: format!("node {node} is {platform}, but this program, which it must run, is for linux/{architecture}"),
-        how: "run the test on a machine like the nodes, or remove the Node's label trellis.dev/chaos".to_owned(),
-    })
+    let what = format!("node {node} is {platform}, but this program, which it must run, is for linux/{architecture}");
+    Err(Error::lacking(what, "run the test on a machine like the nodes, or remove the Node's label trellis.dev/chaos"))
 }
 
 /// Runs the unpacked program.

@@ -167,7 +167,11 @@ impl Helpers {
 
     /// Runs `trellis-lab chaos-client` on the node. The command still works after the node's Pod is replaced.
     pub fn client_command(&self, node: &str) -> Result<Command> {
-        tunnel::Target { access: self.access.clone(), node: node.to_owned(), pod: self.installed_pod(node)? }.command()
+        let Some(pod) = self.pods.lock().unwrap_or_else(PoisonError::into_inner).get(node).cloned() else {
+            let how = "helpers run only on Nodes that had the label trellis.dev/chaos=allowed at the start";
+            return Err(Error::lacking(format!("node {node} has no helper"), how));
+        };
+        tunnel::Target { access: self.access.clone(), node: node.to_owned(), pod }.command()
     }
 
     /// Deletes the helpers of any test, which ends their faults. It does not wait for the Pods.
@@ -175,22 +179,13 @@ impl Helpers {
         self.access.kubectl()?.delete::<DaemonSet>(&self.access.namespace, NAME, None)
     }
 
-    fn installed_pod(&self, node: &str) -> Result<String> {
-        self.pods.lock().unwrap_or_else(PoisonError::into_inner).get(node).cloned().ok_or_else(|| Error::Lacking {
-            what: format!("node {node} has no helper"),
-            how: "helpers run only on Nodes that had the label trellis.dev/chaos=allowed at the start".to_owned(),
-        })
-    }
-
     fn wait_for_pods(&self) -> Result<BTreeMap<String, String>> {
         let deadline = Instant::now() + stretched(START_LIMIT);
         loop {
             let pods = self.access.pods()?;
             if let Some((node, pod)) = pods.iter().find(|(_, pod)| FATAL_REASONS.contains(&pod.reason.as_str())) {
-                return Err(Error::Lacking {
-                    what: format!("the helper on {node} cannot start from image {} ({})", self.image, pod.reason),
-                    how: "name a busybox image that the nodes can pull with --helper-image".to_owned(),
-                });
+                let what = format!("the helper on {node} cannot start from image {} ({})", self.image, pod.reason);
+                return Err(Error::lacking(what, "name a busybox image that the nodes can pull with --helper-image"));
             }
             let Some(node) = self.nodes.iter().find(|node| !pods.get(*node).is_some_and(|pod| pod.is_running)) else {
                 return Ok(pods.into_iter().map(|(node, pod)| (node, pod.name)).collect());

@@ -72,10 +72,8 @@ impl Holder {
             {"op": "replace", "path": "/spec/renewTime", "value": now()},
         ]);
         let args = ["patch", "lease", NAME, "--namespace", NAMESPACE, "--type=json", "--patch", &patch.to_string()];
-        self.kubectl.run(&args).map(drop).map_err(|error| Error::Format {
-            what: format!("cannot renew Lease {NAMESPACE}/{NAME}"),
-            why: error.to_string(),
-        })
+        let failed = |error| Error::format(format!("cannot renew Lease {NAMESPACE}/{NAME}"), error);
+        self.kubectl.run(&args).map(drop).map_err(failed)
     }
 
     /// Refuses a Namespace that no test has created.
@@ -85,10 +83,8 @@ impl Holder {
         if manager.is_some_and(|name| name == MANAGER) {
             return Ok(Some(namespace));
         }
-        Err(Error::Lacking {
-            what: format!("namespace {NAMESPACE} was not created by a chaos test"),
-            how: "a test needs that name, and deletes the Namespace afterwards".to_owned(),
-        })
+        let how = "a test needs that name, and deletes the Namespace afterwards";
+        Err(Error::lacking(format!("namespace {NAMESPACE} was not created by a chaos test"), how))
     }
 
     /// Only empties it if it would stay Terminating, and so keep the next test out.
@@ -124,13 +120,14 @@ impl Holder {
 
     fn read_if_free(&self) -> Result<Option<Lease>> {
         let lease = self.kubectl.get::<Lease>(NAMESPACE, NAME)?;
-        match lease.as_ref().and_then(|lease| rival(lease, &self.identity, Timestamp::now())) {
-            None => Ok(lease),
-            Some(rival) => Err(Error::Lacking {
-                what: format!("another chaos test is running on this cluster, from {rival:.100}"),
-                how: format!("wait for it to finish; if it was killed, its Lease expires in {DURATION_SECONDS} s"),
-            }),
+        if let Some(rival) = lease.as_ref().and_then(|lease| rival(lease, &self.identity, Timestamp::now())) {
+            let how = format!("wait for it to finish; if it was killed, its Lease expires in {DURATION_SECONDS} s");
+            return Err(Error::lacking(
+                format!("another chaos test is running on this cluster, from {rival:.100}"),
+                how,
+            ));
         }
+        Ok(lease)
     }
 }
 

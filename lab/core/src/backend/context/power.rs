@@ -37,10 +37,8 @@ pub(super) fn locate(program: &Path) -> Result<PathBuf> {
     let is_executable =
         |path: &PathBuf| path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0);
     let found = candidates.into_iter().find(is_executable).and_then(|path| std::path::absolute(path).ok());
-    found.ok_or_else(|| Error::Format {
-        what: format!("--power-command {}", program.display()),
-        why: "no such executable file; it takes one program, without arguments".to_owned(),
-    })
+    let why = "no such executable file; it takes one program, without arguments";
+    found.ok_or_else(|| Error::format(format!("--power-command {}", program.display()), why))
 }
 
 pub(super) struct Switch<'a> {

@@ -13,7 +13,7 @@ use nix::{
 };
 
 use super::{KubeContext, lease::Holder};
-use crate::{Error, Result};
+use crate::{Error, Result, backend::chaos::test_is_running};
 
 /// Held by a test or a cleanup. A second one is refused.
 const OWNER_LOCK: &str = "owner.lock";
@@ -109,10 +109,7 @@ impl KubeContext {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.layout.root);
         let file = created.and_then(|()| File::create(&path)).map_err(Error::io(path.display().to_string()))?;
         Flock::lock(file, how).map_err(|(_, errno)| match errno {
-            Errno::EWOULDBLOCK => Error::Lacking {
-                what: format!("another chaos test is running on context {:?}", self.kubectl.context()),
-                how: "wait for it to finish".to_owned(),
-            },
+            Errno::EWOULDBLOCK => test_is_running(&format!("context {:?}", self.kubectl.context())),
             _ => Error::errno(path.display().to_string())(errno),
         })
     }

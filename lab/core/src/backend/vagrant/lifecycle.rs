@@ -53,13 +53,9 @@ impl Vagrant {
         let running: Vec<&str> = nodes_with(self, Power::On)?.iter().map(|node| node.name.as_str()).collect();
         if !running.is_empty() {
             let (lab, names) = (self.command(), running.join(" "));
-            return Err(Error::Lacking {
-                what: format!("a restore has not finished, and would discard the state of the running VMs {names}"),
-                how: format!(
-                    "`{lab} kill {names}` and `{lab} start --all` finish it; to give up, delete {}",
-                    marker.display()
-                ),
-            });
+            let what = format!("a restore has not finished, and would discard the state of the running VMs {names}");
+            let finish = format!("`{lab} kill {names}` and `{lab} start --all` finish it");
+            return Err(Error::lacking(what, format!("{finish}; to give up, delete {}", marker.display())));
         }
         let nodes = self.nodes();
         let killed = in_parallel(&nodes, |node| self.kill(&node.name));
@@ -152,10 +148,8 @@ impl Lifecycle for Vagrant {
     }
 
     fn restore_machines(&self, snapshot: &Snapshot, progress: &Progress) -> Result<()> {
-        let refuse = |why: String| Error::Format {
-            what: format!("cannot restore snapshot {}", snapshot.name()),
-            why: format!("{why}; the VMs were not changed"),
-        };
+        let what = format!("cannot restore snapshot {}", snapshot.name());
+        let refuse = |why: String| Error::format(&what, format!("{why}; the VMs were not changed"));
         let names = |nodes: &[Node]| nodes.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
         let (saved, current) = (names(&snapshot.topology().nodes), names(&self.topology.nodes));
         if saved != current {
@@ -169,7 +163,7 @@ impl Lifecycle for Vagrant {
         }
         progress.now("restoring the VMs");
         in_parallel(&self.nodes(), |node| self.kill(&node.name)).map_err(|error| Error::Lacking {
-            what: format!("cannot restore snapshot {}: {error}", snapshot.name()),
+            what: format!("{what}: {error}"),
             how: format!("no VM was reverted; `{} start --all` starts those that lost power", self.command()),
         })?;
         files::write_atomically(&self.restoring(), tag.as_bytes())?;

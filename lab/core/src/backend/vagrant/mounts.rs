@@ -32,10 +32,8 @@ impl Vagrant {
         let mounts = flags.iter().map(resolve).collect::<Result<Vec<_>, _>>()?;
         if self.topology.nodes.iter().any(|node| !matches!(self.machine(&node.name), Ok(None))) {
             let Some(new) = mounts.iter().find(|mount| !self.topology.mounts.contains(mount)) else { return Ok(()) };
-            return Err(Error::Lacking {
-                what: format!("the VMs exist and were created without --mount {new}"),
-                how: "remove them with `trellis-lab --vagrant down` and create them again".to_owned(),
-            });
+            let how = "remove them with `trellis-lab --vagrant down` and create them again";
+            return Err(Error::lacking(format!("the VMs exist and were created without --mount {new}"), how));
         }
         let text: String = mounts.iter().map(|mount| format!("{mount}\n")).collect();
         // A resolved path may have gained a colon.
@@ -66,9 +64,7 @@ impl Vagrant {
         if self.topology.mounts.is_empty() || nodes_with(self, Power::Off)?.len() == self.topology.nodes.len() {
             return Ok(());
         }
-        Err(Error::Lacking {
-            what: "cannot save running VMs that have shared folders".to_owned(),
-            how: "run `trellis-lab --vagrant stop` first".to_owned(),
-        })
+        let how = "run `trellis-lab --vagrant stop` first";
+        Err(Error::lacking("cannot save running VMs that have shared folders", how))
     }
 }

@@ -127,10 +127,8 @@ impl Vagrant {
             }
             let name = entry.file_name().to_string_lossy().into_owned();
             let Some(provider) = Provider::ALL.into_iter().find(|provider| provider.folder() == name) else {
-                return Err(Error::Lacking {
-                    what: format!("the VM of {node} uses the provider {name:?}"),
-                    how: "--vagrant supports only libvirt and virtualbox; see docs/lab/vagrant.md".to_owned(),
-                });
+                let how = "--vagrant supports only libvirt and virtualbox; see docs/lab/vagrant.md";
+                return Err(Error::lacking(format!("the VM of {node} uses the provider {name:?}"), how));
             };
             return Ok(Some(Vm { provider, id }));
         }
@@ -138,10 +136,9 @@ impl Vagrant {
     }
 
     pub(super) fn require_machine(&self, node: &str) -> Result<Vm> {
-        self.machine(node)?.ok_or_else(|| Error::Lacking {
-            what: format!("node {node} has no VM in {}", self.state.display()),
-            how: format!("`{} start {node}` creates it", self.command()),
-        })
+        let how = format!("`{} start {node}` creates it", self.command());
+        self.machine(node)?
+            .ok_or_else(|| Error::lacking(format!("node {node} has no VM in {}", self.state.display()), how))
     }
 
     pub(super) fn act(&self, node: &str, act: Act<'_>) -> Result<String> {
@@ -159,9 +156,7 @@ impl Vagrant {
             return Ok(());
         }
         cut?;
-        Err(Error::Format {
-            what: format!("cannot kill {node}"),
-            why: format!("its VM is still on after `{}`", vm.provider.command(Act::Cut, &vm.id).join(" ")),
-        })
+        let why = format!("its VM is still on after `{}`", vm.provider.command(Act::Cut, &vm.id).join(" "));
+        Err(Error::format(format!("cannot kill {node}"), why))
     }
 }

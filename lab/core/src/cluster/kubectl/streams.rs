@@ -180,10 +180,8 @@ fn deliver(kind: Resource, line: &[u8], report: &mut impl FnMut(Change)) -> Resu
         if status.code == Some(GONE) {
             return Ok(None);
         }
-        return Err(Error::Api {
-            what: format!("watch {}", kind.plural()),
-            message: status.message.unwrap_or_default(),
-        });
+        let what = format!("watch {}", kind.plural());
+        return Err(Error::Api { what, message: status.message.unwrap_or_default() });
     }
     let object = decode_json(kind, event.object.get().as_bytes())?;
     let version = object.meta().resource_version.clone();

@@ -133,10 +133,9 @@ fn take_over(proxy: &Proxy, destinations: &BTreeSet<SocketAddrV4>) -> Result<usi
     // Afterwards the proxy has accepted every redirected connection in the list.
     proxy.probe(*first).map_err(Error::io(format!("probe the proxy for {first}")))?;
     open.retain(|open| destinations.contains(&open.peer) && open.mark != PROXY_MARK && !proxy.serves(open.local));
-    sockets::reset_when_idle(open).map_err(|error| Error::Lacking {
-        what: format!("cannot reset the open connections to {first} ({error})"),
-        how: "it needs a kernel with CONFIG_INET_DIAG_DESTROY".to_owned(),
-    })
+    let how = "it needs a kernel with CONFIG_INET_DIAG_DESTROY";
+    let unsupported = |error| Error::lacking(format!("cannot reset the open connections to {first} ({error})"), how);
+    sockets::reset_when_idle(open).map_err(unsupported)
 }
 
 fn redirection(destination: SocketAddrV4, proxy: SocketAddrV4) -> nft::Rule {

@@ -110,8 +110,7 @@ impl PodFault {
             }
         };
         if remains {
-            let why = "its fault is still in the kernel".to_owned();
-            return Err(Error::Format { what: format!("Pod {}", self.target.address), why });
+            return Err(Error::format(format!("Pod {}", self.target.address), "its fault is still in the kernel"));
         }
         Ok(())
     }

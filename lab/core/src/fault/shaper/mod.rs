@@ -126,10 +126,9 @@ impl Shaper {
             Chain { name: "release", hook: Hook::Ingress(&tap_name), rules: vec![release] },
         ];
         let table = Table { family: Family::Netdev, name: &tap_name, chains };
-        let table = table.create_owned().map_err(|error| Error::Lacking {
-            what: format!("cannot divert the packets of {interface} ({error})"),
-            how: "it needs Linux 5.17 with CONFIG_NETFILTER_EGRESS and CONFIG_NFT_FWD_NETDEV".to_owned(),
-        })?;
+        let how = "it needs Linux 5.17 with CONFIG_NETFILTER_EGRESS and CONFIG_NFT_FWD_NETDEV";
+        let unsupported = |error| Error::lacking(format!("cannot divert the packets of {interface} ({error})"), how);
+        let table = table.create_owned().map_err(unsupported)?;
 
         let shared = Arc::new(Shared::default());
         let (queue, counters) = (Queue::new(shape, rand::random()), Arc::clone(&shared));

@@ -143,12 +143,10 @@ pub fn start_on(
     ports: &Ports,
 ) -> Result<Exposed> {
     let service = Api::open(&lab.layout().contexts())?.get("Service", namespace, name)?;
-    let service = service.ok_or_else(|| Error::Lacking {
-        what: format!("service {name:?} not found in namespace {namespace:?}"),
-        how: "`trellis get services -A` lists the Services; --namespace selects another namespace".to_owned(),
-    })?;
-    let (address, https) =
-        select(&service, ports).map_err(|how| Error::Lacking { what: format!("cannot expose service/{name}"), how })?;
+    let how = "`trellis get services -A` lists the Services; --namespace selects another namespace";
+    let missing = || Error::lacking(format!("service {name:?} not found in namespace {namespace:?}"), how);
+    let refused = |how| Error::lacking(format!("cannot expose service/{name}"), how);
+    let (address, https) = select(&service.ok_or_else(missing)?, ports).map_err(refused)?;
     let (namespace, service) = (namespace.to_owned(), name.to_owned());
     let wanted = Exposed { namespace, service, port: address.port(), local_address, local_port: ports.local, https };
 
@@ -160,10 +158,8 @@ pub fn start_on(
             return Ok(other);
         }
         if other.local_port == ports.local {
-            return Err(Error::Lacking {
-                what: format!("port {} is in use: {other}", ports.local),
-                how: "choose another port, or release this one with `trellis-lab expose --stop`".to_owned(),
-            });
+            let how = "choose another port, or release this one with `trellis-lab expose --stop`";
+            return Err(Error::lacking(format!("port {} is in use: {other}", ports.local), how));
         }
     }
     let local = SocketAddr::new(local_address, ports.local);
