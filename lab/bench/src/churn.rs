@@ -9,6 +9,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use trellis_lab_core::error::if_exists;
 
 use crate::{
     Bench, Error, Result,
@@ -117,10 +118,7 @@ fn disk_megabytes(path: &Path) -> io::Result<f64> {
     let mut total = metadata.blocks() as f64 / 2048.0;
     if metadata.is_dir() {
         for entry in fs::read_dir(path)? {
-            match disk_megabytes(&entry?.path()) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                size => total += size?,
-            }
+            total += if_exists(disk_megabytes(&entry?.path()))?.unwrap_or(0.0);
         }
     }
     Ok(total)

@@ -126,6 +126,11 @@ pub fn ignore_missing(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
 }
 
+/// The result of opening or reading a file, with `None` if it does not exist.
+pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    result.map(Some).or_else(|error| ignore_missing(error).map(|()| None))
+}
+
 impl Error {
     /// `what` is invalid, for the reason `why`.
     pub fn format(what: impl Display, why: impl Display) -> Self {

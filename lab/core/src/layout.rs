@@ -31,7 +31,12 @@ use serde::{Deserialize, Serialize};
 use trellis_atomic_file::AtomicFile;
 
 use crate::{
-    Error, Result, cgroup::CgroupDir, error::ignore_missing, outside::Outbound, process::Process, topology::Topology,
+    Error, Result,
+    cgroup::CgroupDir,
+    error::{if_exists, ignore_missing},
+    outside::Outbound,
+    process::Process,
+    topology::Topology,
 };
 
 /// All labs of this machine; another place may be named in TRELLIS_LAB_DIR.
@@ -100,11 +105,8 @@ impl Layout {
     /// Names of the labs that there are, and of those whose making had but begun.
     pub fn all() -> Result<Vec<String>> {
         let base = Self::base();
-        let entries = match fs::read_dir(&base) {
-            Ok(entries) => entries,
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(e) => return Err(Error::io(base.display().to_string())(e)),
-        };
+        let entries = if_exists(fs::read_dir(&base)).map_err(Error::io(base.display().to_string()))?;
+        let Some(entries) = entries else { return Ok(Vec::new()) };
         let mut names: Vec<_> = entries
             .filter_map(std::result::Result::ok)
             .filter(|e| ["lab.json", UNFINISHED].iter().any(|name| e.path().join(name).exists()))
@@ -215,10 +217,7 @@ impl Layout {
     pub fn remove(&self) -> Result<()> {
         let what = || format!("remove {}", self.root.display());
         let done = |result: std::io::Result<()>| result.or_else(ignore_missing).map_err(Error::io(what()));
-        let entries = match fs::read_dir(&self.root) {
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-            entries => entries.map_err(Error::io(what()))?,
-        };
+        let Some(entries) = if_exists(fs::read_dir(&self.root)).map_err(Error::io(what()))? else { return Ok(()) };
         for entry in entries {
             let path = entry.map_err(Error::io(what()))?.path();
             if path == self.file() || path == self.unfinished() {
@@ -258,9 +257,8 @@ impl Layout {
 
     /// Makes the folder and writes `lab.json`; refuses a lab that is there.
     pub fn create(&self, file: &LabFile) -> Result<()> {
-        let shown = |p: &Path| p.display().to_string();
         self.refuse_twice()?;
-        fs::create_dir_all(&self.root).map_err(Error::io(shown(&self.root)))?;
+        fs::create_dir_all(&self.root).map_err(Error::io(self.root.display().to_string()))?;
         self.store(file)
     }
 
@@ -278,13 +276,8 @@ impl Layout {
     pub fn load(&self) -> Result<LabFile> {
         let path = self.file();
         let bad = |why: String| Error::format(path.display(), why);
-        let bytes = match fs::read(&path) {
-            Ok(bytes) => bytes,
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-                return Err(Error::NoLab { name: self.name.clone(), path: self.root.clone() });
-            }
-            Err(e) => return Err(Error::io(path.display().to_string())(e)),
-        };
+        let bytes = if_exists(fs::read(&path)).map_err(Error::io(path.display().to_string()))?;
+        let bytes = bytes.ok_or_else(|| Error::NoLab { name: self.name.clone(), path: self.root.clone() })?;
         let file: LabFile = serde_json::from_slice(&bytes).map_err(|e| bad(e.to_string()))?;
         if file.version > VERSION {
             return Err(bad(format!("format version {} is newer than {VERSION}", file.version)));

@@ -4,7 +4,6 @@
 
 use std::{
     fs::{self, File},
-    io,
     os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -19,7 +18,12 @@ use trellis_sandbox::{
     loop_device::LoopDevice,
 };
 
-use crate::{Error, Result, error::require_success, layout::NodeLayout, node::NODE_PATH};
+use crate::{
+    Error, Result,
+    error::{if_exists, require_success},
+    layout::NodeLayout,
+    node::NODE_PATH,
+};
 
 /// The size of a node's disk, unless the lab was created with another.
 pub const DEFAULT_DISK_BYTES: u64 = 64 << 30;
@@ -236,9 +240,5 @@ fn thaw_unlocked(node: &NodeLayout) {
 /// Serializes the commands that act on one disk. `None` if the node has no image.
 fn lock(node: &NodeLayout) -> Result<Option<File>> {
     let locked = File::open(image(node)).and_then(|file| file.lock().map(|()| file));
-    match locked {
-        Ok(file) => Ok(Some(file)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Error::io(format!("lock {}", image(node).display()))(error)),
-    }
+    if_exists(locked).map_err(Error::io(format!("lock {}", image(node).display())))
 }

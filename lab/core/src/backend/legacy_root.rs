@@ -13,6 +13,7 @@ use trellis_sandbox::mountinfo::MountTable;
 
 use crate::{
     Error, Result,
+    error::if_exists,
     layout::NodeLayout,
     lifecycle::files,
     node::{identity, rootfs},
@@ -56,11 +57,8 @@ fn changed_paths(root: &Path, skipped: &[&Path]) -> io::Result<Vec<PathBuf>> {
             if skipped.contains(&path.as_path()) {
                 continue;
             }
-            let on_node = match root.join(&path).symlink_metadata() {
-                // The host has created or removed it while the node ran.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                metadata => metadata?,
-            };
+            // The host may have created or removed it while the node ran.
+            let Some(on_node) = if_exists(root.join(&path).symlink_metadata())? else { continue };
             let on_host = Path::new("/").join(&path).symlink_metadata().ok();
             if on_host.as_ref().map(ctime) == Some(ctime(&on_node)) {
                 continue;

@@ -31,7 +31,10 @@ use crate::{
     Result,
     cluster::{contexts, up::in_parallel},
     http::Response,
-    node::control::{DaemonSpec, DaemonState},
+    node::{
+        control::{DaemonSpec, DaemonState},
+        enter::exit_code,
+    },
     topology::Topology,
 };
 
@@ -47,6 +50,15 @@ pub struct Output {
     pub stdout: String,
     /// Its stderr.
     pub stderr: String,
+}
+
+impl Output {
+    /// A process that a signal ended gets the code that a shell would report.
+    fn of(output: &std::process::Output) -> Self {
+        let [stdout, stderr] =
+            [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
+        Self { code: exit_code(output.status).into(), stdout, stderr }
+    }
 }
 
 /// A node's power.

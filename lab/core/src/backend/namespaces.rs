@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fs,
     net::SocketAddr,
-    os::unix::{fs::lchown, process::ExitStatusExt},
+    os::unix::fs::lchown,
     path::{Path, PathBuf},
     process::{Command, Stdio},
     time::Duration,
@@ -432,12 +432,7 @@ impl Backend for Namespaces {
             command.arg("--env").arg(format!("{name}={value}"));
         }
         let output = command.arg("--").args(argv).stdin(Stdio::null()).output();
-        let output = output.map_err(Error::io(format!("run {} on {node}", argv.join(" "))))?;
-        Ok(Output {
-            code: output.status.code().unwrap_or_else(|| 128 + output.status.signal().unwrap_or_default()),
-            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
-        })
+        Ok(Output::of(&output.map_err(Error::io(format!("run {} on {node}", argv.join(" "))))?))
     }
 
     fn start_daemon(&self, node: &str, mut daemon: DaemonSpec) -> Result<()> {

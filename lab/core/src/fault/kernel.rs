@@ -53,12 +53,6 @@ pub enum Feature {
 const OPTIONAL: [Feature; 5] =
     [Feature::BridgeFilter, Feature::Delay, Feature::Shaping, Feature::Reject, Feature::Freezer];
 
-struct Description {
-    name: &'static str,
-    needed_by: &'static str,
-    remedy: &'static str,
-}
-
 impl Feature {
     /// Fails with the cause and the remedy if the kernel lacks it. A success is remembered, so that a chaos test's
     /// faults start on time.
@@ -73,16 +67,10 @@ impl Feature {
     }
 
     fn missing(self, cause: Error) -> Error {
-        let Description { name, needed_by, remedy } = self.description();
         let cause = match cause {
             Error::Lacking { what, .. } => what,
             other => other.to_string(),
         };
-        let how = format!("it needs {remedy}");
-        Error::lacking(format!("{needed_by} will not work, because this machine lacks {name} ({cause})"), how)
-    }
-
-    fn description(self) -> Description {
         let (name, needed_by, remedy) = match self {
             Self::Namespaces => (
                 "namespaces",
@@ -118,7 +106,8 @@ impl Feature {
                 "cgroup v2, or the freezer controller of cgroup v1",
             ),
         };
-        Description { name, needed_by, remedy }
+        let what = format!("{needed_by} will not work, because this machine lacks {name} ({cause})");
+        Error::lacking(what, format!("it needs {remedy}"))
     }
 
     fn probe(self) -> Result<()> {

@@ -12,7 +12,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use trellis_atomic_file::AtomicFile;
 
-use crate::{Error, Result};
+use crate::{Error, Result, error::if_exists};
 
 /// A share of packets, in hundredths of a percent: what `loss` takes has two decimals at most.
 pub const WHOLE: u32 = 10_000;
@@ -56,11 +56,8 @@ impl Wires {
     /// Reads what [`Wires::store`] wrote; nothing is wrong when there is no file.
     pub fn load(path: &Path) -> Result<Self> {
         let shown = path.display().to_string();
-        match fs::read(path) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|e| Error::format(shown, e)),
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(Self::default()),
-            Err(e) => Err(Error::io(shown)(e)),
-        }
+        let Some(bytes) = if_exists(fs::read(path)).map_err(Error::io(&shown))? else { return Ok(Self::default()) };
+        serde_json::from_slice(&bytes).map_err(|e| Error::format(shown, e))
     }
 
     /// Replaces the file as a whole.

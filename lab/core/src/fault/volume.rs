@@ -119,11 +119,7 @@ impl fmt::Display for FilePattern {
 impl FilePattern {
     pub(super) fn matches(&self, relative: &Path) -> bool {
         let text = if self.0.contains('/') { relative.as_os_str() } else { relative.file_name().unwrap_or_default() };
-        let (text, mut literals) = (text.to_string_lossy(), self.0.split('*'));
-        let Some(rest) = text.strip_prefix(literals.next().unwrap_or_default()) else { return false };
-        let Some(suffix) = literals.next_back() else { return rest.is_empty() };
-        let rest = literals.try_fold(rest, |rest, literal| Some(rest.split_once(literal)?.1));
-        rest.is_some_and(|rest| rest.ends_with(suffix))
+        super::calls::matches_pattern(&self.0, &text.to_string_lossy())
     }
 }
 

@@ -1,6 +1,6 @@
 //! The persistent data that would be lost with a node.
 
-use std::{fs, io::ErrorKind};
+use std::fs;
 
 use trellis_model::{
     Typed,
@@ -9,7 +9,7 @@ use trellis_model::{
     storage,
 };
 
-use crate::{Error, Result, cluster::Api, layout::NodeLayout};
+use crate::{Error, Result, cluster::Api, error::if_exists, layout::NodeLayout};
 
 /// Describes each volume that only this node has, and each retained directory whose volume object is gone.
 pub(super) fn on_node(api: &Api, layout: &NodeLayout, node: &str) -> Result<Vec<String>> {
@@ -79,10 +79,7 @@ fn describe(volume: &PersistentVolume) -> String {
 /// The entries of the provisioner's directory, without its own hidden ones.
 fn directories(node: &NodeLayout) -> Result<Vec<String>> {
     let path = node.path("data").join("node-agent").join(storage::LOCAL_DIRECTORY);
-    let entries = match fs::read_dir(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(Error::io(path.display().to_string()))?,
-    };
-    let names = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
+    let entries = if_exists(fs::read_dir(&path)).map_err(Error::io(path.display().to_string()))?;
+    let names = entries.into_iter().flatten().flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
     Ok(names.filter(|name| !name.starts_with('.')).collect())
 }

@@ -15,7 +15,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     net::SocketAddr,
-    os::unix::process::ExitStatusExt,
     path::{Path, PathBuf},
     process::{Command, Stdio},
     thread,
@@ -96,9 +95,9 @@ impl Vagrant {
     pub fn fetch_context(&self) -> Result<()> {
         let mut last = Error::Topology("no control-plane node is running".to_owned());
         for member in self.topology.control_planes() {
-            match self.run(&member.name, &["sh", "-c", PRINT_CONTEXT], &BTreeMap::new()) {
-                Ok(output) if output.code == 0 => return self.keep_context(&output.stdout),
-                Ok(output) => last = failed(&format!("the context on {}", member.name), &output),
+            let output = self.run(&member.name, &["sh", "-c", PRINT_CONTEXT], &BTreeMap::new());
+            match output.and_then(|output| stdout_of(&format!("the context on {}", member.name), output)) {
+                Ok(text) => return self.keep_context(&text),
                 Err(error) => last = error,
             }
         }
@@ -121,8 +120,7 @@ impl Vagrant {
         let mut vagrant = Command::new("vagrant");
         // An inherited VAGRANT_CWD would override the working directory.
         vagrant.args(args).current_dir(&self.folder).env_remove("VAGRANT_CWD");
-        let output = execute(&mut vagrant, &what)?;
-        if output.code == 0 { Ok(output.stdout) } else { Err(failed(&what, &output)) }
+        stdout_of(&what, execute(&mut vagrant, &what)?)
     }
 
     fn ssh_config(&self) -> PathBuf {
@@ -204,8 +202,7 @@ impl Vagrant {
     }
 
     fn as_root(&self, node: &str, script: &str) -> Result<String> {
-        let output = self.run(node, &["sh", "-ec", script], &BTreeMap::new())?;
-        if output.code == 0 { Ok(output.stdout) } else { Err(failed(&format!("sh on {node}"), &output)) }
+        stdout_of(&format!("sh on {node}"), self.run(node, &["sh", "-ec", script], &BTreeMap::new())?)
     }
 
     fn running(&self) -> Result<Vec<String>> {
@@ -265,24 +262,22 @@ fn topology_with(var: impl Fn(&str) -> Option<String>, given: Options) -> Result
 
 fn execute(command: &mut Command, what: &str) -> Result<Output> {
     // The output is parsed, so it must be English. Without UTF-8, Vagrant fails on a path that is not ASCII.
-    let output = match command.env("LC_ALL", "C.UTF-8").env_remove("LANGUAGE").stdin(Stdio::null()).output() {
-        Ok(output) => output,
+    match command.env("LC_ALL", "C.UTF-8").env_remove("LANGUAGE").stdin(Stdio::null()).output() {
+        Ok(output) => Ok(Output::of(&output)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            return Err(Error::lacking(format!("{what}: command not found"), "install it; see docs/lab/vagrant.md"));
+            Err(Error::lacking(format!("{what}: command not found"), "install it; see docs/lab/vagrant.md"))
         }
-        Err(e) => return Err(Error::io(what.to_owned())(e)),
-    };
-    Ok(Output {
-        code: output.status.code().unwrap_or_else(|| 128 + output.status.signal().unwrap_or_default()),
-        stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-        stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
-    })
+        Err(e) => Err(Error::io(what.to_owned())(e)),
+    }
 }
 
-fn failed(what: &str, output: &Output) -> Error {
+fn stdout_of(what: &str, output: Output) -> Result<String> {
+    if output.code == 0 {
+        return Ok(output.stdout);
+    }
     let lines: Vec<&str> = output.stdout.lines().chain(output.stderr.lines()).collect();
     let shown = lines[lines.len().saturating_sub(8)..].iter().map(|l| format!("\n    {l}")).collect();
-    Error::Command { what: what.to_owned(), status: format!("exit code {}", output.code), output: shown }
+    Err(Error::Command { what: what.to_owned(), status: format!("exit code {}", output.code), output: shown })
 }
 
 fn off(node: &str) -> Error {
@@ -486,10 +481,7 @@ impl Backend for Vagrant {
         let seconds = limit.as_secs().max(1).to_string();
         let what = format!("GET http://{address}{path} on {node}");
         let output = self.run(node, &["timeout", &seconds, "bash", "-c", &script], &BTreeMap::new())?;
-        if output.code != 0 {
-            return Err(failed(&what, &output));
-        }
-        http::parse(&output.stdout).ok_or_else(|| Error::format(what, "no HTTP answer"))
+        http::parse(&stdout_of(&what, output)?).ok_or_else(|| Error::format(what, "no HTTP answer"))
     }
 
     fn log(&self, node: &str, daemon: &str) -> PathBuf {

@@ -3,12 +3,13 @@
 //! The Vagrantfile mounts them. Those of `up --mount` are kept in a file for it, because every later `vagrant up`
 //! attaches them again.
 
-use std::{fs, io::ErrorKind, path::Path};
+use std::{fs, path::Path};
 
 use super::{Vagrant, environment, topology_with};
 use crate::{
     Error, Result,
     backend::Power,
+    error::if_exists,
     lifecycle::{files, nodes_with},
     topology::{Mount, MountError, Options, Purpose, mount::real_path},
 };
@@ -18,11 +19,8 @@ const FILE: &str = "trellis-mounts";
 
 pub(super) fn recorded(state: &Path) -> Result<Vec<Mount>> {
     let path = state.join(FILE);
-    match fs::read_to_string(&path) {
-        Ok(text) => Ok(text.lines().map(str::parse).collect::<Result<_, MountError>>()?),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(Error::io(path.display().to_string())(error)),
-    }
+    let text = if_exists(fs::read_to_string(&path)).map_err(Error::io(path.display().to_string()))?;
+    Ok(text.unwrap_or_default().lines().map(str::parse).collect::<Result<_, MountError>>()?)
 }
 
 impl Vagrant {

@@ -12,12 +12,14 @@ use std::{
 use trellis_proto::patience::stretched;
 
 use super::{
-    Vagrant, execute, failed,
+    Vagrant, execute,
     provider::{Act, Provider, forwarded_ssh_address},
+    stdout_of,
 };
 use crate::{
     Error, Result,
     backend::{Backend, Power},
+    error::if_exists,
 };
 
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -33,8 +35,7 @@ impl Vm {
     fn run_once(&self, act: Act<'_>) -> Result<String> {
         let argv = self.provider.command(act, &self.id);
         let what = argv.join(" ");
-        let output = execute(Command::new(&argv[0]).args(&argv[1..]), &what)?;
-        if output.code == 0 { Ok(output.stdout) } else { Err(failed(&what, &output)) }
+        stdout_of(&what, execute(Command::new(&argv[0]).args(&argv[1..]), &what)?)
     }
 
     fn run(&self, act: Act<'_>) -> Result<String> {
@@ -89,8 +90,7 @@ impl Vm {
             return Ok(());
         }
         let what = format!("VBoxManage discardstate {}", self.id);
-        let output = execute(Command::new("VBoxManage").args(["discardstate", &self.id]), &what)?;
-        if output.code == 0 { Ok(()) } else { Err(failed(&what, &output)) }
+        stdout_of(&what, execute(Command::new("VBoxManage").args(["discardstate", &self.id]), &what)?).map(drop)
     }
 
     /// VirtualBox starts a VM even if it cannot forward the port, and logins then reach whatever has taken it.
@@ -110,11 +110,8 @@ impl Vagrant {
     pub(super) fn recorded_machine(&self, node: &str) -> Result<Option<Vm>> {
         self.topology.node(node)?;
         let folder = self.state.join("machines").join(node);
-        let entries = match fs::read_dir(&folder) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            entries => entries.map_err(Error::io(folder.display().to_string()))?,
-        };
-        for entry in entries {
+        let entries = if_exists(fs::read_dir(&folder)).map_err(Error::io(folder.display().to_string()))?;
+        for entry in entries.into_iter().flatten() {
             let entry = entry.map_err(Error::io(folder.display().to_string()))?;
             let file = entry.path().join("id");
             let id = match fs::read_to_string(&file) {

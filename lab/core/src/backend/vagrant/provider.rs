@@ -52,28 +52,28 @@ impl Provider {
 
     pub(super) fn command(self, act: Act<'_>, id: &str) -> Vec<String> {
         let words: &[&str] = match (self, act) {
-            (Self::Libvirt, Act::On) => &["virsh", "-c", "qemu:///system", "start", id],
-            (Self::Libvirt, Act::Cut) => &["virsh", "-c", "qemu:///system", "destroy", id],
-            (Self::Libvirt, Act::Pause) => &["virsh", "-c", "qemu:///system", "suspend", id],
-            (Self::Libvirt, Act::Resume) => &["virsh", "-c", "qemu:///system", "resume", id],
-            (Self::Libvirt, Act::Ask) => &["virsh", "-c", "qemu:///system", "domstate", id],
-            (Self::Libvirt, Act::Save(name)) => &["virsh", "-c", "qemu:///system", "snapshot-create-as", id, name],
-            (Self::Libvirt, Act::Revert(name)) => {
-                &["virsh", "-c", "qemu:///system", "snapshot-revert", id, name, "--paused"]
-            }
-            (Self::Libvirt, Act::Delete(name)) => &["virsh", "-c", "qemu:///system", "snapshot-delete", id, name],
-            (Self::Libvirt, Act::Find(name)) => &["virsh", "-c", "qemu:///system", "snapshot-info", id, name],
-            (Self::VirtualBox, Act::Save(name)) => &["VBoxManage", "snapshot", id, "take", name],
-            (Self::VirtualBox, Act::Revert(name)) => &["VBoxManage", "snapshot", id, "restore", name],
-            (Self::VirtualBox, Act::Delete(name)) => &["VBoxManage", "snapshot", id, "delete", name],
-            (Self::VirtualBox, Act::Find(name)) => &["VBoxManage", "snapshot", id, "showvminfo", name],
-            (Self::VirtualBox, Act::On) => &["VBoxManage", "startvm", id, "--type", "headless"],
-            (Self::VirtualBox, Act::Cut) => &["VBoxManage", "controlvm", id, "poweroff"],
-            (Self::VirtualBox, Act::Pause) => &["VBoxManage", "controlvm", id, "pause"],
-            (Self::VirtualBox, Act::Resume) => &["VBoxManage", "controlvm", id, "resume"],
-            (Self::VirtualBox, Act::Ask) => &["VBoxManage", "showvminfo", id, "--machinereadable"],
+            (Self::Libvirt, Act::On) => &["start", id],
+            (Self::Libvirt, Act::Cut) => &["destroy", id],
+            (Self::Libvirt, Act::Pause) => &["suspend", id],
+            (Self::Libvirt, Act::Resume) => &["resume", id],
+            (Self::Libvirt, Act::Ask) => &["domstate", id],
+            (Self::Libvirt, Act::Save(name)) => &["snapshot-create-as", id, name],
+            (Self::Libvirt, Act::Revert(name)) => &["snapshot-revert", id, name, "--paused"],
+            (Self::Libvirt, Act::Delete(name)) => &["snapshot-delete", id, name],
+            (Self::Libvirt, Act::Find(name)) => &["snapshot-info", id, name],
+            (Self::VirtualBox, Act::Save(name)) => &["snapshot", id, "take", name],
+            (Self::VirtualBox, Act::Revert(name)) => &["snapshot", id, "restore", name],
+            (Self::VirtualBox, Act::Delete(name)) => &["snapshot", id, "delete", name],
+            (Self::VirtualBox, Act::Find(name)) => &["snapshot", id, "showvminfo", name],
+            (Self::VirtualBox, Act::On) => &["startvm", id, "--type", "headless"],
+            (Self::VirtualBox, Act::Cut) => &["controlvm", id, "poweroff"],
+            (Self::VirtualBox, Act::Pause) => &["controlvm", id, "pause"],
+            (Self::VirtualBox, Act::Resume) => &["controlvm", id, "resume"],
+            (Self::VirtualBox, Act::Ask) => &["showvminfo", id, "--machinereadable"],
         };
-        words.iter().map(|w| (*w).to_owned()).collect()
+        let program: &[&str] =
+            if matches!(self, Self::Libvirt) { &["virsh", "-c", "qemu:///system"] } else { &["VBoxManage"] };
+        program.iter().chain(words).map(|w| (*w).to_owned()).collect()
     }
 
     /// `VBoxManage` fails while another session locks the VM, as one does for a moment after a power cut. libvirt waits.

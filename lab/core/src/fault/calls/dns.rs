@@ -5,14 +5,11 @@
 
 use std::{
     io,
-    net::{Ipv4Addr, SocketAddrV4, UdpSocket},
+    net::{SocketAddrV4, UdpSocket},
     time::Duration,
 };
 
-use hickory_proto::{
-    op::{Message, Query, ResponseCode},
-    rr::{Name, RecordType},
-};
+use hickory_proto::op::{Message, ResponseCode};
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -28,7 +25,7 @@ use super::{DnsAnswer, ledger::Ledger, packet::Packet};
 use crate::{
     Error, Result,
     fault::{
-        ports::POD_INTERFACE,
+        ports::{self, POD_INTERFACE},
         shaper::{Packets, Port, Protocol, Shape, Shaper},
     },
     wait,
@@ -38,7 +35,6 @@ pub(super) const PORT: u16 = 53;
 const PROBE_NAME: &str = "probe.trellis-chaos.invalid.";
 /// No DNS server answers a query with this.
 const PROBE_CODE: ResponseCode = ResponseCode::NotZone;
-const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 const PROBE_LIMIT: Duration = Duration::from_secs(3);
 
 enum Handling {
@@ -93,15 +89,8 @@ pub(super) async fn intercept(server: SocketAddrV4, ledger: Ledger) -> Result<Sh
 }
 
 fn probe(server: SocketAddrV4) -> io::Result<ResponseCode> {
-    let mut query = Message::query();
-    query.add_query(Query::query(Name::from_ascii(PROBE_NAME).map_err(io::Error::other)?, RecordType::A));
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    socket.connect(server)?;
-    socket.set_read_timeout(Some(stretched(PROBE_TIMEOUT)))?;
-    socket.send(&query.to_vec().map_err(io::Error::other)?)?;
-    let mut answer = [0; 512];
-    let length = socket.recv(&mut answer)?;
-    Ok(Message::from_vec(&answer[..length]).map_err(io::Error::other)?.metadata.response_code)
+    let answer = ports::dns::query(server.into(), PROBE_NAME)?;
+    Ok(Message::from_vec(&answer).map_err(io::Error::other)?.metadata.response_code)
 }
 
 /// Relays DNS over TCP until the server closes the connection.

@@ -29,6 +29,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use self::caller::Caller;
+pub(super) use self::rules::matches_pattern;
 pub use self::{
     caller::release_nat,
     ledger::Counts,

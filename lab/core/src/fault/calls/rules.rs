@@ -122,7 +122,7 @@ impl DnsFault {
     }
 }
 
-fn matches_pattern(pattern: &str, text: &str) -> bool {
+pub(in crate::fault) fn matches_pattern(pattern: &str, text: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(mut rest) = parts.next().and_then(|first| text.strip_prefix(first)) else { return false };
     let Some(last) = parts.next_back() else { return rest.is_empty() };

@@ -2,7 +2,7 @@
 
 use std::{
     io,
-    net::{Ipv4Addr, UdpSocket},
+    net::{Ipv4Addr, SocketAddr, UdpSocket},
     time::Duration,
 };
 
@@ -43,16 +43,22 @@ pub fn block(server: Ipv4Addr) -> Result<Blocked> {
 }
 
 pub fn answers(server: Ipv4Addr) -> bool {
-    query(server).is_ok()
+    query((server, 53).into(), "kubernetes.default.svc.cluster.local.").is_ok()
 }
 
-fn query(server: Ipv4Addr) -> io::Result<()> {
-    let name = Name::from_ascii("kubernetes.default.svc.cluster.local.").map_err(io::Error::other)?;
+/// Asks for the A record of `name`, and returns the answer's bytes.
+pub(in crate::fault) fn query(server: SocketAddr, name: &str) -> io::Result<Vec<u8>> {
     let mut message = Message::query();
-    message.add_query(Query::query(name, RecordType::A));
+    message.add_query(Query::query(Name::from_ascii(name).map_err(io::Error::other)?, RecordType::A));
+    exchange(server, &message.to_vec().map_err(io::Error::other)?, stretched(QUERY_TIMEOUT))
+}
+
+/// Sends one datagram and receives one.
+pub(super) fn exchange(server: SocketAddr, request: &[u8], timeout: Duration) -> io::Result<Vec<u8>> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    socket.connect((server, 53))?;
-    socket.set_read_timeout(Some(stretched(QUERY_TIMEOUT)))?;
-    socket.send(&message.to_vec().map_err(io::Error::other)?)?;
-    socket.recv(&mut [0; 512]).map(drop)
+    socket.connect(server)?;
+    socket.set_read_timeout(Some(timeout))?;
+    socket.send(request)?;
+    let mut answer = [0; 512];
+    socket.recv(&mut answer).map(|length| answer[..length].to_vec())
 }

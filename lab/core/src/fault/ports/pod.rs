@@ -169,11 +169,7 @@ fn probe(address: SocketAddr, protocol: Protocol) -> io::Result<()> {
     if protocol == Protocol::Tcp {
         return TcpStream::connect_timeout(&address, PROBE_TIMEOUT).map(drop);
     }
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    socket.connect(address)?;
-    socket.set_read_timeout(Some(PROBE_TIMEOUT))?;
-    socket.send(&[])?;
-    socket.recv(&mut [0]).map(drop)
+    super::dns::exchange(address, &[], PROBE_TIMEOUT).map(drop)
 }
 
 /// Sends an empty datagram from a Pod's port to a client or its node, because a UDP server need not answer a probe.

@@ -14,6 +14,7 @@ use std::{
 use sha2::{Digest, Sha256};
 
 use super::entry::{Reader, Writer};
+use crate::error::if_exists;
 
 const PARTIAL: &str = "partial";
 /// The cache leaves this much of its file system free.
@@ -91,12 +92,12 @@ impl Store {
     pub fn look_up(&self, content: &Content) -> io::Result<Lookup> {
         let _lock = self.lock()?;
         let path = self.path(content);
-        if let Some(file) = open(&path)? {
+        if let Some(file) = if_exists(File::open(&path))? {
             file.set_modified(SystemTime::now())?;
             return Ok(Lookup::Hit(Reader::new(file, content.clone(), Some(path))));
         }
         let path = self.partial_path(content);
-        if let Some(file) = open(&path)? {
+        if let Some(file) = if_exists(File::open(&path))? {
             match (is_being_written(&file)?, file.metadata()?.len()) {
                 (true, 0) => return Ok(Lookup::Starting),
                 (true, _) => return Ok(Lookup::Hit(Reader::new(file, content.clone(), None))),
@@ -115,7 +116,7 @@ impl Store {
         for file in files {
             let is_partial = file.path.extension().is_some();
             let keep = if is_partial {
-                open(&file.path)?.map_or(Ok(false), |file| is_being_written(&file))?
+                if_exists(File::open(&file.path))?.map_or(Ok(false), |file| is_being_written(&file))?
             } else {
                 bytes <= self.max_bytes && count <= MAX_FILES
             };
@@ -160,13 +161,6 @@ pub(super) fn is_being_written(file: &File) -> io::Result<bool> {
         Ok(()) => Ok(false),
         Err(TryLockError::WouldBlock) => Ok(true),
         Err(TryLockError::Error(error)) => Err(error),
-    }
-}
-
-fn open(path: &Path) -> io::Result<Option<File>> {
-    match File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        opened => opened.map(Some),
     }
 }
 
