@@ -21,7 +21,7 @@ use super::{
     file::ExpectTable,
     har,
     request::{Protocol, Redirect, Trust},
-    source::{Source, Time, time_or},
+    source::{Source, Time, span, time_or, value},
 };
 use crate::Result;
 
@@ -142,11 +142,9 @@ impl Source<'_> {
         let table = spanned.get_ref();
         let probe = self.probe(spanned)?;
         self.refuse_unused_limits(table)?;
-        if let (Some(from), Probe::Command { .. }) = (&table.from, &probe) {
-            let why = "`from` does not apply to a command, which can start with `trellis-lab outside --`";
-            return Err(self.error(from.span(), why));
-        }
-        let from = table.from.as_ref().map(|from| *from.get_ref()).unwrap_or_default();
+        let why = "`from` does not apply to a command, which can start with `trellis-lab outside --`";
+        self.forbid(span(&table.from).filter(|_| matches!(probe, Probe::Command { .. })), why)?;
+        let from = value(&table.from).unwrap_or_default();
         let repeats = table.when == When::During;
         let (interval, timeout) = match &probe {
             Probe::Request(_) => (DEFAULT_INTERVAL, DEFAULT_TIMEOUT),
@@ -154,11 +152,8 @@ impl Source<'_> {
             Probe::Command { .. } => (DEFAULT_COMMAND_INTERVAL, DEFAULT_ONE_TIME_COMMAND_TIMEOUT),
         };
         let max_timeout = if repeats { MAX_TIMEOUT } else { MAX_ONE_TIME_TIMEOUT };
-        let min_success = table.min_success.as_ref().or(expect.min_success.as_ref());
-        if let Some(percent) = min_success.filter(|percent| !(0.0..=100.0).contains(percent.get_ref())) {
-            return Err(self.error(percent.span(), "min_success must be a percentage from 0 to 100"));
-        }
-        let inner = |time: &Option<Spanned<Time>>| time.as_ref().map(|time| *time.get_ref());
+        let min_success = if table.min_success.is_some() { &table.min_success } else { &expect.min_success };
+        let why = "min_success must be a percentage from 0 to 100";
         let check = Check {
             name: table.name.clone().unwrap_or_else(|| default_name(&probe, table.when, from)),
             probe,
@@ -167,9 +162,9 @@ impl Source<'_> {
             invariant: table.invariant,
             interval: time_or(table.interval, interval),
             timeout: table.timeout.map_or(time_or(None, timeout).min(max_timeout), |time| time.0),
-            max_outage: time_or(inner(&table.max_outage).or(expect.max_outage), DEFAULT_MAX_OUTAGE),
-            min_success: min_success.map(|percent| *percent.get_ref()),
-            latency_p99: inner(&table.latency_p99).or(expect.latency_p99).map(|time| time.0),
+            max_outage: time_or(value(&table.max_outage).or(expect.max_outage), DEFAULT_MAX_OUTAGE),
+            min_success: self.validated(min_success, |percent| (0.0..=100.0).contains(percent), why)?,
+            latency_p99: value(&table.latency_p99).or(expect.latency_p99).map(|time| time.0),
         };
         if check.interval < MIN_INTERVAL {
             return Err(self.error(spanned.span(), format!("the interval must be at least {MIN_INTERVAL:?}")));
@@ -181,19 +176,13 @@ impl Source<'_> {
     }
 
     fn refuse_unused_limits(&self, table: &CheckTable) -> Result<()> {
-        let max_outage = table.max_outage.as_ref().map(Spanned::span);
-        let min_success = table.min_success.as_ref().map(Spanned::span);
-        let latency = table.latency_p99.as_ref().map(Spanned::span);
-        if let (true, Some(span)) = (table.invariant, max_outage.clone().or(min_success.clone())) {
-            return Err(self.error(span, "an invariant may never fail, so it has no max_outage or min_success"));
-        }
-        if let (When::Before | When::After, Some(span)) = (table.when, min_success.or(latency)) {
-            return Err(self.error(span, "min_success and latency_p99 apply only to a check with when = \"during\""));
-        }
-        if let (When::Before, Some(span)) = (table.when, max_outage) {
-            return Err(self.error(span, "max_outage does not apply to a check with when = \"before\""));
-        }
-        Ok(())
+        let (max_outage, min_success) = (span(&table.max_outage), span(&table.min_success));
+        let of_invariant = max_outage.clone().or(min_success.clone()).filter(|_| table.invariant);
+        self.forbid(of_invariant, "an invariant may never fail, so it has no max_outage or min_success")?;
+        let of_one_time = min_success.or(span(&table.latency_p99)).filter(|_| table.when != When::During);
+        self.forbid(of_one_time, "min_success and latency_p99 apply only to a check with when = \"during\"")?;
+        let of_before = max_outage.filter(|_| table.when == When::Before);
+        self.forbid(of_before, "max_outage does not apply to a check with when = \"before\"")
     }
 
     fn probe(&self, spanned: &Spanned<CheckTable>) -> Result<Probe> {
@@ -212,7 +201,7 @@ impl Source<'_> {
                 if argv.get_ref().is_empty() {
                     return Err(self.error(argv.span(), "the command is empty"));
                 }
-                return Ok(Probe::Command { argv: argv.get_ref().clone(), directory: self.directory().to_owned() });
+                return Ok(Probe::Command { argv: argv.get_ref().clone(), directory: self.directory.to_owned() });
             }
             _ => {
                 let why = "a check needs exactly one of http, grpc, websocket, tcp and command";
@@ -232,26 +221,22 @@ impl Source<'_> {
         let http = (protocol == Some(Protocol::Http), "http");
         let with_body = (matches!(protocol, Some(Protocol::Http | Protocol::WebSocket)), "http or websocket");
         let any = (protocol.is_some(), "http, grpc or websocket");
-        for (field, span, (applies, kinds)) in [
-            ("method", table.method.as_ref().map(Spanned::span), http),
-            ("har", table.har.as_ref().map(Spanned::span), http),
-            ("status", table.status.as_ref().map(Spanned::span), http),
-            ("redirect", table.redirect.as_ref().map(Spanned::span), http),
-            ("body", table.body.as_ref().map(Spanned::span), with_body),
-            ("contains", table.contains.as_ref().map(Spanned::span), with_body),
-            ("headers", table.headers.as_ref().map(Spanned::span), any),
-            ("keep_alive", table.keep_alive.as_ref().map(Spanned::span), any),
-            ("ca", table.ca.as_ref().map(Spanned::span), any),
-            ("insecure", table.insecure.as_ref().map(Spanned::span), any),
+        for (field, at, (applies, kinds)) in [
+            ("method", span(&table.method), http),
+            ("har", span(&table.har), http),
+            ("status", span(&table.status), http),
+            ("redirect", span(&table.redirect), http),
+            ("body", span(&table.body), with_body),
+            ("contains", span(&table.contains), with_body),
+            ("headers", span(&table.headers), any),
+            ("keep_alive", span(&table.keep_alive), any),
+            ("ca", span(&table.ca), any),
+            ("insecure", span(&table.insecure), any),
         ] {
-            if let (false, Some(span)) = (applies, span) {
-                return Err(self.error(span, format!("`{field}` applies only to an {kinds} check")));
-            }
+            self.forbid(at.filter(|_| !applies), format!("`{field}` applies only to an {kinds} check"))?;
         }
-        if let (Some(Protocol::WebSocket), Some(contains), None) = (protocol, &table.contains, &table.body) {
-            return Err(self.error(contains.span(), "`contains` needs a `body` for the server to answer"));
-        }
-        Ok(())
+        let lacks_body = protocol == Some(Protocol::WebSocket) && table.body.is_none();
+        self.forbid(span(&table.contains).filter(|_| lacks_body), "`contains` needs a `body` for the server to answer")
     }
 
     fn trust(&self, table: &CheckTable) -> Result<Option<Trust>> {
@@ -271,21 +256,15 @@ impl Source<'_> {
     }
 
     fn fill_in_http(&self, http: &mut Http, table: &CheckTable) -> Result<()> {
-        if let Some(status) = table.status.as_ref().filter(|status| !(200..600).contains(status.get_ref())) {
-            return Err(self.error(status.span(), "status must be from 200 to 599"));
-        }
-        http.keep_alive =
-            http.protocol == Protocol::WebSocket && table.keep_alive.is_none() && table.when == When::During;
-        if let Some(keep_alive) = table.keep_alive.as_ref().filter(|keep_alive| *keep_alive.get_ref()) {
-            if table.when != When::During {
-                return Err(self.error(keep_alive.span(), "keep_alive applies only to a check with when = \"during\""));
-            }
-            http.keep_alive = true;
-        }
-        if let Some(body) = &table.body {
-            if body.get_ref().len() > MAX_BODY_BYTES {
-                return Err(self.error(body.span(), "the body exceeds the limit of 64 KiB"));
-            }
+        let why = "status must be from 200 to 599";
+        http.status = self.validated(&table.status, |status| (200..600).contains(status), why)?;
+        let why = "keep_alive applies only to a check with when = \"during\"";
+        let repeats = table.when == When::During;
+        let keep_alive = self.validated(&table.keep_alive, |keep_alive| repeats || !keep_alive, why)?;
+        http.keep_alive = keep_alive.unwrap_or(http.protocol == Protocol::WebSocket && repeats);
+        let why = "the body exceeds the limit of 64 KiB";
+        http.body = self.validated(&table.body, |body| body.len() <= MAX_BODY_BYTES, why)?;
+        if http.body.is_some() {
             http.method = (http.protocol == Protocol::Http).then(|| Method::POST.to_string());
         }
         if let Some(method) = &table.method {
@@ -312,10 +291,8 @@ impl Source<'_> {
             }
             http.headers = headers.get_ref().clone();
         }
-        http.body = table.body.clone().map(Spanned::into_inner);
-        http.status = table.status.clone().map(Spanned::into_inner);
-        http.redirect = table.redirect.clone().map(Spanned::into_inner);
-        http.contains = table.contains.clone().map(Spanned::into_inner);
+        http.redirect = value(&table.redirect);
+        http.contains = value(&table.contains);
         if let Some(recorded) = &table.har {
             let Recorded { file, entry } = recorded.get_ref();
             let entries = har::read(&self.file(file)?)?;

@@ -16,7 +16,8 @@ use self::{
 };
 use super::{
     Consistency, Delivery, Isolation, MessageOrder,
-    source::{Source, Time, span, time_or, value},
+    source::{Source, Time, is_label, span, time_or, value},
+    values::check_command,
 };
 use crate::{
     Result,
@@ -219,14 +220,9 @@ impl ServiceAddress {
             Some((name, namespace)) => (name, Some(namespace)),
             None => (host, None),
         };
-        let valid = is_dns_label(name) && namespace.is_none_or(is_dns_label);
+        let valid = is_label(name) && namespace.is_none_or(is_label);
         valid.then(|| Self { name: name.to_owned(), namespace: namespace.map(str::to_owned), port })
     }
-}
-
-fn is_dns_label(text: &str) -> bool {
-    let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    (1..=63).contains(&text.len()) && text.bytes().all(allowed)
 }
 
 fn is_variable_name(text: &str) -> bool {
@@ -329,19 +325,14 @@ impl Source<'_> {
             (span(&table.isolation).or(span(&table.transaction_isolation)), Model::ListAppend),
             (span(&table.delivery).or(span(&table.order)).or(span(&table.abandon)), Model::Queue),
         ] {
-            if let Some(at) = at.filter(|_| model != owner) {
-                return Err(
-                    self.error(at, format!("this field applies only to a {owner} check, and `model` is {model}"))
-                );
-            }
+            let why = format!("this field applies only to a {owner} check, and `model` is {model}");
+            self.forbid(at.filter(|_| model != owner), why)?;
         }
         Ok(model)
     }
 
     fn rate(&self, table: &DataTable) -> Result<Option<Rate>> {
-        if let Some(at) = span(&table.rate).filter(|_| table.interval.is_some()) {
-            return Err(self.error(at, "set `rate` or `interval`, not both"));
-        }
+        self.forbid(span(&table.rate).filter(|_| table.interval.is_some()), "set `rate` or `interval`, not both")?;
         Ok(match self.count_up_to("rate", &table.rate, MAX_RATE)? {
             Some(per_second) => Some(Rate { per_second, is_default: false }),
             None => table.is_fast_by_default().then_some(Rate { per_second: DEFAULT_RATE, is_default: true }),
@@ -349,11 +340,8 @@ impl Source<'_> {
     }
 
     fn count_up_to(&self, name: &str, field: &Option<Spanned<i64>>, most: u32) -> Result<Option<u32>> {
-        let Some(field) = field else { return Ok(None) };
-        match u32::try_from(*field.get_ref()) {
-            Ok(count) if (1..=most).contains(&count) => Ok(Some(count)),
-            _ => Err(self.error(field.span(), format!("`{name}` must be from 1 to {most}"))),
-        }
+        let is_valid = |count: &i64| (1..=most.into()).contains(count);
+        Ok(self.validated(field, is_valid, format!("`{name}` must be from 1 to {most}"))?.map(|count| count as u32))
     }
 
     fn validate_data_check(&self, spanned: &Spanned<DataTable>, check: &DataCheck) -> Result<()> {
@@ -362,7 +350,7 @@ impl Source<'_> {
         if !(1..=MAX_NAME_CHARS).contains(&check.name.chars().count()) {
             return refuse(span(&table.name), format!("the name must have 1 to {MAX_NAME_CHARS} characters"));
         }
-        if !is_dns_label(&check.namespace) {
+        if !is_label(&check.namespace) {
             return refuse(span(&table.namespace), format!("{:?} is not a valid namespace", check.namespace));
         }
         for name in check.env.keys() {
@@ -395,33 +383,19 @@ impl Source<'_> {
         let table = spanned.get_ref();
         let for_presets = [("service", &table.service), ("user", &table.user), ("database", &table.database)];
         for (name, field) in for_presets {
-            if let Some(at) = span(field) {
-                return Err(self.error(at, format!("`{name}` applies only to a preset")));
-            }
+            self.forbid(span(field), format!("`{name}` applies only to a preset"))?;
         }
         for command in [&table.setup, &table.write, &table.read, &table.delete, &table.client].into_iter().flatten() {
-            let words = command.get_ref();
-            if words.first().is_none_or(String::is_empty) {
-                return Err(self.error(command.span(), "the command is empty"));
-            }
-            if words.iter().any(|word| word.contains('\0')) {
-                return Err(self.error(command.span(), "the command contains a NUL character"));
-            }
-            if words.iter().map(|word| word.len() + 1).sum::<usize>() > MAX_COMMAND_BYTES {
-                return Err(self.error(command.span(), "the command exceeds the limit of 8 KiB"));
-            }
+            check_command(command.get_ref(), MAX_COMMAND_BYTES, "the command exceeds the limit of 8 KiB")
+                .map_err(|why| self.error(command.span(), why))?;
         }
         let missing = |field: &str| self.error(spanned.span(), format!("a data check needs `{field}`, or a `preset`"));
         let image = value(&table.image).filter(|image| !image.is_empty()).ok_or_else(|| missing("image"))?;
         let setup = value(&table.setup);
         if let Some(command) = value(&table.client) {
-            if let Some(at) = span(&table.delete) {
-                return Err(self.error(at, "a `client` performs the deletes itself; set `deletes = true` instead"));
-            }
-            return match span(&table.write).or(span(&table.read)) {
-                Some(at) => Err(self.error(at, "`client` replaces `write` and `read`")),
-                None => Ok(DataClient::Process(Process { image, setup, command })),
-            };
+            self.forbid(span(&table.delete), "a `client` performs the deletes itself; set `deletes = true` instead")?;
+            self.forbid(span(&table.write).or(span(&table.read)), "`client` replaces `write` and `read`")?;
+            return Ok(DataClient::Process(Process { image, setup, command }));
         }
         let write = value(&table.write).ok_or_else(|| missing("write"))?;
         let read = value(&table.read).ok_or_else(|| missing("read"))?;
@@ -438,9 +412,8 @@ impl Source<'_> {
     ) -> Result<Preset> {
         let table = spanned.get_ref();
         let commands = [&table.setup, &table.write, &table.read, &table.delete, &table.client];
-        if let Some(at) = commands.into_iter().find_map(span) {
-            return Err(self.error(at, "a preset has its own commands; remove `preset` or the commands"));
-        }
+        let why = "a preset has its own commands; remove `preset` or the commands";
+        self.forbid(commands.into_iter().find_map(span), why)?;
         let Some(service) = &table.service else {
             return Err(self.error(spanned.span(), "a preset needs `service`"));
         };
@@ -453,24 +426,19 @@ impl Source<'_> {
             }
             *namespace = Some(own);
         }
-        if let Some(database) = &table.database {
-            if matches!(kind, PresetKind::Etcd | PresetKind::Nats) {
-                return Err(self.error(database.span(), format!("{kind} has no databases")));
-            }
-            if database.get_ref().len() > MAX_DATABASE_BYTES {
-                return Err(self.error(database.span(), format!("`database` exceeds {MAX_DATABASE_BYTES} bytes")));
-            }
-            if kind == PresetKind::Redis && database.get_ref().parse::<u16>().is_err() {
-                return Err(self.error(database.span(), "a Redis database is a number"));
-            }
-        }
+        let has_databases = !matches!(kind, PresetKind::Etcd | PresetKind::Nats);
+        self.validated(&table.database, |_| has_databases, format!("{kind} has no databases"))?;
+        let why = format!("`database` exceeds {MAX_DATABASE_BYTES} bytes");
+        self.validated(&table.database, |name| name.len() <= MAX_DATABASE_BYTES, why)?;
+        let is_valid = |name: &String| kind != PresetKind::Redis || name.parse::<u16>().is_ok();
+        let database = self.validated(&table.database, is_valid, "a Redis database is a number")?;
         Ok(Preset {
             kind,
             service: address.name,
             port: address.port,
             image: value(&table.image),
             user: value(&table.user),
-            database: value(&table.database),
+            database,
             options,
         })
     }

@@ -32,7 +32,7 @@ use self::{
 };
 use super::{
     DEFAULT_DURATION, DurationRange, MAX_FAULTS, Target,
-    source::{Source, Time, span, time_or, value},
+    source::{Source, Time, is_label, span, time_or, value},
     values::{Argv, PodSelector},
 };
 use crate::{
@@ -213,12 +213,6 @@ fn article(kind: &str) -> &'static str {
     if matches!(kind, "http" | "io-pressure" | "overload") { "an" } else { "a" }
 }
 
-/// Whether it is an RFC 1123 label, as the names of containers and namespaces are.
-fn is_label(name: &str) -> bool {
-    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    (1..=63).contains(&name.len()) && name.chars().all(is_allowed)
-}
-
 impl Source<'_> {
     pub(super) fn fault(&self, spanned: &Spanned<FaultTable>) -> Result<Fault> {
         let table = spanned.get_ref();
@@ -231,20 +225,15 @@ impl Source<'_> {
             let why = "a rolling restart of several nodes waits for convergence between them, so it cannot have `at`";
             return Err(self.error(spanned.span(), why));
         }
+        let why = "`except` needs a target to make an exception from";
+        self.forbid(span(&table.except).filter(|_| table.targets().is_empty()), why)?;
         if let Some(except) = &table.except {
-            if table.targets().is_empty() {
-                return Err(self.error(except.span(), "`except` needs a target to make an exception from"));
-            }
             self.validate_target(except.get_ref()).map_err(|why| self.error(except.span(), why))?;
         }
-        let timing = match (table.at, &table.count) {
-            (Some(_), Some(count)) => return Err(self.error(count.span(), "a fault with `at` cannot have a count")),
-            (Some(at), None) => Timing::At(at.0),
-            (None, Some(count)) if !(1..=MAX_FAULTS).contains(count.get_ref()) => {
-                return Err(self.error(count.span(), format!("count must be from 1 to {MAX_FAULTS}")));
-            }
-            (None, count) => Timing::Random(count.as_ref().map_or(1, |count| *count.get_ref())),
-        };
+        self.forbid(span(&table.count).filter(|_| table.at.is_some()), "a fault with `at` cannot have a count")?;
+        let why = format!("count must be from 1 to {MAX_FAULTS}");
+        let count = self.validated(&table.count, |count| (1..=MAX_FAULTS).contains(count), why)?;
+        let timing = table.at.map_or(Timing::Random(count.unwrap_or(1)), |at| Timing::At(at.0));
         if matches!(&action, Action::Rollout(change) if !change.rollback) && matches!(timing, Timing::Random(2..)) {
             return Err(self.error(spanned.span(), "a rollout without a rollback cannot be repeated"));
         }
@@ -253,7 +242,7 @@ impl Source<'_> {
             action,
             groups,
             pods,
-            except: table.except.clone().map(Spanned::into_inner),
+            except: value(&table.except),
             from: self.callers(table)?,
             required: value(&table.required).unwrap_or(true),
             seed: value(&table.seed),
@@ -261,7 +250,7 @@ impl Source<'_> {
             trigger: table.on.as_ref().map(|on| self.trigger(on)).transpose()?,
             duration: table.duration.unwrap_or_else(|| DurationRange::exactly(time_or(None, default))),
             origin: self.origin(spanned.span()),
-            directory: self.directory().to_owned(),
+            directory: self.directory.to_owned(),
         })
     }
 
@@ -316,9 +305,8 @@ impl Source<'_> {
             ("required", span(&table.required), OF_CALLERS, "delay, loss, reset, bandwidth, http or dns-failure"),
         ];
         for (field, span, kinds, names) in specific {
-            if let Some(span) = span.clone().filter(|_| !kinds.contains(&table.kind)) {
-                return Err(self.error(span, format!("`{field}` applies only to {} {names} fault", article(names))));
-            }
+            let why = format!("`{field}` applies only to {} {names} fault", article(names));
+            self.forbid(span.clone().filter(|_| !kinds.contains(&table.kind)), why)?;
         }
         Ok(())
     }
@@ -352,15 +340,15 @@ impl Source<'_> {
             Kind::Rollout => Action::Rollout(ImageChange {
                 workload: self.field(table.workload.as_ref().ok_or_else(|| missing("workload"))?, fields::workload)?,
                 image: self.field(table.image.as_ref().ok_or_else(|| missing("image"))?, fields::image)?,
-                container: self.container(table)?,
+                container: self.label("container", &table.container)?,
                 rollback: value(&table.rollback).unwrap_or(true),
             }),
             Kind::Command => {
-                let argv = |field: &Option<Spanned<Argv>>, name| field.clone().ok_or_else(|| missing(name));
+                let argv = |field: &Option<Spanned<Argv>>, name| value(field).ok_or_else(|| missing(name));
                 Action::Command(FaultCommands {
-                    inject: argv(&table.command, "command")?.into_inner(),
-                    undo: argv(&table.undo, "undo")?.into_inner(),
-                    verify: argv(&table.verify, "verify")?.into_inner(),
+                    inject: argv(&table.command, "command")?,
+                    undo: argv(&table.undo, "undo")?,
+                    verify: argv(&table.verify, "verify")?,
                 })
             }
             Kind::ClockJump => {
@@ -371,14 +359,13 @@ impl Source<'_> {
                 }
                 Action::ClockJump { millis }
             }
-            Kind::KillContainer => Action::KillContainer { container: self.container(table)? },
+            Kind::KillContainer => Action::KillContainer { container: self.label("container", &table.container)? },
             Kind::Partition => self.partition(spanned)?,
             Kind::Crash => {
-                let daemon = table.daemon.as_ref().ok_or_else(|| missing("daemon"))?;
-                if !["control-plane", "node-agent", "netd"].contains(&daemon.get_ref().as_str()) {
-                    return Err(self.error(daemon.span(), "daemon must be control-plane, node-agent or netd"));
-                }
-                Action::Crash { daemon: daemon.get_ref().clone() }
+                let is_known = |name: &String| ["control-plane", "node-agent", "netd"].contains(&name.as_str());
+                let daemon =
+                    self.validated(&table.daemon, is_known, "daemon must be control-plane, node-agent or netd")?;
+                Action::Crash { daemon: daemon.ok_or_else(|| missing("daemon"))? }
             }
             Kind::Loss => {
                 let share = self.share(table.percent.as_ref().ok_or_else(|| missing("percent"))?)?;

@@ -115,7 +115,7 @@ impl Scenario {
 
     pub(super) fn parse_tables(text: &str, path: &Path, topology: &Topology) -> Result<Self> {
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let source = Source { path, base: parent, lines: &LineIndex::new(text), topology };
+        let source = Source { path, directory: parent, lines: &LineIndex::new(text), topology };
         let shown = path.display().to_string();
         let table: ScenarioTable = toml_file::decode(text, &shown)?;
         let mut document = Document(toml_file::decode(text, &shown)?);
@@ -126,7 +126,7 @@ impl Scenario {
             Some(directory) => parent.join(directory.get_ref()),
             None => parent.to_owned(),
         };
-        let source = Source { base: &base, ..source };
+        let source = Source { directory: &base, ..source };
         let stem = path.file_stem().unwrap_or_default().to_string_lossy();
         let name = table.name.clone().unwrap_or_else(|| stem.into_owned());
         let absolute = base.canonicalize().map_err(Error::io(base.display().to_string()))?;

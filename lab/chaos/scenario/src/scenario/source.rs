@@ -38,10 +38,16 @@ pub(super) fn value<T: Clone>(field: &Option<Spanned<T>>) -> Option<T> {
     field.clone().map(Spanned::into_inner)
 }
 
+/// Whether it is an RFC 1123 label, as the names of containers and namespaces are.
+pub(super) fn is_label(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    (1..=63).contains(&name.len()) && name.chars().all(is_allowed)
+}
+
 pub(super) struct Source<'a> {
     pub path: &'a Path,
     /// What relative paths refer to, and where commands run.
-    pub base: &'a Path,
+    pub directory: &'a Path,
     pub lines: &'a LineIndex,
     pub topology: &'a Topology,
 }
@@ -56,12 +62,24 @@ impl Source<'_> {
         Error::Format { what: self.origin(span), why: shorten(why.into()) }
     }
 
-    pub fn directory(&self) -> &Path {
-        self.base
+    /// Fails if the file has the field at `span`.
+    pub fn forbid(&self, span: Option<Range<usize>>, why: impl Into<String>) -> Result<()> {
+        span.map_or(Ok(()), |span| Err(self.error(span, why)))
+    }
+
+    /// The value of an optional field, or the error `why` if it is not valid.
+    pub fn validated<T: Clone>(
+        &self,
+        field: &Option<Spanned<T>>,
+        is_valid: impl FnOnce(&T) -> bool,
+        why: impl Into<String>,
+    ) -> Result<Option<T>> {
+        self.forbid(field.as_ref().filter(|field| !is_valid(field.get_ref())).map(Spanned::span), why)?;
+        Ok(value(field))
     }
 
     pub fn file(&self, file: &Spanned<PathBuf>) -> Result<PathBuf> {
-        let path = self.directory().join(file.get_ref());
+        let path = self.directory.join(file.get_ref());
         if path.is_file() { Ok(path) } else { Err(self.error(file.span(), format!("{path:?} is not a file"))) }
     }
 }

@@ -61,17 +61,19 @@ impl TryFrom<Vec<String>> for Argv {
     type Error = &'static str;
 
     fn try_from(words: Vec<String>) -> Result<Self, Self::Error> {
-        if words.first().is_none_or(String::is_empty) {
-            return Err("the command is empty");
-        }
-        if words.iter().any(|word| word.contains('\0')) {
-            return Err("the command contains a NUL character");
-        }
-        if words.iter().map(|word| word.len() + 1).sum::<usize>() > MAX_COMMAND_BYTES {
-            return Err("the command exceeds the limit of 16 KiB");
-        }
-        Ok(Self(words))
+        check_command(&words, MAX_COMMAND_BYTES, "the command exceeds the limit of 16 KiB").map(|()| Self(words))
     }
+}
+
+/// `too_long` is the error for a command of more than `max_bytes`.
+pub(super) fn check_command(words: &[String], max_bytes: usize, too_long: &'static str) -> Result<(), &'static str> {
+    if words.first().is_none_or(String::is_empty) {
+        return Err("the command is empty");
+    }
+    if words.iter().any(|word| word.contains('\0')) {
+        return Err("the command contains a NUL character");
+    }
+    if words.iter().map(|word| word.len() + 1).sum::<usize>() > max_bytes { Err(too_long) } else { Ok(()) }
 }
 
 impl fmt::Display for Argv {

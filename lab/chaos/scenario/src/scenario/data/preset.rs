@@ -107,14 +107,12 @@ impl Source<'_> {
             ("replicas", span(&table.replicas), &[Nats, Rabbitmq]),
             ("queue_type", span(&table.queue_type), &[Rabbitmq]),
         ] {
-            if let Some(at) = at.filter(|_| table.preset.is_none_or(|kind| !presets.contains(&kind))) {
-                return Err(self.error(at, format!("`{name}` applies only to the {} preset", alternatives(presets))));
-            }
+            let why = format!("`{name}` applies only to the {} preset", alternatives(presets));
+            self.forbid(at.filter(|_| table.preset.is_none_or(|kind| !presets.contains(&kind))), why)?;
         }
         let queue_type = value(&table.queue_type).unwrap_or_default();
-        if let Some(at) = span(&table.replicas).filter(|_| queue_type == QueueType::Classic) {
-            return Err(self.error(at, "`replicas` does not apply to a classic queue"));
-        }
+        let why = "`replicas` does not apply to a classic queue";
+        self.forbid(span(&table.replicas).filter(|_| queue_type == QueueType::Classic), why)?;
         let claim = value(&table.isolation).unwrap_or_default();
         Ok(PresetOptions {
             master: value(&table.master),

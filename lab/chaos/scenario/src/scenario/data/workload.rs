@@ -47,7 +47,7 @@ impl Source<'_> {
             abandon: value(&table.abandon).unwrap_or(is_preset && may_redeliver),
             consistency: value(&table.consistency),
         };
-        let refusals = [
+        for (at, applies, why) in [
             (
                 span(&table.readers).or(span(&table.read_interval)),
                 model == Model::Queue,
@@ -79,11 +79,10 @@ impl Source<'_> {
                 workload.abandon && !may_redeliver,
                 "an at-most-once queue does not deliver an abandoned message again",
             ),
-        ];
-        match refusals.into_iter().find_map(|(at, applies, why)| Some((at.filter(|_| applies)?, why))) {
-            Some((at, why)) => Err(self.error(at, why)),
-            None => Ok(workload),
+        ] {
+            self.forbid(at.filter(|_| applies), why)?;
         }
+        Ok(workload)
     }
 
     fn keys(&self, table: &DataTable, check: &DataCheck) -> Result<u32> {
@@ -106,14 +105,10 @@ impl Source<'_> {
     }
 
     fn value_size(&self, table: &DataTable, must_be_small: bool) -> Result<Option<usize>> {
-        let Some(field) = &table.value_size else { return Ok(None) };
         let (sizes, scope) =
             if must_be_small { (SMALL_VALUE_SIZES, " for a set or commands") } else { (VALUE_SIZES, "") };
-        if !sizes.contains(field.get_ref()) {
-            let why = format!("`value_size` must be from {} to {} bytes{scope}", sizes.start(), sizes.end());
-            return Err(self.error(field.span(), why));
-        }
-        Ok(Some(*field.get_ref() as usize))
+        let why = format!("`value_size` must be from {} to {} bytes{scope}", sizes.start(), sizes.end());
+        Ok(self.validated(&table.value_size, |size| sizes.contains(size), why)?.map(|size| size as usize))
     }
 }
 

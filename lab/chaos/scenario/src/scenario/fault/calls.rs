@@ -103,11 +103,8 @@ impl Source<'_> {
                 _ => Err(self.error(status.span(), "status must be from 200 to 599")),
             },
             (None, Some(status), false) => {
-                match status.get_ref().code() {
-                    Some(code) => Ok(Some(Failure::GrpcStatus(code))),
-                    None => Err(self
-                        .error(status.span(), "grpc_status must be from 1 to 16, or a name such as \"unavailable\"")),
-                }
+                let why = "grpc_status must be from 1 to 16, or a name such as \"unavailable\"";
+                Ok(Some(Failure::GrpcStatus(status.get_ref().code().ok_or_else(|| self.error(status.span(), why))?)))
             }
             _ => Err(self.error(spanned.span(), "this fault takes only one of `status`, `grpc_status` and `abort`")),
         }
@@ -115,10 +112,8 @@ impl Source<'_> {
 
     pub(super) fn dns_action(&self, table: &FaultTable) -> Result<Action> {
         if table.from.is_none() && table.names.is_none() && table.answer.is_none() {
-            return match span(&table.required) {
-                Some(span) => Err(self.error(span, "`required` needs `from`, `names` or `answer`")),
-                None => Ok(Action::DnsFailure),
-            };
+            self.forbid(span(&table.required), "`required` needs `from`, `names` or `answer`")?;
+            return Ok(Action::DnsFailure);
         }
         let names = self.strings(table.names.as_ref(), dns_name)?;
         Ok(Action::Dns(DnsFault { names, answer: value(&table.answer).unwrap_or(DnsAnswer::Timeout) }))

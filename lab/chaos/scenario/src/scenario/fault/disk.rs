@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use toml::Spanned;
-
-use super::{Action, FaultTable, is_label, value};
+use super::{Action, FaultTable, value};
 use crate::{
     Result,
     fault::{
@@ -22,31 +20,22 @@ impl Source<'_> {
             share: table.percent.as_ref().map_or(Ok(WHOLE), |percent| self.share(percent))?,
             file: value(&table.file).unwrap_or_default(),
         };
-        Ok(Action::Intercept { fault, volume: self.volume(table)? })
+        Ok(Action::Intercept { fault, volume: self.label("volume", &table.volume)? })
     }
 
     pub(super) fn disk_slow(&self, table: &FaultTable, delay: Duration) -> Result<Action> {
         let fault = Interception::DiskSlow { delay, file: value(&table.file).unwrap_or_default() };
-        Ok(Action::Intercept { fault, volume: self.volume(table)? })
+        Ok(Action::Intercept { fault, volume: self.label("volume", &table.volume)? })
     }
 
     pub(super) fn corrupt(&self, table: &FaultTable) -> Result<Action> {
-        if let Some(bytes) = table.bytes.as_ref().filter(|bytes| !(1..=MAX_BYTES).contains(bytes.get_ref())) {
-            return Err(self.error(bytes.span(), format!("bytes must be from 1 to {MAX_BYTES}")));
-        }
+        let why = format!("bytes must be from 1 to {MAX_BYTES}");
         let corruption = Corruption {
             damage: value(&table.mode).unwrap_or_default(),
             file: value(&table.file).unwrap_or_default(),
-            bytes: value(&table.bytes),
+            bytes: self.validated(&table.bytes, |bytes| (1..=MAX_BYTES).contains(bytes), why)?,
             restore: value(&table.restore).unwrap_or(false),
         };
-        Ok(Action::Corrupt { corruption, volume: self.volume(table)? })
-    }
-
-    fn volume(&self, table: &FaultTable) -> Result<Option<String>> {
-        match table.volume.as_ref().filter(|name| !is_label(name.get_ref())).map(Spanned::span) {
-            Some(span) => Err(self.error(span, "volume must be 1 to 63 lowercase letters, digits and dashes")),
-            None => Ok(value(&table.volume)),
-        }
+        Ok(Action::Corrupt { corruption, volume: self.label("volume", &table.volume)? })
     }
 }

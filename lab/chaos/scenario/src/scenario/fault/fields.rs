@@ -4,7 +4,7 @@ use std::{ops::RangeInclusive, time::Duration};
 
 use toml::Spanned;
 
-use super::{FaultTable, is_label, value};
+use super::{FaultTable, is_label};
 use crate::{
     Result,
     fault::state::parse_percent,
@@ -63,21 +63,14 @@ impl Source<'_> {
         Ok(delay.get_ref().0)
     }
 
-    pub(super) fn container(&self, table: &FaultTable) -> Result<Option<String>> {
-        match table.container.as_ref().filter(|name| !is_label(name.get_ref())) {
-            Some(name) => {
-                Err(self.error(name.span(), "container must be 1 to 63 lowercase letters, digits and dashes"))
-            }
-            None => Ok(value(&table.container)),
-        }
+    pub(super) fn label(&self, name: &str, field: &Option<Spanned<String>>) -> Result<Option<String>> {
+        let why = format!("{name} must be 1 to 63 lowercase letters, digits and dashes");
+        self.validated(field, |label| is_label(label), why)
     }
 
     pub(super) fn workers(&self, table: &FaultTable, max: u32) -> Result<u32> {
-        match &table.workers {
-            None => Ok(DEFAULT_WORKERS),
-            Some(workers) if (1..=max).contains(workers.get_ref()) => Ok(*workers.get_ref()),
-            Some(workers) => Err(self.error(workers.span(), format!("workers must be from 1 to {max}"))),
-        }
+        let why = format!("workers must be from 1 to {max}");
+        Ok(self.validated(&table.workers, |workers| (1..=max).contains(workers), why)?.unwrap_or(DEFAULT_WORKERS))
     }
 }
 

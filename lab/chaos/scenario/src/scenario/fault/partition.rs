@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
 use super::{Action, DEFAULT_DURATION, FaultTable, value};
@@ -23,7 +23,7 @@ pub enum Layout {
     Partial(PartitionShape),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PartitionShape {
     /// The middle group reaches both halves, which do not reach each other.
@@ -63,29 +63,20 @@ impl PartitionShape {
 
 impl fmt::Display for PartitionShape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Bridge => "bridge",
-            Self::Ring => "ring",
-        })
+        self.serialize(f)
     }
 }
 
 impl Source<'_> {
     pub(super) fn partition(&self, spanned: &Spanned<FaultTable>) -> Result<Action> {
         let table = spanned.get_ref();
-        let layout = match (&table.shape, value(&table.one_way)) {
-            (Some(shape), Some(true)) => {
-                return Err(self.error(shape.span(), "a one-way partition cannot have a shape"));
-            }
-            (Some(shape), _) => Layout::Partial(*shape.get_ref()),
-            (None, Some(true)) => Layout::OneWay,
-            (None, _) => Layout::Split,
-        };
+        let is_one_way = value(&table.one_way) == Some(true);
+        let shape = self.validated(&table.shape, |_| !is_one_way, "a one-way partition cannot have a shape")?;
+        let layout = if is_one_way { Layout::OneWay } else { shape.map_or(Layout::Split, Layout::Partial) };
         let duration = table.duration.map_or(DEFAULT_DURATION, |duration| duration.min);
-        if let Some(flap) = table.flap.as_ref().filter(|flap| !(MIN_FLAP..duration).contains(&flap.get_ref().0)) {
-            return Err(self.error(flap.span(), "flap must be at least 200ms, and shorter than the fault's duration"));
-        }
-        Ok(Action::Partition { layout, flap: value(&table.flap).map(|flap| flap.0) })
+        let why = "flap must be at least 200ms, and shorter than the fault's duration";
+        let flap = self.validated(&table.flap, |flap| (MIN_FLAP..duration).contains(&flap.0), why)?;
+        Ok(Action::Partition { layout, flap: flap.map(|flap| flap.0) })
     }
 }
 
