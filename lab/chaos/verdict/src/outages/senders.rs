@@ -1,6 +1,6 @@
 //! Which nodes could send requests at what time, and so which requests count.
 
-use std::{fmt, ops::Range, time::Duration};
+use std::{ops::Range, time::Duration};
 
 use serde::Serialize;
 
@@ -17,22 +17,15 @@ const REJOIN_GRACE: Duration = Duration::from_secs(2);
 const STALL_TOLERANCE: Duration = Duration::from_secs(5);
 
 /// Why a request shows the fault of its sender, and not the application's response to that.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, thiserror::Error)]
 #[serde(rename_all = "camelCase")]
 pub enum Excuse {
+    #[error("their node was going down or frozen")]
     Stopped,
+    #[error("their node was cut off from the cluster")]
     CutOff,
+    #[error("their node was rejoining the cluster")]
     Rejoining,
-}
-
-impl fmt::Display for Excuse {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Stopped => "their node was going down or frozen",
-            Self::CutOff => "their node was cut off from the cluster",
-            Self::Rejoining => "their node was rejoining the cluster",
-        })
-    }
 }
 
 struct Absence {

@@ -1,34 +1,25 @@
 //! The times at which a fault was not in effect on one of its targets.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use super::FaultRecord;
 use crate::Seconds;
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "camelCase", tag = "reason", content = "error")]
 pub enum Reason {
+    #[error("no Pod of that name was on a node")]
     PodGone,
+    #[error("the target had stopped")]
     NotRunning,
+    #[error("the fault followed a replacement or restart")]
     Restarted,
+    #[error("the fault's worker was killed")]
     WorkerExited,
+    #[error("its verify command failed")]
     Unverified,
+    #[error("{0}")]
     Error(String),
-}
-
-impl fmt::Display for Reason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::PodGone => "no Pod of that name was on a node",
-            Self::NotRunning => "the target had stopped",
-            Self::Restarted => "the fault followed a replacement or restart",
-            Self::WorkerExited => "the fault's worker was killed",
-            Self::Unverified => "its verify command failed",
-            Self::Error(error) => error,
-        })
-    }
 }
 
 /// A target that was without its fault at some time since the previous look.

@@ -90,24 +90,17 @@ pub struct DnsFault {
     pub answer: DnsAnswer,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "lowercase")]
 pub enum DnsAnswer {
     #[serde(alias = "NXDOMAIN")]
+    #[error("NXDOMAIN")]
     Nxdomain,
     #[serde(alias = "SERVFAIL")]
+    #[error("SERVFAIL")]
     Servfail,
+    #[error("timeout")]
     Timeout,
-}
-
-impl fmt::Display for DnsAnswer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Nxdomain => "NXDOMAIN",
-            Self::Servfail => "SERVFAIL",
-            Self::Timeout => "timeout",
-        })
-    }
 }
 
 impl DnsFault {
