@@ -2,90 +2,66 @@
 
 use super::survey::Component;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Strategy {
-    Isolate,
-    BlackoutDuringSync,
-    Blackout,
-    Corrupt,
-    RestartPod,
-    FaultDuringRecovery,
-    FailSyncs,
-    PowerCut,
-    LoseReplies,
-    Freeze,
-    FillDisk,
-    ClockJump,
-    CrashAll,
-    OutlastLease,
-    SlowDiskBlackout,
-    Rollout,
-    Drain,
-    RollingRestart,
-    KillPod,
-    ResetConnections,
-    FailDevice,
-    Pause,
-    IsolatePod,
-    Bridge,
-    Flap,
-    OneWay,
-    Delay,
-    FailDns,
-    MemoryPressure,
-    Throttle,
-    CpuPressure,
-    IoPressure,
-    CrashAgent,
-    Overload,
-    Wipe,
-    ResetCalls,
-    FailCalls,
-    HangCalls,
-    AbortReplies,
-    Replace,
+macro_rules! strategies {
+    (search: [$($search:ident,)*] checklist: [$($checklist:ident,)*]) => {
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub(super) enum Strategy { $($search,)* $($checklist,)* }
+
+        impl Strategy {
+            /// Those of the open-ended search, the most promising first.
+            pub const ALL: &[Self] = &[$(Self::$search),*];
+        }
+    };
+}
+
+strategies! {
+    search: [
+        Isolate,
+        BlackoutDuringSync,
+        Blackout,
+        Corrupt,
+        RestartPod,
+        FaultDuringRecovery,
+        FailSyncs,
+        PowerCut,
+        LoseReplies,
+        Freeze,
+        FillDisk,
+        ClockJump,
+        CrashAll,
+        OutlastLease,
+        SlowDiskBlackout,
+        Rollout,
+        Drain,
+        RollingRestart,
+        KillPod,
+        ResetConnections,
+        FailDevice,
+        Pause,
+        IsolatePod,
+        Bridge,
+        Flap,
+        OneWay,
+        Delay,
+        FailDns,
+        MemoryPressure,
+        Throttle,
+        CpuPressure,
+        IoPressure,
+        CrashAgent,
+        Overload,
+        Wipe,
+    ]
+    checklist: [
+        ResetCalls,
+        FailCalls,
+        HangCalls,
+        AbortReplies,
+        Replace,
+    ]
 }
 
 impl Strategy {
-    /// Those of the open-ended search, the most promising first.
-    pub const ALL: &[Self] = &[
-        Self::Isolate,
-        Self::BlackoutDuringSync,
-        Self::Blackout,
-        Self::Corrupt,
-        Self::RestartPod,
-        Self::FaultDuringRecovery,
-        Self::FailSyncs,
-        Self::PowerCut,
-        Self::LoseReplies,
-        Self::Freeze,
-        Self::FillDisk,
-        Self::ClockJump,
-        Self::CrashAll,
-        Self::OutlastLease,
-        Self::SlowDiskBlackout,
-        Self::Rollout,
-        Self::Drain,
-        Self::RollingRestart,
-        Self::KillPod,
-        Self::ResetConnections,
-        Self::FailDevice,
-        Self::Pause,
-        Self::IsolatePod,
-        Self::Bridge,
-        Self::Flap,
-        Self::OneWay,
-        Self::Delay,
-        Self::FailDns,
-        Self::MemoryPressure,
-        Self::Throttle,
-        Self::CpuPressure,
-        Self::IoPressure,
-        Self::CrashAgent,
-        Self::Overload,
-        Self::Wipe,
-    ];
-
     /// The kind of fault that it is about.
     pub fn kind(self) -> &'static str {
         match self {
