@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use trellis_devices::test_plugin::TestPlugin;
-use trellis_lab_core::{Error, Result, devices};
+use trellis_lab_core::{Result, concurrency::local_runtime, devices};
 
 const KUBELET_DIR: &str = "/var/lib/kubelet";
 
@@ -14,8 +14,6 @@ pub(crate) fn main(count: usize) -> Result<()> {
         host_path: devices::HOST_PATH.into(),
         unhealthy_dir: devices::UNHEALTHY_DIR.into(),
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|source| Error::Io { what: "start a runtime".to_owned(), source })?;
-    runtime.block_on(plugin.run(Path::new(KUBELET_DIR)));
+    local_runtime()?.block_on(plugin.run(Path::new(KUBELET_DIR)));
     Ok(())
 }

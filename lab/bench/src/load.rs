@@ -10,6 +10,7 @@ use std::{
 };
 
 use futures::{StreamExt, TryStreamExt, stream};
+use trellis_lab_core::concurrency::threaded_runtime;
 
 use super::report::percentile;
 use crate::{Error, Result};
@@ -27,8 +28,7 @@ pub struct Load {
 
 /// What the clients run on. One thread: they do little, beside what is measured on the same cores.
 pub fn runtime() -> Result<tokio::runtime::Runtime> {
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder.worker_threads(1).enable_all().build().map_err(Error::io("start a runtime"))
+    threaded_runtime(1)
 }
 
 /// Runs `clients` loops for `length`. `call(client, n)` is the client's n-th request; its first

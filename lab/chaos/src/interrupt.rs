@@ -2,13 +2,14 @@
 
 use std::{
     sync::{
-        Mutex, PoisonError,
+        Mutex,
         atomic::{AtomicBool, Ordering},
     },
     thread,
 };
 
 use tokio::signal::unix::{SignalKind, signal};
+use trellis_lab_core::concurrency::{local_runtime, lock};
 
 use crate::{Error, Result};
 
@@ -17,12 +18,11 @@ static WATCHING: Mutex<bool> = Mutex::new(false);
 
 /// From now on the signals no longer end the process. Further calls do nothing.
 pub fn watch() -> Result<()> {
-    let mut watching = WATCHING.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut watching = lock(&WATCHING);
     if *watching {
         return Ok(());
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(Error::io("start a runtime"))?;
+    let runtime = local_runtime()?;
     for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
         let mut signals = runtime.block_on(async { signal(kind) }).map_err(Error::io("handle signals"))?;
         runtime.spawn(async move {

@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     thread,
     time::Duration,
 };
@@ -19,8 +19,9 @@ use tokio::{sync::oneshot, task::JoinSet, time::sleep};
 use trellis_proto::{client::ClusterContext, patience::stretched};
 
 use crate::{
-    Error, Result,
+    Result,
     cluster::Api,
+    concurrency::{local_runtime, lock},
     http::{Failure, rest::Client},
 };
 
@@ -118,8 +119,7 @@ impl Flood {
         };
         let targets: BTreeMap<_, _> = endpoints.into_iter().map(|(name, at)| (name, Arc::new(target(at)))).collect();
         let floods = join_all(targets.values().cloned().map(Target::flood));
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::io("start a runtime"))?;
+        let runtime = local_runtime()?;
         let (stop, stopped) = oneshot::channel();
         let thread = thread::spawn(move || drop(runtime.block_on(futures::future::select(stopped, floods))));
         Ok(Self { targets, running: Some((stop, thread)) })
@@ -128,7 +128,7 @@ impl Flood {
     /// By member name.
     #[must_use]
     pub fn tallies(&self) -> BTreeMap<String, Tally> {
-        self.targets.iter().map(|(name, target)| (name.clone(), target.tally().clone())).collect()
+        self.targets.iter().map(|(name, target)| (name.clone(), lock(&target.tally).clone())).collect()
     }
 }
 
@@ -151,13 +151,9 @@ struct Target {
 }
 
 impl Target {
-    fn tally(&self) -> std::sync::MutexGuard<'_, Tally> {
-        self.tally.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn fail(&self, why: impl fmt::Display) {
         {
-            let mut tally = self.tally();
+            let mut tally = lock(&self.tally);
             tally.failed += 1;
             tally.last_failure = why.to_string();
         }
@@ -180,7 +176,7 @@ impl Target {
         let mut workers = JoinSet::new();
         let mut shed_before = None;
         loop {
-            let shed = self.tally().shed;
+            let shed = lock(&self.tally).shed;
             if shed_before.replace(shed).is_none_or(|before| before == shed) {
                 for number in workers.len()..(2 * workers.len()).clamp(MIN_CONCURRENCY, MAX_CONCURRENCY) {
                     workers.spawn(Arc::clone(self).work(client.clone(), number));
@@ -206,9 +202,9 @@ impl Target {
         let body = body.collect().await?.to_bytes();
         let retry_after = head.headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
         match (head.status, retry_after) {
-            (StatusCode::OK, _) => self.tally().served += 1,
+            (StatusCode::OK, _) => lock(&self.tally).served += 1,
             (StatusCode::TOO_MANY_REQUESTS, Some(seconds)) => {
-                self.tally().shed += 1;
+                lock(&self.tally).shed += 1;
                 sleep(Duration::from_secs(seconds)).await;
             }
             (status, _) => self.fail(format!("{status}: {:.200}", String::from_utf8_lossy(&body))).await,

@@ -15,6 +15,7 @@ pub mod backend;
 pub mod capacity;
 pub mod cgroup;
 pub mod cluster;
+pub mod concurrency;
 pub mod connections;
 pub mod devices;
 pub mod error;

@@ -4,7 +4,7 @@ use std::{fs::File, panic, thread};
 
 use nix::sched::{CloneFlags, setns, unshare};
 
-use crate::{Error, Result};
+use crate::{Error, Result, concurrency::local_runtime};
 
 /// Runs `work` on a thread inside the network namespace of process `pid`.
 pub fn inside<T: Send + 'static>(pid: i32, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
@@ -43,7 +43,5 @@ fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 's
 
 /// Runs `work` on a new runtime, in this thread.
 pub(crate) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::io("start a runtime"))?;
-    runtime.block_on(work)
+    local_runtime()?.block_on(work)
 }

@@ -16,7 +16,7 @@ use std::{
     },
     path::{Path, PathBuf},
     process::{Command, ExitCode, Stdio},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     thread,
     time::Duration,
 };
@@ -29,6 +29,7 @@ use crate::{
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
+use trellis_lab_core::concurrency::lock;
 use trellis_proto::client::Contexts;
 
 use self::fault::{Fault, FaultError};
@@ -86,10 +87,6 @@ fn run(target: Target, port: u16) -> Result<ExitCode> {
     }
     let status = server.wait().map_err(Error::io("wait for trellis dashboard"))?;
     Ok(ExitCode::from(enter::exit_code(status)))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn send(socket: &mut UnixStream, message: &Value) {

@@ -3,11 +3,12 @@
 use std::{
     collections::HashSet,
     net::Ipv4Addr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Instant,
 };
 
 use serde_json::{Value, json};
+use trellis_lab_core::concurrency::lock;
 
 /// The reason and message of each Event of a container's start.
 pub(super) const START_EVENTS: [(&str, &str); 3] = [
@@ -34,13 +35,9 @@ struct Counts {
 }
 
 impl Fleet {
-    fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Counts a Pod that its node has seen. Returns whether it is new.
     pub(super) fn note_bound(&self, uid: &str) -> bool {
-        let mut counts = self.counts();
+        let mut counts = lock(&self.0);
         let new = counts.bound.insert(uid.to_owned());
         if new {
             counts.last_bound = Some(Instant::now());
@@ -49,53 +46,53 @@ impl Fleet {
     }
 
     pub(super) fn note_running(&self) {
-        let mut counts = self.counts();
+        let mut counts = lock(&self.0);
         counts.running += 1;
         counts.last_running = Some(Instant::now());
     }
 
     pub(super) fn note_recorded(&self) {
-        self.counts().recorded += 1;
+        lock(&self.0).recorded += 1;
     }
 
     /// A node is usable while it is Ready and untainted.
     pub(super) fn note_usable(&self, node: &str, usable: bool) {
         if usable {
-            self.counts().usable.insert(node.to_owned());
+            lock(&self.0).usable.insert(node.to_owned());
         } else {
-            self.counts().usable.remove(node);
+            lock(&self.0).usable.remove(node);
         }
     }
 
     pub(super) fn note_not_ready(&self, node: &str) {
-        self.counts().not_ready.insert(node.to_owned());
+        lock(&self.0).not_ready.insert(node.to_owned());
     }
 
     pub(super) fn usable(&self) -> usize {
-        self.counts().usable.len()
+        lock(&self.0).usable.len()
     }
 
     /// The nodes that have stopped being Ready at any time.
     pub(super) fn not_ready(&self) -> usize {
-        self.counts().not_ready.len()
+        lock(&self.0).not_ready.len()
     }
 
     pub(super) fn bound(&self) -> usize {
-        self.counts().bound.len()
+        lock(&self.0).bound.len()
     }
 
     /// When the last Pod was bound and when the last was Running, once so many run and have their Events.
     pub(super) fn finished(&self, pods: usize) -> Option<[Instant; 2]> {
-        let counts = self.counts();
+        let counts = lock(&self.0);
         (counts.running.min(counts.recorded) >= pods).then_some([counts.last_bound?, counts.last_running?])
     }
 
     pub(super) fn running(&self) -> usize {
-        self.counts().running
+        lock(&self.0).running
     }
 
     pub(super) fn failure(&self) -> Option<String> {
-        self.counts().failure.clone()
+        lock(&self.0).failure.clone()
     }
 
     /// Runs a part of a node. Its failure ends the measurement.
@@ -103,7 +100,7 @@ impl Fleet {
         let fleet = Arc::clone(self);
         tokio::spawn(async move {
             if let Err(why) = task.await {
-                fleet.counts().failure.get_or_insert(why);
+                lock(&fleet.0).failure.get_or_insert(why);
             }
         });
     }

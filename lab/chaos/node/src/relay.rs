@@ -14,7 +14,10 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use tokio::{net::TcpListener, sync::mpsc, time::timeout};
-use trellis_lab_core::connections::{Destination, Trace};
+use trellis_lab_core::{
+    concurrency::local_runtime,
+    connections::{Destination, Trace},
+};
 pub use trellis_lab_history::failure::{Failure, MAX_OUTPUT_BYTES};
 
 use super::{
@@ -156,8 +159,7 @@ pub fn main(config: Config) -> Result<()> {
             }
         }
     });
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(Error::io("start a runtime"))?.block_on(async {
+    local_runtime()?.block_on(async {
         let listener = TcpListener::bind(config.relay).await;
         let listener = listener.map_err(Error::io(format!("listen on {}", config.relay)))?;
         let pods: Pods = config.drivers.keys().map(|token| (token.clone(), Arc::default())).collect();

@@ -22,6 +22,7 @@ use std::{
 };
 
 use tokio::runtime::Runtime;
+use trellis_lab_core::concurrency::threaded_runtime;
 
 pub(crate) use self::{
     inspection::{Inspector, list_objects, with_application},
@@ -169,8 +170,7 @@ pub fn restore_timing(lab: &dyn ChaosBackend) -> Result<()> {
 
 impl<'a> Runner<'a> {
     fn new(lab: &'a dyn ChaosBackend, scenario: &'a Scenario, options: &Options) -> Result<Self> {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-        let runtime = runtime.map_err(Error::io("start a runtime"))?;
+        let runtime = threaded_runtime(2)?;
         interrupt::watch()?;
         let (clock, members) = (Clock::default(), members::connect(lab)?);
         let api = Client::open(lab)?;

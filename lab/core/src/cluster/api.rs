@@ -19,7 +19,7 @@ use trellis_proto::{
 };
 
 use super::contexts;
-use crate::{Error, Result};
+use crate::{Error, Result, concurrency::threaded_runtime};
 
 /// Long enough for a member without a leader to say so (5 s) and for the next one to answer.
 const LIMIT: Duration = Duration::from_secs(15);
@@ -47,12 +47,7 @@ impl Api {
     pub fn open(context_file: &Path) -> Result<Self> {
         let bad = |why: String| Error::format(context_file.display(), why);
         let connection = contexts::read(context_file)?.connect("lab").map_err(|e| bad(e.to_string()))?;
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .enable_all()
-            .build()
-            .map_err(Error::io("start a runtime"))?;
-        Ok(Self { runtime, connection })
+        Ok(Self { runtime: threaded_runtime(1)?, connection })
     }
 
     /// The connection, for who is async.

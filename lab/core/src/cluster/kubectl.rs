@@ -11,7 +11,7 @@ use std::{
     os::unix::process::CommandExt,
     path::PathBuf,
     process::{Child, Command, Stdio},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
@@ -27,7 +27,7 @@ use trellis_proto::patience::stretched;
 
 pub use self::streams::Change;
 use super::client::{decode_json, invalid};
-use crate::{Error, Result, backend::Output, node::enter::exit_code};
+use crate::{Error, Result, backend::Output, concurrency::lock, node::enter::exit_code};
 
 const CALL_LIMIT: Duration = Duration::from_secs(30);
 /// The least time between two equal calls, because callers poll and each call is a process.
@@ -109,8 +109,7 @@ impl Kubectl {
     /// Like [`Kubectl::run`], with a standard input and another deadline.
     pub fn run_within(&self, args: &[impl AsRef<OsStr>], input: &[u8], limit: Duration) -> Result<String> {
         let args: Vec<OsString> = args.iter().map(OsString::from).collect();
-        let last_call = || self.last_call.lock().unwrap_or_else(PoisonError::into_inner);
-        let repeated = last_call().take_if(|call| call.args == args && input.is_empty());
+        let repeated = lock(&self.last_call).take_if(|call| call.args == args && input.is_empty());
         if let Some(call) = repeated {
             thread::sleep(REPEAT_DELAY.saturating_sub(call.ended.elapsed()));
         }
@@ -124,7 +123,7 @@ impl Kubectl {
         if output.as_ref().is_ok_and(|output| self.forget_refused_token(output)) {
             output = Self::output(command(), input, limit);
         }
-        *last_call() = Some(Call { args, ended: Instant::now() });
+        *lock(&self.last_call) = Some(Call { args, ended: Instant::now() });
         let output = output?;
         if output.code != 0 {
             return Err(failure(what, output.code, &output.stderr));

@@ -8,7 +8,7 @@ use std::{
     fs::File,
     net::{Ipv4Addr, SocketAddrV4},
     path::Path,
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::Duration,
 };
 
@@ -20,7 +20,7 @@ use super::{
     shaper::{Packets, Port, Protocol, Shape, Shaper},
     state::{self, WHOLE},
 };
-use crate::{Error, Result, cgroup, netlink, netns};
+use crate::{Error, Result, cgroup, concurrency::lock, netlink, netns};
 
 const NAMESPACES: [&str; 6] = ["net", "mnt", "pid", "uts", "ipc", "cgroup"];
 const PROBE_DELAY: Duration = Duration::from_millis(1);
@@ -58,10 +58,9 @@ impl Feature {
     /// faults start on time.
     pub fn require(self) -> Result<()> {
         static PRESENT: Mutex<BTreeSet<Feature>> = Mutex::new(BTreeSet::new());
-        let present = || PRESENT.lock().unwrap_or_else(PoisonError::into_inner);
-        if !present().contains(&self) {
+        if !lock(&PRESENT).contains(&self) {
             self.probe().map_err(|cause| self.missing(cause))?;
-            present().insert(self);
+            lock(&PRESENT).insert(self);
         }
         Ok(())
     }

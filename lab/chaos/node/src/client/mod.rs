@@ -27,6 +27,7 @@ use tokio::{
     sync::{Semaphore, oneshot},
     time::{MissedTickBehavior, interval_at, timeout},
 };
+use trellis_lab_core::concurrency::local_runtime;
 
 pub(crate) use self::request::fetch;
 pub use self::request::{Answer, Fetched};
@@ -127,8 +128,7 @@ pub fn main() -> Result<()> {
         let _ = io::copy(&mut io::stdin(), &mut io::sink());
         drop(close);
     });
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(Error::io("start a runtime"))?.block_on(async {
+    local_runtime()?.block_on(async {
         if let Some(address) = config.listen {
             let listener = TcpListener::bind(address).await.map_err(Error::io(format!("listen on {address}")))?;
             tokio::spawn(accept_reporters(listener));

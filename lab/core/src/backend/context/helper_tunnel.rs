@@ -14,7 +14,7 @@ use std::{
         },
     },
     process::{Child, ChildStdin, Command, ExitStatus, Stdio},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     thread,
     time::{Duration, Instant},
 };
@@ -22,7 +22,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{Access, UPLOAD_LIMIT, node::HelperPod, program};
-use crate::{Error, Result, backend::chaos::CLIENT_SUBCOMMAND, wait};
+use crate::{Error, Result, backend::chaos::CLIENT_SUBCOMMAND, concurrency::lock, wait};
 
 const TARGET_VARIABLE: &str = "TRELLIS_CHAOS_TUNNEL";
 /// A session's first line. Until then the tunnel leaves its stdin unread, and can try another Pod.
@@ -147,10 +147,6 @@ fn copy_lines(from: impl Read, mut to: impl Write) {
 /// As after Ctrl-Z. Such a test cannot end its faults.
 fn is_suspended(pid: u32) -> bool {
     fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| status.contains("\nState:\tT"))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A child's stdin, which gets this process's lines except for the empty ones.

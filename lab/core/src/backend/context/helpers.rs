@@ -20,7 +20,7 @@ pub mod tunnel;
 use std::{
     collections::BTreeMap,
     process::Command,
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     thread,
     time::{Duration, Instant},
 };
@@ -39,6 +39,7 @@ use trellis_proto::patience::{self, stretched};
 use crate::{
     Error, Result,
     cluster::{Kubectl, decode, up},
+    concurrency::lock,
 };
 
 /// This variant has a static `/bin/busybox`, which the data clients copy into other images.
@@ -161,13 +162,13 @@ impl Helpers {
         for batch in Vec::from_iter(&pods).chunks(CONCURRENT_UPLOADS) {
             up::in_parallel(batch, |(node, pod)| self.access.upload(node, pod, &archive))?;
         }
-        *self.pods.lock().unwrap_or_else(PoisonError::into_inner) = pods;
+        *lock(&self.pods) = pods;
         Ok(())
     }
 
     /// Runs `trellis-lab chaos-client` on the node. The command still works after the node's Pod is replaced.
     pub fn client_command(&self, node: &str) -> Result<Command> {
-        let Some(pod) = self.pods.lock().unwrap_or_else(PoisonError::into_inner).get(node).cloned() else {
+        let Some(pod) = lock(&self.pods).get(node).cloned() else {
             let how = "helpers run only on Nodes that had the label trellis.dev/chaos=allowed at the start";
             return Err(Error::lacking(format!("node {node} has no helper"), how));
         };

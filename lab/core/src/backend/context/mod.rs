@@ -11,7 +11,7 @@ use std::{
     collections::BTreeSet,
     env,
     path::PathBuf,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
 };
 
 use sha2::{Digest, Sha256};
@@ -23,6 +23,7 @@ use self::{helpers::Helpers, session::Session};
 use crate::{
     Error, Result,
     cluster::Kubectl,
+    concurrency::lock,
     layout::Layout,
     topology::{self, Topology},
 };
@@ -131,7 +132,7 @@ impl KubeContext {
 
     /// The Namespaces that the current run observes.
     pub fn namespaces(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.namespaces.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.namespaces)
     }
 }
 

@@ -4,7 +4,7 @@ use std::{
     fs::{self, DirBuilder, File},
     os::unix::{fs::DirBuilderExt, process::CommandExt},
     process::{Child, Command, Stdio},
-    sync::{MutexGuard, PoisonError, mpsc::Sender},
+    sync::mpsc::Sender,
 };
 
 use nix::{
@@ -13,7 +13,7 @@ use nix::{
 };
 
 use super::{KubeContext, lease::Holder};
-use crate::{Error, Result, backend::chaos::test_is_running};
+use crate::{Error, Result, backend::chaos::test_is_running, concurrency};
 
 /// Held by a test or a cleanup. A second one is refused.
 const OWNER_LOCK: &str = "owner.lock";
@@ -37,7 +37,7 @@ type Step<'a> = &'a dyn Fn() -> Result<()>;
 impl KubeContext {
     /// Takes the Lease, calls `recover` for what a killed test has left, and starts the helpers. Further calls do nothing.
     pub fn begin(&self, recover: Step<'_>) -> Result<()> {
-        if self.session().is_some() {
+        if concurrency::lock(&self.session).is_some() {
             return Ok(());
         }
         let queue = self.lock(QUEUE_LOCK, FlockArg::LockExclusive)?;
@@ -46,7 +46,9 @@ impl KubeContext {
         let holder = self.holder()?;
         let watchdog = self.start_watchdog()?;
         match holder.acquire() {
-            Ok(renewal) => *self.session() = Some(Session { holder, _renewal: renewal, _lock: lock, watchdog }),
+            Ok(renewal) => {
+                *concurrency::lock(&self.session) = Some(Session { holder, _renewal: renewal, _lock: lock, watchdog })
+            }
             Err(error) => {
                 dismiss(watchdog);
                 return Err(error);
@@ -63,7 +65,7 @@ impl KubeContext {
 
     /// Like [`KubeContext::clean`], if this process has begun a test. After an error, the watchdog keeps trying.
     pub fn end(&self, undo_faults: Step<'_>, remove_objects: Step<'_>) -> Result<()> {
-        let Some(session) = self.session().take() else { return Ok(()) };
+        let Some(session) = concurrency::lock(&self.session).take() else { return Ok(()) };
         let undone = undo_faults();
         undone.and(self.remove(&session.holder, remove_objects))?;
         dismiss(session.watchdog);
@@ -98,10 +100,6 @@ impl KubeContext {
                 let _ = fs::remove_file(entry.path()).or_else(|_| fs::remove_dir_all(entry.path()));
             }
         }
-    }
-
-    fn session(&self) -> MutexGuard<'_, Option<Session>> {
-        self.session.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock(&self, name: &str, how: FlockArg) -> Result<Flock<File>> {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Runtime;
 use trellis_proto::patience::stretched;
 
 use super::{
@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     Error, Result,
+    concurrency::threaded_runtime,
     fault::{
         nft::{self, Chain, Compare, Family, Hook, Meta, OwnedTable, Table},
         shaper::{Packets, Port, Protocol, Shaper, unique_name},
@@ -54,8 +55,7 @@ impl Caller {
         let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
         netns::inside(process.pid, move || {
             // Its thread inherits the namespace.
-            let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
-            let runtime = runtime.map_err(Error::io("start a runtime"))?;
+            let runtime = threaded_runtime(1)?;
             let entered = runtime.enter();
             let ledger = match &origin {
                 Origin::Node => Ledger::new("default"),

@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     net::SocketAddrV4,
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
@@ -13,7 +13,7 @@ use tokio::{sync::watch, time::timeout};
 pub use trellis_lab_model::counts::Counts;
 
 use super::{DnsAnswer, HttpFault, Rule, Watch, sockets::Socket, waits::Waits};
-use crate::fault::state::WHOLE;
+use crate::{concurrency::lock, fault::state::WHOLE};
 
 /// An identical request within this time is taken for a retry.
 const REPEAT_WINDOW: Duration = Duration::from_secs(2);
@@ -55,12 +55,8 @@ impl Ledger {
         Self { namespace: namespace.into(), entries: Arc::default() }
     }
 
-    fn entries(&self) -> MutexGuard<'_, BTreeMap<usize, Entry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn set(&self, watches: BTreeMap<usize, Watch>) {
-        let mut entries = self.entries();
+        let mut entries = lock(&self.entries);
         entries.retain(|id, _| watches.contains_key(id));
         for (id, watch) in watches {
             let new = || Entry {
@@ -84,18 +80,18 @@ impl Ledger {
     }
 
     pub fn take_counts(&self) -> BTreeMap<usize, Counts> {
-        self.entries().iter_mut().map(|(id, entry)| (*id, std::mem::take(&mut entry.counts))).collect()
+        lock(&self.entries).iter_mut().map(|(id, entry)| (*id, std::mem::take(&mut entry.counts))).collect()
     }
 
     /// Whether no fault that has ended still holds a request.
     pub fn is_drained(&self) -> bool {
-        self.entries().values().all(|entry| entry.active.is_some() || entry.held == 0)
+        lock(&self.entries).values().all(|entry| entry.active.is_some() || entry.held == 0)
     }
 
     /// Counts a request. The first fault that selects it applies.
     pub fn request(&self, destination: SocketAddrV4, method: &str, path: &str) -> Option<Decision> {
         let mut decision = None;
-        for (id, entry) in self.entries().iter_mut() {
+        for (id, entry) in lock(&self.entries).iter_mut() {
             let Rule::Http(fault) = &entry.watch.rule else { continue };
             if !entry.watch.destinations.contains(&destination) {
                 continue;
@@ -118,7 +114,7 @@ impl Ledger {
 
     /// Records that a non-idempotent request has reached the server.
     pub fn delivered_write(&self, fingerprint: u64, decision: Option<&Decision>) {
-        for (id, entry) in self.entries().iter_mut() {
+        for (id, entry) in lock(&self.entries).iter_mut() {
             let Some(Active { writes, .. }) = &mut entry.active else { continue };
             let now = Instant::now();
             writes.retain(|(_, expiry)| *expiry > now);
@@ -136,7 +132,7 @@ impl Ledger {
 
     /// Counts a query for the fault that is in effect, and returns its answer.
     pub fn query(&self, name: &str) -> Option<DnsAnswer> {
-        for entry in self.entries().values_mut().filter(|entry| entry.active.is_some()) {
+        for entry in lock(&self.entries).values_mut().filter(|entry| entry.active.is_some()) {
             if let Rule::Dns(fault) = &entry.watch.rule
                 && fault.matches(name, &self.namespace)
             {
@@ -165,7 +161,7 @@ impl Ledger {
     }
 
     pub fn set_unanswered(&self, port: u16, server: SocketAddrV4, is_unanswered: bool) {
-        for entry in self.entries().values_mut().filter(|entry| entry.watch.destinations.contains(&server)) {
+        for entry in lock(&self.entries).values_mut().filter(|entry| entry.watch.destinations.contains(&server)) {
             if is_unanswered {
                 entry.unanswered.insert(port)
             } else {
@@ -176,7 +172,7 @@ impl Ledger {
 
     /// Call it several times a second during a port fault.
     pub fn time_waits(&self, open: &[Socket]) {
-        for Entry { watch, counts, unanswered, active, .. } in self.entries().values_mut() {
+        for Entry { watch, counts, unanswered, active, .. } in lock(&self.entries).values_mut() {
             let (Rule::Count, Some(active)) = (&watch.rule, active) else { continue };
             let own = open.iter().filter(|socket| watch.destinations.contains(&socket.peer));
             let waiting = own.filter(|one| one.unacknowledged_bytes > 0 || unanswered.contains(&one.local.port()));
@@ -194,7 +190,7 @@ impl Ledger {
     }
 
     fn add(&self, selects: impl Fn(&Watch) -> bool, counts: Counts) {
-        for entry in self.entries().values_mut().filter(|entry| selects(&entry.watch)) {
+        for entry in lock(&self.entries).values_mut().filter(|entry| selects(&entry.watch)) {
             entry.counts += counts;
         }
     }
@@ -234,7 +230,7 @@ struct Held<'a> {
 
 impl<'a> Held<'a> {
     fn new(decision: &'a Decision) -> Self {
-        if let Some(entry) = decision.ledger.entries().get_mut(&decision.id) {
+        if let Some(entry) = lock(&decision.ledger.entries).get_mut(&decision.id) {
             entry.held += 1;
         }
         Self { decision, since: Instant::now(), gave_up: true }
@@ -248,7 +244,7 @@ impl<'a> Held<'a> {
 
 impl Drop for Held<'_> {
     fn drop(&mut self) {
-        if let Some(entry) = self.decision.ledger.entries().get_mut(&self.decision.id) {
+        if let Some(entry) = lock(&self.decision.ledger.entries).get_mut(&self.decision.id) {
             entry.held = entry.held.saturating_sub(1);
             entry.counts +=
                 Counts { gave_up: self.gave_up.into(), longest_wait: self.since.elapsed(), ..Counts::default() };

@@ -7,7 +7,7 @@ use std::{
     collections::BTreeSet,
     io::{self, Read},
     net::{Ipv4Addr, SocketAddr, SocketAddrV4},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
@@ -21,7 +21,7 @@ use tokio::{
 use trellis_proto::patience::stretched;
 
 use super::{dns, http1, http2, ledger::Ledger};
-use crate::wait;
+use crate::{concurrency::lock, wait};
 
 /// Exempts the proxy's own connections from the redirection. It has none of the bits that netd uses.
 pub(super) const PROXY_MARK: u32 = 0x7472_0000;
@@ -54,12 +54,8 @@ impl Proxy {
         Ok(proxy)
     }
 
-    fn clients(&self) -> MutexGuard<'_, Clients> {
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn serves(&self, client: SocketAddrV4) -> bool {
-        self.clients().connected.contains(&client.into())
+        lock(&self.clients).connected.contains(&client.into())
     }
 
     /// Succeeds if a connection from the calling thread to `destination` arrives here. The server sees nothing of it.
@@ -69,11 +65,11 @@ impl Proxy {
         let mut stream = std::net::TcpStream::from(socket);
         stream.set_write_timeout(Some(stretched(PROBE_LIMIT)))?;
         stream.set_read_timeout(Some(stretched(PROBE_LIMIT)))?;
-        self.clients().probe_port = Some(stream.local_addr()?.port());
+        lock(&self.clients).probe_port = Some(stream.local_addr()?.port());
         let mut answer = [0; PROBE_ANSWER.len()];
         let connected = rustix::net::connect(&stream, &destination).map_err(io::Error::from);
         let answered = connected.and_then(|()| stream.read_exact(&mut answer));
-        self.clients().probe_port = None;
+        lock(&self.clients).probe_port = None;
         answered?;
         if answer == PROBE_ANSWER { Ok(()) } else { Err(io::Error::other("the connection was not redirected")) }
     }
@@ -84,20 +80,20 @@ impl Proxy {
                 sleep(wait::PERIOD).await;
                 continue;
             };
-            if self.clients().probe_port == Some(peer.port()) {
+            if lock(&self.clients).probe_port == Some(peer.port()) {
                 let _ = client.write_all(&PROBE_ANSWER).await;
                 continue;
             }
             let Ok(destination) = ip_original_dst(&client) else { continue };
             // A direct connection to the proxy's port would loop.
-            if destination == self.address || self.clients().connected.len() >= MAX_CONNECTIONS {
+            if destination == self.address || lock(&self.clients).connected.len() >= MAX_CONNECTIONS {
                 continue;
             }
-            self.clients().connected.insert(peer);
+            lock(&self.clients).connected.insert(peer);
             let (proxy, route) = (self.clone(), Route { destination, ledger: ledger.clone() });
             tokio::spawn(async move {
                 route.relay(client).await;
-                proxy.clients().connected.remove(&peer);
+                lock(&proxy.clients).connected.remove(&peer);
             });
         }
     }
