@@ -341,10 +341,10 @@ impl Up {
             (false, false) => Ok(Outbound::Pulls),
             (true, false) => Ok(Outbound::Offline),
             (false, true) => Ok(Outbound::Egress),
-            (true, true) => Err(Error::Lacking {
-                what: "--egress conflicts with --offline".to_owned(),
-                how: "drop one of them, or unset TRELLIS_LAB_OFFLINE".to_owned(),
-            }),
+            (true, true) => Err(Error::lacking(
+                "--egress conflicts with --offline",
+                "drop one of them, or unset TRELLIS_LAB_OFFLINE",
+            )),
         }
     }
 }

@@ -213,13 +213,8 @@ impl Add {
 
 impl Remove {
     fn run(&self, lab: &Namespaces) -> Result<()> {
-        let Self { node, move_volumes, delete_volumes, force, timeout } = self;
-        let removal = Removal {
-            move_volumes: *move_volumes,
-            delete_volumes: *delete_volumes,
-            force: *force,
-            timeout: Duration::from_secs(*timeout),
-        };
+        let Self { ref node, move_volumes, delete_volumes, force, timeout } = *self;
+        let removal = Removal { move_volumes, delete_volumes, force, timeout: Duration::from_secs(timeout) };
         let was_member = lab.topology().node(node)?.is_control_plane();
         let (deleted, seconds) = timed(|progress| lifecycle::remove_node(lab, node, removal, progress))?;
         println!("node {node} removed after {seconds:.1} s");

@@ -144,11 +144,8 @@ fn trellis(bench: &Bench<'_>, args: &[&str], file: &Path) -> Command {
 }
 
 fn cli(bench: &Bench<'_>) -> Command {
-    let mut command = Command::new(bench.lab.bin_dir().join("trellis"));
-    command
-        .env("TRELLIS_CONFIG", bench.lab.layout().contexts())
-        .env_remove("TRELLIS_CONTEXT")
-        .env("TRELLIS_BACKUP_PASSPHRASE", "only for a benchmark");
+    let mut command = bench.lab.layout().cli_command(&bench.lab.bin_dir().join("trellis"));
+    command.env("TRELLIS_BACKUP_PASSPHRASE", "only for a benchmark");
     command.stdin(Stdio::null()).stderr(Stdio::piped());
     command
 }

@@ -284,8 +284,7 @@ fn stdout_of(what: &str, output: std::io::Result<std::process::Output>) -> Resul
     if output.status.success() {
         return Ok(stdout);
     }
-    let status = output.status.to_string();
-    Err(Error::Command { what: what.to_owned(), status, output: format!("\n{stderr}{stdout}") })
+    Err(Error::command(what, output.status, format!("\n{stderr}{stdout}")))
 }
 
 /// Calls `measure` with a new lab of three members that are not started yet, and removes that lab afterwards.

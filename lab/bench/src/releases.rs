@@ -47,10 +47,9 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
 fn compare(bench: &mut Bench<'_>, directory: &Path) -> Result<()> {
     let (old_programs, name) = (Programs::within(directory)?, &bench.request.name);
     if are_stripped(&old_programs)? != are_stripped(bench.programs)? {
-        return Err(Error::Lacking {
-            what: format!("only one side is a release build: these programs, or those in {}", directory.display()),
-            how: "build both with the same profile; see `scripts/build-released COMMIT PROFILE`".to_owned(),
-        });
+        let what = format!("only one side is a release build: these programs, or those in {}", directory.display());
+        let how = "build both with the same profile; see `scripts/build-released COMMIT PROFILE`";
+        return Err(Error::lacking(what, how));
     }
     with_members(bench.exe, bench.programs, &format!("{name}-new"), |new| {
         with_members(bench.exe, &old_programs, &format!("{name}-old"), |old| {

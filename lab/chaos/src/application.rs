@@ -5,7 +5,7 @@ use std::{
     ffi::OsStr,
     fs,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Stdio,
     time::Duration,
 };
 
@@ -219,12 +219,11 @@ impl<'a> Application<'a> {
             let args: Vec<&OsStr> = args.iter().map(AsRef::as_ref).chain([last.as_ref()]).collect();
             return kubectl.run_within(&args, &[], self.limit + KUBECTL_MARGIN);
         }
-        let mut command = Command::new(self.lab.cli());
-        command.args(args).arg(last).env("TRELLIS_CONFIG", self.lab.lab_layout().contexts());
+        let mut command = self.lab.lab_layout().cli_command(&self.lab.cli());
+        command.args(args).arg(last);
         let words: Vec<_> = command.get_args().map(OsStr::to_string_lossy).collect();
         let what = format!("trellis {}", words.join(" "));
-        let output = command.env_remove("TRELLIS_CONTEXT").stdin(Stdio::null()).output();
-        let output = output.map_err(Error::io(what.clone()))?;
+        let output = command.stdin(Stdio::null()).output().map_err(Error::io(what.clone()))?;
         let output = require_success(what, output, |stderr| indented(stderr.lines()))?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }

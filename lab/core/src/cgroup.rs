@@ -157,7 +157,7 @@ pub fn weigh(lab: &[CgroupDir]) {
 }
 
 /// Hands every controller that there is down to the children, one by one: some may be refused.
-fn delegate(parent: &Path) {
+pub(crate) fn delegate(parent: &Path) {
     let controllers = fs::read_to_string(parent.join("cgroup.controllers")).unwrap_or_default();
     for controller in controllers.split_ascii_whitespace() {
         // A refusal means only that nodes have no limits of that kind; the agent tells of it.

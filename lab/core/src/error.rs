@@ -1,6 +1,6 @@
 //! The lab's errors; each names what it was about and, where there is one, the way out.
 
-use std::{fmt::Display, io, path::PathBuf, process::Output};
+use std::{fmt::Display, io, path::PathBuf, process::Output, time::Duration};
 
 /// Result with the lab's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -142,6 +142,16 @@ impl Error {
         Self::Lacking { what: what.to_string(), how: how.to_string() }
     }
 
+    /// The program `what` ended with `status`. `output` is appended to the message.
+    pub fn command(what: impl Display, status: impl Display, output: String) -> Self {
+        Self::Command { what: what.to_string(), status: status.to_string(), output }
+    }
+
+    /// `what` did not come within `limit`, and `last` is the last observation.
+    pub fn deadline(what: impl Display, limit: Duration, last: impl Display) -> Self {
+        Self::Deadline { what: what.to_string(), seconds: limit.as_secs(), last: last.to_string() }
+    }
+
     /// For `map_err`: an I/O error about `what`.
     pub fn io(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let what = what.into();
@@ -172,8 +182,7 @@ pub fn require_success(what: impl Display, output: Output, quote: impl FnOnce(&s
     if output.status.success() {
         return Ok(output);
     }
-    let quoted = quote(&String::from_utf8_lossy(&output.stderr));
-    Err(Error::Command { what: what.to_string(), status: output.status.to_string(), output: quoted })
+    Err(Error::command(what, output.status, quote(&String::from_utf8_lossy(&output.stderr))))
 }
 
 /// For [`require_success`]: each line on a new line, indented.

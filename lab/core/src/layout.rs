@@ -25,6 +25,7 @@ use std::{
     fs::{self, File},
     io::Write as _,
     path::{Path, PathBuf},
+    process::Command,
 };
 
 use serde::{Deserialize, Serialize};
@@ -126,6 +127,14 @@ impl Layout {
     #[must_use]
     pub fn contexts(&self) -> PathBuf {
         self.root.join("config.json")
+    }
+
+    /// A command that runs the `trellis` at `program` against this lab's cluster.
+    #[must_use]
+    pub fn cli_command(&self, program: &Path) -> Command {
+        let mut command = Command::new(program);
+        command.env("TRELLIS_CONFIG", self.contexts()).env_remove("TRELLIS_CONTEXT");
+        command
     }
 
     /// Who holds the underlay.

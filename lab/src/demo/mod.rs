@@ -9,7 +9,7 @@ use std::{
     collections::BTreeSet,
     net::SocketAddr,
     path::Path,
-    process::{Command, Stdio},
+    process::Stdio,
     time::{Duration, Instant},
 };
 
@@ -116,18 +116,12 @@ impl Stage<'_> {
     /// Runs the command line as a person would, showing what is typed.
     fn trellis(&self, args: &[&str]) -> Result<()> {
         println!("$ trellis {}", args.join(" "));
-        let status = Command::new(self.bin_dir.join("trellis"))
-            .args(args)
-            .env("TRELLIS_CONFIG", self.layout.contexts())
-            .env_remove("TRELLIS_CONTEXT")
-            .stdin(Stdio::null())
-            .status()
-            .map_err(Error::io("run trellis"))?;
+        let mut command = self.layout.cli_command(&self.bin_dir.join("trellis"));
+        let status = command.args(args).stdin(Stdio::null()).status().map_err(Error::io("run trellis"))?;
         if status.success() {
             return Ok(());
         }
-        let what = format!("trellis {}", args.join(" "));
-        Err(Error::Command { what, status: status.to_string(), output: String::new() })
+        Err(Error::command(format!("trellis {}", args.join(" ")), status, String::new()))
     }
 
     fn pods(&self) -> Result<Vec<Pod>> {
@@ -252,11 +246,8 @@ impl Stage<'_> {
         }
         let mut watchers = Watchers::start(&self.api, sockets, victim, NAME, connected);
         if !watchers.record_until(&mut timeline, stretched(LIMIT), Timeline::is_synced)? {
-            return Err(Error::Deadline {
-                what: format!("the client to connect, and the API and every node's netd to report {victim} alive"),
-                seconds: stretched(LIMIT).as_secs(),
-                last: "not all did; check `trellis-lab status`".to_owned(),
-            });
+            let what = format!("the client to connect, and the API and every node's netd to report {victim} alive");
+            return Err(Error::deadline(what, stretched(LIMIT), "not all did; check `trellis-lab status`"));
         }
         Ok((watchers, timeline))
     }
@@ -270,11 +261,8 @@ impl Stage<'_> {
         let Failover { victim, before, lost, service, client } = *failover;
         let limit = stretched(LIMIT);
         if !watchers.record_until(timeline, limit, |timeline| timeline.ready_replacements() >= lost)? {
-            return Err(Error::Deadline {
-                what: format!("{lost} replacements for the Pods of {victim}"),
-                seconds: limit.as_secs(),
-                last: format!("{} Ready", timeline.ready_replacements()),
-            });
+            let last = format!("{} Ready", timeline.ready_replacements());
+            return Err(Error::deadline(format!("{lost} replacements for the Pods of {victim}"), limit, last));
         }
         let pods = self.wait_for_replacements(victim)?;
         for pod in pods.iter().filter(|p| !before.contains(p)) {

@@ -151,11 +151,7 @@ impl<'a> Nomad<'a> {
             self.lab.run(&server.name, &[&self.program, "job", "run", "-detach", &address, &file], &BTreeMap::new())?;
         match output.code {
             0 => Ok(()),
-            code => Err(Error::Command {
-                what: "nomad job run".to_owned(),
-                status: format!("exit code {code}"),
-                output: output.stderr,
-            }),
+            code => Err(Error::command("nomad job run", format!("exit code {code}"), output.stderr)),
         }
     }
 

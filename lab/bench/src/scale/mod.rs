@@ -12,7 +12,6 @@ mod workload;
 use std::{
     num::NonZeroUsize,
     path::{Path, PathBuf},
-    process::Command,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -247,9 +246,8 @@ fn add_figures(report: &mut Report, workload: Workload, ours: &[Measured], their
 
 /// `None` unless the survey has examined everything.
 fn why_seconds(lab: &Namespaces) -> Option<f64> {
-    let mut command = Command::new(lab.bin_dir().join("trellis"));
-    command.args(["why", "-A", "-o", "json"]).env("TRELLIS_CONFIG", lab.layout().contexts());
-    command.env_remove("TRELLIS_CONTEXT");
+    let mut command = lab.layout().cli_command(&lab.bin_dir().join("trellis"));
+    command.args(["why", "-A", "-o", "json"]);
     let begin = Instant::now();
     let output = command.output().ok()?;
     let seconds = begin.elapsed().as_secs_f64();

@@ -69,11 +69,7 @@ impl Job {
                 return Ok(output);
             }
             if Instant::now() >= deadline {
-                return Err(Error::Deadline {
-                    what: self.what.clone(),
-                    seconds: limit.as_secs(),
-                    last: self.last_line(),
-                });
+                return Err(Error::deadline(&self.what, limit, self.last_line()));
             }
             thread::sleep(POLL_PERIOD);
         }
@@ -84,8 +80,7 @@ impl Job {
         if output.code == 0 {
             return Ok(output.stdout);
         }
-        let status = format!("exit code {}", output.code);
-        Err(Error::Command { what: self.what.clone(), status, output: format!(": {}", self.last_line()) })
+        Err(Error::command(&self.what, format!("exit code {}", output.code), format!(": {}", self.last_line())))
     }
 
     /// The latest line on stderr, or else on stdout.

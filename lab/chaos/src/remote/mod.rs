@@ -121,10 +121,9 @@ pub fn require_no_workloads(context: &KubeContext) -> Result<()> {
             object.meta().annotations.as_ref().is_some_and(|all| all.contains_key(manifests::CREATED_BY))
         };
         if let Some(object) = api.list_any(kind, "", "")?.into_iter().find(is_left) {
-            return Err(Error::Lacking {
-                what: format!("a test's {kind:?} {}/{} is left", object.namespace(), object.name()),
-                how: "unless it had --keep, run `chaos clean` on that test's machine, with its context".to_owned(),
-            });
+            let what = format!("a test's {kind:?} {}/{} is left", object.namespace(), object.name());
+            let how = "unless it had --keep, run `chaos clean` on that test's machine, with its context";
+            return Err(Error::lacking(what, how));
         }
     }
     Ok(())

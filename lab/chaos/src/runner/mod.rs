@@ -226,8 +226,7 @@ impl<'a> Runner<'a> {
     fn wait<T>(&self, what: &str, mut attempt: impl FnMut() -> Result<T, String>) -> Result<T> {
         let limit = self.scenario.converge_within;
         let shown = || attempt().inspect_err(|last| self.announce_wait(last));
-        let timed_out =
-            |last: String| Error::Deadline { what: what.to_owned(), seconds: limit.as_secs(), last: printable(&last) };
+        let timed_out = |last: String| Error::deadline(what, limit, printable(&last));
         self.poll(limit, shown)?.map_err(timed_out)
     }
 

@@ -32,10 +32,9 @@ impl Runner<'_> {
         let (name, namespace) = (labels.next().unwrap_or_default(), labels.next().unwrap_or("default"));
         let read = || self.api.get::<Service>(namespace, name);
         if read()?.is_some_and(|service| text(&objects::service_spec(&service).type_) != "LoadBalancer") {
-            return Err(Error::Lacking {
-                what: format!("an outside client cannot reach Service {namespace}/{name} by name"),
-                how: "give it the type LoadBalancer, or check a node's address and the node port".to_owned(),
-            });
+            let what = format!("an outside client cannot reach Service {namespace}/{name} by name");
+            let how = "give it the type LoadBalancer, or check a node's address and the node port";
+            return Err(Error::lacking(what, how));
         }
         let has_pool = match &self.api {
             Client::Lab(api) => api.settings()?.get(LOAD_BALANCER_POOL.name).is_some_and(Option::is_some),

@@ -299,11 +299,7 @@ impl Backend for Namespaces {
         let _ = fs::remove_file(layout.path("lab").join(CONTROL_SOCKET));
         let underlay = self.underlay()?;
         let init = spawn::spawn(&self.lab_exe, &self.spec(node)?)?;
-        let ended = || Error::Command {
-            what: format!("the init of node {node}"),
-            status: "ended".to_owned(),
-            output: spawn::tail_of(&layout.log("init")),
-        };
+        let ended = || Error::command(format!("the init of node {node}"), "ended", spawn::tail_of(&layout.log("init")));
         // An init that fails takes its network namespace with it, and its log has the cause.
         let has_ended = || wait::until_true("the end of the init", Duration::from_secs(1), || !init.alive()).is_ok();
         self.connect(&underlay, node, init).map_err(|error| if has_ended() { ended() } else { error })?;

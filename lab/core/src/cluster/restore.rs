@@ -108,7 +108,7 @@ impl Staged {
                 api.delete("Node", "", name, None)?;
             }
         }
-        let mut command = Command::new(&self.trellis);
+        let mut command = layout.cli_command(&self.trellis);
         command.args(["cluster", "restore", "--volumes-only", "--yes", "--node-timeout", "2m"]);
         // A lab is useful even if its nodes are too small for some Pods.
         command.arg("--ignore-unschedulable");
@@ -116,7 +116,7 @@ impl Staged {
             eprintln!("the lab has no worker {old}; its volumes go to {new}");
             command.arg("--map-node").arg(format!("{old}={new}"));
         }
-        command.arg("--").arg(&self.backup).env("TRELLIS_CONFIG", layout.contexts()).env_remove("TRELLIS_CONTEXT");
+        command.arg("--").arg(&self.backup);
         if let Some(copy) = &self.copy {
             command.stdin(copy.try_clone().map_err(Error::io("open the copy of the backup"))?);
         }

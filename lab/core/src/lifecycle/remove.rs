@@ -1,9 +1,6 @@
 //! `trellis-lab remove`: drain the node, take it out of the cluster, and delete it.
 
-use std::{
-    process::{Command, Stdio},
-    time::Duration,
-};
+use std::{process::Stdio, time::Duration};
 
 use serde_json::json;
 use trellis_proto::{api::Member, patience::stretched};
@@ -149,11 +146,10 @@ impl Remover<'_> {
         let Removal { move_volumes, force, timeout, .. } = self.removal;
         let name = &self.node.name;
         self.progress.now(&format!("draining {name}"));
-        let mut command = Command::new(self.lab.cli());
+        let mut command = self.lab.layout().cli_command(&self.lab.cli());
         command.args(["drain", name, "--ignore-daemonsets", "--delete-emptydir-data"]);
         command.arg(format!("--timeout={}s", timeout.as_secs()));
         command.args(force.then_some("--force")).args(move_volumes.then_some("--move-volumes"));
-        command.env("TRELLIS_CONFIG", self.lab.layout().contexts()).env_remove("TRELLIS_CONTEXT");
         let output = command.stdin(Stdio::null()).output().map_err(Error::io("run trellis drain"))?;
         let reasons = |stderr: &str| indented(stderr.lines().filter(|line| !line.contains("stays cordoned")));
         match require_success(format!("draining node {name}"), output, reasons) {

@@ -7,7 +7,10 @@ use std::{
     collections::BTreeSet,
     ffi::{OsStr, OsString},
     fs,
-    os::unix::{ffi::OsStrExt, fs::symlink},
+    os::unix::{
+        ffi::OsStrExt,
+        fs::{DirBuilderExt, symlink},
+    },
     path::{Path, PathBuf},
     process::{Command, Stdio},
     time::{Duration, Instant},
@@ -318,22 +321,17 @@ fn below(root: &Path, path: &Path) -> PathBuf {
 }
 
 fn make_dir(path: &Path, mode: u32) -> Result<()> {
-    use std::os::unix::fs::DirBuilderExt;
     fs::DirBuilder::new().mode(mode).create(path).map_err(Error::io(format!("make {}", path.display())))
 }
 
 fn make_dir_all(path: &Path) -> Result<()> {
-    use std::os::unix::fs::DirBuilderExt;
     let made = fs::DirBuilder::new().recursive(true).mode(0o755).create(path);
     made.map_err(Error::io(format!("make {}", path.display())))
 }
 
 fn bind(source: &Path, target: &Path) -> Result<()> {
-    mount(Some(source), target, None::<&str>, MsFlags::MS_BIND, None::<&str>).map_err(Error::errno(format!(
-        "bind {} to {}",
-        source.display(),
-        target.display()
-    )))
+    let what = format!("bind {} to {}", source.display(), target.display());
+    mount(Some(source), target, None::<&str>, MsFlags::MS_BIND, None::<&str>).map_err(Error::errno(what))
 }
 
 fn read_only(target: &Path) -> Result<()> {

@@ -93,14 +93,10 @@ pub fn node_main(spec_path: &Path) -> Result<()> {
 fn leave_v2_root(spec: &NodeSpec) -> Result<()> {
     // Beside v1 hierarchies the v2 one has no controllers that Pods are given limits with.
     let [v2] = &spec.cgroups[..] else { return Ok(()) };
-    let available = fs::read_to_string(v2.path.join("cgroup.controllers")).unwrap_or_default();
     let leaf = v2.path.join(cgroup::LEAF);
     fs::create_dir(&leaf).map_err(Error::io(leaf.display().to_string()))?;
     fs::write(leaf.join("cgroup.procs"), "0").map_err(Error::io(leaf.display().to_string()))?;
-    for controller in available.split_ascii_whitespace() {
-        // As in `cgroup::create`: what is refused is a limit less, no reason to stop.
-        let _ = fs::write(v2.path.join("cgroup.subtree_control"), format!("+{controller}"));
-    }
+    cgroup::delegate(&v2.path);
     Ok(())
 }
 

@@ -164,11 +164,6 @@ impl<'a> Helper<'a> {
                 _ if ready() => Ok(None),
                 _ => Err(format!("not ready{}", spawn::tail_of(&self.file("log")))),
             })?;
-        match exited {
-            None => Ok(()),
-            Some(status) => {
-                Err(Error::Command { what, status: status.to_string(), output: spawn::tail_of(&self.file("log")) })
-            }
-        }
+        exited.map_or(Ok(()), |status| Err(Error::command(what, status, spawn::tail_of(&self.file("log")))))
     }
 }

@@ -3,23 +3,15 @@
 pub mod image;
 pub mod web;
 
-use std::{
-    path::Path,
-    process::{Command, Stdio},
-};
+use std::{path::Path, process::Stdio};
 
 use crate::{Error, Result, error::require_success, layout::Layout};
 
 /// Makes the web application's image present on all nodes that are on.
 pub fn provide(layout: &Layout, bin_dir: &Path) -> Result<()> {
     let archive = web::write_archive(&layout.root)?;
-    let output = Command::new(bin_dir.join("trellis"))
-        .args(["image", "import", "--all-nodes"])
-        .arg(&archive)
-        .env("TRELLIS_CONFIG", layout.contexts())
-        .env_remove("TRELLIS_CONTEXT")
-        .stdin(Stdio::null())
-        .output()
-        .map_err(Error::io("run trellis"))?;
+    let mut command = layout.cli_command(&bin_dir.join("trellis"));
+    command.args(["image", "import", "--all-nodes"]).arg(&archive).stdin(Stdio::null());
+    let output = command.output().map_err(Error::io("run trellis"))?;
     require_success("trellis image import", output, |stderr| format!("\n{stderr}")).map(drop)
 }

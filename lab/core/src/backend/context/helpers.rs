@@ -193,8 +193,7 @@ impl Helpers {
             };
             if Instant::now() >= deadline {
                 let last = self.latest_warning().unwrap_or_else(|| "it is not running".to_owned());
-                let seconds = stretched(START_LIMIT).as_secs();
-                return Err(Error::Deadline { what: format!("the helper Pod on {node}"), seconds, last });
+                return Err(Error::deadline(format!("the helper Pod on {node}"), stretched(START_LIMIT), last));
             }
             thread::sleep(POLL_PERIOD);
         }

@@ -74,11 +74,8 @@ impl Vm {
                 return Ok(power);
             }
             if start.elapsed() >= limit {
-                return Err(Error::Deadline {
-                    what: format!("VM {} to be running, paused or off", self.id),
-                    seconds: limit.as_secs(),
-                    last: format!("state {:?}", self.provider.state(&printed)),
-                });
+                let last = format!("state {:?}", self.provider.state(&printed));
+                return Err(Error::deadline(format!("VM {} to be running, paused or off", self.id), limit, last));
             }
             thread::sleep(RETRY_DELAY);
         }
