@@ -79,6 +79,7 @@ impl Target {
     }
 }
 
+#[derive(Default)]
 pub(crate) struct Inventory<'a> {
     /// By kind, and then by `NAMESPACE/NAME`. The input replaces what the cluster has.
     objects: BTreeMap<&'a str, BTreeMap<String, &'a Object>>,
@@ -96,18 +97,8 @@ pub(crate) struct Inventory<'a> {
 
 impl<'a> Inventory<'a> {
     pub fn new(target: &'a Target, unread: &'a [Resource], existing: &'a [Object], input: &'a [Object]) -> Self {
-        let mut this = Self {
-            objects: BTreeMap::new(),
-            custom_kinds: BTreeSet::new(),
-            nodes: None,
-            service_ranges: Vec::new(),
-            pod_ranges: Vec::new(),
-            settings: [(ALLOW_UNSAFE_SYSCTLS.name.to_owned(), "false".to_owned())].into_iter().collect(),
-            lacks_settings: false,
-            providers: Providers::default(),
-            volumes: OnceLock::new(),
-            unread,
-        };
+        let settings = [(ALLOW_UNSAFE_SYSCTLS.name.to_owned(), "false".to_owned())].into_iter().collect();
+        let mut this = Self { settings, unread, ..Self::default() };
         let moved = input.iter().filter(|object| !object.is_cluster_state());
         for object in existing.iter().chain(moved).filter(|object| object.typed.is_some()) {
             let (kind, namespace, name) = object.key();

@@ -101,19 +101,8 @@ pub(crate) struct Traffic<'a> {
 
 impl<'a> Traffic<'a> {
     pub fn new(lab: &'a dyn ChaosBackend, scenario: &'a Scenario, runtime: Handle, clock: Clock) -> Self {
-        let (clients, commands, tasks, recorded) = Default::default();
-        Self {
-            lab,
-            scenario,
-            runtime,
-            clock,
-            dns: None,
-            addresses: BTreeMap::new(),
-            clients,
-            commands,
-            tasks,
-            recorded,
-        }
+        let (dns, addresses, clients, commands, tasks, recorded) = Default::default();
+        Self { lab, scenario, runtime, clock, dns, addresses, clients, commands, tasks, recorded }
     }
 
     pub fn start(&mut self) -> Result<()> {

@@ -18,7 +18,7 @@ use crate::{
 /// The clients stop at this many, because the history is kept in memory.
 pub const MAX_OPERATIONS: usize = 2_000_000;
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct History {
     pub model: Model,
@@ -73,6 +73,12 @@ pub enum FinalRead {
     },
     /// Why there is none.
     Missing(String),
+}
+
+impl Default for FinalRead {
+    fn default() -> Self {
+        Self::Missing("the test ended early".to_owned())
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -199,25 +205,7 @@ impl FinalRead {
 
 impl History {
     pub fn new(model: Model) -> Self {
-        Self {
-            model,
-            initial: BTreeSet::new(),
-            operations: Vec::new(),
-            faults_from: 0,
-            faults_until: u64::MAX,
-            final_read: FinalRead::Missing("the test ended early".to_owned()),
-            initial_repeated: BTreeMap::new(),
-            reads: Vec::new(),
-            replicas: BTreeSet::new(),
-            behind_affinity: BTreeSet::new(),
-            faults: Vec::new(),
-            rules: Rules::default(),
-            healed: 0.0,
-            finished: false,
-            relapse: None,
-            has_read_command: false,
-            imported: None,
-        }
+        Self { model, faults_until: u64::MAX, ..Self::default() }
     }
 
     pub(crate) fn names(&self) -> Names<'_> {
@@ -320,7 +308,12 @@ impl Operation {
 
     /// An operation whose positions are also its times, for tests and the benchmark.
     pub fn synthetic(kind: Kind, value: impl ToString, result: Completion, called: u64, returned: u64) -> Self {
-        let (node, value) = (format!("n{}", called % 5 + 1), value.to_string());
+        let begun = Self::begun(format!("n{}", called % 5 + 1), kind, value.to_string(), called, called as f64);
+        Self { result, returned, end: returned as f64, ..begun }
+    }
+
+    /// An operation of client 0 that has been called and has not returned.
+    pub fn begun(node: String, kind: Kind, value: String, called: u64, start: Seconds) -> Self {
         Self {
             node,
             client: 0,
@@ -330,11 +323,11 @@ impl Operation {
             expected: None,
             value,
             steps: Vec::new(),
-            result,
+            result: Completion::Unknown,
             called,
-            returned,
-            start: called as f64,
-            end: returned as f64,
+            returned: called,
+            start,
+            end: start,
             error: None,
         }
     }

@@ -266,7 +266,7 @@ impl PodState {
 }
 
 /// A Pod's top-level controller, or the Pod itself if it has none.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Workload {
     pub kind: String,
     pub namespace: String,

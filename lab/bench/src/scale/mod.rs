@@ -94,7 +94,7 @@ pub struct Request {
     pub output: PathBuf,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Measured {
     /// Until every node is registered and untainted.
     join_seconds: f64,
@@ -321,16 +321,8 @@ impl<'a> Run<'a> {
             self.join(|number| kubelet::start(&cluster.context, heartbeats.handle(), number, &self.fleet))?;
         let [bound_seconds, running_seconds] = self.schedule(&client)?;
         let megabytes = cluster.memory().iter().sum::<f64>() + cluster.controller_memory();
-        Ok(Measured {
-            join_seconds,
-            bound_seconds,
-            running_seconds,
-            rounds: None,
-            megabytes,
-            not_ready: self.fleet.not_ready(),
-            members: None,
-            why_seconds: None,
-        })
+        let not_ready = self.fleet.not_ready();
+        Ok(Measured { join_seconds, bound_seconds, running_seconds, megabytes, not_ready, ..Measured::default() })
     }
 
     /// The sum over the three members, to which the client's first connections go.

@@ -386,22 +386,9 @@ impl Clients {
         let mut record = self.record.lock();
         let (called, start) = (record.tick(), self.clock.now());
         let session = record.session_of(client.number);
-        record.history.operations.push(Operation {
-            node: client.link.node.clone(),
-            client: client.number,
-            session,
-            kind,
-            key: self.key_of(client).map(|key| key.to_string()).unwrap_or_default(),
-            expected: None,
-            value,
-            steps,
-            result: Completion::Unknown,
-            called,
-            returned: called,
-            start,
-            end: start,
-            error: None,
-        });
+        let key = self.key_of(client).map(|key| key.to_string()).unwrap_or_default();
+        let begun = Operation::begun(client.link.node.clone(), kind, value, called, start);
+        record.history.operations.push(Operation { client: client.number, session, key, steps, ..begun });
         record.history.operations.len() - 1
     }
 

@@ -31,7 +31,7 @@ pub struct History {
     pub addresses: Addresses,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PodRecord {
     pub name: String,
@@ -136,13 +136,8 @@ impl History {
             let pod = self.pods.entry(object.uid().to_owned()).or_insert_with(|| PodRecord {
                 name,
                 workload: Workload::of(object),
-                node: String::new(),
-                states: Vec::new(),
-                obstacle: None,
                 belongs_to_test: dependencies::belongs_to_test(object),
-                restarts: Vec::new(),
-                grace_period: None,
-                killed_container: None,
+                ..PodRecord::default()
             });
             pod.follow_containers(object, now);
             objects::node_of(object).clone_into(&mut pod.node);

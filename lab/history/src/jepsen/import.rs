@@ -45,6 +45,7 @@ enum Target {
     SetRead(Box<Read>),
 }
 
+#[derive(Default)]
 struct Importer {
     decoder: Decoder,
     history: History,
@@ -112,20 +113,7 @@ fn unsupported(entry: &Entry<'_>) -> Located {
 
 impl Importer {
     fn new(decoder: Decoder) -> Self {
-        Self {
-            history: History::new(decoder.model),
-            decoder,
-            imported: Imported::default(),
-            processes: HashMap::new(),
-            nemesis: Nemesis::default(),
-            drains: Drains::default(),
-            elements: HashMap::new(),
-            removed: HashSet::new(),
-            appended: HashSet::new(),
-            comparisons: 0,
-            position: 0,
-            now: 0.0,
-        }
+        Self { history: History::new(decoder.model), decoder, ..Self::default() }
     }
 
     fn add(&mut self, entry: &Entry<'_>, has_invocations: bool) -> Result<(), Problem> {
@@ -191,22 +179,8 @@ impl Importer {
                 *values = None;
             }
         }
-        let operation = Operation {
-            node,
-            client,
-            session,
-            kind,
-            key,
-            expected,
-            value,
-            steps,
-            result: Completion::Unknown,
-            called,
-            returned: called,
-            start,
-            end: start,
-            error: None,
-        };
+        let begun = Operation::begun(node, kind, value, called, start);
+        let operation = Operation { client, session, key, expected, steps, ..begun };
         self.push(operation, entry.index).map(Target::Operation)
     }
 

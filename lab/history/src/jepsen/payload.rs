@@ -49,6 +49,7 @@ impl Function {
     }
 }
 
+#[derive(Default)]
 pub(super) struct Decoder {
     pub model: Model,
     /// Each value is `[KEY VALUE]`, as `jepsen.independent` writes it.

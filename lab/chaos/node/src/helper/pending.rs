@@ -49,14 +49,8 @@ impl Undo {
     fn run(&self) -> Result<()> {
         match self {
             Self::Thaw(containers) => containers.thaw(),
-            Self::Reconnect { pod_uid } => match containers::process_in_pod_network(pod_uid) {
-                Some(pid) => netns::inside(pid, isolation::reconnect),
-                None => Ok(()),
-            },
-            Self::ReleaseNat { pod_uid } => match containers::process_in_pod_network(pod_uid) {
-                Some(pid) => netns::inside(pid, calls::release_nat),
-                None => Ok(()),
-            },
+            Self::Reconnect { pod_uid } => in_pod_network(pod_uid, isolation::reconnect),
+            Self::ReleaseNat { pod_uid } => in_pod_network(pod_uid, calls::release_nat),
             Self::EndLoad(spec) => cgroup::destroy(&spec.cgroups()),
             Self::RestoreClock { base, protected_kernel, services } => {
                 // The clock goes first, because systemd-timesyncd saves the time at which it starts.
@@ -65,6 +59,11 @@ impl Undo {
             }
         }
     }
+}
+
+/// Does nothing if the Pod is gone.
+fn in_pod_network(pod_uid: &str, undo: fn() -> Result<()>) -> Result<()> {
+    containers::process_in_pod_network(pod_uid).map_or(Ok(()), |pid| netns::inside(pid, undo))
 }
 
 /// The files of this process.

@@ -88,12 +88,10 @@ impl Server {
             Request::Isolate { pod_uid } => {
                 let pid = pod_process(&pod_uid)?;
                 self.pending.remember(&Undo::Reconnect { pod_uid })?;
-                netns::inside(pid, isolation::isolate)?;
-                Value::Null
+                json!(netns::inside(pid, isolation::isolate)?)
             }
             Request::SetPortFaults { effect, pods } => {
-                self.ports.set(effect, pods, containers::process_in_pod_network)?;
-                Value::Null
+                json!(self.ports.set(effect, pods, containers::process_in_pod_network)?)
             }
             Request::CountShaped { pod_uid } => json!(self.ports.shaped_packets(&pod_uid)),
             Request::ProbePort { pod_uid, to, protocol } => {
@@ -135,8 +133,7 @@ impl Server {
                     services: services.clone(),
                 })?;
                 services.stop()?;
-                clock::set_base(base + millis as f64 / 1e3, &protected_kernel)?;
-                Value::Null
+                json!(clock::set_base(base + millis as f64 / 1e3, &protected_kernel)?)
             }
             Request::CheckApi => json!(janitor::check_api()?),
             Request::CheckTracing => json!(intercept::check_support()?),

@@ -64,7 +64,7 @@ pub struct ExploredRun {
 }
 
 /// A weakness, or a violation that none explains.
-#[derive(Clone, Serialize)]
+#[derive(Clone, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ExploredFinding {
     weakness: Option<Weakness>,
@@ -182,14 +182,11 @@ impl Exploration {
         let first_outage = outages.filter(|outcome| outcome.status == Status::Failed).take(1);
         for outcome in report.data.iter().map(|data| &data.outcome).chain(first_outage) {
             self.findings.extend(outcome.violations.first().map(|violation| ExploredFinding {
-                weakness: None,
-                workload: None,
                 title: format!("check {} failed", outcome.name),
                 what_broke: violation.message.clone(),
                 cause: violation.causes.first().cloned().unwrap_or_else(|| "Unknown; see the run's logs.".to_owned()),
-                fix: None,
                 run: run.to_owned(),
-                inferred_from: BTreeSet::new(),
+                ..ExploredFinding::default()
             }));
         }
     }
