@@ -11,10 +11,10 @@ use serde_json::json;
 
 use self::restic::Restic;
 use super::report::{Aim, Figure};
-use super::volume_move::{VOLUMES, shell, wait_for};
+use super::volume_move::{VOLUMES, claim_for_pod, shell, volume_of, wait_for};
 use super::{Bench, memory, pods};
 use crate::backend::Backend;
-use crate::{Error, Result, run_command, stdout_of, workload};
+use crate::{Error, Result, run_command, stdout_of};
 
 /// Of the claim and of its StatefulSet.
 const NAME: &str = "bench-backup";
@@ -33,6 +33,10 @@ struct Times {
 }
 
 impl Times {
+    fn compared_with_tar(self, name: &str, max_ratio: f64) -> Figure {
+        Figure::beside(name, "s", self.trellis, "tar, sync", self.tar, Aim::RatioAtMost(max_ratio)).paired()
+    }
+
     fn compared_with_restic(&self, name: &str, aim: Aim) -> Figure {
         Figure::beside(name, "s", self.trellis.clone(), restic::PEER, self.restic.clone(), aim).paired()
     }
@@ -100,9 +104,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
         let name = format!("{what} of {mib} MiB");
         let extra =
             Figure::limit(format!("extra PSS in a {name}, with the CLI"), "MB", vec![memory], Aim::AtMost(100.0));
-        bench
-            .report
-            .add(Figure::beside(name, "s", times.trellis, "tar, sync", times.tar, Aim::RatioAtMost(3.0)).paired());
+        bench.report.add(times.compared_with_tar(&name, 3.0));
         bench.report.add(extra);
     }
     with_restic.into_iter().flatten().for_each(|figure| bench.report.add(figure));
@@ -114,23 +116,14 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
 
 /// Returns the name of the volume.
 fn deploy(bench: &Bench<'_>, node: &str) -> Result<String> {
-    workload::provide(bench.lab.layout(), bench.lab.bin_dir())?;
     let (metadata, labels) = (json!({ "name": NAME, "namespace": "default" }), json!({ "app": "bench" }));
-    let size = format!("{}Mi", bench.request.backup_mib);
-    bench.api.apply(&json!({
-        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata,
-        "spec": { "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": size } } },
-    }))?;
-    let mut spec = pods::pod(NAME, &json!({ "kubernetes.io/hostname": node }))["spec"].take();
-    spec["volumes"] = json!([{ "name": "data", "persistentVolumeClaim": { "claimName": NAME } }]);
-    spec["containers"][0]["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }]);
+    let spec = claim_for_pod(bench, NAME, &format!("{}Mi", bench.request.backup_mib), node)?["spec"].take();
     bench.api.apply(&json!({
         "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": metadata,
         "spec": { "selector": { "matchLabels": labels }, "template": { "metadata": { "labels": labels }, "spec": spec } },
     }))?;
     wait_for_pod(bench)?;
-    let claim = bench.api.get("PersistentVolumeClaim", "default", NAME)?.unwrap_or_default();
-    Ok(claim["spec"]["volumeName"].as_str().unwrap_or_default().to_owned())
+    volume_of(bench, NAME)
 }
 
 fn wait_for_pod(bench: &Bench<'_>) -> Result<()> {
@@ -164,7 +157,7 @@ fn peak_memory(bench: &Bench<'_>, mut command: Command) -> Result<f64> {
     Ok(peak)
 }
 
-fn seconds(work: impl FnOnce() -> Result<()>) -> Result<f64> {
+pub(super) fn seconds(work: impl FnOnce() -> Result<()>) -> Result<f64> {
     let start = Instant::now();
     work()?;
     Ok(start.elapsed().as_secs_f64())

@@ -4,7 +4,6 @@ use std::{
     fs,
     path::Path,
     process::{Command, Stdio},
-    time::Instant,
 };
 
 use trellis_lab_chaos::{GeneratedHistory, Verdict, judge};
@@ -81,13 +80,7 @@ fn reset_peak_memory() -> Result<()> {
 }
 
 fn seconds(work: impl Fn() -> Result<()>) -> Result<Vec<f64>> {
-    let mut samples = Vec::new();
-    for _ in 0..ROUNDS {
-        let start = Instant::now();
-        work()?;
-        samples.push(start.elapsed().as_secs_f64());
-    }
-    Ok(samples)
+    (0..ROUNDS).map(|_| crate::backup::seconds(&work)).collect()
 }
 
 fn peak_megabytes() -> Option<f64> {

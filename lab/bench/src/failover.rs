@@ -93,13 +93,9 @@ pub(super) fn disable_flap_backoff(bench: &Bench<'_>) -> Result<()> {
 }
 
 pub(super) fn add(bench: &mut Bench<'_>, name: &str, seconds: &[f64], aim_max: f64) {
-    bench.report.add(Figure::limit(
-        format!("{name}, median of {}", seconds.len()),
-        "s",
-        seconds.to_vec(),
-        Aim::AtMost(aim_max),
-    ));
-    bench.report.add(Figure::limit(format!("{name}, max"), "s", seconds.to_vec(), Aim::AtMost(aim_max)).at(1.0));
+    let figure = |name: String| Figure::limit(name, "s", seconds.to_vec(), Aim::AtMost(aim_max));
+    bench.report.add(figure(format!("{name}, median of {}", seconds.len())));
+    bench.report.add(figure(format!("{name}, max")).at(1.0));
 }
 
 pub(super) fn leader_of(api: &Api) -> Result<String> {

@@ -12,11 +12,12 @@ use std::{
 
 use serde_json::{Value, json};
 use trellis_client::{Connection, Deletion};
+use trellis_proto::api::CreateRequest;
 
 use super::{
     Bench, load, memory,
     report::{Aim, Figure},
-    writes::{connections, create_request},
+    writes::{CONNECTIONS, connections, create_numbered, create_request},
 };
 use crate::{
     Error, Result,
@@ -27,7 +28,6 @@ use crate::{
 
 const LENGTH: Duration = Duration::from_secs(4);
 const ROUNDS: usize = 3;
-const CONNECTIONS: usize = 6;
 const REMOVED_AT_ONCE: usize = 64;
 
 const CLIENTS: [usize; 2] = [16, 64];
@@ -39,7 +39,7 @@ pub(super) fn creates(bench: &mut Bench<'_>) -> Result<()> {
     for clients in CLIENTS {
         let mut rates = Vec::new();
         for _ in 0..bench.rounds(ROUNDS) {
-            rates.push(runtime.block_on(create_pods(&connections, &serial, clients, LENGTH))?.per_second);
+            rates.push(runtime.block_on(create_numbered(idle_pod, &connections, &serial, clients, LENGTH))?.per_second);
         }
         let name = format!("Pod creates, {clients} clients");
         bench.report.add(Figure::limit(name, "/s", rates, Aim::AtLeast(4000.0)));
@@ -51,24 +51,11 @@ pub(super) fn creates(bench: &mut Bench<'_>) -> Result<()> {
     remove_all(bench.api)
 }
 
-pub(super) async fn create_pods(
-    connections: &Arc<[Connection]>,
-    serial: &Arc<AtomicU64>,
-    clients: usize,
-    length: Duration,
-) -> Result<load::Load> {
-    let (connections, serial) = (Arc::clone(connections), Arc::clone(serial));
-    let create = move |client: usize, _| {
-        let connection = connections[client % CONNECTIONS].clone();
-        let name = format!("idle{}", serial.fetch_add(1, Ordering::Relaxed));
-        async move {
-            // A selector that no node has: stored, judged unschedulable, not run.
-            let pod = pod(&name, &json!({ "bench.trellis/none": "x" }));
-            let request = create_request(key("Pod", "default", &name), pod.to_string());
-            connection.chan().create(request).await.map(drop).map_err(|e| e.message().to_owned())
-        }
-    };
-    load::run(clients, length, create).await
+pub(super) fn idle_pod(serial: u64) -> CreateRequest {
+    let name = format!("idle{serial}");
+    // A selector that no node has: stored, judged unschedulable, not run.
+    let pod = pod(&name, &json!({ "bench.trellis/none": "x" }));
+    create_request(key("Pod", "default", &name), pod.to_string())
 }
 
 async fn delete(connection: Connection, name: String) -> std::result::Result<(), String> {

@@ -9,6 +9,8 @@ use std::{
     time::Duration,
 };
 
+use trellis_proto::api::CreateRequest;
+
 use crate::{
     Bench, Error, Result,
     backend::Namespaces,
@@ -25,11 +27,8 @@ const CLIENTS: usize = 64;
 const ROUNDS: usize = 9;
 const LENGTH: Duration = Duration::from_secs(1);
 
-#[derive(Clone, Copy, Debug)]
-enum Kind {
-    ConfigMap,
-    Pod,
-}
+/// A kind's name, and the request that creates its object with a serial number.
+type Kind = (&'static str, fn(u64) -> CreateRequest);
 
 pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     if bench.request.old_bin_dirs.is_empty() {
@@ -55,25 +54,21 @@ fn compare(bench: &mut Bench<'_>, directory: &Path) -> Result<()> {
         with_members(bench.exe, &old_programs, &format!("{name}-old"), |old| {
             [new, old].into_iter().try_for_each(|lab| up::bring_up(lab, lab.layout(), &Progress::quiet()))?;
             // Pods come last, because they keep the scheduler busy afterwards.
-            measure(bench, [new, old], Kind::ConfigMap, &label(directory))?;
-            measure(bench, [new, old], Kind::Pod, &label(directory))
+            measure(bench, [new, old], ("ConfigMap", writes::config_map), &label(directory))?;
+            measure(bench, [new, old], ("Pod", pods::idle_pod), &label(directory))
         })
     })
 }
 
-fn measure(bench: &mut Bench<'_>, labs: [&Namespaces; 2], kind: Kind, release: &str) -> Result<()> {
-    bench.progress.now(&format!("{kind:?} creates, compared with {release}"));
+fn measure(bench: &mut Bench<'_>, labs: [&Namespaces; 2], (kind, request): Kind, release: &str) -> Result<()> {
+    bench.progress.now(&format!("{kind} creates, compared with {release}"));
     let (runtime, serial) = (load::runtime()?, Arc::new(AtomicU64::new(0)));
     let connect = |lab| writes::connections(lab, writes::CONNECTIONS);
     let connections = [connect(labs[0])?, connect(labs[1])?];
     let (mut rates, mut cpu_micros): ([Vec<f64>; 2], [Vec<f64>; 2]) = Default::default();
     for side in (0..bench.rounds(ROUNDS)).flat_map(|round| [round % 2, 1 - round % 2]) {
         let (cpu_before, first) = (memory::cpu_seconds_of_members(labs[side]), serial.load(Ordering::Relaxed));
-        let connections = &connections[side];
-        let load = match kind {
-            Kind::ConfigMap => runtime.block_on(writes::create_config_maps(connections, &serial, CLIENTS, LENGTH)),
-            Kind::Pod => runtime.block_on(pods::create_pods(connections, &serial, CLIENTS, LENGTH)),
-        };
+        let load = runtime.block_on(writes::create_numbered(request, &connections[side], &serial, CLIENTS, LENGTH));
         rates[side].push(load?.per_second);
         let created = serial.load(Ordering::Relaxed) - first;
         cpu_micros[side].push((memory::cpu_seconds_of_members(labs[side]) - cpu_before) * 1e6 / created as f64);
@@ -81,7 +76,7 @@ fn measure(bench: &mut Bench<'_>, labs: [&Namespaces; 2], kind: Kind, release: &
     for (what, unit, [ours, theirs], aim) in
         [("", "/s", rates, Aim::RatioAtLeast(1.0)), (", members' CPU for each", "µs", cpu_micros, Aim::None)]
     {
-        let name = format!("{kind:?} creates on a new cluster, {CLIENTS} clients{what}");
+        let name = format!("{kind} creates on a new cluster, {CLIENTS} clients{what}");
         bench.report.add(Figure::beside(name, unit, ours, release, theirs, aim).paired());
     }
     Ok(())

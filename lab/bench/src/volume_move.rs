@@ -52,18 +52,27 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
 
 /// Returns the name of a volume on `node` that no Pod uses any more.
 fn provision(bench: &Bench<'_>, node: &str) -> Result<String> {
-    workload::provide(bench.lab.layout(), bench.lab.bin_dir())?;
-    bench.api.apply(&json!({
-        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": { "name": CLAIM, "namespace": "default" },
-        "spec": { "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "2Gi" } } },
-    }))?;
-    let mut pod = pods::pod(CLAIM, &json!({ "kubernetes.io/hostname": node }));
-    pod["spec"]["volumes"] = json!([{ "name": "data", "persistentVolumeClaim": { "claimName": CLAIM } }]);
-    pod["spec"]["containers"][0]["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }]);
-    bench.api.apply(&pod)?;
+    bench.api.apply(&claim_for_pod(bench, CLAIM, "2Gi", node)?)?;
     wait_for(bench, ("Pod", "default", CLAIM), |pod| pod["status"]["phase"] == "Running")?;
     pods::remove_all(bench.api)?;
-    let claim = bench.api.get("PersistentVolumeClaim", "default", CLAIM)?.unwrap_or_default();
+    volume_of(bench, CLAIM)
+}
+
+/// Creates the claim `name`, and returns the manifest of a Pod on `node` that mounts it.
+pub(super) fn claim_for_pod(bench: &Bench<'_>, name: &str, size: &str, node: &str) -> Result<Value> {
+    workload::provide(bench.lab.layout(), bench.lab.bin_dir())?;
+    bench.api.apply(&json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": { "name": name, "namespace": "default" },
+        "spec": { "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": size } } },
+    }))?;
+    let mut pod = pods::pod(name, &json!({ "kubernetes.io/hostname": node }));
+    pod["spec"]["volumes"] = json!([{ "name": "data", "persistentVolumeClaim": { "claimName": name } }]);
+    pod["spec"]["containers"][0]["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }]);
+    Ok(pod)
+}
+
+pub(super) fn volume_of(bench: &Bench<'_>, claim: &str) -> Result<String> {
+    let claim = bench.api.get("PersistentVolumeClaim", "default", claim)?.unwrap_or_default();
     Ok(claim["spec"]["volumeName"].as_str().unwrap_or_default().to_owned())
 }
 
@@ -110,11 +119,7 @@ fn tar(lab: &Namespaces, volume: &str, source: &str, (target, address): (&str, &
 
 pub(super) fn shell(lab: &Namespaces, node: &str, script: &str) -> Result<()> {
     let output = lab.run(node, &["bash", "-c", script], &BTreeMap::new())?;
-    if output.code == 0 {
-        Ok(())
-    } else {
-        Err(Error::Format { what: format!("`{script}` on {node}"), why: output.stderr })
-    }
+    if output.code == 0 { Ok(()) } else { Err(Error::format(format!("`{script}` on {node}"), output.stderr)) }
 }
 
 pub(super) fn wait_for(

@@ -49,7 +49,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
         let rounds = bench.rounds(ROUNDS);
         for round in 0..rounds {
             bench.progress.now(&format!("{clients} clients, round {} of {rounds}", round + 1));
-            ours.push(runtime.block_on(create_config_maps(&connections, &serial, clients, LENGTH))?);
+            ours.push(runtime.block_on(create_numbered(config_map, &connections, &serial, clients, LENGTH))?);
             let channels = channels.clone();
             theirs.push(runtime.block_on(load::run(clients, LENGTH, move |client, n| {
                 let key = format!("{round}-{clients}-{client}-{n}").into_bytes();
@@ -106,20 +106,14 @@ fn add(bench: &mut Bench<'_>, clients: usize, ours: &[Load], theirs: &[Load]) {
     };
     let of = |loads: &[Load], f: fn(&Load) -> f64| loads.iter().map(f).collect::<Vec<_>>();
     let name = |what: &str| format!("API writes, {clients} clients{what}");
+    let peer = "etcd on loopback without TLS, 3 members";
     let parts: [Part; 3] = [
         ("", "/s", |l| l.per_second, Aim::RatioAtLeast(aim)),
         (", p50", "ms", |l| l.p50_millis, Aim::RatioAtMost(1.0)),
         (", p99", "ms", |l| l.p99_millis, Aim::RatioAtMost(1.0)),
     ];
     for (what, unit, f, aim) in parts {
-        bench.report.add(Figure::beside(
-            name(what),
-            unit,
-            of(ours, f),
-            "etcd on loopback without TLS, 3 members",
-            of(theirs, f),
-            aim,
-        ));
+        bench.report.add(Figure::beside(name(what), unit, of(ours, f), peer, of(theirs, f), aim));
     }
 }
 
@@ -137,21 +131,23 @@ pub(super) fn connections(lab: &Namespaces, count: usize) -> Result<Arc<[Connect
         .map(Into::into)
 }
 
-pub(super) async fn create_config_maps(
+pub(super) async fn create_numbered(
+    request: fn(u64) -> CreateRequest,
     connections: &Arc<[Connection]>,
     serial: &Arc<AtomicU64>,
     clients: usize,
     length: Duration,
 ) -> Result<Load> {
     let (connections, serial) = (Arc::clone(connections), Arc::clone(serial));
-    let write = move |client: usize, _| {
-        create(connections[client % CONNECTIONS].clone(), serial.fetch_add(1, Ordering::Relaxed))
+    let create = move |client: usize, _| {
+        let (connection, number) = (connections[client % CONNECTIONS].clone(), serial.fetch_add(1, Ordering::Relaxed));
+        async move { connection.chan().create(request(number)).await.map(drop).map_err(|e| e.message().to_owned()) }
     };
-    load::run(clients, length, write).await
+    load::run(clients, length, create).await
 }
 
-async fn create(connection: Connection, serial: u64) -> std::result::Result<(), String> {
-    connection.chan().create(request(&format!("w{serial}"))).await.map(drop).map_err(|e| e.message().to_owned())
+pub(super) fn config_map(serial: u64) -> CreateRequest {
+    request(&format!("w{serial}"))
 }
 
 fn request(name: &str) -> CreateRequest {

@@ -34,9 +34,7 @@ pub(super) fn run(bench: &mut Bench<'_>, in_volume: &dyn Fn(&str) -> Result<()>,
     }
     let name = format!("backing up {mib} MiB with 1% changing");
     bench.report.add(Figure::limit(format!("longest pause in {name}"), "s", pauses, Aim::AtMost(0.5)));
-    bench
-        .report
-        .add(Figure::beside(name.clone(), "s", times.trellis, "tar, sync", times.tar, Aim::RatioAtMost(4.0)).paired());
+    bench.report.add(times.compared_with_tar(&name, 4.0));
 
     // The worst case: every file must be compared during the freeze.
     in_pod(bench, &format!("kill {writer}"))?;
