@@ -19,6 +19,7 @@ struct Pod {
     serves_at: Option<Duration>,
     unheard_for: Duration,
     tolerated_for: Duration,
+    start_delay: Duration,
 }
 
 impl Pod {
@@ -29,17 +30,19 @@ impl Pod {
         let is_drained = |node| history.has(Fault::Drain, node, at) && (is_replaceable || is_heard(history, node, at));
         if is_expired || self.node.is_none_or(is_drained) {
             let candidates = if matches!(app, App::Pinned | App::LocalVolume) { 0..1 } else { 0..history.nodes };
-            let node = candidates.into_iter().find(|node| !history.is_troubled(*node, at));
-            *self = Self { node, ..Self::default() };
+            let healthy = candidates.clone().find(|node| !history.is_troubled(*node, at));
+            let node = healthy.or_else(|| candidates.into_iter().find(|node| looks_ready(history, *node, at)));
+            *self = Self { node, start_delay: self.start_delay, ..Self::default() };
         }
         let Some(node) = self.node else { return false };
         let has = |fault| history.has(fault, node, at);
         let is_off = has(Fault::PowerCut) || has(Fault::Reboot);
         let is_heard = is_heard(history, node, at);
         self.unheard_for = if is_heard { Duration::ZERO } else { self.unheard_for + STEP };
-        // A new leader starts the tolerations again, and so does the end of a mass failure.
+        // A new leader starts the tolerations again, and so does the end of a mass failure that has outlasted the grace period.
         let elects = |incident: &Incident| incident.fault == Fault::LeaderChange && incident.during.start == at;
-        if history.incidents.iter().any(elects) || !evicts(history, at) {
+        let sees_mass_failure = !evicts(history, at) && !evicts(history, at.saturating_sub(GRACE_PERIOD));
+        if history.incidents.iter().any(elects) || sees_mass_failure {
             self.tolerated_for = Duration::ZERO;
         } else {
             self.tolerated_for =
@@ -49,11 +52,19 @@ impl Pod {
         if is_off || (!is_heard && self.serves_at.is_some_and(|since| since > at)) {
             self.serves_at = None;
         } else if is_heard && !has(Fault::FailedDisk) {
-            self.serves_at.get_or_insert(at + history.start_delay);
+            self.serves_at.get_or_insert(at + self.start_delay);
         }
         let is_reachable = !has(Fault::Partition) && self.unheard_for <= GRACE_PERIOD;
         is_reachable && self.serves_at.is_some_and(|since| since <= at)
     }
+}
+
+/// The scheduler learns of a fault that nobody announces only after the grace period.
+fn looks_ready(history: &History, node: usize, at: Duration) -> bool {
+    history.on(node).filter(|incident| incident.during.contains(&at)).all(|incident| {
+        let is_unannounced = matches!(incident.fault, Fault::PowerCut | Fault::Partition | Fault::Silence);
+        is_unannounced && at - incident.during.start < GRACE_PERIOD
+    })
 }
 
 fn is_heard(history: &History, node: usize, at: Duration) -> bool {
@@ -61,9 +72,10 @@ fn is_heard(history: &History, node: usize, at: Duration) -> bool {
     !faults.iter().any(|fault| history.has(*fault, node, at))
 }
 
-/// How long no Pod of the app serves until `end`, if its Pods begin on the nodes `homes`.
-pub(super) fn downtime(history: &History, app: App, homes: &[usize], end: Duration) -> Duration {
-    let running = |node: &usize| Pod { node: Some(*node), serves_at: Some(Duration::ZERO), ..Pod::default() };
+/// How long no Pod of the app serves until `end`, if its Pods begin on the nodes `homes` and take `start_delay` to start.
+pub(super) fn downtime(history: &History, app: App, homes: &[usize], start_delay: Duration, end: Duration) -> Duration {
+    let serves_at = Some(Duration::ZERO);
+    let running = |node: &usize| Pod { node: Some(*node), serves_at, start_delay, ..Pod::default() };
     let mut pods: Vec<Pod> = homes.iter().map(running).collect();
     let mut total = Duration::ZERO;
     for at in (0..end.as_secs()).map(Duration::from_secs) {

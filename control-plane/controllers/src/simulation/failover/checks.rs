@@ -191,7 +191,8 @@ impl Observer {
         let quiet = run.at + span - run.history.edges().filter(|edge| *edge <= run.at).max().unwrap_or_default();
         for &app in run.history.apps.keys() {
             let pods = run.pods(app);
-            self.check_processes(run, app, &pods);
+            self.check_processes(run, app);
+            self.check_resets(run, app, &pods);
             self.check_endpoints(run, app, &pods, quiet);
             self.check_budget(run, app, &pods);
             self.count_downtime(run, app, &pods, span);
@@ -261,9 +262,9 @@ impl Observer {
         }
     }
 
-    fn check_processes(&mut self, run: &Run<'_>, app: App, pods: &[&Item<PodSummary>]) {
+    fn check_processes(&mut self, run: &Run<'_>, app: App) {
         let mut identities = BTreeSet::new();
-        for (machine, uid, process) in run.processes(app) {
+        for (machine, _, process) in run.processes(app) {
             if matches!(app, App::Stateful | App::Quorum | App::Fenced | App::Job) {
                 let identity = if app == App::Job { "" } else { &process.name };
                 self.require(identities.insert(identity), Violation::RanTwice, app, run);
@@ -271,11 +272,19 @@ impl Observer {
             if app == App::HostData && run.history.is_brief(0, Some(Fault::FailedDisk)) {
                 self.require(machine.index == 0, Violation::DataLeftBehind, app, run);
             }
-            let address = pods.iter().find(|pod| pod.uid() == uid && !pod.deleting()).and_then(|pod| pod.object.ip);
+        }
+    }
+
+    /// A reset ends the connections that exist at the time, so it takes nothing from a process that starts later.
+    fn check_resets(&mut self, run: &Run<'_>, app: App, pods: &[&Item<PodSummary>]) {
+        for pod in pods.iter().filter(|pod| !pod.deleting()) {
+            let Some(machine) = run.machine(pod.object.node.as_deref()) else { continue };
             let lost = LostPods::of(&run.node(machine).metadata);
-            let is_reset = address.zip(lost).is_some_and(|(address, lost)| !lost.awaited.contains(&address));
-            let has_successor = pods.iter().any(|pod| pod.uid() != uid && pod.object.phase == Phase::Running);
-            if is_reset && self.reset.insert(uid.clone()) {
+            let is_reset = pod.object.ip.zip(lost).is_some_and(|(address, lost)| !lost.awaited.contains(&address));
+            let runs = run.processes(app).any(|(_, uid, _)| uid == pod.uid());
+            let has_successor =
+                pods.iter().any(|other| other.uid() != pod.uid() && other.object.phase == Phase::Running);
+            if is_reset && self.reset.insert(pod.uid().to_owned()) && runs {
                 self.require(has_successor, Violation::ResetWithoutSuccessor, app, run);
             }
         }

@@ -10,6 +10,8 @@ use super::run::Run;
 
 /// The detection of a death, and the hold after a mass failure.
 const FAILOVER: Duration = Duration::from_secs(7);
+/// A replacement's stop, and the controller's next look at its original.
+const HANDBACK: Duration = Duration::from_secs(4);
 
 impl Observer {
     pub fn finish(&mut self, run: &Run<'_>) {
@@ -50,7 +52,10 @@ impl Observer {
         let homes: Vec<usize> = self.originals.values().filter(|(of, _)| *of == app).map(|(_, node)| *node).collect();
         let fence = if app == App::Fenced { FENCE } else { Duration::ZERO };
         let allowance = (FAILOVER + history.start_delay + fence) * history.faults;
-        let waiting = baseline::downtime(history, app, &homes, run.at);
+        // An exclusive original starts only after its replacement has stopped, and the next fault can fall in between.
+        let handback = if app == App::Recreate { HANDBACK } else { Duration::ZERO };
+        let waiting = |delay| baseline::downtime(history, app, &homes, history.start_delay + delay, run.at);
+        let waiting = waiting(Duration::ZERO).max(waiting(handback));
         let holds = self.downtime[&app].comparable <= waiting + allowance;
         self.require(holds, Violation::WorseThanWaiting, app, run);
     }
