@@ -129,7 +129,7 @@ fn a_replaced_pod_is_released_and_adopted_by_its_labels() {
 fn an_original_is_deleted_after_its_toleration() {
     let own = json!([{"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 20}]);
     for (setting, tolerations, seconds) in
-        [(None, Value::Null, 300), (Some("10s"), Value::Null, 10), (Some("10s"), own, 20)]
+        [(None, Value::Null, 350), (Some("10s"), Value::Null, 10), (Some("10s"), own, 20)]
     {
         let mut sim = cluster();
         setting.into_iter().for_each(|value| sim.set("node-lost-timeout", value));

@@ -26,10 +26,12 @@ pub(super) enum Replacement {
     Available,
 }
 
-/// What keeps a Ready replacement in its place, in order.
+/// What keeps a replacement in its place, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Protection {
     None,
+    /// A required affinity ties it to a Pod whose own place is still open. That Pod's time limit ends the wait.
+    AwaitsPartner,
     /// It depends on other Pods that are starting.
     Temporary(&'static str),
     Lasting(&'static str),
@@ -87,8 +89,9 @@ fn decide_overlapping(facts: Facts) -> Step {
     let Facts { original, replacement, .. } = facts;
     if replacement < Replacement::Ready {
         // An agent that cannot be told would wait for its timeout, while nothing serves.
-        let can_wait = facts.agent_obeys || facts.is_replacement_ready;
-        let is_race = replacement > Replacement::Unscheduled && original < Original::Ready && can_wait;
+        let can_wait = facts.agent_obeys || facts.is_replacement_ready || original >= Original::Ready;
+        let is_open = original < Original::Ready || facts.protection != Protection::None;
+        let is_race = replacement > Replacement::Unscheduled && is_open && can_wait;
         return match (facts.is_overdue, facts.may_take_over) {
             (false, false) => Step::Wait,
             (false, true) if is_race => Step::StartOriginal,
@@ -100,6 +103,7 @@ fn decide_overlapping(facts: Facts) -> Step {
         Protection::Lasting(why) => keep(why),
         Protection::None if original == Original::Available && facts.may_take_over => Step::Restore,
         Protection::Temporary(why) if facts.is_overdue => keep(why),
+        Protection::AwaitsPartner if facts.is_overdue => Step::Wait,
         _ if facts.is_overdue => keep("the original has not become available"),
         _ if facts.may_take_over => Step::StartOriginal,
         _ => Step::Wait,

@@ -144,7 +144,9 @@ impl<'a> Planner<'a> {
             return if is_stuck { Action::Remove } else { Action::Wait };
         }
         let subject = self.subject(pod);
-        let keeps_data = subject.has_host_data() && toleration(pod, taint).is_none_or(|t| t >= DEFAULT_TOLERATION);
+        let is_patient = toleration(pod, taint).is_none_or(|t| t >= DEFAULT_TOLERATION);
+        let keeps_data = subject.has_host_data() && is_patient;
+        let may_return = pod.object.replaced && is_patient && cause != Cause::FailedDisk && !pod.deleting();
         let workload = match subject.workload() {
             Workload::Other if !keeps_data && self.is_known_stopped(pod) => Workload::Stopped,
             workload => workload,
@@ -155,6 +157,7 @@ impl<'a> Planner<'a> {
         let waits_for_node = subject.has_host_data() || self.starts_after_boot(subject) || is_back_soon || gives_way;
         let elapsed = match self.elapsed(pod, cause, taint, plan) {
             _ if workload == Workload::Stopped && pod.deleting() => Elapsed::Toleration,
+            Elapsed::Toleration if may_return && !self.has_kubernetes_evicted(plan) => Elapsed::FailoverDelay,
             elapsed if !waits_for_node || pod.deleting() || pod.object.replaced => elapsed,
             Elapsed::Toleration if keeps_data && !self.has_kubernetes_evicted(plan) => Elapsed::Nothing,
             Elapsed::Toleration => Elapsed::Toleration,

@@ -46,13 +46,16 @@ impl<'a> Swap<'a> {
     /// What the required affinities of the original and of other Pods say. O(Pods).
     pub fn affinity(self) -> Protection {
         let original = self.original.pod;
-        let rules = rules(original);
-        if rules.anti_affinity.iter().any(|term| self.matches(term, original).any(pods::active)) {
+        if rules(original).anti_affinity.iter().any(|term| self.matches(term, original).any(pods::active)) {
             return Protection::Lasting(AFFINITY);
         }
-        let own = rules.affinity.iter().map(|term| self.partners(term));
         let dependents = self.others().filter(|pod| pods::active(pod) && has_affinity(pod));
-        own.chain(dependents.map(|pod| self.dependent(pod))).max().unwrap_or(Protection::None)
+        dependents.map(|pod| self.dependent(pod)).fold(self.own_affinity(), Protection::max)
+    }
+
+    /// What the original's required affinities say.
+    pub fn own_affinity(self) -> Protection {
+        rules(self.original.pod).affinity.iter().map(|term| self.partners(term)).max().unwrap_or(Protection::None)
     }
 
     /// Whether the original would find the Pods that one of its terms requires.
@@ -65,7 +68,7 @@ impl<'a> Swap<'a> {
         } else if partners.is_empty() {
             Protection::Lasting(AFFINITY)
         } else {
-            Protection::Temporary(AFFINITY)
+            Protection::AwaitsPartner
         }
     }
 
@@ -88,7 +91,7 @@ impl<'a> Swap<'a> {
         if own.object.serving && follower.protection() == Protection::None {
             Protection::None
         } else {
-            Protection::Temporary(AFFINITY)
+            Protection::AwaitsPartner
         }
     }
 

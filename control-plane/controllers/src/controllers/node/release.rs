@@ -86,8 +86,11 @@ impl Planner<'_> {
 
     fn facts(&self, subject: Subject<'_>, best: Option<(Replacement, &Replica)>, chains: &Chains<'_>) -> Facts {
         let (original, is_exclusive) = (self.original(subject), subject.is_exclusive());
-        let protection = match best.filter(|(progress, _)| *progress >= Replacement::Ready) {
+        let protection = match best.filter(|(progress, _)| *progress > Replacement::Unscheduled) {
             None => Protection::None,
+            Some((Replacement::Failing | Replacement::Starting, replacement)) => {
+                Swap { original: subject, replacement }.own_affinity()
+            }
             // A Pod with a required affinity goes where its partners do.
             Some(_) if self.is_unreliable && !has_affinity(subject.pod) => {
                 Protection::Lasting("that node was lost twice in ten minutes")

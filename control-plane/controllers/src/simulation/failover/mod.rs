@@ -52,6 +52,20 @@ fn a_replacement_that_was_shut_down_does_not_start_beside_its_original() {
 }
 
 #[test]
+fn pods_with_a_required_affinity_end_on_one_node() {
+    // The partner's hanging replacement is stopped just as the companion's own time is over.
+    assert_eq!(judge(7052).violations, BTreeMap::new());
+    // The companion's original returns before its replacement is Ready, and a budget keeps the partner's replacement.
+    assert_eq!(judge(9369).violations, BTreeMap::new());
+}
+
+/// A change of leader after 319 s makes Kubernetes start the toleration again, and the node returns within that.
+#[test]
+fn an_original_is_not_evicted_sooner_than_under_kubernetes() {
+    assert_eq!(judge(5380).violations, BTreeMap::new());
+}
+
+#[test]
 fn failover_is_no_worse_than_waiting() {
     let number = |text: &str| text.parse::<u64>().unwrap();
     let seeds = match (std::env::var(SEED), std::env::var(SEEDS)) {
