@@ -21,6 +21,8 @@ use super::spdy;
 use super::upgrade::{Link, Upgrade};
 use crate::rest::{Error, Request, Response, Result, Route, State};
 
+/// How much output waits while the command is behind with its input.
+const MAX_HELD_BYTES: usize = 1 << 20;
 const V4: &str = "v4.channel.k8s.io";
 const V5: &str = "v5.channel.k8s.io";
 const WEBSOCKET_PROTOCOLS: [&str; 6] =
@@ -56,6 +58,9 @@ pub(super) async fn serve(state: &State, request: Request, route: &Route, proces
     let start = ExecStart { namespace, pod, container, command, stdin, tty, ..ExecStart::default() };
     let json_status = upgrade.protocol.starts_with('v');
     upgrade.status_channel = json_status.then_some(STATUS);
+    // client-go, and so kubectl, stays until the command has ended.
+    let is_client_go = request.header("user-agent").is_some_and(|agent| agent.contains(" kubernetes/"));
+    upgrade.max_held_bytes = if is_client_go { 0 } else { MAX_HELD_BYTES };
     let session = Session { agent, process, start, stdout, stderr, json_status };
     Ok(if upgrade.is_spdy() {
         upgrade.accept(state, |link| {

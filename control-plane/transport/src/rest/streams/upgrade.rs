@@ -1,5 +1,6 @@
 //! Upgrades a request to WebSocket or SPDY, and moves bytes between the connection and a session.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use tokio::io::AsyncWriteExt as _;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig, frame::coding::CloseCode};
@@ -33,6 +34,10 @@ const MAX_MESSAGE_BYTES: usize = 4 << 20;
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a client has to read the last output and close. Closing first could reset the connection and lose it.
 const LINGER: Duration = Duration::from_secs(60);
+/// A session that makes a message wait this long is behind with its input.
+const STALL: Duration = Duration::from_millis(20);
+/// It has caught up once no message has waited for this long.
+const CATCH_UP: Duration = Duration::from_secs(1);
 
 type Io = TokioIo<Upgraded>;
 
@@ -71,6 +76,8 @@ pub struct Upgrade {
     pub(super) protocol: &'static str,
     /// The WebSocket channel that takes a `Status`, for clients that do not show the reason of a close.
     pub(super) status_channel: Option<u8>,
+    /// Over WebSocket, this much output waits while the session is behind with its input. See [`drive`].
+    pub(super) max_held_bytes: usize,
 }
 
 impl Upgrade {
@@ -119,6 +126,7 @@ impl Upgrade {
             encoding: None,
             protocol: "",
             status_channel: None,
+            max_held_bytes: 0,
         })
     }
 
@@ -138,7 +146,9 @@ impl Upgrade {
         tokio::spawn(state.stop.clone().run_until_cancelled_owned(async move {
             let Ok(mut io) = self.connection.await.map(TokioIo::new) else { return };
             match self.encoding {
-                Some(encoding) => over_websocket(&mut io, encoding, self.status_channel, session).await,
+                Some(encoding) => {
+                    over_websocket(&mut io, encoding, self.status_channel, self.max_held_bytes, session).await
+                }
                 None => over_spdy(&mut io, session).await,
             }
             // A client that is still sending would get a reset instead of the last message.
@@ -167,6 +177,7 @@ async fn over_websocket<F: Future<Output = ()>>(
     io: &mut Io,
     encoding: Encoding,
     status_channel: Option<u8>,
+    max_held_bytes: usize,
     session: impl FnOnce(Link) -> F,
 ) {
     let config = WebSocketConfig::default().read_buffer_size(frame::MAX_DATA_BYTES);
@@ -189,7 +200,7 @@ async fn over_websocket<F: Future<Output = ()>>(
             None
         }
     });
-    drive(messages, sink, encoding.encoder(), Message::Ping(Bytes::new()), session).await;
+    drive(messages, sink, encoding.encoder(), Message::Ping(Bytes::new()), max_held_bytes, session).await;
     let close = async {
         if let Some(channel) = status_channel.filter(|_| close.code == CloseCode::Size) {
             let error = Error::new(StatusCode::PAYLOAD_TOO_LARGE, "RequestEntityTooLarge", close.reason.as_str());
@@ -206,42 +217,62 @@ async fn over_websocket<F: Future<Output = ()>>(
 async fn over_spdy<F: Future<Output = ()>>(io: &mut Io, session: impl FnOnce(Link) -> F) {
     let (sink, chunks) = Framed::with_capacity(io, BytesCodec::new(), frame::MAX_DATA_BYTES).split::<Bytes>();
     let chunks = tokio_stream::StreamExt::map_while(chunks, |chunk| chunk.ok().map(Bytes::from));
-    drive(chunks, sink, std::convert::identity, frame::ping(2), session).await;
+    drive(chunks, sink, std::convert::identity, frame::ping(2), 0, session).await;
 }
 
 /// Returns when the session has ended and its output is sent. Reading goes on after a failed write, because a client
 /// that has closed its socket may have sent more.
+///
+/// Such a client's kernel answers any write with a reset, and drops the input that it still holds. So while the session is
+/// behind with its input, pings and up to `max_held_bytes` of output wait, for at most [`DELIVERY_TIMEOUT`].
 async fn drive<M: Clone, F: Future<Output = ()>>(
     mut source: impl Stream<Item = Bytes> + Unpin,
     mut sink: impl Sink<M> + Unpin,
     encode: fn(Bytes) -> M,
     ping: M,
+    max_held_bytes: usize,
     session: impl FnOnce(Link) -> F,
 ) {
-    let ((received, incoming), (outgoing, mut to_send)) = (mpsc::channel(1), mpsc::channel(4));
+    let ((received, incoming), (outgoing, mut to_send)) = (mpsc::channel(1), mpsc::channel::<Bytes>(4));
     let (gone, ended) = (CancellationToken::new(), CancellationToken::new());
-    let backlog = received.downgrade();
+    let (behind, behind_until) = watch::channel(Instant::now());
     let read = async {
         while let Some(bytes) = source.next().await {
             // Discarded once the session has ended.
-            drop(received.send(bytes).await);
+            let mut sent = pin!(received.send(bytes).map(drop));
+            if timeout(STALL, &mut sent).await.is_err() {
+                behind.send_replace(Instant::now() + DELIVERY_TIMEOUT);
+                sent.await;
+                behind.send_replace(Instant::now() + CATCH_UP);
+            }
         }
         drop(received);
         gone.cancel();
         std::future::pending::<()>().await;
     };
     let write = async move {
-        let is_backed_up = || backlog.upgrade().is_some_and(|input| input.capacity() == 0);
-        let mut last_sent = Instant::now();
+        let (mut held, mut held_bytes, mut last_sent) = (Vec::new(), 0, Instant::now());
         loop {
-            let message = match timeout(PING_INTERVAL, to_send.recv()).await {
-                Ok(bytes) => encode(bytes?),
-                // A client that has closed its socket would answer with a reset, and drop the input that it still holds.
-                Err(_) if is_backed_up() && last_sent.elapsed() < DELIVERY_TIMEOUT => continue,
-                Err(_) => ping.clone(),
-            };
-            sink.send(message).await.ok()?;
-            last_sent = Instant::now();
+            let next = timeout(if held.is_empty() { PING_INTERVAL } else { CATCH_UP }, to_send.recv()).await;
+            let has_ended = next == Ok(None);
+            if let Ok(Some(bytes)) = next {
+                held_bytes += bytes.len();
+                held.push(encode(bytes));
+            }
+            let may_wait = !has_ended && held_bytes <= max_held_bytes && last_sent.elapsed() < DELIVERY_TIMEOUT;
+            if may_wait && Instant::now() < *behind_until.borrow() {
+                continue;
+            }
+            if held.is_empty() && !has_ended {
+                held.push(ping.clone());
+            }
+            for message in std::mem::take(&mut held) {
+                sink.send(message).await.ok()?;
+            }
+            if has_ended {
+                return Some(());
+            }
+            (held_bytes, last_sent) = (0, Instant::now());
         }
     };
     let write = gone.run_until_cancelled(write).map(|_: Option<Option<()>>| gone.cancel());
@@ -271,7 +302,7 @@ mod tests {
         let (sink, sent) = unbounded();
         let source = stream::repeat(Bytes::from("input")).take(messages).chain(stream::pending());
         let session = |link: Link| std::future::pending::<()>().map(move |()| drop(link));
-        tokio::spawn(drive(source, sink, std::convert::identity, Bytes::from("ping"), session));
+        tokio::spawn(drive(source, sink, std::convert::identity, Bytes::from("ping"), 0, session));
         sent
     }
 
@@ -282,5 +313,28 @@ mod tests {
             assert_eq!(timeout(PING_INTERVAL * 6, idle.next()).await, Ok(Some(Bytes::from("ping"))));
         }
         assert_eq!(backed_up.next().now_or_never(), None);
+    }
+
+    /// The session prints `output` before it reads anything. Returns what it had sent by then, and in the end.
+    async fn printed_while_behind(output: &'static str, max_held_bytes: usize) -> (usize, Option<Bytes>) {
+        let (sink, mut sent) = unbounded();
+        let mut early = Vec::new();
+        let source = stream::repeat(Bytes::from("input")).take(3).chain(stream::pending());
+        let session = async |mut link: Link| {
+            tokio::time::sleep(STALL * 2).await;
+            assert!(link.outgoing.send(Bytes::from(output)).await.is_ok());
+            early.extend(timeout(CATCH_UP * 2, sent.next()).await.ok().flatten());
+            for _ in 0..3 {
+                assert!(link.incoming.recv().await.is_some());
+            }
+        };
+        drive(source, sink, std::convert::identity, Bytes::from("ping"), max_held_bytes, session).await;
+        (early.len(), early.pop().or(sent.next().await))
+    }
+
+    #[tokio::test]
+    async fn output_waits_for_the_input_up_to_its_limit() {
+        assert_eq!(printed_while_behind("four", 4).await, (0, Some(Bytes::from("four"))));
+        assert_eq!(printed_while_behind("four", 3).await, (1, Some(Bytes::from("four"))));
     }
 }
