@@ -1,12 +1,5 @@
 //! The served kinds: one strategy file each, under its API group.
 
-/// The header of a kind's table. The columns after `wide:` appear only with `-o wide`.
-macro_rules! columns {
-    ($($name:literal),+ $(,)? $(; wide: $($wide:literal),+)?) => {
-        &[$(Column::new($name)),+ $($(, Column::wide($wide))+)?]
-    };
-}
-
 /// Defines the named methods of a [`Strategy`](crate::resource::Strategy) as most kinds need them: a new object has
 /// an empty status, the status is the field `status`, and any change of `spec` is a new generation.
 macro_rules! standard_methods {

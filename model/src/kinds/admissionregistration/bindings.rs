@@ -12,7 +12,8 @@ use crate::validate::common::{required_name, required_one_of, unique};
 use crate::validate::{complain, meta, one_of};
 use crate::{names, table};
 
-const COLUMNS: &[Column] = columns!["NAME", "POLICYNAME", "PARAMREF", "AGE"];
+const COLUMNS: &[Column] =
+    &[Column::new("NAME"), Column::new("POLICYNAME"), Column::new("PARAMREF"), Column::new("AGE")];
 
 impl Strategy for ValidatingAdmissionPolicyBinding {
     const INFO: ResourceInfo = super::info(COLUMNS);

@@ -14,8 +14,10 @@ use crate::validate::common::{self, at_most, at_most_bytes, each, required, requ
 use crate::validate::{complain, one_of};
 use crate::{names, table};
 
-const VALIDATING_COLUMNS: &[Column] = columns!["NAME", "VALIDATIONS", "PARAMKIND", "AGE"];
-const MUTATING_COLUMNS: &[Column] = columns!["NAME", "MUTATIONS", "PARAMKIND", "AGE"];
+const VALIDATING_COLUMNS: &[Column] =
+    &[Column::new("NAME"), Column::new("VALIDATIONS"), Column::new("PARAMKIND"), Column::new("AGE")];
+const MUTATING_COLUMNS: &[Column] =
+    &[Column::new("NAME"), Column::new("MUTATIONS"), Column::new("PARAMKIND"), Column::new("AGE")];
 const MAX_AUDIT_ANNOTATIONS: usize = 20;
 const MAX_AUDIT_EXPRESSION_BYTES: usize = 5 * 1024;
 const CEL_KEYWORDS: &str = "as break const continue else false for function if import in let loop namespace null package return true var \

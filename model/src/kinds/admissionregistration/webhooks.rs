@@ -11,7 +11,7 @@ use crate::validate::webhook::{client_config, review_versions};
 use crate::validate::{meta, one_of};
 use crate::{names, table};
 
-const COLUMNS: &[Column] = columns!["NAME", "WEBHOOKS", "AGE"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("WEBHOOKS"), Column::new("AGE")];
 
 /// The two kinds have different types with the same fields, except for the mutating one's reinvocation policy.
 macro_rules! strategy {

@@ -17,7 +17,7 @@ use crate::{conditions, names, table};
 /// Holds a deleted definition until its custom resources are gone.
 pub const CRD_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 
-const COLUMNS: &[Column] = columns!["NAME", "CREATED AT"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("CREATED AT")];
 const APPROVAL: &str = "api-approved.kubernetes.io";
 /// The limit for versions, for short names and for categories.
 const MAX_ITEMS: usize = 32;

@@ -11,7 +11,7 @@ use crate::validate::common::{CONDITION_STATUSES, each, required, within};
 use crate::validate::{complain, one_of, port_number};
 use crate::{names, table};
 
-const COLUMNS: &[Column] = columns!["NAME", "SERVICE", "AVAILABLE", "AGE"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("SERVICE"), Column::new("AVAILABLE"), Column::new("AGE")];
 
 impl Strategy for APIService {
     const INFO: ResourceInfo = ResourceInfo {

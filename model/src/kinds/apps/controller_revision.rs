@@ -8,7 +8,8 @@ use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::table;
 use crate::validate::{IMMUTABLE, not_negative, shown};
 
-const COLUMNS: &[Column] = columns!["NAME", "CONTROLLER", "REVISION", "AGE"];
+const COLUMNS: &[Column] =
+    &[Column::new("NAME"), Column::new("CONTROLLER"), Column::new("REVISION"), Column::new("AGE")];
 
 impl Strategy for ControllerRevision {
     const INFO: ResourceInfo = ResourceInfo::new(Scope::Namespaced, 2, COLUMNS);

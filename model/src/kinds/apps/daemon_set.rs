@@ -12,9 +12,18 @@ use crate::validate::common::immutable;
 use crate::validate::workload::{amount, is_zero, workload_template};
 use crate::validate::{not_negative, one_of, shown};
 
-const COLUMNS: &[Column] = columns![
-    "NAME", "DESIRED", "CURRENT", "READY", "UP-TO-DATE", "AVAILABLE", "NODE SELECTOR", "AGE";
-    wide: "CONTAINERS", "IMAGES", "SELECTOR"
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("DESIRED"),
+    Column::new("CURRENT"),
+    Column::new("READY"),
+    Column::new("UP-TO-DATE"),
+    Column::new("AVAILABLE"),
+    Column::new("NODE SELECTOR"),
+    Column::new("AGE"),
+    Column::wide("CONTAINERS"),
+    Column::wide("IMAGES"),
+    Column::wide("SELECTOR"),
 ];
 
 impl Strategy for DaemonSet {

@@ -12,9 +12,15 @@ use crate::validate::common::immutable;
 use crate::validate::workload::{amount, is_zero, workload_template};
 use crate::validate::{not_negative, shown};
 
-const COLUMNS: &[Column] = columns![
-    "NAME", "READY", "UP-TO-DATE", "AVAILABLE", "AGE";
-    wide: "CONTAINERS", "IMAGES", "SELECTOR"
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("READY"),
+    Column::new("UP-TO-DATE"),
+    Column::new("AVAILABLE"),
+    Column::new("AGE"),
+    Column::wide("CONTAINERS"),
+    Column::wide("IMAGES"),
+    Column::wide("SELECTOR"),
 ];
 
 impl Strategy for Deployment {

@@ -11,9 +11,15 @@ use crate::validate::common::immutable;
 use crate::validate::not_negative;
 use crate::validate::workload::workload_template;
 
-pub(crate) const COLUMNS: &[Column] = columns![
-    "NAME", "DESIRED", "CURRENT", "READY", "AGE";
-    wide: "CONTAINERS", "IMAGES", "SELECTOR"
+pub(crate) const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("DESIRED"),
+    Column::new("CURRENT"),
+    Column::new("READY"),
+    Column::new("AGE"),
+    Column::wide("CONTAINERS"),
+    Column::wide("IMAGES"),
+    Column::wide("SELECTOR"),
 ];
 
 impl Strategy for ReplicaSet {

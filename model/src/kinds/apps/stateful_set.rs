@@ -15,7 +15,13 @@ use crate::validate::workload::{amount, is_zero, workload_template};
 use crate::validate::{complain, meta, not_negative, one_of, shown};
 use crate::{alike, names, table};
 
-const COLUMNS: &[Column] = columns!["NAME", "READY", "AGE"; wide: "CONTAINERS", "IMAGES"];
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("READY"),
+    Column::new("AGE"),
+    Column::wide("CONTAINERS"),
+    Column::wide("IMAGES"),
+];
 
 /// Pods carry the name, a dash and a hash of up to ten characters in a label value.
 const MAX_NAME_BYTES: usize = names::LABEL_MAX_BYTES - 11;

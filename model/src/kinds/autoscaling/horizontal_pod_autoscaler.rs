@@ -11,7 +11,15 @@ use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
 use crate::{table, warnings};
 
-const COLUMNS: &[Column] = columns!["NAME", "REFERENCE", "TARGETS", "MINPODS", "MAXPODS", "REPLICAS", "AGE"];
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("REFERENCE"),
+    Column::new("TARGETS"),
+    Column::new("MINPODS"),
+    Column::new("MAXPODS"),
+    Column::new("REPLICAS"),
+    Column::new("AGE"),
+];
 
 const DEFAULT_CPU_UTILIZATION: i32 = 80;
 

@@ -12,9 +12,17 @@ use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
 use crate::table;
 use crate::validate::{meta, not_negative, one_of, shown};
 
-const COLUMNS: &[Column] = columns![
-    "NAME", "SCHEDULE", "TIMEZONE", "SUSPEND", "ACTIVE", "LAST SCHEDULE", "AGE";
-    wide: "CONTAINERS", "IMAGES", "SELECTOR"
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("SCHEDULE"),
+    Column::new("TIMEZONE"),
+    Column::new("SUSPEND"),
+    Column::new("ACTIVE"),
+    Column::new("LAST SCHEDULE"),
+    Column::new("AGE"),
+    Column::wide("CONTAINERS"),
+    Column::wide("IMAGES"),
+    Column::wide("SELECTOR"),
 ];
 
 /// A Job's name is a label value, and adds up to 11 characters to this.

@@ -12,9 +12,15 @@ use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Strategy, Subresource};
 use crate::table;
 
-const COLUMNS: &[Column] = columns![
-    "NAME", "STATUS", "COMPLETIONS", "DURATION", "AGE";
-    wide: "CONTAINERS", "IMAGES", "SELECTOR"
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("STATUS"),
+    Column::new("COMPLETIONS"),
+    Column::new("DURATION"),
+    Column::new("AGE"),
+    Column::wide("CONTAINERS"),
+    Column::wide("IMAGES"),
+    Column::wide("SELECTOR"),
 ];
 
 /// The label that a generated selector matches.

@@ -9,7 +9,14 @@ use crate::validate::common::{CONDITION_STATUSES, each, required, required_name,
 use crate::validate::one_of;
 use crate::{names, table};
 
-const COLUMNS: &[Column] = columns!["NAME", "AGE", "SIGNERNAME", "REQUESTOR", "REQUESTEDDURATION", "CONDITION"];
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("AGE"),
+    Column::new("SIGNERNAME"),
+    Column::new("REQUESTOR"),
+    Column::new("REQUESTEDDURATION"),
+    Column::new("CONDITION"),
+];
 const USAGES: &[&str] = &[
     "any",
     "cert sign",

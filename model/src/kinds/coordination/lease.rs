@@ -9,7 +9,7 @@ use crate::table;
 use crate::validate::common::within;
 use crate::validate::not_negative;
 
-const COLUMNS: &[Column] = columns!["NAME", "HOLDER", "AGE"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("HOLDER"), Column::new("AGE")];
 
 impl Strategy for Lease {
     const INFO: ResourceInfo = ResourceInfo::new(Scope::Namespaced, 2, COLUMNS);

@@ -10,7 +10,7 @@ use crate::validate::common::at_most_bytes;
 use crate::validate::config::{DATA_MAX_BYTES, immutable};
 use crate::validate::{complain, volume};
 
-const COLUMNS: &[Column] = columns!["NAME", "DATA", "AGE"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("DATA"), Column::new("AGE")];
 
 impl Strategy for ConfigMap {
     const INFO: ResourceInfo =

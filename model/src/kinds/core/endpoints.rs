@@ -8,7 +8,7 @@ use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::table;
 use crate::validate::{endpoints, port_number};
 
-const COLUMNS: &[Column] = columns!["NAME", "ENDPOINTS", "AGE"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("ENDPOINTS"), Column::new("AGE")];
 
 impl Strategy for Endpoints {
     const INFO: ResourceInfo =

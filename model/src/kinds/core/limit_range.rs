@@ -11,7 +11,7 @@ use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::table;
 use crate::validate::{one_of, quantities};
 
-const COLUMNS: &[Column] = columns!["NAME", "CREATED AT"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("CREATED AT")];
 
 impl Strategy for LimitRange {
     const INFO: ResourceInfo =

@@ -8,7 +8,7 @@ use crate::field::{FieldError, Path};
 use crate::resource::{Column, NameRule, ResourceInfo, Scope, Strategy, Subresource};
 use crate::table;
 
-const COLUMNS: &[Column] = columns!["NAME", "STATUS", "AGE"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("STATUS"), Column::new("AGE")];
 
 impl Strategy for Namespace {
     const INFO: ResourceInfo = ResourceInfo {

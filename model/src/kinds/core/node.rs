@@ -13,9 +13,17 @@ use crate::table;
 use crate::validate::common::{required_name, required_one_of, valid_name};
 use crate::validate::{TAINT_EFFECTS, endpoints, shown};
 
-const COLUMNS: &[Column] = columns![
-    "NAME", "STATUS", "ROLES", "AGE", "VERSION";
-    wide: "INTERNAL-IP", "EXTERNAL-IP", "OS-IMAGE", "KERNEL-VERSION", "CONTAINER-RUNTIME"
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("STATUS"),
+    Column::new("ROLES"),
+    Column::new("AGE"),
+    Column::new("VERSION"),
+    Column::wide("INTERNAL-IP"),
+    Column::wide("EXTERNAL-IP"),
+    Column::wide("OS-IMAGE"),
+    Column::wide("KERNEL-VERSION"),
+    Column::wide("CONTAINER-RUNTIME"),
 ];
 
 impl Strategy for Node {

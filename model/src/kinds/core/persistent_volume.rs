@@ -11,9 +11,17 @@ use crate::validate::{IMMUTABLE, claim, one_of, shown, volume};
 use crate::warnings::{items, unsupported};
 use crate::{defaults, storage, table};
 
-const COLUMNS: &[Column] = columns![
-    "NAME", "CAPACITY", "ACCESS MODES", "RECLAIM POLICY", "STATUS", "CLAIM", "STORAGECLASS", "AGE";
-    wide: "VOLUMEMODE", "NODE"
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("CAPACITY"),
+    Column::new("ACCESS MODES"),
+    Column::new("RECLAIM POLICY"),
+    Column::new("STATUS"),
+    Column::new("CLAIM"),
+    Column::new("STORAGECLASS"),
+    Column::new("AGE"),
+    Column::wide("VOLUMEMODE"),
+    Column::wide("NODE"),
 ];
 /// Every other field of the spec is a volume source.
 const NOT_SOURCES: [&str; 9] = [

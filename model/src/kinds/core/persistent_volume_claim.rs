@@ -9,9 +9,15 @@ use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
 use crate::storage::data_source::mirrored;
 use crate::{Quantity, defaults, semantically_equal, storage, table, validate};
 
-const COLUMNS: &[Column] = columns![
-    "NAME", "STATUS", "VOLUME", "CAPACITY", "ACCESS MODES", "STORAGECLASS", "AGE";
-    wide: "VOLUMEMODE"
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("STATUS"),
+    Column::new("VOLUME"),
+    Column::new("CAPACITY"),
+    Column::new("ACCESS MODES"),
+    Column::new("STORAGECLASS"),
+    Column::new("AGE"),
+    Column::wide("VOLUMEMODE"),
 ];
 
 impl Strategy for PersistentVolumeClaim {

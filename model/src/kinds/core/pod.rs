@@ -8,9 +8,16 @@ use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
 use crate::table;
 use crate::{defaults, pod_resources, resources, validate};
 
-const COLUMNS: &[Column] = columns![
-    "NAME", "READY", "STATUS", "RESTARTS", "AGE";
-    wide: "IP", "NODE", "NOMINATED NODE", "READINESS GATES"
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("READY"),
+    Column::new("STATUS"),
+    Column::new("RESTARTS"),
+    Column::new("AGE"),
+    Column::wide("IP"),
+    Column::wide("NODE"),
+    Column::wide("NOMINATED NODE"),
+    Column::wide("READINESS GATES"),
 ];
 
 impl Strategy for Pod {

@@ -8,7 +8,8 @@ use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::{table, validate};
 
-const COLUMNS: &[Column] = columns!["NAME", "CONTAINERS", "IMAGES", "POD LABELS"];
+const COLUMNS: &[Column] =
+    &[Column::new("NAME"), Column::new("CONTAINERS"), Column::new("IMAGES"), Column::new("POD LABELS")];
 
 impl Strategy for PodTemplate {
     const INFO: ResourceInfo = ResourceInfo {

@@ -11,7 +11,7 @@ use crate::validate::{IMMUTABLE, complain, one_of, quantities, shown};
 use crate::warnings::unsupported;
 use crate::{names, table};
 
-const COLUMNS: &[Column] = columns!["NAME", "REQUEST", "LIMIT", "AGE"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("REQUEST"), Column::new("LIMIT"), Column::new("AGE")];
 
 impl Strategy for ResourceQuota {
     const INFO: ResourceInfo = ResourceInfo {

@@ -12,7 +12,7 @@ use crate::validate::common::at_most_bytes;
 use crate::validate::config::{DATA_MAX_BYTES, immutable};
 use crate::validate::{IMMUTABLE, complain, volume};
 
-const COLUMNS: &[Column] = columns!["NAME", "TYPE", "DATA", "AGE"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("TYPE"), Column::new("DATA"), Column::new("AGE")];
 /// The annotation that names the account of a token.
 const SERVICE_ACCOUNT: &str = "kubernetes.io/service-account.name";
 

@@ -15,7 +15,15 @@ use crate::service::ServiceType;
 use crate::table;
 use crate::warnings::{host_bits, items, unsupported};
 
-const COLUMNS: &[Column] = columns!["NAME", "TYPE", "CLUSTER-IP", "EXTERNAL-IP", "PORT(S)", "AGE"; wide: "SELECTOR"];
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("TYPE"),
+    Column::new("CLUSTER-IP"),
+    Column::new("EXTERNAL-IP"),
+    Column::new("PORT(S)"),
+    Column::new("AGE"),
+    Column::wide("SELECTOR"),
+];
 
 impl Strategy for Service {
     const INFO: ResourceInfo = ResourceInfo {

@@ -7,7 +7,7 @@ use crate::field::FieldError;
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::table;
 
-const COLUMNS: &[Column] = columns!["NAME", "AGE"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("AGE")];
 
 impl Strategy for ServiceAccount {
     const INFO: ResourceInfo =

@@ -12,7 +12,13 @@ use crate::validate::common::required_one_of;
 use crate::validate::{IMMUTABLE, complain, endpoints, port_number};
 use crate::{names, table};
 
-const COLUMNS: &[Column] = columns!["NAME", "ADDRESSTYPE", "PORTS", "ENDPOINTS", "AGE"];
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("ADDRESSTYPE"),
+    Column::new("PORTS"),
+    Column::new("ENDPOINTS"),
+    Column::new("AGE"),
+];
 const MAX_ENDPOINTS: usize = 1000;
 const MAX_ADDRESSES: usize = 100;
 const MAX_PORTS: usize = 20_000;

@@ -10,8 +10,14 @@ use crate::validate::common::{each, required, required_name, wildcard_or_list, w
 use crate::validate::{complain, one_of};
 use crate::{names, table};
 
-const COLUMNS: &[Column] =
-    columns!["NAME", "PRIORITYLEVEL", "MATCHINGPRECEDENCE", "DISTINGUISHERMETHOD", "AGE", "MISSINGPL"];
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("PRIORITYLEVEL"),
+    Column::new("MATCHINGPRECEDENCE"),
+    Column::new("DISTINGUISHERMETHOD"),
+    Column::new("AGE"),
+    Column::new("MISSINGPL"),
+];
 const VERBS: &[&str] =
     &["*", "create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
 

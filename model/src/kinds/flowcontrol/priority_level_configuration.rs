@@ -9,8 +9,15 @@ use crate::resource::{Column, ResourceInfo, Strategy};
 use crate::table;
 use crate::validate::{not_negative, one_of};
 
-const COLUMNS: &[Column] =
-    columns!["NAME", "TYPE", "NOMINALCONCURRENCYSHARES", "QUEUES", "HANDSIZE", "QUEUELENGTHLIMIT", "AGE"];
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("TYPE"),
+    Column::new("NOMINALCONCURRENCYSHARES"),
+    Column::new("QUEUES"),
+    Column::new("HANDSIZE"),
+    Column::new("QUEUELENGTHLIMIT"),
+    Column::new("AGE"),
+];
 const MAX_QUEUES: i32 = 10_000_000;
 const MAX_HASH_BITS: f64 = 60.0;
 

@@ -12,7 +12,14 @@ use crate::validate::common::{name_or_empty, required_name, valid_name};
 use crate::validate::{complain, port_number, shown};
 use crate::{names, table};
 
-const COLUMNS: &[Column] = columns!["NAME", "CLASS", "HOSTS", "ADDRESS", "PORTS", "AGE"];
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("CLASS"),
+    Column::new("HOSTS"),
+    Column::new("ADDRESS"),
+    Column::new("PORTS"),
+    Column::new("AGE"),
+];
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 const NOT_AN_ADDRESS: &str = "must be a DNS name, not an IP address";
 

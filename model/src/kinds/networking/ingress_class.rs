@@ -9,7 +9,8 @@ use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::validate::{IMMUTABLE, complain, one_of};
 use crate::{names, table};
 
-const COLUMNS: &[Column] = columns!["NAME", "CONTROLLER", "PARAMETERS", "AGE"];
+const COLUMNS: &[Column] =
+    &[Column::new("NAME"), Column::new("CONTROLLER"), Column::new("PARAMETERS"), Column::new("AGE")];
 const MAX_CONTROLLER_BYTES: usize = 250;
 
 impl Strategy for IngressClass {

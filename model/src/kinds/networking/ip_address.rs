@@ -8,7 +8,7 @@ use crate::resource::{Column, NameRule, ResourceInfo, Scope, Strategy};
 use crate::validate::common::{immutable, name_or_empty, required_name, valid_name};
 use crate::{names, table};
 
-const COLUMNS: &[Column] = columns!["NAME", "PARENTREF"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("PARENTREF")];
 
 impl Strategy for IPAddress {
     const INFO: ResourceInfo = ResourceInfo {

@@ -14,7 +14,7 @@ use crate::validate::endpoints::network;
 use crate::validate::{complain, meta, one_of, port_number};
 use crate::warnings::{host_bits, items};
 
-const COLUMNS: &[Column] = columns!["NAME", "POD-SELECTOR", "AGE"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("POD-SELECTOR"), Column::new("AGE")];
 
 impl Strategy for NetworkPolicy {
     const INFO: ResourceInfo = ResourceInfo {

@@ -9,7 +9,7 @@ use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
 use crate::table;
 use crate::validate::IMMUTABLE;
 
-const COLUMNS: &[Column] = columns!["NAME", "CIDRS", "AGE"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("CIDRS"), Column::new("AGE")];
 
 impl Strategy for ServiceCIDR {
     const INFO: ResourceInfo =

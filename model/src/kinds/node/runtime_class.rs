@@ -11,7 +11,7 @@ use crate::validate::common::{each, immutable, required_name};
 use crate::validate::{meta, pod, quantities, shown};
 use crate::{names, table};
 
-const COLUMNS: &[Column] = columns!["NAME", "HANDLER", "AGE"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("HANDLER"), Column::new("AGE")];
 
 impl Strategy for RuntimeClass {
     const INFO: ResourceInfo = ResourceInfo::new(Scope::Cluster, 3, COLUMNS);

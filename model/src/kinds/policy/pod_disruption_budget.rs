@@ -10,7 +10,13 @@ use crate::table;
 use crate::validate::workload::amount;
 use crate::validate::{meta, one_of, shown};
 
-const COLUMNS: &[Column] = columns!["NAME", "MIN AVAILABLE", "MAX UNAVAILABLE", "ALLOWED DISRUPTIONS", "AGE"];
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("MIN AVAILABLE"),
+    Column::new("MAX UNAVAILABLE"),
+    Column::new("ALLOWED DISRUPTIONS"),
+    Column::new("AGE"),
+];
 
 impl Strategy for PodDisruptionBudget {
     const INFO: ResourceInfo = ResourceInfo {

@@ -12,7 +12,14 @@ use crate::table;
 use crate::validate::common::{not_empty, required_name};
 use crate::validate::one_of;
 
-const COLUMNS: &[Column] = columns!["NAME", "ROLE", "AGE"; wide: "USERS", "GROUPS", "SERVICEACCOUNTS"];
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("ROLE"),
+    Column::new("AGE"),
+    Column::wide("USERS"),
+    Column::wide("GROUPS"),
+    Column::wide("SERVICEACCOUNTS"),
+];
 
 const fn info(scope: Scope) -> ResourceInfo {
     ResourceInfo { name_rule: NameRule::PathSegment, ..ResourceInfo::new(scope, 2, COLUMNS) }

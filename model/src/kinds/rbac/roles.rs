@@ -9,7 +9,7 @@ use crate::resource::{Column, NameRule, ResourceInfo, Scope, Strategy};
 use crate::selector::LabelSelector;
 use crate::table;
 
-const COLUMNS: &[Column] = columns!["NAME", "CREATED AT"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("CREATED AT")];
 
 const fn info(scope: Scope) -> ResourceInfo {
     ResourceInfo { name_rule: NameRule::PathSegment, ..ResourceInfo::new(scope, 2, COLUMNS) }

@@ -9,7 +9,7 @@ use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::validate::common::{at_most, each};
 use crate::{names, table};
 
-const COLUMNS: &[Column] = columns!["NAME", "AGE"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("AGE")];
 
 impl Strategy for DeviceClass {
     const INFO: ResourceInfo = ResourceInfo { has_generation: true, ..ResourceInfo::new(Scope::Cluster, 3, COLUMNS) };

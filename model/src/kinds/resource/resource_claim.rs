@@ -11,8 +11,8 @@ use crate::validate::common::{at_most, each, immutable, required_name, unique};
 use crate::validate::{meta, one_of};
 use crate::{names, table};
 
-const CLAIM_COLUMNS: &[Column] = columns!["NAME", "STATE", "AGE"];
-const TEMPLATE_COLUMNS: &[Column] = columns!["NAME", "AGE"];
+const CLAIM_COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("STATE"), Column::new("AGE")];
+const TEMPLATE_COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("AGE")];
 const MAX_ALTERNATIVES: usize = 8;
 const MAX_CONSUMERS: usize = 256;
 

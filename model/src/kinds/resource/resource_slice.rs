@@ -10,7 +10,8 @@ use crate::validate::common::{at_most, check_driver_name, each, immutable, requi
 use crate::validate::not_negative;
 use crate::{names, table};
 
-const COLUMNS: &[Column] = columns!["NAME", "NODE", "DRIVER", "POOL", "AGE"];
+const COLUMNS: &[Column] =
+    &[Column::new("NAME"), Column::new("NODE"), Column::new("DRIVER"), Column::new("POOL"), Column::new("AGE")];
 const MAX_DEVICES: usize = 128;
 
 impl Strategy for ResourceSlice {

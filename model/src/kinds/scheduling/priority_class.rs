@@ -13,7 +13,13 @@ use crate::validate::one_of;
 pub const SYSTEM_PRIORITY_CLASSES: [(&str, i32); 2] =
     [("system-cluster-critical", 2_000_000_000), ("system-node-critical", 2_000_001_000)];
 const MAX_USER_PRIORITY: i32 = 1_000_000_000;
-const COLUMNS: &[Column] = columns!["NAME", "VALUE", "GLOBAL-DEFAULT", "AGE", "PREEMPTIONPOLICY"];
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("VALUE"),
+    Column::new("GLOBAL-DEFAULT"),
+    Column::new("AGE"),
+    Column::new("PREEMPTIONPOLICY"),
+];
 
 impl Strategy for PriorityClass {
     const INFO: ResourceInfo = ResourceInfo { short_names: &["pc"], ..ResourceInfo::new(Scope::Cluster, 2, COLUMNS) };

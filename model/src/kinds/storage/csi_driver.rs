@@ -9,15 +9,15 @@ use crate::table;
 use crate::validate::common::{each, immutable, unique, within};
 use crate::validate::one_of;
 
-const COLUMNS: &[Column] = columns![
-    "NAME",
-    "ATTACHREQUIRED",
-    "PODINFOONMOUNT",
-    "STORAGECAPACITY",
-    "TOKENREQUESTS",
-    "REQUIRESREPUBLISH",
-    "MODES",
-    "AGE"
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("ATTACHREQUIRED"),
+    Column::new("PODINFOONMOUNT"),
+    Column::new("STORAGECAPACITY"),
+    Column::new("TOKENREQUESTS"),
+    Column::new("REQUIRESREPUBLISH"),
+    Column::new("MODES"),
+    Column::new("AGE"),
 ];
 
 impl Strategy for CSIDriver {

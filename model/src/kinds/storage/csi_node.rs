@@ -11,7 +11,7 @@ use crate::validate::common::{at_most_bytes, check_driver_name, each, immutable,
 use crate::validate::not_negative;
 use crate::{names, table};
 
-const COLUMNS: &[Column] = columns!["NAME", "DRIVERS", "AGE"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("DRIVERS"), Column::new("AGE")];
 const MAX_NODE_ID_BYTES: usize = 256;
 
 impl Strategy for CSINode {

@@ -9,7 +9,7 @@ use crate::validate::common::{immutable, required_name};
 use crate::validate::meta;
 use crate::{Quantity, names, table};
 
-const COLUMNS: &[Column] = columns!["NAME", "STORAGECLASSNAME", "CAPACITY"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("STORAGECLASSNAME"), Column::new("CAPACITY")];
 
 impl Strategy for CSIStorageCapacity {
     const INFO: ResourceInfo = ResourceInfo::new(Scope::Namespaced, 3, COLUMNS);

@@ -12,8 +12,14 @@ use crate::validate::one_of;
 use crate::warnings::unsupported;
 use crate::{names, storage, table};
 
-const COLUMNS: &[Column] =
-    columns!["NAME", "PROVISIONER", "RECLAIMPOLICY", "VOLUMEBINDINGMODE", "ALLOWVOLUMEEXPANSION", "AGE"];
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("PROVISIONER"),
+    Column::new("RECLAIMPOLICY"),
+    Column::new("VOLUMEBINDINGMODE"),
+    Column::new("ALLOWVOLUMEEXPANSION"),
+    Column::new("AGE"),
+];
 
 impl Strategy for StorageClass {
     const INFO: ResourceInfo = ResourceInfo { short_names: &["sc"], ..ResourceInfo::new(Scope::Cluster, 2, COLUMNS) };

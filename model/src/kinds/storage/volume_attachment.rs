@@ -9,7 +9,14 @@ use crate::validate::common::{at_most_bytes, check_driver_name, immutable, requi
 use crate::validate::not_negative;
 use crate::{names, table};
 
-const COLUMNS: &[Column] = columns!["NAME", "ATTACHER", "PV", "NODE", "ATTACHED", "AGE"];
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("ATTACHER"),
+    Column::new("PV"),
+    Column::new("NODE"),
+    Column::new("ATTACHED"),
+    Column::new("AGE"),
+];
 const MAX_METADATA_BYTES: usize = 256 * 1024;
 const MAX_MESSAGE_BYTES: usize = 1024;
 

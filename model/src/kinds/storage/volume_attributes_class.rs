@@ -8,7 +8,7 @@ use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::validate::common::{at_most, required_name};
 use crate::{names, table};
 
-const COLUMNS: &[Column] = columns!["NAME", "DRIVERNAME", "AGE"];
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("DRIVERNAME"), Column::new("AGE")];
 const MAX_PARAMETERS: usize = 512;
 const MAX_PARAMETER_BYTES: usize = 256 * 1024;
 
