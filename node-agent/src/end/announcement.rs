@@ -105,8 +105,9 @@ impl Announcement {
                     Ok(_) | Err(ApiError::NotFound(_)) => return Ok(()),
                     Err(error) => return Err(error.into()),
                 };
-                // A Pod that is handed over must know it before its replacement starts: the node may boot offline.
-                let is_held = node_loss::start_allowed(&current) == Some(false);
+                // A Pod that is handed over or deleted must know it before another starts: the node may boot offline.
+                let is_deleted = current.metadata.deletion_timestamp.is_some();
+                let is_held = is_deleted || node_loss::start_allowed(&current) == Some(false);
                 if is_held != is_saved_as_held {
                     let (dir, object) = (dir.clone(), current.clone());
                     tokio::task::spawn_blocking(move || dir.save_object(&object)).await??;

@@ -101,7 +101,8 @@ impl Local {
     }
 
     fn read_condition(&mut self, pod: &Item<PodSummary>, history: &History) {
-        self.is_forbidden = history.versions != Versions::OldAgents && pod.object.start_allowed == Some(false);
+        let is_held = pod.deleting() || pod.object.start_allowed == Some(false);
+        self.is_forbidden = history.versions != Versions::OldAgents && is_held;
     }
 
     fn report(&mut self, report: Report, sim: &mut Sim, pod: &Item<PodSummary>, at: Duration) {
