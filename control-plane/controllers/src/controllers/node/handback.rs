@@ -89,9 +89,9 @@ fn decide_overlapping(facts: Facts) -> Step {
     let Facts { original, replacement, .. } = facts;
     if replacement < Replacement::Ready {
         // An agent that cannot be told would wait for its timeout, while nothing serves.
-        let can_wait = facts.agent_obeys || facts.is_replacement_ready || original >= Original::Ready;
-        let is_open = original < Original::Ready || facts.protection != Protection::None;
-        let is_race = replacement > Replacement::Unscheduled && is_open && can_wait;
+        let can_wait = facts.agent_obeys || facts.is_replacement_ready;
+        let is_open = (original < Original::Ready && can_wait) || facts.protection != Protection::None;
+        let is_race = replacement > Replacement::Unscheduled && is_open;
         return match (facts.is_overdue, facts.may_take_over) {
             (false, false) => Step::Wait,
             (false, true) if is_race => Step::StartOriginal,

@@ -57,6 +57,14 @@ fn pods_with_a_required_affinity_end_on_one_node() {
     assert_eq!(judge(7052).violations, BTreeMap::new());
     // The companion's original returns before its replacement is Ready, and a budget keeps the partner's replacement.
     assert_eq!(judge(9369).violations, BTreeMap::new());
+    // The same with an exclusive partner, and an agent that cannot be told to start.
+    assert_eq!(judge(16868).violations, BTreeMap::new());
+}
+
+/// An original and another original's replacement are lost together, just as that other one returns.
+#[test]
+fn a_lost_replacement_does_not_displace_an_original() {
+    assert_eq!(judge(14420).violations, BTreeMap::new());
 }
 
 /// A change of leader after 319 s makes Kubernetes start the toleration again, and the node returns within that.
