@@ -96,7 +96,7 @@ install-manifest: ## Regenerate the package behind `cargo install trellis`, afte
 	@scripts/install-manifest >packaging/cargo/Cargo.toml
 
 ##@ Slow test suites
-.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-wordpress test-parity test-node-parity test-chaos-context test-conformance test-vagrant test-vm test-vm-smoke test-vm-hosts test-vm-chaos test-arm64 test-image chaos fuzz
+.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-wordpress test-parity test-node-parity test-chaos-context test-conformance test-clients test-vagrant test-vm test-vm-smoke test-vm-hosts test-vm-chaos test-arm64 test-image chaos fuzz
 
 test-long: ## Run the long end-to-end scenarios, which make test leaves out
 	@scripts/need build
@@ -167,6 +167,13 @@ test-conformance: ## Run Kubernetes' conformance suite (E2E_TEST=, E2E_IMAGES=, 
 	@$(CARGO) build --profile $(PROFILE) $(PROGRAM_PACKAGES) --bins
 	@$(if $(ROOT),$(ROOT) --preserve-env=$(CONFORMANCE_SETTINGS)) scripts/conformance $(BIN) $(TARGET)/conformance "$$FOCUS"
 
+test-clients: ## Build the client for Windows and macOS, and run the Windows one against a lab under Wine (PROGRAMS=dir)
+	@scripts/need build
+	@scripts/need test-clients
+	@$(if $(PROGRAMS),,$(CARGO) build $(PROGRAM_PACKAGES) --bins)
+	@CARGO="$(CARGO)" packaging/tests/clients/build
+	@$(if $(ROOT),$(ROOT) --preserve-env=TRELLIS_PATIENCE) packaging/tests/clients/run $(or $(PROGRAMS),$(TARGET)/debug) $(TARGET)
+
 test-vagrant: ## Run Vagrant through random commands and failures, with stand-ins for VirtualBox and the VMs (SEEDS=1-100)
 	@scripts/need test
 	@ruby packaging/tests/vagrant/sequences.rb named $(or $(SEEDS),1-100)
@@ -187,7 +194,7 @@ test-vm-hosts: ## Install on two emulated Debian 13 VMs with Docker, NetworkMana
 	@$(MAKE) --no-print-directory dist-static ARCH= PROFILE=dev
 	@$(ROOT) packaging/vm/hosts $$(ls -td $(TARGET)/dist/trellis-*-x86_64-linux/ | head -1)
 
-test-vm-chaos: ## Run vagrant up and chaos kill-nodes on four emulated VMs, with the users' box and a static release
+test-vm-chaos: ## Run the README's block for VMs on four emulated ones, with the users' box and a static release
 	@scripts/need vm
 	@test -e $(TARGET)/box/libvirt.box || $(MAKE) --no-print-directory box ARCH=
 	@test -n "$$TRELLIS_DIST" || $(MAKE) --no-print-directory dist-static ARCH= PROFILE=release
