@@ -83,6 +83,10 @@ fn run_page(internet: &Internet, path: &str) {
             assert_verdict(text, &output);
             continue;
         }
+        // `make test-vm-chaos` runs this block.
+        if text.starts_with("make vagrant ") {
+            continue;
+        }
         // `make test` would run the test suite inside one of its own tests.
         for line in text.lines().filter(|line| !line.starts_with("make test ")) {
             output = run_checked(internet, line);
