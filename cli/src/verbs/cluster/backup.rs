@@ -5,7 +5,7 @@ use trellis_proto::api::backup_part::Part;
 use trellis_proto::api::backups_client::BackupsClient;
 use trellis_proto::api::recovery_client::RecoveryClient;
 use trellis_proto::api::{BackupHead, BackupRequest, CreateBackupRequest};
-use trellis_proto::backup::{Contents, Cost, Error, Writer};
+use trellis_proto::backup::{Contents, Cost, Writer};
 use trellis_proto::export::ExportReport;
 
 use super::destination::{Destination, Output};
@@ -116,7 +116,7 @@ async fn download(
                 (Part::Snapshot(data) | Part::VolumeData(data), Some(progress)) => progress.advance(data.len() as u64),
                 _ => {}
             }
-            output::at_the_readers_pace(|| append(&mut writer, out, part)).map_err(failed)?;
+            output::at_the_readers_pace(|| out.append(&mut writer, part)).map_err(failed)?;
         }
         Ok::<(), CliError>(())
     };
@@ -130,10 +130,6 @@ async fn download(
     export.check_instants(contents.volumes.iter().flatten());
     report::print(&export);
     Ok(contents)
-}
-
-fn append(writer: &mut Writer<&Output>, out: &Output, part: Part) -> Result<(), Error> {
-    out.prepare(part)?.into_iter().try_for_each(|part| writer.append(part))
 }
 
 fn explain_stream_error(status: Status, args: &Args) -> CliError {
@@ -163,7 +159,7 @@ async fn download_from_older_member(
     let call = conn.call(|chan| async move { RecoveryClient::new(chan).backup(request).await }).await;
     let mut chunks = call.map_err(explain)?.into_inner();
     let manifest = chunks.message().await?.unwrap_or_default().manifest;
-    append(&mut writer, out, Part::Head(BackupHead { manifest, expected_bytes: 0 })).map_err(failed)?;
+    out.append(&mut writer, Part::Head(BackupHead { manifest, expected_bytes: 0 })).map_err(failed)?;
     while let Some(chunk) = chunks.message().await? {
         output::at_the_readers_pace(|| writer.append(Part::Snapshot(chunk.data))).map_err(failed)?;
     }

@@ -51,7 +51,7 @@ pub async fn list(session: Session, args: &Args) -> Result<(), CliError> {
     } else if !reply.backups.is_empty() {
         output::print(&to_table(&reply.backups))?;
     } else if reply.errors.is_empty() {
-        eprintln!("No scheduled backups found.");
+        eprintln!("No {}backups found.", if args.repository.is_some() { "" } else { "scheduled " });
     }
     for error in &reply.errors {
         eprintln!("Warning: cannot list {}", escaped(error));

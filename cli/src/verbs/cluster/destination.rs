@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use trellis_model::s3::Url;
 use trellis_proto::api::backup_part::Part;
-use trellis_proto::backup::{self, Partial};
+use trellis_proto::backup::{self, Partial, Writer};
 use trellis_restic::Repository;
 use trellis_s3::{Bucket, Upload};
 
@@ -60,7 +60,7 @@ impl Destination {
 
     /// Completes at a signal that ends the command, and then also unblocks a write to S3.
     ///
-    /// With standard output or restic, signals keep their default action: there is nothing to remove, and a write may block forever.
+    /// For standard output and restic, signals keep their default action: Trellis has nothing to remove.
     pub fn interruption(&self) -> io::Result<impl Future + use<>> {
         let cancel = match self {
             Self::Stdout | Self::Restic(_) => return Ok(tokio::spawn(std::future::pending())),
@@ -127,14 +127,15 @@ pub enum Output {
 }
 
 impl Output {
-    /// Sees each part first, and returns those to write.
-    pub fn prepare(&self, part: Part) -> io::Result<Vec<Part>> {
+    pub fn append(&self, writer: &mut Writer<&Self>, part: Part) -> Result<(), backup::Error> {
         match (self, &part) {
-            (Self::Restic(_, upload), _) => return upload.borrow_mut().divert(part),
+            (Self::Restic(_, upload), _) => {
+                return upload.borrow_mut().divert(part)?.into_iter().try_for_each(|part| writer.append(part));
+            }
             (Self::S3(upload), Part::Head(head)) => upload.expect_size(head.expected_bytes),
             _ => {}
         }
-        Ok(vec![part])
+        writer.append(part)
     }
 }
 

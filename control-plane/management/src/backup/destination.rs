@@ -17,6 +17,7 @@ use trellis_s3::{Bucket, Listed};
 use zeroize::Zeroizing;
 
 use super::directory::{Directory, GuardedFile, check_space};
+use super::inventory::explain_unavailable;
 use super::retention::{Kind, Names, Retention};
 
 #[derive(Clone)]
@@ -130,11 +131,12 @@ impl Job {
         directory.prepare(&self.names)?;
         let partial = Partial::create(&directory.path.join(self.name(Kind::Complete)))?;
         let file = partial.file();
-        let contents = self.encrypt(input, GuardedFile::new(file), |part| {
-            expected_bytes(&part).map_or(Ok(()), |bytes| check_space(file, bytes))?;
-            Ok(vec![part])
+        let contents = self.encrypt(input, GuardedFile::new(file), |part| match &part {
+            Part::Head(head) => check_space(file, head.expected_bytes).map(|()| vec![part]),
+            _ => Ok(vec![part]),
         })?;
-        let (name, bytes) = (self.name(kind_of(&contents)), file.metadata()?.len());
+        let kind = if unavailable(&contents).is_some() { Kind::Incomplete } else { Kind::Complete };
+        let (name, bytes) = (self.name(kind), file.metadata()?.len());
         partial.persist(&directory.path.join(&name))?;
         Ok(self.written(name, bytes, contents))
     }
@@ -144,7 +146,9 @@ impl Job {
         let name = self.name(if self.skip_unavailable { Kind::Incomplete } else { Kind::Complete });
         let upload = bucket.upload(prefix.join(&name).key()).map_err(io::Error::from)?;
         let contents = self.encrypt(input, &upload, |part| {
-            expected_bytes(&part).inspect(|bytes| upload.expect_size(*bytes));
+            if let Part::Head(head) = &part {
+                upload.expect_size(head.expected_bytes);
+            }
             Ok(vec![part])
         })?;
         let bytes = upload.finish().map_err(io::Error::from)?;
@@ -195,11 +199,9 @@ pub(super) fn upload_file(path: &Path, bucket: &Bucket, url: &Url) -> io::Result
     Ok(())
 }
 
-fn expected_bytes(part: &Part) -> Option<u64> {
-    if let Part::Head(head) = part { Some(head.expected_bytes) } else { None }
-}
-
-fn kind_of(contents: &Contents) -> Kind {
-    let lacks_a_volume = contents.volumes.iter().flatten().any(|volume| volume.end.state() == State::Unavailable);
-    if lacks_a_volume { Kind::Incomplete } else { Kind::Complete }
+/// Names the volumes that could not be read, if there are any.
+pub(super) fn unavailable(contents: &Contents) -> Option<String> {
+    let volumes = contents.volumes.iter().flatten().filter(|volume| volume.end.state() == State::Unavailable);
+    let volumes: Vec<_> = volumes.map(|volume| (volume.id.clone(), volume.end.clone())).collect();
+    (!volumes.is_empty()).then(|| explain_unavailable(&volumes))
 }

@@ -148,16 +148,15 @@ impl Inventory {
         groups
     }
 
-    pub fn unavailable(&self) -> Vec<(&BackupVolume, &BackupVolumeEnd)> {
-        let unavailable = self.left_out.iter().filter(|(_, end)| end.state() == State::Unavailable);
-        unavailable.map(|(id, end)| (id, end)).collect()
+    pub fn unavailable(&self) -> Vec<(BackupVolume, BackupVolumeEnd)> {
+        self.left_out.iter().filter(|(_, end)| end.state() == State::Unavailable).cloned().collect()
     }
 }
 
 /// Names volumes that cannot be read, in a message of bounded length.
-pub(super) fn explain_unavailable(volumes: &[(&BackupVolume, &BackupVolumeEnd)]) -> String {
+pub(super) fn explain_unavailable(volumes: &[(BackupVolume, BackupVolumeEnd)]) -> String {
     const LISTED: usize = 5;
-    let line = |(id, end): &(&BackupVolume, &BackupVolumeEnd)| {
+    let line = |(id, end): &(BackupVolume, BackupVolumeEnd)| {
         let name = if id.claim.is_empty() { &id.name } else { &id.claim };
         format!("cannot read the volume of {name} on node {}: {}", id.node, end.detail)
     };

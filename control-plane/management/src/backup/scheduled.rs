@@ -16,15 +16,12 @@ use trellis_model::backup::NAMESPACE;
 use trellis_model::s3::Url;
 use trellis_model::settings::{BACKUP_DESTINATION, BACKUP_S3_COPY, BACKUP_VOLUMES, BackupDestination, Settings};
 use trellis_proto::api::CreateBackupRequest;
-use trellis_proto::api::backup_volume_end::State;
-use trellis_proto::backup::Contents;
 use trellis_s3::Bucket;
 use trellis_store::raft::Consensus;
 use trellis_store::{Command, Op, SysWhen};
 
-use super::destination::{Destination, Input, Job, Written, upload_file};
+use super::destination::{Destination, Input, Job, Written, unavailable, upload_file};
 use super::directory::Directory;
-use super::inventory::explain_unavailable;
 use super::retention::Names;
 use super::schedule::{self, Active, Record, Run, Step};
 use super::{BackupError, FEATURE_LEVEL, Requester, Source, TRIGGER_AND_COPY_FEATURE_LEVEL, secrets};
@@ -108,19 +105,19 @@ impl Scheduler {
             let settings = settings::read(store);
             let active = Active::of(&settings);
             record.drop_ended_exemption(store);
-            match record.next_step(active.as_ref(), ticket, now().as_second()) {
+            match record.next_step(active.as_ref(), ticket, Timestamp::now().as_second()) {
                 // Settings and requests are system keys. Only a schedule depends on the clock.
                 Step::Wait if active.is_none() && Record::read(store) == record => {
                     let _ = changes.changed().await;
                 }
                 Step::Wait => {}
-                Step::Restart => record.restart(active.as_ref(), now().as_second()),
+                Step::Restart => record.restart(active.as_ref(), Timestamp::now().as_second()),
                 Step::Abandon(run) => {
                     let error = "the member stopped or lost the leadership during the backup".to_owned();
                     self.finish(&mut record, Run { error, ..*run }).await;
                 }
                 Step::Start => {
-                    let started = now();
+                    let started = Timestamp::now();
                     let member = self.member.clone();
                     let run = Run { member, started: started.as_second(), ticket, ..Run::default() };
                     record.running = Some(run.clone());
@@ -159,11 +156,11 @@ impl Scheduler {
             let message = format!("The scheduled backup on member {} failed: {}", run.member, run.error);
             self.record_warning("BackupFailed", &message).await;
         }
-        record.finish(run, now().as_second());
+        record.finish(run, Timestamp::now().as_second());
     }
 
     async fn record_warning(&self, reason: &str, message: &str) {
-        let time = now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+        let time = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
         let event = json!({
             "apiVersion": "v1", "kind": "Event",
             "metadata": {"generateName": format!("{COMPONENT}-"), "namespace": NAMESPACE},
@@ -302,13 +299,6 @@ impl Scheduler {
     }
 }
 
-/// Names the volumes that could not be read, if there are any.
-fn unavailable(contents: &Contents) -> Option<String> {
-    let volumes = contents.volumes.iter().flatten().filter(|volume| volume.end.state() == State::Unavailable);
-    let volumes: Vec<_> = volumes.map(|volume| (&volume.id, &volume.end)).collect();
-    (!volumes.is_empty()).then(|| explain_unavailable(&volumes))
-}
-
 fn conclude(mut run: Run, result: anyhow::Result<Written>) -> Run {
     match result {
         Ok(Written { path, bytes, contents, report, .. }) => {
@@ -342,8 +332,4 @@ fn advice(error: &trellis_proto::backup::Error) -> &'static str {
         }
         _ => "",
     }
-}
-
-fn now() -> Timestamp {
-    Timestamp::from_millisecond(i64::try_from(now_millis()).unwrap_or_default()).unwrap_or_default()
 }

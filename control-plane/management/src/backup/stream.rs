@@ -39,7 +39,7 @@ const CONCURRENT_INSPECTIONS: usize = 8;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
-    #[error("{}", explain(.0))]
+    #[error("{}", inventory::explain_unavailable(.0))]
     VolumesUnavailable(Vec<(BackupVolume, BackupVolumeEnd)>),
     #[error("the backup's receiver has stopped")]
     ReceiverStopped,
@@ -53,10 +53,6 @@ pub enum BackupError {
     Snapshot(#[from] io::Error),
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
-}
-
-fn explain(volumes: &[(BackupVolume, BackupVolumeEnd)]) -> String {
-    inventory::explain_unavailable(&volumes.iter().map(|(id, end)| (id, end)).collect::<Vec<_>>())
 }
 
 /// What a member makes backups from.
@@ -181,9 +177,7 @@ impl Source {
         let inventory = self.inventory(&volume_ops, &requester, volumes, request.volumes).await?;
         let unavailable = inventory.unavailable();
         if !unavailable.is_empty() && !request.skip_unavailable {
-            return Err(BackupError::VolumesUnavailable(
-                unavailable.into_iter().map(|(id, end)| (id.clone(), end.clone())).collect(),
-            ));
+            return Err(BackupError::VolumesUnavailable(unavailable));
         }
 
         let manifest = serde_json::to_vec(&manifest)?.into();
