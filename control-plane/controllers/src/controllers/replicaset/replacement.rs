@@ -73,9 +73,7 @@ impl<'a> Chains<'a> {
             let lost_at = lost_at(pod);
             // A replacement that has stayed from an earlier loss does not cover this one.
             if newest < lost_at {
-                let original = node_loss::replaces(&pod.object.metadata);
-                let is_redundant = self.owned.iter().any(|other| original == Some(other.name()) && pods::active(other));
-                found.push(((newest.is_some(), pod.deleting() || is_redundant, Reverse(lost_at)), pod));
+                found.push(((newest.is_some(), pod.deleting(), Reverse(lost_at)), pod));
             }
         }
         found.sort_by(|(a, _), (b, _)| a.cmp(b));

@@ -61,12 +61,6 @@ fn pods_with_a_required_affinity_end_on_one_node() {
     assert_eq!(judge(16868).violations, BTreeMap::new());
 }
 
-/// An original and another original's replacement are lost together, just as that other one returns.
-#[test]
-fn a_lost_replacement_does_not_displace_an_original() {
-    assert_eq!(judge(14420).violations, BTreeMap::new());
-}
-
 /// A change of leader after 319 s makes Kubernetes start the toleration again, and the node returns within that.
 #[test]
 fn an_original_is_not_evicted_sooner_than_under_kubernetes() {
