@@ -70,6 +70,7 @@ mod recovery;
 mod registry;
 mod rejoin;
 mod renewal;
+mod restic;
 mod rotation;
 mod salvage;
 mod services;
@@ -122,6 +123,7 @@ const MODULES: &[&[Scenario]] = &[
     namespace_restore::SCENARIOS,
     dashboard::SCENARIOS,
     backup_locations::SCENARIOS,
+    restic::SCENARIOS,
     oidc::SCENARIOS,
     why::table::SCENARIOS,
     csi::SCENARIOS,
