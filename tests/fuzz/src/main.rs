@@ -10,6 +10,7 @@
 // The included files import a few types from these crates; `stand_ins` provides them.
 extern crate self as k8s_openapi;
 extern crate self as oci_client;
+extern crate self as trellis_image;
 extern crate self as trellis_model;
 extern crate self as trellis_proto;
 extern crate self as trellis_sandbox;

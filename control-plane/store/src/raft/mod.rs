@@ -10,7 +10,7 @@
 //! [`membership`] who they are, [`addresses`] where, [`version`] which feature level they support,
 //! [`upkeep`] that log and disk stay bounded, [`space`] a full disk, [`offline`] and [`lockout`] rebuilding a
 //! cluster, [`threads`] what runs where, [`election`] the timers, [`progress`] a leader that cannot commit,
-//! [`format`] the released bytes, [`leases`] nodes' heartbeats; [`Consensus`] is all that others hold.
+//! [`mod@format`] the released bytes, [`leases`] nodes' heartbeats; [`Consensus`] is all that others hold.
 //!
 //! A member with an empty folder waits to be added; only [`Consensus::bootstrap`] makes a
 //! cluster. Elections are preceded by a pre-vote, so that a member returning from a partition

@@ -77,9 +77,20 @@ pub mod page_cache {
     pub fn write_back(file: &std::fs::File) -> std::io::Result<()> {
         file.sync_data()
     }
+
+    #[derive(Debug, Default)]
+    pub struct Writeback;
+
+    impl Writeback {
+        pub fn wrote(&self, _: &std::fs::File, _: u64) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
 }
 
 pub mod pki;
+#[path = "../../../../node-agent/image/src/store/sharing/pax.rs"]
+pub mod sharing;
 pub mod store;
 
 /// Both `trellis_proto::api` and `k8s_openapi::api`.

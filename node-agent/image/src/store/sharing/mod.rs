@@ -8,6 +8,7 @@
 //! an image that comes from a registry.
 
 mod pack;
+mod pax;
 #[cfg(test)]
 mod tests;
 
@@ -24,7 +25,7 @@ use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-pub use self::pack::append_pax_record;
+pub use self::pax::append_pax_record;
 pub use super::access::{PRELOADED, PUBLIC, grant, secret_grant};
 use super::{Held, Image, ImageStore, NewImage, Record, access::Origin, parse_config};
 use crate::{

@@ -18,6 +18,7 @@ use std::{
 use rustix::io::Errno;
 use tar::{EntryType, Header};
 
+use super::pax::append_pax_record;
 use crate::unpack::is_allowed_xattr;
 
 const BLOCK_BYTES: usize = 512;
@@ -172,14 +173,6 @@ fn blank(entry_type: EntryType) -> Header {
     header.set_size(0);
     header.set_mtime(0);
     header
-}
-
-/// Appends a PAX record, whose length includes its own digits.
-pub fn append_pax_record(records: &mut Vec<u8>, key: &[u8], value: &[u8]) {
-    let rest = key.len() + value.len() + 3;
-    let digits = |number: usize| number.to_string().len();
-    let length = rest + digits(rest + digits(rest));
-    records.extend([format!("{length} ").as_bytes(), key, b"=", value, b"\n"].concat());
 }
 
 /// Sorted by name.
