@@ -1,5 +1,6 @@
 //! `cp`: files into a container and out of it, by the `tar` that its image has.
 
+use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::io::{self, Read, Write};
 use std::path::{Component, MAIN_SEPARATOR, Path, PathBuf};
@@ -149,8 +150,11 @@ impl Remote<'_> {
                 // The unpacking thread reports why it stopped.
                 output::at_the_readers_pace(|| writer.write_all(data)).map_err(|_| CliError::Exit(1))
             };
-            match self.call(&command, None, &mut pass).await {
-                Err(e) if e.is_unreachable() && (retries < 0 || attempts < retries) => {
+            let result = self.call(&command, None, &mut pass).await;
+            // Once data flows, a call fails locally only if its connection breaks.
+            let is_interrupted = |e: &CliError| e.is_unreachable() || (received > 0 && matches!(e, CliError::Local(_)));
+            match result {
+                Err(e) if is_interrupted(&e) && (retries < 0 || attempts < retries) => {
                     attempts += 1;
                     eprintln!("Resuming copy at {received} bytes, retry {attempts}");
                     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
@@ -233,7 +237,7 @@ fn unpack(from: impl Read, to: &Path, is_named: bool) -> io::Result<()> {
         // Joined with nothing, it would be a folder's.
         parts.into_iter().skip(usize::from(is_named)).try_fold(to.to_owned(), child)
     };
-    let mut archive = Archive::new(from);
+    let (mut archive, mut written) = (Archive::new(from), Written::default());
     for entry in archive.entries()? {
         let mut entry = entry?;
         let path = entry.path()?.into_owned();
@@ -242,14 +246,14 @@ fn unpack(from: impl Read, to: &Path, is_named: bool) -> io::Result<()> {
             EntryType::Directory => fs::create_dir_all(&at)?,
             EntryType::Link => {
                 let other = entry.link_name()?.ok_or_else(|| io::Error::other("a hard link has no target"))?;
-                fs::copy(place(&other)?, &at)?;
+                let other = place(&other)?;
+                written.add(&at, |partial| fs::copy(other, partial).map(drop))?;
             }
             kind if kind.is_file() => {
                 if at == to && to.is_dir() {
                     at = path.file_name().into_iter().try_fold(at, child)?;
                 }
-                at.parent().map(fs::create_dir_all).transpose()?;
-                entry.unpack(&at)?;
+                written.add(&at, |partial| entry.unpack(partial).map(drop))?;
             }
             _ => eprintln!(
                 "Warning: skipping {}: not a regular file or directory",
@@ -259,6 +263,27 @@ fn unpack(from: impl Read, to: &Path, is_named: bool) -> io::Result<()> {
     }
     // tar pads the archive, and the sender fails if nobody reads the padding.
     io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
+}
+
+/// The names under which a copy has written its files, by their canonical paths.
+#[derive(Default)]
+struct Written(HashMap<PathBuf, PathBuf>);
+
+impl Written {
+    /// An existing file is replaced only once `write` has succeeded, and never if this copy wrote it under another name.
+    fn add(&mut self, path: &Path, write: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+        let earlier = fs::canonicalize(path).ok().and_then(|existing| self.0.get(&existing));
+        if let Some(earlier) = earlier.filter(|earlier| *earlier != path && !path.is_symlink()) {
+            return Err(io::Error::other(format!("{earlier:?} and {path:?} are one file on this file system")));
+        }
+        let directory = path.parent().unwrap_or(path);
+        fs::create_dir_all(directory)?;
+        let partial = tempfile::NamedTempFile::with_prefix_in(".trellis-cp-", directory)?.into_temp_path();
+        write(&partial)?;
+        fs::rename(&partial, path)?;
+        self.0.insert(fs::canonicalize(path)?, path.to_owned());
+        Ok(())
+    }
 }
 
 fn child(directory: PathBuf, name: &OsStr) -> io::Result<PathBuf> {
@@ -313,6 +338,39 @@ mod tests {
         assert!(["new/dir/c", "new/a", "new/sub/a"].iter().all(|path| at(path).is_file()));
         unpack(&*packed("from", "."), &at("root"), false).unwrap();
         assert_eq!(fs::read_to_string(at("root/sub/a")).unwrap(), "x");
+    }
+
+    fn archive_of(files: &[(&str, &str)]) -> Vec<u8> {
+        let mut archive = Builder::new(Vec::new());
+        for (name, content) in files {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(content.len() as u64);
+            header.set_mode(0o644);
+            archive.append_data(&mut header, name, content.as_bytes()).unwrap();
+        }
+        archive.into_inner().unwrap()
+    }
+
+    #[test]
+    fn an_interrupted_copy_keeps_the_existing_file() {
+        let temporary = tempfile::tempdir().unwrap();
+        let to = temporary.path().join("kept");
+        fs::write(&to, "old").unwrap();
+        let archive = archive_of(&[("file", "new content")]);
+        assert!(unpack(&archive[..512 + 3], &to, true).is_err());
+        assert_eq!(fs::read_to_string(&to).unwrap(), "old");
+        assert_eq!(fs::read_dir(temporary.path()).unwrap().count(), 1);
+    }
+
+    /// The link stands in for a file system that ignores case.
+    #[test]
+    fn two_names_for_one_local_file_are_refused() {
+        let to = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("Dir", to.path().join("dir")).unwrap();
+        let archive = archive_of(&[("Dir/x", "first"), ("dir/x", "second")]);
+        let error = unpack(&*archive, to.path(), false).unwrap_err();
+        assert!(error.to_string().contains("are one file"), "{error}");
+        assert_eq!(fs::read_to_string(to.path().join("Dir/x")).unwrap(), "first");
     }
 
     #[test]
