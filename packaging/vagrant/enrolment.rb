@@ -1,4 +1,3 @@
-require "fileutils"
 require "json"
 require "shellwords"
 
@@ -13,24 +12,34 @@ module Trellis
 
     def run
       marker = Members.marker(@machine)
+      check_role(marker)
       if !Guest.node?(@machine)
         check_guest
         # A recreated first node joins the cluster of the others, even if none of them responds.
         first? && !@members.cluster_exists? ? init : join
-      elsif @node.member? && !marker.exist?
+      elsif @node.member? && (!marker.exist? || (first? && !HostContext.exist?))
         finish_interrupted
       end
       @members.record(@node)
-      FileUtils.touch(marker)
+      marker.write(role) unless marker.exist?
     end
 
     private
 
     def first? = @node == Topology.nodes.first
+    def role = @node.member? ? "control-plane node" : "worker"
     def endpoints = Topology.members.map { |member| "https://#{member.address}:6443" }
 
     # A control plane that has just started, or is busy, may fail the first attempts.
     def with_retries(command) = "#{command} || { sleep 5; #{command}; } || { sleep 15; #{command}; }"
+
+    # The markers of release 0.7.0 are empty.
+    def check_role(marker)
+      return if !marker.size? || marker.read == role
+
+      raise Refused, "#{@node.name} joined as a #{marker.read}, and cannot become a #{role}. Restore the topology. " \
+                     "To start over without the cluster's data, run `vagrant destroy --force`, then `vagrant up`."
+    end
 
     def check_guest
       name = @node.name
@@ -109,16 +118,9 @@ module Trellis
     end
 
     def add_host_context
-      folder = ENV.fetch("XDG_CONFIG_HOME", "").empty? ? File.join(Dir.home, ".config") : ENV.fetch("XDG_CONFIG_HOME")
-      path = Trellis.setting("CONFIG", File.join(folder, "trellis/config.json"))
-      name = Trellis.setting("CONTEXT", "vagrant")
       guest = read_contexts(@machine)
-      host = File.exist?(path) ? JSON.parse(File.read(path)) : { "version" => 1, "contexts" => {} }
-      host["contexts"][name] = guest["contexts"].fetch(guest["current"])
-      host["current"] = name
-      FileUtils.mkdir_p(File.dirname(path))
-      File.write(path, JSON.pretty_generate(host), perm: 0o600)
-      @machine.ui.info("context #{name} is current on this machine: try `trellis get nodes`")
+      HostContext.write(guest["contexts"].fetch(guest["current"]))
+      @machine.ui.info("context #{HostContext.name} is current on this machine: try `trellis get nodes`")
     end
   end
 end

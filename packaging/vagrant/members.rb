@@ -34,6 +34,9 @@ module Trellis
       until (found = find)
         require_quorum(wait)
         if wait.expired?
+          halted = Topology.members.select { |node| joined?(node) && !running?(node) }
+          raise Halted, "The control plane has not answered: run #{up_with(halted)}" if halted.any?
+
           raise Refused, "The control plane has not answered for #{wait.limit} s. `vagrant up` waits again. " \
                          "To start over, run `vagrant destroy --force`, then `vagrant up`."
         end

@@ -27,6 +27,23 @@ module Named
 
   def worker_first = yield(1, 1).converge("up n2")
 
+  def changed_role
+    lab = yield(1, 1)
+    lab.converge
+    ENV["TRELLIS_CONTROL_PLANES"] = "3"
+    lab.check(lab.vagrant("up").output.include?("n2 joined as a worker"), "n2 counts as a member")
+  end
+
+  def lost_context
+    lab = yield(1, 0)
+    lab.converge
+    File.write(ENV.fetch("TRELLIS_CONFIG"), '{"key": "private"')
+    output = lab.vagrant("up").output
+    lab.check(output.include?("repair or move it") && !output.include?("private"), "the file is quoted, or not named")
+    File.delete(ENV.fetch("TRELLIS_CONFIG"))
+    lab.converge
+  end
+
   def replaced_member
     lab = yield(3, 0)
     lab.converge
