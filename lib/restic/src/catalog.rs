@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use trellis_proto::api::StoredBackup;
 
-use crate::{BYTES_TAG, Error, GROUP_TAG, NAME_TAG, OBJECTS_FILE, Reference, Repository, TAG};
+use crate::{BYTES_TAG, CA_TAG, Error, GROUP_TAG, NAME_TAG, OBJECTS_FILE, Reference, Repository, TAG, VOLUMES_TAG};
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -50,7 +50,7 @@ impl Catalog {
                 started_unix_seconds: snapshot.time.as_second(),
                 bytes: snapshot.tag(BYTES_TAG)?.parse().ok()?,
                 location: snapshot.tag(NAME_TAG)?.to_owned(),
-                incomplete: snapshot.tag(NAME_TAG) != snapshot.tag(GROUP_TAG),
+                incomplete: !self.is_complete(snapshot),
                 ..StoredBackup::default()
             })
         })
@@ -58,12 +58,27 @@ impl Catalog {
 
     /// The name of the newest complete backup, if all are of one cluster.
     pub fn newest(&self) -> io::Result<&str> {
-        let complete = self.snapshots.iter().filter(|snapshot| snapshot.tag(NAME_TAG) == snapshot.tag(GROUP_TAG));
-        let newest: BTreeMap<_, _> = complete.filter_map(|last| Some((&last.hostname, last.tag(NAME_TAG)?))).collect();
+        let mut newest = BTreeMap::new();
+        for last in self.snapshots.iter().filter(|snapshot| self.is_complete(snapshot)) {
+            let cluster = format!("{} ({})", last.hostname, last.tag(CA_TAG).unwrap_or_default());
+            newest.extend(last.tag(NAME_TAG).map(|name| (cluster, name)));
+        }
         if newest.len() > 1 {
             return Err(Error::SeveralClusters(format!("{newest:?}")).into());
         }
         Ok(newest.into_values().next().ok_or(Error::NoBackup)?)
+    }
+
+    /// Whether a snapshot has the objects of a backup that left no volume out, and has lost none since.
+    fn is_complete(&self, objects: &Snapshot) -> bool {
+        let name = objects.tag(NAME_TAG).filter(|name| objects.tag(GROUP_TAG) == Some(name));
+        let volumes = objects.tag(VOLUMES_TAG).and_then(|count| count.parse().ok());
+        name.zip(volumes).is_some_and(|(name, volumes)| self.count_volumes(name) >= volumes)
+    }
+
+    pub(crate) fn count_volumes(&self, group: &str) -> usize {
+        let is_volume = |one: &&Snapshot| one.tag(GROUP_TAG) == Some(group) && one.tag(NAME_TAG).is_none();
+        self.snapshots.iter().filter(is_volume).count()
     }
 
     /// The backup file with the objects.

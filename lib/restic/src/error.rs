@@ -19,9 +19,16 @@ pub enum Error {
         "cannot read the backup's data; run `restic -r REPOSITORY check --read-data`, or pick another backup ({0})"
     )]
     Unreadable(String),
+    #[error(
+        "the repository is damaged, so this backup is incomplete and no older one was deleted; \
+         run `restic -r REPOSITORY check`, and repair it as that advises ({0})"
+    )]
+    Damaged(String),
     #[error("no such backup, or no complete one; list them with `trellis cluster backups restic:REPOSITORY`")]
     NoBackup,
-    #[error("the repository has backups of several clusters; pick one with restic:REPOSITORY#NAME. The newest are {0}")]
+    #[error(
+        "the repository has backups of several clusters or CAs; pick one with restic:REPOSITORY#NAME. The newest are {0}"
+    )]
     SeveralClusters(String),
     #[error("restic failed: {0}")]
     Failed(String),

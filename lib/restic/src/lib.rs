@@ -18,7 +18,10 @@ pub use upload::{Reference, Upload};
 const TAG: &str = "trellis";
 /// Begins the tag that the snapshots of one backup share.
 const GROUP_TAG: &str = "backup=";
-/// These begin the tags of the objects' snapshot, with the backup's final name and its size.
+/// These begin the tags of the objects' snapshot: the backup's final name, its size, its number of volumes, and the start
+/// of its CA's hash, because clusters can have the same name.
 const NAME_TAG: &str = "name=";
 const BYTES_TAG: &str = "bytes=";
+const VOLUMES_TAG: &str = "volumes=";
+const CA_TAG: &str = "ca=";
 const OBJECTS_FILE: &str = "objects.backup";

@@ -63,8 +63,8 @@ impl Repository {
     pub(crate) fn spawn(&self, args: &[&str], stdin: Stdio) -> io::Result<Process> {
         let mut command = Command::new("restic");
         command.args(args).stdin(stdin).envs(self.variables.iter().map(|(name, value)| (name, value.as_str())));
-        // One would name a second repository, and the other fill the output with progress reports.
-        command.env_remove("RESTIC_REPOSITORY_FILE").env_remove("RESTIC_PROGRESS_FPS");
+        // They would name a second repository, hide other hosts' snapshots, and fill the output with progress reports.
+        command.env_remove("RESTIC_REPOSITORY_FILE").env_remove("RESTIC_HOST").env_remove("RESTIC_PROGRESS_FPS");
         let mut running = lock(&self.running);
         let last = running.as_mut().ok_or_else(|| Error::Failed("cancelled".into()))?;
         let process = Process::spawn(&mut command)?;

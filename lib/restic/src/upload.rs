@@ -5,12 +5,13 @@ use std::io::{self, Seek as _, Write as _};
 use std::process::Stdio;
 
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 use trellis_proto::api::backup_part::Part;
 use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::recovery::Manifest;
 
 use crate::process::Process;
-use crate::{BYTES_TAG, Error, GROUP_TAG, NAME_TAG, OBJECTS_FILE, Repository, TAG};
+use crate::{BYTES_TAG, CA_TAG, Catalog, Error, GROUP_TAG, NAME_TAG, OBJECTS_FILE, Repository, TAG, VOLUMES_TAG};
 
 /// Where a volume's archive is. The objects have it as JSON.
 #[derive(Default, Serialize, Deserialize)]
@@ -34,7 +35,9 @@ pub struct Upload {
     group: String,
     name: String,
     cluster: String,
+    ca: String,
     bytes: u64,
+    volumes: usize,
     volume: Reference,
     process: Option<Process>,
 }
@@ -45,14 +48,18 @@ impl Upload {
         repository.check_version()?;
         // This takes a lock, as a backup does.
         repository.run(&["cat", "config"])?;
-        let (cluster, volume) = (String::new(), Reference::default());
-        Ok(Self { repository, group: name.clone(), name, cluster, bytes: 0, volume, process: None })
+        let (cluster, ca, volume) = Default::default();
+        Ok(Self { repository, group: name.clone(), name, cluster, ca, bytes: 0, volumes: 0, volume, process: None })
     }
 
     /// Stores the data of volumes, and returns the parts that belong in the file of the objects.
     pub fn divert(&mut self, part: Part) -> io::Result<Vec<Part>> {
         match &part {
-            Part::Head(head) => self.cluster = serde_json::from_slice::<Manifest>(&head.manifest)?.cluster_name,
+            Part::Head(head) => {
+                let manifest: Manifest = serde_json::from_slice(&head.manifest)?;
+                self.cluster = manifest.cluster_name;
+                self.ca = format!("{:.8x}", Sha256::digest(manifest.ca_certificate));
+            }
             Part::Volume(id) => {
                 let name = if id.claim.is_empty() { &id.name } else { &id.claim };
                 self.volume = Reference { file: format!("{}.tar", name.replace('/', "_")), ..Reference::default() };
@@ -62,6 +69,7 @@ impl Upload {
                 (State::Included, Some(process)) => {
                     self.volume.snapshot = snapshot_of(process)?;
                     self.bytes += self.volume.bytes;
+                    self.volumes += 1;
                     return Ok(vec![Part::VolumeData(serde_json::to_vec(&self.volume)?.into()), part]);
                 }
                 (State::Unavailable, _) => self.name = self.group.replace(".backup", ".incomplete.backup"),
@@ -74,11 +82,23 @@ impl Upload {
 
     /// Completes the backup, and returns its name and size. Unlike a pipe, a file cannot end early if this process dies.
     pub fn finish(self, mut objects: File) -> io::Result<(String, u64)> {
+        self.verify()?;
         let bytes = self.bytes + objects.metadata()?.len();
         objects.rewind()?;
         let tags = format!("{TAG},{NAME_TAG}{},{BYTES_TAG}{bytes}", self.name);
+        let tags = format!("{tags},{VOLUMES_TAG}{},{CA_TAG}{}", self.volumes, self.ca);
         snapshot_of(self.start(OBJECTS_FILE, &tags, objects.into())?)?;
         Ok((self.name, bytes))
+    }
+
+    /// restic stores no chunk that its index lists, even if the chunk's pack has been lost.
+    fn verify(&self) -> io::Result<()> {
+        let damaged = |error: io::Error| Error::Damaged(error.to_string());
+        self.repository.run(&["check", "--no-lock", "--with-cache", "--quiet"]).map_err(damaged)?;
+        if Catalog::read(&self.repository)?.count_volumes(&self.group) < self.volumes {
+            return Err(Error::Failed("the snapshot of a volume was deleted during the backup".into()).into());
+        }
+        Ok(())
     }
 
     fn write(&mut self, data: &[u8]) -> io::Result<()> {

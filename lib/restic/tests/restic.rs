@@ -65,6 +65,12 @@ impl Bed {
         entries.filter(|entry| !entry.file_name().to_string_lossy().contains("tmp")).count()
     }
 
+    fn largest_pack(&self) -> PathBuf {
+        let directories = fs::read_dir(self.path("repo/data")).unwrap().flatten();
+        let packs = directories.flat_map(|directory| fs::read_dir(directory.path()).unwrap().flatten());
+        packs.max_by_key(|pack| pack.metadata().unwrap().len()).unwrap().path()
+    }
+
     fn catalog(&self) -> Catalog {
         Catalog::read(&self.at("repo")).unwrap()
     }
@@ -90,8 +96,8 @@ impl Bed {
 }
 
 fn begin(repository: Repository, cluster: &str, name: &str, data: &[u8]) -> io::Result<Upload> {
-    let manifest = json!({"version": 1, "release": "0.8.0", "cluster_name": cluster, "unix_seconds": 1, "revision": 1,
-        "objects": 1, "pod_cidrs": [], "service_cidr": "", "certificate_lifetime_seconds": 1, "ca_certificate": "",
+    let manifest = json!({"version": 1, "release": "0.8.0", "cluster_name": "home", "unix_seconds": 1, "revision": 1,
+        "objects": 1, "pod_cidrs": [], "service_cidr": "", "certificate_lifetime_seconds": 1, "ca_certificate": cluster,
         "ca_key_sealed": "", "key_encryption_key": "", "gossip_key": ""});
     let mut upload = Upload::begin(repository, name.to_owned())?;
     upload.divert(Part::Head(BackupHead { manifest: manifest.to_string().into(), expected_bytes: 0 }))?;
@@ -180,7 +186,7 @@ fn retention_passes_a_stale_lock_and_spares_other_snapshots() {
         assert_eq!(groups, ["ours-0", "ours-2", "ours-2", "theirs-1", "theirs-1", "theirs-2"]);
         let catalog = bed.catalog();
         assert_eq!(read_volume(&catalog, "ours-2.backup").unwrap(), b"ours-2.backup");
-        assert_fails(catalog.newest(), r#""shop": "theirs-1.backup""#);
+        assert_fails(catalog.newest(), r#": "theirs-1.backup""#);
         bed.restic(&["check"]);
     });
 }
@@ -217,9 +223,7 @@ fn a_copy_can_be_read_but_not_a_damaged_pack_or_a_forgotten_volume() {
         bed.restic(&["copy", "-r", &bed.path("copy"), "--from-repo", &bed.path("repo")]);
         assert!(read_volume(&Catalog::read(&bed.at("copy")).unwrap(), "a.backup").unwrap() == noise(1));
 
-        let directories = fs::read_dir(bed.path("repo/data")).unwrap().flatten();
-        let packs = directories.flat_map(|directory| fs::read_dir(directory.path()).unwrap().flatten());
-        let largest = packs.max_by_key(|pack| pack.metadata().unwrap().len()).unwrap().path();
+        let largest = bed.largest_pack();
         fs::set_permissions(&largest, fs::Permissions::from_mode(0o600)).unwrap();
         fs::File::options().write(true).open(largest).unwrap().write_all_at(b"damage", 1000).unwrap();
         assert_fails(read_volume(&bed.catalog(), "a.backup"), "check --read-data");
@@ -228,6 +232,18 @@ fn a_copy_can_be_read_but_not_a_damaged_pack_or_a_forgotten_volume() {
             serde_json::from_str(&bed.restic(&["snapshots", "--json", "--path", "/shop_db.tar"])).unwrap();
         bed.restic(&["forget", snapshots[0]["id"].as_str().unwrap()]);
         assert_fails(read_volume(&bed.catalog(), "a.backup"), "was deleted");
+        assert!(bed.catalog().backups().all(|backup| backup.incomplete));
+        assert_fails(bed.catalog().newest(), "no complete one");
+    });
+}
+
+#[test]
+fn a_backup_that_depends_on_a_lost_pack_fails() {
+    with_each_restic(|bed| {
+        bed.back_up("home", "a.backup", &noise(1), State::Included).unwrap();
+        fs::remove_file(bed.largest_pack()).unwrap();
+        assert_fails(bed.back_up("home", "b.backup", &noise(1), State::Included), "is damaged");
+        assert_eq!(bed.names(), ["a.backup"]);
     });
 }
 

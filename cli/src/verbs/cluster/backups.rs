@@ -66,7 +66,11 @@ pub async fn list(session: Session, args: &Args) -> Result<(), CliError> {
 }
 
 fn list_repository(location: &Location) -> Result<ListBackupsReply, CliError> {
-    let Location::Restic(repository, None) = location else { return Err((&InvalidUrl::Repository).into()) };
+    let repository = match location {
+        Location::Restic(repository, None) => repository,
+        Location::Invalid(error) => return Err(error.into()),
+        _ => return Err((&InvalidUrl::Repository).into()),
+    };
     let catalog = Catalog::read(&Repository::new(repository, &prompt::passphrase()?)).map_err(location.about())?;
     let backups = catalog.backups().map(|one| StoredBackup { location: format!("{location}#{}", one.location), ..one });
     Ok(ListBackupsReply { backups: backups.collect(), ..ListBackupsReply::default() })

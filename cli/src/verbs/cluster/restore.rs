@@ -105,7 +105,10 @@ impl Backup {
             CertificateAuthority::open(&manifest.ca_certificate, &pki::from_base64(&manifest.ca_key_sealed)?, &kek)
         });
         let listed = volumes.as_deref_mut().unwrap_or_default();
-        source.verify_volumes(&reader, listed, |volume| args.may_restore(volume)).map_err(location.about())?;
+        // A dry run calls the whole backup intact.
+        source
+            .verify_volumes(&reader, listed, |volume| args.dry_run || args.may_restore(volume))
+            .map_err(location.about())?;
         Ok(Self { ca: ca.map_err(location.about())?, manifest, volumes, source, reader })
     }
 

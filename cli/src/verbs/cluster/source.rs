@@ -109,9 +109,15 @@ impl Source {
             volume.bytes = reference.bytes;
             if is_needed(volume) {
                 let progress = Progress::new(&format!("verifying {}", volume.id.claim), volume.bytes);
-                let mut archive = catalog.volume(&reference)?;
+                let (mut archive, mut total) = (catalog.volume(&reference)?, 0);
                 while let bytes @ 1.. = io::copy(&mut archive.by_ref().take(CHUNK_BYTES), &mut io::sink())? {
                     progress.advance(bytes);
+                    total += bytes;
+                }
+                // `restic repair snapshots` cuts lost chunks out of a file.
+                if total != volume.bytes {
+                    let why = format!("{:?} has {total} of its {} bytes", volume.id.claim, volume.bytes);
+                    return Err(io::Error::from(trellis_restic::Error::Unreadable(why)).into());
                 }
             }
         }
