@@ -142,10 +142,10 @@ impl Backup {
         Timestamp::from_second(seconds).unwrap_or_default()
     }
 
-    fn describe(&self, as_json: bool) -> String {
+    fn describe(&self, args: &Args) -> String {
         let Manifest { cluster_name, release, revision, objects, pod_cidrs, service_cidr, .. } = &self.manifest;
         let taken = self.taken().to_string();
-        if as_json {
+        if args.output.is_some() {
             let volumes = self.volumes.as_ref().map(|all| all.iter().map(left_out::to_json).collect::<Vec<_>>());
             return output::json_text(&json!({"clusterName": cluster_name, "taken": taken, "release": release,
                 "revision": revision, "objects": objects, "podCIDRs": pod_cidrs, "serviceCIDR": service_cidr,
@@ -155,8 +155,11 @@ impl Backup {
             0 => String::new(),
             included => format!(", {}", left_out::count(included)),
         };
+        let is_selective = !args.dry_run && !self.included().iter().all(|volume| args.may_restore(volume));
+        let has_unread = is_selective && matches!(self.source.location(), Location::Restic(..));
+        let verified = if has_unread { "the part to restore" } else { "the backup" };
         format!(
-            "the backup is intact: cluster {cluster_name:?}, {objects} objects{volumes}, revision {revision}, taken {taken}\n"
+            "{verified} is intact: cluster {cluster_name:?}, {objects} objects{volumes}, revision {revision}, taken {taken}\n"
         )
     }
 }
@@ -173,7 +176,7 @@ pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
 
 async fn restore_only(namespace: &str, global: &Global, args: &Args, backup: &Backup) -> Result<(), CliError> {
     if args.output.is_none() {
-        output::print(&backup.describe(false))?;
+        output::print(&backup.describe(args))?;
     }
     warn_of_instants(backup.included().into_iter().filter(|volume| args.may_restore(volume)));
     let request = restore_namespace::Request {
@@ -196,7 +199,7 @@ async fn restore(global: &Global, args: &Args, mut backup: Backup) -> Result<(),
     if let Some(namespace) = &args.only_namespace {
         return restore_only(namespace, global, args, &backup).await;
     }
-    output::print(&backup.describe(args.output.is_some()))?;
+    output::print(&backup.describe(args))?;
     args.volumes.check(&backup.included())?;
     match &backup.volumes {
         Some(volumes) => left_out::warn(volumes),

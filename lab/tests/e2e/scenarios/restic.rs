@@ -150,6 +150,8 @@ fn restores(_: &mut Cluster) -> Outcome {
     for flags in ["--dry-run", one_claim, "--only-namespace default --yes"] {
         assert_says(&trellis(&format!("restore $REPO {flags}")), 1, &["check --read-data"]);
     }
+    let objects_only = trellis("restore $REPO --only-namespace default --objects-only --yes");
+    assert!(objects_only.stdout.starts_with("the part to restore is intact"), "{objects_only:?}");
     assert_eq!(note(), "current\n");
 
     // Neither a setting nor a Secret can make a member start another program.
