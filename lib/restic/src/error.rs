@@ -21,7 +21,7 @@ pub enum Error {
     Unreadable(String),
     #[error(
         "the repository is damaged, so this backup is incomplete and no older one was deleted; \
-         run `restic -r REPOSITORY check`, and repair it as that advises ({0})"
+         run `restic -r REPOSITORY check --read-data`, and repair it as that advises ({0})"
     )]
     Damaged(String),
     #[error("no such backup, or no complete one; list them with `trellis cluster backups restic:REPOSITORY`")]

@@ -11,11 +11,14 @@ use crate::process::{Process, lock};
 
 const MIN_VERSION: [u32; 2] = [0, 14];
 const PASSWORD_VARIABLES: [&str; 3] = ["RESTIC_PASSWORD", "RESTIC_PASSWORD_FILE", "RESTIC_PASSWORD_COMMAND"];
+const OBJECT_STORES: [&str; 5] = ["s3:", "b2:", "azure:", "gs:", "swift:"];
 
 /// A repository and its credentials, which restic gets through its environment.
 #[derive(Clone)]
 pub struct Repository {
     variables: Vec<(&'static str, Zeroizing<String>)>,
+    /// Such a store has its own checksums, and often charges for downloads.
+    pub(crate) is_object_store: bool,
     /// The last process. `None` after a cancellation.
     running: Arc<Mutex<Option<Weak<Mutex<Child>>>>>,
 }
@@ -23,7 +26,9 @@ pub struct Repository {
 impl Repository {
     /// `location` is what restic's `--repo` takes. `passphrase` is the password, unless the environment has one.
     pub fn new(location: &str, passphrase: &[u8]) -> Self {
-        let mut repository = Self { variables: Vec::new(), running: Arc::new(Mutex::new(Some(Weak::new()))) };
+        let is_object_store = OBJECT_STORES.iter().any(|scheme| location.starts_with(scheme));
+        let running = Arc::new(Mutex::new(Some(Weak::new())));
+        let mut repository = Self { variables: Vec::new(), is_object_store, running };
         repository.set_variable("RESTIC_REPOSITORY", location);
         if PASSWORD_VARIABLES.iter().all(|name| env::var_os(name).unwrap_or_default().is_empty()) {
             repository.set_variable("RESTIC_PASSWORD", &String::from_utf8_lossy(passphrase));

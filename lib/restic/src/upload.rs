@@ -14,7 +14,7 @@ use crate::process::Process;
 use crate::{BYTES_TAG, CA_TAG, Catalog, Error, GROUP_TAG, NAME_TAG, OBJECTS_FILE, Repository, TAG, VOLUMES_TAG};
 
 /// Where a volume's archive is. The objects have it as JSON.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Reference {
     pub(crate) snapshot: String,
     pub(crate) file: String,
@@ -36,8 +36,7 @@ pub struct Upload {
     name: String,
     cluster: String,
     ca: String,
-    bytes: u64,
-    volumes: usize,
+    volumes: Vec<Reference>,
     volume: Reference,
     process: Option<Process>,
 }
@@ -48,8 +47,8 @@ impl Upload {
         repository.check_version()?;
         // This takes a lock, as a backup does.
         repository.run(&["cat", "config"])?;
-        let (cluster, ca, volume) = Default::default();
-        Ok(Self { repository, group: name.clone(), name, cluster, ca, bytes: 0, volumes: 0, volume, process: None })
+        let (cluster, ca, volumes, volume) = Default::default();
+        Ok(Self { repository, group: name.clone(), name, cluster, ca, volumes, volume, process: None })
     }
 
     /// Stores the data of volumes, and returns the parts that belong in the file of the objects.
@@ -68,8 +67,7 @@ impl Upload {
             Part::VolumeEnd(end) => match (end.state(), self.process.take()) {
                 (State::Included, Some(process)) => {
                     self.volume.snapshot = snapshot_of(process)?;
-                    self.bytes += self.volume.bytes;
-                    self.volumes += 1;
+                    self.volumes.push(self.volume.clone());
                     return Ok(vec![Part::VolumeData(serde_json::to_vec(&self.volume)?.into()), part]);
                 }
                 (State::Unavailable, _) => self.name = self.group.replace(".backup", ".incomplete.backup"),
@@ -83,20 +81,30 @@ impl Upload {
     /// Completes the backup, and returns its name and size. Unlike a pipe, a file cannot end early if this process dies.
     pub fn finish(self, mut objects: File) -> io::Result<(String, u64)> {
         self.verify()?;
-        let bytes = self.bytes + objects.metadata()?.len();
+        let bytes = self.volumes.iter().map(|volume| volume.bytes).sum::<u64>() + objects.metadata()?.len();
         objects.rewind()?;
         let tags = format!("{TAG},{NAME_TAG}{},{BYTES_TAG}{bytes}", self.name);
-        let tags = format!("{tags},{VOLUMES_TAG}{},{CA_TAG}{}", self.volumes, self.ca);
+        let tags = format!("{tags},{VOLUMES_TAG}{},{CA_TAG}{}", self.volumes.len(), self.ca);
         snapshot_of(self.start(OBJECTS_FILE, &tags, objects.into())?)?;
         Ok((self.name, bytes))
     }
 
-    /// restic stores no chunk that its index lists, even if the chunk's pack has been lost.
+    /// restic stores no chunk that its index lists, even if the chunk's pack is lost or corrupted.
     fn verify(&self) -> io::Result<()> {
-        let damaged = |error: io::Error| Error::Damaged(error.to_string());
+        let damaged = |error: io::Error| match error.downcast() {
+            Ok(Error::Unreadable(cause)) => Error::Damaged(cause),
+            Ok(error) => Error::Damaged(error.to_string()),
+            Err(error) => Error::Damaged(error.to_string()),
+        };
         self.repository.run(&["check", "--no-lock", "--with-cache", "--quiet"]).map_err(damaged)?;
-        if Catalog::read(&self.repository)?.count_volumes(&self.group) < self.volumes {
+        let catalog = Catalog::read(&self.repository)?;
+        if catalog.count_volumes(&self.group) < self.volumes.len() {
             return Err(Error::Failed("the snapshot of a volume was deleted during the backup".into()).into());
+        }
+        if !self.repository.is_object_store {
+            for volume in &self.volumes {
+                io::copy(&mut catalog.volume(volume)?, &mut io::sink()).map_err(damaged)?;
+            }
         }
         Ok(())
     }

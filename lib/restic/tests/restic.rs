@@ -71,6 +71,12 @@ impl Bed {
         packs.max_by_key(|pack| pack.metadata().unwrap().len()).unwrap().path()
     }
 
+    fn corrupt_largest_pack(&self) {
+        let largest = self.largest_pack();
+        fs::set_permissions(&largest, fs::Permissions::from_mode(0o600)).unwrap();
+        fs::File::options().write(true).open(largest).unwrap().write_all_at(b"damage", 1000).unwrap();
+    }
+
     fn catalog(&self) -> Catalog {
         Catalog::read(&self.at("repo")).unwrap()
     }
@@ -223,9 +229,7 @@ fn a_copy_can_be_read_but_not_a_damaged_pack_or_a_forgotten_volume() {
         bed.restic(&["copy", "-r", &bed.path("copy"), "--from-repo", &bed.path("repo")]);
         assert!(read_volume(&Catalog::read(&bed.at("copy")).unwrap(), "a.backup").unwrap() == noise(1));
 
-        let largest = bed.largest_pack();
-        fs::set_permissions(&largest, fs::Permissions::from_mode(0o600)).unwrap();
-        fs::File::options().write(true).open(largest).unwrap().write_all_at(b"damage", 1000).unwrap();
+        bed.corrupt_largest_pack();
         assert_fails(read_volume(&bed.catalog(), "a.backup"), "check --read-data");
 
         let snapshots: Value =
@@ -238,21 +242,44 @@ fn a_copy_can_be_read_but_not_a_damaged_pack_or_a_forgotten_volume() {
 }
 
 #[test]
-fn a_backup_that_depends_on_a_lost_pack_fails() {
-    with_each_restic(|bed| {
-        bed.back_up("home", "a.backup", &noise(1), State::Included).unwrap();
-        fs::remove_file(bed.largest_pack()).unwrap();
-        assert_fails(bed.back_up("home", "b.backup", &noise(1), State::Included), "is damaged");
-        assert_eq!(bed.names(), ["a.backup"]);
-    });
+fn a_backup_that_depends_on_a_lost_or_corrupted_pack_fails() {
+    for damage in [|bed: &Bed| fs::remove_file(bed.largest_pack()).unwrap(), Bed::corrupt_largest_pack] {
+        with_each_restic(|bed| {
+            bed.back_up("home", "a.backup", &noise(1), State::Included).unwrap();
+            damage(bed);
+            assert_fails(bed.back_up("home", "b.backup", &noise(1), State::Included), "is damaged");
+            assert_eq!(bed.names(), ["a.backup"]);
+        });
+    }
+}
+
+#[test]
+fn volumes_are_read_back_except_from_an_object_store() {
+    for (location, reads) in [("/repo", true), ("rest:http://nas/", true), ("sftp:nas:/r", true), ("s3:host/b", false)]
+    {
+        let dir = tempfile::tempdir().unwrap();
+        let script = r#"echo "$1" >>"$DIR/calls"; case $1 in
+            version) echo restic 1.0.0 ;;
+            backup) cat >/dev/null; echo '{"snapshot_id": "1"}' ;;
+            snapshots) echo '[{"id": "1", "tags": ["backup=a.backup"]}]' ;;
+            esac"#;
+        let mut upload = begin(scripted_at(location, dir.path(), script), "home", "a.backup", b"data").unwrap();
+        upload.divert(end(State::Included)).unwrap();
+        upload.finish(tempfile::tempfile().unwrap()).unwrap();
+        assert_eq!(fs::read_to_string(dir.path().join("calls")).unwrap().contains("dump"), reads, "{location}");
+    }
 }
 
 /// A repository whose restic is a shell script, which has `$DIR`.
 fn scripted(dir: &Path, script: &str) -> Repository {
+    scripted_at("/repo", dir, script)
+}
+
+fn scripted_at(location: &str, dir: &Path, script: &str) -> Repository {
     // A file that this process has written could still be open in another test's child, and would not run.
     let install = r#"printf '#!/bin/sh\nPATH=/usr/bin:/bin\n%s\n' "$1" >restic && chmod +x restic"#;
     assert!(Command::new("sh").args(["-c", install, "sh", script]).current_dir(dir).status().unwrap().success());
-    let mut repository = Repository::new("/repo", PASSWORD.as_bytes());
+    let mut repository = Repository::new(location, PASSWORD.as_bytes());
     for name in ["PATH", "DIR"] {
         repository.set_variable(name, dir.to_str().unwrap());
     }

@@ -101,7 +101,10 @@ impl Destination {
             Output::Stdout(file) if file.metadata().is_ok_and(|found| found.is_file()) => file.sync_all(),
             Output::Stdout(_) => Ok(()),
             Output::S3(upload) => upload.finish().map(drop).map_err(io::Error::from),
-            Output::Restic(objects, upload) => upload.into_inner().finish(objects).map(drop),
+            Output::Restic(objects, upload) => {
+                eprintln!("verifying the backup");
+                upload.into_inner().finish(objects).map(drop)
+            }
         };
         committed.map_err(|error| self.failed(error.into()))
     }
