@@ -240,7 +240,7 @@ bench-tables: ## Rewrite the tables and the chart of docs/reference/benchmarks.m
 .PHONY: release-check dist release dist-static deb image box next artifacts publish
 
 release-check: ## Run what a release needs and has not passed yet (ONLY=names, PROGRAMS=dir, AGAIN=1; see docs/develop/releasing.md)
-	@scripts/release-check $(if $(PROGRAMS),--programs $(PROGRAMS)) $(if $(AGAIN),--again) $(ONLY)
+	@scripts/release-check $(if $(PROGRAMS),--programs "$(PROGRAMS)") $(if $(filter-out 0,$(AGAIN)),--again) $(ONLY)
 
 dist: ## Pack a release tarball into target/dist
 	@scripts/need build

@@ -148,6 +148,55 @@ class ReleaseCheck(unittest.TestCase):
         self.check(1, "build lint first second third")
         self.assertEqual([line.split()[1] for line in self.results()], ["skipped", "skipped", "passed", "passed"])
 
+    def test_a_skip_belongs_to_the_case_that_it_names_or_else_to_all(self) -> None:
+        self.write("second", "echo 'SKIPPED: e2e third: no disk'; echo 'SKIPPED: e2e first: no disk'")
+        self.assertIn("1 of 3", self.check(1, "build first second third", "long"))
+        self.write("second", "")
+        self.write("third", "echo 'SKIPPED: no root'")
+        self.assertIn("1 of 3", self.check(1, "build first third", "long"))
+
+    def test_a_failure_after_a_pass_counts(self) -> None:
+        self.write("second", "echo 'test first ... FAILED'")
+        self.assertIn("failed   first;", self.check(1, "build first second third", "long"))
+        self.write("first", "trap 'exit 1' EXIT")
+        self.assertIn("failed   first;", self.check(1, "build first", "long"))
+
+    def test_a_failed_optional_suite_counts_without_its_variable(self) -> None:
+        self.write("target/release-check/results.tsv", "optional\tfailed\taaaaaaaa\t1\n")
+        self.assertIn("failed   optional;", self.check(1, "build lint first second third"))
+
+    def test_sigterm_removes_the_labs_and_the_next_run_finishes_a_repeat(self) -> None:
+        self.check(0, "build first second third", "long")
+        self.write("second", HANG)
+        runner = self.start("--again", "long")
+        self.wait_until(lambda: (self.root / "pid").exists() and self.results()[-1].startswith("first\tpassed"))
+        runner.terminate()
+        self.assertEqual(runner.wait(DEADLINE_SECONDS), 2)
+        self.assertEqual(os.listdir(self.root / "labs"), [])
+        self.write("second", "")
+        self.check(0, "build second third", "long")
+
+    def test_a_damaged_row_costs_no_other_result(self) -> None:
+        self.check(0, "lint", "lint")
+        with (self.root / "target/release-check/results.tsv").open("ab") as file:
+            file.write(b"first\tpas\xff\0")
+        self.check(0, "build first second third")
+        self.check(0, "build")
+
+    def test_mistakes_in_the_table_are_refused(self) -> None:
+        mistakes = [("suites.lint", "suite.lint"), ("success", "sucess"), ("^clean$", "("), ('"dev"', '"nope"')]
+        mistakes += [("= 10", '= "10"'), ("[builds]", "[builds"), ("cases =", "#"), (TABLE, "[builds]\n[suites]")]
+        for right, wrong in mistakes:
+            with self.subTest(wrong):
+                self.write("tests/release-check.toml", TABLE.replace(right, wrong))
+                self.assertIn("release-check: tests/release-check.toml", self.check(2, ""))
+
+    def test_no_listed_case_is_dropped(self) -> None:
+        self.write("scenarios", "first\nlint\n")
+        self.assertIn("several cases are named lint", self.check(2, "build"))
+        self.write("scenarios", "first\ntwo words\n")
+        self.assertIn("missing  two words;", self.check(1, "build first two words", "long"))
+
     def test_a_suite_needs_both_its_exit_code_and_its_line(self) -> None:
         for script in ["true", "echo clean; false"]:
             self.write("lint", script)
