@@ -172,6 +172,7 @@ gone "$config/tmpfiles.d/trellis.conf"
 gone "$config/modules-load.d/trellis.conf"
 gone "$config/sysctl.d/60-trellis.conf"
 gone /run/trellis
+gone /run/trellis-install.lock
 if [ -n "$purge" ]; then
     gone /etc/trellis
     gone /var/lib/trellis

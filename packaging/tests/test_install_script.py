@@ -292,6 +292,7 @@ class InstallScript(unittest.TestCase):
         self.assert_installed("0.4.0", "opt/trellis")
         self.run_script(uninstall)
         self.assertFalse((self.root / "opt/trellis/bin/trellis").exists())
+        self.assertFalse((self.root / "run/trellis-install.lock").exists())
         self.assertEqual(list((self.root / "usr/local").iterdir()), [])
 
     def test_the_download_script_finds_the_installation(self):
