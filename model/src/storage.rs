@@ -3,6 +3,7 @@
 pub mod csi;
 pub mod data_source;
 pub mod deletion;
+pub mod detach;
 pub mod expansion;
 pub mod node_path;
 pub mod trash;

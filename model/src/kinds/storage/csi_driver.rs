@@ -2,9 +2,11 @@
 
 use jiff::Timestamp;
 use k8s_openapi::api::storage::v1::CSIDriver;
+use serde_json::Value;
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
+use crate::storage::detach::DETACH_FENCES;
 use crate::table;
 use crate::validate::common::{each, immutable, unique, within};
 use crate::validate::one_of;
@@ -66,6 +68,13 @@ impl Strategy for CSIDriver {
         immutable(out, &Path::new("spec.attachRequired"), &new.attach_required, &old.attach_required);
         let modes = Path::new("spec.volumeLifecycleModes");
         immutable(out, &modes, &new.volume_lifecycle_modes, &old.volume_lifecycle_modes);
+    }
+
+    fn warnings(manifest: &Value, out: &mut Vec<String>) {
+        let declared = manifest["metadata"]["annotations"][DETACH_FENCES].as_str();
+        if declared.is_some_and(|value| value != "true" && value != "false") {
+            out.push(format!("metadata.annotations[{DETACH_FENCES}]: has an effect only with the value \"true\""));
+        }
     }
 
     fn row(&self, now: Timestamp) -> Vec<String> {

@@ -1,0 +1,132 @@
+//! When a single-node CSI volume may leave a dead node.
+//!
+//! Only the storage can cut a node off from a disk. Killing the Pod's processes is not enough, because the node keeps
+//! its mount, and writes its cached pages when it returns. So the administrator declares what each driver does.
+
+use k8s_openapi::api::core::v1::{PersistentVolume, PodSpec, Volume};
+use k8s_openapi::api::storage::v1::CSIDriver;
+
+use super::csi;
+
+/// The annotation of a CSIDriver, with the value `true`, which declares that a detach cuts the old node off.
+pub const DETACH_FENCES: &str = "trellis.dev/detach-fences";
+/// From this feature level, Pods without `fence-after` leave a dead node together with their volumes.
+pub const FEATURE_LEVEL: u32 = 9;
+/// Its volumes move with `fence-after` even without [`DETACH_FENCES`].
+const LONGHORN: &str = "driver.longhorn.io";
+
+/// What lets a driver's single-node volume leave a dead node without an administrator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Fencing {
+    /// Nothing.
+    None,
+    /// The `fence-after` of its Pods.
+    Timer,
+    /// That, or a detach.
+    Detach,
+}
+
+impl Fencing {
+    /// `object` is the CSIDriver named `driver`, if there is one.
+    pub fn of(driver: &str, object: Option<&CSIDriver>) -> Self {
+        let annotation = object.and_then(|object| object.metadata.annotations.as_ref()?.get(DETACH_FENCES));
+        match annotation.map(String::as_str) {
+            Some("true") if csi::requires_attach(object) => Self::Detach,
+            Some("true") => Self::Timer,
+            None if driver == LONGHORN => Self::Timer,
+            _ => Self::None,
+        }
+    }
+}
+
+/// Whether a detach keeps the old node from writing to the volume. `driver` is the CSIDriver of its source.
+pub fn is_cut_off(volume: &PersistentVolume, driver: Option<&CSIDriver>) -> bool {
+    let fencing = csi::source(volume).map(|source| Fencing::of(&source.driver, driver));
+    fencing == Some(Fencing::Detach) && csi::is_single_node(volume)
+}
+
+/// The Pod's writable volumes whose data another Pod would share or continue with: claims, and inline volumes of remote
+/// storage. A Pod follows its volumes only if each of these is a claim whose volume [`is_cut_off`].
+pub fn writable_volumes(spec: &PodSpec) -> impl Iterator<Item = &Volume> {
+    spec.volumes.iter().flatten().filter(|volume| is_writable_storage(volume) && is_written(spec, volume))
+}
+
+fn is_writable_storage(volume: &Volume) -> bool {
+    let read_only = if let Some(claim) = &volume.persistent_volume_claim {
+        claim.read_only
+    } else if let Some(nfs) = &volume.nfs {
+        nfs.read_only
+    } else if let Some(inline) = &volume.csi {
+        inline.read_only
+    } else {
+        return false;
+    };
+    read_only != Some(true)
+}
+
+fn is_written(spec: &PodSpec, volume: &Volume) -> bool {
+    spec.containers.iter().chain(spec.init_containers.iter().flatten()).any(|container| {
+        let mut mounts = container.volume_mounts.iter().flatten();
+        let mut devices = container.volume_devices.iter().flatten();
+        mounts.any(|mount| mount.name == volume.name && mount.read_only != Some(true))
+            || devices.any(|device| device.name == volume.name)
+    })
+}
+
+/// How to let the volumes of a driver with [`Fencing::None`] move, as a sentence without its full stop.
+pub fn advice(driver: &str) -> String {
+    format!(
+        "If the driver's detach cuts a node off from the disk, declare that with: \
+         trellis annotate csidriver {driver} {DETACH_FENCES}=true"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_declaration_lets_a_volume_move() -> serde_json::Result<()> {
+        for (name, annotation, attach_required, expected) in [
+            ("disk.test", None, true, Fencing::None),
+            ("disk.test", Some("false"), true, Fencing::None),
+            ("disk.test", Some("true"), true, Fencing::Detach),
+            ("disk.test", Some("true"), false, Fencing::Timer),
+            (LONGHORN, None, true, Fencing::Timer),
+            (LONGHORN, Some("false"), true, Fencing::None),
+            (LONGHORN, Some("true"), true, Fencing::Detach),
+        ] {
+            let annotations = annotation.map(|value| json!({DETACH_FENCES: value}));
+            let driver = json!({"metadata": {"annotations": annotations}, "spec": {"attachRequired": attach_required}});
+            assert_eq!(Fencing::of(name, Some(&serde_json::from_value(driver)?)), expected, "{name} {annotation:?}");
+        }
+        assert_eq!(Fencing::of("disk.test", None), Fencing::None);
+        assert_eq!(Fencing::of(LONGHORN, None), Fencing::Timer);
+        Ok(())
+    }
+
+    #[test]
+    fn claims_and_remote_volumes_count_if_a_container_can_write_to_them() -> serde_json::Result<()> {
+        let mounts = ["claim", "read-only-claim", "nfs", "inline", "scratch"]
+            .map(|name| json!({"name": name, "mountPath": format!("/{name}")}));
+        let spec = serde_json::from_value(json!({
+            "initContainers": [{"name": "i", "volumeDevices": [{"name": "block", "devicePath": "/dev/b"}],
+                "volumeMounts": [{"name": "read-only-mount", "mountPath": "/r", "readOnly": true}]}],
+            "containers": [{"name": "c", "volumeMounts": mounts}],
+            "volumes": [
+                {"name": "claim", "persistentVolumeClaim": {"claimName": "a"}},
+                {"name": "block", "persistentVolumeClaim": {"claimName": "b"}},
+                {"name": "read-only-claim", "persistentVolumeClaim": {"claimName": "c", "readOnly": true}},
+                {"name": "read-only-mount", "persistentVolumeClaim": {"claimName": "d"}},
+                {"name": "unused", "persistentVolumeClaim": {"claimName": "e"}},
+                {"name": "nfs", "nfs": {"server": "nas", "path": "/"}},
+                {"name": "inline", "csi": {"driver": "share.test"}},
+                {"name": "scratch", "emptyDir": {}}]}))?;
+        let names: Vec<&str> = writable_volumes(&spec).map(|volume| volume.name.as_str()).collect();
+        assert_eq!(names, ["claim", "block", "nfs", "inline"]);
+        Ok(())
+    }
+}
