@@ -1,7 +1,7 @@
 //! Atomic file replacement: write a temporary file, then rename it over the target.
 //!
 //! [`write()`] covers the common case. Use [`AtomicFile`] to stream the content, set an owner, choose the temporary name
-//! or skip the syncs. The crate has no dependencies, so that even the shim can use it.
+//! or skip the syncs. On Linux, the crate has no dependencies, so that even the shim can use it.
 
 use std::fs::{self, File, OpenOptions};
 use std::hash::{BuildHasher as _, RandomState};
@@ -33,9 +33,34 @@ pub fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Makes the creation, renaming or removal of `path` durable. Windows cannot open a directory for that.
+/// Makes a file's content durable, as far as its file system can. Use it for a file that the user has placed.
+///
+/// On macOS, [`File::sync_all`] is `F_FULLFSYNC`, which SMB shares and other network file systems refuse.
+pub fn sync(file: &File) -> io::Result<()> {
+    cfg_select! {
+        target_os = "macos" => or_if_unsupported(file.sync_all(), || Ok(rustix::fs::fsync(file)?)),
+        _ => file.sync_all(),
+    }
+}
+
+/// Makes the creation, renaming or removal of `path` durable. Windows and some network file systems cannot do that.
 pub fn sync_directory_of(path: &Path) -> io::Result<()> {
-    if cfg!(windows) { Ok(()) } else { File::open(directory_of(path))?.sync_all() }
+    if cfg!(windows) {
+        return Ok(());
+    }
+    let directory = File::open(directory_of(path))?;
+    or_if_unsupported(sync(&directory), || Ok(()))
+}
+
+/// Calls `fallback` if the file system does not have the operation. A failed write stays an error.
+fn or_if_unsupported(result: io::Result<()>, fallback: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    // The standard library gives these no kind.
+    const ENOTTY: i32 = 25;
+    const ENOTSUP: i32 = if cfg!(target_os = "macos") { 45 } else { 95 };
+    let Err(error) = result else { return Ok(()) };
+    let is_unsupported = matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::InvalidInput)
+        || matches!(error.raw_os_error(), Some(ENOTTY | ENOTSUP));
+    if is_unsupported { fallback() } else { Err(error) }
 }
 
 /// Takes the removal or renaming of a file that does not exist for a success.
@@ -92,7 +117,7 @@ impl AtomicFile {
 
     /// Syncs the file, renames it to `target` and syncs the directory. A power failure leaves the old or the new content.
     pub fn persist(self, target: &Path) -> io::Result<()> {
-        self.file.sync_all()?;
+        sync(&self.file)?;
         self.rename(target)?;
         sync_directory_of(target)
     }
@@ -182,6 +207,19 @@ mod tests {
         replacement.write_all(b"new").unwrap();
         replacement.rename(&target).unwrap();
         assert_eq!([target, other].map(|path| fs::read_to_string(path).unwrap()), ["new", "other"]);
+    }
+
+    #[test]
+    fn only_a_sync_that_the_file_system_lacks_falls_back() {
+        let after = |code| or_if_unsupported(Err(io::Error::from_raw_os_error(code)), || Ok(()));
+        for (name, code) in [("EINVAL", 22), ("ENOTTY", 25), ("ENOTSUP", 95)] {
+            assert!(after(code).is_ok(), "{name}");
+        }
+        for (name, code) in [("EIO", 5), ("ENOSPC", 28), ("EDQUOT", 122)] {
+            assert_eq!(after(code).unwrap_err().raw_os_error(), Some(code), "{name}");
+        }
+        // procfs refuses to sync its directories.
+        sync_directory_of(Path::new("/proc/version")).unwrap();
     }
 
     #[test]

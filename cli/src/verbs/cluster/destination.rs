@@ -98,7 +98,9 @@ impl Destination {
         self.refuse_existing_object()?;
         let committed = match output {
             Output::File(partial, path, _) => partial.persist(&path),
-            Output::Stdout(file) if file.metadata().is_ok_and(|found| found.is_file()) => file.sync_all(),
+            Output::Stdout(file) if file.metadata().is_ok_and(|found| found.is_file()) => {
+                trellis_atomic_file::sync(&file)
+            }
             Output::Stdout(_) => Ok(()),
             Output::S3(upload) => upload.finish().map(drop).map_err(io::Error::from),
             Output::Restic(objects, upload) => {
