@@ -2,15 +2,16 @@
 
 pub mod socket;
 pub mod terminal;
+mod windows;
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::{DirBuilder, File, FileType};
 use std::io;
 #[cfg(unix)]
 use std::os::fd::AsFd as AsStream;
 #[cfg(windows)]
 use std::os::windows::io::AsHandle as AsStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 #[cfg(unix)]
@@ -61,6 +62,20 @@ pub fn shell(command: &str, paths: &[&Path]) -> Command {
         }
     }
     shell
+}
+
+/// Whether the [`shell`] could not find the program. `cmd` then exits with 1, as if the program had run.
+pub fn is_missing_program(command: &str, exit_code: i32) -> bool {
+    if cfg!(windows) { exit_code != 0 && !windows::finds_program(command, variable) } else { exit_code == 127 }
+}
+
+/// The directory that has kubectl's `.kube`.
+pub(crate) fn kubectl_home() -> Option<PathBuf> {
+    if cfg!(windows) { windows::kubectl_home(variable) } else { std::env::home_dir() }
+}
+
+fn variable(name: &str) -> Option<OsString> {
+    std::env::var_os(name).filter(|value| !value.is_empty())
 }
 
 /// Opens the URL that is added as an argument.

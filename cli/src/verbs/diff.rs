@@ -130,12 +130,18 @@ fn shown(kind: Kind, mut now: Option<Value>, mut then: Value) -> (Option<Value>,
 fn differ(live: &Path, merged: &Path) -> Result<bool, CliError> {
     let program = env::var("KUBECTL_EXTERNAL_DIFF").ok().filter(|p| !p.is_empty());
     let program = program.as_deref().unwrap_or(platform::DEFAULT_DIFF);
+    run_diff(program, live, merged)
+}
+
+fn run_diff(program: &str, live: &Path, merged: &Path) -> Result<bool, CliError> {
     let mut command = platform::shell(program, &[live, merged]);
-    match output::at_the_readers_pace(|| command.status()).map_err(CliError::local)?.code() {
-        Some(0) => Ok(false),
-        Some(1) => Ok(true),
-        _ => Err(CliError::Local(format!("{program:?} failed; set KUBECTL_EXTERNAL_DIFF to use another program"))),
-    }
+    let failure = match output::at_the_readers_pace(|| command.status()).map_err(CliError::local)?.code() {
+        Some(code) if platform::is_missing_program(program, code) => "was not found",
+        Some(0) => return Ok(false),
+        Some(1) => return Ok(true),
+        _ => "failed",
+    };
+    Err(CliError::Local(format!("{program:?} {failure}; set KUBECTL_EXTERNAL_DIFF to use another program")))
 }
 
 #[cfg(test)]
@@ -168,5 +174,7 @@ mod tests {
         assert!(!differ(&one, &two).unwrap());
         fs::write(two.join("a"), "x\n").unwrap();
         assert!(differ(&one, &two).unwrap());
+        let error = run_diff("no-such-diff -u", &one, &two).unwrap_err().to_string();
+        assert!(error.contains("was not found"), "{error}");
     }
 }

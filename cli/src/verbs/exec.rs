@@ -1,6 +1,6 @@
 //! `exec`: run a command in a container, with or without a terminal; its exit code is ours.
 
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal, Read};
 
 use futures::StreamExt as _;
 use tokio::sync::mpsc;
@@ -49,6 +49,10 @@ pub struct Args {
 /// Whether the command gets a terminal. Not without stdin: nobody would read ours, whose Ctrl-C is mere input then.
 pub fn gets_terminal((stdin, tty): (bool, bool), stdin_is_terminal: bool) -> bool {
     let wanted = tty && stdin;
+    if wanted && terminal::is_emulated() {
+        eprintln!("Unable to use a TTY - {}", terminal::USE_A_CONSOLE);
+        return false;
+    }
     if wanted && !stdin_is_terminal {
         eprintln!("Unable to use a TTY - input is not a terminal or the right kind of file");
     }
@@ -140,11 +144,7 @@ pub async fn converse(
     while let Some(reply) = replies.message().await.map_err(interrupted)? {
         match reply.output {
             Some(Output::Stdout(data)) => output(&data)?,
-            Some(Output::Stderr(data)) => {
-                let mut err = std::io::stderr().lock();
-                // A closed stderr must not end the command.
-                let _ = err.write_all(&data).and_then(|()| err.flush());
-            }
+            Some(Output::Stderr(data)) => output::write_stderr(&data),
             Some(Output::ExitCode(c)) => {
                 code = Some(c);
                 break;

@@ -16,6 +16,7 @@ use trellis_proto::file::{self, FileError};
 use super::entries::{self, CURRENT, Fingerprint, LISTS};
 use super::file::{Kubeconfig, Lock};
 use crate::error::CliError;
+use crate::platform;
 
 const VERSION: u32 = 1;
 
@@ -52,7 +53,7 @@ pub fn search_path() -> Vec<PathBuf> {
     let listed = std::env::var_os("KUBECONFIG").unwrap_or_default();
     let mut files: Vec<PathBuf> = std::env::split_paths(&listed).filter(|path| path != Path::new("")).collect();
     if files.is_empty() {
-        files.extend(std::env::home_dir().map(|home| home.join(".kube/config")));
+        files.extend(platform::kubectl_home().map(|home| home.join(".kube/config")));
     }
     files.into_iter().map(|path| std::path::absolute(&path).unwrap_or(path)).collect()
 }

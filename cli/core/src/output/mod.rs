@@ -1,10 +1,12 @@
 //! What verbs print: tables with kubectl's columns, whole objects as JSON or YAML, names.
 
 pub mod columns;
+mod console;
 pub mod table;
 
 use std::ffi::OsStr;
-use std::io::{IsTerminal, Write};
+use std::io::{self, IsTerminal, Write};
+use std::sync::{Mutex, PoisonError};
 
 use clap::ValueEnum;
 use clap::builder::{EnumValueParser, PossibleValue, TypedValueParser};
@@ -13,6 +15,7 @@ use serde_json::{Value, json};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use trellis_model::jsonpath::Template;
 
+use self::console::Utf8Stream;
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::yaml;
@@ -97,13 +100,24 @@ pub fn print(text: &str) -> Result<(), CliError> {
 
 /// The same for bytes as they come.
 pub fn write(data: &[u8]) -> Result<(), CliError> {
-    at_the_readers_pace(|| {
-        let mut out = std::io::stdout().lock();
-        // The console of Windows fails a write that is not UTF-8.
-        let text = (cfg!(windows) && out.is_terminal()).then(|| String::from_utf8_lossy(data));
-        let data = text.as_ref().map_or(data, |text| text.as_bytes());
-        out.write_all(data).and_then(|()| out.flush()).map_err(|e| CliError::unwritten(&e))
-    })
+    static STREAM: Mutex<Utf8Stream> = Mutex::new(Utf8Stream::new());
+    at_the_readers_pace(|| write_chunk(io::stdout().lock(), &STREAM, data)).map_err(|e| CliError::unwritten(&e))
+}
+
+/// Passes on a remote process's stderr. A closed stderr must not end the command, so a failure is ignored.
+pub fn write_stderr(data: &[u8]) {
+    static STREAM: Mutex<Utf8Stream> = Mutex::new(Utf8Stream::new());
+    let _ = write_chunk(io::stderr().lock(), &STREAM, data);
+}
+
+fn write_chunk(mut out: impl Write + IsTerminal, stream: &Mutex<Utf8Stream>, data: &[u8]) -> io::Result<()> {
+    if cfg!(windows) && out.is_terminal() {
+        let text = stream.lock().unwrap_or_else(PoisonError::into_inner).convert(data);
+        out.write_all(text.as_bytes())?;
+    } else {
+        out.write_all(data)?;
+    }
+    out.flush()
 }
 
 /// Does what takes as long as a reader likes (`| less`). The connections' tasks go on meanwhile: a server whose

@@ -1,7 +1,7 @@
 //! The user's terminal, or the console on Windows.
 
 use std::fs::File;
-use std::io::{self};
+use std::io::{self, IsTerminal as _};
 
 use futures::stream::{Stream, poll_fn};
 #[cfg(unix)]
@@ -11,6 +11,20 @@ use zeroize::Zeroizing;
 
 /// The keyboard, even if standard input is redirected.
 pub const INPUT: &str = if cfg!(windows) { "CONIN$" } else { "/dev/tty" };
+
+/// What to tell a user whose input [`is_emulated`].
+pub const USE_A_CONSOLE: &str = "this terminal is not a Windows console; in Git Bash, run `winpty trellis ...`";
+
+/// Whether standard input is a pipe that only counts as a terminal, as in Git Bash. It has no raw mode and always echoes.
+pub fn is_emulated() -> bool {
+    let has_modes = cfg_select! {
+        unix => true,
+        windows => crossterm_winapi::Handle::input_handle()
+            .and_then(|input| crossterm_winapi::ConsoleMode::from(input).mode())
+            .is_ok(),
+    };
+    !has_modes && io::stdin().is_terminal()
+}
 
 /// Raw mode, until this is dropped.
 #[non_exhaustive]
@@ -96,6 +110,9 @@ pub fn read_hidden(terminal: &File, ask: impl FnOnce()) -> io::Result<Option<Zer
 
 #[cfg(windows)]
 pub fn read_hidden(_: &File, ask: impl FnOnce()) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
+    if is_emulated() {
+        return Err(io::Error::other(format!("cannot hide what you type: {USE_A_CONSOLE}")));
+    }
     ask();
     Ok(Some(rpassword::read_password()?.into_bytes().into()))
 }
