@@ -1,6 +1,7 @@
 //! `port-forward`: local connections carried to a Pod's port.
 
-use std::net::{IpAddr, SocketAddr};
+mod tcp;
+
 use std::path::PathBuf;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -47,17 +48,12 @@ pub struct Args {
     /// Ports to forward; REMOTE may be a port name, and an empty LOCAL picks a free port
     #[arg(value_name = "[LOCAL:]REMOTE", required = true)]
     ports: Vec<String>,
-    /// Local addresses to listen on
-    #[arg(long, default_value = "127.0.0.1", value_delimiter = ',', value_parser = address)]
-    address: Vec<IpAddr>,
+    /// Local addresses to listen on; localhost is 127.0.0.1 and ::1
+    #[arg(long, default_value = "localhost", value_delimiter = ',')]
+    address: Vec<tcp::Address>,
     /// Listen on a unix socket instead (one port only)
     #[arg(long, value_name = "unix:///PATH")]
     listen: Option<String>,
-}
-
-fn address(text: &str) -> Result<IpAddr, String> {
-    let ip = if text == "localhost" { "127.0.0.1" } else { text };
-    ip.parse().map_err(|_| format!("{text:?} is neither an IP address nor localhost"))
 }
 
 enum Listener {
@@ -82,6 +78,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
         )));
     }
     let mut listeners = Vec::new();
+    let mut announcement = String::new();
     for p in &args.ports {
         let (local, remote) = match &service {
             Some(service) => service_ports(p, service, &pod)?,
@@ -89,10 +86,12 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
         };
         let start = PortForwardStart { namespace: namespace.to_owned(), pod: name.to_owned(), port: u32::from(remote) };
         for l in listen(&args, local).await? {
-            output::print(&format!("Forwarding from {} -> {remote}\n", l.1))?;
+            announcement += &format!("Forwarding from {} -> {remote}\n", l.1);
             listeners.push((l.0, start.clone()));
         }
     }
+    // In one write, because a script may read only the first line and close the pipe.
+    output::print(&announcement)?;
     let permits = std::sync::Arc::new(tokio::sync::Semaphore::new(CONNECTIONS));
     let mut tasks = tokio::task::JoinSet::new();
     for (listener, start) in listeners {
@@ -209,10 +208,7 @@ async fn listen(args: &Args, port: u16) -> Result<Vec<(Listener, String)>, CliEr
         return Ok(vec![(Listener::Unix(bound), l.clone())]);
     }
     let mut out = Vec::new();
-    for ip in &args.address {
-        let wanted = SocketAddr::new(*ip, port);
-        let bound =
-            TcpListener::bind(wanted).await.map_err(|e| CliError::Local(format!("listening on {wanted}: {e}")))?;
+    for bound in tcp::listen(&args.address, port).await? {
         let local = bound.local_addr().map_err(CliError::local)?;
         out.push((Listener::Tcp(bound), local.to_string()));
     }
