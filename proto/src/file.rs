@@ -1,13 +1,13 @@
 //! Files with a format version: JSON that an older release refuses politely.
 
 use std::{
-    io::{self, Read},
+    io,
     path::{Path, PathBuf},
 };
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::node_config::write_atomically;
+use crate::{node_config::write_atomically, text};
 
 /// Far above the largest file, which is netd's copy of the cluster's state.
 const MAX_BYTES: u64 = 256 << 20;
@@ -96,33 +96,24 @@ pub(crate) fn owner(file: &std::fs::Metadata) -> u32 {
     }
 }
 
-fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
-    let (file, mut bytes) = (std::fs::File::open(path)?, Vec::new());
-    // A device or a pipe has no length.
-    if file.metadata()?.len() > MAX_BYTES || file.take(MAX_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_BYTES {
-        let why = format!("the file is larger than the limit of {} MiB", MAX_BYTES >> 20);
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
-    }
-    Ok(bytes)
-}
-
 /// Reads a file, whose field `version` must be `newest` at most; `None` when there is none.
 ///
 /// # Errors
 /// [`FileError`].
 pub fn read<T: DeserializeOwned>(path: &Path, newest: u32) -> Result<Option<T>, FileError> {
-    let bytes = match read_bounded(path) {
-        Ok(bytes) => bytes,
+    let parse = |source| FileError::Parse { path: path.to_owned(), source };
+    let json = match text::read_file(path, MAX_BYTES) {
+        Ok(json) => json,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(e) if e.kind() == io::ErrorKind::InvalidData => return Err(parse(serde::de::Error::custom(e))),
         Err(source) => return Err(FileError::io(path)(source)),
     };
-    let parse = |source| FileError::Parse { path: path.to_owned(), source };
     // The version first: what a newer release wrote may not fit our types at all.
-    let found = serde_json::from_slice::<Versioned>(&bytes).map_err(parse)?.version;
+    let found = serde_json::from_str::<Versioned>(&json).map_err(parse)?.version;
     if found > newest {
         return Err(FileError::TooNew { path: path.to_owned(), found, newest });
     }
-    serde_json::from_slice(&bytes).map(Some).map_err(parse)
+    serde_json::from_str(&json).map(Some).map_err(parse)
 }
 
 /// Writes a file atomically, readable by its owner only; when this returns it is on disk. The
@@ -172,6 +163,18 @@ mod tests {
         std::fs::write(&file, format!("{{\n\"version\": \"{}\"}}", "€".repeat(9000))).unwrap();
         let error = read::<Ours>(file.path(), 1).unwrap_err().to_string();
         assert!(error.len() < 2000 && error.contains("€[...] at line 2 "), "{error}");
+    }
+
+    #[test]
+    fn a_file_that_windows_saved_is_read_and_a_damaged_one_is_a_parse_error() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let json = "\u{feff}{\"version\": 1,\r\n\"name\": \"é\"}\r\n";
+        for bytes in [Vec::from(json), json.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+            std::fs::write(&file, bytes).unwrap();
+            assert_eq!(read(file.path(), 1).unwrap(), Some(Ours { version: 1, name: "é".into() }));
+        }
+        std::fs::write(&file, b"{\xff").unwrap();
+        assert!(matches!(read::<Ours>(file.path(), 1), Err(FileError::Parse { .. })));
     }
 
     #[test]

@@ -76,6 +76,7 @@ pub mod server;
 pub mod service;
 pub mod status;
 pub mod support;
+pub mod text;
 pub mod thread;
 pub mod tls;
 pub mod trash;

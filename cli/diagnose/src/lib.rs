@@ -11,6 +11,7 @@ mod facts;
 pub mod gateway_api;
 mod gather;
 mod judge;
+pub mod key_pair;
 pub mod net;
 mod report;
 mod summary;

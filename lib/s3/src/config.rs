@@ -5,6 +5,7 @@ use std::io::{self, Read as _};
 
 use object_store::aws::AmazonS3Builder;
 use trellis_model::s3::{Endpoint, InvalidAddress, Region};
+use trellis_model::yaml::encoding;
 
 use crate::profile::{self, Section};
 
@@ -168,12 +169,13 @@ fn load_profile(variable: &impl Fn(&str) -> Option<String>) -> Result<Section, C
 }
 
 fn read(path: &str) -> io::Result<String> {
-    let mut text = String::new();
-    File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_string(&mut text)?;
-    if text.len() as u64 > MAX_FILE_BYTES {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > MAX_FILE_BYTES {
         return Err(io::Error::other(format!("larger than the limit of {MAX_FILE_BYTES} bytes")));
     }
-    Ok(text)
+    let text = encoding::decode(bytes).map_err(io::Error::other)?;
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
 #[cfg(test)]
@@ -222,7 +224,7 @@ mod tests {
     fn variables_take_precedence_over_the_profile() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join(".aws")).unwrap();
-        let credentials = "[default]\r\naws_access_key_id = a\r\naws_secret_access_key = b=\r\naws_session_token=t\r\n\
+        let credentials = "\u{feff}[default]\r\naws_access_key_id = a\r\naws_secret_access_key = b=\r\naws_session_token=t\r\n\
             [work]\nAWS_ACCESS_KEY_ID=c\n# aws_access_key_id=old\naws_secret_access_key=d\n";
         let config = "[default]\nregion = eu-west-1\n[profile work]\nservices = own\n\
             [services own]\ns3 =\n  endpoint_url = https://s3.example\nsts =\n  endpoint_url = https://sts.example\n";

@@ -37,8 +37,9 @@ impl Kubeconfig {
         let mut text = match fs::metadata(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
             Ok(metadata) if !metadata.is_file() => return Err(failure(path, "not a regular file")),
-            Ok(metadata) if metadata.len() > MAX_BYTES => return Err(failure(path, "larger than the limit of 16 MiB")),
-            _ => fs::read_to_string(path).map_err(|error| failure(path, error))?,
+            _ => File::open(path)
+                .and_then(|file| trellis_proto::text::read_keeping_line_ends(file, MAX_BYTES))
+                .map_err(|error| failure(path, error))?,
         };
         let document = Reader::default().document(&text).map_err(|error| failure(path, error))?;
         if let Some(duplicate) = document.duplicates.first() {
@@ -58,7 +59,7 @@ impl Kubeconfig {
         Ok(Self { path: path.to_owned(), text, value })
     }
 
-    /// Replaces the file atomically. A symbolic link stays one.
+    /// Replaces the file atomically, as UTF-8. A symbolic link stays one.
     pub fn write(&self, new: &Value) -> Result<(), CliError> {
         if *new == self.value {
             return Ok(());
@@ -109,7 +110,7 @@ impl Kubeconfig {
         }
         let mut backup = tempfile::Builder::new().prefix("kubeconfig-").suffix(".bak").tempfile_in(directory)?;
         backup.write_all(self.text.as_bytes())?;
-        backup.as_file().sync_all()?;
+        trellis_atomic_file::sync(backup.as_file())?;
         let (_, saved) = backup.keep()?;
         eprintln!("Warning: reformatting {}; the original is in {}", self.path.display(), saved.display());
         Ok(yaml::write(new))

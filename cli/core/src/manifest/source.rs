@@ -4,9 +4,10 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use trellis_proto::text;
+
 use super::program;
 use crate::error::{CliError, about};
-use crate::yaml;
 
 /// Largest file, or stream on stdin.
 pub(super) const MAX_FILE_BYTES: u64 = 64 << 20;
@@ -77,7 +78,7 @@ impl Source {
     }
 }
 
-/// Reads one UTF-8 or UTF-16 file.
+/// Reads one UTF-8 or UTF-16 file. The text has LF line ends and no byte order mark.
 pub fn read_file(path: &Path) -> Result<Input, CliError> {
     input(path.display().to_string(), File::open(path).map_err(about(path))?)
 }
@@ -108,13 +109,7 @@ pub fn can_kustomize() -> bool {
 }
 
 fn input(origin: String, from: impl Read) -> Result<Input, CliError> {
-    let mut bytes = Vec::new();
-    let text = match from.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes) {
-        Err(e) => Err(e.to_string()),
-        Ok(n) if n as u64 > MAX_FILE_BYTES => Err(format!("larger than the limit of {} MiB", MAX_FILE_BYTES >> 20)),
-        Ok(_) => yaml::decode(bytes),
-    };
-    match text {
+    match text::read(from, MAX_FILE_BYTES) {
         Ok(text) => Ok(Input { origin, text }),
         Err(why) => Err(CliError::Local(format!("{origin}: {why}"))),
     }

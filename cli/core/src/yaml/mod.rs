@@ -10,7 +10,7 @@ pub use write::{sorted, write};
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark (which Windows PowerShell writes).
 pub fn decode(bytes: Vec<u8>) -> Result<String, String> {
-    trellis_model::yaml::encoding::decode(bytes).map_err(|error| error.to_string())
+    trellis_proto::text::read(bytes.as_slice(), u64::MAX).map_err(|error| error.to_string())
 }
 
 /// Parses every document, printing warnings. Fails on the first broken one.

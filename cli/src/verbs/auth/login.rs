@@ -1,6 +1,5 @@
 //! `auth login`.
 
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use futures::future::BoxFuture;
@@ -13,7 +12,7 @@ use trellis_proto::tls::ClientTls;
 
 use super::Subject;
 use super::tokens::selected_login;
-use crate::error::CliError;
+use crate::error::{CliError, about};
 use crate::global::Global;
 use crate::login::{self, Flow, Login, Slot};
 use crate::session::Session;
@@ -109,12 +108,7 @@ impl Args {
 }
 
 fn read(path: &Path) -> Result<String, CliError> {
-    let mut text = String::new();
-    match std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text)) {
-        Ok(bytes) if bytes as u64 <= MAX_FILE_BYTES => Ok(text),
-        Ok(_) => Err(CliError::Local(format!("{} is larger than the limit of {MAX_FILE_BYTES} bytes", path.display()))),
-        Err(error) => Err(CliError::Local(format!("{}: {error}", path.display()))),
-    }
+    trellis_proto::text::read_file(path, MAX_FILE_BYTES).map_err(about(path))
 }
 
 /// A token that is not stored yet.

@@ -38,7 +38,7 @@ pub fn object(args: &Args) -> Result<Value, CliError> {
 
 /// The lines that are neither empty nor comments, with their numbers.
 pub(crate) fn env_lines(text: &str) -> Result<impl Iterator<Item = (&str, usize)>, String> {
-    let lines = text.trim_start_matches('\u{feff}').trim_end_matches('\r').lines().map(str::trim_start).zip(1..);
+    let lines = text.trim_end_matches('\r').lines().map(str::trim_start).zip(1..);
     if let Some((_, number)) = lines.clone().find(|(line, _)| line.trim_end().contains('\r')) {
         return Err(format!("line {number}: found a bare carriage return; use LF or CRLF line ends"));
     }

@@ -1,18 +1,22 @@
 //! `create secret`: those of any content, and the two whose content has a form.
 
-use std::path::PathBuf;
+mod tls;
+
+use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use super::config_map::{self, Data};
-use crate::error::CliError;
+use crate::error::{CliError, about};
 use crate::kinds::Kind;
 
 /// Where docker keeps the hub's password.
 const HUB: &str = "https://index.docker.io/v1/";
 const DOCKER_CONFIG: &str = ".dockerconfigjson";
+/// A Secret holds 1 MiB, which is twice as long in UTF-16.
+const MAX_FILE_BYTES: u64 = 2 << 20;
 
 #[derive(clap::Args, Debug)]
 pub struct Args {
@@ -122,9 +126,10 @@ impl Parts {
                     let told = "a tls Secret needs --cert=FILE and --key=FILE, and nothing else";
                     return Err(CliError::Usage(told.to_owned()));
                 };
+                let pair = tls::KeyPair::read(cert, key)?;
                 secret["type"] = json!("kubernetes.io/tls");
                 secret["data"] =
-                    json!({ "tls.crt": STANDARD.encode(read(cert)?), "tls.key": STANDARD.encode(read(key)?) });
+                    json!({ "tls.crt": STANDARD.encode(pair.chain), "tls.key": STANDARD.encode(pair.key) });
                 Ok(())
             }
         }
@@ -145,8 +150,9 @@ impl Parts {
             (None, _, [file]) => {
                 let path = PathBuf::from(file.strip_prefix(&format!("{DOCKER_CONFIG}=")).unwrap_or(file));
                 let text = read(&path)?;
-                if has_password(&text) {
-                    return Ok(text);
+                let config = serde_json::from_str(&text).map_err(|e| about(&path)(format!("invalid JSON: {e}")))?;
+                if has_password(&config) {
+                    return Ok(text.into_bytes());
                 }
                 // With a credential helper docker writes down only where it has been.
                 Err(CliError::Local(format!(
@@ -163,13 +169,12 @@ impl Parts {
     }
 }
 
-fn has_password(config: &[u8]) -> bool {
-    let config: Value = serde_json::from_slice(config).unwrap_or_default();
+fn has_password(config: &Value) -> bool {
     let given = |auth: &Value, key: &str| auth[key].as_str().is_some_and(|text| !text.is_empty());
     let auths = config["auths"].as_object();
     auths.is_some_and(|auths| auths.values().any(|auth| given(auth, "auth") || given(auth, "username")))
 }
 
-fn read(path: &PathBuf) -> Result<Vec<u8>, CliError> {
-    std::fs::read(path).map_err(|e| CliError::Local(format!("{}: {e}", path.display())))
+fn read(path: &Path) -> Result<String, CliError> {
+    trellis_proto::text::read_file(path, MAX_FILE_BYTES).map_err(about(path))
 }

@@ -66,7 +66,7 @@ fn a_folder_stands_for_its_files() {
 }
 
 #[test]
-fn a_secret_opens_a_registry_or_holds_a_certificate() {
+fn a_secret_opens_a_registry() {
     let text = |secret: &Value, key: &str| {
         let encoded = secret["data"][key].as_str().unwrap();
         String::from_utf8(base64::engine::general_purpose::STANDARD.decode(encoded).unwrap()).unwrap()
@@ -83,9 +83,12 @@ fn a_secret_opens_a_registry_or_holds_a_certificate() {
     let file = file.display();
     let taken = made(&format!("secret docker-registry r --from-file={file}"));
     assert_eq!(serde_json::from_str::<Value>(&text(&taken, ".dockerconfigjson")).unwrap(), config);
+    std::fs::write(folder.path().join("config.json"), format!("\u{feff}{config}\r\n")).unwrap();
+    let marked = made(&format!("secret docker-registry r --from-file={file}"));
+    assert_eq!(text(&marked, ".dockerconfigjson"), format!("{config}\n"));
+    std::fs::write(folder.path().join("config.json"), "{").unwrap();
+    assert!(refused(&format!("secret docker-registry r --from-file={file}")).contains("invalid JSON"));
     assert!(refused(&format!("secret tls t --cert={file} --key=/nonexistent/key")).contains("/nonexistent/key"));
-    let tls = made(&format!("secret tls t --cert={file} --key={file}"));
-    assert_eq!((&tls["type"], text(&tls, "tls.crt")), (&json!("kubernetes.io/tls"), text(&tls, "tls.key")));
     assert_eq!(made("secret generic g --type=a/b --from-literal=k=v")["type"], "a/b");
 
     // As docker leaves it where a helper keeps the passwords.

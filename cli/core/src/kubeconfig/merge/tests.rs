@@ -88,6 +88,22 @@ fn merges_and_removals_restore_every_byte() {
 }
 
 #[test]
+fn a_file_that_windows_saved_keeps_its_text_and_becomes_utf8() {
+    let json = format!("{:#}\n", Home::with(THEIRS).value());
+    for original in [THEIRS.replace('\n', "\r\n"), json] {
+        let marked = format!("\u{feff}{original}");
+        let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [marked.into_bytes(), utf16] {
+            let home = Home::with("");
+            fs::write(home.path("kube"), bytes).unwrap();
+            assert_eq!(home.merge("a", "1").unwrap(), "a");
+            assert_eq!(home.remove("a").unwrap(), "a");
+            assert_eq!(home.text(), original);
+        }
+    }
+}
+
+#[test]
 fn a_foreign_entry_is_never_replaced_shadowed_or_removed() {
     let home = Home::with(THEIRS);
     fs::write(home.path("second"), "users: [{name: work-2, user: {token: t}}]").unwrap();

@@ -2,24 +2,20 @@
 
 use std::net::IpAddr;
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use jiff::Timestamp;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use trellis_model::Resource;
 use x509_parser::extensions::GeneralName;
 
 use super::route::covers;
 use crate::context::Context;
 use crate::judge::references;
+use crate::key_pair::{self, Flaw};
 use crate::report::{Code, Finding, Reason};
 use crate::text::some_of;
 
 pub(super) struct Certificate {
     subject: String,
     names: Vec<String>,
-    public_key: Vec<u8>,
     not_before: Timestamp,
     not_after: Timestamp,
 }
@@ -37,7 +33,6 @@ impl Certificate {
         Some(Self {
             subject: parsed.subject().to_string(),
             names: names.collect(),
-            public_key: parsed.public_key().raw.to_vec(),
             not_before: Timestamp::from_second(parsed.validity().not_before.timestamp()).ok()?,
             not_after: Timestamp::from_second(parsed.validity().not_after.timestamp()).unwrap_or(Timestamp::MAX),
         })
@@ -55,9 +50,12 @@ impl Certificate {
 /// A missing Secret or key is left to the check of references.
 pub(crate) fn examine(cx: Context<'_>, name: &str, hosts: &[&str]) -> Option<Finding> {
     let entries = references::entries(cx.get_any(Resource::Secret, name).object()?);
-    let certificate = match leaf(name, entries.get("tls.crt")?, entries.get("tls.key")?) {
+    let leaf = key_pair::leaf(entries.get("tls.crt")?, entries.get("tls.key")?);
+    let certificate = match leaf.and_then(|der| Certificate::parse(&der).ok_or(Flaw::NoCertificate)) {
         Ok(certificate) => certificate,
-        Err(finding) => return Some(*finding),
+        Err(flaw) => {
+            return Some(Finding::new(Reason::InvalidCertificate, format!("in Secret {name}, {flaw}"), flaw.fix()));
+        }
     };
     let (title, until) = (format!("the certificate in Secret {name}"), certificate.not_after);
     if until < cx.now() {
@@ -88,49 +86,4 @@ pub(crate) fn examine(cx: Context<'_>, name: &str, hosts: &[&str]) -> Option<Fin
     let fix = format!("put a certificate with the subjectAltName DNS:{host} in the Secret, or correct the host");
     let finding = Finding::new(Reason::InvalidCertificate, format!("{title} is not valid for {host}"), fix);
     Some(finding.code(Code::CertificateHost).with([certificate.describe()]).with(hint.map(str::to_owned)))
-}
-
-/// The first certificate, if it belongs to the key.
-fn leaf(secret: &str, chain_pem: &[u8], key_pem: &[u8]) -> Result<Certificate, Box<Finding>> {
-    let invalid = |what: &str, fix: &str| {
-        Err(Box::new(Finding::new(Reason::InvalidCertificate, format!("in Secret {secret}, {what}"), fix)))
-    };
-    let parsed = CertificateDer::pem_slice_iter(chain_pem).map_while(|der| Certificate::parse(&der.ok()?));
-    let mut chain: Vec<Certificate> = parsed.collect();
-    if chain.is_empty() {
-        let start = chain_pem.get(..16).and_then(|start| BASE64_STANDARD.decode(start).ok());
-        return if start.is_some_and(|start| start.starts_with(b"-----BEGIN")) {
-            invalid(
-                "the certificate is base64-encoded twice",
-                "encode the PEM files once under data, or not at all under stringData",
-            )
-        } else if CertificateDer::from_pem_slice(key_pem).is_ok() {
-            invalid("the certificate and the key are swapped", "put the certificate in tls.crt and the key in tls.key")
-        } else {
-            invalid(
-                "tls.crt is not a PEM certificate",
-                "store the certificate in PEM format, with its BEGIN CERTIFICATE line",
-            )
-        };
-    }
-    let Ok(key) = PrivateKeyDer::from_pem_slice(key_pem) else {
-        return invalid(
-            "tls.key is not an unencrypted PEM key",
-            "store the certificate's key as `openssl pkey -in FILE` prints it",
-        );
-    };
-    // The controller may support more key types.
-    let key = rustls::crypto::ring::sign::any_supported_type(&key).ok();
-    let Some(public) = key.as_ref().and_then(|key| key.public_key()) else { return Ok(chain.swap_remove(0)) };
-    match chain.iter().position(|certificate| certificate.public_key == public.as_ref()) {
-        Some(0) => Ok(chain.swap_remove(0)),
-        Some(_) => invalid(
-            "the certificate chain is in the wrong order",
-            "put the server's certificate first in tls.crt, then its issuers",
-        ),
-        None => invalid(
-            "the key does not belong to the certificate",
-            "store the key that the certificate was issued for, or issue a new pair",
-        ),
-    }
 }

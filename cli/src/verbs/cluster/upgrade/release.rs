@@ -106,10 +106,9 @@ fn verify(path: &Path, actual: &str) -> Result<(), ReleaseError> {
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut is_listed = false;
     for list in [path.with_file_name("SHA256SUMS"), path.with_file_name(format!("{name}.sha256"))] {
-        let mut text = String::new();
-        match File::open(&list) {
+        let text = match trellis_proto::text::read_file(&list, MAX_CHECKSUMS_BYTES) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            opened => opened?.take(MAX_CHECKSUMS_BYTES).read_to_string(&mut text)?,
+            read => read.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", list.display())))?,
         };
         let entries = text.lines().filter_map(|line| line.split_once(' '));
         for (expected, _) in entries.filter(|(_, listed)| listed.trim_start_matches([' ', '*']) == name) {
