@@ -8,7 +8,7 @@ use std::{
 use crate::{
     Error, Result,
     outside::{Outbound, expose},
-    topology::Mount,
+    topology::{Mount, Storage},
 };
 use clap::{Args as ClapArgs, Parser, Subcommand, builder::FalseyValueParser};
 
@@ -49,6 +49,7 @@ Examples:
   trellis-lab exec n2 -- ip route             run a command on a node
   trellis-lab logs n1 control-plane -f        follow a daemon's log
   trellis-lab add --control-plane             add a node
+  trellis-lab storage network                 give new claims disks that can move between nodes
   trellis-lab snapshot save before            save objects, volumes and images
   trellis-lab stop                            switch the lab off; `start --all` starts it again
   trellis-lab --vagrant kill n4               cut the power of a Vagrant VM
@@ -70,7 +71,7 @@ pub enum Command {
     },
     #[command(flatten)]
     Lifecycle(crate::lifecycle_command::Command),
-    /// Show each node's power state, Ready condition and daemons, and the active faults
+    /// Show each node's power state, Ready condition and daemons, the network disks and the active faults
     #[command(after_help = "Examples:\n  trellis-lab status\n  trellis-lab status -o json")]
     Status {
         /// Output format: table or json
@@ -247,6 +248,10 @@ pub enum Command {
     Relay,
     #[command(name = "device-plugin", hide = true)]
     DevicePlugin { count: usize },
+    #[command(name = crate::network_disks::plugin::DAEMON, hide = true)]
+    DiskPlugin,
+    #[command(name = crate::network_disks::controller::NAME, hide = true)]
+    DiskController,
     #[command(name = "delay-line", hide = true)]
     DelayLine { node: String, millis: u64 },
     #[command(name = "api-port", hide = true)]
@@ -297,6 +302,12 @@ pub struct Up {
     /// Share a folder or file of this machine with all nodes, for hostPath volumes (repeatable); the lab never deletes its files
     #[arg(long, value_name = "HOST:NODE[:ro]")]
     pub mount: Vec<Mount>,
+    /// What new claims get: `network` for disks that can move between nodes, or `local` [default: local]
+    #[arg(long, value_name = "KIND", conflicts_with = "bare")]
+    pub storage: Option<Storage>,
+    /// Add a StorageClass of this name with the same storage, for manifests that name one (repeatable)
+    #[arg(long, value_name = "NAME", conflicts_with = "bare")]
+    pub class: Vec<String>,
     /// Topology file (TOML or YAML)
     #[arg(short, long)]
     pub file: Option<PathBuf>,
@@ -356,7 +367,7 @@ pub struct Bench {
     /// manifest-check, pod-creates, unary-writes, api-writes, pod-start,
     /// pod-start-beside-podman, job-beside-podman, pod-network, vxlan-throughput, service-throughput, dns,
     /// service-scale, flow-recording, volume-move, backup, image-pull, snapshot, leader-failover, node-failover,
-    /// client-failover, image-failover, virtual-ip-failover
+    /// client-failover, image-failover, disk-failover, virtual-ip-failover
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
     /// Leave out the groups whose name contains this (repeatable)

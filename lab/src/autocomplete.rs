@@ -46,6 +46,7 @@ pub fn values(at: &Position<'_>) -> Values {
         }
         (["logs"], "daemon") => return Values::after("", DAEMONS.into_iter().chain(["init"])),
         (_, "daemon") => return Values::after("", DAEMONS),
+        (_, "storage") => return Values::after("", ["local", "network"]),
         (["expose"], "namespace") => list(at, lab, "Namespace", ""),
         (["expose"], "service") if at.partial.starts_with("host/") => None,
         (["expose"], "service") => {

@@ -20,13 +20,14 @@ use crate::{
         state::{parse_delay, parse_percent},
     },
     layout::{Layout, Made},
+    network_disks,
     node::{enter, init, limits, spawn},
     outside::{self, Outbound, api_port, egress, expose, host_ports, registry, relay},
     peer,
     programs::Programs,
     progress::Progress,
     remains, status,
-    topology::{Mount, Options, Purpose, Topology},
+    topology::{Options, Purpose, Storage, Topology},
     wait,
 };
 use nix::sys::stat::{Mode, umask};
@@ -98,6 +99,8 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::Relay => relay::main(open(name)?),
         Command::DelayLine { node, millis } => delay_line::main(&open(name)?, node, Duration::from_millis(*millis)),
         Command::DevicePlugin { count } => crate::device_plugin::main(*count),
+        Command::DiskPlugin => network_disks::plugin::main(),
+        Command::DiskController => network_disks::controller::main(&Layout::of(name)),
         Command::ApiPort => api_port::main(open(name)?),
         Command::RegistryForward { port } => registry::forward::main(open(name)?, *port),
         Command::ExposeForward { cluster_ip } => expose::forward::main(open(name)?, *cluster_ip),
@@ -221,11 +224,18 @@ fn topology_of(name: Option<String>, options: &Up) -> Result<Topology> {
         subnets: options.subnets,
         host_prefix: options.host_prefix,
         mounts: options.mount.clone(),
+        storage: options.storage,
+        storage_classes: options.class.clone(),
         // A backup brings its own ranges.
         purpose: if options.bare || options.restore.is_some() { Purpose::CreateNodes } else { Purpose::CreateCluster },
         ..Options::default()
     };
-    Topology::load(options.file.as_deref(), &given)
+    let topology = Topology::load(options.file.as_deref(), &given)?;
+    if options.bare && topology.has_custom_storage() {
+        let how = "remove `storage` and `storage_classes` from the topology file";
+        return Err(Error::lacking("a lab with --bare has no cluster to give storage to", how));
+    }
+    Ok(topology)
 }
 
 fn check_topology(name: Option<String>, options: &Up) -> Result<()> {
@@ -242,7 +252,7 @@ fn up(name: Option<String>, options: &Up) -> Result<()> {
     let layout = Layout::of(&topology.name);
     let outbound = options.outbound()?;
     if options.if_missing && !is_missing(&layout, &exe)? {
-        return is_there(&layout, exe, options, &topology.mounts);
+        return is_there(&layout, exe, options, &topology);
     }
     let (bin_dir, programs) = bin_dir(options, &exe, &layout)?;
     let backup = options.restore.as_deref().zip(programs.as_ref().and_then(Programs::trellis));
@@ -270,9 +280,12 @@ fn up(name: Option<String>, options: &Up) -> Result<()> {
     } else {
         up::bring_up_from(&lab, lab.layout(), backup.as_ref(), &progress)
     };
+    let storage_lines = done.and_then(|()| {
+        if lab.topology().has_custom_storage() { network_disks::apply(&lab, &progress) } else { Ok(Vec::new()) }
+    });
     progress.finish();
     let name = &lab.topology().name;
-    done.inspect_err(|_| {
+    let storage_lines = storage_lines.inspect_err(|_| {
         eprintln!("the lab was kept: inspect it with `trellis-lab -n {name} status` and `logs`, remove it with `down`");
     })?;
     layout.finished()?;
@@ -291,6 +304,7 @@ fn up(name: Option<String>, options: &Up) -> Result<()> {
         let access = if mount.read_only { "read-only" } else { "writable" };
         println!("{:?} is shared with all nodes at {:?}, {access}", mount.host, mount.node);
     }
+    storage_lines.iter().for_each(|line| println!("{line}"));
     if !options.bare {
         println!("{}", outbound.describe());
         println!("context {} is current: try `trellis get nodes`", contexts::name_of(name));
@@ -299,12 +313,13 @@ fn up(name: Option<String>, options: &Up) -> Result<()> {
 }
 
 /// The lab is there: whoever asked for it means it from now on.
-fn is_there(layout: &Layout, exe: PathBuf, options: &Up, mounts: &[Mount]) -> Result<()> {
+fn is_there(layout: &Layout, exe: PathBuf, options: &Up, wanted: &Topology) -> Result<()> {
     let lab = Namespaces::open(&layout.name, exe)?;
     let missing_flag = if (options.offline || options.egress) && options.outbound()? != lab.outbound() {
         Some(if options.offline { "--offline" } else { "--egress" }.to_owned())
     } else {
-        mounts.iter().find(|mount| !lab.topology().mounts.contains(mount)).map(|mount| format!("--mount {mount}"))
+        let missing = wanted.mounts.iter().find(|mount| !lab.topology().mounts.contains(mount));
+        missing.map(|mount| format!("--mount {mount}"))
     };
     if let Some(flag) = missing_flag {
         let how = format!("remove it with `trellis-lab down --name {}` and create it again", layout.name);
@@ -323,6 +338,13 @@ fn is_there(layout: &Layout, exe: PathBuf, options: &Up, mounts: &[Mount]) -> Re
         lifecycle_command::start_all(&lab)?;
     } else {
         println!("lab {} is already running", layout.name);
+    }
+    network_disks::controller::start(&lab)?;
+    if options.storage.is_some() || wanted.has_custom_storage() {
+        // `--class` alone keeps the lab's kind of storage.
+        let is_chosen = options.storage.is_some() || wanted.storage == Storage::Network;
+        let storage = if is_chosen { wanted.storage } else { lab.topology().storage };
+        lifecycle_command::set_storage(&lab, storage, &wanted.storage_classes)?;
     }
     // A lab of bare nodes has none.
     if layout.contexts().exists() {
@@ -501,7 +523,10 @@ fn logs(lab: &Namespaces, node: &str, daemon: &str, follow: bool) -> Result<()> 
 
 pub(crate) fn control_daemon(lab: &dyn Backend, action: &str, node: &str, daemon: &str) -> Result<()> {
     let start = || -> Result<()> {
-        let all = up::daemons_of(lab.topology().node(node)?);
+        let mut all = up::daemons_of(lab.topology().node(node)?);
+        if daemon == network_disks::plugin::DAEMON && lab.daemons(node)?.iter().any(|known| known.name == daemon) {
+            all.push(network_disks::plugin::daemon());
+        }
         let unknown = || Error::format(format!("daemon {daemon:?}"), format!("node {node} has no such daemon"));
         lab.start_daemon(node, all.into_iter().find(|d| d.name == daemon).ok_or_else(unknown)?)
     };

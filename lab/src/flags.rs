@@ -5,7 +5,7 @@ use trellis_flag_rules::Rule;
 const GLOBAL: &str = "--name --vagrant --vagrant-dir";
 
 /// Those that do not work on VMs refuse `--vagrant` themselves.
-const CHANGE_OR_ENTER_A_LAB: &str = "up, down, stop, add, remove, snapshot save, snapshot restore, snapshot delete, expose,
+const CHANGE_OR_ENTER_A_LAB: &str = "up, down, stop, add, remove, storage, snapshot save, snapshot restore, snapshot delete, expose,
     registry, dashboard, kill, shutdown, start, pause, resume, wipe, partition, loss, delay, heal, exec, outside, shell, logs, demo,
     daemon, bench, bench-scale, chaos kill-nodes, chaos run, chaos explore, chaos init, chaos replay, chaos shrink";
 const CHAOS_TESTS: &str = "chaos kill-nodes, chaos run, chaos explore, chaos init, chaos replay, chaos shrink";

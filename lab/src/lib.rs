@@ -21,6 +21,7 @@ pub use cli::main;
 pub use trellis_lab_bench as bench;
 pub use trellis_lab_chaos as chaos;
 pub use trellis_lab_core::{
-    Error, Result, backend, cgroup, cluster, devices, error, fault, flood, http, layout, lifecycle, netns, node,
-    outside, peer, process, programs, progress, remains, router, sites, status, topology, wait, workload,
+    Error, Result, backend, cgroup, cluster, csi, devices, error, fault, flood, http, layout, lifecycle, netns,
+    network_disks, node, outside, peer, process, programs, progress, remains, router, sites, status, topology, wait,
+    workload,
 };

@@ -1,4 +1,4 @@
-//! The command line of `shutdown`, `stop`, `start --all`, `list`, `add`, `remove` and `snapshot`.
+//! The command line of `shutdown`, `stop`, `start --all`, `list`, `add`, `remove`, `storage` and `snapshot`.
 
 use std::{io::Write, time::Duration};
 
@@ -10,7 +10,7 @@ use crate::{
         snapshot::{self, IfExists},
     },
     progress::Progress,
-    topology::{Limits, NewNode, parse_memory},
+    topology::{Limits, NewNode, Storage, parse_memory},
 };
 use clap::{Args, Subcommand, ValueEnum, value_parser};
 use serde::Serialize;
@@ -48,6 +48,19 @@ pub enum Command {
     /// It refuses to break the control plane's quorum, and to delete a volume's data without --delete-volumes.
     #[command(after_help = "Examples:\n  trellis-lab remove n5\n  trellis-lab remove n4 --move-volumes")]
     Remove(Remove),
+    /// Choose what new claims get: network disks, which follow a Pod to another node, or local volumes
+    ///
+    /// Existing claims keep their volumes.
+    #[command(after_help = "Examples:\n  trellis-lab storage network\n  trellis-lab storage network --class gp3\n  \
+                            trellis-lab storage local")]
+    Storage {
+        /// network or local
+        #[arg(value_name = "KIND")]
+        storage: Storage,
+        /// Add or replace a StorageClass of this name, for manifests that name one; it follows later switches too (repeatable)
+        #[arg(long, value_name = "NAME")]
+        class: Vec<String>,
+    },
     /// Save and restore the whole lab, with its objects, volumes and images
     #[command(subcommand)]
     Snapshot(Snapshot),
@@ -149,6 +162,7 @@ impl Command {
             Self::List(output) => print_labs(&list::all(&own_exe()?)?, output),
             Self::Add(add) => add.run(&open(name)?),
             Self::Remove(remove) => remove.run(&open(name)?),
+            Self::Storage { storage, class } => set_storage(&open(name)?, *storage, class),
             _ => self.run_on(&open(name)?),
         }
     }
@@ -161,6 +175,7 @@ impl Command {
             Self::List(output) => print_labs(&[list::summarize(lab)?], output),
             Self::Snapshot(command) => command.run(lab),
             Self::ResumeOnExit { nodes } => snapshot::resume_on_exit(lab, nodes),
+            Self::Storage { .. } => Err(crate::network_disks::unavailable_on_vms()),
             Self::Add(_) | Self::Remove(_) => Err(Error::lacking(
                 "add and remove are not available with --vagrant",
                 "change TRELLIS_WORKERS or the topology file, and use `vagrant up` or `vagrant destroy`",
@@ -193,6 +208,12 @@ fn stop(lab: &dyn Lifecycle, grace: Duration) -> Result<()> {
 pub fn start_all(lab: &dyn Lifecycle) -> Result<()> {
     let ((), seconds) = timed(|progress| lifecycle::start_all(lab, progress))?;
     println!("lab {} is up again after {seconds:.1} s", lab.topology().name);
+    Ok(())
+}
+
+pub fn set_storage(lab: &Namespaces, storage: Storage, classes: &[String]) -> Result<()> {
+    let (lines, _) = timed(|progress| lifecycle::set_storage(lab, storage, classes, progress))?;
+    lines.iter().for_each(|line| println!("{line}"));
     Ok(())
 }
 

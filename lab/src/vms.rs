@@ -14,7 +14,9 @@ use crate::{
     cluster::kubeconfig,
     demo,
     fault::state::{parse_delay, parse_percent},
+    lifecycle_command,
     outside::expose::Target,
+    topology::Storage,
 };
 
 use crate::args::{Args, Command, Expose, Nodes};
@@ -28,6 +30,13 @@ pub fn dispatch(args: &Args) -> Result<ExitCode> {
             "let the server listen on this machine's address in the VMs' network, and connect to that",
         ));
     }
+    let chooses_storage = match &args.command {
+        Command::Up(up) => up.storage == Some(Storage::Network) || !up.class.is_empty(),
+        command => matches!(command, Command::Lifecycle(lifecycle_command::Command::Storage { .. })),
+    };
+    if chooses_storage {
+        return Err(crate::network_disks::unavailable_on_vms());
+    }
     let folder = vagrant_dir(args.vagrant_dir.clone(), std::env::var_os("VAGRANT_CWD"));
     let folder = folder.canonicalize().map_err(Error::io(folder.display().to_string()))?;
     let lab = Vagrant::open(&folder)?;
@@ -40,7 +49,7 @@ pub fn dispatch(args: &Args) -> Result<ExitCode> {
         Command::Status { output } => show_status(&lab, output),
         Command::Kill(Nodes { nodes }) => lab.kill_all(nodes),
         Command::Lifecycle(command) => command.run_on(&lab),
-        Command::Start { all: true, .. } => crate::lifecycle_command::start_all(&lab),
+        Command::Start { all: true, .. } => lifecycle_command::start_all(&lab),
         Command::Start { nodes, .. } => lab.topology().select(nodes)?.iter().try_for_each(|node| lab.start(&node.name)),
         Command::Pause(Nodes { nodes }) => lab.pause_all(nodes),
         Command::Resume(Nodes { nodes }) => resume(&lab, nodes),

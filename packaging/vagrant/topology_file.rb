@@ -6,7 +6,7 @@ module Trellis
   # Reads and validates the file that TRELLIS_TOPOLOGY names, by the rules of trellis-lab.
   class TopologyFile
     MAX_BYTES = 1 << 20
-    # What the value of each field must match. VMs have no router, NAT or test devices, so those fields have one value.
+    # What the value of each field must match. VMs have no router, NAT, test devices or network disks, so those fields have one value.
     COUNT = ->(value) { value.is_a?(Integer) && value >= 0 }
     TEXTS = ->(value) { value.is_a?(Array) && value.all?(String) }
     IPV4 = %r{\A[\d./]+\z}
@@ -14,11 +14,13 @@ module Trellis
     FIELDS = MACHINE_FIELDS.merge(
       "subnet" => IPV4, "control_planes" => COUNT, "workers" => COUNT, "pod_cidr" => IPV4,
       "certificate_lifetime" => String, "insecure_registries" => TEXTS, "provider" => /\A(libvirt|virtualbox|qemu)\z/,
-      "mounts" => TEXTS, "nodes" => Array, "subnets" => 1, "host_prefix" => false
+      "mounts" => TEXTS, "nodes" => Array, "subnets" => 1, "host_prefix" => false,
+      "storage" => "local", "storage_classes" => []
     ).freeze
     NODE_FIELDS = MACHINE_FIELDS.merge(
       "roles" => TEXTS, "address" => /\A[\d.]+\z/, "labels" => Hash, "nat" => false, "devices" => 0
     ).freeze
+    STORAGE_ADVICE = "; install a CSI driver such as Longhorn in them"
     # Below these keys, `010` and `yes` are text.
     TEXT_KEYS = %w[name labels box].freeze
 
@@ -59,7 +61,7 @@ module Trellis
       fields.each do |key, value|
         case value
         when patterns.fetch(key) { refuse "#{prefix}unknown field #{key}" }, nil then next
-        else refuse "#{prefix}#{key}: the value is invalid, or not available with VMs"
+        else refuse "#{prefix}#{key}: the value is invalid, or not available with VMs#{STORAGE_ADVICE if key.start_with?("storage")}"
         end
       end
       normalize_size(fields, prefix)

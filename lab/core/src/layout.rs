@@ -7,6 +7,7 @@
 //!   config.json              contexts with the administrator's certificate
 //!   underlay.pid             who holds the underlay's network namespace
 //!   relay.*, egress.*, expose-<port>.*, host-port-<port>.*   process IDs and logs of the helpers in [`crate::outside`]
+//!   disks/, disk-controller.*   see [`crate::network_disks`]
 //!   snapshots/<name>/        see [`crate::lifecycle::snapshot`]
 //!   restoring/               a snapshot's copy, while it replaces `nodes`
 //!   nodes/<node>/data.ext4   the node's disk; missing in a lab without disks
@@ -17,7 +18,7 @@
 //!               /layers      likewise, all else that it has written to its root
 //!               /run         the node's /run/trellis without its shims, emptied when the node starts
 //!               /logs        the node's /var/log/trellis, a file a daemon
-//!               /lab         the node's /run/lab: the sockets of its init and of the pull relay
+//!               /lab         the node's /run/lab: the sockets of its init and of the pull relay, and its network disks
 //!               /init.pid    its init, as this machine numbers it
 //! ```
 

@@ -17,6 +17,7 @@ pub mod cgroup;
 pub mod cluster;
 pub mod concurrency;
 pub mod connections;
+pub mod csi;
 pub mod devices;
 pub mod error;
 pub mod fault;
@@ -29,6 +30,7 @@ pub mod lifecycle;
 #[doc(hidden)]
 pub mod netlink;
 pub mod netns;
+pub mod network_disks;
 pub mod node;
 pub mod outside;
 pub mod peer;

@@ -11,7 +11,9 @@ use crate::{
     cluster::{Api, api::condition},
     fault::active::{self, ActiveFault},
     layout::Layout,
+    network_disks::{self, StorageStatus},
     node::control::DaemonState,
+    topology::Storage,
 };
 
 /// The faults matter most when the API does not answer. This lets one member refuse, and the next one answer.
@@ -30,6 +32,8 @@ pub struct LabStatus {
     pub nodes: Vec<NodeStatus>,
     /// The faults that are in effect.
     pub faults: Vec<ActiveFault>,
+    /// What new claims get, and the network disks.
+    pub storage: StorageStatus,
     /// How the user calls `trellis-lab` for this lab.
     #[serde(skip)]
     command: String,
@@ -81,8 +85,9 @@ pub fn collect(backend: &dyn Backend, layout: &Layout) -> Result<LabStatus> {
     }
     let leader = status.and_then(|s| s.members.into_iter().find(|m| m.id == s.leader_id).map(|m| m.name));
     let faults = active::collect(topology, layout, &nodes)?;
+    let storage = network_disks::status(topology, layout)?;
     let command = backend.command();
-    Ok(LabStatus { lab: topology.name.clone(), context: backend.context(), leader, nodes, faults, command })
+    Ok(LabStatus { lab: topology.name.clone(), context: backend.context(), leader, nodes, faults, storage, command })
 }
 
 /// A table for a person.
@@ -103,6 +108,7 @@ pub fn table(status: &LabStatus) -> String {
             daemons.join("  ")
         ));
     }
+    text.push_str(&storage(status));
     if !status.faults.is_empty() {
         text.push_str("\nActive faults:\n");
     }
@@ -111,6 +117,29 @@ pub fn table(status: &LabStatus) -> String {
             Some(remedy) => text.push_str(&format!("  {fault}  (undo: {} {remedy})\n", status.command)),
             None => text.push_str(&format!("  {fault}\n")),
         }
+    }
+    text
+}
+
+/// Empty for a lab that has never had network disks or added classes.
+fn storage(status: &LabStatus) -> String {
+    let StorageStatus { default, classes, controller_running, disks } = &status.storage;
+    if controller_running.is_none() && classes.is_empty() {
+        return String::new();
+    }
+    let volumes = if *default == Storage::Network { "network disks" } else { "local volumes" };
+    let mut text = format!("\nStorage: new claims get {volumes}");
+    if !classes.is_empty() {
+        text.push_str(&format!(", also with the class {}", classes.join(" or ")));
+    }
+    text.push('\n');
+    for disk in disks {
+        let place = disk.node.as_ref().map_or_else(|| "detached".to_owned(), |node| format!("attached to {node}"));
+        text.push_str(&format!("  {}  {}Mi  {place}\n", disk.name, disk.size_bytes >> 20));
+    }
+    if *controller_running == Some(false) && status.nodes.iter().any(|node| node.power == Power::On) {
+        let remedy = format!("{} storage {default}", status.command);
+        text.push_str(&format!("  the disk controller is not running, so no disk can move  (start it: {remedy})\n"));
     }
     text
 }

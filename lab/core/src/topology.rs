@@ -16,6 +16,7 @@ mod change;
 mod file;
 mod lines;
 pub(crate) mod mount;
+mod storage;
 
 use std::{collections::BTreeMap, net::Ipv4Addr, path::Path};
 
@@ -24,10 +25,12 @@ use serde::{Deserialize, Serialize};
 use trellis_model::message::shorten;
 use trellis_proto::node_config::Role;
 
+pub(crate) use self::storage::add_classes;
 pub use self::{
     change::NewNode,
     file::{InvalidMemory, parse_memory},
     mount::{Mount, MountError},
+    storage::{InvalidStorage, Storage},
 };
 use self::{file::File, lines::Lines};
 use crate::{Error, Result, router::Routing};
@@ -64,6 +67,12 @@ pub struct Topology {
     /// Folders of the host that every node has.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<Mount>,
+    /// What new claims get.
+    #[serde(default, skip_serializing_if = "Storage::is_local")]
+    pub storage: Storage,
+    /// Further StorageClasses that give the same, for manifests that name one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub storage_classes: Vec<String>,
     /// At least one of them carries the control plane; in a new lab, the first does.
     pub nodes: Vec<Node>,
 }
@@ -148,6 +157,10 @@ pub struct Options {
     pub usual_workers: Option<usize>,
     /// `--mount`, in addition to the file's.
     pub mounts: Vec<Mount>,
+    /// `--storage`
+    pub storage: Option<Storage>,
+    /// `--class`, in addition to the file's.
+    pub storage_classes: Vec<String>,
     /// Decides how much is checked.
     pub purpose: Purpose,
 }
@@ -232,6 +245,12 @@ impl Topology {
     pub fn index(&self, name: &str) -> Result<usize> {
         self.node(name)?;
         Ok(self.nodes.iter().position(|n| n.name == name).unwrap_or_default())
+    }
+
+    /// Whether it asks for other storage than that of a new cluster.
+    #[must_use]
+    pub fn has_custom_storage(&self) -> bool {
+        self.storage != Storage::Local || !self.storage_classes.is_empty()
     }
 
     /// The nodes that carry the control plane.

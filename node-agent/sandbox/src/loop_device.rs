@@ -66,13 +66,25 @@ impl LoopDevice {
 
     /// The device that `image` is attached to, unless it is [fenced](Self::fence).
     pub fn find(image: &Path) -> Result<Option<Self>, SandboxError> {
+        let mut devices = Self::backed_by(image)?.into_iter();
+        Ok(devices.find(|(info, _)| info.size_limit != FENCED_BYTES).map(|(_, device)| device))
+    }
+
+    /// All devices of `image` and of its hard links of the same name, including fenced ones.
+    pub fn all(image: &Path) -> Result<Vec<Self>, SandboxError> {
+        Ok(Self::backed_by(image)?.into_iter().map(|(_, device)| device).collect())
+    }
+
+    fn backed_by(image: &Path) -> Result<Vec<(Info, Self)>, SandboxError> {
         let error = |e| SandboxError::new("find the loop device of", image.display(), e);
         let metadata = fs::metadata(image).map_err(error)?;
+        let mut devices = Vec::new();
         for entry in fs::read_dir("/sys/block").map_err(error)? {
             let entry = entry.map_err(error)?;
             // The path is as seen from another mount namespace, so only its last component can be compared.
             let Ok(backing) = fs::read_to_string(entry.path().join("loop/backing_file")) else { continue };
-            if Path::new(backing.trim_end()).file_name() != image.file_name() {
+            let backing = backing.trim_end().trim_end_matches(" (deleted)");
+            if Path::new(backing).file_name() != image.file_name() {
                 continue;
             }
             let found =
@@ -83,11 +95,11 @@ impl LoopDevice {
                 Err(e) if matches!(e.raw_os_error(), Some(libc::ENXIO | libc::ENOENT)) => continue,
                 Err(e) => return Err(error(e)),
             };
-            if (info.device, info.inode) == (metadata.dev(), metadata.ino()) && info.size_limit != FENCED_BYTES {
-                return Ok(Some(device));
+            if (info.device, info.inode) == (metadata.dev(), metadata.ino()) {
+                devices.push((info, device));
             }
         }
-        Ok(None)
+        Ok(devices)
     }
 
     /// The device node, such as `/dev/loop3`.
@@ -158,6 +170,14 @@ impl LoopDevice {
         }
         Ok(Self { file: File::options().read(true).write(true).open(&path)?, path })
     }
+}
+
+/// Whether a path such as `/dev/loop3` names a [fenced](LoopDevice::fence) loop device.
+#[must_use]
+pub fn is_fenced(device: &Path) -> bool {
+    let name = device.file_name().unwrap_or_default();
+    let limit = fs::read_to_string(Path::new("/sys/block").join(name).join("loop/sizelimit"));
+    limit.is_ok_and(|limit| limit.trim().parse() == Ok(FENCED_BYTES))
 }
 
 fn parse_device(numbers: &str) -> Option<u64> {

@@ -38,13 +38,13 @@ const FORMAT_OPTIONS: &[&str] = &[
     "0",
     "-b",
     "4096",
-    "-J",
-    "size=16",
     "-O",
     "sparse_super2,^resize_inode",
     "-E",
     "lazy_itable_init=1,lazy_journal_init=1,nodiscard",
 ];
+/// A node's disk is large, and its journal need not be.
+const JOURNAL_OPTIONS: &[&str] = &["-J", "size=16"];
 /// `discard` returns the space of deleted files to this machine.
 const MOUNT_OPTIONS: &str = "noinit_itable,discard";
 
@@ -119,7 +119,7 @@ pub(super) fn create(node: &NodeLayout, size_bytes: u64) -> Result<()> {
         .open(&partial)
         .and_then(|file| file.set_len(size_bytes))
         .map_err(io())
-        .and_then(|()| format(node, &partial))
+        .and_then(|()| format(&partial, &mount_point(node), JOURNAL_OPTIONS))
         .and_then(|()| fs::rename(&partial, image(node)).map_err(io()))
         .and_then(|()| mount(node));
     if created.is_ok() {
@@ -131,9 +131,10 @@ pub(super) fn create(node: &NodeLayout, size_bytes: u64) -> Result<()> {
     created
 }
 
-fn format(node: &NodeLayout, image: &Path) -> Result<()> {
+/// Makes a file system with the files of `contents` in a sparse image. `options` are further arguments of mke2fs.
+pub(crate) fn format(image: &Path, contents: &Path, options: &[&str]) -> Result<()> {
     let mut command = Command::new("mke2fs");
-    command.args(FORMAT_OPTIONS).arg("-d").arg(mount_point(node)).arg(image);
+    command.args(FORMAT_OPTIONS).args(options).arg("-d").arg(contents).arg(image);
     let missing = |error| Error::lacking(format!("cannot run mke2fs ({error})"), "apt-get install e2fsprogs");
     let output = command.env("PATH", NODE_PATH).stdin(Stdio::null()).output().map_err(missing)?;
     require_success("mke2fs", output, |stderr| format!("\n    {}", stderr.trim())).map(drop)

@@ -7,6 +7,7 @@ use crate::{
     Error, Result, cgroup,
     cluster::up::{self, in_parallel},
     lifecycle::snapshot::Snapshot,
+    network_disks::images::Images,
     node::NODE_BIN,
     outside::{expose, host_ports, registry},
     progress::Progress,
@@ -101,7 +102,8 @@ impl Lifecycle for Namespaces {
         in_parallel(&nodes, |node| self.power_off(&node.name))?;
         // What remains is what a reboot of this machine leaves.
         cgroup::destroy(self.all_cgroups())?;
-        nodes.iter().try_for_each(|node| disk::unmount(&self.layout().node(&node.name)))
+        nodes.iter().try_for_each(|node| disk::unmount(&self.layout().node(&node.name)))?;
+        Images::of(self.layout()).wait_until_released()
     }
 
     fn start_machines(&self, progress: &Progress) -> Result<()> {

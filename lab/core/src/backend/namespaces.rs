@@ -22,6 +22,7 @@ use crate::{
     http::{self, Response},
     layout::{LabFile, Layout, NodeLayout},
     netns,
+    network_disks::{self, images::Images},
     node::{
         CONTROL_SOCKET, NODE_BIN, NodeSpec,
         control::{self, DaemonSpec, DaemonState, Request},
@@ -275,7 +276,8 @@ impl Backend for Namespaces {
         for node in &self.topology.nodes {
             disk::unmount(&self.layout.node(&node.name))?;
         }
-        self.layout.remove()
+        let released = Images::of(&self.layout).wait_until_released();
+        self.layout.remove().and(released)
     }
 
     fn start(&self, node: &str) -> Result<()> {
@@ -371,6 +373,7 @@ impl Backend for Namespaces {
     fn resume(&self, node: &str) -> Result<()> {
         self.init_of(node)?;
         disk::thaw(&self.layout.node(node))?;
+        Images::of(&self.layout).thaw(node)?;
         cgroup::freeze(&self.cgroups_of(node)?, false)
     }
 
@@ -437,6 +440,7 @@ impl Backend for Namespaces {
             daemon.env.insert(name.to_owned(), socket.to_owned());
             let shared: Vec<_> = self.topology.mounts.iter().map(|mount| mount.node.to_string_lossy()).collect();
             daemon.env.insert("TRELLIS_SHARED_DIRECTORIES".to_owned(), shared.join(":"));
+            network_disks::start_for_node(self, node)?;
         }
         if let Some(user) = daemon.user {
             give_folders(&self.layout.node(node), &daemon.name, user)?;

@@ -19,7 +19,7 @@ use crate::{
 
 impl Namespaces {
     /// Returns the lab with its new topology.
-    pub(super) fn store_topology(&self, topology: Topology) -> Result<Self> {
+    pub(crate) fn store_topology(&self, topology: Topology) -> Result<Self> {
         let _lock = self.layout().lock()?;
         let has_new_gateway =
             self.outbound() == Outbound::Egress && Some(egress::gateway(&topology)?) != self.gateway();

@@ -7,7 +7,10 @@ use nix::{
     unistd::Pid,
 };
 use rustix::fs::{Mode, OFlags};
-use trellis_sandbox::mountinfo::{Mount, MountTable};
+use trellis_sandbox::{
+    loop_device,
+    mountinfo::{Mount, MountTable},
+};
 
 use super::{Backend, Namespaces, directories, disk, legacy_root};
 use crate::{
@@ -16,6 +19,7 @@ use crate::{
     cluster::up::in_parallel,
     fault::delay_line,
     layout::NodeLayout,
+    network_disks::images::Images,
     topology::Node,
 };
 
@@ -37,18 +41,22 @@ impl Namespaces {
         self.kill(node).and(synced)
     }
 
-    /// Writes everything that the node has written to its disk. Size-limited volumes come first: they are file systems
-    /// of their own, in images on that disk.
+    /// Writes everything that the node has written to its disks. Size-limited volumes come before its own: they are file
+    /// systems in images on that disk.
     pub(super) fn flush(&self, node: &str) -> Result<()> {
         if let Some(init) = self.init(node)? {
             let table = MountTable::of(init.pid).unwrap_or_default();
-            for volume in table.mounts().filter(is_limited_volume).map(|mount| mount.mount_point) {
+            for mount in table.mounts().filter(is_loop_volume) {
                 let mut path = OsString::from(format!("/proc/{}/root", init.pid));
-                path.push(&volume);
+                path.push(&mount.mount_point);
                 let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
                 let Ok(root) = rustix::fs::open(path, flags, Mode::empty()) else { continue };
-                rustix::fs::syncfs(root)
-                    .map_err(|errno| Error::io(format!("sync {} on {node}", volume.display()))(errno.into()))?;
+                // A network disk that was taken from the node can stay mounted.
+                if let Err(errno) = rustix::fs::syncfs(root)
+                    && !loop_device::is_fenced(&mount.source)
+                {
+                    return Err(Error::io(format!("sync {} on {node}", mount.mount_point.display()))(errno.into()));
+                }
             }
         }
         disk::sync(&self.layout().node(node))
@@ -91,20 +99,22 @@ impl Namespaces {
             cgroup::thaw_all(&cgroups);
             return Ok(());
         };
-        // The disk stops before the processes die, because unmounting a container's overlay would sync it. They are
+        // The disks stop before the processes die, because unmounting would sync them. The processes are
         // frozen first, so that none acts on an I/O error.
         cgroup::begin_freezing(&cgroups);
+        let fenced = Images::of(self.layout()).cut_power(node);
         let cut = disk::cut_power(&layout);
         kill_processes(&cgroups);
         cgroup::thaw_all(&cgroups);
         init.kill_and_wait()?;
         let _ = fs::remove_file(layout.path("init.pid"));
-        cut
+        fenced.and(cut)
     }
 }
 
-/// Whether it is a whole file system on a loop device, below the node's data directories.
-fn is_limited_volume(mount: &Mount) -> bool {
+/// Whether it is a whole file system on a loop device, below the node's data directories: a size-limited volume or a
+/// network disk.
+fn is_loop_volume(mount: &Mount) -> bool {
     let is_on_loop_device = mount.source.to_string_lossy().starts_with("/dev/loop");
     let is_below = |data: &&str| mount.mount_point.parent().is_some_and(|parent| parent.starts_with(data));
     is_on_loop_device && mount.root == Path::new("/") && ["/var/lib/trellis", "/var/lib/kubelet"].iter().any(is_below)

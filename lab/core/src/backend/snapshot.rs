@@ -1,4 +1,4 @@
-//! Snapshots of namespace nodes: copies of their disks, without their memory.
+//! Snapshots of namespace nodes: copies of their disks and of the network disks, without their memory.
 //!
 //! A restore copies the snapshot to a temporary directory, powers the lab off, and commits by renaming that directory
 //! to `restoring`. From there on every step can be repeated, and no node starts until the directory is gone.
@@ -14,6 +14,10 @@ use crate::{
     cluster::{contexts, up::in_parallel},
     layout::NodeLayout,
     lifecycle::{files, snapshot::Snapshot},
+    network_disks::{
+        self,
+        images::{self, Images},
+    },
     outside,
     progress::Progress,
     topology::Node,
@@ -45,6 +49,10 @@ impl Namespaces {
                 snapshot.manifest.disk_bytes.insert(node.name.clone(), bytes);
             }
         }
+        let network_disks = snapshot.directory().join(images::DIRECTORY);
+        if network_disks.exists() {
+            snapshot.manifest.network_disk_bytes = Some(images::sizes_in(&network_disks)?);
+        }
         Ok(())
     }
 
@@ -62,6 +70,7 @@ impl Namespaces {
             directories::copy(&source, &copy)?;
             self.save_legacy_root(&node.name, &copy)
         })?;
+        Images::of(self.layout()).copy_to(target)?;
         for node in &nodes {
             if self.power(&node.name)? == Power::On {
                 let what = format!("node {} was started or resumed during the snapshot", node.name);
@@ -81,7 +90,8 @@ impl Namespaces {
             files::copy_into([node_in(snapshot.directory(), &node.name).root], &staged.path().join(NODES))?;
             node_in(staged.path(), &node.name).create()
         })?;
-        let cluster_files = CLUSTER_FILES.iter().map(|name| snapshot.directory().join(name));
+        let names = CLUSTER_FILES.into_iter().chain([images::DIRECTORY]);
+        let cluster_files = names.map(|name| snapshot.directory().join(name));
         files::copy_into(cluster_files.filter(|path| path.exists()), staged.path())?;
         snapshot.write_manifest(staged.path())?;
         files::sync_tree(staged.path())?;
@@ -95,6 +105,8 @@ impl Namespaces {
     /// Powers all nodes off and unmounts their disks. They lose nothing, in case the restore goes no further.
     fn release_nodes(&self) -> Result<()> {
         let nodes: Vec<&Node> = self.topology().nodes.iter().collect();
+        // It must not apply what it has read from this cluster to the snapshot's disks.
+        network_disks::controller::stop(self.layout())?;
         self.freeze_together(&nodes)?;
         in_parallel(&nodes, |node| {
             // A broken disk is a reason to restore, and must not prevent it.
@@ -131,6 +143,7 @@ impl Namespaces {
             for node in &self.reload()?.topology().nodes {
                 disk::unmount(&self.layout().node(&node.name))?;
             }
+            replace_network_disks(root, &staged)?;
             if root.join(NODES).exists() {
                 files::rename(&root.join(NODES), &replaced)?;
             }
@@ -155,14 +168,35 @@ impl Namespaces {
     }
 }
 
+/// Either side may have none. The restored disks are not attached: the attacher does that again.
+fn replace_network_disks(root: &Path, staged: &Path) -> Result<()> {
+    let current = root.join(images::DIRECTORY);
+    let restored = staged.join(images::DIRECTORY);
+    // Once it exists, a repetition leaves `current` alone.
+    let replaced = staged.join("replaced-disks");
+    if !replaced.exists() {
+        if current.exists() { files::rename(&current, &replaced)? } else { files::create_private(&replaced)? }
+    }
+    if restored.exists() { files::rename(&restored, &current) } else { Ok(()) }
+}
+
 /// Refuses a snapshot that has lost files, before anything is changed.
 fn check_complete(snapshot: &Snapshot) -> Result<()> {
+    let damaged = |directory: &Path| {
+        let why = format!("files in {} are missing or truncated; the lab was not changed", directory.display());
+        Err(Error::format(format!("snapshot {} is damaged", snapshot.name()), why))
+    };
     for node in &snapshot.topology().nodes {
         let saved = node_in(snapshot.directory(), &node.name);
         if !directories::is_complete(&saved, snapshot.manifest.disk_bytes.get(&node.name).copied()) {
-            let why = format!("files in {} are missing or truncated; the lab was not changed", saved.root.display());
-            return Err(Error::format(format!("snapshot {} is damaged", snapshot.name()), why));
+            return damaged(&saved.root);
         }
+    }
+    let directory = snapshot.directory().join(images::DIRECTORY);
+    if let Some(expected) = &snapshot.manifest.network_disk_bytes
+        && !(directory.exists() && images::sizes_in(&directory)? == *expected)
+    {
+        return damaged(&directory);
     }
     Ok(())
 }
@@ -181,6 +215,24 @@ mod tests {
         assert_mounts(3, &["data/note"]);
         for level in [4, 5, 6, 7] {
             assert_mounts(level, &["data/note", "layers/root/upper/etc/note", "layers/root/upper/mnt/note"]);
+        }
+    }
+
+    #[test]
+    fn replacing_the_network_disks_can_be_repeated() {
+        for (before, saved) in [(Some("old"), Some("new")), (None, Some("new")), (Some("old"), None)] {
+            let dir = tempfile::tempdir().unwrap();
+            let staged = dir.path().join("restoring");
+            fs::create_dir(&staged).unwrap();
+            for (parent, text) in [(dir.path(), before), (&staged, saved)] {
+                let Some(text) = text else { continue };
+                fs::create_dir(parent.join(images::DIRECTORY)).unwrap();
+                fs::write(parent.join("disks/a.ext4"), text).unwrap();
+            }
+            for _ in 0..2 {
+                replace_network_disks(dir.path(), &staged).unwrap();
+                assert_eq!(fs::read_to_string(dir.path().join("disks/a.ext4")).ok().as_deref(), saved);
+            }
         }
     }
 

@@ -6,7 +6,7 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 use tonic::{Code, Status};
 use trellis_client::{Deletion, Write, key_of};
-use trellis_model::{AnyObject, Resource};
+use trellis_model::{AnyObject, Resource, Typed};
 use trellis_proto::{
     api::{
         CreateTokenRequest, ListImagesRequest, ListSettingsRequest, ObjectKey, RemoveMemberRequest,
@@ -89,6 +89,11 @@ impl Api {
     pub(crate) fn list_any(&self, kind: Resource, namespace: &str, selector: &str) -> Result<Vec<AnyObject>> {
         let objects = trellis_client::Api::any(&self.connection, kind, namespace).timeout(LIMIT);
         Ok(self.wait(format!("list {kind}s"), objects.labels(selector).list())?.items)
+    }
+
+    /// All objects of a kind, in all Namespaces.
+    pub(crate) fn list_typed<T: Typed>(&self) -> Result<Vec<T>> {
+        Ok(self.list_any(T::RESOURCE, "", "")?.into_iter().filter_map(T::from_owned).collect())
     }
 
     /// One object; none when there is none of that name.

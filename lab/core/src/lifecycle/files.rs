@@ -59,7 +59,7 @@ pub(super) fn leftovers(parent: &Path) -> Vec<PathBuf> {
     temporary.map(|entry| entry.path()).collect()
 }
 
-pub(super) fn remove_leftovers(parent: &Path) {
+pub(crate) fn remove_leftovers(parent: &Path) {
     leftovers(parent).into_iter().map(Temporary).for_each(drop);
 }
 

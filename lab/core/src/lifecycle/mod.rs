@@ -1,4 +1,4 @@
-//! Commands that change a whole lab: stop and start it, add and remove nodes, save and restore snapshots.
+//! Commands that change a whole lab: stop and start it, add and remove nodes, choose its storage, save and restore snapshots.
 //!
 //! They exclude each other and chaos tests. Each can be interrupted at any point, and repeated.
 
@@ -9,6 +9,7 @@ pub mod list;
 mod readiness;
 mod remove;
 pub mod snapshot;
+mod storage;
 mod volumes;
 
 use std::{
@@ -21,6 +22,7 @@ use nix::fcntl::Flock;
 pub use self::{
     add::add_node,
     remove::{Removal, remove_node},
+    storage::set_storage,
 };
 use crate::{
     Error, Result,

@@ -45,6 +45,9 @@ pub(crate) struct Manifest {
     /// The size of each disk image, by node.
     #[serde(default)]
     pub disk_bytes: BTreeMap<String, u64>,
+    /// The size of each network disk, by handle. Absent if the lab did not have their driver.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network_disk_bytes: Option<BTreeMap<String, u64>>,
 }
 
 /// One snapshot.
@@ -205,6 +208,7 @@ fn save_to(exclusive: &Exclusive, target: &Path, progress: &Progress) -> Result<
         created: Timestamp::now(),
         topology: lab.topology().clone(),
         disk_bytes: BTreeMap::new(),
+        network_disk_bytes: None,
     };
     let mut snapshot = Snapshot { directory: directory.clone(), manifest };
     // Written first, so that the provider's part of an interrupted snapshot can be found.

@@ -3,7 +3,6 @@
 use std::fs;
 
 use trellis_model::{
-    Typed,
     k8s_openapi::api::core::v1::{Node, PersistentVolume},
     node_affinity::selector_matches,
     storage,
@@ -13,8 +12,8 @@ use crate::{Error, Result, cluster::Api, error::if_exists, layout::NodeLayout};
 
 /// Describes each volume that only this node has, and each retained directory whose volume object is gone.
 pub(super) fn on_node(api: &Api, layout: &NodeLayout, node: &str) -> Result<Vec<String>> {
-    let volumes: Vec<PersistentVolume> = list(api)?;
-    let nodes: Vec<Node> = list(api)?;
+    let volumes: Vec<PersistentVolume> = api.list_typed()?;
+    let nodes: Vec<Node> = api.list_typed()?;
     let mut found = Vec::new();
     for volume in volumes.iter().filter(|volume| is_only_on(volume, node, &nodes)) {
         if !storage::awaits_deletion(volume) && !is_ephemeral(api, volume)? {
@@ -28,10 +27,6 @@ pub(super) fn on_node(api: &Api, layout: &NodeLayout, node: &str) -> Result<Vec<
         }
     }
     Ok(found)
-}
-
-fn list<T: Typed>(api: &Api) -> Result<Vec<T>> {
-    Ok(api.list_any(T::RESOURCE, "", "")?.into_iter().filter_map(T::from_owned).collect())
 }
 
 fn is_only_on(volume: &PersistentVolume, node: &str, nodes: &[Node]) -> bool {

@@ -6,7 +6,7 @@ use ipnetwork::Ipv4Network;
 use trellis_proto::node_config::Role;
 
 use super::{
-    FIRST_HOST, MAX_NODES, Mount, Node, Options, Purpose, Topology, check_name,
+    FIRST_HOST, MAX_NODES, Mount, Node, Options, Purpose, Topology, add_classes, check_name,
     file::{File, FileNode, Invalid},
 };
 use crate::{outside::cluster_networks, router::Routing, sites};
@@ -43,8 +43,12 @@ pub(super) fn build(file: File, directory: &Path, options: &Options) -> Result<T
         insecure_registries: file.insecure_registries,
         default_limits: file.limits,
         mounts: mounts(&file.mounts, directory, options)?,
+        storage: options.storage.or(file.storage).unwrap_or_default(),
+        storage_classes: Vec::new(),
         nodes: Vec::new(),
     };
+    add_classes(&mut topology.storage_classes, &file.storage_classes).map_err(Invalid::at("storage_classes"))?;
+    add_classes(&mut topology.storage_classes, &options.storage_classes).map_err(Invalid::at("--class"))?;
     if options.purpose == Purpose::CreateCluster {
         check_ranges(&topology)?;
     }

@@ -13,7 +13,7 @@ use trellis_model::{
 };
 use trellis_proto::node_config::Role;
 
-use super::{Limits, Mount, lines::child};
+use super::{Limits, Mount, Storage, lines::child};
 use crate::{Error, devices::MAX_PER_NODE};
 
 /// Those that the Vagrantfile knows.
@@ -62,6 +62,8 @@ pub(super) struct File {
     pub insecure_registries: Vec<String>,
     pub limits: Limits,
     pub mounts: Vec<Mount>,
+    pub storage: Option<Storage>,
+    pub storage_classes: Vec<String>,
     pub nodes: Vec<FileNode>,
 }
 
@@ -91,6 +93,8 @@ impl File {
             insecure_registries: fields.list("insecure_registries", decode)?.unwrap_or_default(),
             limits: fields.machine()?,
             mounts: fields.list("mounts", decode_mount)?.unwrap_or_default(),
+            storage: fields.take("storage")?,
+            storage_classes: fields.list("storage_classes", decode)?.unwrap_or_default(),
             nodes: fields.list("nodes", FileNode::decode)?.unwrap_or_default(),
         };
         if let Some(provider) = fields.take::<String>("provider")?.filter(|name| !PROVIDERS.contains(&name.as_str())) {

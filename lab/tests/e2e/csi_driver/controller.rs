@@ -3,9 +3,12 @@
 use std::fs;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Node, PersistentVolumeClaim, Pod, SecretReference};
+use k8s_openapi::api::storage::v1::VolumeAttachment;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, json};
+use trellis_client::object::{Named, Parts};
+use trellis_lab::csi::objects;
 use trellis_proto::csi::attachment_name;
 
 use super::{FAILOVER_LABEL, NAME, TOPOLOGY_KEY, attachment_path, report_violation, volume_path};
@@ -52,16 +55,17 @@ impl Api {
     async fn reconcile(&self) -> Outcome {
         let volumes = self.list(VOLUMES).await?;
         for claim in self.list("/api/v1/persistentvolumeclaims").await? {
-            if claim["metadata"]["annotations"]["volume.kubernetes.io/storage-provisioner"] == NAME {
-                let name = format!("pvc-{}", text(&claim["metadata"]["uid"]));
+            let typed: PersistentVolumeClaim = serde_json::from_value(claim.clone())?;
+            if objects::is_requested_from(&typed, NAME) {
+                let name = objects::volume_name(&typed);
                 match volumes.iter().find(|volume| volume["metadata"]["name"] == name) {
-                    None => self.provision(&claim, &name).await?,
+                    None => self.provision(&typed).await?,
                     Some(volume) => self.resize(&claim, volume).await?,
                 }
             }
         }
-        for attachment in self.list(ATTACHMENTS).await?.iter().filter(|one| one["spec"]["attacher"] == NAME) {
-            self.attach_or_detach(attachment).await?;
+        for attachment in self.list(ATTACHMENTS).await?.into_iter().filter(|one| one["spec"]["attacher"] == NAME) {
+            self.attach_or_detach(&serde_json::from_value(attachment)?).await?;
         }
         for volume in volumes.iter().filter(|volume| volume["spec"]["csi"]["driver"] == NAME) {
             let name = text(&volume["metadata"]["name"]);
@@ -105,21 +109,22 @@ impl Api {
         Ok(())
     }
 
-    async fn provision(&self, claim: &Value, name: &str) -> Outcome {
-        let (meta, spec) = (&claim["metadata"], &claim["spec"]);
-        if meta["annotations"]["volume.kubernetes.io/selected-node"].is_null() {
+    async fn provision(&self, claim: &PersistentVolumeClaim) -> Outcome {
+        if claim.annotation("volume.kubernetes.io/selected-node").is_none() {
             report_violation("asked to provision before a node was selected");
         }
-        fs::create_dir_all(volume_path(name))?;
+        fs::create_dir_all(volume_path(&objects::volume_name(claim)))?;
+        let secret = SecretReference { namespace: Some("kube-system".to_owned()), name: Some("csi-stage".to_owned()) };
+        let source = CSIPersistentVolumeSource {
+            driver: NAME.to_owned(),
+            node_stage_secret_ref: Some(secret),
+            ..CSIPersistentVolumeSource::default()
+        };
+        let requests = claim.spec().resources.as_ref().and_then(|resources| resources.requests.as_ref());
+        let size = requests.ok_or("the claim requests nothing")?["storage"].clone();
+        let mut volume = serde_json::to_value(objects::volume_for(claim, source, size))?;
         let reachable = json!({"matchExpressions": [{"key": TOPOLOGY_KEY, "operator": "In", "values": ["lab"]}]});
-        let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume",
-            "metadata": {"name": name, "annotations": {"pv.kubernetes.io/provisioned-by": NAME}},
-            "spec": {"accessModes": spec["accessModes"], "capacity": spec["resources"]["requests"],
-                "storageClassName": spec["storageClassName"], "persistentVolumeReclaimPolicy": "Delete",
-                "claimRef": {"namespace": meta["namespace"], "name": meta["name"], "uid": meta["uid"]},
-                "nodeAffinity": {"required": {"nodeSelectorTerms": [reachable]}},
-                "csi": {"driver": NAME, "volumeHandle": name,
-                    "nodeStageSecretRef": {"namespace": "kube-system", "name": "csi-stage"}}}});
+        volume["spec"]["nodeAffinity"] = json!({"required": {"nodeSelectorTerms": [reachable]}});
         self.send("POST", VOLUMES, Some(volume)).await.map(drop)
     }
 
@@ -137,24 +142,28 @@ impl Api {
         self.patch(&path, json!({"status": status})).await
     }
 
-    async fn attach_or_detach(&self, attachment: &Value) -> Outcome {
-        let (meta, node) = (&attachment["metadata"], text(&attachment["spec"]["nodeName"]));
-        let path = format!("{ATTACHMENTS}/{}", text(&meta["name"]));
-        let marker = attachment_path(text(&attachment["spec"]["source"]["persistentVolumeName"]));
+    async fn attach_or_detach(&self, attachment: &VolumeAttachment) -> Outcome {
+        let node = attachment.spec.node_name.as_str();
+        let path = format!("{ATTACHMENTS}/{}", attachment.name());
+        let marker = attachment_path(attachment.spec.source.persistent_volume_name.as_deref().unwrap_or_default());
         let holder = fs::read_to_string(&marker).ok();
-        if !meta["deletionTimestamp"].is_null() {
+        let finalizer = objects::attacher_finalizer(NAME);
+        if attachment.is_deleted() {
             if holder.as_deref() == Some(node) {
                 fs::remove_file(&marker)?;
             }
-            return self.patch(&path, json!({"metadata": {"finalizers": null}})).await;
+            let Some(patch) = objects::remove_finalizer(&attachment.metadata, &finalizer) else { return Ok(()) };
+            return self.patch(&path, patch).await;
         }
-        if attachment["status"]["attached"] == true {
+        if objects::is_attached(attachment) {
             return Ok(());
         }
         if let Some(other) = holder.filter(|other| other != node) {
             report_violation(&format!("asked to attach to {node} while attached to {other}"));
         }
-        self.patch(&path, json!({"metadata": {"finalizers": ["csi.trellis.test/attacher"]}})).await?;
+        if let Some(patch) = objects::add_finalizer(&attachment.metadata, &finalizer) {
+            self.patch(&path, patch).await?;
+        }
         fs::write(&marker, node)?;
         let status = json!({"attached": true, "attachmentMetadata": {"node": node}});
         self.patch(&format!("{path}/status"), json!({"status": status})).await

@@ -18,7 +18,6 @@ use std::process::ExitCode;
 
 pub const ARGUMENT: &str = "--csi-driver";
 pub const NAME: &str = "shared.csi.trellis.test";
-pub const REGISTRATION_SOCKET: &str = "/var/lib/kubelet/plugins_registry/shared.sock";
 pub const TOPOLOGY_KEY: &str = "csi.trellis.test/network";
 /// The driver takes the volumes of Pods with this label from a node that is down.
 pub const FAILOVER_LABEL: &str = "csi-failover";
@@ -30,7 +29,7 @@ pub fn main(role: &str) -> ExitCode {
     trellis_proto::tls::install_crypto();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     match role {
-        "node" => runtime.block_on(node::serve()),
+        "node" => runtime.block_on(node::serve()).unwrap(),
         _ => runtime.block_on(controller::run()),
     }
     ExitCode::FAILURE

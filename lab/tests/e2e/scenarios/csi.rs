@@ -12,7 +12,7 @@ use trellis_lab::wait;
 use trellis_lab::workload::image::Entry;
 
 use crate::cluster::{Cluster, LIMIT};
-use crate::csi_driver::{ARGUMENT, FAILOVER_LABEL, NAME, REGISTRATION_SOCKET, STORAGE, TOPOLOGY_KEY};
+use crate::csi_driver::{ARGUMENT, FAILOVER_LABEL, NAME, STORAGE, TOPOLOGY_KEY};
 use crate::harness::{Outcome, Scenario};
 use crate::images::{self, Builder};
 
@@ -257,7 +257,8 @@ fn remove_driver(cluster: &Cluster, storage: &Path) {
     eventually("the removal of their objects", || !cluster.trellis(&["get", "pv"]).stdout.contains(" shared "));
     cluster.trellis(&["delete", "-f", cluster.folder().join("csi-driver.json").to_str().unwrap()]).ok();
     // A registrar removes its socket when it stops.
-    cluster.lab_command(&["exec", SECOND, "--", "rm", REGISTRATION_SOCKET]).ok();
+    let socket = trellis_lab::csi::node::registration_socket(NAME);
+    cluster.lab_command(&["exec", SECOND, "--", "rm", socket.to_str().unwrap()]).ok();
     eventually("the driver's removal from the CSINode", || {
         let shown = cluster.trellis(&["get", "csinode", SECOND, "-o", "json"]);
         shown.code == 0 && !shown.stdout.contains(NAME)

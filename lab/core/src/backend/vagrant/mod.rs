@@ -229,6 +229,9 @@ fn layout(name: &str, state: &Path, labs_are_named: bool) -> Layout {
 /// Refuses the fields that only a namespace lab implements, as the Vagrantfile does.
 fn refuse_unsupported(topology: &Topology) -> Result<()> {
     crate::sites::refuse(topology, OPTION)?;
+    if topology.has_custom_storage() {
+        return Err(crate::network_disks::unavailable_on_vms());
+    }
     if topology.routing.is_routed() || topology.nodes.iter().any(|node| node.devices > 0) {
         return Err(Error::lacking(
             "VMs have no router and no test devices",
