@@ -12,6 +12,7 @@ mod churn;
 mod clients;
 mod data_checker;
 mod data_clients;
+mod disk_failover;
 mod dns;
 mod etcd;
 mod failover;
@@ -164,6 +165,7 @@ const GROUPS: &[Group] = &[
     ("node-failover", failover::node),
     ("client-failover", clients::run),
     ("image-failover", images::failover::run),
+    ("disk-failover", disk_failover::run),
     ("nomad", nomad::run),
     ("virtual-ip-failover", virtual_ip::run),
 ];
@@ -304,7 +306,7 @@ fn with_members<T>(
 
 /// Removes the labs that an abandoned group has made.
 fn remove_extra_labs(exe: &Path, name: &str) -> Result<()> {
-    for name in ["new", "old", "demo", "nomad"].map(|suffix| format!("{name}-{suffix}")) {
+    for name in ["new", "old", "demo", "nomad", "disks"].map(|suffix| format!("{name}-{suffix}")) {
         if let Ok(lab) = Namespaces::open(&name, exe.to_owned()) {
             lab.destroy().and(contexts::remove_from_users(&name))?;
         }

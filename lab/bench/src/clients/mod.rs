@@ -4,6 +4,8 @@ mod log;
 mod process;
 mod servers;
 
+pub(crate) use servers::host_directories;
+
 use std::{
     net::Ipv4Addr,
     path::Path,

@@ -72,7 +72,8 @@ pub(super) fn remove(api: &Api) -> Result<()> {
     wait::until_true("the removal of the servers", LIMIT, are_gone)
 }
 
-fn deployment(victim: &str, placement: Placement<'_>) -> Value {
+/// The volumes and the mounts that give a container this machine's programs.
+pub(crate) fn host_directories() -> (Vec<Value>, Vec<Value>) {
     let (mut volumes, mut mounts) = (Vec::new(), Vec::new());
     for name in HOST_DIRECTORIES {
         let path = Path::new("/").join(name);
@@ -81,6 +82,11 @@ fn deployment(victim: &str, placement: Placement<'_>) -> Value {
             mounts.push(json!({"name": name, "mountPath": path, "readOnly": true}));
         }
     }
+    (volumes, mounts)
+}
+
+fn deployment(victim: &str, placement: Placement<'_>) -> Value {
+    let (volumes, mounts) = host_directories();
     let container = |name: &str, port: u16, command: &[&str]| {
         json!({
             "name": name, "image": web::IMAGE, "command": command, "volumeMounts": mounts,
