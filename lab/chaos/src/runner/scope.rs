@@ -19,7 +19,7 @@ use crate::{
     record::OffDiskPath,
     remote::guard,
     scenario::{Fault, Probe, Survival, document, manifest},
-    survival::Rules,
+    survival::{Rules, Volumes},
 };
 
 /// Only the start of a manifest or a script is searched for names.
@@ -32,7 +32,7 @@ pub(super) struct Scope {
     /// In the order of the scenario's checks.
     pub checks: Vec<Dependencies>,
     pub off_disk_paths: BTreeSet<OffDiskPath>,
-    pub volumes: Vec<PersistentVolume>,
+    pub volumes: Volumes,
     pub survival: Option<Rules>,
 }
 
@@ -129,9 +129,19 @@ impl Runner<'_> {
             application = graph.neighbors(&application);
         }
         let pods = graph.0.pods().filter(|pod| application.contains(&Workload::of(pod)));
-        let volumes = self.api.list::<PersistentVolume>("", "")?;
-        let off_disk_paths = host_paths::find(self.lab, pods, &volumes);
+        let volumes = self.list_volumes()?;
+        let off_disk_paths = host_paths::find(self.lab, pods, &volumes.persistent);
         Ok(Scope { graph, application, checks, off_disk_paths, volumes, survival: None })
+    }
+
+    fn list_volumes(&self) -> Result<Volumes> {
+        let drivers = match self.lab.remote() {
+            None => Some(self.api.list("", "")?),
+            // The user need not have access to them.
+            Some(context) if context.is_trellis() => self.api.list("", "").ok(),
+            Some(_) => None,
+        };
+        Ok(Volumes { persistent: self.api.list::<PersistentVolume>("", "")?, drivers })
     }
 
     /// A database's URL is often in a Secret. The user need not have access to it.

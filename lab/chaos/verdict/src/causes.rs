@@ -292,7 +292,7 @@ pub(crate) fn not_replaced(impact: &Impact, fault: &FaultRecord) -> Option<Strin
             format!("The fault also applied to the replaced or restarted Pod of {workload}.")
         }
         (None, Some(by), _) => format!("{workload} is pinned to {nodes} by its {by}, so it cannot run elsewhere."),
-        (None, ..) if workload.kind == "StatefulSet" && !impact.fenced && !nodes.is_empty() => format!(
+        (None, ..) if impact.waits_for_its_node() && !nodes.is_empty() => format!(
             "{workload} does not replace a Pod until it is known to have stopped. The Pod annotation \
              trellis.dev/fence-after enables automatic failover, without the data in the Pod or on its node."
         ),

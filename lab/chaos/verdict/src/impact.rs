@@ -44,6 +44,9 @@ pub struct Impact {
     /// What keeps the Pods from running on another node.
     pub pinned_by: Option<&'static str>,
     pub fenced: bool,
+    /// Whether a detach cuts the old node off from all of its writable volumes, so that they move with its Pods.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_network_disks: bool,
     pub has_readiness_probe: bool,
     /// Seconds from the start of the fault until as many Pods were Ready on other nodes.
     pub replaced_after: Option<Seconds>,
@@ -146,6 +149,7 @@ fn assess_where(all: &Objects, nodes: &[String], is_hit: impl Fn(&Pod) -> bool) 
                 _ => pinned_by(pod, all, nodes),
             },
             fenced: pod.annotation("trellis.dev/fence-after").is_some(),
+            has_network_disks: false,
             has_readiness_probe: objects::pod_spec(pod).containers.iter().any(|c| c.readiness_probe.is_some()),
             replaced_after: None,
             detected_after: None,
@@ -210,6 +214,11 @@ pub(crate) fn may_match(term: &NodeSelectorTerm, node: &Node) -> bool {
 impl Impact {
     pub(crate) fn lost_all(&self) -> bool {
         self.hit.len() == self.ready
+    }
+
+    /// Whether it is a StatefulSet whose Pod nothing can fence.
+    pub(crate) fn waits_for_its_node(&self) -> bool {
+        self.workload.kind == "StatefulSet" && !self.fenced && !self.has_network_disks
     }
 
     /// Fills in what became of the workload between the `start` of a fault on `nodes` and `until`.

@@ -197,7 +197,11 @@ impl<'a> Runner<'a> {
             ..FaultRecord::default()
         };
         injector.describe(&self.context(batch, index), &named, &mut record);
-        impact::assess_fault(&self.observed.lock().history.objects, &mut record);
+        {
+            let objects = &self.observed.lock().history.objects;
+            impact::assess_fault(objects, &mut record);
+            record.impacts.iter_mut().for_each(|impact| self.scope.volumes.assess(impact, objects));
+        }
         record.lost_quorum = self.loses_quorum(batch, &record);
         let label = printable(&record.label);
         let may_last = self.scenario.survival.as_ref().is_some_and(|survival| survival.wait);

@@ -9,13 +9,16 @@ use super::{
     html::{cells, table},
 };
 use crate::{
+    impact::Impact,
     objects::Workload,
     outcome::{Outcome, Status, Violation},
-    survival::{Cause, Kill, KillOutcome, Rules},
+    survival::{Anchor, Cause, Fate, Kill, KillOutcome, Rules},
 };
 
 /// A headline names this many nodes or workloads of one kind, and counts the rest.
 const MAX_NAMED: usize = 5;
+const NETWORK_DISKS: &str =
+    "To test with network disks, save its data, run `trellis-lab storage network`, and create the claim again.";
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -151,7 +154,7 @@ impl Writer<'_> {
         let reason = |cause: &Cause| format!("{}: {}.", self.name(&cause.workload), cause.reason);
         let mut sentences = Vec::from_iter(kill.causes.iter().map(reason));
         if kill.status == Status::Failed {
-            sentences.extend(BTreeSet::from_iter(kill.causes.iter().map(|cause| cause.remedy.to_owned())));
+            sentences.extend(BTreeSet::from_iter(kill.causes.iter().map(|cause| cause.remedy.clone())));
         }
         sentences.join(" ")
     }
@@ -162,11 +165,25 @@ impl Writer<'_> {
             sentences.push(kill.evidence.clone());
         }
         sentences.push(self.advice(kill));
+        if self.could_use_network_disks(kill) {
+            sentences.push(NETWORK_DISKS.to_owned());
+        }
         for Cause { workload, reason, .. } in &kill.unobserved {
             sentences.push(format!("{} was down meanwhile, which no check noticed: {reason}.", self.name(workload)));
         }
         sentences.retain(|sentence| !sentence.is_empty());
         sentences.join(" ")
+    }
+
+    /// Whether a local volume has failed the kill, in a lab.
+    fn could_use_network_disks(&self, kill: &Kill) -> bool {
+        let is_held = |impact: &Impact| {
+            matches!(impact.fate, Some(Fate::Stuck(Anchor::Volume(_))))
+                && matches!(impact.workload.kind.as_str(), "Deployment" | "StatefulSet")
+                && kill.causes.iter().any(|cause| cause.workload == impact.workload)
+        };
+        let is_down = kill.outcome == KillOutcome::DownUntilReturned && kill.status == Status::Failed;
+        is_down && self.report.context.is_none() && self.report.faults[kill.fault].impacts.iter().any(is_held)
     }
 
     fn advice(&self, kill: &Kill) -> String {

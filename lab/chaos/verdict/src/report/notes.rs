@@ -85,6 +85,14 @@ impl Report {
         if self.context.is_some() && self.faults.iter().any(|fault| fault.kind == "kill") {
             notes.push("Whether a kill loses unsynced writes depends on the power command.".to_owned());
         }
+        let mut impacts = self.faults.iter().flat_map(|fault| &fault.impacts);
+        if impacts.any(|impact| impact.has_network_disks && self.workloads.contains(&impact.workload)) {
+            notes.push(
+                "Trellis detaches a network disk from a dead node at once. Kubernetes does so only six minutes after \
+                 it has evicted the Pod, so this verdict does not predict Kubernetes' time."
+                    .to_owned(),
+            );
+        }
         match self.timing {
             _ if self.context.is_some() => {}
             Timing::Kubernetes => {

@@ -1,6 +1,7 @@
 //! The reason and the remedy for a bad kill. No remedy may lose data when it is followed literally.
 
 use serde::Serialize;
+use trellis_model::storage::detach;
 
 use super::{Anchor, Fate};
 use crate::{
@@ -14,19 +15,19 @@ const REPLICATE: &str = "Set up its own replication, with a volume for each repl
 pub struct Cause {
     pub workload: Workload,
     pub reason: String,
-    pub remedy: &'static str,
+    pub remedy: String,
 }
 
 impl Cause {
-    fn new(impact: &Impact, (reason, remedy): (String, &'static str)) -> Self {
-        Self { workload: impact.workload.clone(), reason, remedy }
+    fn new(impact: &Impact, (reason, remedy): (String, impl Into<String>)) -> Self {
+        Self { workload: impact.workload.clone(), reason, remedy: remedy.into() }
     }
 
     /// Why the workload did not serve while its node was off.
     pub(super) fn of_outage(impact: &Impact) -> Self {
         let (nodes, hit, ready) = (impact.nodes.join(", "), impact.hit.len(), impact.ready);
         let explanation = match impact.fate.as_ref().unwrap_or(&Fate::Unnoticed) {
-            Fate::Stuck(anchor) => anchor.explain(&nodes),
+            Fate::Stuck(anchor) => return Self::new(impact, anchor.explain(&nodes)),
             Fate::Unnoticed => (
                 format!("the cluster had not noticed the loss of {nodes}"),
                 "Shorten its node monitor grace period, or let clients retry.",
@@ -38,6 +39,10 @@ impl Cause {
             Fate::Awaited if impact.storage == Storage::Shared && !impact.has_claim => {
                 (format!("it was not replaced, and may keep data in a hostPath on {nodes}"), REPLICATE)
             }
+            Fate::Awaited if impact.has_network_disks => (
+                format!("it did not leave {nodes} with its network disks"),
+                "Let another node run it with all of its volumes, and shorten its tolerations; see the report's Events.",
+            ),
             Fate::Awaited => ("it was not replaced".to_owned(), "Shorten its tolerations, or run more replicas."),
             Fate::Starting => {
                 ("its replacement was still starting".to_owned(), "Make it start sooner, or run more replicas.")
@@ -83,8 +88,21 @@ impl Cause {
 }
 
 impl Anchor {
-    fn explain(&self, nodes: &str) -> (String, &'static str) {
-        match self {
+    fn explain(&self, nodes: &str) -> (String, String) {
+        let attached = |claim: &str| format!("its volume {claim} stays attached to {nodes}");
+        let (reason, remedy) = match self {
+            Self::UnfencedDriver { claim, driver, needs_fence_after } => {
+                let timer =
+                    if *needs_fence_after { ", and give the Pod the annotation trellis.dev/fence-after" } else { "" };
+                return (attached(claim), format!("{}{timer}. Otherwise, replicate it.", detach::advice(driver)));
+            }
+            Self::NoFenceAfter(claim) => {
+                (attached(claim), "Give the Pod the annotation trellis.dev/fence-after, which lets this volume move.")
+            }
+            Self::OtherVolume { claim, other } => (
+                format!("{}, because a detach would not cut that node off from its volume {other}", attached(claim)),
+                "Mount that volume read-only, or give the Pod the annotation trellis.dev/fence-after.",
+            ),
             Self::Volume(claim) => (format!("its volume {claim} is on {nodes}"), REPLICATE),
             Self::Placement(field) => {
                 (format!("its {field} allows only {nodes}"), "Allow other nodes, unless it keeps data on that one.")
@@ -101,6 +119,7 @@ impl Anchor {
             Self::Unschedulable(why) => {
                 (format!("its replacement fits no other node ({why})"), "Leave room for it on another node.")
             }
-        }
+        };
+        (reason, remedy.to_owned())
     }
 }

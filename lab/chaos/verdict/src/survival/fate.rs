@@ -1,12 +1,13 @@
 //! What has become of a workload while a node that ran its Pods is off.
 
 use serde::{Deserialize, Serialize};
-use trellis_model::k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
 
+use super::Volumes;
 use crate::{
     history,
     impact::{self, Impact},
-    objects::{self, Metadata, Objects, PodState, Workload, items, text},
+    objects::{self, Metadata, Objects, PodState, Workload},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +34,20 @@ pub enum Fate {
 pub enum Anchor {
     /// The name of a claim whose volume no other node can mount.
     Volume(String),
+    /// A claim whose CSI driver does not declare that its detach cuts the old node off.
+    #[serde(rename_all = "camelCase")]
+    UnfencedDriver {
+        claim: String,
+        driver: String,
+        needs_fence_after: bool,
+    },
+    /// A claim whose CSI volume moves only with a Pod that has `fence-after`.
+    NoFenceAfter(String),
+    /// A claim that could move, and the name of a writable volume that a detach does not cut off.
+    OtherVolume {
+        claim: String,
+        other: String,
+    },
     /// The field of the Pod that allows no other node.
     Placement(String),
     NoController,
@@ -43,8 +58,8 @@ pub enum Anchor {
 }
 
 impl Fate {
-    /// `all` are the current objects. `volumes` are the cluster's PersistentVolumes.
-    pub fn of(impact: &Impact, all: &Objects, volumes: &[PersistentVolume]) -> Self {
+    /// `all` are the current objects.
+    pub fn of(impact: &Impact, all: &Objects, volumes: &Volumes) -> Self {
         let is_new = |pod: &&Pod| Workload::of(pod) == impact.workload && !impact.hit.contains(pod.uid());
         let others: Vec<&Pod> = all.pods().filter(is_new).collect();
         if impact.lost_all() {
@@ -83,33 +98,19 @@ impl Fate {
 }
 
 impl Anchor {
-    fn of(impact: &Impact, all: &Objects, volumes: &[PersistentVolume]) -> Option<Self> {
+    fn of(impact: &Impact, all: &Objects, volumes: &Volumes) -> Option<Self> {
         let mut lost = impact.hit.iter().filter_map(|uid| all.pod(uid));
-        if let Some(claim) = lost.find_map(|pod| local_claim(pod, all, volumes, &impact.nodes)) {
+        if let Some(claim) = lost.clone().find_map(|pod| volumes.local_claim(pod, all, &impact.nodes)) {
             return Some(Self::Volume(claim.to_owned()));
         }
         match (impact.workload.kind.as_str(), impact.pinned_by) {
             ("Pod", _) => Some(Self::NoController),
             ("DaemonSet", _) => Some(Self::DaemonSet),
             (_, Some(field)) if field != impact::CLAIM => Some(Self::Placement(field.to_owned())),
-            ("StatefulSet", _) if !impact.fenced => Some(Self::UnfencedStatefulSet),
-            _ => None,
+            _ => {
+                let attached = lost.find_map(|pod| volumes.attached_claim(pod, impact.fenced));
+                attached.or(impact.waits_for_its_node().then_some(Self::UnfencedStatefulSet))
+            }
         }
     }
-}
-
-/// A claim of the Pod whose volume is bound to the `lost` nodes.
-fn local_claim<'a>(pod: &'a Pod, all: &Objects, volumes: &[PersistentVolume], lost: &[String]) -> Option<&'a str> {
-    let survivors: Vec<&Node> = all.of::<Node>().filter(|node| !lost.iter().any(|name| name == node.name())).collect();
-    let is_local = |volume: &PersistentVolume, claim: &str| {
-        let spec = volume.spec.as_ref()?;
-        let bound = spec.claim_ref.as_ref()?;
-        let terms = &spec.node_affinity.as_ref()?.required.as_ref()?.node_selector_terms;
-        let is_own = text(&bound.name) == claim && text(&bound.namespace) == pod.namespace();
-        let can_move = survivors.iter().any(|node| terms.iter().any(|term| impact::may_match(term, node)));
-        Some(is_own && !can_move)
-    };
-    let sources = items(&objects::pod_spec(pod).volumes).filter_map(|one| one.persistent_volume_claim.as_ref());
-    let mut claims = sources.map(|source| source.claim_name.as_str());
-    claims.find(|claim| volumes.iter().any(|volume| is_local(volume, claim) == Some(true)))
 }

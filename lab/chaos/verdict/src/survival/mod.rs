@@ -8,6 +8,7 @@ mod fate;
 mod seen;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -17,6 +18,7 @@ pub use self::{
     causes::Cause,
     fate::{Anchor, Fate},
     seen::Seen,
+    volumes::Volumes,
 };
 use crate::{
     Seconds,
@@ -315,7 +317,9 @@ impl Judge<'_> {
         match &impact.fate {
             Some(Fate::Starting) => true,
             Some(Fate::Unnoticed) => was_cut_short,
-            Some(Fate::Awaited) => off < self.rules.reaction || (impact.fenced && was_cut_short),
+            Some(Fate::Awaited) => {
+                off < self.rules.reaction || ((impact.fenced || impact.has_network_disks) && was_cut_short)
+            }
             // Without a readiness probe, a Pod is Ready before it listens.
             Some(Fate::Replaced) => !impact.has_readiness_probe && was_cut_short && !seen.has_changed(),
             Some(Fate::Reduced | Fate::Failing(_) | Fate::Stuck(_)) | None => false,

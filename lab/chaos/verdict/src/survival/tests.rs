@@ -269,7 +269,7 @@ fn only_a_volume_on_the_lost_node_keeps_a_pod_from_moving() {
         let term = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": hosts}]});
         let spec = json!({"claimRef": {"namespace": "default", "name": "data"},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}});
-        Fate::of(&impact, &all, &[typed(&json!({"spec": spec}))])
+        Fate::of(&impact, &all, &Volumes { persistent: vec![typed(&json!({"spec": spec}))], drivers: None })
     };
     let condition = |kind, status| Some(json!({"conditions": [{"type": kind, "status": status, "reason": "Full"}]}));
     assert_eq!(fate(&["n1"], None, ""), volume());
@@ -280,4 +280,70 @@ fn only_a_volume_on_the_lost_node_keeps_a_pod_from_moving() {
         fate(&["n1", "n2"], condition("PodScheduled", "False"), ""),
         Fate::Stuck(Anchor::Unschedulable(_))
     ));
+}
+
+/// The impact on a workload of this kind, whose Pod on the dead n1 writes to a CSI volume and to `others`.
+fn with_csi_volume(kind: &str, driver: Value, fence_after: Option<&str>, others: &[Value]) -> Impact {
+    let mut lost = pod("a", "n1");
+    if kind == "StatefulSet" {
+        lost["metadata"]["ownerReferences"][0]["kind"] = json!(kind);
+    }
+    if let Some(time) = fence_after {
+        lost["metadata"]["annotations"] = json!({"trellis.dev/fence-after": time});
+    }
+    let own = [&[json!({"name": "own", "persistentVolumeClaim": {"claimName": "data"}})], others].concat();
+    let mounts = Vec::from_iter(own.iter().map(|volume| json!({"name": volume["name"], "mountPath": "/data"})));
+    lost["spec"]["containers"] = json!([{"name": "c", "volumeMounts": mounts}]);
+    lost["spec"]["volumes"] = json!(own);
+    let mut dead = node("n1");
+    dead["status"] = json!({});
+    let all = Objects::with([dead, node("n2"), lost]);
+    let spec = json!({"claimRef": {"namespace": "default", "name": "data"}, "accessModes": ["ReadWriteOnce"],
+        "csi": {"driver": "disk.test", "volumeHandle": "1"}});
+    let drivers = (!driver.is_null()).then(|| vec![typed(&driver)]);
+    let volumes = Volumes { persistent: vec![typed(&json!({"spec": spec}))], drivers };
+    let mut impact = impact::assess(&all, &["n1".to_owned()]).remove(0);
+    volumes.assess(&mut impact, &all);
+    impact.fate = Some(Fate::of(&impact, &all, &volumes));
+    impact
+}
+
+#[test]
+fn a_csi_volume_holds_its_pod_unless_the_driver_fences() {
+    let driver = |fences: &str, attaches: bool| {
+        json!({"metadata": {"name": "disk.test", "annotations": {"trellis.dev/detach-fences": fences}},
+            "spec": {"attachRequired": attaches}})
+    };
+    let share = [json!({"name": "share", "nfs": {"server": "nas", "path": "/"}})];
+    for kind in ["Deployment", "StatefulSet"] {
+        for (driver, fence_after, others, advice) in [
+            (driver("false", true), None, &[][..], Some("csidriver disk.test trellis.dev/detach-fences=true. ")),
+            (driver("false", true), Some("10s"), &[], Some("trellis.dev/detach-fences=true. ")),
+            (driver("false", false), None, &[], Some("=true, and give the Pod the annotation")),
+            (driver("true", false), None, &[], Some("fence-after, which lets this volume move")),
+            (driver("true", true), None, &share, Some("Mount that volume read-only")),
+            (driver("true", false), Some("10s"), &[], None),
+            (driver("true", true), None, &[], None),
+        ] {
+            let impact = with_csi_volume(kind, driver, fence_after, others);
+            let Some(advice) = advice else {
+                assert_eq!(impact.fate, Some(Fate::Awaited), "{impact:?}");
+                continue;
+            };
+            let cause = Cause::of_outage(&impact);
+            assert!(cause.reason.starts_with("its volume data stays attached to n1"), "{cause:?}");
+            assert!(cause.remedy.contains(advice), "{cause:?}");
+        }
+    }
+    // Kubernetes detaches any volume in the end.
+    assert_eq!(with_csi_volume("Deployment", Value::Null, None, &[]).fate, Some(Fate::Awaited));
+}
+
+#[test]
+fn a_verdict_says_how_to_get_network_disks_and_what_they_do_not_show() {
+    case().hits("db", volume()).fails(10.0..24.0).is(Verdict::Failed, &["run `trellis-lab storage network`"]);
+    let moving = |fate| case().hits("db", fate).with(|run| run.faults[0].impacts[0].has_network_disks = true);
+    moving(Fate::Awaited).fails(10.0..24.0).is(Verdict::Incomplete, &["too short to tell", "network disks"]);
+    let report = moving(Fate::Replaced).fails(10.0..14.0).is(Verdict::Passed, &["failed over in 3.9 s"]);
+    assert!(report.summary().contains("does not predict Kubernetes' time"));
 }
