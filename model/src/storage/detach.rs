@@ -3,15 +3,18 @@
 //! Only the storage can cut a node off from a disk. Killing the Pod's processes is not enough, because the node keeps
 //! its mount, and writes its cached pages when it returns. So the administrator declares what each driver does.
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PodSpec, Volume};
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod, PodSpec, Volume};
 use k8s_openapi::api::storage::v1::CSIDriver;
 
 use super::csi;
+use crate::conditions;
 
 /// The annotation of a CSIDriver, with the value `true`, which declares that a detach cuts the old node off.
 pub const DETACH_FENCES: &str = "trellis.dev/detach-fences";
 /// From this feature level, Pods without `fence-after` leave a dead node together with their volumes.
 pub const FEATURE_LEVEL: u32 = 9;
+/// The reason of the `DisruptionTarget` condition of a Pod that is removed once its volumes are detached.
+pub const DISRUPTION_REASON: &str = "DetachingVolumes";
 /// Its volumes move with `fence-after` even without [`DETACH_FENCES`].
 const LONGHORN: &str = "driver.longhorn.io";
 
@@ -46,6 +49,13 @@ pub fn is_cut_off(volume: &PersistentVolume, driver: Option<&CSIDriver>) -> bool
     fencing == Some(Fencing::Detach) && csi::is_single_node(volume)
 }
 
+/// Whether the Pod has been evicted from a dead node, and only waits for the detach of its volumes.
+pub fn is_awaited_by(pod: &Pod) -> bool {
+    let all = pod.status.as_ref().and_then(|status| status.conditions.as_ref());
+    let reason = conditions::find(all, "DisruptionTarget").and_then(|condition| condition.reason.as_deref());
+    reason == Some(DISRUPTION_REASON) && pod.metadata.deletion_timestamp.is_some()
+}
+
 /// The Pod's writable volumes whose data another Pod would share or continue with: claims, and inline volumes of remote
 /// storage. A Pod follows its volumes only if each of these is a claim whose volume [`is_cut_off`].
 pub fn writable_volumes(spec: &PodSpec) -> impl Iterator<Item = &Volume> {
@@ -77,8 +87,8 @@ fn is_written(spec: &PodSpec, volume: &Volume) -> bool {
 /// How to let the volumes of a driver with [`Fencing::None`] move, as a sentence without its full stop.
 pub fn advice(driver: &str) -> String {
     format!(
-        "If the driver's detach cuts a node off from the disk, declare that with: \
-         trellis annotate csidriver {driver} {DETACH_FENCES}=true"
+        "If the driver's detach cuts a node off from the disk, declare that with \
+         `trellis annotate csidriver {driver} {DETACH_FENCES}=true`"
     )
 }
 

@@ -445,6 +445,9 @@ impl Scheduler {
             return false;
         }
         let node = self.seen_by(pod, index);
+        if self.volume_host(pod).is_some_and(|host| *host != node.name) {
+            return false;
+        }
         filter::fits(pod, &node) && node.offer.as_ref().is_some_and(|offer| placement.refusal(&offer.labels).is_none())
     }
 
@@ -459,7 +462,26 @@ impl Scheduler {
         })
     }
 
+    /// For a replacement, the node to which another Pod has already taken a single-node volume that they share.
+    fn volume_host(&self, pod: &PodInfo) -> Option<&Arc<str>> {
+        if !pod.is_replacement {
+            return None;
+        }
+        let mut hosts = pod.volumes.companions().iter().filter_map(|key| match &self.pods.get(key)?.state {
+            State::Assumed(_, node) | State::Placed(node) => Some(node),
+            _ => None,
+        });
+        hosts.find(|name| self.node(name).and_then(|node| node.offer.as_ref()).is_some_and(|offer| !offer.lost))
+    }
+
     fn explain(&self, pod: &PodInfo) -> String {
+        if let Some(host) = self.volume_host(pod) {
+            let total = self.nodes.iter().filter(|node| node.offer.is_some()).count();
+            return format!(
+                "0/{total} nodes are available: the Pod shares a single-node volume with a Pod on node {host}, which \
+                 cannot run it too."
+            );
+        }
         if let Some(Rival { pod: (_, holder), claim }) = self.claim_holder(pod) {
             let total = self.nodes.iter().filter(|node| node.offer.is_some()).count();
             return format!(

@@ -17,6 +17,7 @@ pub use clone::without_chosen_node;
 pub use csi::{DriverClaim, DriverClaims, is_provisioning};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 pub use matching::{Mismatch, Unbound};
+pub(crate) use requirements::is_reachable;
 pub use requirements::{Requirements, Rival};
 pub use trellis_apiserver::queries::default_class;
 use trellis_model::capabilities::Capabilities;

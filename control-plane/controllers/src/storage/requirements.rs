@@ -25,6 +25,7 @@ pub struct Requirements {
     /// Smallest first, so that each leaves the larger volumes to the next.
     unbound: Vec<Unbound>,
     rivals: Vec<Rival>,
+    companions: Vec<(Arc<str>, Arc<str>)>,
     /// The drivers of its inline CSI volumes.
     inline_drivers: Vec<String>,
     drivers: Drivers,
@@ -88,6 +89,11 @@ impl Requirements {
             if let Some(state) = trellis_model::volume_move::Move::of(&volume.object) {
                 return Err(format!("is being moved to node {}", state.to));
             }
+            if csi::source(&volume.object).is_some() && csi::is_single_node(&volume.object) {
+                let others = users(cache, claim).into_iter().filter(|other| other.name() != pod.name());
+                let active = others.filter(|other| other.object.is_active());
+                self.companions.extend(active.map(|other| (other.namespace().into(), other.name().into())));
+            }
             self.bound.push((claim.clone(), volume.clone()));
             return Ok(());
         }
@@ -134,6 +140,11 @@ impl Requirements {
     /// The Pod cannot run while one of these is on a node. The scheduler knows that, also of bindings in flight.
     pub fn rivals(&self) -> &[Rival] {
         &self.rivals
+    }
+
+    /// The namespaces and names of the other active Pods that use one of its single-node CSI volumes.
+    pub(crate) fn companions(&self) -> &[(Arc<str>, Arc<str>)] {
+        &self.companions
     }
 
     /// Why the Pod cannot run on this node.
@@ -195,7 +206,8 @@ impl Requirements {
     }
 }
 
-fn is_reachable(volume: &Volume, host: Host<'_>) -> bool {
+/// Whether the volume's node affinity allows the node.
+pub(crate) fn is_reachable(volume: &Volume, host: Host<'_>) -> bool {
     let required = volume.object.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
     required.is_none_or(|selector| selector_matches(selector, host.name, host.labels))
 }

@@ -62,7 +62,10 @@ pub struct PodSummary {
     pub stopped_by_shutdown: bool,
     /// It has [`host_data::volumes`].
     pub has_host_data: bool,
-    /// See [`workload::awaits_stop`]. Also while a live node stops a Pod that was evicted from its failed disk.
+    /// See [`storage::detach::is_awaited_by`].
+    pub awaits_detach: bool,
+    /// See [`workload::awaits_stop`]. Also while a live node stops a Pod that was evicted from its failed disk, and
+    /// while it `awaits_detach`.
     pub awaits_stop: bool,
     /// The address of an unfinished Pod; a finished Pod's may already belong to another. One that endpoint validation
     /// refuses counts as none, so that one Pod's status cannot block its whole Service.
@@ -147,6 +150,7 @@ impl PodSummary {
         let lost = node_loss::is_lost(&pod);
         let disruption = condition("DisruptionTarget").and_then(|c| c.reason.as_deref());
         let leaves_failed_disk = disruption == Some(Evacuation::DiskFailure.reason()) && !lost && !is_finished(&pod);
+        let awaits_detach = storage::detach::is_awaited_by(&pod) && !is_finished(&pod);
         Self {
             node: spec.and_then(|s| s.node_name.clone()).filter(|name| !name.is_empty()),
             hostname: spec.and_then(|s| s.hostname.clone()).filter(|name| !name.is_empty()),
@@ -173,7 +177,8 @@ impl PodSummary {
                 .is_some_and(|c| c.status == "True" || c.reason.as_deref() == Some(node_loss::AGENT_SILENT)),
             stopped_by_shutdown: evacuation::is_stopped(&pod),
             has_host_data: spec.is_some_and(|spec| host_data::volumes(spec).next().is_some()),
-            awaits_stop: workload::awaits_stop(&pod) || leaves_failed_disk,
+            awaits_detach,
+            awaits_stop: workload::awaits_stop(&pod) || leaves_failed_disk || awaits_detach,
             ip: routable_ip(&pod),
             max_restarts: containers.iter().map(|c| c.restart_count).max().unwrap_or(0),
             restarts: restarts(&pod),

@@ -10,7 +10,7 @@ use std::time::Instant;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, ReplicationController, Taint};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::api::storage::v1::VolumeAttachment;
+use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 use trellis_model::evacuation::is_shutting_down;
 use trellis_model::settings::{NODE_MONITOR_GRACE_PERIOD, NODE_NOT_READY_GRACE, Settings};
 use trellis_model::taints::{NO_EXECUTE, is_node_loss};
@@ -86,6 +86,7 @@ impl Controller for NodeController {
             Watch::observed::<PersistentVolumeClaim>().optional(),
             Watch::observed::<PersistentVolume>().optional(),
             Watch::observed::<VolumeAttachment>().optional(),
+            Watch::observed::<CSIDriver>().optional(),
             Watch::observed::<ReplicationController>().optional(),
             Watch::observed::<PodDisruptionBudget>().optional(),
         ]
@@ -105,6 +106,12 @@ impl Controller for NodeController {
             }
         } else if change.is::<PodSummary>() {
             self.pod_changed(change, cx);
+        } else if change.is::<CSIDriver>() {
+            self.taints_seen.keys().for_each(|node| cx.enqueue(eviction_key(node)));
+        } else if let Some(attachment) = change.before::<VolumeAttachment>()
+            && self.health(&attachment.object.spec.node_name) >= NodeHealth::Silent
+        {
+            cx.enqueue(eviction_key(&attachment.object.spec.node_name));
         }
     }
 

@@ -3,6 +3,7 @@
 //! ```text
 //! running ── node lost ──> marked ── its agent reports ──> running, or deleted (see `handback`)
 //!                            ├── tolerationSeconds ──> evicted (see `evict`)
+//!                            ├── its volumes' detach fences ──> evicted, then removed (see `disks`)
 //!                            └── fence-after and the margin ──> removed
 //! ```
 //!
@@ -39,7 +40,7 @@ use crate::scheduler::machine::Vacancies;
 /// How often a decision is revisited that depends on other objects, or on the second of a timestamp.
 pub(super) const RECHECK: Duration = Duration::from_secs(1);
 /// How often a Pod without a successor looks for one.
-const RECHECK_SUCCESSOR: Duration = Duration::from_secs(5);
+pub(super) const RECHECK_SUCCESSOR: Duration = Duration::from_secs(5);
 /// Kubernetes' default. With a shorter one, a Pod agrees to leave its host data behind.
 const DEFAULT_TOLERATION: Duration = Duration::from_secs(300);
 
@@ -65,12 +66,20 @@ pub struct Planner<'a> {
     pub now: &'a Now,
 }
 
+/// How far a Pod's failover has come.
+pub(super) struct Timer {
+    cause: Cause,
+    workload: Workload,
+    pub elapsed: Elapsed,
+}
+
 impl<'a> Planner<'a> {
     /// Evicts the Pods that are due, and updates the marks of the others.
     pub fn plan(&self) -> Plan {
         let mut plan = Plan::default();
         let evictor = evict::Evictor::new(self.input, self.now);
         let mut vacancies = Vacancies::new(self.cache, self.now.mono);
+        let departures = self.departures(&mut vacancies, &mut plan);
         // Those that are leaving already have the first claim on other nodes' room.
         let (leaving, staying): (Vec<_>, Vec<_>) = self.input.pods.iter().partition(|pod| pod.deleting());
         for pod in leaving.into_iter().chain(staying) {
@@ -81,7 +90,19 @@ impl<'a> Planner<'a> {
             if is_written(pod, &plan) {
                 continue;
             }
-            let action = self.action(pod, &mut vacancies, &mut plan);
+            let departs = departures.contains(pod.uid());
+            // The mark comes first: it tells the Pod's owner that the successor is a replacement.
+            if departs && pod.object.lost && !pod.object.awaits_detach {
+                self.evict_for_detach(pod, &mut plan);
+                continue;
+            }
+            let action = if self.is_detached(pod) && self.lease_expired() {
+                Action::Remove
+            } else if departs {
+                Action::Wait
+            } else {
+                self.action(pod, &mut vacancies, &mut plan)
+            };
             let writes = plan.writes.len();
             evictor.plan(pod, action, &|| self.subject(pod).stays_listed(self.input.node), &mut plan);
             if plan.writes.len() > writes {
@@ -135,14 +156,38 @@ impl<'a> Planner<'a> {
     }
 
     fn action(&self, pod: &'a Arc<Item<PodSummary>>, vacancies: &mut Vacancies<'_>, plan: &mut Plan) -> Action {
-        let (Some(cause), Some(taint), false) = (self.cause(), self.loss_taint(), self.input.suspended) else {
-            return Action::Wait;
-        };
+        let Some(Timer { cause, workload, elapsed }) = self.timer(pod, plan) else { return Action::Wait };
         if pod.object.is_finished() {
             // Its agent cannot remove its files and so never deletes it, but a StatefulSet needs its name.
             let is_stuck = cause == Cause::FailedDisk && pod.deleting() && !pod.object.awaits_stop;
             return if is_stuck { Action::Remove } else { Action::Wait };
         }
+        let subject = self.subject(pod);
+        // Also a Pod that is due for eviction is replaced first: only a replacement starts without its registry.
+        let at_first = decide(cause, workload, Successor::Impossible, elapsed.min(Elapsed::FailoverDelay)).action;
+        if at_first == Action::Replace && !pod.object.replaced {
+            return at_first;
+        }
+        let action = |successor| decide(cause, workload, successor, elapsed).action;
+        if action(Successor::Impossible) == action(Successor::Complete) {
+            return action(Successor::Impossible);
+        }
+        plan.requeue(self.now.mono + RECHECK_SUCCESSOR);
+        let is_settled = self.is_settled(plan);
+        if pod.object.replaced {
+            action(subject.successor())
+        } else if is_settled && subject.is_rescheduled() && vacancies.reserve(pod) {
+            action(Successor::Possible)
+        } else {
+            action(Successor::Impossible)
+        }
+    }
+
+    /// `None` while the node is not lost, or failover is paused.
+    pub(super) fn timer(&self, pod: &'a Item<PodSummary>, plan: &mut Plan) -> Option<Timer> {
+        let (Some(cause), Some(taint), false) = (self.cause(), self.loss_taint(), self.input.suspended) else {
+            return None;
+        };
         let subject = self.subject(pod);
         let is_patient = toleration(pod, taint).is_none_or(|t| t >= DEFAULT_TOLERATION);
         let keeps_data = subject.has_host_data() && is_patient;
@@ -163,24 +208,12 @@ impl<'a> Planner<'a> {
             Elapsed::Toleration => Elapsed::Toleration,
             _ => Elapsed::Nothing,
         };
-        // Also a Pod that is due for eviction is replaced first: only a replacement starts without its registry.
-        let at_first = decide(cause, workload, Successor::Impossible, elapsed.min(Elapsed::FailoverDelay)).action;
-        if at_first == Action::Replace && !pod.object.replaced {
-            return at_first;
-        }
-        let action = |successor| decide(cause, workload, successor, elapsed).action;
-        if action(Successor::Impossible) == action(Successor::Complete) {
-            return action(Successor::Impossible);
-        }
-        plan.requeue(self.now.mono + RECHECK_SUCCESSOR);
-        let is_settled = self.vacated_at.is_none_or(|at| self.is_due(at + stretched(RECHECK), plan));
-        if pod.object.replaced {
-            action(subject.successor())
-        } else if is_settled && subject.is_rescheduled() && vacancies.reserve(pod) {
-            action(Successor::Possible)
-        } else {
-            action(Successor::Impossible)
-        }
+        Some(Timer { cause, workload, elapsed })
+    }
+
+    /// Whether the successors of the Pods that have just left a lost node have had time to claim their room.
+    pub(super) fn is_settled(&self, plan: &mut Plan) -> bool {
+        self.vacated_at.is_none_or(|at| self.is_due(at + stretched(RECHECK), plan))
     }
 
     fn elapsed(&self, pod: &Item<PodSummary>, cause: Cause, taint: &Taint, plan: &mut Plan) -> Elapsed {
@@ -305,7 +338,10 @@ impl<'a> Planner<'a> {
             remove_condition(&mut marked, START_ALLOWED);
         }
         plan.writes.push(pod.update(marked));
-        plan.events.extend((!pod.object.lost).then(|| event(pod, NODE_LOST, message).warning()));
+        if !pod.object.lost {
+            plan.events.push(event(pod, NODE_LOST, message).warning());
+            plan.events.extend(self.undeclared_driver(pod));
+        }
     }
 
     fn stop(&self, pod: &Item<PodSummary>, plan: &mut Plan) {
@@ -318,17 +354,25 @@ impl<'a> Planner<'a> {
     }
 
     /// The Pod's `fence-after`, if its node enforces it.
-    fn fence_after(&self, pod: &Item<PodSummary>) -> Option<Duration> {
+    pub(super) fn fence_after(&self, pod: &Item<PodSummary>) -> Option<Duration> {
         node_loss::fence_after(&pod.object.metadata).filter(|_| self.node_supports(Capability::Fencing))
     }
 
+    /// Whether the Pod has `fence-after`, and would run elsewhere. Its node restarts any other when it returns.
+    pub(super) fn is_removed_by_timer(&self, pod: &Item<PodSummary>) -> bool {
+        let is_movable = pod.controller().is_some_and(|owner| owner.kind != Resource::DaemonSet.name());
+        self.fence_after(pod).is_some() && (is_movable || pod.deleting())
+    }
+
     /// Removes a Pod that its node has killed by now. Returns whether that is due.
-    fn fence(&self, pod: &Item<PodSummary>, plan: &mut Plan) -> bool {
-        // Nothing would run such a Pod elsewhere; its node restarts it when it returns.
-        let movable = pod.deleting() || pod.controller().is_some_and(|owner| owner.kind != Resource::DaemonSet.name());
+    fn fence(&self, pod: &'a Item<PodSummary>, plan: &mut Plan) -> bool {
         let (Some(after), Some(marked_at)) = (self.fence_after(pod), (self.marked_at)(pod)) else { return false };
         let due = marked_at + after + stretched(self.settings.get(&FENCE_MARGIN));
-        if self.input.suspended || !movable || !self.is_due(due, plan) {
+        if self.input.suspended || !self.is_removed_by_timer(pod) || !self.is_due(due, plan) {
+            return false;
+        }
+        if !pod.deleting() && !pod.object.is_finished() && !self.can_volumes_follow(pod) {
+            plan.requeue(self.now.mono + RECHECK_SUCCESSOR);
             return false;
         }
         if let Some(write) = pods::remove(pod, self.now) {

@@ -22,6 +22,7 @@ mod absences;
 pub mod cidr;
 mod controller;
 pub(crate) mod decision;
+mod disks;
 mod evacuation;
 pub mod evict;
 #[cfg(test)]

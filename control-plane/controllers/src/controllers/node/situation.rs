@@ -107,6 +107,11 @@ impl<'a> Subject<'a> {
         self.cache.pod_counts(self.pod.namespace(), &owner.uid).active >= spec.replicas
     }
 
+    /// Whether its controller is a ReplicaSet, a ReplicationController or a StatefulSet.
+    pub(super) fn is_replica(self) -> bool {
+        self.replica_spec().is_some() || self.owner::<StatefulSet>().is_some()
+    }
+
     /// Whether a controller would create it again, and leave the choice of its node to the scheduler.
     pub(super) fn is_rescheduled(self) -> bool {
         let of_set = || self.owner::<ReplicaSet>()?.object.spec.as_ref()?.template.as_ref();

@@ -20,10 +20,12 @@ pub use controller::StatefulSetController;
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetStatus};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use trellis_model::selector::LabelSelector;
+use trellis_model::storage::detach::Fencing;
 use trellis_model::taints::OUT_OF_SERVICE;
 use trellis_model::workload::{POD_INDEX_LABEL, POD_NAME_LABEL, REVISION_LABEL};
 
 use super::pods;
+use super::volume::Disk;
 use super::workload::history::History;
 use super::workload::{BURST, FailureBackoff, Owner, Readiness, guard, nonzero};
 use crate::reconcile::builtin::node_of;
@@ -217,7 +219,8 @@ impl<'a> Planner<'a> {
         let on_lost_node = self.replicas.values().filter_map(|replica| {
             let node = node_of(replica.pod).filter(|node| self.cache.is_node_lost(node))?;
             let fenced = trellis_model::node_loss::fence_after(&replica.pod.object.metadata).is_some();
-            (replica.pod.object.awaits_stop && !fenced).then(|| (replica.pod.name(), node))
+            let is_detachable = Disk::all_of(replica.pod, self.cache).any(|disk| disk.fencing() == Fencing::Detach);
+            (replica.pod.object.awaits_stop && !fenced && !is_detachable).then(|| (replica.pod.name(), node))
         });
         let events = on_lost_node.take(BURST).map(|(pod, node)| {
             let message = format!(

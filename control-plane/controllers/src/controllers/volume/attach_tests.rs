@@ -1,19 +1,22 @@
 //! The attach controller, with a simulated attacher and the agents' side of the protocol.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+mod detach;
+
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{Event, Node, PersistentVolume, Pod, Taint};
-use k8s_openapi::api::storage::v1::VolumeAttachment;
+use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
-use serde_json::json;
+use serde_json::{Value, json};
 use trellis_model::node_loss::{self, FENCE_AFTER};
 use trellis_model::storage::csi::{self, Assignment};
+use trellis_model::storage::detach::DETACH_FENCES;
 use trellis_model::{Resource, taints};
 
 use super::csi_tests::{DRIVER, csi_volume, register, storage_object};
-use super::tests::{claim, cluster, patch_volume, pod, spec, volume};
+use super::tests::{claim, cluster, cluster_at, local_volume, patch_volume, pod, spec, volume};
 use crate::reconcile::ObjectKey;
 use crate::simulation::{Sim, rounds};
 
@@ -33,6 +36,8 @@ enum Mount {
 struct Agent {
     mount: Mount,
     is_writing: bool,
+    /// A detach has taken the disk from this mount.
+    is_stale: bool,
     /// The node keeps running, out of reach.
     cut_off_at: Option<Instant>,
 }
@@ -42,27 +47,41 @@ struct Nodes {
     needs_attach: bool,
     is_fenced: bool,
     is_single_node: bool,
+    /// A detach cuts a node off, and the CSIDriver says so.
+    detach_fences: bool,
 }
 
-/// A Deployment with one replica and one volume.
+/// A Deployment with one replica and one volume. The driver of a fenced one lets its volumes move.
 fn deploy(mode: &str, needs_attach: bool, is_fenced: bool) -> (Sim, Nodes) {
-    let mut sim = cluster();
+    let (mut sim, mut nodes) = prepare(mode, needs_attach, is_fenced);
+    nodes.set_detach_fences(&mut sim, is_fenced);
+    sim.apply(workload("Deployment", "db", is_fenced));
+    nodes.wait(&mut sim, 1);
+    (sim, nodes)
+}
+
+/// A cluster with a driver, and the claim `data`.
+fn prepare(mode: &str, needs_attach: bool, is_fenced: bool) -> (Sim, Nodes) {
+    prepare_in(cluster(), mode, needs_attach, is_fenced)
+}
+
+fn prepare_in(mut sim: Sim, mode: &str, needs_attach: bool, is_fenced: bool) -> (Sim, Nodes) {
     // Simulated Pods are Ready without their volume, so a flapping node's Pod would be held back for its replacement.
     sim.set("node-flap-backoff", "0s");
     sim.apply(storage_object("CSIDriver", DRIVER, &json!({"spec": {"attachRequired": needs_attach}})));
     NODES.iter().for_each(|node| register(&mut sim, node, 9));
     sim.apply(csi_volume("pv", "handle", mode));
     sim.apply(claim("data", &spec(Some("csi"), mode)));
-    let metadata = json!({"labels": {"app": "db"}, "annotations": is_fenced.then(|| json!({FENCE_AFTER: "5s"}))});
-    sim.apply(
-        json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "db", "namespace": "default"},
-        "spec": {"selector": {"matchLabels": {"app": "db"}},
-            "template": {"metadata": metadata, "spec": pod("", "data")["spec"]}}}),
-    );
-    let mut nodes =
-        Nodes { agents: Default::default(), needs_attach, is_fenced, is_single_node: mode == "ReadWriteOnce" };
-    nodes.wait(&mut sim, 1);
-    (sim, nodes)
+    let is_single_node = mode == "ReadWriteOnce";
+    (sim, Nodes { agents: Default::default(), needs_attach, is_fenced, is_single_node, detach_fences: false })
+}
+
+fn workload(kind: &str, name: &str, is_fenced: bool) -> Value {
+    let metadata = json!({"labels": {"app": name}, "annotations": is_fenced.then(|| json!({FENCE_AFTER: "5s"}))});
+    let mut spec = pod("", "data")["spec"].take();
+    spec["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
+    json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name, "namespace": "default"},
+        "spec": {"selector": {"matchLabels": {"app": name}}, "template": {"metadata": metadata, "spec": spec}}})
 }
 
 fn scale(sim: &mut Sim, replicas: i32) {
@@ -92,6 +111,13 @@ fn attacher(sim: &mut Sim) {
 }
 
 impl Nodes {
+    fn set_detach_fences(&mut self, sim: &mut Sim, fences: bool) {
+        self.detach_fences = fences && self.needs_attach;
+        sim.update::<CSIDriver>("", DRIVER, |driver| {
+            driver.metadata.annotations = fences.then(|| [(DETACH_FENCES.to_owned(), "true".to_owned())].into());
+        });
+    }
+
     fn is_permitted(&self, sim: &Sim, node: &str) -> bool {
         let is_assigned = Assignment::of(&volume(sim, "pv")).is_some_and(|assignment| assignment.node == node);
         let is_attached = sim.list::<VolumeAttachment>().into_iter().any(|one| {
@@ -109,8 +135,11 @@ impl Nodes {
         let is_here = |pod: &Pod| pod.spec.as_ref().unwrap().node_name.as_deref() == Some(node);
         let pods: Vec<Pod> = sim.pods().into_iter().filter(is_here).collect();
         let own = pods.iter().find(|pod| agent.mount == Mount::Mounted(pod.metadata.uid.clone().unwrap()));
+        agent.is_stale &= own.is_some();
+        let is_kept = own.is_some_and(|pod| pod.metadata.deletion_timestamp.is_none());
+        assert!(!agent.is_stale || !is_kept, "a Pod would restart on a mount that has lost its disk");
         // A container restarts on an existing mount without asking for the volume again.
-        agent.is_writing = own.is_some_and(|pod| agent.is_writing || !node_loss::is_lost(pod));
+        agent.is_writing = !agent.is_stale && own.is_some_and(|pod| agent.is_writing || !node_loss::is_lost(pod));
         agent.mount = match (&agent.mount, pods.first().filter(|_| is_permitted)) {
             (Mount::Mounted(_), _) if own.is_some() => agent.mount.clone(),
             (Mount::None, Some(_)) => Mount::Reported,
@@ -134,11 +163,21 @@ impl Nodes {
         for agent in self.agents.iter_mut().filter(|_| self.is_fenced) {
             agent.is_writing &= agent.cut_off_at.is_none_or(|at| sim.now.mono < at + FENCE);
         }
-        let writers: Vec<usize> = (0..NODES.len()).filter(|index| self.agents[*index].is_writing).collect();
         let attached: Vec<String> = sim.list::<VolumeAttachment>().into_iter().map(|one| one.spec.node_name).collect();
+        for (agent, node) in self.agents.iter_mut().zip(NODES) {
+            let is_detached = self.detach_fences && !attached.iter().any(|name| name == node);
+            agent.is_stale |= is_detached && matches!(agent.mount, Mount::Mounted(_));
+            agent.is_writing &= !agent.is_stale;
+        }
+        let writers: Vec<usize> = (0..NODES.len()).filter(|index| self.agents[*index].is_writing).collect();
         assert!(!self.is_single_node || (writers.len() <= 1 && attached.len() <= 1), "{writers:?} {attached:?}");
         for index in &writers {
-            assert!(self.is_permitted(sim, NODES[*index]), "taken from a writer: {:?}", self.agents);
+            let is_being_cut_off = self.detach_fences && assigned_node(sim) == NODES[*index];
+            assert!(
+                is_being_cut_off || self.is_permitted(sim, NODES[*index]),
+                "taken from a writer: {:?}",
+                self.agents
+            );
         }
         writers
     }
@@ -176,12 +215,15 @@ impl Nodes {
 #[test]
 fn a_single_node_volume_never_has_two_attachments_or_two_writers() {
     let mut moves = 0;
-    for seed in 0..12 {
-        // Four seeds cover every configuration.
-        if seed >= rounds(4, 12) && moves >= 12 {
+    for seed in 0..18 {
+        // Six seeds cover every configuration.
+        if seed >= rounds(6, 18) && moves >= 12 {
             break;
         }
-        let (mut sim, mut nodes) = deploy("ReadWriteOnce", seed % 2 == 0, seed % 4 < 2);
+        let (mut sim, mut nodes) = deploy("ReadWriteOnce", seed % 2 == 0 || seed % 6 == 5, seed % 6 < 2);
+        if seed % 6 >= 4 {
+            nodes.set_detach_fences(&mut sim, true);
+        }
         let (mut rng, mut last_writer) = (StdRng::seed_from_u64(seed), nodes.writers(&sim)[0]);
         sim.chaos(seed, 900, |sim| {
             let cut_off = nodes.agents.iter().position(|agent| agent.cut_off_at.is_some());

@@ -23,7 +23,7 @@ mod safety_tests;
 mod tests;
 
 pub use attach::AttachController;
-pub(crate) use attach::holds_attachment;
+pub(crate) use attach::{Disk, holds_attachment};
 pub use attributes_class::AttributesClassController;
 pub use claim::ClaimController;
 pub use default_class::{DefaultClassController, DefaultClassRecord};

@@ -36,8 +36,13 @@ pub(super) fn local_volume(name: &str, class: &str, size: &str, node: &str) -> V
 }
 
 pub(super) fn cluster() -> Sim {
-    let mut sim = Sim::with_nodes(3);
+    cluster_at(crate::simulation::latest_level())
+}
+
+pub(super) fn cluster_at(level: u32) -> Sim {
+    let mut sim = Sim::at_level(level).with_live_nodes();
     for node in ["n0", "n1", "n2"] {
+        sim.create(crate::simulation::node(node, "4", "8Gi"));
         sim.update::<k8s_openapi::api::core::v1::Node>("", node, |node| {
             let names = trellis_model::capabilities::Capabilities::supported().names();
             node.status.get_or_insert_default().declared_features = Some(names);

@@ -6,6 +6,7 @@ use std::time::Instant;
 use k8s_openapi::api::core::v1::{Namespace, Node};
 
 use super::Scheduler;
+use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Cache, Item, PodSummary};
 use crate::scheduler::filter;
 use crate::scheduler::images::replacement;
@@ -26,33 +27,58 @@ impl<'a> Vacancies<'a> {
 
     /// Whether another node would take the Pod once it is gone from its own. That room then counts as taken.
     pub fn reserve(&mut self, pod: &Arc<Item<PodSummary>>) -> bool {
+        self.reserve_together(&[pod])
+    }
+
+    /// Like [`Vacancies::reserve`], for Pods of one node that must all go to the same other node.
+    pub fn reserve_together(&mut self, pods: &[&Arc<Item<PodSummary>>]) -> bool {
         let Self { cache, now, .. } = *self;
+        let Some(first) = pods.first() else { return true };
         let scheduler = self.scheduler.get_or_insert_default();
         if scheduler.nodes.is_empty() {
             cache.all::<Node>().for_each(|node| scheduler.node_changed(&node.name().into(), Some(&node.object), now));
         }
-        let original = PodInfo::of(pod);
-        let mut moved = replacement(&original, cache);
-        let is_other = |name: &Arc<str>| original.node.as_ref() != Some(name);
-        if !scheduler.nodes.iter().any(|node| is_other(&node.name) && filter::fits(&moved, node)) {
+        let successor = |pod| PodInfo { is_replacement: true, ..replacement(&PodInfo::of(pod), cache) };
+        let moved: Vec<PodInfo> = pods.iter().copied().map(successor).collect();
+        let others = scheduler.nodes.iter().filter(|node| node_of(first) != Some(&*node.name));
+        let suitable = others.filter(|node| moved.iter().all(|pod| filter::fits(pod, node)));
+        let candidates: Vec<Arc<str>> = suitable.map(|node| node.name.clone()).collect();
+        if candidates.is_empty() {
             return false;
         }
         if scheduler.pods.is_empty() {
             for namespace in cache.all::<Namespace>() {
                 scheduler.namespace_changed(&namespace.name().into(), namespace.object.metadata.labels.clone());
             }
-            for mut placed in cache.all::<PodSummary>().map(PodInfo::of).filter(|pod| pod.counts) {
-                placed.volumes = Requirements::placed(cache, &placed.item);
-                scheduler.pod_info_changed(&placed.key.clone(), Some(placed), now);
-            }
+            cache.all::<PodSummary>().for_each(|pod| count_in_place(scheduler, pod, cache, now));
         }
-        let placement = scheduler.placement(&moved);
-        let mut others = scheduler.nodes.iter().enumerate().filter(|(_, node)| is_other(&node.name));
-        let Some((_, node)) = others.find(|(index, _)| scheduler.fits(&moved, &placement, *index)) else {
-            return false;
-        };
-        (moved.node, moved.pending, moved.counts) = (Some(node.name.clone()), false, true);
-        scheduler.pod_info_changed(&original.key, Some(moved), now);
-        true
+        for node in candidates {
+            if move_all(scheduler, moved.clone(), &node, now) {
+                return true;
+            }
+            pods.iter().for_each(|pod| count_in_place(scheduler, pod, cache, now));
+        }
+        false
     }
+}
+
+/// Counts a Pod on the node to which it is bound.
+fn count_in_place(scheduler: &mut Scheduler, pod: &Arc<Item<PodSummary>>, cache: &Cache, now: Instant) {
+    let mut placed = PodInfo::of(pod);
+    if placed.counts {
+        placed.volumes = Requirements::placed(cache, pod);
+        scheduler.pod_info_changed(&placed.key.clone(), Some(placed), now);
+    }
+}
+
+/// Moves as many of the Pods as fit, in an order that satisfies their affinities. Returns whether that is all of them.
+fn move_all(scheduler: &mut Scheduler, mut pods: Vec<PodInfo>, node: &Arc<str>, now: Instant) -> bool {
+    let fits = |scheduler: &Scheduler, pod: &PodInfo| {
+        scheduler.by_name.get(node).is_some_and(|index| scheduler.fits(pod, &scheduler.placement(pod), *index))
+    };
+    while let Some(next) = pods.iter().position(|pod| fits(scheduler, pod)) {
+        let moved = PodInfo { node: Some(node.clone()), pending: false, counts: true, ..pods.swap_remove(next) };
+        scheduler.pod_info_changed(&moved.key.clone(), Some(moved), now);
+    }
+    pods.is_empty()
 }

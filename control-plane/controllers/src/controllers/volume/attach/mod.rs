@@ -2,22 +2,25 @@
 //!
 //! A node keeps a volume for as long as it has a Pod for it or lists it in `volumesInUse`. There is no timeout. This
 //! controller removes the volume from that list only when the node's Pods can no longer write to it: the node is
-//! declared out of service, they all had `fence-after` and that time has passed, or the driver has detached the volume.
+//! declared out of service, the driver has detached the volume, or they all had `fence-after`, that time has passed, and
+//! the driver's [`Fencing`] allows it.
 
+mod disk;
 mod plan;
 
 use std::any::Any;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 use trellis_model::settings::{FENCE_MARGIN, Settings};
+use trellis_model::storage::detach::Fencing;
 use trellis_model::storage::{csi, volume_name};
 use trellis_model::{Resource, taints};
-use trellis_proto::csi::attachment_name;
 use trellis_proto::patience::stretched;
 
+pub(crate) use self::disk::{Disk, holds_attachment};
 use self::plan::CsiVolume;
 use crate::reconcile::builtin::{node_of, ready_status};
 use crate::reconcile::{Cache, Change, Context, Controller, Index, Item, ObjectKey, Plan, PodSummary, Priority, Watch};
@@ -58,20 +61,6 @@ fn listed_volumes(node: &Item<Node>) -> Vec<String> {
 fn volumes_of(pod: &Item<PodSummary>, cache: &Cache) -> Vec<String> {
     let claims = pod.object.claim_names().filter_map(|name| cache.get(pod.namespace(), name));
     claims.filter_map(|claim| unique_name(&volume_of(cache, claim)?.object)).collect()
-}
-
-/// Whether a single-node volume of the Pod is in use on `node`, and its driver has not been asked to detach it.
-pub(crate) fn holds_attachment(pod: &Item<PodSummary>, node: &Item<Node>, cache: &Cache) -> bool {
-    let is_held = |source: &CSIPersistentVolumeSource| {
-        let (driver, handle) = (&source.driver, &source.volume_handle);
-        let attachment = cache.get::<VolumeAttachment>("", &attachment_name(driver, handle, node.name()));
-        attachment.is_some_and(|attachment| !attachment.deleting())
-            && csi::volumes_in_use(&node.object).contains(&csi::unique_name(driver, handle))
-    };
-    // A replacement gets its own ephemeral volumes.
-    let claims = pod.object.claims.iter().filter(|claim| !claim.ephemeral);
-    let mut volumes = claims.filter_map(|claim| volume_of(cache, cache.get(pod.namespace(), &claim.name)?));
-    volumes.any(|volume| csi::is_single_node(&volume.object) && csi::source(&volume.object).is_some_and(is_held))
 }
 
 fn persistent_volume_name(name: Option<&str>, cache: &Cache) -> Option<String> {
@@ -204,6 +193,7 @@ impl AttachController {
         }
         let timers = self.unconfirmed_since.entry(node.name().to_owned()).or_default();
         let since = *timers.entry(volume.name.to_owned()).or_insert(cx.now.mono);
-        Some(since + Duration::from_secs(seconds.into()) + stretched(self.settings.get(&FENCE_MARGIN)))
+        let fenced_at = since + Duration::from_secs(seconds.into()) + stretched(self.settings.get(&FENCE_MARGIN));
+        (volume.fencing() != Fencing::None).then_some(fenced_at)
     }
 }

@@ -12,10 +12,12 @@ use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment, VolumeAttachmen
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_model::Resource;
 use trellis_model::storage::csi::{self, Assignment};
+use trellis_model::storage::detach::{self, Fencing};
 use trellis_proto::csi::attachment_name;
 
+use super::disk::is_listed_as_attached;
 use super::{ATTACHMENTS_BY_VOLUME, COMPONENT, NODES_BY_VOLUME, VOLUME_ANNOTATION, VOLUMES_BY_NAME, is_ready};
-use crate::reconcile::builtin::node_of;
+use crate::reconcile::builtin::{is_dead, node_of};
 use crate::reconcile::{Cache, Context, EventRecord, Item, Plan, PodSummary, Write};
 use crate::storage::{self, Volume};
 
@@ -94,8 +96,16 @@ impl<'a> CsiVolume<'a> {
     }
 
     fn is_listed_as_attached(&self, node: &Item<Node>) -> bool {
-        let mut listed = node.object.status.iter().flat_map(|status| status.volumes_attached.iter().flatten());
-        listed.any(|volume| volume.name == self.name)
+        is_listed_as_attached(node, self.name)
+    }
+
+    /// What its driver declares.
+    pub fn fencing(&self) -> Fencing {
+        let Some(source) = self.objects.first().and_then(|volume| csi::source(&volume.object)) else {
+            return Fencing::None;
+        };
+        let driver = self.cache.get::<CSIDriver>("", &source.driver);
+        Fencing::of(&source.driver, driver.map(|driver| &driver.object))
     }
 
     /// Warns the Pods whose attachment has failed or is overdue, and requeues for one that is not due yet.
@@ -197,9 +207,22 @@ impl<'a> CsiVolume<'a> {
             && !self.cache.get::<Node>("", &spec.node_name).is_some_and(|node| self.is_listed_as_attached(node))
     }
 
+    /// Whether a detach is to cut a dead node off from a volume that it may have mounted. The node controller decides
+    /// that, by evicting the volume's Pods.
+    fn is_to_be_cut_off(&self, name: &str) -> bool {
+        let Some(node) = self.cache.get::<Node>("", name).filter(|node| is_dead(&node.object)) else { return false };
+        let is_enabled = self.cache.feature_level() >= detach::FEATURE_LEVEL && self.fencing() == Fencing::Detach;
+        // Without that entry, nothing would prove the detach afterwards.
+        let is_provable = self.is_listed_as_attached(node) || !self.is_in_use(name);
+        is_enabled && is_provable && self.is_single_node() && self.pods_on(name).all(|pod| pod.object.awaits_detach)
+    }
+
     fn detach(&self) -> Option<Vec<Write>> {
         let mut live = self.attachments.iter().filter(|item| !item.deleting());
-        let unused = live.find(|item| !self.keeps(&item.object.spec.node_name) || self.is_obsolete(item))?;
+        let unused = live.find(|item| {
+            let node = &item.object.spec.node_name;
+            !self.keeps(node) || self.is_obsolete(item) || self.is_to_be_cut_off(node)
+        })?;
         Some([unused.delete()].into_iter().chain(self.check_node(&unused.object.spec.node_name)).collect())
     }
 
