@@ -15,6 +15,7 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use std::{
+    collections::BTreeSet,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -61,7 +62,7 @@ pub struct Ended {
 }
 
 /// Terminates all Pods, the critical ones after the others. Unless they are removed too, it first announces the
-/// shutdown and lets their traffic move to other nodes. Idempotent.
+/// shutdown and lets their traffic move to other nodes, and it unmounts their CSI volumes. Idempotent.
 ///
 /// # Errors
 /// Those of the first Pod that cannot be ended or removed; the others are ended all the same.
@@ -110,14 +111,28 @@ async fn terminate_all(what: &Ending) -> (Ended, Option<anyhow::Error>) {
     let shims = what.run_dir.join("shims");
     let mut failed = None;
     let mut loading = JoinSet::new();
-    for uid in persist::entry_names(&shims) {
+    // A Pod counts as running until its shim is known to have exited.
+    let mut running: BTreeSet<String> = persist::entry_names(&shims).into_iter().collect();
+    for uid in running.clone() {
         let (shim, data_dir, host_ip) = (Shim::at(&shims.join(&uid)), what.data_dir.clone(), what.host_ip.clone());
         loading.spawn(async move { (uid.clone(), RunningPod::load(shim, &uid, &data_dir, host_ip).await) });
     }
-    let pods: Vec<RunningPod> = join_all(loading, &mut failed).await.into_iter().flatten().collect();
+    let mut pods = Vec::new();
+    for (uid, loaded) in join_all(loading, &mut failed).await {
+        match loaded {
+            Some(pod) => pods.push(pod),
+            None => drop(running.remove(&uid)),
+        }
+    }
     let mut done = Ended { pods: pods.len(), ..Ended::default() };
-    let (critical, regular): (Vec<_>, Vec<_>) = pods.into_iter().partition(RunningPod::is_critical);
-    for group in [regular, critical] {
+    let mut volumes = volume::csi::Shutdown::new(&what.data_dir);
+    let with_volumes = volumes.pods();
+    // The Pods of a storage driver must outlive the volumes that they serve, whatever their priority.
+    let may_serve =
+        |pod: &RunningPod| !with_volumes.is_empty() && pod.is_privileged() && !with_volumes.contains(&pod.uid);
+    let (last, first): (Vec<_>, Vec<_>) = pods.into_iter().partition(|pod| pod.is_critical() || may_serve(pod));
+    let (critical_users, last): (Vec<_>, Vec<_>) = last.into_iter().partition(|pod| with_volumes.contains(&pod.uid));
+    for group in [first, critical_users, last] {
         let mut terminating = JoinSet::new();
         for pod in group {
             let (grace, cgroup_root) = (what.grace, what.cgroup_root.clone());
@@ -131,21 +146,37 @@ async fn terminate_all(what: &Ending) -> (Ended, Option<anyhow::Error>) {
                 (uid, killed)
             });
         }
-        done.killed += join_all(terminating, &mut failed).await.into_iter().sum::<usize>();
+        for (uid, killed) in join_all(terminating, &mut failed).await {
+            running.remove(&uid);
+            done.killed += killed;
+        }
+        if !what.remove {
+            release_volumes(&mut volumes, &running, announcement.as_ref()).await;
+        }
     }
     (done, failed)
+}
+
+/// Lets other nodes have the CSI volumes that no running Pod uses.
+async fn release_volumes(volumes: &mut volume::csi::Shutdown, running: &BTreeSet<String>, to: Option<&Announcement>) {
+    let released = volumes.release(running).await;
+    if let Some(announcement) = to
+        && !released.is_empty()
+    {
+        announcement.report_unmounted(&released).await;
+    }
 }
 
 /// The results of the tasks that succeed, each of which names its Pod's UID. Keeps the first failure.
 async fn join_all<T: 'static>(
     mut tasks: JoinSet<(String, Result<T, ShimError>)>,
     failed: &mut Option<anyhow::Error>,
-) -> Vec<T> {
+) -> Vec<(String, T)> {
     let mut results = Vec::new();
     while let Some(joined) = tasks.join_next().await {
         let error = match joined {
-            Ok((_, Ok(result))) => {
-                results.push(result);
+            Ok((uid, Ok(result))) => {
+                results.push((uid, result));
                 continue;
             }
             Ok((uid, Err(error))) => anyhow::Error::from(error).context(format!("pod {uid}")),

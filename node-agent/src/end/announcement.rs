@@ -1,5 +1,6 @@
 //! Tells the cluster about a shutdown. Every wait has a limit, and the Pods are stopped whatever comes of it.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -122,6 +123,26 @@ impl Announcement {
         };
         if let Err(error) = call(report).await {
             tracing::warn!(namespace, name, "cannot report that the Pod has stopped: {error:#}");
+        }
+    }
+
+    /// Takes CSI volumes, by their unique names, out of the Node's `volumesInUse`.
+    pub(super) async fn report_unmounted(&self, volumes: &BTreeSet<String>) {
+        let key = api::key("Node", "", &self.node);
+        let report = async {
+            loop {
+                let mut node: Node = api::get(&self.conn, &key).await?;
+                let listed = &mut node.status.get_or_insert_default().volumes_in_use;
+                listed.iter_mut().for_each(|names| names.retain(|name| !volumes.contains(name)));
+                listed.take_if(|names| names.is_empty());
+                match api::update(&self.conn, &key, &node, "status").await {
+                    Err(ApiError::Conflict(_)) => {}
+                    done => return done.map(drop),
+                }
+            }
+        };
+        if let Err(error) = call(report).await {
+            tracing::warn!("cannot report that the CSI volumes are unmounted: {error:#}");
         }
     }
 }

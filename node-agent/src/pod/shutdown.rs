@@ -75,6 +75,12 @@ impl RunningPod {
         is_critical(&self.pod)
     }
 
+    /// A CSI driver's node plugin is privileged, and so is a storage server such as Longhorn's.
+    pub(crate) fn is_privileged(&self) -> bool {
+        let mut containers = self.pod.spec.iter().flat_map(|spec| &spec.containers);
+        containers.any(|container| container.security_context.as_ref().is_some_and(|c| c.privileged == Some(true)))
+    }
+
     /// Stops the containers within the Pod's grace period or `max_grace`, and then the shim. Returns how many
     /// containers needed SIGKILL.
     pub(crate) async fn terminate(mut self, max_grace: Duration, cgroup_root: String) -> Result<usize, ShimError> {

@@ -18,6 +18,9 @@ use crate::images::{self, Builder};
 
 pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("a_csi_volume_follows_its_fenced_pod_and_is_mounted_again_after_a_reboot", failover),
+    Scenario::new("an_undeclared_drivers_volume_moves_after_a_shutdown_but_not_for_fence_after", undeclared_driver)
+        .long()
+        .faults(),
     Scenario::new("a_csi_driver_takes_the_volumes_of_terminating_pods_from_a_dead_node", driver_failover)
         .long()
         .faults(),
@@ -154,6 +157,7 @@ fn csi_mounts(cluster: &Cluster, node: &str) -> usize {
 fn failover(cluster: &mut Cluster) -> Outcome {
     cluster.wait_all_nodes_ready();
     let storage = install_driver(cluster, "csi");
+    cluster.trellis(&["annotate", "csidriver", NAME, "trellis.dev/detach-fences=true"]).ok();
     let workloads = list(vec![database("fenced", Some("4s")), database("plain", None)]);
     cluster.apply("csi-workloads.json", &workloads);
     for name in ["fenced", "plain"] {
@@ -193,7 +197,10 @@ fn failover(cluster: &mut Cluster) -> Outcome {
     assert!(why.contains(&format!("node {FIRST} is down")) && why.contains("out-of-service"), "{why}");
     cluster.trellis(&["delete", "pod", "rival"]).ok();
 
-    // The other Pod stays with its node, whose kubelet directory now has empty mount points.
+    // No detach would cut the other Pod off from its inline volume, so it stays with its node. That node's kubelet
+    // directory now has empty mount points.
+    let why = cluster.trellis(&["why", "pod/plain-0"]).ok();
+    assert!(why.contains("writing to its volume \"inline\""), "{why}");
     cluster.start(FIRST);
     connect_storage(cluster, FIRST, &storage);
     eventually("the data after the reboot", || shell(cluster, "plain-0", "cat /tmp/found") == "plain\n");
@@ -204,12 +211,60 @@ fn failover(cluster: &mut Cluster) -> Outcome {
     Outcome::Passed
 }
 
+/// The claim and the Deployment that take the place of a StatefulSet from [`database`].
+fn as_deployment(name: &str, mut set: Value) -> [Value; 2] {
+    let spec = &mut set["spec"];
+    let claim = object("v1", "PersistentVolumeClaim", name, spec["volumeClaimTemplates"][0].take());
+    let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": name}});
+    spec["template"]["spec"]["volumes"].as_array_mut().unwrap().push(volume);
+    let fields = json!({"spec": {"selector": spec["selector"], "template": spec["template"]}});
+    [claim, object("apps/v1", "Deployment", name, fields)]
+}
+
+#[track_caller]
+fn wait_for_data(cluster: &Cluster, name: &str, node: &str) {
+    eventually(&format!("the data of {name} on {node}"), || {
+        let pods = cluster.ready_pods("default", &format!("app={name}"));
+        matches!(&pods[..], [pod] if pod.node == node && shell(cluster, &pod.name, "cat /tmp/found").trim() == name)
+    });
+}
+
+/// The driver's Pod is not critical, and must still be there to unmount the volumes.
+fn undeclared_driver(cluster: &mut Cluster) -> Outcome {
+    cluster.wait_all_nodes_ready();
+    let storage = install_driver(cluster, "csi-undeclared");
+    let [claim, deployment] = as_deployment("moved", database("moved", None));
+    cluster.apply("csi-workloads.json", &list(vec![claim, deployment, database("fenced", Some("4s"))]));
+    for name in ["moved", "fenced"] {
+        let pod = cluster.wait_ready("default", &format!("app={name}"), 1).remove(0);
+        assert_eq!(pod.node, FIRST);
+        assert_eq!(shell(cluster, &pod.name, &format!("echo {name} | tee /data/file")).trim(), name);
+    }
+
+    cluster.lab.kill(FIRST).unwrap();
+    let advice = format!("trellis annotate csidriver {NAME} trellis.dev/detach-fences=true");
+    eventually("the Event", || cluster.trellis(&["get", "events"]).stdout.contains(&advice));
+    eventually("the advice of why", || cluster.trellis(&["why", "pod/fenced-0"]).stdout.contains("detach-fences=true"));
+    cluster.start(FIRST);
+    connect_storage(cluster, FIRST, &storage);
+    ["moved", "fenced"].iter().for_each(|name| wait_for_data(cluster, name, FIRST));
+
+    cluster.lab_command(&["shutdown", FIRST]).ok();
+    ["moved", "fenced"].iter().for_each(|name| wait_for_data(cluster, name, SECOND));
+
+    cluster.start(FIRST);
+    connect_storage(cluster, FIRST, &storage);
+    cluster.trellis(&["delete", "-f", cluster.folder().join("csi-workloads.json").to_str().unwrap()]).ok();
+    remove_driver(cluster, &storage);
+    Outcome::Passed
+}
+
 /// Without fencing, only the driver can release a volume, and it acts only on a Pod that is listed as terminating.
 fn driver_failover(cluster: &mut Cluster) -> Outcome {
     cluster.wait_all_nodes_ready();
     let storage = install_driver(cluster, "csi-failover");
     let names = ["stateful", "rolling"];
-    let [stateful, mut rolling] = names.map(|name| {
+    let [stateful, rolling] = names.map(|name| {
         let mut set = database(name, None);
         let template = &mut set["spec"]["template"];
         template["metadata"]["labels"][FAILOVER_LABEL] = "true".into();
@@ -217,13 +272,8 @@ fn driver_failover(cluster: &mut Cluster) -> Outcome {
             json!([{"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 2}]);
         set
     });
-    let spec = &mut rolling["spec"];
-    let claim = object("v1", "PersistentVolumeClaim", "rolling", spec["volumeClaimTemplates"][0].take());
-    let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": "rolling"}});
-    spec["template"]["spec"]["volumes"].as_array_mut().unwrap().push(volume);
-    let fields = json!({"spec": {"selector": spec["selector"], "template": spec["template"]}});
-    cluster
-        .apply("csi-workloads.json", &list(vec![stateful, claim, object("apps/v1", "Deployment", "rolling", fields)]));
+    let [claim, deployment] = as_deployment("rolling", rolling);
+    cluster.apply("csi-workloads.json", &list(vec![stateful, claim, deployment]));
     for name in names {
         let pod = cluster.wait_ready("default", &format!("app={name}"), 1).remove(0);
         assert_eq!(pod.node, FIRST);
@@ -231,12 +281,7 @@ fn driver_failover(cluster: &mut Cluster) -> Outcome {
     }
 
     cluster.lab.kill(FIRST).unwrap();
-    for name in names {
-        eventually(&format!("the data of {name} on the other node"), || {
-            let pods = cluster.ready_pods("default", &format!("app={name}"));
-            matches!(&pods[..], [pod] if pod.node == SECOND && shell(cluster, &pod.name, "cat /tmp/found").trim() == name)
-        });
-    }
+    names.iter().for_each(|name| wait_for_data(cluster, name, SECOND));
 
     cluster.start(FIRST);
     connect_storage(cluster, FIRST, &storage);

@@ -8,6 +8,7 @@
 //! | `record` | What was asked of the drivers, on disk, and the kubelet's directory layout |
 //! | `report` | The CSINode, and the Node's topology labels and `volumesInUse` |
 //! | `maintenance` | Expansion and periodic republishing |
+//! | `shutdown` | Unmounts the volumes while the machine shuts down |
 //!
 //! Unlike a local volume, a CSI volume has no link in the Pod's directory. After a reboot it would lead to an empty one.
 
@@ -18,6 +19,7 @@ mod plugin;
 mod record;
 mod registration;
 mod report;
+mod shutdown;
 mod source;
 #[cfg(test)]
 mod tests;
@@ -36,6 +38,7 @@ pub use self::error::CsiError;
 use self::mounter::{Mounter, Target};
 use self::plugin::Plugins;
 pub use self::record::detach_all;
+pub use self::shutdown::Shutdown;
 use self::source::Source;
 use crate::api::Note;
 

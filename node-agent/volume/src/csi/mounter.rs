@@ -281,7 +281,16 @@ impl Mounter {
         self.records.remove(&lock.id).await
     }
 
-    /// Undoes all that the driver was asked to do. No publication may be live.
+    /// Unpublishes and unstages a volume that no container uses. Its Pods mount it again when they start.
+    pub async fn release(&self, id: &VolumeId, plugins: &Plugins) -> Result<(), CsiError> {
+        let _lock = self.lock(id).await;
+        let Some(mut record) = self.records.get(id) else { return Ok(()) };
+        self.reset(&mut record, &*plugins.get(&id.driver)?).await?;
+        self.records.save_undone(&record).await;
+        Ok(())
+    }
+
+    /// Undoes all that the driver was asked to do. No container may be using the volume.
     async fn reset(&self, record: &mut Record, plugin: &Plugin) -> Result<(), CsiError> {
         for publication in record.publications.iter().filter(|one| one.state != State::Reserved) {
             unpublish(record, publication, plugin).await?;

@@ -142,6 +142,14 @@ pub(super) async fn run(csi: &Csi) {
     }
 }
 
+/// The plugins that answer now, oldest first. They are not told that they are registered.
+pub(super) async fn find_all(kubelet_dir: &Path, within: Duration) -> Vec<Arc<Plugin>> {
+    let mut sockets = scan(&kubelet_dir.join(REGISTRY));
+    sockets.sort();
+    let attempts = sockets.iter().map(|socket| timeout(within, handshake(&socket.path)));
+    futures::future::join_all(attempts).await.into_iter().flatten().flatten().map(Arc::new).collect()
+}
+
 fn scan(directory: &Path) -> Vec<Socket> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let visible = entries.filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));

@@ -251,3 +251,23 @@ async fn a_final_error_does_not_cancel_an_earlier_success() {
     fixture.remove("a").await;
     assert_eq!(fixture.calls(), "unpublish unstage");
 }
+
+#[tokio::test]
+async fn a_volume_that_a_shutdown_has_released_is_not_in_use_until_it_is_mounted_again() {
+    let mut fixture = Fixture::new();
+    fixture.publish("a", "1", None).await.unwrap();
+    fixture.publish("b", "1", None).await.unwrap();
+    fixture.calls();
+
+    *fixture.driver.refuses.lock().unwrap() = Some(("unstage", Code::Internal));
+    fixture.mounter.release(&fixture.id, &fixture.plugins).await.unwrap_err();
+    assert_eq!((fixture.calls().as_str(), fixture.in_use().len()), ("unpublish unpublish unstage", 1));
+
+    *fixture.driver.refuses.lock().unwrap() = None;
+    fixture.mounter.release(&fixture.id, &fixture.plugins).await.unwrap();
+    fixture.restart();
+    assert!(fixture.in_use().is_empty());
+    fixture.calls();
+    fixture.publish("a", "1", None).await.unwrap();
+    assert_eq!((fixture.calls().as_str(), fixture.in_use().len()), ("stage publish", 1));
+}
