@@ -1,9 +1,10 @@
-//! Why a Pod waits for a CSI driver, or for the attachment of a volume.
+//! Why a Pod waits for a CSI driver or for the attachment of a volume, and why a volume stays on a lost node.
 
 use trellis_model::k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
-use trellis_model::k8s_openapi::api::storage::v1::{CSINode, VolumeAttachment};
-use trellis_model::storage;
-use trellis_model::storage::csi;
+use trellis_model::k8s_openapi::api::storage::v1::{CSIDriver, CSINode, VolumeAttachment};
+use trellis_model::node_loss::{self, FENCE_AFTER};
+use trellis_model::storage::detach::{self, DETACH_FENCES, Fencing};
+use trellis_model::storage::{self, csi};
 use trellis_model::taints::OUT_OF_SERVICE;
 use trellis_proto::csi::attachment_name;
 
@@ -17,9 +18,7 @@ use crate::text::quoted;
 pub(super) fn examine(cx: Context<'_>, pod: &Pod) -> Option<Finding> {
     let node = text(&pod.spec().node_name);
     let inline = items(&pod.spec().volumes).filter_map(|volume| Some(volume.csi.as_ref()?.driver.as_str()));
-    let claims = storage::claims_of(pod).filter_map(|(_, name)| cx.get(&name).object());
-    let volumes: Vec<&PersistentVolume> =
-        claims.filter_map(|claim| cx.get(storage::volume_name(claim)?).object()).collect();
+    let volumes = volumes_of(cx, pod);
     let persistent = volumes.iter().filter_map(|volume| Some(csi::source(volume)?.driver.as_str()));
     let drivers: Vec<&str> = inline.chain(persistent).collect();
     if let Some(driver) = missing_driver(cx, node, &drivers) {
@@ -29,7 +28,7 @@ pub(super) fn examine(cx: Context<'_>, pod: &Pod) -> Option<Finding> {
     }
     for volume in volumes.iter().filter(|_| !pod.is_deleted()) {
         let finding = match csi::Assignment::of(volume).filter(|assignment| assignment.node != node) {
-            Some(assignment) => Some(held_elsewhere(cx, volume, &assignment.node)),
+            Some(assignment) => Some(held_by(cx, pod, volume, &assignment.node)),
             None => not_attached(cx, volume, node),
         };
         if finding.is_some() {
@@ -37,6 +36,34 @@ pub(super) fn examine(cx: Context<'_>, pod: &Pod) -> Option<Finding> {
         }
     }
     None
+}
+
+/// For a Pod on a node that is not Ready: the volume that keeps it there.
+pub(super) fn on_lost_node(cx: Context<'_>, pod: &Pod, node: &Node) -> Option<Finding> {
+    let is_held = |volume: &&PersistentVolume| {
+        let name = csi::source(volume).map(|source| csi::unique_name(&source.driver, &source.volume_handle));
+        csi::is_single_node(volume) && name.is_some_and(|name| csi::volumes_in_use(node).contains(&name))
+    };
+    let held = volumes_of(cx, pod).into_iter().filter(is_held);
+    let volume = held.min_by_key(|volume| fencing(cx, volume))?;
+    node_loss::is_lost(pod).then(|| held_by(cx, pod, volume, node.name()))
+}
+
+fn volumes_of<'a>(cx: Context<'a>, pod: &Pod) -> Vec<&'a PersistentVolume> {
+    storage::claims_of(pod).filter_map(|(_, claim)| volume_of(cx, &claim)).collect()
+}
+
+fn volume_of<'a>(cx: Context<'a>, claim: &str) -> Option<&'a PersistentVolume> {
+    cx.get(storage::volume_name(cx.get(claim).object()?)?).object()
+}
+
+/// `None` if the CSIDriver cannot be read.
+fn fencing(cx: Context<'_>, volume: &PersistentVolume) -> Option<Fencing> {
+    let name = &csi::source(volume)?.driver;
+    match cx.get::<CSIDriver>(name) {
+        Found::Unknown => None,
+        found => Some(Fencing::of(name, found.object())),
+    }
 }
 
 /// For a claim that is not bound.
@@ -57,7 +84,7 @@ fn missing_driver<'a>(cx: Context<'_>, node: &str, drivers: &[&'a str]) -> Optio
     })
 }
 
-fn held_elsewhere(cx: Context<'_>, volume: &PersistentVolume, holder: &str) -> Finding {
+fn held_by(cx: Context<'_>, pod: &Pod, volume: &PersistentVolume, holder: &str) -> Finding {
     let name = volume.name();
     let prefix = format!("volume {name} can be used by one node only, and node {holder}");
     if let Some(attachment) = attachment(cx, volume, holder)
@@ -67,25 +94,47 @@ fn held_elsewhere(cx: Context<'_>, volume: &PersistentVolume, holder: &str) -> F
         let cause = format!("{prefix} is still being detached");
         return Finding::new(Reason::WaitingForAttachment, cause, "check the driver's attacher").with(error);
     }
-    let (cause, fix) = match cx.get::<Node>(holder) {
-        Found::Object(object) if !node::is_ready(object) => (
-            format!("{prefix} is down and may still be writing to it"),
-            format!(
-                "start the node, or make sure that it is off and run \
-                 `trellis taint node {} {OUT_OF_SERVICE}=nodeshutdown:NoExecute`. With trellis.dev/fence-after, \
-                 a volume follows its Pod automatically",
-                quoted(holder)
-            ),
-        ),
-        _ => (
-            format!("{prefix} is using it"),
-            format!(
-                "stop the claim's Pods on {holder}, or run this Pod there if they are made to share their files. A \
-                 Deployment needs strategy Recreate"
-            ),
-        ),
+    if cx.get::<Node>(holder).object().is_none_or(node::is_ready) {
+        let fix = format!(
+            "stop the claim's Pods on {holder}, or run this Pod there if they are made to share their files. A \
+             Deployment needs strategy Recreate"
+        );
+        return Finding::new(Reason::WaitingForAttachment, format!("{prefix} is using it"), fix);
+    }
+    let cause = format!("{prefix} is down and may still be writing to it");
+    let mut fix = format!(
+        "start the node, or make sure that it is off and run `trellis taint node {} {OUT_OF_SERVICE}=nodeshutdown:NoExecute`",
+        quoted(holder)
+    );
+    let driver = csi::source(volume).map_or("", |source| &source.driver);
+    let obstacle = match fencing(cx, volume) {
+        Some(Fencing::None) => {
+            fix += &format!(". {}", detach::advice(&quoted(driver)));
+            Some(format!("CSI driver {driver} lacks {DETACH_FENCES}, so not even {FENCE_AFTER} moves its volumes"))
+        }
+        Some(_) if node_loss::fence_after(&pod.metadata).is_some() => {
+            Some(format!("it moves once every Pod that uses it there has been lost for its {FENCE_AFTER}"))
+        }
+        Some(Fencing::Timer) => Some(format!("this driver's volumes move only with Pods that have {FENCE_AFTER}")),
+        Some(_) => Some(obstacle_to_detach(cx, pod)),
+        None => None,
     };
-    Finding::new(Reason::WaitingForAttachment, cause, fix)
+    Finding::new(Reason::WaitingForAttachment, cause, fix).with(obstacle)
+}
+
+/// For a Pod with a volume whose detach would cut its node off.
+fn obstacle_to_detach(cx: Context<'_>, pod: &Pod) -> String {
+    let is_not_cut_off = |claim: &str| {
+        let is_weaker = |volume| fencing(cx, volume).is_some_and(|fencing| fencing != Fencing::Detach);
+        volume_of(cx, claim).is_some_and(|v| csi::source(v).is_none() || !csi::is_single_node(v) || is_weaker(v))
+    };
+    let mut writable = detach::writable_volumes(pod.spec());
+    match writable.find(|volume| storage::claim_name(pod, volume).is_none_or(|claim| is_not_cut_off(&claim))) {
+        Some(volume) => format!("a detach would not keep the Pod from writing to its volume {:?}", volume.name),
+        None => "it is detached only from a dead node, if every Pod that uses it there belongs to a Deployment or a \
+                 StatefulSet, has no host data and no toleration without a time limit, and fits on one other node"
+            .to_owned(),
+    }
 }
 
 fn not_attached(cx: Context<'_>, volume: &PersistentVolume, node: &str) -> Option<Finding> {

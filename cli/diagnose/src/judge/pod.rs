@@ -189,7 +189,13 @@ fn findings<'a>(cx: Context<'a>, pod: &'a Pod) -> Vec<Finding> {
     {
         // Deleting the Node does not help a Pod whose data is there.
         let volumes = claim::examine_all(cx, pod);
-        return if volumes.is_empty() { node::examine(node, cx.now()).into_causes() } else { volumes };
+        if !volumes.is_empty() {
+            return volumes;
+        }
+        return csi::on_lost_node(cx, pod, node)
+            .into_iter()
+            .chain(node::examine(node, cx.now()).into_causes())
+            .collect();
     }
     if let Some(finding) = failover::returning(cx, pod) {
         return vec![finding];

@@ -90,3 +90,39 @@ fn a_replacement_that_stops_on_time_gets_no_warning() {
         assert_eq!(report.contains("was deleted"), is_reported, "{report}");
     }
 }
+
+#[test]
+fn a_lost_pod_names_the_volume_that_keeps_it_and_what_would_let_it_move() {
+    let declared = json!({"trellis.dev/detach-fences": "true"});
+    let share = json!({"name": "other", "nfs": {"server": "nas", "path": "/"}});
+    let scratch = json!({"name": "other", "emptyDir": {}});
+    for (annotations, other, is_detaching, expected) in [
+        (&Value::Null, &scratch, false, "trellis annotate csidriver disk.test trellis.dev/detach-fences=true"),
+        (&declared, &share, false, "would not keep the Pod from writing to its volume \"other\""),
+        (&declared, &scratch, false, "fits on one other node"),
+        (&declared, &scratch, true, "is still being detached"),
+    ] {
+        let mounts = ["data", "other"].map(|name| json!({"name": name, "mountPath": format!("/{name}")}));
+        let mut pod = pod(json!({"volumeMounts": mounts}), json!({"running": {}}));
+        pod["spec"]["nodeName"] = "n2".into();
+        pod["spec"]["volumes"] = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}, other]);
+        pod["status"]["conditions"] = json!([{"type": CONDITION, "status": "True"}]);
+        let node = json!({"status": {"volumesInUse": ["kubernetes.io/csi/disk.test^h"]}});
+        let claim = json!({"spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}});
+        let volume = json!({"accessModes": ["ReadWriteOnce"], "csi": {"driver": "disk.test", "volumeHandle": "h"}});
+        let attachment = json!({"metadata": {"deletionTimestamp": is_detaching.then_some(TIME)},
+            "spec": {"attacher": "disk.test", "nodeName": "n2", "source": {}}});
+        let others = [
+            object(Resource::Node, "n2", node),
+            object(Resource::PersistentVolumeClaim, "data", claim),
+            object(Resource::PersistentVolume, "pv", json!({"spec": volume, "status": {"phase": "Bound"}})),
+            object(Resource::CSIDriver, "disk.test", json!({"metadata": {"annotations": annotations}, "spec": {}})),
+            object(
+                Resource::VolumeAttachment,
+                &trellis_proto::csi::attachment_name("disk.test", "h", "n2"),
+                attachment,
+            ),
+        ];
+        assert_says(&Case::of_pod(pod, &others).first(), expected);
+    }
+}

@@ -1,5 +1,6 @@
 //! `cluster upgrade`: upgrading all nodes, and holding the feature level so that this can be rolled back.
 
+mod drivers;
 mod fleet;
 mod plan;
 #[cfg(test)]

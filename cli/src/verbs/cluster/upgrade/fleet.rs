@@ -16,7 +16,7 @@ use trellis_proto::version;
 use super::plan::{Goal, Machine, Role, Version, plan};
 use super::pod::{self, Task};
 use super::release::Release;
-use super::{Action, call};
+use super::{Action, call, drivers};
 use crate::error::CliError;
 use crate::global::Global;
 use crate::output::{self, table};
@@ -65,10 +65,12 @@ pub(super) async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     if !left.is_empty() {
         let rows: Vec<Vec<String>> = left.iter().map(|machine| row(machine, target)).collect();
         output::print(&table::render(["NODE", "ROLE", "FROM", "TO"], &rows))?;
+        let target_level = version::feature_level(&target.to_string());
+        drivers::warn(&session, level, target_level).await?;
         if args.dry_run {
             return Ok(());
         }
-        if version::feature_level(&target.to_string()).is_none_or(|highest| highest > level) {
+        if target_level.is_none_or(|highest| highest > level) {
             let held = call(session.conn()?, Action::Hold).await?.ok_or_else(too_old)?;
             output::print(&format!("holding feature level {}\n", held.feature_level))?;
         }
