@@ -38,7 +38,7 @@ spec:
       labels:
         app: postgres
       annotations:
-        # A node that is cut off for this long kills the Pod, so its volume can move.
+        # A node that is cut off for this long kills the Pod, and Longhorn's volume then moves with it.
         trellis.dev/fence-after: 15s
     spec:
       containers:
