@@ -28,8 +28,8 @@ use tokio::runtime::{Builder, Runtime};
 #[cfg(target_os = "linux")]
 use trellis_cli_core::machine;
 use trellis_cli_core::{
-    api_address, duration, error, global, kinds, kubeconfig, lab, login, manifest, object, output, platform, session,
-    target, yaml,
+    api_address, duration, error, global, kinds, kubeconfig, lab, login, manifest, object, output, platform, selector,
+    session, target, yaml,
 };
 use trellis_completion::{Position, Values};
 

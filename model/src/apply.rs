@@ -1,18 +1,14 @@
-//! What `apply` does: a three-way merge of what was last applied, what lives, and what is wanted
-//! now, by the rules of kubectl's strategic merge.
+//! Client-side apply: kubectl's three-way patch of the last manifest, the live object and the new manifest, and the
+//! annotation that records the last manifest.
 //!
-//! Maps merge key by key. What the last manifest had and the new one has not is removed; what
-//! others set stays. Lists merge by the key that Kubernetes declares for them
-//! (`patchMergeKey`), as sets where it says so (`patchStrategy: merge` of scalars), and are
-//! replaced otherwise. `null` in a manifest removes, but for a value of a ConfigMap or Secret: that is
-//! an empty text, as when the object is made.
-//!
-//! One difference from kubectl: ports of a container or Service are told apart by number and protocol, not by
-//! number alone, since kubectl loses one of two such ports (kubernetes/kubernetes#39188).
+//! The patch comes from [`crate::patch`] and is applied like any other. Unlike with kubectl, a key that leaves a Secret's
+//! `stringData` also leaves its `data`.
 
 use k8s_openapi::ByteString;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
+use crate::merge::rfc7386;
+use crate::patch::{PatchError, merge_diff, strategic_diff, strategic_merge};
 use crate::resource::Resource;
 use crate::schema::Schema;
 
@@ -100,145 +96,114 @@ pub fn last_applied(live: &Value) -> Option<Value> {
     serde_json::from_str(text).ok()
 }
 
-/// The whole of `apply` on an object that exists: `live` with `manifest` merged in, and the
-/// annotation renewed.
+/// Removes what the server wrote from a manifest that came from `get -o yaml`, and the annotation of an earlier apply.
+pub fn remove_server_fields(manifest: &mut Value) {
+    remove_status_and_metadata(manifest, &["resourceVersion"]);
+    let Some(metadata) = manifest.get_mut("metadata").and_then(Value::as_object_mut) else { return };
+    if let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) {
+        annotations.shift_remove(LAST_APPLIED);
+        if annotations.is_empty() {
+            metadata.shift_remove("annotations");
+        }
+    }
+}
+
+/// Removes the status, the server's own metadata, and these other fields of the metadata.
+fn remove_status_and_metadata(object: &mut Value, others: &[&str]) {
+    let Some(fields) = object.as_object_mut() else { return };
+    fields.shift_remove("status");
+    if let Some(metadata) = fields.get_mut("metadata").and_then(Value::as_object_mut) {
+        metadata.retain(|name, _| !SERVERS_OWN.contains(&name.as_str()) && !others.contains(&name.as_str()));
+    }
+}
+
+/// The text of the annotation as kubectl spells it, so that neither client finds a change after the other.
+pub fn annotation_text(manifest: &Value) -> String {
+    let mut sorted = manifest.clone();
+    remove_server_fields(&mut sorted);
+    rfc7386(&mut sorted, &json!({"metadata": {"annotations": {}}}));
+    sorted.sort_all_objects();
+    let text = noted(&sorted);
+    let escape = |text: String, c: char| text.replace(c, &format!("\\u{:04x}", u32::from(c)));
+    let escaped = ['<', '>', '&', '\u{2028}', '\u{2029}'].into_iter().fold(text.clone(), escape);
+    if escaped.len() <= NOTE_MAX_BYTES { escaped } else { text }
+}
+
+fn with_annotation(manifest: &Value, text: &str) -> Value {
+    let mut object = manifest.clone();
+    rfc7386(&mut object, &json!({"metadata": {"annotations": {LAST_APPLIED: text}}}));
+    object
+}
+
+/// The object that applying `manifest` creates.
+pub fn new_object(manifest: &Value) -> Value {
+    without_nulls(&with_annotation(manifest, &annotation_text(manifest)))
+}
+
+/// What applying `manifest` makes of an object that exists. `last` is the manifest that was applied before it.
+/// A kind that the caller does not know merges like a custom resource.
+pub fn updated_object(
+    kind: Option<Resource>,
+    last: Option<&Value>,
+    live: &Value,
+    manifest: &Value,
+) -> Result<Value, PatchError> {
+    let text = annotation_text(manifest);
+    // The annotation stays if kubectl or release 0.8.0 wrote it for the same manifest. kubectl's has `annotations`.
+    let is_kubectls = |last: Value| last["metadata"]["annotations"].is_object() && annotation_text(&last) == text;
+    let is_current = |stored: &&str| {
+        *stored == text || *stored == noted(manifest) || serde_json::from_str(stored).is_ok_and(is_kubectls)
+    };
+    let current = live["metadata"]["annotations"][LAST_APPLIED].as_str().filter(is_current);
+    patched(kind, last, live, with_annotation(manifest, current.unwrap_or(&text)))
+}
+
+/// [`updated_object`] with the last manifest from the object's annotation. See [`three_way`] for errors.
 pub fn apply(kind: impl Into<Resource>, live: &Value, manifest: &Value) -> Value {
     three_way(kind, last_applied(live).as_ref(), live, &annotated(manifest))
 }
 
-/// The new object: `live`, with what `last` had and `new` has no more removed, and all of `new`
-/// set.
+/// `live`, without what `last` had and `new` lacks, and with all of `new` set.
+///
+/// If `new` contains a malformed patch directive, the result is `new` itself, and decoding it reports the field.
 pub fn three_way(kind: impl Into<Resource>, last: Option<&Value>, live: &Value, new: &Value) -> Value {
-    let kind = kind.into();
-    let mut new = new.clone();
-    if let Some(root) = new.as_object_mut() {
-        // The status is written by those who know it.
-        root.shift_remove("status");
-        texts_as_held(kind, root);
-        if let Some(meta) = root.get_mut("metadata").and_then(Value::as_object_mut) {
-            for field in SERVERS_OWN {
-                meta.shift_remove(field);
-            }
-        }
-    }
-    let mut last = last.cloned();
-    if let Some(last) = last.as_mut().and_then(Value::as_object_mut) {
-        last.shift_remove("status");
-        texts_as_held(kind, last);
-        if let Some(meta) = last.get_mut("metadata").and_then(Value::as_object_mut) {
-            for field in SERVERS_OWN.iter().chain(&["resourceVersion", "namespace", "name"]) {
-                meta.shift_remove(*field);
-            }
-        }
-    }
-    // kubectl knows only the metadata of a custom resource.
-    let schema = if kind.is_custom() { Schema::custom(&Value::Null) } else { Schema::builtin(kind) };
-    merge(schema, last.as_ref(), Some(live), &new)
+    patched(Some(kind.into()), last, live, new.clone()).unwrap_or_else(|_| new.clone())
 }
 
-/// Puts the texts of a ConfigMap's or Secret's manifest as the object holds them: `stringData` is in `data`, or a key
-/// that left it would stay there, and null is empty, or the second apply would remove what the first one made.
-fn texts_as_held(kind: Resource, manifest: &mut Map<String, Value>) {
-    if !matches!(kind, Resource::ConfigMap | Resource::Secret) {
-        return;
-    }
-    if kind == Resource::Secret
-        && let Some(Value::Object(plain)) = manifest.shift_remove("stringData")
-    {
-        let data = manifest.entry("data").or_insert(Value::Null);
-        if !data.is_object() {
-            *data = Value::Object(Map::new());
-        }
-        for (key, text) in plain {
-            let bytes = ByteString(text.as_str().unwrap_or_default().as_bytes().to_vec());
-            // Bytes always serialise.
-            data[key] = serde_json::to_value(bytes).unwrap_or_default();
-        }
-    }
-    for field in ["data", "binaryData"] {
-        let texts = manifest.get_mut(field).and_then(Value::as_object_mut);
-        for text in texts.into_iter().flat_map(Map::values_mut).filter(|text| text.is_null()) {
-            *text = Value::String(String::new());
-        }
-    }
-}
-
-fn merge(schema: Schema<'_>, last: Option<&Value>, live: Option<&Value>, new: &Value) -> Value {
-    match (live, new) {
-        (Some(Value::Object(live)), Value::Object(new)) if !schema.has_patch_strategy("replace") => {
-            Value::Object(merge_map(schema, last.and_then(Value::as_object), live, new))
-        }
-        (Some(Value::Array(live)), Value::Array(new)) if schema.has_patch_strategy("merge") => {
-            let last = last.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-            Value::Array(merge_list(schema, last, live, new))
-        }
-        _ => without_nulls(new),
-    }
-}
-
-type Object = Map<String, Value>;
-
-fn merge_map(schema: Schema<'_>, last: Option<&Object>, live: &Object, new: &Object) -> Object {
-    let mut out = live.clone();
-    for key in last.into_iter().flat_map(Map::keys) {
-        if !new.contains_key(key) {
-            out.shift_remove(key);
-        }
-    }
-    for (key, value) in new {
-        if value.is_null() {
-            out.shift_remove(key);
-        } else {
-            out.insert(key.clone(), merge(schema.field(key), last.and_then(|l| l.get(key)), live.get(key), value));
-        }
-    }
-    // Choosing another member of a union drops the former.
-    if schema.has_patch_strategy("retainKeys") && out != *live {
-        out.retain(|key, _| new.contains_key(key));
-    }
-    out
-}
-
-fn merge_list(schema: Schema<'_>, last: &[Value], live: &[Value], new: &[Value]) -> Vec<Value> {
-    let id_of = |item: &Value| match schema.patch_merge_key() {
-        Some(key) => identity(item, key),
-        None => Some(item.to_string()),
+fn patched(kind: Option<Resource>, last: Option<&Value>, live: &Value, mut new: Value) -> Result<Value, PatchError> {
+    let mut last = last.cloned().unwrap_or_default();
+    remove_status_and_metadata(&mut last, &["resourceVersion", "namespace", "name"]);
+    remove_status_and_metadata(&mut new, &[]);
+    let mut object = live.clone();
+    let Some(kind) = kind.filter(|kind| !kind.is_custom()) else {
+        rfc7386(&mut object, &merge_diff(&last, live, &new));
+        return Ok(object);
     };
-    let ids = |list: &[Value]| -> Option<Vec<String>> { list.iter().map(id_of).collect() };
-    let (Some(live_ids), Some(new_ids)) = (ids(live), ids(new)) else {
-        // An element without its key: Kubernetes refuses it; validation will say why.
-        return new.iter().map(without_nulls).collect();
-    };
-    let last_ids: Vec<String> = last.iter().filter_map(id_of).collect();
-    let mut out: Vec<(String, Value)> = Vec::with_capacity(new.len());
-    for (id, value) in new_ids.iter().zip(new) {
-        let index_in = |ids: &[String]| ids.iter().position(|other| other == id);
-        let (last, live) =
-            (index_in(&last_ids).and_then(|i| last.get(i)), index_in(&live_ids).and_then(|i| live.get(i)));
-        // The list's own rules apply to its items: `retainKeys` is declared there.
-        out.push((id.clone(), merge(schema, last, live, value)));
+    let schema = Schema::builtin(kind);
+    strategic_merge(schema, &mut object, &strategic_diff(schema, &last, live, &new)?)?;
+    if kind == Resource::Secret {
+        store_string_data(&mut object, &last, &new);
     }
-    // What others added stays, behind the element that it stood behind.
-    let mut before: Option<&String> = None;
-    for (id, value) in live_ids.iter().zip(live) {
-        if !new_ids.contains(id) && !last_ids.contains(id) {
-            let at = before.and_then(|b| out.iter().position(|(i, _)| i == b).map(|i| i + 1)).unwrap_or(0);
-            out.insert(at, (id.clone(), value.clone()));
-        }
-        if out.iter().any(|(i, _)| i == id) {
-            before = Some(id);
-        }
-    }
-    out.into_iter().map(|(_, v)| v).collect()
+    Ok(object)
 }
 
-fn identity(value: &Value, key: &str) -> Option<String> {
-    let id = value.get(key)?;
-    if matches!(key, "containerPort" | "port") {
-        let protocol = value.get("protocol").and_then(Value::as_str).unwrap_or("TCP");
-        return Some(format!("{id}/{protocol}"));
+/// Moves a Secret's `stringData` to its `data`, and removes the keys that have left the manifest's `stringData`.
+fn store_string_data(secret: &mut Value, last: &Value, new: &Value) {
+    let mut changes = Map::new();
+    for key in last["stringData"].as_object().into_iter().flat_map(Map::keys) {
+        if new["stringData"].get(key).is_none() && new["data"].get(key).is_none() {
+            changes.insert(key.clone(), Value::Null);
+        }
     }
-    Some(id.to_string())
+    let texts = secret["stringData"].as_object().into_iter().flatten();
+    for (key, text) in texts {
+        // Decoding reports a value that is not a string.
+        let Some(text) = text.as_str() else { return };
+        changes.insert(key.clone(), json!(ByteString(text.into())));
+    }
+    if !changes.is_empty() {
+        rfc7386(secret, &json!({"stringData": null, "data": changes}));
+    }
 }
 
 /// The manifest without the fields that it sets to null, which an apply removes instead of storing.

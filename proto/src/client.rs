@@ -21,7 +21,8 @@ use tower::Service;
 use crate::{
     api::{
         cluster_client::ClusterClient, discovery_client::DiscoveryClient, images_client::ImagesClient,
-        nodes_client::NodesClient, pods_client::PodsClient, resources_client::ResourcesClient,
+        managed_writes_client::ManagedWritesClient, nodes_client::NodesClient, pods_client::PodsClient,
+        resources_client::ResourcesClient,
     },
     patience::stretched,
     status::{details, lacks_quorum, refused_by_tls, retryable, throttled},
@@ -218,6 +219,12 @@ impl Connection {
     #[must_use]
     pub fn resources(&self) -> ResourcesClient<Chan> {
         ResourcesClient::new(self.chan()).max_decoding_message_size(MESSAGE_LIMIT_BYTES)
+    }
+
+    /// Writes with a field manager, and patches of every type.
+    #[must_use]
+    pub fn managed_writes(&self) -> ManagedWritesClient<Chan> {
+        ManagedWritesClient::new(self.chan()).max_decoding_message_size(MESSAGE_LIMIT_BYTES)
     }
 
     /// The served kinds, and objects with their table rows.

@@ -37,3 +37,8 @@ pub fn typed<T: Typed>(object: &Value) -> Result<T, CliError> {
         CliError::Local(format!("{kind} {:?} is invalid: {why}", identity(object).1))
     })
 }
+
+/// The JSON merge patch from one object to another. `None` if they are equal.
+pub fn difference(from: &Value, to: &Value) -> Option<Value> {
+    Some(trellis_model::patch::merge_diff(from, from, to)).filter(|patch| *patch != serde_json::json!({}))
+}

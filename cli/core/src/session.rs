@@ -1,5 +1,7 @@
 //! A connection to the cluster of a context, and the calls that verbs make.
 
+mod fallback;
+mod managed;
 mod watch;
 mod writes;
 
@@ -18,7 +20,8 @@ use crate::global::Global;
 use crate::kinds::{Kind, Kinds, builtin};
 use crate::lab::Lab;
 pub use crate::object::{Row, identity};
-pub use writes::{Deletion, Write, Written};
+pub use managed::{Operation, PatchType, WriteOptions};
+pub use writes::{Deletion, Write, Written, unless_changed};
 
 /// Which objects of a kind.
 #[derive(Clone, Debug, Default)]
@@ -301,41 +304,6 @@ impl Session {
             }
             list => list.map(|list| (list.items, list.revision)),
         }
-    }
-
-    /// Writes a whole object. Its warnings are not printed.
-    pub async fn write(&self, how: Write, kind: Kind, object: &Value, dry_run: bool) -> Result<Written, CliError> {
-        let (namespace, name) = identity(object);
-        let api = self.api(kind, namespace)?.dry_run(dry_run);
-        let written = self.run(api.write_json(how.into(), name, object.to_string().into())).await?;
-        Ok(Written { object: written.object, outcome: written.outcome, warnings: written.warnings })
-    }
-
-    /// Merges a JSON merge patch into an object; prints warnings.
-    pub async fn patch(
-        &self,
-        kind: Kind,
-        namespace: &str,
-        name: &str,
-        patch: &Value,
-        dry_run: bool,
-    ) -> Result<Value, CliError> {
-        self.patch_subresource(kind, (namespace, name), "", patch, dry_run).await
-    }
-
-    /// Like [`Session::patch`], through a subresource such as `status`.
-    pub async fn patch_subresource(
-        &self,
-        kind: Kind,
-        (namespace, name): (&str, &str),
-        subresource: &str,
-        patch: &Value,
-        dry_run: bool,
-    ) -> Result<Value, CliError> {
-        let api = self.api(kind, namespace)?.subresource(subresource).dry_run(dry_run);
-        let written = self.run(api.patch(name, patch)).await?;
-        warn(&written.warnings);
-        Ok(written.object)
     }
 
     /// Deletes an object. Answers whether it is gone already, and its uid.

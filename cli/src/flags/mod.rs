@@ -95,7 +95,7 @@ const GLOBAL: &[Rule] = &[
         "--context --namespace",
         "the command always acts on this machine; run it without the flag on the machine that you mean",
     ),
-    Rule::accept("create *", "--filename --kustomize --validate --dry-run --output"),
+    Rule::accept("create *", "--filename --kustomize --validate --dry-run --output --save-config --field-manager"),
     Rule::warn("create *", "--recursive", "it applies only to --filename"),
     Rule::accept("top *", "--selector --sort-by --no-headers"),
     Rule::accept("cluster settings *", "--output"),
@@ -155,7 +155,7 @@ const MODES: &[Rule] = &[
     )
     .when("--all-namespaces"),
     Rule::warn(
-        "apply, create, create *, replace, expose, autoscale, run, set *, rollout history, auth whoami, version,
+        "apply, create, create *, replace, expose, autoscale, run, patch, scale, set *, rollout history, auth whoami, version,
         cluster members, cluster status, cluster settings, cluster settings *, cluster upgrade status,
         config get-contexts, config view, config kubeconfig",
         "--output=wide",
@@ -172,6 +172,7 @@ const MODES: &[Rule] = &[
     Rule::warn("get", "--sort-by", "--watch-only prints no list").when("--watch-only"),
     Rule::warn("get", "--ignore-not-found", "a watched object must exist").when("--watch --watch-only"),
     Rule::warn("expose, autoscale, create token", "--validate", "the object is generated from flags"),
+    Rule::warn("create token", "--save-config --field-manager", "a token is not stored"),
     Rule::warn("run", "--output --validate", "the command attaches to the container")
         .when("--stdin --attach=true")
         .unless("--attach=false"),

@@ -8,7 +8,7 @@ use super::{Failures, select, write};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::manifest::{Loaded, Source};
-use crate::session::{Session, Write, identity};
+use crate::session::{Session, identity};
 
 pub const EXAMPLES: &str = "Examples:
   trellis autoscale deployment web --min=2 --max=10     # at 80% of the CPU requests
@@ -80,7 +80,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     }
     let mut failures = Failures::of(&unusable);
     let mut loaded = Loaded::default();
-    for (kind, object) in select(&session, &targets, "", &mut failures).await? {
+    for (kind, object) in select(&session, &targets, None, &mut failures).await? {
         let (namespace, name) = identity(&object);
         let mut manifest = args.options.manifest(&session, Kind::AUTOSCALER, autoscaler(kind, name, &args));
         if namespace != session.namespace {
@@ -88,7 +88,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
         }
         loaded.manifests.push(manifest);
     }
-    write::all(&session, loaded, Write::Create, &args.options, Some("autoscaled")).await?;
+    write::all(&session, loaded, write::Action::create("kubectl-autoscale", "autoscaled"), &args.options).await?;
     failures.end()
 }
 

@@ -3,16 +3,17 @@
 
 use crate::error::CliError;
 use crate::manifest::{self, Loaded, Source, Validate};
+use crate::selector::SelectorFlag;
 use crate::session::{Session, identity};
 use crate::target::{self, Target};
 
 /// What chooses objects beside the resources that are named.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Choice<'a> {
-    /// -l; empty: none.
-    pub labels: &'a str,
-    /// --field-selector; empty: none.
-    pub fields: &'a str,
+    /// -l.
+    pub labels: Option<&'a SelectorFlag>,
+    /// --field-selector.
+    pub fields: Option<&'a SelectorFlag>,
     /// --all.
     pub all: bool,
     /// A type alone means all of its objects: for verbs that only look.
@@ -20,10 +21,25 @@ pub struct Choice<'a> {
 }
 
 impl Choice<'_> {
+    /// Whether a selector narrows the choice. A blank one does not.
+    pub fn selects(&self) -> bool {
+        [self.labels, self.fields].into_iter().flatten().any(|flag| flag.get().is_some())
+    }
+
+    /// Refuses a blank selector if it is all that would limit these targets.
+    pub fn refuse_blank_selector(&self, targets: &[Target]) -> Result<(), CliError> {
+        if self.all || self.selects() || targets.iter().all(|t| t.name.is_some()) {
+            return Ok(());
+        }
+        self.labels.map(|flag| flag.required("-l")).transpose()?;
+        self.fields.map(|flag| flag.required("--field-selector")).transpose()?;
+        Ok(())
+    }
+
     /// Reads the resources of a verb that takes them.
     pub async fn targets(&self, session: &Session, resources: &[String]) -> Result<Vec<Target>, CliError> {
         let refused = |why: &str| Err(CliError::Usage(why.to_owned()));
-        let selected = !(self.labels.is_empty() && self.fields.is_empty());
+        let selected = self.selects();
         if self.all && selected {
             return refused("cannot set --all and --selector at the same time");
         }
@@ -32,6 +48,7 @@ impl Choice<'_> {
             return refused("name cannot be provided when a selector is specified");
         }
         if targets.iter().any(|t| t.name.is_none()) && !(self.all || selected || self.type_alone) {
+            self.refuse_blank_selector(&targets)?;
             return refused(
                 "resource(s) were provided, but no name was specified: name them, or use -l LABELS or --all",
             );
@@ -61,9 +78,9 @@ impl Choice<'_> {
 
     /// For a verb that is given manifests: they name their objects, and nothing else may.
     pub fn of_manifests(&self, resources: &[String]) -> Result<(), CliError> {
-        let too_much = match (resources, self) {
-            ([], Choice { labels: "", fields: "", all: false, .. }) => return Ok(()),
-            ([], _) => "a selector or --all",
+        let too_much = match resources {
+            [] if !self.all && !self.selects() => return Ok(()),
+            [] => "a selector or --all",
             _ => "resource arguments",
         };
         Err(CliError::Usage(format!(
@@ -72,12 +89,27 @@ impl Choice<'_> {
     }
 }
 
+/// The targets of a verb that needs each object's name, and why some of the manifests name nothing.
+pub async fn named_targets(
+    verb: &str,
+    resources: &[String],
+    source: &Source,
+    session: &Session,
+) -> Result<(Vec<Target>, Vec<CliError>), CliError> {
+    let choice = Choice { type_alone: true, ..Choice::default() };
+    let (targets, unusable) = choice.targets_or_manifests(verb, resources, source, session).await?;
+    match targets.iter().find(|t| t.name.is_none()) {
+        Some(t) => Err(CliError::Usage(format!("specify which {} to {verb}: `trellis {verb} TYPE/NAME`", t.kind))),
+        None => Ok((targets, unusable)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
 
-    const NONE: Choice<'_> = Choice { labels: "", fields: "", all: false, type_alone: false };
+    const NONE: Choice<'_> = Choice { labels: None, fields: None, all: false, type_alone: false };
 
     fn words(text: &str) -> Vec<String> {
         text.split_whitespace().map(str::to_owned).collect()
@@ -85,8 +117,10 @@ mod tests {
 
     #[tokio::test]
     async fn what_contradicts_itself_is_refused() {
-        let labels = Choice { labels: "app=web", ..NONE };
-        let fields = Choice { fields: "spec.nodeName=n1", ..NONE };
+        let [web, node, space] = ["app=web", "spec.nodeName=n1", " "].map(|text| text.parse().unwrap());
+        let labels = Choice { labels: Some(&web), ..NONE };
+        let fields = Choice { fields: Some(&node), ..NONE };
+        let blank = Choice { labels: Some(&space), ..NONE };
         let all = Choice { all: true, ..NONE };
         let looks = Choice { type_alone: true, ..NONE };
         let (named, unnamed, both) =
@@ -100,13 +134,18 @@ mod tests {
             (labels, "deploy/web", named),
             (fields, "pods", None),
             (fields, "pods x", named),
+            (blank, "deploy", Some("the selector is empty")),
+            (Choice { fields: Some(&space), ..NONE }, "deploy", Some("--field-selector would match every")),
+            (blank, "deploy web", None),
+            (Choice { all: true, ..blank }, "deploy", None),
+            (Choice { type_alone: true, ..blank }, "deploy", None),
             (all, "deploy", None),
             (all, "deploy web", named),
-            (Choice { labels: "app=web", ..all }, "deploy", both),
+            (Choice { labels: Some(&web), ..all }, "deploy", both),
             (looks, "deploy", None),
             (looks, "deploy web", None),
-            (Choice { labels: "app=web", ..looks }, "deploy", None),
-            (Choice { labels: "app=web", ..looks }, "deploy/web", named),
+            (Choice { labels: Some(&web), ..looks }, "deploy", None),
+            (Choice { labels: Some(&web), ..looks }, "deploy/web", named),
         ] {
             match (choice.targets(&Session::without_context(), &words(resources)).await, refusal) {
                 (Ok(targets), None) => assert!(!targets.is_empty(), "{choice:?} {resources}"),
@@ -122,7 +161,7 @@ mod tests {
         let told =
             |choice: Choice<'_>, resources: &str| choice.of_manifests(&words(resources)).unwrap_err().to_string();
         assert!(told(NONE, "pod b").contains("may not specify resource arguments as well"));
-        assert!(told(Choice { labels: "a=b", ..NONE }, "").contains("a selector or --all"));
+        assert!(told(Choice { labels: Some(&"a=b".parse().unwrap()), ..NONE }, "").contains("a selector or --all"));
         assert!(told(Choice { all: true, ..NONE }, "").contains("a selector or --all"));
     }
 }

@@ -6,7 +6,8 @@ use super::{DryRun, Failures, select_all};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::output;
-use crate::session::{Session, identity};
+use crate::selector::SelectorFlag;
+use crate::session::{PatchType, Session, WriteOptions, identity};
 use crate::target::Target;
 
 pub const EXAMPLES: &str = "Examples:
@@ -22,17 +23,20 @@ pub struct Args {
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
     /// Label selector for nodes, such as zone=a
-    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
-    selector: String,
+    #[arg(short = 'l', long)]
+    selector: Option<SelectorFlag>,
     /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
 }
 
 /// Nodes by name or label; one of the two must be given.
-pub fn targets(nodes: &[String], selector: &str) -> Result<Vec<Target>, CliError> {
+pub fn targets(nodes: &[String], selector: Option<&SelectorFlag>) -> Result<Vec<Target>, CliError> {
     let strip = |n: &String| n.split_once('/').map_or(n.clone(), |(_, n)| n.to_owned());
-    match (nodes.is_empty(), selector.is_empty()) {
+    if nodes.is_empty() {
+        selector.map(|flag| flag.required("-l")).transpose()?;
+    }
+    match (nodes.is_empty(), selector.and_then(SelectorFlag::get).is_none()) {
         (true, true) => Err(CliError::Usage("specify a node name or a selector (-l)".into())),
         (false, false) => Err(CliError::Usage("cannot specify both node names and a selector (-l)".into())),
         (true, false) => Ok(vec![Target::new(Kind::NODE, None)]),
@@ -43,9 +47,9 @@ pub fn targets(nodes: &[String], selector: &str) -> Result<Vec<Target>, CliError
 /// Cordons or uncordons.
 pub async fn run(session: Session, args: Args, on: bool) -> Result<(), CliError> {
     let mut failures = Failures::new();
-    let targets = targets(&args.nodes, &args.selector)?;
+    let targets = targets(&args.nodes, args.selector.as_ref())?;
     // As kubectl: here, and for a drain, a name that means nothing stops everything.
-    for (_, node) in select_all(&session, &targets, &args.selector).await? {
+    for (_, node) in select_all(&session, &targets, args.selector.as_ref()).await? {
         failures.take(set(&session, &node, on, args.dry_run).await)?;
     }
     failures.end()
@@ -60,6 +64,7 @@ pub async fn set(session: &Session, node: &Value, on: bool, dry_run: DryRun) -> 
     }
     let value = if on { Value::Bool(true) } else { Value::Null };
     let patch = json!({"spec": {"unschedulable": value}});
-    session.patch(Kind::NODE, "", name, &patch, dry_run.is_on()).await?;
+    let options = WriteOptions::new("kubectl", dry_run.is_on());
+    session.patch_as(Kind::NODE, ("", name), PatchType::Merge, &patch, options).await?;
     output::print(&format!("node/{name} {word}{}\n", dry_run.suffix()))
 }

@@ -13,6 +13,7 @@ use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::manifest::{self, Loaded, Source, Validate};
 use crate::output;
+use crate::selector::{SelectorFlag, query_text};
 use crate::session::{Deletion, Query, Session, identity};
 
 pub const EXAMPLES: &str = "Examples:
@@ -31,11 +32,11 @@ pub struct Args {
     #[command(flatten)]
     source: Source,
     /// Label selector, such as app=web
-    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
-    selector: String,
+    #[arg(short = 'l', long)]
+    selector: Option<SelectorFlag>,
     /// Field selector, such as status.phase=Failed
-    #[arg(long, default_value = "", hide_default_value = true)]
-    field_selector: String,
+    #[arg(long, value_parser = SelectorFlag::fields)]
+    field_selector: Option<SelectorFlag>,
     /// Select every object of the type in the namespace
     #[arg(long)]
     all: bool,
@@ -66,12 +67,34 @@ pub struct Args {
     /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
+    /// Print only TYPE/NAME for each object
+    #[arg(short, long, value_parser = ["name"])]
+    output: Option<String>,
 }
 
 impl Args {
+    fn choice(&self) -> Choice<'_> {
+        Choice {
+            labels: self.selector.as_ref(),
+            fields: self.field_selector.as_ref(),
+            all: self.all,
+            type_alone: false,
+        }
+    }
+
+    fn report(&self, kind: Kind, namespace: &str, name: &str) -> String {
+        let singular = kind.qualified_singular();
+        if self.output.is_some() {
+            return format!("{singular}/{name}\n");
+        }
+        let from = if kind.namespaced() { format!(" from {namespace} namespace") } else { String::new() };
+        let forced = if self.force { " force" } else { "" };
+        format!("{singular} {name:?}{forced} deleted{from}{}\n", self.dry_run.suffix())
+    }
+
     /// Whether an object that is not there is no error. What was listed and not named may go meanwhile.
     fn may_be_gone(&self) -> bool {
-        self.ignore_not_found || self.all || !self.selector.is_empty() || !self.field_selector.is_empty()
+        self.ignore_not_found || self.all || self.choice().selects()
     }
 }
 
@@ -92,16 +115,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     for (kind, namespace, name) in victims {
         match session.delete(kind, &namespace, &name, &how).await {
             Ok((removed, uid)) => {
-                let from = match kind.namespaced() {
-                    true => format!(" from {namespace} namespace"),
-                    false => String::new(),
-                };
-                let forced = if args.force { " force" } else { "" };
-                output::print(&format!(
-                    "{} {name:?}{forced} deleted{from}{}\n",
-                    kind.qualified_singular(),
-                    args.dry_run.suffix()
-                ))?;
+                output::print(&args.report(kind, &namespace, &name))?;
                 if !removed && !args.dry_run.is_on() {
                     leaving.push(Awaited::new(kind, &namespace, &name, &uid));
                 }
@@ -156,7 +170,7 @@ async fn victims(session: &Session, args: &Args) -> Result<(Vec<Victim>, Vec<Cli
         let (ns, name) = identity(o);
         (kind, ns.to_owned(), name.to_owned())
     };
-    let choice = Choice { labels: &args.selector, fields: &args.field_selector, all: args.all, ..Choice::default() };
+    let choice = args.choice();
     if !args.source.is_empty() {
         choice.of_manifests(&args.resources)?;
         let Loaded { mut manifests, unusable } =
@@ -176,8 +190,8 @@ async fn victims(session: &Session, args: &Args) -> Result<(Vec<Victim>, Vec<Cli
             None => {
                 let query = Query {
                     namespace: session.namespace_for(t.kind, args.all_namespaces),
-                    labels: args.selector.clone(),
-                    fields: args.field_selector.clone(),
+                    labels: query_text(args.selector.as_ref()),
+                    fields: query_text(args.field_selector.as_ref()),
                     ..Default::default()
                 };
                 let (items, _) = session.list(t.kind, &query).await?;

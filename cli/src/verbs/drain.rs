@@ -16,6 +16,7 @@ use crate::duration;
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::output;
+use crate::selector::{SelectorFlag, query_text};
 use crate::session::{Deletion, Query, Session, identity};
 
 pub const EXAMPLES: &str = "Examples:
@@ -33,8 +34,8 @@ pub struct Args {
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
     /// Label selector for nodes, such as zone=a
-    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
-    selector: String,
+    #[arg(short = 'l', long)]
+    selector: Option<SelectorFlag>,
     /// Also delete Pods that have no controller
     #[arg(long)]
     force: bool,
@@ -51,8 +52,8 @@ pub struct Args {
     #[arg(long, default_value = "-1", allow_negative_numbers = true)]
     grace_period: i64,
     /// Label selector for the Pods to evict
-    #[arg(long, default_value = "", hide_default_value = true)]
-    pod_selector: String,
+    #[arg(long)]
+    pod_selector: Option<SelectorFlag>,
     /// How long to wait; 0 means no limit
     #[arg(long, value_parser = duration::limit, default_value = "0", allow_hyphen_values = true)]
     timeout: Duration,
@@ -90,8 +91,9 @@ fn warning(pods: &[Pod]) -> Option<String> {
 
 /// Drains each node.
 pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
-    let targets = cordon::targets(&args.nodes, &args.selector)?;
-    let nodes = select_all(&session, &targets, &args.selector).await?;
+    args.pod_selector.as_ref().map(|flag| flag.required("--pod-selector")).transpose()?;
+    let targets = cordon::targets(&args.nodes, args.selector.as_ref())?;
+    let nodes = select_all(&session, &targets, args.selector.as_ref()).await?;
     for (_, node) in &nodes {
         cordon::set(&session, node, true, args.dry_run).await?;
     }
@@ -106,8 +108,11 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
 
 /// Pods that are late are told of in `failures`.
 async fn drain(session: &Session, node: &str, args: &Args, failures: &mut Failures) -> Result<(), CliError> {
-    let query =
-        Query { labels: args.pod_selector.clone(), fields: format!("spec.nodeName={node}"), ..Query::default() };
+    let query = Query {
+        labels: query_text(args.pod_selector.as_ref()),
+        fields: format!("spec.nodeName={node}"),
+        ..Query::default()
+    };
     let mut pods: Vec<Pod> = session.list_typed(&query).await?;
     let ignored: Vec<String> =
         pods.extract_if(.., |pod| args.ignore_daemonsets && is_daemon(pod)).map(|pod| full_name(&pod)).collect();
@@ -135,7 +140,7 @@ async fn drain(session: &Session, node: &str, args: &Args, failures: &mut Failur
         listed => listed?,
     };
     crate::session::warn(&volumes::warnings(&local, node, args.move_volumes));
-    let moves = volumes::Moves { only_mounted: !args.pod_selector.is_empty(), dry_run: args.dry_run.is_on(), deadline };
+    let moves = volumes::Moves { only_mounted: args.pod_selector.is_some(), dry_run: args.dry_run.is_on(), deadline };
     let mut leaving = Vec::new();
     if args.move_volumes {
         moves.check(session, &local).await?;

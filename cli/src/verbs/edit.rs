@@ -3,16 +3,21 @@
 use std::path::Path;
 use std::{env, fs, io};
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tonic::Status;
+use trellis_model::apply::{remove_server_fields, without_nulls};
+use trellis_model::patch::{merge_diff, strategic_diff};
+use trellis_model::schema::Schema;
 use trellis_proto::client::request_id;
 
-use super::{Failures, select, unless_changed};
+use super::choice::named_targets;
+use super::{Failures, select, unless_changed, write};
 use crate::error::CliError;
-use crate::kinds::Kind;
+use crate::kinds::{Kind, builtin};
+use crate::manifest::{Source, Validate};
 use crate::output::{self, Format};
-use crate::session::{Session, identity};
-use crate::{platform, target, yaml};
+use crate::session::{PatchType, Session, WriteOptions, identity};
+use crate::{platform, yaml};
 
 pub const EXAMPLES: &str = "Examples:
   trellis edit deploy/web
@@ -27,20 +32,25 @@ const REFUSED: u8 = 1;
 #[derive(clap::Args, Debug)]
 pub struct Args {
     /// TYPE NAME… or TYPE/NAME…, opened in $KUBE_EDITOR, $EDITOR or vi
-    #[arg(value_name = "RESOURCE", required = true)]
+    #[arg(value_name = "RESOURCE")]
     resources: Vec<String>,
+    #[command(flatten)]
+    source: Source,
+    /// How to treat unknown fields
+    #[arg(long, value_enum, default_value = "strict")]
+    validate: Validate,
+    /// Record the edited object as the last applied manifest
+    #[arg(long)]
+    save_config: bool,
 }
 
 /// Opens one object after the other.
 pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
-    let targets = target::parse(session.kinds().await?, &args.resources)?;
-    if let Some(t) = targets.iter().find(|t| t.name.is_none()) {
-        return Err(CliError::Usage(format!("specify which {} to edit: `trellis edit TYPE/NAME`", t.kind)));
-    }
-    let mut failures = Failures::new();
-    for (kind, object) in select(&session, &targets, "", &mut failures).await? {
+    let (targets, unusable) = named_targets("edit", &args.resources, &args.source, &session).await?;
+    let mut failures = Failures::of(&unusable);
+    for (kind, object) in select(&session, &targets, None, &mut failures).await? {
         let path = env::temp_dir().join(format!("trellis-edit-{}.yaml", request_id()));
-        let done = edit(&session, kind, &object, &path).await;
+        let done = edit(&session, kind, &object, &path, &args).await;
         if done.is_ok() {
             // One that the editor has moved away is gone already.
             let _ = fs::remove_file(&path);
@@ -52,7 +62,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     failures.end()
 }
 
-async fn edit(session: &Session, kind: Kind, object: &Value, path: &Path) -> Result<(), CliError> {
+async fn edit(session: &Session, kind: Kind, object: &Value, path: &Path, args: &Args) -> Result<(), CliError> {
     let bad = |e: io::Error| CliError::Local(format!("{}: {e}", path.display()));
     let editor = ["KUBE_EDITOR", "EDITOR"].into_iter().filter_map(|v| env::var(v).ok()).find(|e| !e.is_empty());
     let editor = editor.as_deref().unwrap_or(platform::DEFAULT_EDITOR);
@@ -63,15 +73,15 @@ async fn edit(session: &Session, kind: Kind, object: &Value, path: &Path) -> Res
     loop {
         fs::write(path, format!("{HEAD}{reason}{text}")).map_err(bad)?;
         output::at_the_readers_pace(|| open(editor, path))?;
-        let edited = fs::read_to_string(path).map_err(bad)?;
+        let edited = crate::manifest::read_file(path)?.text;
         let edited: String = edited.split_inclusive('\n').filter(|l| !l.starts_with('#')).collect();
-        let saved = match change(&before, &edited) {
+        let saved = match versions(&before, &edited) {
             Ok(None) => {
                 eprintln!("Edit cancelled, no changes made.");
                 return Ok(());
             }
-            Ok(Some(patch)) => save(session, kind, object, &patch).await,
-            Err(why) => Err(CliError::Local(why)),
+            Ok(Some(versions)) => save(session, kind, versions, args).await,
+            Err(error) => Err(error),
         };
         match saved {
             Ok(()) => return output::print(&format!("{} edited\n", output::name_of(kind, object))),
@@ -92,51 +102,76 @@ fn open(editor: &str, path: &Path) -> Result<(), CliError> {
     }
 }
 
-/// The merge patch from one text to the other; None: they say the same, or the other says nothing.
-fn change(before: &str, edited: &str) -> Result<Option<Value>, String> {
-    match (yaml::parse(before)?.as_slice(), yaml::parse(edited)?.as_slice()) {
+/// An object before and after the edit.
+struct Versions {
+    original: Value,
+    edited: Value,
+}
+
+/// `None` if both texts say the same, or the edited one says nothing.
+fn versions(before: &str, edited: &str) -> Result<Option<Versions>, CliError> {
+    let [before, edited] = [before, edited].map(|text| yaml::parse(text).map_err(CliError::Local));
+    match (before?.as_slice(), edited?.as_slice()) {
         (_, []) => Ok(None),
-        ([from], [to]) if to["metadata"].is_object() => Ok(difference(from, to)),
-        _ => Err("expected one object, with apiVersion, kind and metadata".to_owned()),
-    }
-}
-
-/// The merge patch from one to the other; None: they are the same.
-pub(super) fn difference(from: &Value, to: &Value) -> Option<Value> {
-    match (from, to) {
-        _ if from == to => None,
-        (Value::Object(a), Value::Object(b)) => {
-            let gone = a.keys().filter(|k| !b.contains_key(*k)).map(|k| (k.clone(), Value::Null));
-            let changed = b.iter().filter_map(|(k, v)| {
-                let patch = difference(a.get(k).unwrap_or(&Value::Null), v)?;
-                Some((k.clone(), patch))
-            });
-            Some(Value::Object(gone.chain(changed).collect::<Map<String, Value>>()))
+        ([original], [edited]) if original == edited => Ok(None),
+        ([original], [edited]) if edited["metadata"].is_object() => {
+            let fixed = ["/apiVersion", "/kind", "/metadata/name", "/metadata/namespace", "/metadata/uid"];
+            match fixed.into_iter().find(|field| original.pointer(field) != edited.pointer(field)) {
+                Some(field) => Err(CliError::Local(format!("{} cannot be changed", field[1..].replace('/', ".")))),
+                None => Ok(Some(Versions { original: original.clone(), edited: edited.clone() })),
+            }
         }
-        _ => Some(to.clone()),
+        _ => Err(CliError::local("expected one object, with apiVersion, kind and metadata")),
     }
 }
 
-/// Writes the change, unless somebody else has changed more than status and metadata meanwhile: a patch replaces
-/// whole lists.
-async fn save(session: &Session, kind: Kind, object: &Value, patch: &Value) -> Result<(), CliError> {
-    let (namespace, name) = identity(object);
-    let own = |o: &Value| {
-        let mut fields = o.as_object().cloned().unwrap_or_default();
-        fields.retain(|k, _| !matches!(k.as_str(), "metadata" | "status"));
-        fields
+/// The patch from one version to another: a strategic one, if the kind supports that.
+fn diff(kind: Kind, from: &Value, to: &Value) -> Result<(PatchType, Value), CliError> {
+    let Some(resource) = builtin::resource(kind) else { return Ok((PatchType::Merge, merge_diff(from, from, to))) };
+    let patch = strategic_diff(Schema::builtin(resource), from, from, to).map_err(CliError::local)?;
+    Ok((PatchType::Strategic, patch))
+}
+
+/// Whether the edit and the changes that led to `now` give different results, depending on which comes first.
+fn conflicts(kind: Kind, Versions { original, edited }: &Versions, now: &Value) -> Result<bool, CliError> {
+    let rebased = |change: &Value, onto: &Value| {
+        let (patch_type, patch) = diff(kind, original, change)?;
+        let mut object = patch_type.apply(kind, onto, &patch).map_err(CliError::local)?;
+        // The server ignores an edited status.
+        object["status"] = Value::Null;
+        Ok::<_, CliError>(without_nulls(&object))
     };
+    let is_recreated = now["metadata"]["uid"] != original["metadata"]["uid"];
+    let content = |object: &Value| {
+        let mut object = object.clone();
+        remove_server_fields(&mut object);
+        object
+    };
+    let is_changed = content(now) != content(original);
+    Ok(is_recreated || is_changed && rebased(edited, now)? != rebased(now, edited)?)
+}
+
+/// Writes the edit, unless somebody else has changed the same fields meanwhile.
+async fn save(session: &Session, kind: Kind, mut versions: Versions, args: &Args) -> Result<(), CliError> {
+    if args.save_config {
+        write::save_config(&mut versions.edited);
+    }
+    let (patch_type, patch) = diff(kind, &versions.original, &versions.edited)?;
+    let options = WriteOptions { validate: args.validate, ..WriteOptions::new("kubectl-edit", false) };
+    let (namespace, name) = identity(&versions.original);
     let saved = unless_changed(async || {
         let now = session.get(kind, namespace, name).await?;
-        if own(&now) != own(object) {
-            let id = output::name_of(kind, object);
+        if conflicts(kind, &versions, &now)? {
+            let id = output::name_of(kind, &now);
             return Err(Status::aborted(format!("{id} was modified during the edit; edit the latest version")).into());
         }
         let mut patch = patch.clone();
-        patch["metadata"]["resourceVersion"] = now["metadata"]["resourceVersion"].clone();
-        session.patch(kind, namespace, name, &patch, false).await
+        if patch["metadata"]["resourceVersion"].is_null() {
+            patch["metadata"]["resourceVersion"] = now["metadata"]["resourceVersion"].clone();
+        }
+        session.patch_as(kind, (namespace, name), patch_type, &patch, options).await
     });
-    saved.await.map(|_| ())
+    saved.await.map(drop)
 }
 
 #[cfg(test)]
@@ -146,18 +181,32 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn only_what_was_edited_is_sent() {
-        let before = "a: 1\nmetadata:\n  c: x\n  d: y\nl:\n- 1\n- 2\n";
-        for (edited, want) in [
-            (before, Ok(None)),
-            ("l: [1, 2]\nmetadata: {d: y, c: x}\na: 1\n", Ok(None)),
-            ("", Ok(None)),
-            ("a: 1\nmetadata: {c: z}\nl: [2]\n", Ok(Some(json!({"metadata": {"c": "z", "d": null}, "l": [2]})))),
-        ] {
-            assert_eq!(change(before, edited), want, "{edited}");
+    fn an_edit_is_one_object_of_the_same_identity() {
+        let before = "a: 1\nmetadata: {name: x}\n";
+        for unchanged in [before, "metadata: {name: x}\na: 1\n", ""] {
+            assert!(versions(before, unchanged).unwrap().is_none(), "{unchanged}");
         }
-        for broken in ["a: [", "a: 1\n", "metadata: x\n", "metadata: {}\n---\nmetadata: {}\n"] {
-            assert!(change(before, broken).is_err(), "{broken}");
+        assert!(versions(before, "metadata: {name: x}").unwrap().is_some());
+        for broken in ["a: [", "a: 1\n", "metadata: x\n", "metadata: {}\n---\nmetadata: {}\n", "metadata: {name: y}"] {
+            assert!(versions(before, broken).is_err(), "{broken}");
+        }
+    }
+
+    #[test]
+    fn only_a_change_of_the_same_field_conflicts() {
+        let web = |replicas: u32, image: &str, args: &[&str]| {
+            let containers = json!([{"name": "a", "image": image, "args": args}]);
+            json!({"metadata": {"name": "web"}, "spec": {"replicas": replicas, "template": {"spec": {"containers": containers}}}})
+        };
+        let versions = Versions { original: web(1, "a", &["x"]), edited: web(1, "b", &["x", "y"]) };
+        for (now, want) in [
+            (web(1, "a", &["x"]), false),
+            (web(5, "a", &["x"]), false),
+            (web(1, "b", &["x"]), false),
+            (web(1, "c", &["x"]), true),
+            (web(1, "a", &["x", "z"]), true),
+        ] {
+            assert_eq!(conflicts(Kind::DEPLOYMENT, &versions, &now).unwrap(), want, "{now}");
         }
     }
 

@@ -8,7 +8,7 @@ use crate::error::CliError;
 use crate::kinds::{self, Kind};
 use crate::manifest::{Loaded, Source};
 use crate::output;
-use crate::session::{Session, Write, identity};
+use crate::session::{Session, identity};
 
 pub const EXAMPLES: &str = "Examples:
   trellis expose deployment web --port=80 --target-port=8080
@@ -90,7 +90,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     }
     let mut failures = Failures::of(&unusable);
     let mut loaded = Loaded::default();
-    for (kind, object) in select(&session, &targets, "", &mut failures).await? {
+    for (kind, object) in select(&session, &targets, None, &mut failures).await? {
         let failed = |why| CliError::Local(format!("cannot expose {}: {why}", output::name_of(kind, &object)));
         if let Some(service) = failures.take(service(kind, &object, &args).map_err(failed))? {
             let mut manifest = args.options.manifest(&session, Kind::SERVICE, service);
@@ -100,7 +100,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
             loaded.manifests.push(manifest);
         }
     }
-    write::all(&session, loaded, Write::Create, &args.options, Some("exposed")).await?;
+    write::all(&session, loaded, write::Action::create("kubectl-expose", "exposed"), &args.options).await?;
     failures.end()
 }
 
@@ -120,6 +120,7 @@ pub fn label_map(flag: &str, text: &str) -> Result<Value, String> {
 
 fn service(kind: Kind, object: &Value, args: &Args) -> Result<Value, String> {
     let selector = match &args.selector {
+        Some(text) if text.split(',').all(|pair| pair.trim().is_empty()) => return Err("the selector is empty".into()),
         Some(text) => label_map("--selector", text)?,
         None => selector(kind, object)?,
     };

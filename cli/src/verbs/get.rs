@@ -13,6 +13,7 @@ use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::manifest::Source;
 use crate::output::{self, Format, Output, OutputParser, columns, table::Table};
+use crate::selector::{SelectorFlag, query_text};
 use crate::session::{Change, Query, Row, Session, identity};
 use crate::target::Target;
 
@@ -39,11 +40,11 @@ pub struct Args {
     #[arg(short = 'A', long)]
     all_namespaces: bool,
     /// Label selector, such as app=web,tier in (a,b),!canary
-    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
-    selector: String,
+    #[arg(short = 'l', long)]
+    selector: Option<SelectorFlag>,
     /// Field selector, such as status.phase!=Running
-    #[arg(long, default_value = "", hide_default_value = true)]
-    field_selector: String,
+    #[arg(long, value_parser = SelectorFlag::fields)]
+    field_selector: Option<SelectorFlag>,
     /// Sort by a JSONPath, such as .metadata.creationTimestamp
     #[arg(long, value_name = "FIELD", value_parser = field)]
     sort_by: Option<(String, Template)>,
@@ -172,7 +173,8 @@ pub async fn run(mut session: Session, args: Args) -> Result<(), CliError> {
 
 /// What is asked for, and why some of the manifests ask for nothing.
 async fn targets(args: &Args, session: &Session) -> Result<(Vec<Target>, Vec<CliError>), CliError> {
-    let choice = Choice { labels: &args.selector, fields: &args.field_selector, all: false, type_alone: true };
+    let choice =
+        Choice { labels: args.selector.as_ref(), fields: args.field_selector.as_ref(), all: false, type_alone: true };
     let (targets, unusable) = choice.targets_or_manifests("get", &args.resources, &args.source, session).await?;
     let named = targets.iter().any(|t| t.name.is_some() && t.namespace.is_none());
     if named && args.all_namespaces {
@@ -185,8 +187,8 @@ fn query(session: &Session, args: &Args, t: &Target) -> Query {
     Query {
         namespace: t.namespace.clone().or_else(|| session.namespace_for(t.kind, args.all_namespaces)),
         name: t.name.clone(),
-        labels: args.selector.clone(),
-        fields: args.field_selector.clone(),
+        labels: query_text(args.selector.as_ref()),
+        fields: query_text(args.field_selector.as_ref()),
     }
 }
 

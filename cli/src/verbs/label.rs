@@ -5,8 +5,10 @@ use serde_json::{Map, Value, json};
 use super::choice::Choice;
 use super::{DryRun, Failures, select};
 use crate::error::CliError;
+use crate::manifest::Source;
 use crate::output;
-use crate::session::{Session, identity};
+use crate::selector::SelectorFlag;
+use crate::session::{PatchType, Session, WriteOptions, identity};
 use crate::target;
 
 pub const EXAMPLES: &str = "Examples:
@@ -30,8 +32,10 @@ pub enum Field {
 #[derive(clap::Args, Debug)]
 pub struct Args {
     /// TYPE NAME… or TYPE/NAME…, then KEY=VALUE to set, KEY- to remove
-    #[arg(value_name = "RESOURCE|CHANGE", required = true)]
+    #[arg(value_name = "RESOURCE|CHANGE")]
     args: Vec<String>,
+    #[command(flatten)]
+    source: Source,
     /// Overwrite existing values
     #[arg(long)]
     overwrite: bool,
@@ -42,8 +46,8 @@ pub struct Args {
     #[arg(long)]
     list: bool,
     /// Label selector, such as app=web
-    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
-    selector: String,
+    #[arg(short = 'l', long)]
+    selector: Option<SelectorFlag>,
     /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
@@ -68,23 +72,26 @@ fn changes(words: &[String]) -> Result<Map<String, Value>, CliError> {
 
 /// Changes the map of each object.
 pub async fn run(session: Session, args: Args, field: Field) -> Result<(), CliError> {
-    let (name, one, done) = match field {
-        Field::Labels => ("labels", "label", "labeled"),
-        Field::Annotations => ("annotations", "annotation", "annotated"),
+    let (verb, name, one, done) = match field {
+        Field::Labels => ("label", "labels", "label", "labeled"),
+        Field::Annotations => ("annotate", "annotations", "annotation", "annotated"),
     };
-    let (resources, words) = target::split_changes(&args.args);
+    let (resources, words) =
+        if args.source.is_empty() { target::split_changes(&args.args) } else { (Vec::new(), args.args.clone()) };
     let changes = changes(&words)?;
     // To list is to look.
     if args.list && !changes.is_empty() {
         return Err(CliError::Usage(format!("--list changes nothing; leave it out to set or remove {name}")));
     }
-    let choice = Choice { labels: &args.selector, all: args.all, type_alone: args.list, ..Choice::default() };
-    let targets = choice.targets(&session, &resources).await?;
+    let choice = Choice { labels: args.selector.as_ref(), all: args.all, type_alone: args.list, ..Choice::default() };
+    let (targets, unusable) = choice.targets_or_manifests(verb, &resources, &args.source, &session).await?;
     if changes.is_empty() && !args.list {
         return Err(CliError::Usage(format!("at least one {one} update is required")));
     }
-    let mut failures = Failures::new();
-    for (kind, object) in select(&session, &targets, &args.selector, &mut failures).await? {
+    let manager = format!("kubectl-{verb}");
+    let options = WriteOptions::new(&manager, args.dry_run.is_on());
+    let mut failures = Failures::of(&unusable);
+    for (kind, object) in select(&session, &targets, args.selector.as_ref(), &mut failures).await? {
         let now = &object["metadata"][name];
         if args.list {
             for (k, v) in now.as_object().into_iter().flatten() {
@@ -107,9 +114,8 @@ pub async fn run(session: Session, args: Args, field: Field) -> Result<(), CliEr
             output::print(&format!("{id} not {done}\n"))?;
             continue;
         }
-        let (namespace, object_name) = identity(&object);
         let patch = json!({"metadata": {name: changes}});
-        let patched = session.patch(kind, namespace, object_name, &patch, args.dry_run.is_on()).await;
+        let patched = session.patch_as(kind, identity(&object), PatchType::Merge, &patch, options).await;
         if failures.take(patched)?.is_some() {
             let word = match (field, changes.values().all(Value::is_null)) {
                 (Field::Labels, true) => "unlabeled",

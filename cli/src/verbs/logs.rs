@@ -14,6 +14,7 @@ use crate::duration;
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::output;
+use crate::selector::SelectorFlag;
 use crate::session::{Query, Session};
 use crate::target;
 
@@ -43,7 +44,7 @@ pub struct Args {
     inline: Option<String>,
     /// Label selector for Pods, such as app=web
     #[arg(short = 'l', long, conflicts_with = "target")]
-    selector: Option<String>,
+    selector: Option<SelectorFlag>,
     /// Container name [default: the Pod's default container]
     #[arg(short, long)]
     container: Option<String>,
@@ -75,7 +76,7 @@ pub struct Args {
 
 /// Prints the logs of each container meant.
 pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
-    let pods = match (&args.target, &args.selector) {
+    let pods = match (&args.target, args.selector.as_ref().and_then(SelectorFlag::get)) {
         (Some(t), _) => {
             let (kind, name) = target::one(&session, t, Kind::POD).await?;
             let (pod, all) = pods_of(&session, kind, &name).await?;
@@ -84,11 +85,11 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
             }
             if args.all_pods { all } else { vec![pod] }
         }
-        (None, selector) if selector.as_deref().is_none_or(|s| s.trim().is_empty()) => {
+        (None, None) => {
             return Err(CliError::Usage("the selector is empty; specify a Pod or a label selector".into()));
         }
-        (None, selector) => {
-            let labels = selector.clone().unwrap_or_default();
+        (None, Some(selector)) => {
+            let labels = selector.as_str().to_owned();
             session.list_typed(&Query { labels, ..Query::in_namespace(&session.namespace) }).await?
         }
     };

@@ -63,7 +63,8 @@ use self::until::Seen;
 use crate::error::CliError;
 use crate::kinds::{self, Kind};
 use crate::object::{condition, typed};
-use crate::session::{Query, Session, identity};
+use crate::selector::SelectorFlag;
+use crate::session::{Query, Session, identity, unless_changed};
 use crate::target::Target;
 
 /// Objects that the targets and the selector mean. Of those that are named and not to be had the failures are
@@ -71,7 +72,7 @@ use crate::target::Target;
 async fn select(
     session: &Session,
     targets: &[Target],
-    labels: &str,
+    labels: Option<&SelectorFlag>,
     failures: &mut Failures,
 ) -> Result<Vec<(Kind, Value)>, CliError> {
     session.conn()?;
@@ -86,7 +87,7 @@ async fn select(
             None => {
                 let query = Query {
                     namespace: session.namespace_for(t.kind, false),
-                    labels: labels.to_owned(),
+                    labels: crate::selector::query_text(labels),
                     ..Default::default()
                 };
                 let (items, _) = session.list(t.kind, &query).await?;
@@ -101,7 +102,11 @@ async fn select(
 }
 
 /// The same, for verbs that do nothing unless each of the named is there.
-async fn select_all(session: &Session, targets: &[Target], labels: &str) -> Result<Vec<(Kind, Value)>, CliError> {
+async fn select_all(
+    session: &Session,
+    targets: &[Target],
+    labels: Option<&SelectorFlag>,
+) -> Result<Vec<(Kind, Value)>, CliError> {
     let mut failures = Failures::new();
     let found = select(session, targets, labels, &mut failures).await?;
     failures.end().map(|()| found)
@@ -154,21 +159,6 @@ async fn pods_of(session: &Session, kind: Kind, name: &str) -> Result<(Pod, Vec<
 fn usefulness(pod: &Pod) -> (bool, bool, bool) {
     let ready = conditions::is_true(pod.status().conditions.as_ref(), "Ready");
     (pod.is_deleted(), !ready, text(&pod.status().phase) != "Running")
-}
-
-/// Tries when somebody else changes the object meanwhile.
-const TRIES: usize = 5;
-
-/// Does what reads an object and writes what follows from it, again when it was changed in between: a roll-out
-/// writes a Deployment's status many times a second.
-async fn unless_changed<T>(mut edit: impl AsyncFnMut() -> Result<T, CliError>) -> Result<T, CliError> {
-    for _ in 1..TRIES {
-        match edit().await {
-            Err(e) if e.is_conflict() => {}
-            done => return done,
-        }
-    }
-    edit().await
 }
 
 /// The exit code of errors that have none in common.

@@ -1,16 +1,16 @@
 //! `patch`: changes some fields of objects.
 
 use serde_json::Value;
-use trellis_model::merge;
-use trellis_model::patch::strategic_merge;
-use trellis_model::schema::Schema;
+use trellis_proto::api::ApplyOutcome;
 
-use super::edit::difference;
-use super::{DryRun, Failures, select, unless_changed};
+use super::choice::named_targets;
+use super::write::Printer;
+use super::{DryRun, Failures, select};
 use crate::error::CliError;
-use crate::kinds::{Kind, builtin};
-use crate::session::{Session, identity};
-use crate::{output, target, yaml};
+use crate::manifest::Source;
+use crate::output::Format;
+use crate::session::{PatchType, Session, WriteOptions, identity};
+use crate::yaml;
 
 pub const EXAMPLES: &str = r#"Examples:
   trellis patch deploy/web -p '{"spec":{"replicas":3}}'
@@ -21,42 +21,33 @@ pub const EXAMPLES: &str = r#"Examples:
 #[derive(clap::Args, Debug)]
 pub struct Args {
     /// TYPE NAME… or TYPE/NAME…
-    #[arg(value_name = "RESOURCE", required = true)]
+    #[arg(value_name = "RESOURCE")]
     resources: Vec<String>,
+    #[command(flatten)]
+    source: Source,
     /// The patch, as JSON or YAML
     #[arg(short, long, required_unless_present = "patch_file", conflicts_with = "patch_file")]
     patch: Option<String>,
     /// File that contains the patch
     #[arg(long, value_name = "FILE")]
     patch_file: Option<String>,
-    /// Patch this subresource: status, resize or ephemeralcontainers
+    /// Patch this subresource: status, scale, resize or ephemeralcontainers
     #[arg(long, default_value = "", hide_default_value = true)]
     subresource: String,
     /// Patch type
-    #[arg(long = "type", value_enum, default_value = "strategic")]
-    form: Form,
+    #[arg(long = "type", value_name = "FORM", value_enum, default_value = "strategic")]
+    patch_type: PatchType,
     /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
+    /// Print the objects in this format
+    #[arg(short, long, value_enum)]
+    output: Option<Format>,
 }
 
-/// How a change is written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Form {
-    /// Strategic merge patch: list items are matched by name
-    Strategic,
-    /// JSON merge patch (RFC 7386): lists are replaced
-    Merge,
-    /// JSON patch (RFC 6902): a list of operations
-    Json,
-}
-
-/// Changes one object after the other.
+/// Sends the patch for one object after the other.
 pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
-    let targets = target::parse(session.kinds().await?, &args.resources)?;
-    if let Some(t) = targets.iter().find(|t| t.name.is_none()) {
-        return Err(CliError::Usage(format!("specify which {} to patch: `trellis patch TYPE/NAME`", t.kind)));
-    }
+    let (targets, unusable) = named_targets("patch", &args.resources, &args.source, &session).await?;
     let text = match (&args.patch, &args.patch_file) {
         (Some(text), _) => text.clone(),
         (None, file) => {
@@ -64,76 +55,33 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
             crate::manifest::read_file(file.as_ref())?.text
         }
     };
-    let change = match yaml::parse(&text).map_err(|e| CliError::Usage(format!("invalid patch: {e}")))?.as_slice() {
-        [one] => one.clone(),
-        all => return Err(CliError::Usage(format!("invalid patch: expected one document, not {}", all.len()))),
-    };
-    let mut failures = Failures::new();
-    for (kind, object) in select(&session, &targets, "", &mut failures).await? {
-        let (namespace, name) = identity(&object);
-        let changed = unless_changed(async || {
-            let now = session.get(kind, namespace, name).await?;
-            let Some(mut patch) = difference(&now, &patched(kind, &now, &change, args.form)?) else { return Ok(false) };
-            // A list is replaced whole: only the one that was read.
-            patch["metadata"]["resourceVersion"] = now["metadata"]["resourceVersion"].clone();
-            session
-                .patch_subresource(kind, (namespace, name), &args.subresource, &patch, args.dry_run.is_on())
-                .await
-                .map(|_| true)
-        });
-        if let Some(changed) = failures.take(changed.await)? {
-            let note = if changed { "" } else { " (no change)" };
-            output::print(&format!("{} patched{}{note}\n", output::name_of(kind, &object), args.dry_run.suffix()))?;
+    let patch = parse(&text, args.patch_type)?;
+    let options =
+        WriteOptions { subresource: &args.subresource, ..WriteOptions::new("kubectl-patch", args.dry_run.is_on()) };
+    let mut failures = Failures::of(&unusable);
+    let mut printer = Printer::new(args.output, args.dry_run);
+    for (kind, object) in select(&session, &targets, None, &mut failures).await? {
+        let written = session.patch_as(kind, identity(&object), args.patch_type, &patch, options).await;
+        if let Some(written) = failures.take(written)? {
+            let note = if written.outcome == ApplyOutcome::Unchanged { " (no change)" } else { "" };
+            printer.add_with_note(kind, written.object, "patched", note)?;
         }
     }
+    printer.end()?;
     failures.end()
 }
 
-/// The object as the change makes it. Pure.
-fn patched(kind: Kind, now: &Value, change: &Value, form: Form) -> Result<Value, CliError> {
-    let wrong = |why: String| Err(CliError::Usage(format!("invalid patch: {why}")));
-    if form != Form::Json && !change.is_object() {
-        return wrong(
-            "expected an object, such as spec: {replicas: 3}; a list of operations needs --type=json".to_owned(),
-        );
-    }
-    let mut out = now.clone();
-    match form {
-        Form::Merge => merge::rfc7386(&mut out, change),
-        Form::Strategic => match (directive(change), builtin::resource(kind)) {
-            (None, _) => out = builtin::strategic_merge(kind, now, change),
-            (Some(_), Some(resource)) => {
-                if let Err(why) = strategic_merge(Schema::builtin(resource), &mut out, change) {
-                    return wrong(why.to_string());
-                }
-            }
-            (Some(directive), None) => {
-                return wrong(format!(
-                    "{directive:?} is not supported for {kind}; use --type=json to remove list items"
-                ));
-            }
-        },
-        Form::Json => {
-            let operations = serde_json::from_value::<json_patch::Patch>(change.clone());
-            let done = operations
-                .map_err(|e| e.to_string())
-                .and_then(|operations| json_patch::patch(&mut out, &operations).map_err(|e| e.to_string()));
-            if let Err(why) = done {
-                return wrong(why);
-            }
+fn parse(text: &str, patch_type: PatchType) -> Result<Value, CliError> {
+    let invalid = |why: &str| CliError::Usage(format!("invalid patch: {why}"));
+    let documents = yaml::parse(text).map_err(|why| invalid(&why))?;
+    match (documents.as_slice(), patch_type) {
+        ([patch @ Value::Array(_)], PatchType::Json) => Ok(patch.clone()),
+        ([_], PatchType::Json) => Err(invalid("--type=json needs a list of operations")),
+        ([patch @ Value::Object(_)], _) => Ok(patch.clone()),
+        ([_], _) => {
+            Err(invalid("expected an object, such as spec: {replicas: 3}; a list of operations needs --type=json"))
         }
-    }
-    Ok(out)
-}
-
-/// The first word such as `$patch`, by which kubectl's strategic patches remove and order items.
-fn directive(change: &Value) -> Option<&str> {
-    match change {
-        Value::Object(fields) => fields
-            .iter()
-            .find_map(|(name, value)| if name.starts_with('$') { Some(name.as_str()) } else { directive(value) }),
-        Value::Array(items) => items.iter().find_map(directive),
-        _ => None,
+        (all, _) => Err(invalid(&format!("expected one document, not {}", all.len()))),
     }
 }
 
@@ -141,35 +89,16 @@ fn directive(change: &Value) -> Option<&str> {
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
-    use serde_json::json;
 
     #[test]
-    fn lists_are_merged_replaced_or_edited() {
-        let web = |containers: Value| {
-            json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"},
-                "spec": {"replicas": 2, "template": {"spec": {"containers": containers}}}})
-        };
-        let now = web(json!([{"name": "a", "image": "x:1", "tty": true}, {"name": "b", "image": "y:1"}]));
-        let of = |form: Form, change: Value| {
-            let out = patched(Kind::DEPLOYMENT, &now, &change, form).unwrap();
-            out["spec"]["template"]["spec"]["containers"].clone()
-        };
-        let change = json!({"spec": {"template": {"spec": {"containers": [{"name": "a", "image": "x:2"}]}}}});
-        let merged = json!([{"name": "a", "image": "x:2", "tty": true}, {"name": "b", "image": "y:1"}]);
-        assert_eq!(of(Form::Strategic, change.clone()), merged);
-        assert_eq!(of(Form::Merge, change.clone()), json!([{"name": "a", "image": "x:2"}]));
-        let path = "/spec/template/spec/containers/0";
-        let removed = json!([{"name": "b", "image": "y:1"}]);
-        assert_eq!(of(Form::Json, json!([{"op": "remove", "path": path}])), removed);
-        let delete = json!({"spec": {"template": {"spec": {"containers": [{"name": "a", "$patch": "delete"}]}}}});
-        assert_eq!(of(Form::Strategic, delete), removed);
-        for (form, change, why) in [
-            (Form::Json, change, "invalid patch"),
-            (Form::Json, json!([{"op": "remove", "path": "/spec/none"}]), "invalid patch"),
-            (Form::Merge, json!([]), "--type=json"),
-            (Form::Strategic, json!({"spec": {"$patch": "remove"}}), "$patch must be"),
+    fn a_patch_must_have_the_shape_of_its_type() {
+        assert!(parse("a: 1", PatchType::Strategic).is_ok() && parse("[]", PatchType::Json).is_ok());
+        for (text, patch_type, why) in [
+            ("a: 1", PatchType::Json, "needs a list"),
+            ("[]", PatchType::Merge, "--type=json"),
+            ("a: 1\n---\nb: 1", PatchType::Merge, "not 2"),
         ] {
-            let told = patched(Kind::DEPLOYMENT, &now, &change, form).unwrap_err().to_string();
+            let told = parse(text, patch_type).unwrap_err().to_string();
             assert!(told.contains(why), "{told}");
         }
     }

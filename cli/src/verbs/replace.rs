@@ -40,7 +40,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     }
     let mut loaded = manifest::load("replace", &args.source, &session, args.options.validate).await?;
     if !args.force {
-        return write::all(&session, loaded, Write::Replace, &args.options, None).await;
+        return write::all(&session, loaded, Write::Replace.into(), &args.options).await;
     }
     for m in &mut loaded.manifests {
         if let Some(metadata) = m.object["metadata"].as_object_mut() {
@@ -54,7 +54,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
         }
     }
     delete(&session, &loaded.manifests, &args).await?;
-    write::all(&session, loaded, Write::Create, &args.options, Some("replaced")).await
+    write::all(&session, loaded, write::Action::create(Write::Replace.manager(), "replaced"), &args.options).await
 }
 
 async fn delete(session: &Session, manifests: &[Manifest], args: &Args) -> Result<(), CliError> {

@@ -16,7 +16,7 @@ use super::{attach, container, exec, logs, typed, write};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::manifest::Loaded;
-use crate::session::{self, Deletion, Session, Write, identity};
+use crate::session::{self, Deletion, Session, identity};
 use crate::{duration, yaml};
 
 pub const EXAMPLES: &str = "Examples:
@@ -119,14 +119,14 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
         ));
     }
     manifests.push(args.options.manifest(&session, Kind::POD, pod));
+    let action = write::Action::create("kubectl-run", "created");
     if !args.attaches() {
-        return write::all(&session, Loaded { manifests, unusable: Vec::new() }, Write::Create, &args.options, None)
-            .await;
+        return write::all(&session, Loaded { manifests, unusable: Vec::new() }, action, &args.options).await;
     }
     let mut created: Vec<(Kind, Value)> = Vec::new();
     let attached = async {
         for m in &manifests {
-            let written = session.write(Write::Create, m.kind, &m.object, false).await?;
+            let written = write::one(&session, m, action, &args.options).await?;
             session::warn(&written.warnings);
             created.push((m.kind, written.object));
         }

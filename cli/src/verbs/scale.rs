@@ -1,13 +1,17 @@
 //! `scale`: the number of replicas.
 
 use serde_json::{Value, json};
+use trellis_model::merge::rfc7386;
 
 use super::choice::Choice;
+use super::write::Printer;
 use super::{DryRun, Failures, select, unless_changed};
 use crate::error::CliError;
 use crate::kinds::Kind;
-use crate::output;
-use crate::session::{Session, identity};
+use crate::manifest::Source;
+use crate::output::Format;
+use crate::selector::SelectorFlag;
+use crate::session::{PatchType, Session, WriteOptions, identity};
 
 pub const EXAMPLES: &str = "Examples:
   trellis scale deploy/web --replicas=5
@@ -19,8 +23,10 @@ pub const EXAMPLES: &str = "Examples:
 #[derive(clap::Args, Debug)]
 pub struct Args {
     /// TYPE NAME… or TYPE/NAME…
-    #[arg(value_name = "RESOURCE", required = true)]
+    #[arg(value_name = "RESOURCE")]
     resources: Vec<String>,
+    #[command(flatten)]
+    source: Source,
     /// Desired number of replicas
     #[arg(long)]
     replicas: u32,
@@ -28,64 +34,72 @@ pub struct Args {
     #[arg(long)]
     current_replicas: Option<u32>,
     /// Label selector, such as app=web
-    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
-    selector: String,
+    #[arg(short = 'l', long)]
+    selector: Option<SelectorFlag>,
     /// Select every object of the type in the namespace
     #[arg(long)]
     all: bool,
     /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
+    /// Print the objects in this format
+    #[arg(short, long, value_enum)]
+    output: Option<Format>,
 }
 
 /// Sets the number of replicas.
 pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
-    let choice = Choice { labels: &args.selector, all: args.all, ..Choice::default() };
-    let targets = choice.targets(&session, &args.resources).await?;
+    let choice = Choice { labels: args.selector.as_ref(), all: args.all, ..Choice::default() };
+    let (mut targets, unusable) = choice.targets_or_manifests("scale", &args.resources, &args.source, &session).await?;
+    // A file usually holds Services and ConfigMaps beside its workloads.
+    if !args.source.is_empty() && targets.iter().any(|t| t.kind.has_subresource("scale")) {
+        targets.retain(|t| t.kind.has_subresource("scale"));
+    }
     if let Some(t) = targets.iter().find(|t| !t.kind.has_subresource("scale")) {
         return Err(CliError::Usage(format!("{} cannot be scaled", t.kind.qualified_plural())));
     }
-    let mut failures = Failures::new();
-    let found = select(&session, &targets, &args.selector, &mut failures).await?;
+    let mut failures = Failures::of(&unusable);
+    let found = select(&session, &targets, args.selector.as_ref(), &mut failures).await?;
     if found.is_empty() && failures.count == 0 {
         return Err(CliError::Local("no objects passed to scale".into()));
     }
+    let mut printer = Printer::new(args.output, args.dry_run);
     for (kind, object) in found {
-        if let Some(o) = failures.take(one(&session, kind, &object, &args).await)? {
-            output::print(&format!("{} scaled{}\n", output::name_of(kind, &o), args.dry_run.suffix()))?;
+        if let Some(scaled) = failures.take(one(&session, kind, object, &args).await)? {
+            printer.add(kind, scaled, "scaled")?;
         }
     }
+    printer.end()?;
     failures.end()
 }
 
-async fn one(session: &Session, kind: Kind, object: &Value, args: &Args) -> Result<Value, CliError> {
-    let (namespace, name) = identity(object);
-    let dry_run = args.dry_run.is_on();
-    let Some(expected) = args.current_replicas else {
-        let patch = scaled(kind, args.replicas);
-        return session.patch(kind, namespace, name, &patch, dry_run).await;
-    };
+/// Scales an object through its subresource, and returns it with the new number.
+async fn one(session: &Session, kind: Kind, mut object: Value, args: &Args) -> Result<Value, CliError> {
+    let (namespace, name) = identity(&object);
+    let options = WriteOptions { subresource: "scale", ..WriteOptions::new("kubectl", args.dry_run.is_on()) };
     unless_changed(async || {
-        let now = session.get(kind, namespace, name).await?;
-        session.patch(kind, namespace, name, &if_still(kind, &now, expected, args.replicas)?, dry_run).await
+        let patch = match args.current_replicas {
+            None => json!({"spec": {"replicas": args.replicas}}),
+            Some(expected) => if_still(kind, &session.get(kind, namespace, name).await?, expected, args.replicas)?,
+        };
+        session.patch_as(kind, (namespace, name), PatchType::Merge, &patch, options).await
     })
-    .await
+    .await?;
+    if matches!(args.output, Some(Format::Json | Format::Yaml)) && !options.dry_run {
+        return session.get(kind, namespace, name).await;
+    }
+    let change = kind.replicas_path().into_iter().rfold(json!(args.replicas), |inner, field| json!({field: inner}));
+    rfc7386(&mut object, &change);
+    Ok(object)
 }
 
-/// The patch that sets the number of replicas.
-fn scaled(kind: Kind, replicas: u32) -> Value {
-    kind.replicas_path().into_iter().rfold(json!(replicas), |inner, field| json!({ field: inner }))
-}
-
-/// The patch for an object that is to have `expected` replicas now.
+/// The patch for the Scale of an object that is to have `expected` replicas now.
 fn if_still(kind: Kind, now: &Value, expected: u32, replicas: u32) -> Result<Value, CliError> {
     let found = kind.replicas_path().into_iter().fold(now, |value, field| &value[field]).as_u64().unwrap_or(1);
     if found != u64::from(expected) {
         return Err(CliError::Local(format!("expected replicas to be {expected}, was {found}")));
     }
-    let mut patch = scaled(kind, replicas);
-    patch["metadata"] = json!({"resourceVersion": now["metadata"]["resourceVersion"]});
-    Ok(patch)
+    Ok(json!({"metadata": {"resourceVersion": now["metadata"]["resourceVersion"]}, "spec": {"replicas": replicas}}))
 }
 
 #[cfg(test)]

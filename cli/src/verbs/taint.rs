@@ -7,7 +7,8 @@ use super::{DryRun, Failures, select, unless_changed};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::output;
-use crate::session::{Session, identity};
+use crate::selector::SelectorFlag;
+use crate::session::{PatchType, Session, WriteOptions, identity};
 use crate::target;
 
 pub const EXAMPLES: &str = "Examples:
@@ -28,8 +29,8 @@ pub struct Args {
     #[arg(long)]
     all: bool,
     /// Label selector for nodes, such as zone=a
-    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
-    selector: String,
+    #[arg(short = 'l', long)]
+    selector: Option<SelectorFlag>,
     /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
@@ -99,7 +100,7 @@ fn edited(before: &[Value], edits: &[Edit], overwrite: bool) -> Result<Vec<Value
 /// Edits the taints of each node.
 pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let (resources, changes) = target::split_changes(&taint_words(&args.args));
-    let choice = Choice { labels: &args.selector, all: args.all, ..Choice::default() };
+    let choice = Choice { labels: args.selector.as_ref(), all: args.all, ..Choice::default() };
     let targets = choice.targets(&session, &resources).await?;
     if targets.iter().any(|t| t.kind != Kind::NODE) {
         return Err(CliError::Usage("only nodes have taints: `trellis taint node NAME …`".into()));
@@ -109,7 +110,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     }
     let edits: Vec<Edit> = changes.iter().map(|c| edit(c)).collect::<Result<_, _>>()?;
     let mut failures = Failures::new();
-    for (_, node) in select(&session, &targets, &args.selector, &mut failures).await? {
+    for (_, node) in select(&session, &targets, args.selector.as_ref(), &mut failures).await? {
         failures.take(one(&session, identity(&node).1, &edits, &args).await)?;
     }
     failures.end()
@@ -137,7 +138,8 @@ async fn one(session: &Session, name: &str, edits: &[Edit], args: &Args) -> Resu
             "metadata": {"resourceVersion": node["metadata"]["resourceVersion"]},
             "spec": {"taints": if after.is_empty() { Value::Null } else { Value::Array(after) }},
         });
-        session.patch(Kind::NODE, "", name, &patch, args.dry_run.is_on()).await
+        let options = WriteOptions::new("kubectl-taint", args.dry_run.is_on());
+        session.patch_as(Kind::NODE, ("", name), PatchType::Merge, &patch, options).await
     })
     .await?;
     let word = if removed { "untainted" } else { "tainted" };

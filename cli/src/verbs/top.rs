@@ -10,6 +10,7 @@ use trellis_proto::api::{NodeSample, ResourceUsage, SampleRequest};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::output::{self, table::Table};
+use crate::selector::{SelectorFlag, query_text};
 use crate::session::{Query, Session, identity, warn};
 use crate::target::Target;
 
@@ -27,8 +28,8 @@ pub struct Args {
     #[command(subcommand)]
     subject: Subject,
     /// Label selector, such as app=web
-    #[arg(short = 'l', long, global = true, default_value = "", hide_default_value = true)]
-    selector: String,
+    #[arg(short = 'l', long, global = true)]
+    selector: Option<SelectorFlag>,
     /// Show the highest usage first
     #[arg(long, global = true, value_enum)]
     sort_by: Option<SortBy>,
@@ -83,12 +84,13 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     };
     let namespace = session.namespace_for(kind, all_namespaces);
     let objects = match name {
-        Some(_) if !args.selector.is_empty() => {
+        Some(_) if args.selector.as_ref().and_then(SelectorFlag::get).is_some() => {
             return Err(CliError::Usage("give a name or --selector, not both".into()));
         }
         Some(name) => vec![session.get(kind, &session.namespace, name).await?],
         None => {
-            let query = Query { namespace: namespace.clone(), labels: args.selector.clone(), ..Query::default() };
+            let query =
+                Query { namespace: namespace.clone(), labels: query_text(args.selector.as_ref()), ..Query::default() };
             session.list(kind, &query).await?.0
         }
     };

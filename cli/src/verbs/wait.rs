@@ -14,6 +14,7 @@ use crate::duration;
 use crate::error::CliError;
 use crate::manifest::Source;
 use crate::output;
+use crate::selector::{SelectorFlag, query_text};
 use crate::session::{Query, Session, identity};
 use crate::target::Target;
 
@@ -39,8 +40,8 @@ pub struct Args {
     #[arg(long, value_parser = duration::limit, default_value = "30s", allow_hyphen_values = true)]
     timeout: Duration,
     /// Label selector, such as app=web
-    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
-    selector: String,
+    #[arg(short = 'l', long)]
+    selector: Option<SelectorFlag>,
     /// Select every object of the type in the namespace
     #[arg(long)]
     all: bool,
@@ -113,7 +114,7 @@ fn is_met(wanted: &Wanted, object: Option<&Value>) -> bool {
 /// Waits for all objects, in any order.
 pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     let deadline = Instant::now() + args.timeout;
-    let choice = Choice { labels: &args.selector, all: args.all, ..Choice::default() };
+    let choice = Choice { labels: args.selector.as_ref(), all: args.all, ..Choice::default() };
     let (targets, unusable) = choice.targets_or_manifests("wait", &args.resources, &args.source, &session).await?;
     if args.all_namespaces && targets.iter().any(|t| t.name.is_some()) {
         return Err(CliError::Usage("a resource cannot be waited for by name across all namespaces".into()));
@@ -177,7 +178,7 @@ async fn objects(
         }
         let query = Query {
             namespace: session.namespace_for(t.kind, args.all_namespaces),
-            labels: args.selector.clone(),
+            labels: query_text(args.selector.as_ref()),
             ..Default::default()
         };
         if args.wanted == Wanted::Create {

@@ -4,14 +4,16 @@ use std::collections::HashSet;
 
 use futures::StreamExt;
 use serde_json::{Value, json};
+use trellis_model::apply::{LAST_APPLIED, annotation_text};
+use trellis_model::merge::rfc7386;
 use trellis_proto::api::ApplyOutcome;
 
 use super::{DryRun, Failures};
 use crate::error::CliError;
-use crate::kinds::{Kind, builtin};
+use crate::kinds::Kind;
 use crate::manifest::{self, Loaded, Manifest, Validate};
 use crate::output::{self, Format};
-use crate::session::{self, Session, Write, Written, identity};
+use crate::session::{self, Operation, Session, Write, WriteOptions, Written, identity};
 
 /// Writes in flight at once. The server commits concurrent writes in one batch.
 const WINDOW: usize = 64;
@@ -30,6 +32,44 @@ pub struct Options {
     /// Print the objects in this format
     #[arg(short, long, global = true, value_enum)]
     pub output: Option<Format>,
+    /// Record each object as the last applied manifest, for a later apply
+    #[arg(long, global = true)]
+    save_config: bool,
+    /// Name of the owner of the fields that are set [default: kubectl's for this command]
+    #[arg(long, global = true, value_name = "NAME")]
+    field_manager: Option<String>,
+}
+
+/// What a verb does with each manifest.
+#[derive(Clone, Copy)]
+pub struct Action {
+    pub operation: Operation,
+    /// The default of `--field-manager`.
+    pub manager: &'static str,
+    /// The word that reports success. `None` if it depends on the outcome, as with `apply`.
+    pub done: Option<&'static str>,
+}
+
+impl Action {
+    pub const fn create(manager: &'static str, done: &'static str) -> Self {
+        Self { operation: Operation::Whole(Write::Create), manager, done: Some(done) }
+    }
+
+    /// `create --dry-run=client` only prints, so that its output can be piped into `apply` any number of times.
+    fn is_local(self, options: &Options) -> bool {
+        self.operation == Operation::Whole(Write::Create) && options.dry_run == DryRun::Client
+    }
+}
+
+impl From<Write> for Action {
+    fn from(write: Write) -> Self {
+        let done = match write {
+            Write::Create => Some("created"),
+            Write::Replace => Some("replaced"),
+            Write::Apply => None,
+        };
+        Self { operation: Operation::Whole(write), manager: write.manager(), done }
+    }
 }
 
 impl Options {
@@ -44,16 +84,15 @@ impl Options {
     }
 }
 
-/// Writes manifests in dependency order, and prints one result for each in that order. `done` replaces the word
-/// that reports success. It continues after an error, unless the server is unreachable.
+/// Writes manifests in dependency order, and prints one result for each in that order. It continues
+/// after an error, unless the server is unreachable.
 pub async fn all(
     session: &Session,
     Loaded { mut manifests, unusable }: Loaded,
-    write: Write,
+    action: Action,
     options: &Options,
-    done: Option<&str>,
 ) -> Result<(), CliError> {
-    if !is_local(write, options) {
+    if !action.is_local(options) {
         session.conn()?;
     }
     manifest::in_order(&mut manifests);
@@ -61,19 +100,21 @@ pub async fn all(
     let mut printer = Printer::new(options.output, options.dry_run);
     let mut left = manifests.len();
     'batches: for batch in batches(&manifests) {
-        let writes = batch.iter().map(|m| async move { (m, one(session, m, write, options).await) });
+        let writes = batch.iter().map(|m| async move { (m, one(session, m, action, options).await) });
         let mut results = futures::stream::iter(writes).buffered(WINDOW);
         while let Some((m, result)) = results.next().await {
             left -= 1;
             match result {
                 Ok(written) => {
-                    let quiet = |w: &str| options.validate == Validate::Ignore && session::is_unknown_field(w);
-                    written.warnings.iter().filter(|w| !quiet(w)).for_each(|w| eprintln!("Warning: {w}"));
-                    let word = done.unwrap_or(past_tense(write, written.outcome));
+                    session::warn(&written.warnings);
+                    let word = action.done.unwrap_or(past_tense(written.outcome));
                     printer.add(m.kind, written.object, word)?;
                 }
                 Err(e) => {
                     failures.add_of(&e, (manifests.len() > 1).then_some(m.origin.as_str()));
+                    if e.is_conflict() && action.operation == (Operation::ServerSideApply { force: false }) {
+                        eprintln!("Remove contested fields from the manifest, or take them with --force-conflicts.");
+                    }
                     if gives_up(&e, left) {
                         break 'batches;
                     }
@@ -85,33 +126,39 @@ pub async fn all(
     failures.end()
 }
 
-/// `create --dry-run=client` only prints, so that its output can be piped into `apply` any number of times.
-fn is_local(write: Write, options: &Options) -> bool {
-    write == Write::Create && options.dry_run == DryRun::Client
-}
-
-fn past_tense(write: Write, outcome: ApplyOutcome) -> &'static str {
-    match (write, outcome) {
-        (Write::Create, _) | (Write::Apply, ApplyOutcome::Created) => "created",
-        (Write::Apply, ApplyOutcome::Unchanged) => "unchanged",
-        (Write::Apply, _) => "configured",
-        (Write::Replace, _) => "replaced",
+fn past_tense(outcome: ApplyOutcome) -> &'static str {
+    match outcome {
+        ApplyOutcome::Created => "created",
+        ApplyOutcome::Unchanged => "unchanged",
+        ApplyOutcome::Configured | ApplyOutcome::Unspecified => "configured",
     }
 }
 
-async fn one(session: &Session, m: &Manifest, write: Write, options: &Options) -> Result<Written, CliError> {
-    if is_local(write, options) {
-        return Ok(Written { object: m.object.clone(), outcome: ApplyOutcome::Created, warnings: Vec::new() });
-    }
-    if options.validate == Validate::Strict && !builtin::knows(m.kind) {
-        // Only the server has this kind's schema.
-        let mut unknown = session.write(write, m.kind, &m.object, true).await?.warnings;
-        unknown.retain(|w| session::is_unknown_field(w));
-        if !unknown.is_empty() {
-            return Err(CliError::Local(builtin::strict_error(m.kind, &m.object, &unknown)));
+/// Writes one manifest. Its warnings are not printed.
+pub async fn one(session: &Session, m: &Manifest, action: Action, options: &Options) -> Result<Written, CliError> {
+    let mut object = m.object.clone();
+    if let Operation::Whole(write @ (Write::Create | Write::Replace)) = action.operation {
+        // As in kubectl, an annotation that is there is kept current.
+        if options.save_config || object["metadata"]["annotations"][LAST_APPLIED].is_string() {
+            save_config(&mut object);
+        }
+        // The output of `get -o yaml` has the version of another object.
+        if let (Write::Create, Some(metadata)) = (write, object["metadata"].as_object_mut()) {
+            metadata.shift_remove("resourceVersion");
         }
     }
-    session.write(write, m.kind, &m.object, options.dry_run.is_on()).await
+    if action.is_local(options) {
+        return Ok(Written { object, outcome: ApplyOutcome::Created, warnings: Vec::new() });
+    }
+    let manager = options.field_manager.as_deref().filter(|name| !name.is_empty()).unwrap_or(action.manager);
+    let how = WriteOptions { validate: options.validate, ..WriteOptions::new(manager, options.dry_run.is_on()) };
+    session.write_as(action.operation, m.kind, &object, how).await
+}
+
+/// Records an object in its own annotation, as `apply` does.
+pub fn save_config(object: &mut Value) {
+    let text = annotation_text(object);
+    rfc7386(object, &json!({"metadata": {"annotations": {LAST_APPLIED: text}}}));
 }
 
 /// Splits manifests into runs whose writes may overlap: small, distinct objects of one kind.
@@ -158,6 +205,11 @@ impl Printer {
 
     /// Reports that the object was `done`, such as "created".
     pub fn add(&mut self, kind: Kind, object: Value, done: &str) -> Result<(), CliError> {
+        self.add_with_note(kind, object, done, "")
+    }
+
+    /// Like [`Printer::add`], with a remark at the end of the line.
+    pub fn add_with_note(&mut self, kind: Kind, object: Value, done: &str, note: &str) -> Result<(), CliError> {
         let name = output::name_of(kind, &object);
         match self.format {
             Some(Format::Json | Format::Yaml) => {
@@ -165,7 +217,7 @@ impl Printer {
                 Ok(())
             }
             Some(Format::Name) => output::print(&format!("{name}\n")),
-            _ => output::print(&format!("{name} {done}{}\n", self.dry_run.suffix())),
+            _ => output::print(&format!("{name} {done}{}{note}\n", self.dry_run.suffix())),
         }
     }
 

@@ -36,6 +36,7 @@ use trellis_proto::api::image_catalog_server::ImageCatalogServer;
 use trellis_proto::api::image_pruning_server::ImagePruningServer;
 use trellis_proto::api::images_server::ImagesServer;
 use trellis_proto::api::key_rotation_server::KeyRotationServer;
+use trellis_proto::api::managed_writes_server::ManagedWritesServer;
 use trellis_proto::api::metrics_server::MetricsServer;
 use trellis_proto::api::namespace_restore_operations_server::NamespaceRestoreOperationsServer;
 use trellis_proto::api::namespace_restores_server::NamespaceRestoresServer;
@@ -73,6 +74,7 @@ use trellis_transport::grpc::evictions::EvictionsService;
 use trellis_transport::grpc::evidence::EvidenceService;
 use trellis_transport::grpc::image_catalog::ImageCatalogService;
 use trellis_transport::grpc::images::ImagesService;
+use trellis_transport::grpc::managed_writes::ManagedWritesService;
 use trellis_transport::grpc::metrics::MetricsService;
 use trellis_transport::grpc::network::NetworkService;
 use trellis_transport::grpc::nodes::NodesService;
@@ -345,6 +347,8 @@ fn api_routes(
     let evidence = EvidenceService::new(&cluster, agents.clone(), limits.clone());
     let upgrades = UpgradesServer::new(UpgradesService::new(cluster.clone(), settings.run_dir.clone()));
     let evictions = EvictionsServer::new(EvictionsService::new(ops.clone(), limits.clone()));
+    let managed_writes = ManagedWritesServer::new(ManagedWritesService::new(ops.clone(), limits.clone()))
+        .max_decoding_message_size(MAX_REQUEST_BYTES);
     let watches = WatchesServer::new(resources.clone()).max_decoding_message_size(MAX_REQUEST_BYTES);
     let resources = ResourcesServer::new(resources).max_decoding_message_size(MAX_REQUEST_BYTES);
     let nodes = NodesServer::new(NodesService::new(consensus.clone(), limits.clone()));
@@ -369,6 +373,7 @@ fn api_routes(
     Ok(Routes::new(InterceptedService::new(resources, require_identity))
         .add_service(ClusterServer::new(cluster).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES))
         .add_service(certificates)
+        .add_service(InterceptedService::new(managed_writes, require_identity))
         .add_service(InterceptedService::new(watches, require_identity))
         .add_service(InterceptedService::new(access, require_identity))
         .add_service(InterceptedService::new(discovery, require_identity))

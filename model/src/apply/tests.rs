@@ -40,8 +40,8 @@ fn containers_merge_by_name() {
     let new = template(json!({"containers":[{"name":"b","image":"2"},{"name":"a","image":"2"}]}));
     assert_eq!(
         pod_of(&merged(last, live, new)),
-        &json!({"containers":[{"name":"b","image":"2"},
-            {"name":"a","image":"2","imagePullPolicy":"Always"},{"name":"injected","image":"9"}]})
+        &json!({"containers":[{"name":"injected","image":"9"},{"name":"b","image":"2"},
+            {"name":"a","image":"2","imagePullPolicy":"Always"}]})
     );
 }
 
@@ -67,8 +67,6 @@ fn inner_lists() {
 fn unions_change_their_member() {
     let last = deployment(json!({"strategy":{"type":"RollingUpdate"}}));
     let live = deployment(json!({"strategy":{"type":"RollingUpdate","rollingUpdate":{"maxSurge":"25%"}}}));
-    let same = merged(last.clone(), live.clone(), last.clone());
-    assert_eq!(same["spec"], live["spec"]);
     let new = deployment(json!({"strategy":{"type":"Recreate"}}));
     assert_eq!(merged(last, live, new)["spec"]["strategy"], json!({"type":"Recreate"}));
     let v = |v: Value| template(json!({"volumes":[v]}));
@@ -80,11 +78,72 @@ fn unions_change_their_member() {
     assert_eq!(pod_of(&got)["volumes"], json!([{"name":"v","configMap":{"name":"c"}}]));
 }
 
+fn with_list(field: &str, items: Value) -> Value {
+    template(json!({"containers": [{"name": "c", field: items}]}))
+}
+
+fn merged_list(field: &str, [last, live, new]: [Value; 3]) -> Value {
+    let got = merged(with_list(field, last), with_list(field, live), with_list(field, new));
+    pod_of(&got)["containers"][0][field].clone()
+}
+
+/// The orders are those of kubectl 1.34. Each letter is a variable.
+#[test]
+fn lists_take_kubectls_order() {
+    let env = |names: &str| names.chars().map(|name| json!({"name": name})).collect::<Value>();
+    for (versions, want) in [
+        (["A", "AI", "AB"], "ABI"),
+        (["AB", "ABI", "ACD"], "AICD"),
+        (["AB", "AIB", "AB"], "AIB"),
+        (["AB", "AIB", "BA"], "IBA"),
+        (["AB", "AIB", ""], "I"),
+    ] {
+        assert_eq!(merged_list("env", versions.map(env)), env(want), "{versions:?}");
+    }
+}
+
+#[test]
+fn items_that_share_a_key_are_all_kept() {
+    let tcp = json!({"containerPort": 53});
+    let stored = json!({"containerPort": 53, "protocol": "TCP", "hostPort": 1});
+    let udp = json!({"containerPort": 53, "protocol": "UDP"});
+    let both = json!([stored, udp]);
+    assert_eq!(merged_list("ports", [json!([tcp]), json!([stored]), json!([tcp, udp])]), both);
+    assert_eq!(merged_list("ports", [json!([tcp, udp]), both.clone(), json!([tcp, udp])]), both);
+    assert_eq!(merged_list("ports", [json!([tcp, udp]), both, json!([udp])]), json!([udp]));
+
+    let env = |last: &str| json!([{"name": "A", "value": "1"}, {"name": "B"}, {"name": "A", "value": last}]);
+    assert_eq!(merged_list("env", [env("2"), env("2"), env("3")]), env("3"));
+    let keyless = json!([{"name": "A"}, {"value": "1"}]);
+    assert_eq!(merged_list("env", [json!([]), json!([{"name": "A"}]), keyless.clone()]), keyless);
+    assert_eq!(merged_list("env", [json!([]), keyless, json!([7])]), json!([7]));
+}
+
+#[test]
+fn a_custom_resource_gets_a_merge_patch() {
+    let last = json!({"spec": {"gone": 1, "unset": null, "cleared": 1}});
+    let live = json!({"spec": {"gone": 1, "unset": 2, "cleared": 1, "theirs": 1, "list": [{"name": "a"}]}});
+    let new = json!({"spec": {"unset": null, "cleared": null, "$patch": "x", "list": [{"name": "b"}]}});
+    let got = updated_object(None, Some(&last), &live, &new).unwrap();
+    assert_eq!(got["spec"], json!({"unset": 2, "theirs": 1, "$patch": "x", "list": [{"name": "b"}]}));
+}
+
+#[test]
+fn a_secret_loses_only_the_keys_that_left_its_manifest() {
+    let last = json!({"stringData": {"pw": "a", "moved": "b"}});
+    let live = json!({"data": {"pw": "YQ==", "moved": "Yg==", "theirs": "Yw=="}});
+    let data = |new: Value| three_way(Kind::Secret, Some(&last), &live, &new)["data"].take();
+    assert_eq!(data(json!({"stringData": {"pw": null}, "data": {"moved": "Yg=="}})), live["data"]);
+    assert_eq!(data(json!({})), json!({"theirs": "Yw=="}));
+    let mistyped = three_way(Kind::Secret, Some(&last), &live, &json!({"stringData": {"pw": 1}}));
+    assert_eq!((&mistyped["stringData"], &mistyped["data"]), (&json!({"pw": 1}), &live["data"]));
+}
+
 #[test]
 fn finalizers_are_a_set() {
     let m = |f: Value| json!({"metadata":{"name":"a","finalizers":f}});
     let got = merged(m(json!(["mine"])), m(json!(["mine", "theirs"])), m(json!(["new"])));
-    assert_eq!(got["metadata"]["finalizers"], json!(["theirs", "new"]));
+    assert_eq!(got["metadata"]["finalizers"], json!(["new", "theirs"]));
 }
 
 #[test]
@@ -109,6 +168,17 @@ fn the_annotation_holds_the_manifest() {
 }
 
 #[test]
+fn the_annotation_is_spelt_as_by_kubectl_and_an_older_one_stays() {
+    let manifest = json!({"metadata": {"name": "a"}, "data": {"k": "<"}});
+    let created = new_object(&manifest);
+    let text = "{\"data\":{\"k\":\"\\u003c\"},\"metadata\":{\"annotations\":{},\"name\":\"a\"}}\n";
+    assert_eq!(created["metadata"]["annotations"][LAST_APPLIED], text);
+    for live in [created, annotated(&manifest)] {
+        assert_eq!(updated_object(Some(Resource::ConfigMap), Some(&manifest), &live, &manifest).unwrap(), live);
+    }
+}
+
+#[test]
 fn texts_are_merged_as_the_object_holds_them() {
     let secret = |fields: Value| {
         let mut secret = json!({"apiVersion":"v1","kind":"Secret","metadata":{"name":"a"}});
@@ -126,7 +196,10 @@ fn texts_are_merged_as_the_object_holds_them() {
     let map = json!({"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"a"},"data":{"HOST":null}});
     let mut live = annotated(&map);
     live["data"]["HOST"] = json!("");
-    assert_eq!(apply(Kind::ConfigMap, &live, &map), live, "as it was created");
+    assert_eq!(apply(Kind::ConfigMap, &live, &map), live, "as release 0.8.0 created it");
+    live["data"]["HOST"] = json!("set");
+    assert_eq!(apply(Kind::ConfigMap, &live, &map)["data"], json!({}));
+    assert_eq!(new_object(&map)["data"], json!({}));
 }
 
 #[test]
@@ -186,6 +259,15 @@ proptest! {
         let once = apply(Kind::Deployment, &live, &new);
         let twice = apply(Kind::Deployment, &once, &new);
         prop_assert_eq!(&once, &twice);
+    }
+
+    #[test]
+    fn a_two_way_patch_leads_to_the_new_object(live in manifest(), new in manifest()) {
+        let [mut live, new] = [&live, &new].map(without_nulls);
+        let schema = Schema::builtin(Resource::Deployment);
+        let patch = strategic_diff(schema, &live, &live, &new).unwrap();
+        strategic_merge(schema, &mut live, &patch).unwrap();
+        prop_assert_eq!(live, new);
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Patches and field ownership, on JSON values of any kind.
 //!
-//! JSON merge patches are in [`crate::merge`], and the three-way merge of client-side apply is in [`crate::apply`].
+//! JSON merge patches are in [`crate::merge`], and [`crate::apply`] combines these parts into client-side apply.
 
+mod diff;
 mod field_set;
 mod json;
 mod ownership;
@@ -10,6 +11,7 @@ mod structured;
 #[cfg(test)]
 mod tests;
 
+pub use diff::{merge_diff, strategic_diff};
 pub use json::{MAX_JSON_PATCH_OPERATIONS, json_patch};
 pub use ownership::{Apply, ApplyError, Conflict, Manager, Ownership};
 pub use strategic::strategic_merge;

@@ -8,8 +8,9 @@ use serde_json::{Value, json};
 
 use super::field_set::{FieldSet, field_step};
 use super::structured::{Difference, ambiguous_item, compare, extract, fields_of, merge, prune};
+use crate::Resource;
 use crate::apply::{LAST_APPLIED, last_applied, noted};
-use crate::canonical::empty_object;
+use crate::canonical::{canonicalize, empty_object};
 use crate::schema::Schema;
 
 /// Most conflicts that one error names.
@@ -21,6 +22,8 @@ const MERGED_UPDATERS: &str = "ancient-changes";
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 /// The manager of `kubectl apply --server-side`, which takes over from client-side apply.
 const KUBECTL: &str = "kubectl";
+/// Keeps the annotation of client-side apply when kubectl's server-side apply takes over.
+const KUBECTL_LAST_APPLIED: &str = "kubectl-last-applied";
 /// Metadata that no manager owns.
 const UNOWNED_METADATA: [&str; 10] = [
     "name",
@@ -49,7 +52,7 @@ pub struct Manager<'a> {
 }
 
 impl Manager<'_> {
-    /// The manager of writes through the gRPC API, such as `trellis apply`.
+    /// The manager of gRPC writes that name none.
     pub const TRELLIS: &'static str = "trellis";
     /// The manager of the built-in controllers. Tools that ignore their changes know them by Kubernetes' name.
     pub const CONTROLLERS: &'static str = "kube-controller-manager";
@@ -249,22 +252,50 @@ impl Ownership {
 
     /// Gives owners to the fields of an object that has none, before its first apply.
     ///
-    /// After a client-side apply, these are the fields of that manifest, and kubectl takes them over. Otherwise they
-    /// are all fields but the status.
+    /// After a client-side apply, these are the fields of that manifest, and kubectl takes over those that nobody has
+    /// changed since. Otherwise they are all fields but the status.
     pub fn before_first_apply(schema: Schema<'_>, live: &Value, applier: &Manager<'_>) -> Self {
-        let last = last_applied(live);
-        let name = if last.is_some() { Manager::TRELLIS } else { BEFORE_FIRST_APPLY };
+        let unknown = Manager { name: BEFORE_FIRST_APPLY, subresource: "", ..*applier };
         let mut ownership = Self::default();
-        ownership.record_create(schema, live, &Manager { name, subresource: "", ..*applier });
-        for entry in &mut ownership.entries {
-            entry.fields.take_field("status");
-            if let Some(last) = &last {
-                let mut declared = fields_of(schema, last);
-                declared.add(FieldSet::of_path(&["metadata", "annotations", LAST_APPLIED]));
-                entry.fields = entry.fields.intersection(&declared);
-            }
-        }
+        ownership.record_create(schema, live, &unknown);
+        let Some(entry) = ownership.entries.first_mut() else { return ownership };
+        entry.fields.take_field("status");
+        let Some(last) = last_applied(live) else { return ownership };
+
+        let mut declared = fields_of(schema, &last);
+        declared.add(last_applied_field());
+        let mut applied = Entry { manager: Manager::TRELLIS.to_owned(), ..entry.clone() };
+        applied.fields = applied.fields.intersection(&declared);
+        entry.fields = applied.fields.intersection(&changed_since(schema, live, &last, &canonical));
+        applied.fields.subtract(&entry.fields);
+        ownership.entries.push(applied);
         ownership
+    }
+
+    /// Gives the fields of client-side apply to `applier`, as kubectl does after a server-side apply. Returns whether
+    /// there were any. The applier's next apply then removes those that its configuration lacks.
+    pub fn migrate_client_side_apply(&mut self, applier: &Manager<'_>) -> bool {
+        let annotation = last_applied_field();
+        let owners_of_annotation = |operation| {
+            let of_object = self.entries.iter().filter(|e| e.operation == operation && e.subresource.is_empty());
+            let owners = of_object.filter(|entry| !entry.fields.intersection(&annotation).is_empty());
+            owners.map(|entry| entry.manager.clone()).collect::<Vec<_>>()
+        };
+        let client_side = owners_of_annotation(Operation::Update);
+        if client_side.is_empty() {
+            return false;
+        }
+        if applier.name == KUBECTL && owners_of_annotation(Operation::Apply).is_empty() {
+            let keeper = self.entry(&Manager { name: KUBECTL_LAST_APPLIED, ..*applier }, Operation::Apply);
+            keeper.fields.add(annotation);
+        }
+        let is_client_side = |entry: &mut Entry| {
+            entry.operation == Operation::Update && entry.subresource.is_empty() && client_side.contains(&entry.manager)
+        };
+        let migrated: Vec<Entry> = self.entries.extract_if(.., is_client_side).collect();
+        let own = self.entry(applier, Operation::Apply);
+        migrated.into_iter().for_each(|entry| own.fields.add(entry.fields));
+        true
     }
 
     /// The part of `live` that `kubectl apply --server-side` set, if it manages the object.
@@ -351,11 +382,33 @@ impl Ownership {
 
 /// The fields of the last client-side apply that still have the values it gave them.
 fn unchanged_since(schema: Schema<'_>, live: &Value, last: &Value, apply: &Apply<'_>) -> FieldSet {
-    let reapplied = merge(schema, live, last);
-    let reapplied = (apply.normalize)(&reapplied).unwrap_or(reapplied);
     let mut fields = fields_of(schema, last);
-    fields.subtract(&difference(schema, live, &reapplied).changed);
+    fields.subtract(&changed_since(schema, live, last, apply.normalize));
     fields
+}
+
+/// The fields of the last client-side apply that have other values now.
+fn changed_since(
+    schema: Schema<'_>,
+    live: &Value,
+    last: &Value,
+    normalize: &dyn Fn(&Value) -> Option<Value>,
+) -> FieldSet {
+    let reapplied = merge(schema, live, last);
+    let reapplied = normalize(&reapplied).unwrap_or(reapplied);
+    difference(schema, live, &reapplied).changed
+}
+
+/// The canonical form of an object of a built-in kind.
+fn canonical(object: &Value) -> Option<Value> {
+    let kind = Resource::from_api_version_kind(object["apiVersion"].as_str()?, object["kind"].as_str()?).ok()?;
+    let mut object = object.clone();
+    canonicalize(kind, &mut object);
+    Some(object)
+}
+
+fn last_applied_field() -> FieldSet {
+    FieldSet::of_path(&["metadata", "annotations", LAST_APPLIED])
 }
 
 /// Keeps the annotation of client-side apply current, so that the next one removes the right fields.

@@ -7,10 +7,10 @@ use serde_json::{Map, Value};
 use super::PatchError;
 use crate::schema::Schema;
 
-const PATCH: &str = "$patch";
-const RETAIN_KEYS: &str = "$retainKeys";
-const SET_ORDER: &str = "$setElementOrder/";
-const DELETE_VALUES: &str = "$deleteFromPrimitiveList/";
+pub(super) const PATCH: &str = "$patch";
+pub(super) const RETAIN_KEYS: &str = "$retainKeys";
+pub(super) const SET_ORDER: &str = "$setElementOrder/";
+pub(super) const DELETE_VALUES: &str = "$deleteFromPrimitiveList/";
 /// Most items of one list in a patch that merge into the same item. Each takes time linear in that item's size.
 const MAX_MERGES_PER_ITEM: usize = 8;
 
@@ -92,7 +92,12 @@ fn merge_value(schema: Schema<'_>, target: &mut Value, patch: &Value, order: Opt
     Ok(())
 }
 
-fn merge_list(schema: Schema<'_>, items: &mut Vec<Value>, patch: &[Value], order: Option<&[Value]>) -> Result<()> {
+pub(super) fn merge_list(
+    schema: Schema<'_>,
+    items: &mut Vec<Value>,
+    patch: &[Value],
+    order: Option<&[Value]>,
+) -> Result<()> {
     let key = schema.patch_merge_key();
     let id = |item: &Value| key.map_or(item, |key| &item[key]).to_string();
     let (mut changes, mut deleted, mut replace) = (Vec::new(), HashSet::new(), false);
@@ -113,13 +118,15 @@ fn merge_list(schema: Schema<'_>, items: &mut Vec<Value>, patch: &[Value], order
         *items = changes.into_iter().cloned().collect();
         return Ok(());
     }
+    let before_deletions = items.len();
     items.retain(|item| !deleted.contains(&id(item)));
     // As in Kubernetes, a new list keeps items that share a key, such as one port number for TCP and UDP.
     if items.is_empty() && key.is_some() {
         items.resize(changes.len(), Value::Null);
         return items.iter_mut().zip(changes).try_for_each(|(item, new)| merge_value(schema.item(), item, new, None));
     }
-    let existing = items.len();
+    // With an explicit order, Kubernetes treats one added item for each deleted one as if it had ended the list before.
+    let existing = if order.is_some() { before_deletions } else { items.len() };
     let mut position = positions(items.iter().map(id));
     let mut merges = vec![0; existing + changes.len()];
     for change in &changes {

@@ -239,6 +239,22 @@ fn only_kubectl_takes_over_from_client_side_apply() {
 }
 
 #[test]
+fn migration_removes_only_what_client_side_apply_still_owns() {
+    let schema = Schema::builtin(Resource::ConfigMap);
+    let mut map = Managed::new(schema);
+    map.live = annotated(&json!({"data": {"kept": "1", "dropped": "1", "edited": "1"}}));
+    map.live["data"]["edited"] = "2".into();
+    map.owners = Ownership::before_first_apply(schema, &map.live, &manager("kubectl"));
+    let config = json!({"data": {"kept": "1"}});
+    map.apply("kubectl", &config, false).unwrap();
+    assert!(map.owners.migrate_client_side_apply(&manager("kubectl")));
+    map.apply("kubectl", &config, false).unwrap();
+    assert_eq!(map.live["data"], json!({"kept": "1", "edited": "2"}));
+    assert!(map.live["metadata"]["annotations"][LAST_APPLIED].is_string());
+    assert!(!map.owners.migrate_client_side_apply(&manager("kubectl")));
+}
+
+#[test]
 fn old_updaters_are_merged_into_one_entry() {
     let mut map = Managed::new(Schema::builtin(Resource::ConfigMap));
     for i in 10..30 {

@@ -4,10 +4,11 @@ use std::sync::LazyLock;
 
 use jiff::Timestamp;
 use serde_json::Value;
-use trellis_model::{AnyObject, Resource, apply, merge};
+use trellis_model::{AnyObject, Resource};
 
 use super::{Column, Info, Kind, Kinds, pointer};
 use crate::object::{Row, identity};
+use crate::session::PatchType;
 
 /// How unknown fields are treated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -74,20 +75,11 @@ pub fn row(kind: Kind, object: Value) -> Row {
     Row { object, cells }
 }
 
-/// Applies a strategic merge patch. Without the kind's schema, only the lists in its Pod spec merge by key.
+/// Applies a strategic merge patch, or a JSON merge patch without the kind's schema. A malformed one changes nothing.
+#[deprecated(note = "use `PatchType::apply`, which reports errors")]
 pub fn strategic_merge(kind: Kind, live: &Value, patch: &Value) -> Value {
-    if let Some(resource) = resource(kind) {
-        return apply::three_way(resource, None, live, patch);
-    }
-    let mut out = live.clone();
-    merge::rfc7386(&mut out, patch);
-    if let Some(at) = kind.pod_spec_pointer()
-        && let (Some(old), Some(change), Some(new)) = (live.pointer(at), patch.pointer(at), out.pointer_mut(at))
-    {
-        let [old, change] = [old, change].map(|spec| serde_json::json!({"spec": spec}));
-        *new = apply::three_way(Resource::Pod, None, &old, &change)["spec"].take();
-    }
-    out
+    let patch_type = if knows(kind) { PatchType::Strategic } else { PatchType::Merge };
+    patch_type.apply(kind, live, patch).unwrap_or_else(|_| live.clone())
 }
 
 /// Refuses fields of the wrong type and, in strict mode, unknown fields. The message for an unknown field also lists

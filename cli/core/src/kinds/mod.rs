@@ -362,12 +362,8 @@ mod tests {
     fn a_discovered_kind_needs_no_code() {
         let kind = widget();
         assert!(kind.has_subresource("scale") && !builtin::knows(kind));
-        let with =
-            |containers: Value| json!({"spec": {"pods": {"a": "b"}, "worker": {"spec": {"containers": containers}}}});
-        let live = with(json!([{"name": "a", "image": "x"}, {"name": "b"}]));
-        assert_eq!(kind.selector_of(&live), Some(&json!({"a": "b"})));
-        let patched = builtin::strategic_merge(kind, &live, &with(json!([{"name": "a", "image": "y"}])));
-        assert_eq!(patched, with(json!([{"name": "a", "image": "y"}, {"name": "b"}])));
+        assert_eq!(kind.pod_spec_pointer(), Some("/spec/worker/spec"));
+        assert_eq!(kind.selector_of(&json!({"spec": {"pods": {"a": "b"}}})), Some(&json!({"a": "b"})));
     }
 
     #[test]

@@ -3,6 +3,23 @@
 use serde_json::Value;
 use trellis_proto::api::ApplyOutcome;
 
+use crate::error::CliError;
+
+/// Tries when somebody else changes the object meanwhile.
+const TRIES: usize = 5;
+
+/// Does what reads an object and writes what follows from it, again when it was changed in between: a roll-out
+/// writes a Deployment's status many times a second.
+pub async fn unless_changed<T>(mut edit: impl AsyncFnMut() -> Result<T, CliError>) -> Result<T, CliError> {
+    for _ in 1..TRIES {
+        match edit().await {
+            Err(e) if e.is_conflict() => {}
+            done => return done,
+        }
+    }
+    edit().await
+}
+
 /// How a whole object is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Write {
@@ -12,6 +29,17 @@ pub enum Write {
     Apply,
     /// Fails unless the object exists.
     Replace,
+}
+
+impl Write {
+    /// The field manager that kubectl uses for it.
+    pub fn manager(self) -> &'static str {
+        match self {
+            Self::Create => "kubectl-create",
+            Self::Apply => "kubectl-client-side-apply",
+            Self::Replace => "kubectl-replace",
+        }
+    }
 }
 
 impl From<Write> for trellis_client::Write {

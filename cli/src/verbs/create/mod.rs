@@ -8,6 +8,7 @@ mod ingress;
 mod job;
 mod quota;
 mod rbac;
+mod role;
 mod scheduling;
 mod secret;
 mod service;
@@ -18,7 +19,7 @@ use serde_json::{Value, json};
 
 use super::{DryRun, write};
 use crate::error::CliError;
-use crate::kinds::{Kind, builtin};
+use crate::kinds::{Kind, Kinds, builtin};
 use crate::manifest::{self, Loaded, Source};
 use crate::session::{Session, Write};
 
@@ -97,9 +98,9 @@ enum Generator {
         name: String,
     },
     /// Create a Role
-    Role(rbac::RoleArgs),
+    Role(role::Args),
     /// Create a ClusterRole
-    ClusterRole(rbac::RoleArgs),
+    ClusterRole(role::Args),
     /// Create a RoleBinding, which grants a role in one namespace
     RoleBinding(rbac::BindingArgs),
     /// Create a ClusterRoleBinding, which grants a ClusterRole everywhere
@@ -112,7 +113,7 @@ enum Generator {
 
 impl Generator {
     /// The object, without its type and namespace.
-    fn object(&self) -> Result<(Kind, Value), CliError> {
+    fn object(&self, kinds: &Kinds) -> Result<(Kind, Value), CliError> {
         let bare = |name: &str| json!({"metadata": {"name": name}});
         Ok(match self {
             Generator::ConfigMap(args) => (Kind::CONFIG_MAP, config_map::object(args)?),
@@ -127,8 +128,8 @@ impl Generator {
             Generator::PriorityClass(args) => (Kind::PRIORITY_CLASS, scheduling::priority_class(args)),
             Generator::Quota(args) => (Kind::RESOURCE_QUOTA, quota::object(args)?),
             Generator::ServiceAccount { name } => (Kind::SERVICE_ACCOUNT, bare(name)),
-            Generator::Role(args) => (Kind::ROLE, rbac::role(args, builtin::all())?),
-            Generator::ClusterRole(args) => (Kind::CLUSTER_ROLE, rbac::role(args, builtin::all())?),
+            Generator::Role(args) => (Kind::ROLE, role::object(args, kinds)?),
+            Generator::ClusterRole(args) => (Kind::CLUSTER_ROLE, role::object(args, kinds)?),
             Generator::RoleBinding(args) => (Kind::ROLE_BINDING, rbac::binding(args)?),
             Generator::ClusterRoleBinding(args) => (Kind::CLUSTER_ROLE_BINDING, rbac::binding(args)?),
             Generator::Token(_) => return Err(CliError::Usage("--dry-run cannot be used with a token".into())),
@@ -144,6 +145,12 @@ impl Generator {
 
 /// Creates every object.
 pub async fn run(mut session: Session, args: Args) -> Result<(), CliError> {
+    let kinds = match &args.generator {
+        Some(Generator::Role(role) | Generator::ClusterRole(role)) if role.needs_more_than(builtin::all()) => {
+            session.kinds().await?.clone()
+        }
+        _ => builtin::all().clone(),
+    };
     if args.options.dry_run == DryRun::Client {
         session.skip_discovery();
     }
@@ -158,10 +165,10 @@ pub async fn run(mut session: Session, args: Args) -> Result<(), CliError> {
         Some(generator) => {
             let (kind, object) = match generator {
                 Generator::Job(args) if args.from.is_some() => (Kind::JOB, job::from_cron_job(&session, args).await?),
-                _ => generator.object()?,
+                _ => generator.object(&kinds)?,
             };
             Loaded { manifests: vec![args.options.manifest(&session, kind, object)], unusable: Vec::new() }
         }
     };
-    write::all(&session, loaded, Write::Create, &args.options, None).await
+    write::all(&session, loaded, Write::Create.into(), &args.options).await
 }

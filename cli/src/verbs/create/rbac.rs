@@ -1,6 +1,4 @@
-//! `create role`, `clusterrole`, `rolebinding`, `clusterrolebinding` and `token`.
-
-use std::collections::BTreeMap;
+//! `create rolebinding`, `clusterrolebinding` and `token`.
 
 use serde_json::{Value, json};
 use trellis_model::rbac::GROUP;
@@ -8,48 +6,9 @@ use trellis_proto::api::ServiceAccountTokenRequest;
 use trellis_proto::api::access_client::AccessClient;
 
 use crate::error::CliError;
-use crate::kinds::Kinds;
 use crate::session::Session;
 use crate::verbs::auth;
 use crate::{duration, output};
-
-#[derive(clap::Args, Debug)]
-pub struct RoleArgs {
-    /// Name of the role
-    name: String,
-    /// Verbs that it allows, such as get,list,watch
-    #[arg(long = "verb", value_name = "VERB", value_delimiter = ',', required = true)]
-    verbs: Vec<String>,
-    /// Types that it applies to, such as pods,pods/log,deployments.apps
-    #[arg(long = "resource", value_name = "TYPE[.GROUP][/SUBRESOURCE]", value_delimiter = ',', required = true)]
-    resources: Vec<String>,
-    /// Limit it to the objects of this name (repeatable)
-    #[arg(long = "resource-name", value_name = "NAME")]
-    names: Vec<String>,
-}
-
-/// A role with one rule for each API group.
-pub fn role(args: &RoleArgs, kinds: &Kinds) -> Result<Value, CliError> {
-    let mut by_group = BTreeMap::<&str, Vec<String>>::new();
-    for text in &args.resources {
-        let (word, subresource) = text.split_at(text.find('/').unwrap_or(text.len()));
-        let (plural, group) = match kinds.named(word) {
-            Ok(kind) => (kind.plural(), kind.group()),
-            Err(_) if matches!(word, "*" | "users" | "groups") => (word, ""),
-            // With its group, it may be a kind that is installed later.
-            Err(unknown) => word.split_once('.').ok_or(unknown)?,
-        };
-        by_group.entry(group).or_default().push(format!("{plural}{subresource}"));
-    }
-    let rule = |(group, resources)| {
-        let mut rule = json!({"apiGroups": [group], "resources": resources, "verbs": args.verbs});
-        if !args.names.is_empty() {
-            rule["resourceNames"] = json!(args.names);
-        }
-        rule
-    };
-    Ok(json!({"metadata": {"name": args.name}, "rules": by_group.into_iter().map(rule).collect::<Vec<_>>()}))
-}
 
 #[derive(clap::Args, Debug)]
 pub struct BindingArgs {

@@ -11,7 +11,7 @@ fn parse<'a>(words: impl Iterator<Item = &'a str>) -> Cli {
 }
 
 fn generated(args: &Args, session: &Session) -> Result<manifest::Manifest, CliError> {
-    let (kind, object) = args.generator.as_ref().unwrap().object()?;
+    let (kind, object) = args.generator.as_ref().unwrap().object(builtin::all())?;
     Ok(args.options.manifest(session, kind, object))
 }
 
@@ -182,6 +182,17 @@ fn a_role_has_a_rule_for_each_group_and_a_binding_its_subjects() {
     ];
     assert_eq!(role["rules"], json!(rules));
     assert!(refused("role r --verb=get --resource=pdos").contains("pdos"));
+    for (flags, group, resources, verbs) in [
+        ("--verb=get,get --resource=deploy.app,deployments", "apps", "deployments", "get"),
+        ("--verb=get,* --resource=pods,*", "", "*", "*"),
+        ("--verb=create --resource=tokenreviews", "authentication.k8s.io", "tokenreviews", "create"),
+        ("--verb=get --resource=pods.metrics.k8s.io", "metrics.k8s.io", "pods", "get"),
+        ("--verb=impersonate --resource=users", "", "users", "impersonate"),
+    ] {
+        let rule = json!({"apiGroups": [group], "resources": [resources], "verbs": [verbs]});
+        assert_eq!(made(&format!("role r {flags}"))["rules"], json!([rule]), "{flags}");
+    }
+    assert!(refused("role r --verb=bind --resource=pods").contains("does not apply"));
     let binding = made("rolebinding b --role=r --user=jane --serviceaccount=ci:bot");
     assert_eq!((&binding["roleRef"]["kind"], &binding["subjects"][0]["name"]), (&json!("Role"), &json!("jane")));
     assert_eq!(binding["subjects"][1], json!({"kind": "ServiceAccount", "name": "bot", "namespace": "ci"}));

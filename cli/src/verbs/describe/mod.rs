@@ -21,6 +21,7 @@ use crate::error::CliError;
 use crate::kinds::{self, Kind, builtin};
 use crate::manifest::Source;
 use crate::output::{self, columns};
+use crate::selector::{SelectorFlag, query_text};
 use crate::session::{Query, Row, Session, identity};
 use crate::target::Target;
 
@@ -39,8 +40,8 @@ pub struct Args {
     #[command(flatten)]
     source: Source,
     /// Label selector, such as app=web
-    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
-    selector: String,
+    #[arg(short = 'l', long)]
+    selector: Option<SelectorFlag>,
     /// Search all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
@@ -65,7 +66,7 @@ async fn details(session: &Session, object: &Value, out: &mut Description<'_>) -
 
 /// Describes each object.
 pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
-    let choice = Choice { labels: &args.selector, type_alone: true, ..Choice::default() };
+    let choice = Choice { labels: args.selector.as_ref(), type_alone: true, ..Choice::default() };
     let (targets, unusable) = choice.targets_or_manifests("describe", &args.resources, &args.source, &session).await?;
     session.conn()?;
     let mut failures = Failures::of(&unusable);
@@ -88,7 +89,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
 /// As in kubectl, a name that no object has is a prefix.
 async fn find(session: &Session, target: &Target, args: &Args) -> Result<Vec<Row>, CliError> {
     let namespace = target.namespace.clone().or_else(|| session.namespace_for(target.kind, args.all_namespaces));
-    let query = Query { namespace, labels: args.selector.clone(), ..Default::default() };
+    let query = Query { namespace, labels: query_text(args.selector.as_ref()), ..Default::default() };
     let Some(name) = &target.name else { return Ok(session.list_rows(target.kind, &query).await?.0) };
     let missing = match session.get_row(target.kind, query.namespace.as_ref().unwrap_or(&session.namespace), name).await
     {

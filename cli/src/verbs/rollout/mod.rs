@@ -11,12 +11,13 @@ use tokio::time::Instant;
 
 use super::choice::Choice;
 use super::until::{self, Awaited};
-use super::{Failures, select, unless_changed};
+use super::{DryRun, Failures, select, unless_changed};
 use crate::error::CliError;
 use crate::kinds::{self, Kind};
 use crate::manifest::Source;
 use crate::output::{self, Format, columns, table};
-use crate::session::{Query, Session, identity};
+use crate::selector::SelectorFlag;
+use crate::session::{PatchType, Query, Session, WriteOptions, identity};
 use crate::target::Target;
 use crate::{duration, yaml};
 
@@ -34,6 +35,8 @@ pub const EXAMPLES: &str = "Examples:
 /// The template annotation that `restart` sets; changing the template starts a rollout.
 const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 
+const MANAGER: &str = "kubectl-rollout";
+
 const WORKLOADS: [Kind; 3] = [Kind::DEPLOYMENT, Kind::STATEFUL_SET, Kind::DAEMON_SET];
 
 #[derive(clap::Args, Debug)]
@@ -44,15 +47,18 @@ pub struct Which {
     #[command(flatten)]
     source: Source,
     /// Label selector, such as app=web
-    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
-    selector: String,
+    #[arg(short = 'l', long)]
+    selector: Option<SelectorFlag>,
 }
 
 impl Which {
+    fn choice(&self) -> Choice<'_> {
+        Choice { labels: self.selector.as_ref(), type_alone: true, ..Choice::default() }
+    }
+
     async fn targets(&self, session: &Session) -> Result<(Vec<Target>, Vec<CliError>), CliError> {
-        let choice = Choice { labels: &self.selector, type_alone: true, ..Choice::default() };
         let (mut targets, unusable) =
-            choice.targets_or_manifests("rollout", &self.resources, &self.source, session).await?;
+            self.choice().targets_or_manifests("rollout", &self.resources, &self.source, session).await?;
         // A file usually holds Services and ConfigMaps beside its workloads.
         if !self.source.is_empty() && targets.iter().any(|t| WORKLOADS.contains(&t.kind)) {
             targets.retain(|t| WORKLOADS.contains(&t.kind));
@@ -101,6 +107,9 @@ pub enum Action {
         /// The revision to restore; 0 means the previous one
         #[arg(long, default_value = "0")]
         to_revision: u64,
+        /// Check the request without persisting it
+        #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
+        dry_run: DryRun,
     },
 }
 
@@ -115,8 +124,11 @@ pub async fn run(session: &Session, action: Action) -> Result<(), CliError> {
         | Action::Undo { which, .. } => which,
     };
     let (targets, unusable) = which.targets(session).await?;
+    if !matches!(action, Action::Status { .. } | Action::History { .. }) {
+        which.choice().refuse_blank_selector(&targets)?;
+    }
     let mut failures = Failures::of(&unusable);
-    for (kind, object) in select(session, &targets, &which.selector, &mut failures).await? {
+    for (kind, object) in select(session, &targets, which.selector.as_ref(), &mut failures).await? {
         let rollout = Rollout { session, kind, object };
         let done = match &action {
             Action::Status { watch, timeout, .. } => rollout.status(*watch, *timeout).await,
@@ -124,7 +136,7 @@ pub async fn run(session: &Session, action: Action) -> Result<(), CliError> {
             Action::Pause(_) => rollout.pause(true).await,
             Action::Resume(_) => rollout.pause(false).await,
             Action::History { revision, output, .. } => rollout.history(*revision, *output).await,
-            Action::Undo { to_revision, .. } => rollout.undo(*to_revision).await,
+            Action::Undo { to_revision, dry_run, .. } => rollout.undo(*to_revision, *dry_run).await,
         };
         failures.take(done)?;
     }
@@ -142,9 +154,8 @@ impl Rollout<'_> {
         output::name_of(self.kind, &self.object)
     }
 
-    async fn patch(&self, patch: &Value) -> Result<(), CliError> {
-        let (namespace, name) = identity(&self.object);
-        self.session.patch(self.kind, namespace, name, patch, false).await.map(drop)
+    async fn patch(&self, patch: &Value, options: WriteOptions<'_>) -> Result<(), CliError> {
+        self.session.patch_as(self.kind, identity(&self.object), PatchType::Merge, patch, options).await.map(drop)
     }
 
     async fn status(&self, watch: bool, timeout: Duration) -> Result<(), CliError> {
@@ -170,7 +181,8 @@ impl Rollout<'_> {
     async fn restart(&self) -> Result<(), CliError> {
         refuse_if_paused(&self.object, "restart")?;
         let now = Timestamp::now().to_string();
-        self.patch(&json!({"spec": {"template": {"metadata": {"annotations": {RESTARTED_AT: now}}}}})).await?;
+        let patch = json!({"spec": {"template": {"metadata": {"annotations": {RESTARTED_AT: now}}}}});
+        self.patch(&patch, WriteOptions::new(MANAGER, false)).await?;
         output::print(&format!("{} restarted\n", self.id()))
     }
 
@@ -184,7 +196,7 @@ impl Rollout<'_> {
         if (self.object["spec"]["paused"] == true) == wanted {
             return refuse(if wanted { "is already paused" } else { "is not paused" });
         }
-        self.patch(&json!({"spec": {"paused": wanted}})).await?;
+        self.patch(&json!({"spec": {"paused": wanted}}), WriteOptions::new(MANAGER, false)).await?;
         output::print(&format!("{} {}\n", self.id(), if wanted { "paused" } else { "resumed" }))
     }
 
@@ -229,7 +241,7 @@ impl Rollout<'_> {
         output::print(&text)
     }
 
-    async fn undo(&self, to: u64) -> Result<(), CliError> {
+    async fn undo(&self, to: u64, dry_run: DryRun) -> Result<(), CliError> {
         let (namespace, name) = identity(&self.object);
         let result = unless_changed(async || {
             let now = self.session.get(self.kind, namespace, name).await?;
@@ -239,12 +251,12 @@ impl Rollout<'_> {
             Ok(match revision::rollback(self.kind, &now, revision) {
                 None => format!("skipped rollback (current template already matches revision {n})"),
                 Some(patch) => {
-                    self.patch(&patch).await?;
+                    self.patch(&patch, WriteOptions::new("kubectl", dry_run.is_on())).await?;
                     format!("rolled back to revision {n}")
                 }
             })
         });
-        output::print(&format!("{} {}\n", self.id(), result.await?))
+        output::print(&format!("{} {}{}\n", self.id(), result.await?, dry_run.suffix()))
     }
 }
 

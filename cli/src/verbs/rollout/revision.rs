@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use trellis_model::{apply::LAST_APPLIED, workload::revision_template};
 
 use crate::kinds::Kind;
-use crate::verbs::edit::difference;
+use crate::object::difference;
 
 /// The annotation with a Deployment's or ReplicaSet's revision.
 const REVISION: &str = "deployment.kubernetes.io/revision";

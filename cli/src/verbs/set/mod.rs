@@ -7,14 +7,15 @@ mod resources;
 use serde_json::Value;
 
 use super::choice::Choice;
-use super::edit::difference;
 use super::write::Printer;
 use super::{DryRun, Failures, select, unless_changed};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::manifest::{self, Loaded, Source, Validate};
+use crate::object::difference;
 use crate::output::{self, Format};
-use crate::session::{Session, identity};
+use crate::selector::SelectorFlag;
+use crate::session::{PatchType, Session, WriteOptions, identity};
 
 pub const EXAMPLES: &str = "Examples:
   trellis set image deploy/web web=nginx:1.29
@@ -49,8 +50,8 @@ struct Common {
     #[command(flatten)]
     source: Source,
     /// Label selector, such as app=web
-    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
-    selector: String,
+    #[arg(short = 'l', long)]
+    selector: Option<SelectorFlag>,
     /// Select every object of the type in the namespace
     #[arg(long)]
     all: bool,
@@ -79,7 +80,7 @@ impl Common {
         session: &mut Session,
         resources: &[String],
     ) -> Result<(Vec<(Kind, Value)>, Failures), CliError> {
-        let choice = Choice { labels: &self.selector, all: self.all, ..Choice::default() };
+        let choice = Choice { labels: self.selector.as_ref(), all: self.all, ..Choice::default() };
         let no_pods = |kind: Kind| CliError::Usage(format!("a {kind} has no Pod template"));
         if self.local {
             choice.of_manifests(resources)?;
@@ -97,7 +98,7 @@ impl Common {
             return Err(no_pods(t.kind));
         }
         let mut failures = Failures::of(&unusable);
-        Ok((select(session, &targets, &self.selector, &mut failures).await?, failures))
+        Ok((select(session, &targets, self.selector.as_ref(), &mut failures).await?, failures))
     }
 
     /// Applies `change` to each object's Pod spec, and reports the changed objects as `done`.
@@ -127,7 +128,9 @@ impl Common {
                 let Some(mut patch) = difference(&live, &changed(live.clone())?) else { return Ok((false, live)) };
                 // A merge patch replaces whole lists, so it must apply to the version that was read.
                 patch["metadata"]["resourceVersion"] = live["metadata"]["resourceVersion"].clone();
-                Ok((true, session.patch(kind, namespace, name, &patch, self.dry_run.is_on()).await?))
+                let options = WriteOptions::new("kubectl-set", self.dry_run.is_on());
+                let written = session.patch_as(kind, (namespace, name), PatchType::Merge, &patch, options).await?;
+                Ok((true, written.object))
             });
             // Like kubectl, print no line for an unchanged object. With -o it stays in the output.
             if let Some((_, new)) =

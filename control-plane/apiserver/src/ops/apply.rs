@@ -3,55 +3,34 @@
 //! been applied by `kubectl apply --server-side`; the fields that kubectl owns then take its place.
 
 use serde_json::Value;
-use trellis_model::apply::{LAST_APPLIED, noted, three_way};
-use trellis_model::{AnyObject, Resource};
+use trellis_model::apply::{last_applied, new_object, remove_server_fields, updated_object, without_nulls};
+use trellis_model::patch::Manager;
+use trellis_model::{AnyObject, Resource, warnings};
 
 use super::admit::{self, Part};
-use super::create::place;
+use super::create::{Source, place};
 use super::modify::{Edit, revision_of};
-use super::ownership::{owners, with_schema};
-use super::{Answer, ApiError, Call, Effect, Ops, Target, WRITE_ATTEMPTS, WriteOptions};
+use super::ownership::{owners, record_update, with_schema};
+use super::{Answer, ApiError, Call, Effect, FieldOptions, FieldValidation, Ops, Target, WRITE_ATTEMPTS, WriteOptions};
 use crate::auth::{Caller, Verb};
 
 struct Applied {
     kind: Resource,
     manifest: Value,
-    text: String,
+    /// Without one, a new object gets no `managedFields`.
+    manager: Option<String>,
     warnings: Vec<String>,
     /// Of the object that the manifest was made from, where it says so: as `get -o yaml` does.
     revision: Option<u64>,
 }
 
-impl Applied {
-    /// The manifest with `text` in the annotation.
-    fn annotated(&self, text: &str) -> Value {
-        let mut value = self.manifest.clone();
-        let note = Value::String(text.to_owned());
-        match &mut value["metadata"]["annotations"] {
-            Value::Object(all) => {
-                all.insert(LAST_APPLIED.to_owned(), note);
-            }
-            other => *other = serde_json::json!({ LAST_APPLIED: note }),
-        }
-        value
-    }
-}
-
 impl Edit for Applied {
     fn edit(&self, old: &AnyObject) -> Result<(AnyObject, Vec<String>), ApiError> {
-        let annotations = old.meta().annotations.as_ref();
-        let stored = annotations.and_then(|a| a.get(LAST_APPLIED));
-        // An annotation that somebody broke counts as none: nothing is then pruned.
-        let last: Option<Value> = stored.and_then(|text| serde_json::from_str(text).ok());
-        // kubectl spells the same manifest differently, which is no change.
-        let unchanged = last.clone().is_some_and(|mut last| {
-            forget_server_fields(&mut last);
-            last == self.manifest
-        });
-        let text = stored.filter(|_| unchanged).unwrap_or(&self.text);
         let live = old.to_value();
-        let last = last.or_else(|| with_schema(self.kind, |schema| owners(old).applied_by_kubectl(schema, &live)));
-        let mut merged = three_way(self.kind, last.as_ref(), &live, &self.annotated(text));
+        let applied_server_side = || with_schema(self.kind, |schema| owners(old).applied_by_kubectl(schema, &live));
+        // An annotation that somebody broke counts as none: nothing is then pruned.
+        let last = last_applied(&live).or_else(applied_server_side);
+        let mut merged = updated_object(Some(self.kind), last.as_ref(), &live, &self.manifest)?;
         let (object, _) = admit::typed(self.kind, &mut merged)?;
         let own = self.warnings.iter().cloned();
         Ok((object, own.chain(unexpected(old, last.is_some())).collect()))
@@ -60,6 +39,21 @@ impl Edit for Applied {
     fn revision(&self) -> Option<u64> {
         self.revision
     }
+
+    fn record_owners(&self, _: &Caller, old: &AnyObject, new: &mut AnyObject, part: Part) {
+        new.meta_mut().managed_fields = None;
+        record_update(old, new, part, self.manager.as_deref().unwrap_or(Manager::TRELLIS));
+    }
+}
+
+/// The object that a manifest describes, and the warnings about it. A field that is null is never unknown.
+fn decode(kind: Resource, manifest: &Value, validation: FieldValidation) -> Result<(AnyObject, Vec<String>), ApiError> {
+    let (object, unknown) = admit::typed(kind, &mut without_nulls(manifest))?;
+    let problems = unknown.iter().map(|field| format!("unknown field {field:?}")).collect();
+    let mut warnings =
+        validation.judge(problems).map_err(|why| ApiError::BadRequest(format!("{kind} {:?}: {why}", object.name())))?;
+    warnings.extend(warnings::for_manifest(kind, manifest));
+    Ok((object, warnings))
 }
 
 /// Why the object may not come to be as the manifest says, in spite of the merge.
@@ -87,10 +81,37 @@ impl Ops {
         json: &[u8],
         options: &WriteOptions,
     ) -> Result<Answer, ApiError> {
+        self.client_side_apply(&Call { caller, target, options }, json, None).await
+    }
+
+    /// Like [`Ops::apply`], with field validation and a field manager.
+    ///
+    /// # Errors
+    /// Those of [`Ops::apply`] and [`Ops::create_managed`].
+    pub async fn apply_managed(
+        &self,
+        caller: &Caller,
+        target: &Target,
+        json: &[u8],
+        options: &WriteOptions,
+        fields: &FieldOptions,
+    ) -> Result<Answer, ApiError> {
+        self.client_side_apply(&Call { caller, target, options }, json, Some(fields)).await
+    }
+
+    async fn client_side_apply(
+        &self,
+        call: &Call<'_>,
+        json: &[u8],
+        fields: Option<&FieldOptions>,
+    ) -> Result<Answer, ApiError> {
+        let Call { caller, target, options } = *call;
+        let manager = fields.map(FieldOptions::manager).transpose()?;
+        let validation = fields.map(|fields| fields.validation).unwrap_or_default();
         let mut manifest = admit::parse_json(target, json)?;
         let revision = revision_of(manifest["metadata"]["resourceVersion"].as_str())?;
-        forget_server_fields(&mut manifest);
-        let (mut object, warnings) = admit::read(target.kind, manifest.clone())?;
+        remove_server_fields(&mut manifest);
+        let (mut object, warnings) = decode(target.kind, &manifest, validation)?;
         let target = &place(&mut object, target)?;
         if target.name.is_empty() {
             let message = "apply needs metadata.name: with generateName use create";
@@ -102,8 +123,7 @@ impl Ops {
         if target.kind.namespaced() {
             manifest["metadata"]["namespace"] = target.namespace.clone().into();
         }
-        let text = noted(&manifest);
-        let edit = Applied { kind: target.kind, manifest, text, warnings, revision };
+        let edit = Applied { kind: target.kind, manifest, manager, warnings, revision };
         self.backend().read_barrier().await?;
         for _ in 0..WRITE_ATTEMPTS {
             if self.store().get(&target.key()).is_none() {
@@ -136,37 +156,13 @@ impl Ops {
         edit: &Applied,
         options: &WriteOptions,
     ) -> Result<Answer, ApiError> {
-        let (mut object, _) = admit::typed(target.kind, &mut edit.annotated(&edit.text))?;
-        object.meta_mut().resource_version = None;
+        let decode = || admit::typed(target.kind, &mut new_object(&edit.manifest)).map(|(object, _)| object);
+        let object = decode()?;
         self.rule(caller, Verb::Create, target)?;
-        let mut answer = self.create_object(caller, target, object, options).await?;
+        let source = edit.manager.as_deref().map(|manager| Source::Body { manager, decode: &decode });
+        let mut answer = self.create_with_owners(caller, target, object, source, options).await?;
         answer.effect = Effect::Created;
         answer.warnings.splice(..0, edit.warnings.iter().cloned());
         Ok(answer)
-    }
-}
-
-/// A manifest got with `get -o yaml` carries what the server wrote: not the person's wish.
-fn forget_server_fields(manifest: &mut Value) {
-    let Some(all) = manifest.as_object_mut() else { return };
-    all.shift_remove("status");
-    let Some(meta) = all.get_mut("metadata").and_then(Value::as_object_mut) else { return };
-    for field in [
-        "uid",
-        "resourceVersion",
-        "generation",
-        "creationTimestamp",
-        "deletionTimestamp",
-        "deletionGracePeriodSeconds",
-        "managedFields",
-        "selfLink",
-    ] {
-        meta.shift_remove(field);
-    }
-    if let Some(annotations) = meta.get_mut("annotations").and_then(Value::as_object_mut) {
-        annotations.shift_remove(LAST_APPLIED);
-        if annotations.is_empty() {
-            meta.shift_remove("annotations");
-        }
     }
 }

@@ -2,12 +2,12 @@
 //!
 //! | Write | Recorded |
 //! |---|---|
-//! | REST create or server-side apply | Always |
-//! | Other REST writes | If the object has `managedFields` |
-//! | gRPC | If the object has `managedFields`, except for the status |
+//! | Create or server-side apply, over REST or `ManagedWrites` | Always |
+//! | Other writes of those two | If the object has `managedFields` |
+//! | `Resources` | If the object has `managedFields`, except for the status |
 //! | Controllers | If the object was applied server-side, except for the status |
 //!
-//! Objects that controllers or gRPC clients create therefore cost nothing until somebody applies them server-side.
+//! Objects that controllers or clients of `Resources` create therefore cost nothing until somebody applies them server-side.
 
 use std::sync::LazyLock;
 

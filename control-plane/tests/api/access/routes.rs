@@ -204,7 +204,7 @@ fn messages(service: &str, method: &str) -> Vec<Vec<u8>> {
             ]
         }
         // Each of their requests has the key as its first field.
-        ("Resources" | "Watches" | "Discovery" | "Evictions", _) => {
+        ("Resources" | "ManagedWrites" | "Watches" | "Discovery" | "Evictions", _) => {
             keys.map(|key| api::GetRequest { key, consistency: 0 }.encode_to_vec()).collect()
         }
         ("Pods", "Exec" | "Attach") => {

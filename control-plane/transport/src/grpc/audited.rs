@@ -71,6 +71,15 @@ pub(super) fn dry_run(dry_run: bool) {
     report(|query| query.each("dryRun", dry_run.then_some("All")));
 }
 
+pub(super) fn managed_write(request: &api::ManagedWriteRequest) {
+    report(|query| {
+        query
+            .each("dryRun", request.dry_run.then_some("All"))
+            .with("fieldManager", &request.field_manager)
+            .with("force", &request.force)
+    });
+}
+
 pub(super) fn force(force: bool) {
     report(|query| query.with("force", &force));
 }

@@ -17,6 +17,7 @@ use crate::limits::forbidden;
 /// Services and methods, after `/trellis.api.v1.`, that authorize by themselves or are open to every caller.
 const SELF_AUTHORIZING: &[&str] = &[
     "Resources/",
+    "ManagedWrites/",
     "Watches/",
     "Discovery/",
     "Evictions/",

@@ -11,6 +11,7 @@ pub mod evidence;
 pub mod image_catalog;
 pub mod images;
 pub mod login;
+pub mod managed_writes;
 pub mod metrics;
 pub mod network;
 pub mod nodes;

@@ -25,6 +25,7 @@ const FOR_CLIENTS: &[(&str, &str)] = &[
     ("Images", "The image store of one node"),
     ("Inspections", "[Evidence about a Pod](../security/security.md) from its node"),
     ("KeyRotation", "[Key rotation](../security/key-rotation.md)"),
+    ("ManagedWrites", "[Writes with a field manager](api.md#writes), and patches of every type"),
     ("Metrics", "CPU and memory usage of nodes and Pods"),
     (
         "NamespaceRestoreOperations",

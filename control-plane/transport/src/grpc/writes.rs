@@ -45,6 +45,15 @@ pub(super) fn options(request_id: String, dry_run: bool) -> WriteOptions {
     WriteOptions { request_id, dry_run, ..WriteOptions::default() }
 }
 
+pub(super) fn reply_with_outcome(answer: Answer) -> api::ObjectReply {
+    let outcome = match answer.effect {
+        Effect::Created => api::ApplyOutcome::Created,
+        Effect::Configured => api::ApplyOutcome::Configured,
+        Effect::Unchanged => api::ApplyOutcome::Unchanged,
+    };
+    api::ObjectReply { outcome: outcome.into(), ..reply(answer) }
+}
+
 impl Writes {
     pub(super) fn new(ops: Ops) -> Self {
         Self { ops }
@@ -61,13 +70,7 @@ impl Writes {
         let (target, mut options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
         let caller = &authorized_write(&self.ops, caller, "patch", (&target, ""), &r.json).await?;
         self.ops.scope_request_id(caller, ["apply", ""], &completed(&target, &r.json), &mut options);
-        let answer = self.ops.apply(caller, &target, &r.json, &options).await.map_err(status)?;
-        let outcome = match answer.effect {
-            Effect::Created => api::ApplyOutcome::Created,
-            Effect::Configured => api::ApplyOutcome::Configured,
-            Effect::Unchanged => api::ApplyOutcome::Unchanged,
-        };
-        Ok(api::ObjectReply { outcome: outcome.into(), ..reply(answer) })
+        self.ops.apply(caller, &target, &r.json, &options).await.map(reply_with_outcome).map_err(status)
     }
 
     pub(super) async fn update(&self, caller: &Caller, r: api::UpdateRequest) -> Result<api::ObjectReply, Status> {

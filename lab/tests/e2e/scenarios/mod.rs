@@ -15,6 +15,7 @@ mod chaos_network;
 mod chaos_reports;
 mod check;
 mod cli;
+mod cli_writes;
 mod cni;
 mod completion;
 mod consul;
@@ -186,6 +187,7 @@ const GENERAL: &[Scenario] = &[
     Scenario::new("a_terminal_reaches_into_a_pod", terminal::exec).no_faults(),
     Scenario::new("a_pod_is_tried_patched_and_given_files_by_hand", by_hand::all).no_faults(),
     Scenario::new("kubectl_verbs_write_manifests_and_services", kubectl_verbs::manifests_and_services).no_faults(),
+    Scenario::new("cli_writes_merge_and_record_their_managers", cli_writes::all).no_faults(),
     Scenario::new("kubectl_verbs_attach_to_containers", kubectl_verbs::attach).no_faults(),
     Scenario::new("real_client_kubectl_reaches_into_pods", kubectl::streams).no_faults(),
     Scenario::new("real_client_helm_installs_upgrades_and_rolls_back", ecosystem::helm).long().no_faults(),

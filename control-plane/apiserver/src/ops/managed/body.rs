@@ -84,13 +84,7 @@ impl Body {
         fields.sort_by_cached_key(|(path, _)| position(&self.value, path));
         let fields = fields.into_iter().map(|(path, problem)| format!("{problem} field {path:?}"));
         let problems: Vec<String> = self.duplicate_keys.iter().cloned().chain(fields).collect();
-        match validation {
-            FieldValidation::Strict if !problems.is_empty() => {
-                Err(format!("strict decoding error: {}", problems.join(", ")))
-            }
-            FieldValidation::Ignore => Ok(Vec::new()),
-            _ => Ok(problems),
-        }
+        validation.judge(problems).map_err(|error| error.to_string())
     }
 }
 

@@ -1,4 +1,4 @@
-//! The writes of the REST API: create, update and the four kinds of patch, with field validation and ownership.
+//! The writes of the REST API and the CLI: create, update and the four kinds of patch, with field validation and ownership.
 
 mod body;
 mod options;
@@ -8,6 +8,7 @@ use body::Body;
 pub use body::yaml_to_json;
 pub use options::{FieldOptions, FieldValidation, PatchType};
 use serde_json::Value;
+use server_side_apply::Configuration;
 use trellis_model::field::Path;
 use trellis_model::patch::{PatchError, json_patch, strategic_merge};
 use trellis_model::schema::Schema;
@@ -36,6 +37,8 @@ struct Write {
     body: Body,
     manager: String,
     validation: FieldValidation,
+    /// Whether the body must name a revision, if its kind needs one in an update.
+    is_conditional: bool,
 }
 
 impl Write {
@@ -54,7 +57,7 @@ impl Write {
                 }
             }
         }
-        Ok(Self { kind, part, form, body, manager, validation: fields.validation })
+        Ok(Self { kind, part, form, body, manager, validation: fields.validation, is_conditional: form == Form::Whole })
     }
 
     /// Kubernetes answers a bad body with 400, but a patch with a bad result with 422.
@@ -142,7 +145,7 @@ impl Edit for Write {
         } else {
             self.decode(self.applied_to(old.to_value())?)?
         };
-        check_revision(old, &new, self.form == Form::Whole)?;
+        check_revision(old, &new, self.is_conditional)?;
         Ok((new, warnings))
     }
 
@@ -191,8 +194,37 @@ impl Ops {
         fields: &FieldOptions,
     ) -> Result<Answer, ApiError> {
         let write = Write::new(target.kind, part, Form::Whole, body, fields)?;
+        self.update_or_create(&Call { caller, target, options }, write, body, fields).await
+    }
+
+    /// Like [`Ops::update_managed`], but no kind needs a `resourceVersion`, as with `kubectl replace`.
+    ///
+    /// # Errors
+    /// Those of [`Ops::update_managed`].
+    pub async fn replace_managed(
+        &self,
+        caller: &Caller,
+        target: &Target,
+        part: Part,
+        body: &[u8],
+        options: &WriteOptions,
+        fields: &FieldOptions,
+    ) -> Result<Answer, ApiError> {
+        let write = Write { is_conditional: false, ..Write::new(target.kind, part, Form::Whole, body, fields)? };
+        self.update_or_create(&Call { caller, target, options }, write, body, fields).await
+    }
+
+    async fn update_or_create(
+        &self,
+        call: &Call<'_>,
+        write: Write,
+        body: &[u8],
+        fields: &FieldOptions,
+    ) -> Result<Answer, ApiError> {
+        let Call { caller, target, options } = *call;
+        let part = write.part;
         super::create::agree("name", &target.name, write.body.value["metadata"]["name"].as_str())?;
-        match self.modify_part(&Call { caller, target, options }, part, &write).await {
+        match self.modify_part(call, part, &write).await {
             Err(ApiError::NotFound { .. })
                 if part == Part::Main && write.revision().is_none() && update_creates(target.kind) =>
             {
@@ -220,7 +252,10 @@ impl Ops {
     ) -> Result<Answer, ApiError> {
         let call = Call { caller, target, options };
         let form = match patch_type {
-            PatchType::Apply => return Box::pin(self.server_side_apply(&call, part, body, fields)).await,
+            PatchType::Apply => {
+                let config = Configuration::new(target.kind, part, body, fields)?;
+                return Box::pin(self.server_side_apply(&call, config)).await;
+            }
             PatchType::Json => Form::JsonPatch,
             PatchType::Merge => Form::MergePatch,
             PatchType::Strategic if target.kind.is_custom() => {

@@ -22,7 +22,7 @@ pub struct FieldOptions {
 
 impl FieldOptions {
     /// The name to record in `managedFields`.
-    pub(super) fn manager(&self) -> Result<String, ApiError> {
+    pub(crate) fn manager(&self) -> Result<String, ApiError> {
         if self.manager.len() > MAX_MANAGER_BYTES {
             return Err(ApiError::Unprocessable(format!(
                 "fieldManager may not be more than {MAX_MANAGER_BYTES} bytes"
@@ -52,6 +52,22 @@ pub enum FieldValidation {
     /// Fails.
     Strict,
 }
+
+impl FieldValidation {
+    /// The warnings about these problems of fields, or with strict validation the error.
+    pub(crate) fn judge(self, problems: Vec<String>) -> Result<Vec<String>, StrictError> {
+        match self {
+            Self::Strict if !problems.is_empty() => Err(StrictError(problems)),
+            Self::Ignore => Ok(Vec::new()),
+            _ => Ok(problems),
+        }
+    }
+}
+
+/// The unknown and duplicate fields that strict validation refuses.
+#[derive(Debug, thiserror::Error)]
+#[error("strict decoding error: {}", .0.join(", "))]
+pub(crate) struct StrictError(Vec<String>);
 
 impl FromStr for FieldValidation {
     type Err = ApiError;

@@ -9,23 +9,25 @@ use super::{FieldOptions, check_revision, type_errors, type_of};
 use crate::auth::Caller;
 use crate::ops::modify::{Edit, revision_of};
 use crate::ops::ownership::{owners, with_schema};
-use crate::ops::{Answer, ApiError, Call, Ops, Part, WRITE_ATTEMPTS, admit, now, scale};
+use crate::ops::{Answer, ApiError, Call, Ops, Part, Target, WRITE_ATTEMPTS, WriteOptions, admit, now, scale};
 
 /// Up to this [`rough_size`], an object is not encoded to measure it. An escape makes six bytes of one.
 const SURELY_FITS_BYTES: usize = trellis_store::MAX_OBJECT_BYTES / 16;
 
 /// A checked configuration, reduced to the fields that its subresource can change.
-struct Configuration {
+pub(super) struct Configuration {
     kind: Resource,
     part: Part,
     value: Value,
     manager: String,
     force: bool,
+    /// Whether it takes over from client-side apply. Over REST, kubectl does that with further requests.
+    migrates: bool,
     warnings: Vec<String>,
 }
 
 impl Configuration {
-    fn new(kind: Resource, part: Part, body: &[u8], fields: &FieldOptions) -> Result<Self, ApiError> {
+    pub(super) fn new(kind: Resource, part: Part, body: &[u8], fields: &FieldOptions) -> Result<Self, ApiError> {
         if fields.manager.is_empty() {
             return Err(ApiError::Unprocessable("fieldManager is required for server-side apply".into()));
         }
@@ -58,7 +60,7 @@ impl Configuration {
             let problem = |path: &String| format!(".{path}: field not declared in schema");
             return Err(invalid(&unknown.iter().take(MAX_REPORTED_FIELDS).map(problem).collect::<Vec<_>>().join(", ")));
         }
-        Ok(Self { kind, part, value, manager, force: fields.force == Some(true), warnings })
+        Ok(Self { kind, part, value, manager, force: fields.force == Some(true), migrates: false, warnings })
     }
 
     /// The object after the apply, with its `managedFields`.
@@ -79,7 +81,11 @@ impl Configuration {
             if old.is_some() && ownership.is_empty() {
                 ownership = Ownership::before_first_apply(schema, &live, &manager);
             }
-            ownership.apply(schema, &live, &apply)
+            let merged = ownership.apply(schema, &live, &apply)?;
+            if self.migrates && ownership.migrate_client_side_apply(&manager) {
+                return ownership.apply(schema, &merged, &apply);
+            }
+            Ok(merged)
         })?;
         let (mut object, _) = admit::typed(kind, &mut merged)?;
         let entries = object.meta_mut().managed_fields.insert(ownership.encode());
@@ -154,15 +160,27 @@ impl Edit for Configuration {
 }
 
 impl Ops {
-    pub(super) async fn server_side_apply(
+    /// A server-side apply that also takes over the fields of client-side apply, like `kubectl apply --server-side`.
+    ///
+    /// # Errors
+    /// Those of [`Ops::patch_managed`].
+    pub async fn apply_and_migrate(
         &self,
-        call: &Call<'_>,
+        caller: &Caller,
+        target: &Target,
         part: Part,
         body: &[u8],
+        options: &WriteOptions,
         fields: &FieldOptions,
     ) -> Result<Answer, ApiError> {
+        let mut config = Configuration::new(target.kind, part, body, fields)?;
+        config.migrates = part == Part::Main;
+        self.server_side_apply(&Call { caller, target, options }, config).await
+    }
+
+    pub(super) async fn server_side_apply(&self, call: &Call<'_>, config: Configuration) -> Result<Answer, ApiError> {
         let Call { caller, target, options } = *call;
-        let config = Configuration::new(target.kind, part, body, fields)?;
+        let part = config.part;
         for _ in 0..WRITE_ATTEMPTS {
             match self.modify_part(call, part, &config).await {
                 Err(ApiError::NotFound { .. }) if part == Part::Main => {}
