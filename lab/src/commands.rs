@@ -280,9 +280,7 @@ fn up(name: Option<String>, options: &Up) -> Result<()> {
     } else {
         up::bring_up_from(&lab, lab.layout(), backup.as_ref(), &progress)
     };
-    let storage_lines = done.and_then(|()| {
-        if lab.topology().has_custom_storage() { network_disks::apply(&lab, &progress) } else { Ok(Vec::new()) }
-    });
+    let storage_lines = done.and_then(|()| network_disks::set_up(&lab, backup.as_ref(), &progress));
     progress.finish();
     let name = &lab.topology().name;
     let storage_lines = storage_lines.inspect_err(|_| {

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use trellis_client::object::Named;
 use trellis_model::{
     k8s_openapi::api::storage::v1::StorageClass,
-    storage::{IS_DEFAULT_CLASS, LOCAL_PROVISIONER, is_local_provisioner},
+    storage::{IS_DEFAULT_CLASS, LOCAL_PROVISIONER, detach::DETACH_FENCES, is_local_provisioner},
 };
 
 use super::{CLASS, DRIVER};
@@ -24,7 +24,7 @@ pub(super) fn driver() -> Value {
     json!({
         "apiVersion": "storage.k8s.io/v1",
         "kind": "CSIDriver",
-        "metadata": {"name": DRIVER, "annotations": {"trellis.dev/detach-fences": "true"}},
+        "metadata": {"name": DRIVER, "annotations": {DETACH_FENCES: "true"}},
         "spec": {"attachRequired": true, "fsGroupPolicy": "File"},
     })
 }

@@ -22,7 +22,9 @@ pub const NAME: &str = "disk-controller";
 
 /// Also bounds the wait for a change that a member in a minority does not report.
 const RESYNC_PERIOD: Duration = Duration::from_secs(5);
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// After the same error twice.
+const LONG_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// For each request.
 pub(super) const API_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -81,11 +83,12 @@ fn run(layout: &Layout, kinds: &[Resource], reconcile: impl AsyncFn(&Connection)
         let followed = Api::open(&layout.contexts())
             .and_then(|api| api.runtime().block_on(follow(api.connection(), kinds, &reconcile)));
         let message = followed.err().map(|error| error.to_string()).unwrap_or_default();
-        if !message.is_empty() && message != last_message {
+        let is_repeated = message == last_message;
+        if !is_repeated && !message.is_empty() {
             log(&format!("will retry: {message}"));
         }
         last_message = message;
-        thread::sleep(RETRY_DELAY);
+        thread::sleep(if is_repeated { LONG_RETRY_DELAY } else { RETRY_DELAY });
     }
 }
 

@@ -28,7 +28,7 @@ use self::images::{Disk, Images};
 use crate::{
     Error, Result,
     backend::{Backend, Namespaces, Power},
-    cluster::{Api, up::in_parallel},
+    cluster::{Api, restore::Staged, up::in_parallel},
     layout::Layout,
     progress::Progress,
     topology::{Storage, Topology},
@@ -88,6 +88,16 @@ pub(crate) fn check(lab: &Namespaces) -> Result<()> {
         let how = format!("run `{0} stop` and `{0} start --all`, and try again", lab.command());
         Err(Error::lacking(format!("node {node} was started by a trellis-lab without network disks"), how))
     })
+}
+
+/// Gives a new lab the storage of its topology. Returns lines for the user.
+pub fn set_up(lab: &Namespaces, backup: Option<&Staged>, progress: &Progress) -> Result<Vec<String>> {
+    // A backup of another lab can have the driver's objects, and its class as the default.
+    let has_driver = backup.is_some() && Api::open(&lab.layout().contexts())?.get("CSIDriver", "", DRIVER)?.is_some();
+    if has_driver {
+        start_driver(lab, &Api::open(&lab.layout().contexts())?)?;
+    }
+    if has_driver || lab.topology().has_custom_storage() { apply(lab, progress) } else { Ok(Vec::new()) }
 }
 
 /// Gives the cluster the storage that the lab's topology asks for. Returns lines for the user.
