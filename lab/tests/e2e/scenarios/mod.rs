@@ -52,6 +52,7 @@ mod members;
 mod mesh;
 mod monitoring;
 mod namespace_restore;
+mod network_disks;
 mod nfs;
 mod node_loss;
 mod node_timing;
@@ -128,6 +129,7 @@ const MODULES: &[&[Scenario]] = &[
     oidc::SCENARIOS,
     why::table::SCENARIOS,
     csi::SCENARIOS,
+    network_disks::SCENARIOS,
     nfs::SCENARIOS,
     user_namespaces::SCENARIOS,
     devices::SCENARIOS,
