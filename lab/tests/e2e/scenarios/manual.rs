@@ -80,6 +80,7 @@ fn run_page(internet: &Internet, path: &str) {
     for block in page.split("```").skip(1).step_by(2) {
         let (language, text) = block.split_once('\n').unwrap();
         if language == "text" {
+            eprint!("{output}");
             assert_verdict(text, &output);
             continue;
         }
@@ -126,7 +127,7 @@ fn starts_alike(shown: &str, actual: &str) -> bool {
     matches(shown, &start.join(" "))
 }
 
-/// On the lab that `make lab` leaves.
+/// On the lab that the README leaves, which has network disks.
 pub fn tutorial(_: &mut Cluster) -> Outcome {
     let mut internet = match Internet::start() {
         Ok(internet) => internet,
@@ -138,6 +139,8 @@ pub fn tutorial(_: &mut Cluster) -> Outcome {
     }
     if run_line(&internet, "make lab").ok().contains("unsynced writes survive") {
         unsupported = Some("the nodes have no disks of their own".to_owned());
+    } else {
+        internet.sh("trellis-lab storage network").ok();
     }
     run_tutorial(&mut internet, None, |command| unsupported.is_none() || !command.starts_with(CHAOS));
     unsupported.map_or(Outcome::Passed, |why| Outcome::Skipped(format!("the chaos tests did not run: {why}")))
