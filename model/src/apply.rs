@@ -123,7 +123,12 @@ pub fn annotation_text(manifest: &Value) -> String {
     remove_server_fields(&mut sorted);
     rfc7386(&mut sorted, &json!({"metadata": {"annotations": {}}}));
     sorted.sort_all_objects();
-    let text = noted(&sorted);
+    noted_as_in_go(&sorted)
+}
+
+/// [`noted`], with the escapes of Go's JSON encoder if they fit.
+pub(crate) fn noted_as_in_go(manifest: &Value) -> String {
+    let text = noted(manifest);
     let escape = |text: String, c: char| text.replace(c, &format!("\\u{:04x}", u32::from(c)));
     let escaped = ['<', '>', '&', '\u{2028}', '\u{2029}'].into_iter().fold(text.clone(), escape);
     if escaped.len() <= NOTE_MAX_BYTES { escaped } else { text }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::field_set::{FieldSet, field_step};
 use super::structured::{Difference, ambiguous_item, compare, extract, fields_of, merge, prune};
 use crate::Resource;
-use crate::apply::{LAST_APPLIED, last_applied, noted};
+use crate::apply::{LAST_APPLIED, last_applied, noted_as_in_go};
 use crate::canonical::{canonicalize, empty_object};
 use crate::schema::Schema;
 
@@ -422,7 +422,7 @@ fn update_last_applied(object: &mut Value, config: &Value) {
     }
     config.sort_all_objects();
     if let Some(annotation) = annotations(object).and_then(|annotations| annotations.get_mut(LAST_APPLIED)) {
-        *annotation = noted(&config).into();
+        *annotation = noted_as_in_go(&config).into();
     }
 }
 

@@ -86,6 +86,11 @@ fn merge_value(schema: Schema<'_>, target: &mut Value, patch: &Value, order: Opt
             merge_list(schema, &mut items, patch, order)?;
             Value::Array(items)
         }
+        // Kubernetes stores such an item as the new list. Dropping it would empty the list, which was not meant either.
+        (Value::Array(_), Value::Array(patch)) if patch.iter().any(|item| item[PATCH] == "delete") => {
+            let why = "cannot remove an item of a list without a merge key; give the whole list, or use a JSON patch";
+            return Err(PatchError::Malformed(format!("{PATCH}: delete {why}")));
+        }
         (_, Value::Array(patch)) => patch.iter().filter(|item| item.get(PATCH).is_none()).cloned().collect(),
         (_, scalar) => scalar.clone(),
     };

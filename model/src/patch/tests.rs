@@ -78,8 +78,10 @@ fn a_malformed_strategic_patch_names_its_fault() {
         (json!({"$patch": "remove"}), "not \"remove\""),
         (json!({"$retainKeys": ["a"], "b": 1}), "sets \"b\""),
         (json!({"$setElementOrder/containers": 1}), "must be a list"),
+        (json!({"tolerations": [{"key": "a", "$patch": "delete"}]}), "without a merge key"),
     ] {
-        let error = strategic(Resource::Pod, json!({"spec": {}}), json!({"spec": patch})).unwrap_err();
+        let error = strategic(Resource::Pod, json!({"spec": {"tolerations": [{"key": "a"}]}}), json!({"spec": patch}))
+            .unwrap_err();
         assert!(error.to_string().contains(fault), "{error}");
     }
 }

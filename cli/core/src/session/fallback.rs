@@ -77,9 +77,12 @@ impl OldMember<'_> {
         let scale = patched(&scale_of(kind, &live))?;
         check_preconditions(kind, &live, &scale["metadata"])?;
         let replicas = scale["spec"].get("replicas").cloned().unwrap_or(json!(0));
-        let mut wanted = live.clone();
-        rfc7386(&mut wanted, &kind.replicas_path().into_iter().rfold(replicas, |inner, field| json!({field: inner})));
-        let written = self.write_difference(&live, &wanted).await?;
+        let mut patch = kind.replicas_path().into_iter().rfold(replicas, |inner, field| json!({field: inner}));
+        // A plain number does not depend on what was read, and must not conflict with a rollout's status.
+        if patch_type == PatchType::Json || !body["metadata"].is_null() {
+            patch["metadata"] = json!({"resourceVersion": live["metadata"]["resourceVersion"]});
+        }
+        let written = self.write_patch(&live, &patch).await?;
         Ok(Written { object: scale_of(kind, &written.object), ..written })
     }
 

@@ -3,6 +3,7 @@
 mod audit;
 mod certificates;
 mod in_cluster;
+mod managed_writes;
 mod monitoring;
 mod oidc;
 mod rbac;
