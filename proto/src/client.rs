@@ -45,9 +45,9 @@ mod writes;
 pub use batches::WatchBatches;
 pub use bearer::TokenSource;
 use channel::{Dial, Keepalive, watched_channel};
-pub use channel::{MAX_HEADERS_BYTES, bulk_channel, channel, peer_channel};
+pub use channel::{MAX_HEADERS_BYTES, bulk_channel, channel, peer_bulk_channel, peer_channel};
 pub use context::{Context as ClusterContext, ContextError, Contexts};
-use dial::{Closer, HandshakeBackoff};
+use dial::{Closer, ConnectBackoff, HandshakeBackoff};
 pub use expiry::Expiring;
 pub use members::ContextEndpoints;
 pub use metrics::collect_metrics;
@@ -115,6 +115,7 @@ impl State {
 struct Shared {
     tls: ClientTls,
     keepalive: Keepalive,
+    connects: ConnectBackoff,
     handshakes: HandshakeBackoff,
     state: Mutex<State>,
 }
@@ -150,7 +151,8 @@ impl Connection {
 
     fn with(state: State, tls: ClientTls, keepalive: Keepalive) -> Self {
         let handshakes = HandshakeBackoff::default();
-        Self { shared: Arc::new(Shared { tls, keepalive, handshakes, state: Mutex::new(state) }) }
+        let connects = ConnectBackoff::default();
+        Self { shared: Arc::new(Shared { tls, keepalive, connects, handshakes, state: Mutex::new(state) }) }
     }
 
     /// A connection of its own to the member that is in use, for what is sent in bulk: it bears a slow line, and
@@ -387,6 +389,7 @@ impl Shared {
         let dial = Dial {
             keepalive: self.keepalive,
             refusal: refusal.clone(),
+            connects: self.connects.after(state.endpoints.len()),
             handshakes,
             closer,
             failure: Some(Arc::default()),

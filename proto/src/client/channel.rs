@@ -15,7 +15,7 @@ use tonic::{
     transport::{Channel, Endpoint, Uri},
 };
 
-use super::dial::{Closable, Closer, HandshakeBackoff};
+use super::dial::{Closable, Closer, ConnectBackoff, HandshakeBackoff};
 use super::refusal::{Refusal, Watched};
 use crate::{patience::stretched, tls::ClientTls};
 
@@ -70,9 +70,9 @@ impl Keepalive {
 
     /// On other systems, only the pings notice a failure.
     #[cfg(target_os = "linux")]
-    fn configure(&self, stream: &TcpStream) -> io::Result<()> {
+    fn configure(&self, stream: &TcpStream, allowance: Duration) -> io::Result<()> {
         use rustix::net::sockopt;
-        let millis = u32::try_from(stretched(self.ack_timeout).as_millis()).unwrap_or(u32::MAX);
+        let millis = u32::try_from((stretched(self.ack_timeout) + allowance).as_millis()).unwrap_or(u32::MAX);
         sockopt::set_tcp_user_timeout(stream, millis)?;
         if let Some(idle) = self.tcp_probe_after {
             sockopt::set_tcp_keepidle(stream, stretched(idle))?;
@@ -88,6 +88,7 @@ impl Keepalive {
 pub(super) struct Dial {
     pub keepalive: Keepalive,
     pub refusal: Refusal,
+    pub connects: ConnectBackoff,
     pub handshakes: HandshakeBackoff,
     pub closer: Arc<Closer>,
     /// Set for a channel that is discarded when it fails, and holds why its member was unreachable. A channel dials
@@ -100,10 +101,16 @@ impl Dial {
         Self {
             keepalive,
             refusal: Refusal::default(),
+            connects: ConnectBackoff::default(),
             handshakes: HandshakeBackoff::default(),
             closer: Arc::default(),
             failure: None,
         }
+    }
+
+    /// Members may be far apart, and none waits for a connect to a dead one.
+    fn between_members(keepalive: Keepalive) -> Self {
+        Self { connects: ConnectBackoff::default().after(0), ..Self::new(keepalive) }
     }
 
     async fn unless_failed<T>(&self, connect: impl Future<Output = io::Result<T>>) -> io::Result<T> {
@@ -119,7 +126,8 @@ impl Dial {
         })
     }
 
-    async fn socket(&self, target: &Target) -> io::Result<Box<dyn Stream>> {
+    /// Also returns what timeouts add for the distance.
+    async fn socket(&self, target: &Target) -> io::Result<(Box<dyn Stream>, Duration)> {
         self.closer.check()?;
         let closer = self.closer.clone();
         match target {
@@ -127,17 +135,15 @@ impl Dial {
             Target::Unix(_) => Err(io::ErrorKind::Unsupported.into()),
             #[cfg(unix)]
             Target::Unix(path) => {
-                Ok(Box::new(Closable { stream: tokio::net::UnixStream::connect(path).await?, closer }))
+                let stream = tokio::net::UnixStream::connect(path).await?;
+                Ok((Box::new(Closable { stream, closer }), Duration::ZERO))
             }
             Target::Tcp(address) => {
-                let limit = stretched(CONNECT_TIMEOUT);
-                let late =
-                    |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {} s", limit.as_secs()));
-                let stream = tokio::time::timeout(limit, TcpStream::connect(address)).await.map_err(late)??;
+                let (stream, allowance) = self.connects.run(TcpStream::connect(address)).await?;
                 stream.set_nodelay(true)?;
                 #[cfg(target_os = "linux")]
-                self.keepalive.configure(&stream)?;
-                Ok(Box::new(Closable { stream, closer }))
+                self.keepalive.configure(&stream, allowance)?;
+                Ok((Box::new(Closable { stream, closer }), allowance))
             }
         }
     }
@@ -145,8 +151,6 @@ impl Dial {
 
 /// A refusal with all its reasons travels in headers. Servers send no more than 64 KiB.
 pub const MAX_HEADERS_BYTES: u32 = 60 * 1024;
-/// A member on a live network answers a connect in milliseconds.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// Makes a channel over TCP (`https://ip:port`) or a unix socket (`unix:///path`), always with
 /// mutual TLS, connecting at first use.
@@ -156,12 +160,17 @@ pub fn channel(endpoint: &str, tls: &ClientTls) -> Result<Channel, Status> {
 
 /// The same between members. It pings rarely, so its calls need timeouts of their own.
 pub fn peer_channel(endpoint: &str, tls: &ClientTls) -> Result<Channel, Status> {
-    watched_channel(endpoint, tls, Dial::new(Keepalive::PEER))
+    watched_channel(endpoint, tls, Dial::between_members(Keepalive::PEER))
 }
 
 /// The same for what is sent in bulk: a peer that is gone is noticed after 20 s only.
 pub fn bulk_channel(endpoint: &str, tls: &ClientTls) -> Result<Channel, Status> {
     watched_channel(endpoint, tls, Dial::new(Keepalive::BULK))
+}
+
+/// A [`bulk_channel`] between members.
+pub fn peer_bulk_channel(endpoint: &str, tls: &ClientTls) -> Result<Channel, Status> {
+    watched_channel(endpoint, tls, Dial::between_members(Keepalive::BULK))
 }
 
 pub(super) fn watched_channel(endpoint: &str, tls: &ClientTls, dial: Dial) -> Result<Channel, Status> {
@@ -173,7 +182,10 @@ pub(super) fn watched_channel(endpoint: &str, tls: &ClientTls, dial: Dial) -> Re
         let (target, connector, name, dial) = (target.clone(), connector.clone(), name.clone(), dial.clone());
         // A task, because a channel polls its dial only while a caller waits. The next caller finds it finished.
         let dialing = tokio::spawn(async move {
-            let connected = async { dial.handshakes.run(connector.connect(name, dial.socket(&target).await?)).await };
+            let connected = async {
+                let (socket, allowance) = dial.socket(&target).await?;
+                dial.handshakes.run(allowance, connector.connect(name, socket)).await
+            };
             let stream = dial.unless_failed(connected).await.map_err(|error| named(&target, error))?;
             Ok::<_, io::Error>(TokioIo::new(Watched::new(stream, dial.refusal)))
         });

@@ -41,11 +41,12 @@ impl Connection {
 
     /// A connection of its own that the member serves on its heartbeat thread.
     pub(crate) fn heartbeat_channel(&self, endpoint: &str) -> Result<Channel, Status> {
-        let Shared { tls, handshakes, .. } = &*self.shared;
+        let Shared { tls, connects, handshakes, .. } = &*self.shared;
         let mut tls = tls.clone();
         Arc::make_mut(&mut tls.config).alpn_protocols.push(crate::heartbeat::ALPN.to_vec());
         let closer = self.shared.lock().closer(endpoint);
-        let dial = Dial { closer, handshakes: handshakes.clone(), ..Dial::new(Keepalive::PEER) };
+        let connects = connects.after(self.endpoints().len());
+        let dial = Dial { closer, connects, handshakes: handshakes.clone(), ..Dial::new(Keepalive::PEER) };
         watched_channel(endpoint, &tls, dial)
     }
 }

@@ -1,9 +1,9 @@
-//! What the dials to a member share: a handshake timeout that backs off, and a way to close their connections.
+//! What the dials to a member share: timeouts that back off, and a way to close their connections.
 
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -12,8 +12,61 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::patience::stretched;
 
+/// A member on a fast network answers a connect in milliseconds.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// For a round trip of a second, and jitter.
+const DISTANT_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The fixed timeouts have room for a round trip below this.
+const NEAR: Duration = Duration::from_millis(200);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_DOUBLINGS: u32 = 3;
+
+/// Chooses the time for a TCP connect. It must be short to pass over a dead member quickly, and long to reach a distant one.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ConnectBackoff {
+    /// Since the last connect that was quick.
+    timeouts: Arc<AtomicUsize>,
+    /// After how many of them the long time applies; `None`: never.
+    threshold: Option<usize>,
+}
+
+impl ConnectBackoff {
+    /// Shares the count of timeouts, and waits longer once it has reached `threshold`.
+    pub(super) fn after(&self, threshold: usize) -> Self {
+        Self { timeouts: self.timeouts.clone(), threshold: Some(threshold) }
+    }
+
+    /// Counts as one timeout.
+    pub(super) fn expect_distance(&self) {
+        self.timeouts.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn limit(&self) -> Duration {
+        let is_distant = self.threshold.is_some_and(|threshold| self.timeouts.load(Ordering::Relaxed) >= threshold);
+        stretched(if is_distant { DISTANT_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT })
+    }
+
+    /// Also returns what the connection's timeouts add for its distance: two round trips, or nothing on a fast network.
+    pub(super) async fn run<T>(&self, connect: impl Future<Output = io::Result<T>>) -> io::Result<(T, Duration)> {
+        let limit = self.limit();
+        let started = Instant::now();
+        let Ok(result) = tokio::time::timeout(limit, connect).await else {
+            self.expect_distance();
+            return Err(timed_out(limit));
+        };
+        let stream = result?;
+        let round_trip = started.elapsed();
+        if round_trip >= stretched(NEAR) {
+            return Ok((stream, round_trip * 2));
+        }
+        self.timeouts.store(0, Ordering::Relaxed);
+        Ok((stream, Duration::ZERO))
+    }
+}
+
+fn timed_out(limit: Duration) -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {} s", limit.as_secs()))
+}
 
 /// Doubles the time for a TLS handshake after each timeout. With a fixed limit, a member that is too slow for it would
 /// spend all its time on handshakes that never finish.
@@ -21,13 +74,17 @@ const MAX_DOUBLINGS: u32 = 3;
 pub(super) struct HandshakeBackoff(Arc<AtomicU32>);
 
 impl HandshakeBackoff {
-    pub(super) async fn run<T>(&self, handshake: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    pub(super) async fn run<T>(
+        &self,
+        allowance: Duration,
+        handshake: impl Future<Output = io::Result<T>>,
+    ) -> io::Result<T> {
         let doublings = self.0.load(Ordering::Relaxed);
-        let limit = stretched(HANDSHAKE_TIMEOUT) * (1 << doublings);
+        let limit = stretched(HANDSHAKE_TIMEOUT) * (1 << doublings) + allowance;
         let started = Instant::now();
         let Ok(result) = tokio::time::timeout(limit, handshake).await else {
             self.0.store((doublings + 1).min(MAX_DOUBLINGS), Ordering::Relaxed);
-            return Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {} s", limit.as_secs())));
+            return Err(timed_out(limit));
         };
         if result.is_ok() && started.elapsed() < stretched(HANDSHAKE_TIMEOUT) / 2 {
             self.0.store(0, Ordering::Relaxed);
@@ -104,11 +161,29 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn a_connect_gets_more_time_once_every_member_has_timed_out_until_one_is_quick() {
+        let shared = ConnectBackoff::default();
+        let backoff = shared.after(2);
+        shared.expect_distance();
+        assert_eq!(backoff.limit(), stretched(CONNECT_TIMEOUT));
+        backoff.run(std::future::pending::<io::Result<()>>()).await.unwrap_err();
+        let slow = async {
+            tokio::time::sleep(stretched(NEAR)).await;
+            Ok(())
+        };
+        let ((), allowance) = backoff.run(slow).await.unwrap();
+        assert!(allowance >= stretched(NEAR) * 2, "{allowance:?}");
+        assert_eq!(backoff.limit(), stretched(DISTANT_CONNECT_TIMEOUT));
+        backoff.run(std::future::ready(Ok(()))).await.unwrap();
+        assert_eq!(backoff.limit(), stretched(CONNECT_TIMEOUT));
+    }
+
+    #[tokio::test]
     async fn a_handshake_gets_more_time_after_a_timeout_until_one_is_quick() {
         let backoff = HandshakeBackoff::default();
-        let error = backoff.run(std::future::pending::<io::Result<()>>()).await.unwrap_err();
+        let error = backoff.run(Duration::ZERO, std::future::pending::<io::Result<()>>()).await.unwrap_err();
         assert_eq!((error.kind(), backoff.0.load(Ordering::Relaxed)), (io::ErrorKind::TimedOut, 1));
-        backoff.run(std::future::ready(Ok(()))).await.unwrap();
+        backoff.run(Duration::ZERO, std::future::ready(Ok(()))).await.unwrap();
         assert_eq!(backoff.0.load(Ordering::Relaxed), 0);
     }
 }

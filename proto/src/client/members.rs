@@ -46,6 +46,14 @@ impl ClientTls {
 }
 
 impl Connection {
+    /// Like [`Connection::new`], for a single call to a member that may be far away: the first connect is not cut short.
+    #[must_use]
+    pub fn to_distant_member(endpoint: String, tls: ClientTls) -> Self {
+        let connection = Self::new(vec![endpoint], tls);
+        connection.shared.connects.expect_distance();
+        connection
+    }
+
     /// A new connection to the same members, which presents no certificate.
     pub(crate) fn without_certificate(&self) -> Self {
         let mut tls = self.shared.tls.clone();
