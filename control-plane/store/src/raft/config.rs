@@ -66,7 +66,7 @@ pub struct Tuning {
     pub pre_vote: bool,
     /// Has no effect: openraft credits each reply to its own request.
     pub withhold_replies: bool,
-    /// How long a proposal or a read is tried.
+    /// How long a proposal or a read is tried on a fast network.
     pub deadline: Duration,
     /// How long a new member may take to catch up.
     pub catch_up: Duration,
@@ -102,14 +102,24 @@ impl Default for Tuning {
     }
 }
 
+/// The longest round trip between members that the timings are made for.
+const MAX_ROUND_TRIP: Duration = Duration::from_secs(1);
+
 fn millis(d: Duration) -> u64 {
     u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Tuning {
+    /// For this long after it heard its leader, a follower votes for no other member, and a leader that heard a majority
+    /// accepts writes. It ends well before the first follower's turn. No read relies on it.
+    pub(super) fn leader_lease(&self) -> Duration {
+        self.election_max + self.election_min / 2
+    }
+
     pub(super) fn raft_config(&self, cluster_name: &str) -> Result<Arc<Config>, ConfigError> {
-        // It ends well before the first follower's turn, so the others no longer refuse their votes by then.
-        let leader_lease = millis(self.election_max + self.election_min / 2);
+        // openraft's lease counts from when the last acknowledged heartbeat was sent, which is up to two round trips ago.
+        // Followers do not wait for it to expire: see `Inner::end_openraft_lease`.
+        let leader_lease = millis(self.leader_lease() + stretched(MAX_ROUND_TRIP) * 2);
         let config = Config {
             cluster_name: cluster_name.to_string(),
             // `election` has the timers. To openraft, the first of these three is only the timeout of a heartbeat, and

@@ -21,6 +21,7 @@ use super::machine::{Applied, Machine};
 use super::network::Peers;
 use super::proposer::{self, Proposal};
 use super::reads::{self, at_leader, at_leader_within, leader_channel};
+use super::round_trips::RoundTrips;
 use super::space::Space;
 use super::threads::Runtimes;
 use super::types::{
@@ -67,6 +68,7 @@ pub(super) struct Inner {
     pub(super) files: std::sync::Mutex<Option<(LogStore, DirectoryLock)>>,
     pub(super) lockout: watch::Receiver<Lockout>,
     pub(super) election: Election,
+    pub(super) round_trips: RoundTrips,
     pub(super) runtimes: Runtimes,
     /// Ends the threads.
     pub(super) shut_down: CancellationToken,
@@ -147,7 +149,7 @@ impl Consensus {
         let proposal = Proposal {
             command: encoded,
             repeatable: command.request_id.is_some(),
-            deadline: Instant::now() + self.inner.tuning.deadline,
+            deadline: Instant::now() + self.inner.request_timeout(),
             answer,
             unknown: false,
         };
@@ -194,7 +196,7 @@ impl Consensus {
         let inner = &self.inner;
         // The leader's own time limits rule, so a little is added to their sum; repeated only
         // where nothing was done.
-        let limit = membership::WAIT_FOR_OTHERS + inner.tuning.catch_up + inner.tuning.deadline;
+        let limit = membership::WAIT_FOR_OTHERS + inner.tuning.catch_up + inner.request_timeout();
         let result = at_leader_within(inner, limit, |leadership| async move {
             if leadership.leader_id == Some(inner.id) {
                 inner.must_lead()?;

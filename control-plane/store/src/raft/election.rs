@@ -2,9 +2,13 @@
 //!
 //! - they count time in which this member was not running, so a stall of the whole machine causes an election;
 //! - they are random, so two followers sometimes split the vote. Here the followers take turns by member ID;
-//! - its heartbeat interval is also its RPC timeout, which a busy member cannot meet.
+//! - its heartbeat interval is also its RPC timeout, which a busy member cannot meet;
+//! - they are fixed. Here a member that is far from a majority waits longer, so a better connected one goes first.
 //!
-//! Timing affects only availability. Votes are still granted, and leader leases respected, by openraft.
+//! openraft has one lease for two purposes. A leader needs a long one to write to distant followers, and the followers
+//! need a short one to replace it quickly. So openraft gets the long one, and the followers keep the short one here.
+//!
+//! Timing affects only availability: openraft still grants the votes, and a majority confirms every read.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -12,9 +16,11 @@ use std::time::{Duration, Instant};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::Fatal;
+use openraft::raft::{TransferLeaderRequest, VoteRequest};
 
-use super::config::{Tuning, TypeConfig};
+use super::config::{Tuning, TypeConfig, Vote};
 use super::consensus::Inner;
+use super::progress::ANY_SUCCESSOR;
 
 /// While a heartbeat is overdue, the timer is advanced this often per heartbeat interval.
 const TICKS_PER_HEARTBEAT: u32 = 4;
@@ -25,6 +31,8 @@ const MAX_DOUBLINGS: u64 = 2;
 const SYNCS_PER_ELECTION: u32 = 3;
 /// A disk that hung once must not keep its member from campaigning for long.
 const MAX_SYNC_TIME: Duration = Duration::from_secs(3);
+/// For the pre-vote and the vote. A lost heartbeat takes about as long to be sent again.
+const ROUND_TRIPS_PER_ELECTION: u32 = 2;
 
 /// This member's place among the voters that could succeed the leader.
 #[derive(Debug, Clone, Copy, Default)]
@@ -35,6 +43,8 @@ struct Turn {
     sync_time: Duration,
     /// For a member that could not commit when it led.
     delay: Duration,
+    /// To a majority, if that is far away.
+    round_trip: Duration,
 }
 
 #[derive(Debug)]
@@ -44,9 +54,12 @@ struct Timer {
     pause: Duration,
     timeout: Duration,
     spread: Duration,
+    started: Instant,
     last_tick: Instant,
     /// How long this member has listened without hearing a leader or voting.
     silence: Duration,
+    /// The round trip to the candidate that this member waits for, if that is far away.
+    candidate_round_trip: Duration,
     /// When a leader was last heard, and since when it has been heard without a gap.
     heard: Option<(Instant, Instant)>,
     /// The last term that had a steady leader; `None` before the first tick.
@@ -66,8 +79,10 @@ impl Timer {
             pause: tuning.heartbeat / TICKS_PER_HEARTBEAT,
             timeout: tuning.election_min + tuning.election_max,
             spread: tuning.election_max.saturating_sub(tuning.election_min),
+            started: now,
             last_tick: now,
             silence: Duration::ZERO,
+            candidate_round_trip: Duration::ZERO,
             heard: None,
             steady_term: None,
             has_deferred: false,
@@ -88,21 +103,28 @@ impl Timer {
     }
 
     /// Gives the candidate the time to win.
-    fn on_vote_granted(&mut self, now: Instant) {
+    fn on_vote_granted(&mut self, round_trip: Duration, now: Instant) {
         self.restart(now);
+        self.candidate_round_trip = round_trip;
         self.is_electing = true;
     }
 
     /// Only once, because a candidate that reaches no other member asks again for ever.
-    fn on_pre_vote_granted(&mut self, now: Instant) {
+    fn on_pre_vote_granted(&mut self, round_trip: Duration, now: Instant) {
         if !std::mem::replace(&mut self.has_deferred, true) {
-            self.on_vote_granted(now);
+            self.on_vote_granted(round_trip, now);
         }
     }
 
     fn restart(&mut self, now: Instant) {
         self.last_tick = now;
         self.silence = Duration::ZERO;
+        self.candidate_round_trip = Duration::ZERO;
+    }
+
+    /// A member that has just started may have heard its leader a moment before.
+    fn since_leader(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.heard.map_or(self.started, |(last, _)| last))
     }
 
     /// How long to sleep. Nothing can become due soon after a heartbeat, so an idle member wakes less often.
@@ -123,7 +145,10 @@ impl Timer {
         let backoff = 1 << failed_terms.saturating_sub(FREE_TERMS).min(MAX_DOUBLINGS);
         let stagger = if turn.candidates > 2 { self.spread / 2 } else { self.spread };
         let for_disks = if self.is_electing { turn.sync_time * SYNCS_PER_ELECTION } else { Duration::ZERO };
-        let due = self.silence >= (self.timeout + stagger * turn.rank) * backoff + for_disks + turn.delay;
+        // The pre-vote of each member arrives before the next one's turn.
+        let for_distance = turn.round_trip * (ROUND_TRIPS_PER_ELECTION + turn.rank) + self.candidate_round_trip;
+        let due =
+            self.silence >= (self.timeout + stagger * turn.rank) * backoff + for_disks + for_distance + turn.delay;
         if due {
             self.restart(now);
             (self.has_deferred, self.is_electing) = (false, true);
@@ -145,12 +170,12 @@ impl Election {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn on_vote_granted(&self) {
-        self.timer().on_vote_granted(Instant::now());
+    pub(super) fn on_vote_granted(&self, round_trip: Duration) {
+        self.timer().on_vote_granted(round_trip, Instant::now());
     }
 
-    pub(super) fn on_pre_vote_granted(&self) {
-        self.timer().on_pre_vote_granted(Instant::now());
+    pub(super) fn on_pre_vote_granted(&self, round_trip: Duration) {
+        self.timer().on_pre_vote_granted(round_trip, Instant::now());
     }
 
     pub(super) fn has_resigned(&self, term: u64) -> bool {
@@ -167,6 +192,35 @@ impl Inner {
         }
     }
 
+    /// The vote of the other member that this one follows.
+    fn followed_vote(&self) -> Option<Vote> {
+        let vote = self.raft.server_metrics().borrow_watched().vote;
+        (vote.committed && vote.leader_id.voted_for != self.id).then_some(vote)
+    }
+
+    /// Whether this member has heard its leader too recently to vote for the candidate. A leader may give up its lease,
+    /// by handing over or by campaigning again.
+    pub(super) fn lease_forbids(&self, request: &VoteRequest<TypeConfig>) -> bool {
+        let Some(followed) = self.followed_vote() else { return false };
+        let is_from_leader = request.vote.leader_id.voted_for == followed.leader_id.voted_for;
+        let is_given_up = is_from_leader || request.leadership_transfer_from.is_some();
+        !is_given_up && self.election.timer().since_leader(Instant::now()) < self.tuning.leader_lease()
+    }
+
+    /// Lets a follower vote and campaign. openraft ends a lease early only for a handover, so it is told of one to nobody.
+    /// For the rest of the term, [`Self::lease_forbids`] alone protects the leader.
+    pub(super) async fn end_openraft_lease(&self) -> Result<(), Fatal<TypeConfig>> {
+        let Some(followed) = self.followed_vote() else { return Ok(()) };
+        let handover = TransferLeaderRequest::new(followed, ANY_SUCCESSOR, None);
+        self.raft.handle_transfer_leader(handover).await.map(drop)
+    }
+
+    async fn campaign(&self, pre_vote: bool) -> Result<(), Fatal<TypeConfig>> {
+        self.end_openraft_lease().await?;
+        // openraft ignores it on a member that is no voter.
+        self.raft.trigger().elect(pre_vote).await
+    }
+
     /// Stops leading, and asks `successor` to campaign. If that one does not win, all members take their turns.
     pub(super) async fn give_way(&self, successor: u64) -> Result<(), Fatal<TypeConfig>> {
         let term = self.leadership.borrow().term;
@@ -176,12 +230,17 @@ impl Inner {
 
     /// openraft ignores a request to campaign on a leader, even on one whose handover has failed. Only its own timer
     /// ends that state, so it is switched on for one tick.
+    ///
+    /// That timer would repeat a pre-vote only once per lease, so this campaign has none. It disturbs no successor,
+    /// whose term is at least as high.
     async fn campaign_after_resigning(&self) -> Result<(), Fatal<TypeConfig>> {
+        self.raft.runtime_config().pre_vote(false);
         self.raft.runtime_config().elect(true);
         self.raft.trigger().tick().await?;
         // Its answer comes after the tick has been handled.
         self.raft.is_initialized().await?;
         self.raft.runtime_config().elect(false);
+        self.raft.runtime_config().pre_vote(self.tuning.pre_vote);
         Ok(())
     }
 }
@@ -197,8 +256,15 @@ fn turn(id: u64, voters: &[u64], last_leader: Option<u64>) -> Turn {
 pub(super) async fn send_heartbeats(inner: Arc<Inner>) {
     loop {
         tokio::time::sleep(inner.tuning.heartbeat).await;
-        let leads = inner.leadership.borrow().leader_id == Some(inner.id);
-        if leads && inner.raft.trigger().heartbeat().await.is_err() {
+        let (leader, term) = {
+            let leadership = inner.leadership.borrow();
+            (leadership.leader_id, leadership.term)
+        };
+        if leader != Some(inner.id) || inner.election.has_resigned(term) {
+            continue;
+        }
+        inner.peers.heartbeat_due.notify_waiters();
+        if inner.raft.trigger().heartbeat().await.is_err() {
             return;
         }
     }
@@ -232,7 +298,8 @@ pub(super) async fn run(inner: Arc<Inner>) {
         let alone = voters == [inner.id];
         let sync_time = inner.sync_times.recent().min(MAX_SYNC_TIME);
         let delay = inner.peers.links.campaign_delay(&inner.tuning);
-        let turn = Turn { sync_time, delay, ..turn(inner.id, &voters, last_leader) };
+        let round_trip = inner.round_trips.to_quorum(&voters, last_leader);
+        let turn = Turn { sync_time, delay, round_trip, ..turn(inner.id, &voters, last_leader) };
         let (due, heard) = {
             let mut timer = inner.election.timer();
             (timer.on_tick(term, turn, now), timer.heard.map(|(last, _)| last))
@@ -241,14 +308,14 @@ pub(super) async fn run(inner: Arc<Inner>) {
         let silent_since = heard.filter(|last| now - *last > inner.tuning.election_max);
         if silent_since.is_some() != reported {
             reported = silent_since.is_some();
+            inner.round_trips.measure_now();
             let name = last_leader.filter(|id| *id != inner.id).and_then(|id| membership.get_node(&id));
             inner.hooks.leader_silent(name.map(|member| member.name.as_str()).zip(silent_since));
         }
         let asked = match (due, leads) {
             (false, _) => continue,
             (true, true) => inner.campaign_after_resigning().await,
-            // openraft ignores it on a member that is no voter.
-            (true, false) => inner.raft.trigger().elect(inner.tuning.pre_vote && !alone).await,
+            (true, false) => inner.campaign(inner.tuning.pre_vote && !alone).await,
         };
         if asked.is_err() {
             return;
@@ -260,7 +327,8 @@ pub(super) async fn run(inner: Arc<Inner>) {
 mod tests {
     use super::*;
 
-    const FIRST: Turn = Turn { rank: 0, candidates: 2, sync_time: Duration::ZERO, delay: Duration::ZERO };
+    const FIRST: Turn =
+        Turn { rank: 0, candidates: 2, sync_time: Duration::ZERO, delay: Duration::ZERO, round_trip: Duration::ZERO };
 
     fn ms(n: u64) -> Duration {
         Duration::from_millis(n)
@@ -327,12 +395,26 @@ mod tests {
     }
 
     #[test]
+    fn distant_members_take_turns_more_than_a_round_trip_apart() {
+        let wait = |rank| until_election(&mut timer(Instant::now()), 1, Turn { rank, round_trip: ms(1_000), ..FIRST });
+        assert_eq!([wait(0), wait(1)], [ms(2_800), ms(4_000)]);
+    }
+
+    #[test]
+    fn a_distant_candidate_gets_the_time_to_announce_its_victory() {
+        let mut timer = timer(Instant::now());
+        timer.on_vote_granted(ms(1_000), timer.last_tick);
+        assert_eq!(until_election(&mut timer, 2, FIRST), ms(1_800));
+        assert_eq!(until_election(&mut timer, 2, FIRST), ms(800));
+    }
+
+    #[test]
     fn a_candidate_that_never_wins_delays_this_member_only_once() {
         let start = Instant::now();
         let mut timer = timer(start);
         let due = (1..100).map(|step| start + ms(50 * step)).find(|now| {
             if (*now - start).as_millis().is_multiple_of(500) {
-                timer.on_pre_vote_granted(*now);
+                timer.on_pre_vote_granted(Duration::ZERO, *now);
             }
             timer.on_tick(1, FIRST, *now)
         });

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use openraft::Instant as _;
 use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::error::{ClientWriteError, LinearizableReadError, RaftError};
+use openraft::error::{ClientWriteError, ForwardReason, LinearizableReadError, RaftError};
 use openraft::raft::WriteOption;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -19,6 +18,7 @@ use trellis_proto::status::WITHOUT_QUORUM;
 use super::config::{Payload, StoredMembership};
 use super::consensus::{Inner, RaftHandle};
 use super::machine::Applied;
+use super::proposer::PAUSE;
 use super::space::PeerProblem;
 use super::types::{Leadership, Member};
 use super::wire;
@@ -29,6 +29,7 @@ use crate::{Command, Outcome};
 const CUT_OFF_ELECTIONS: u32 = 4;
 
 pub(super) const LEADER_CHANGED: &str = "the leader is changing";
+pub(super) const UNCONFIRMED: &str = "too few members confirmed the leader";
 
 /// Why a command has no outcome (yet).
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -75,22 +76,51 @@ impl Inner {
         Ok(written)
     }
 
+    /// Waits here while openraft's lease has expired although a majority answers, which happens between the replies of
+    /// very distant followers. A refusal would cost the caller another round trip, and might come at the same moment again.
     async fn append(&self, commands: Vec<Bytes>) -> Result<Written, Status> {
+        while self.has_lease() {
+            match self.try_append(&commands).await? {
+                Some(written) => return Ok(written),
+                None => tokio::time::sleep(PAUSE).await,
+            }
+        }
+        Err(wire::not_leader(UNCONFIRMED))
+    }
+
+    /// False on a leader that a majority has not answered lately. What it appended would have an unknown outcome.
+    fn has_lease(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        if metrics.current_leader != Some(self.id) || metrics.membership_config.voter_ids().eq([self.id]) {
+            // openraft decides.
+            return true;
+        }
+        let silence = self.peers.contact.quorum_silence(&metrics, self.tuning.leader_lease());
+        metrics.last_quorum_acked.is_some() && silence.is_none()
+    }
+
+    /// `None`: openraft's lease has expired, and it took none of the commands.
+    async fn try_append(&self, commands: &[Bytes]) -> Result<Option<Written>, Status> {
         let count = commands.len();
         let stopped = |e| Status::unavailable(format!("this member has stopped: {e}"));
         let mut results = self
             .raft
-            .client_write_many(commands.into_iter().map(Payload), WriteOption::default())
+            .client_write_many(commands.iter().cloned().map(Payload), WriteOption::default())
             .await
             .map_err(stopped)?;
         let mut written = Written { answers: Vec::with_capacity(count), next_index: 0 };
+        let mut expired = 0;
         while let Some(result) = results.next().await {
             written.answers.push(match result {
                 Ok(Ok(done)) => {
                     written.next_index = written.next_index.max(done.log_id.index + 1);
                     Ok(done.response)
                 }
-                Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(Unanswered::NotTaken(LEADER_CHANGED.into())),
+                Ok(Err(ClientWriteError::ForwardToLeader(refusal))) => {
+                    expired += usize::from(refusal.reason == ForwardReason::LeaseExpired);
+                    Err(Unanswered::NotTaken(LEADER_CHANGED.into()))
+                }
                 Ok(Err(_)) => Err(Unanswered::Unknown(LEADER_CHANGED.into())),
                 Err(fatal) => Err(Unanswered::Unknown(fatal.to_string())),
             });
@@ -99,8 +129,9 @@ impl Inner {
         written.answers.resize_with(count, missing);
         let refused = |a: &Result<Outcome, Unanswered>| matches!(a, Err(Unanswered::NotTaken(_)));
         match written.answers.first() {
+            Some(_) if expired == count => Ok(None),
             Some(Err(Unanswered::NotTaken(why))) if written.answers.iter().all(refused) => Err(wire::not_leader(why)),
-            _ => Ok(written),
+            _ => Ok(Some(written)),
         }
     }
 
@@ -111,7 +142,7 @@ impl Inner {
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
                 Err(wire::not_leader(LEADER_CHANGED))
             }
-            Err(RaftError::APIError(_)) => Err(Status::unavailable("too few members confirmed the leader")),
+            Err(RaftError::APIError(_)) => Err(Status::unavailable(UNCONFIRMED)),
             Err(RaftError::Fatal(e)) => Err(Status::unavailable(format!("this member has stopped: {e}"))),
         }
     }
@@ -127,15 +158,15 @@ impl Inner {
     pub(super) fn cut_off(&self) -> Option<Duration> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let silent = if metrics.current_leader == Some(self.id) {
+        let limit = self.tuning.election_max * CUT_OFF_ELECTIONS;
+        if metrics.current_leader == Some(self.id) {
             if metrics.membership_config.voter_ids().count() <= 1 {
                 return None;
             }
-            metrics.last_quorum_acked.as_ref()?.elapsed()
-        } else {
-            self.heard.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
-        };
-        (silent >= self.tuning.election_max * CUT_OFF_ELECTIONS).then_some(silent)
+            return self.peers.contact.quorum_silence(&metrics, limit);
+        }
+        let silent = self.heard.lock().unwrap_or_else(PoisonError::into_inner).elapsed();
+        (silent >= limit).then_some(silent)
     }
 
     /// What a member without a quorum says, with the number of members that it lacks.

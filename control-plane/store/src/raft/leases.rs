@@ -17,14 +17,14 @@ use super::types::{LeaderError, LeaseGrants, NetworkReport, NodeHeartbeat};
 use super::wire;
 
 impl Consensus {
-    /// Renews leases in the leader's memory, and tries for at most `limit`. The time that this takes is added to the
-    /// heartbeats' ages, so an election does not make a node look alive for longer.
+    /// Renews leases in the leader's memory, and tries for at most `limit` on a fast network. The time that this takes is
+    /// added to the heartbeats' ages, so an election does not make a node look alive for longer.
     ///
     /// # Errors
     /// No leader answered.
     pub async fn renew_leases(&self, batch: &[NodeHeartbeat], limit: Duration) -> Result<LeaseGrants, LeaderError> {
         let inner = &self.inner;
-        at_leader_within(inner, limit, |leadership| async move {
+        at_leader_within(inner, limit + inner.round_trips.per_request(), |leadership| async move {
             if leadership.leader_id == Some(inner.id) {
                 inner.must_lead()?;
                 return Ok(inner.hooks.renew_leases(batch));

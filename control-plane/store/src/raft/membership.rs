@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, LogIdOptionExt, ServerState};
@@ -286,12 +285,8 @@ fn keeps_up(inner: &Inner, id: u64) -> bool {
 
 /// Whether the leader hears of a voter.
 pub(super) fn answers(inner: &Inner, id: u64) -> bool {
-    if id == inner.id {
-        return true;
-    }
-    let metrics = inner.raft.metrics().borrow_watched().clone();
-    let heard = metrics.heartbeat.as_ref().and_then(|h| h.get(&id).cloned()).flatten();
-    heard.is_some_and(|at| at.elapsed() < stretched(SILENT))
+    let silence = inner.peers.contact.silence(&inner.raft.metrics().borrow_watched(), id);
+    silence.is_some_and(|silence| silence < stretched(SILENT))
 }
 
 pub(super) async fn transfer(inner: &Inner, to: u64) -> Result<(), MemberError> {
@@ -321,11 +316,12 @@ async fn hand_over(inner: &Inner, to: u64) -> Result<(), MemberError> {
     inner.give_way(to).await.map_err(stopped)?;
     let mut leadership = inner.leadership.clone();
     let led = leadership.wait_for(|l| l.leader_id == Some(to));
-    match tokio::time::timeout(HANDOVER, led).await {
+    let limit = HANDOVER + inner.round_trips.per_request();
+    match tokio::time::timeout(limit, led).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(_)) => Err(LeaderError::Stopped("it is shutting down".into()).into()),
         Err(_) => {
-            let why = format!("it did not take over within {HANDOVER:?}");
+            let why = format!("it did not take over within {limit:.0?}");
             Err(MemberError::NotTransferred { to, why })
         }
     }

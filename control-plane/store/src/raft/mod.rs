@@ -10,6 +10,7 @@
 //! [`membership`] who they are, [`addresses`] where, [`version`] which feature level they support,
 //! [`upkeep`] that log and disk stay bounded, [`space`] a full disk, [`offline`] and [`lockout`] rebuilding a
 //! cluster, [`threads`] what runs where, [`election`] the timers, [`progress`] a leader that cannot commit,
+//! [`round_trips`] and [`contact`] members that are far apart,
 //! [`mod@format`] the released bytes, [`leases`] nodes' heartbeats; [`Consensus`] is all that others hold.
 //!
 //! A member with an empty folder waits to be added; only [`Consensus::bootstrap`] makes a
@@ -20,6 +21,7 @@ mod addresses;
 mod compaction;
 mod config;
 mod consensus;
+mod contact;
 pub mod disk;
 mod election;
 mod essential;
@@ -38,6 +40,7 @@ mod overview;
 mod progress;
 mod proposer;
 mod reads;
+mod round_trips;
 pub mod salvage;
 mod server;
 mod snapshots;

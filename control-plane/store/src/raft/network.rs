@@ -34,6 +34,7 @@ use trellis_proto::peer::raft_client::RaftClient;
 
 use super::addresses::AddressBook;
 use super::config::TypeConfig;
+use super::contact::Contact;
 use super::format::{Encoded, messages};
 use super::notices::{self, Wanted};
 use super::progress::Links;
@@ -43,10 +44,10 @@ use super::wire;
 /// An unreachable member is tried again this often: it costs a connect, and one that returns
 /// is brought up to date at once.
 const RETRY: Duration = Duration::from_millis(100);
-/// The time for opening an append stream doubles with each failure, so that a slow member still gets one.
-const MAX_DOUBLINGS: u32 = 3;
+/// The time for opening an append stream doubles after a failure, so that a slow member still gets one.
+const MAX_DOUBLINGS: u32 = 1;
 /// A vote waits for the voter's disk. openraft counts a late one, and ignores one of an earlier term.
-const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -68,6 +69,9 @@ pub(super) struct Peers {
     /// What followers' callers wait for.
     pub(super) wanted: Wanted,
     pub(super) links: Arc<Links>,
+    pub(super) contact: Arc<Contact>,
+    /// Wakes the links that still wait for the reply to a heartbeat.
+    pub(super) heartbeat_due: Arc<Notify>,
     /// A member has stopped answering or has refused a message; [`version`](super::version) asks it why.
     pub(super) failed: Arc<Notify>,
     /// A follower found this member's snapshot damaged; [`upkeep`](super::upkeep) has a new one written.
@@ -90,6 +94,8 @@ impl Peers {
             addresses: AddressBook::default(),
             wanted: Wanted::default(),
             links: Arc::default(),
+            contact: Arc::default(),
+            heartbeat_due: Arc::default(),
             failed: Arc::default(),
             damaged: Arc::default(),
             sending: Default::default(),
@@ -140,7 +146,7 @@ pub(super) struct Network {
 
 impl Network {
     fn link(&self, node: &Member, purpose: Purpose) -> Link {
-        Link { peers: self.peers.clone(), member: node.clone(), purpose, failures: 0, idle: None }
+        Link { peers: self.peers.clone(), member: node.clone(), purpose, failures: 0, heartbeats: None }
     }
 }
 
@@ -167,7 +173,7 @@ pub(super) struct Link {
     purpose: Purpose,
     /// How often in a row an append stream could not be opened.
     failures: u32,
-    idle: Option<heartbeats::Idle>,
+    heartbeats: Option<heartbeats::HeartbeatStream>,
 }
 
 fn rpc_error(status: &Status) -> RPCError<TypeConfig> {
@@ -255,7 +261,8 @@ impl NetStreamAppend<TypeConfig> for Link {
                 let mut result = None;
                 if let Some(request) = input.next().await {
                     let late = |_| Err(Status::unavailable("the heartbeat was not answered in time"));
-                    let reply = tokio::time::timeout(option.hard_ttl(), self.heartbeat(&request)).await;
+                    // A later reply would leave too little of openraft's lease for a write, so that follower counts as silent.
+                    let reply = tokio::time::timeout(option.soft_ttl(), self.heartbeat(&request)).await;
                     result = Some(Ok(reply.unwrap_or_else(late).map_err(|status| self.failed(&status))?));
                 }
                 let results: BoxStream<'s, _> = Box::pin(futures::stream::iter(result));
@@ -299,7 +306,7 @@ fn results(
         async move {
             let mut state = state?;
             let reply = match state.message().await {
-                Ok(Some(reply)) => wire::decode_as::<AppendResult<TypeConfig>>(&reply.payload),
+                Ok(Some(reply)) => wire::decode_append_reply(&reply.payload).map(|(result, _)| result),
                 Ok(None) if state.received >= sent.load(Ordering::Relaxed) => return None,
                 Ok(None) => Err(Status::unavailable("the follower ended the stream")),
                 Err(status) => Err(status),

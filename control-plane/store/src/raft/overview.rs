@@ -2,9 +2,9 @@
 //! member asks it; and since a leader that is cut off does not notice it for a while, the leader
 //! first has a majority confirm that it still is one.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use tonic::Status;
 use trellis_proto::patience::stretched;
@@ -12,9 +12,11 @@ use trellis_proto::peer::MembersRequest;
 use trellis_proto::peer::leader_client::LeaderClient;
 
 use super::consensus::Inner;
+use super::leader::UNCONFIRMED;
+use super::progress::Cause;
 use super::reads::leader_channel;
 use super::types::{Leadership, Member, MemberStatus, Overview};
-use super::wire;
+use super::{membership, wire};
 
 /// A person waits for it: an election is over by then, or no quorum is there.
 const ASK_WITHIN: Duration = Duration::from_millis(1_500);
@@ -30,31 +32,40 @@ impl Inner {
         let status = |(id, member): (&u64, &Member)| {
             let own = *id == self.id;
             let matched = metrics.replication.as_ref().and_then(|r| r.get(id).copied()).flatten();
-            let heard = metrics.heartbeat.as_ref().and_then(|h| h.get(id).cloned()).flatten();
+            let silence = self.peers.contact.silence(&metrics, *id);
             MemberStatus {
                 member: self.peers.addresses.corrected(member),
                 voter: voters.contains(id),
                 leader: metrics.current_leader == Some(*id),
                 matched_index: if own { metrics.last_log_index } else { matched.map(|m| m.index) },
-                silent_millis: if own { Some(0) } else { heard.map(|h| h.elapsed().as_millis() as u64) },
+                silent_millis: silence.map(|silence| silence.as_millis() as u64),
             }
         };
         metrics.membership_config.nodes().map(status).collect()
+    }
+
+    /// To each member that answers, this one included.
+    pub(super) fn member_round_trips(&self) -> BTreeMap<u64, Duration> {
+        let mut round_trips = self.round_trips.all();
+        round_trips.retain(|id, _| membership::answers(self, *id));
+        round_trips.insert(self.id, Duration::ZERO);
+        round_trips
     }
 }
 
 /// Asks the leader; tells this member's own view, without a leader in it, when none answers.
 pub(super) async fn overview(inner: &Inner) -> Overview {
     let mut why = "no leader is known".to_owned();
-    let asked = tokio::time::timeout(stretched(ASK_WITHIN), ask(inner, &mut why)).await;
+    let limit = stretched(ASK_WITHIN) + inner.round_trips.per_request();
+    let asked = tokio::time::timeout(limit, ask(inner, &mut why)).await;
     let note = match asked {
-        Ok(Ok((leader_id, mut members))) => {
-            members.sort_by_key(|m| m.member.id);
-            return Overview { members, leader_id: Some(leader_id), note: None };
+        Ok(Ok(mut overview)) => {
+            overview.members.sort_by_key(|m| m.member.id);
+            return overview;
         }
         Ok(Err(silent)) => inner.cut_off_text(silent),
         Err(_) => {
-            format!("no leader answered member {} within {} ms: {why}", inner.id, stretched(ASK_WITHIN).as_millis())
+            format!("no leader answered member {} within {} ms: {why}", inner.id, limit.as_millis())
         }
     };
     let mut members = inner.members();
@@ -65,19 +76,23 @@ pub(super) async fn overview(inner: &Inner) -> Overview {
         member.matched_index = member.matched_index.filter(|_| own);
         member.silent_millis = member.silent_millis.filter(|_| own);
     }
-    Overview { members, leader_id: None, note: Some(note) }
+    Overview { members, leader_id: None, note: Some(note), round_trips: BTreeMap::new() }
 }
 
 /// Tries until a leader answers, or this member turns out to be cut off.
-async fn ask(inner: &Inner, why: &mut String) -> Result<(u64, Vec<MemberStatus>), Duration> {
+async fn ask(inner: &Inner, why: &mut String) -> Result<Overview, Duration> {
     loop {
         if let Some(silent) = inner.cut_off() {
             return Err(silent);
         }
         let now = inner.leadership.borrow().clone();
-        if let Some(leader_id) = now.leader_id {
+        if now.leader_id == Some(inner.id) {
+            // The caller may give up before this attempt does.
+            UNCONFIRMED.clone_into(why);
+        }
+        if now.leader_id.is_some() {
             match ask_once(inner, &now).await {
-                Ok(members) => return Ok((leader_id, members)),
+                Ok(overview) => return Ok(overview),
                 Err(status) => status.message().clone_into(why),
             }
         }
@@ -85,11 +100,20 @@ async fn ask(inner: &Inner, why: &mut String) -> Result<(u64, Vec<MemberStatus>)
     }
 }
 
-async fn ask_once(inner: &Inner, leadership: &Leadership) -> Result<Vec<MemberStatus>, Status> {
-    if leadership.leader_id == Some(inner.id) {
+async fn ask_once(inner: &Inner, leadership: &Leadership) -> Result<Overview, Status> {
+    let leader_id = leadership.leader_id;
+    if leader_id == Some(inner.id) {
         inner.read_index_as_leader().await?;
-        return Ok(inner.members());
+        return Ok(Overview {
+            members: inner.members(),
+            leader_id,
+            note: None,
+            round_trips: inner.member_round_trips(),
+        });
     }
     let reply = LeaderClient::new(leader_channel(inner, leadership)?).members(MembersRequest {}).await?;
-    wire::decode(&reply.into_inner().payload)
+    let (members, rest) = wire::decode_front(&reply.get_ref().payload)?;
+    // Older releases end the reply earlier.
+    let (_, round_trips): (Vec<Cause>, _) = postcard::from_bytes(rest).unwrap_or_default();
+    Ok(Overview { members, leader_id, note: None, round_trips })
 }

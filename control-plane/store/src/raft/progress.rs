@@ -36,7 +36,7 @@ const SLOW_SYNC: u32 = 5;
 const RECENTLY: u32 = 120;
 const CAMPAIGN_DELAY: u32 = 4;
 /// No member has this ID.
-const ANY_SUCCESSOR: u64 = 0;
+pub(super) const ANY_SUCCESSOR: u64 = 0;
 
 /// Why a follower cannot help its leader to commit writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -238,11 +238,15 @@ fn check(inner: &Inner) -> bool {
         problems.push(problem);
     }
     seen.checks_stuck = if should_give_way(&problems) { seen.checks_stuck + 1 } else { 0 };
+    if seen.checks_stuck == 1 {
+        inner.round_trips.measure_now();
+    }
     let is_patient = metrics.last_quorum_acked.is_none() || is_within(seen.gave_way, unit * RECENTLY);
     if seen.checks_stuck < if is_patient { LONG_PATIENCE } else { PATIENCE } {
         return false;
     }
-    // Members that do not hear this one give it no vote either, so silence needs no delay.
+    // Silence needs no delay: members that do not hear this one give it no vote, and if their replies are only late,
+    // its round trip already puts its turn after theirs.
     if problems.iter().flatten().any(|problem| *problem != Problem::Silent) {
         seen.gave_way = Some(Instant::now());
     }

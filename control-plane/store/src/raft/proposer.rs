@@ -418,9 +418,9 @@ async fn settle(
         match answer {
             Ok(outcome) => proposal.answer(match &unread {
                 None => Ok(outcome),
-                Some(why) => {
-                    Err(ProposeError::Unknown { reason: format!("cannot decode the leader's response: {why}") })
-                }
+                Some(why) => Err(ProposeError::Unknown {
+                    reason: format!("the write is committed, but not applied here: {why}"),
+                }),
             }),
             Err(Unanswered::NotTaken(why)) => {
                 reason = why;

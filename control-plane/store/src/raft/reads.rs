@@ -4,6 +4,8 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::Status;
@@ -20,24 +22,40 @@ pub(super) const QUEUE: usize = 4096;
 /// How often a call under way looks whether there is a quorum still.
 const LOOK: Duration = Duration::from_millis(200);
 
+/// A round that takes longer, as between distant members, does not hold up the next.
+const OVERLAP_AFTER: Duration = Duration::from_millis(200);
+const MAX_ROUNDS: usize = 16;
+
 /// Whom to tell that the barrier is passed.
 pub(super) type Waiter = oneshot::Sender<Result<(), LeaderError>>;
 
 pub(super) async fn run(inner: Arc<Inner>, mut queue: mpsc::Receiver<Waiter>) {
-    let mut waiters = Vec::new();
-    while let Some(first) = queue.recv().await {
-        waiters.push(first);
-        // All that came before the round starts may share it; later ones need the next.
-        while waiters.len() < QUEUE
-            && let Ok(next) = queue.try_recv()
-        {
-            waiters.push(next);
+    let mut rounds = FuturesUnordered::new();
+    let mut overlap_at = Instant::now();
+    loop {
+        let has_room = rounds.len() < MAX_ROUNDS;
+        let may_start = rounds.is_empty() || (has_room && overlap_at <= Instant::now());
+        let mut waiters = Vec::new();
+        tokio::select! {
+            // All that came before the round starts may share it; later ones need the next.
+            count = queue.recv_many(&mut waiters, QUEUE), if may_start => {
+                if count == 0 {
+                    return;
+                }
+                overlap_at = Instant::now() + OVERLAP_AFTER;
+                rounds.push(answer(&inner, waiters));
+            }
+            Some(()) = rounds.next() => {}
+            () = tokio::time::sleep_until(overlap_at), if has_room && !may_start => {}
         }
-        let result = round(&inner).await;
-        for waiter in waiters.drain(..) {
-            // A caller that gave up needs no answer.
-            drop(waiter.send(result.clone()));
-        }
+    }
+}
+
+async fn answer(inner: &Inner, waiters: Vec<Waiter>) {
+    let result = round(inner).await;
+    for waiter in waiters {
+        // A caller that gave up needs no answer.
+        drop(waiter.send(result.clone()));
     }
 }
 
@@ -51,7 +69,7 @@ async fn round(inner: &Inner) -> Result<(), LeaderError> {
         Ok(client.read_index(ReadIndexRequest {}).await?.into_inner().log_index)
     })
     .await?;
-    let applied = inner.wait_applied(next_index, started + inner.tuning.deadline).await;
+    let applied = inner.wait_applied(next_index, started + inner.request_timeout()).await;
     applied.map_err(|reason| LeaderError::Unavailable {
         waited_millis: started.elapsed().as_millis() as u64,
         reason,
@@ -80,7 +98,7 @@ where
     F: Fn(Leadership) -> Fut,
     Fut: Future<Output = Result<T, Status>>,
 {
-    at_leader_within(inner, inner.tuning.deadline, call).await
+    at_leader_within(inner, inner.request_timeout(), call).await
 }
 
 /// The same with a deadline of its own, for what takes longer than a write.

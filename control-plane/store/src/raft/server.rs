@@ -122,24 +122,26 @@ impl Raft for RaftService {
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let request = self.vote_request(request.get_ref())?;
-        if let Some(refusal) = self.refuse_blank() {
+        let candidate = request.vote.leader_id.voted_for;
+        if let Some(refusal) = self.refusal(&request).await? {
             return wire::message(&refusal.to_format()).map(Response::new);
         }
         let reply = self.raft.vote(request).await.map_err(stopped)?;
         if reply.vote_granted {
-            self.inner.election.on_vote_granted();
+            self.inner.election.on_vote_granted(self.inner.round_trips.to_member(candidate));
         }
         wire::message(&reply.to_format()).map(Response::new)
     }
 
     async fn pre_vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let request = self.vote_request(request.get_ref())?;
-        if let Some(refusal) = self.refuse_blank() {
+        let candidate = request.vote.leader_id.voted_for;
+        if let Some(refusal) = self.refusal(&request).await? {
             return wire::message(&refusal.to_format()).map(Response::new);
         }
         let reply = self.raft.pre_vote(request).await.map_err(stopped)?;
         if reply.vote_granted {
-            self.inner.election.on_pre_vote_granted();
+            self.inner.election.on_pre_vote_granted(self.inner.round_trips.to_member(candidate));
         }
         wire::message(&reply.to_format()).map(Response::new)
     }
@@ -199,15 +201,17 @@ impl RaftService {
         Ok(request)
     }
 
-    /// No vote while blank.
-    fn refuse_blank(&self) -> Option<VoteResponse<TypeConfig>> {
-        if !self.blank.load(Ordering::Relaxed) {
-            return None;
+    /// No vote while blank, or against a live leader. `None`: openraft decides.
+    async fn refusal(&self, request: &VoteRequest<TypeConfig>) -> Result<Option<VoteResponse<TypeConfig>>, Status> {
+        if self.blank.load(Ordering::Relaxed) {
+            tracing::info!("not voting: this member started with an empty log and has not caught up yet");
+        } else if !self.inner.lease_forbids(request) {
+            self.inner.end_openraft_lease().await.map_err(stopped)?;
+            return Ok(None);
         }
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        tracing::info!("not voting: this member started with an empty log and has not caught up yet");
-        Some(VoteResponse::new(metrics.vote, metrics.last_applied, false))
+        Ok(Some(VoteResponse::new(metrics.vote, metrics.last_applied, false)))
     }
 
     async fn receive(&self, meta: &SnapshotMeta, mut chunks: Streaming<RaftMessage>) -> Result<Draft, Status> {
@@ -326,7 +330,8 @@ impl Leader for LeaderService {
     async fn members(&self, _: Request<MembersRequest>) -> Result<Response<RaftMessage>, Status> {
         // Who still is the leader says so: one that was replaced unseen cannot pass this.
         self.inner.read_index_as_leader().await?;
-        wire::message(&(self.inner.members(), self.inner.peers.links.causes())).map(Response::new)
+        let reply = (self.inner.members(), self.inner.peers.links.causes(), self.inner.member_round_trips());
+        wire::message(&reply).map(Response::new)
     }
 }
 

@@ -23,7 +23,7 @@ use super::server::{self, PeerServices};
 use super::snapshots::Snapshots;
 use super::threads::{Runtimes, Threads};
 use super::types::{LeaderHooks, Leadership};
-use super::{addresses, leader, membership, progress, proposer, reads, space, upkeep};
+use super::{addresses, leader, membership, progress, proposer, reads, round_trips, space, upkeep};
 use crate::Store;
 
 /// What a member is started with.
@@ -162,6 +162,7 @@ async fn start_on_raft_thread(
         files: Some((log.clone(), lock)).into(),
         lockout,
         election: Election::new(&options.tuning),
+        round_trips: Default::default(),
         runtimes,
         shut_down: CancellationToken::new(),
     });
@@ -183,6 +184,7 @@ async fn start_on_raft_thread(
     run(&stop, Box::pin(space::step_down_when_full(inner.clone())));
     run(&stop, Box::pin(space::monitor_quorum(inner.clone())));
     run(&stop, Box::pin(progress::run(inner.clone())));
+    run(&stop, Box::pin(round_trips::run(inner.clone())));
     let upkeep = upkeep::run(raft.clone(), log, store, options.tuning, inner.peers.clone());
     inner.runtimes.apply.spawn(stop.clone().run_until_cancelled_owned(upkeep));
     tokio::spawn(async move {

@@ -1,7 +1,8 @@
 //! What the rest of the control plane sees of Raft: members, leadership, errors.
 
+use std::collections::BTreeMap;
 use std::fmt;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
@@ -50,6 +51,8 @@ pub struct Overview {
     pub leader_id: Option<u64>,
     /// Why this is one member's own view; `None`: it is the leader's.
     pub note: Option<String>,
+    /// From the leader to each member that answers it, by ID. Empty without a leader, or with one of release 0.8.0.
+    pub round_trips: BTreeMap<u64, Duration>,
 }
 
 /// Who leads, as this member sees it.

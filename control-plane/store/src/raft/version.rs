@@ -24,6 +24,8 @@ use super::types::{Member, MemberError};
 use crate::{Command, FIRST_FEATURE_LEVEL, Op};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// For TCP, TLS and the call.
+const ROUND_TRIPS_PER_PROBE: u32 = 3;
 /// Between two rounds while an upgrade is in progress or a member does not answer.
 const POLL_UNSETTLED: Duration = Duration::from_millis(500);
 /// Between two rounds otherwise; they only keep `cluster status` current.
@@ -98,7 +100,8 @@ async fn call_version(inner: &Inner, member: &Member) -> Option<VersionReply> {
             Err(_) => client.clone().version(VersionRequest {}).await,
         }
     };
-    match tokio::time::timeout(stretched(PROBE_TIMEOUT), twice).await.ok()? {
+    let limit = stretched(PROBE_TIMEOUT) + inner.round_trips.to_member(member.id) * ROUND_TRIPS_PER_PROBE;
+    match tokio::time::timeout(limit, twice).await.ok()? {
         Ok(reply) if reply.get_ref().first_member_id > inner.id => {
             inner.locked_out.cancel();
             None

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use openraft::EntryPayload;
-use openraft::raft::{AppendEntriesRequest, AppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, ConflictHint};
 use serde::{Serialize, de::DeserializeOwned};
 use tonic::Status;
 use trellis_proto::peer::{RaftMessage, ReportNetworkRequest, UnroutedPeer};
 
 use super::config::{Entry, TypeConfig};
-use super::format::Encoded;
-use super::format::messages::Complaint;
+use super::format::messages::{CONFLICT_HINT, Complaint};
+use super::format::{Encoded, LogId};
 use super::types::{MemberError, NetworkReport};
 
 const FORMAT: u8 = 1;
@@ -86,6 +86,10 @@ pub(super) fn append_reply(
     reply: &AppendResult<TypeConfig>,
     complaint: Option<Complaint>,
 ) -> Result<RaftMessage, Status> {
+    if let Err(AppendError::Conflict { hint: Some(hint), .. }) = reply {
+        let log_ids: Vec<LogId> = hint.log_ids.iter().map(Encoded::to_format).collect();
+        return message(&(reply.to_format(), CONFLICT_HINT, log_ids));
+    }
     match complaint {
         Some(complaint) => message(&(reply.to_format(), complaint)),
         None => message(&reply.to_format()),
@@ -94,7 +98,13 @@ pub(super) fn append_reply(
 
 pub(super) fn decode_append_reply(bytes: &[u8]) -> Result<(AppendResult<TypeConfig>, Option<Complaint>), Status> {
     let (reply, rest) = decode_front(bytes)?;
-    Ok((Encoded::from_format(reply), postcard::from_bytes(rest).ok()))
+    let mut reply: AppendResult<TypeConfig> = Encoded::from_format(reply);
+    if let Err(AppendError::Conflict { hint, .. }) = &mut reply
+        && let Ok((CONFLICT_HINT, log_ids)) = postcard::from_bytes::<(u8, Vec<LogId>)>(rest)
+    {
+        *hint = Some(ConflictHint::new(log_ids.into_iter().map(Encoded::from_format).collect()));
+    }
+    Ok((reply, postcard::from_bytes(rest).ok()))
 }
 
 /// Marks "I am not the leader, nothing was done": the one refusal after which any call may be

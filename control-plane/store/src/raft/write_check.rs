@@ -25,7 +25,8 @@ async fn causes_at_leader(inner: &Inner) -> Option<Vec<Cause>> {
         return Some(inner.peers.links.causes());
     }
     let mut client = LeaderClient::new(inner.peers.leader_channel(&leadership).ok()?);
-    let reply = tokio::time::timeout(inner.tuning.election_max, client.members(MembersRequest {})).await.ok()?.ok()?;
+    let limit = inner.tuning.election_max + inner.round_trips.per_request();
+    let reply = tokio::time::timeout(limit, client.members(MembersRequest {})).await.ok()?.ok()?;
     let (_, causes): (Vec<MemberStatus>, _) = wire::decode(&reply.get_ref().payload).ok()?;
     Some(causes)
 }

@@ -1,5 +1,6 @@
 //! Three members over real gRPC on loopback: writes, failover, partitions, membership.
 
+mod distance;
 mod faults;
 mod feature_levels;
 mod progress;

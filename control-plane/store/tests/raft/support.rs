@@ -10,11 +10,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint, Server};
 use trellis_store::raft::disk::{Disk, RealDisk};
@@ -65,6 +67,7 @@ type Listening = Arc<Mutex<Option<SocketAddr>>>;
 type Asked = Arc<Mutex<BTreeMap<(u64, String), u64>>>;
 
 const PACKET_BYTES: usize = 1_400;
+const PACKETS_IN_FLIGHT: usize = 64;
 /// After this time the kernel ends a member's connection whose bytes are not acknowledged.
 const ACK_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -77,11 +80,28 @@ pub enum Quality {
     BytesPerSecond(f64),
 }
 
+/// How long each packet takes in one direction. Packets stay in order, as TCP delivers them.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Delay {
+    pub least: Duration,
+    /// Up to this much is added at random.
+    pub jitter: Duration,
+}
+
+impl Delay {
+    /// Round trips take between `millis - jitter_millis` and `millis`.
+    pub fn round_trip(millis: u64, jitter_millis: u64) -> Self {
+        let least = Duration::from_millis(millis - jitter_millis) / 2;
+        Self { least, jitter: Duration::from_millis(jitter_millis) / 2 }
+    }
+}
+
 /// The connections that one member makes to another.
 #[derive(Default)]
 struct Line {
     requests: Mutex<Quality>,
     replies: Mutex<Quality>,
+    delay: Mutex<Delay>,
     dials: AtomicU64,
 }
 
@@ -98,6 +118,11 @@ async fn proxy(to: Listening, [cut, replies_cut]: [watch::Receiver<bool>; 2], li
                 if open.wait_for(|c| !*c).await.is_err() {
                     return;
                 }
+                // A round trip each for the handshakes of TCP and TLS.
+                let handshakes = line.delay.lock().unwrap().least * 4;
+                if !handshakes.is_zero() {
+                    tokio::time::sleep(handshakes).await;
+                }
                 let Some(to) = *to.lock().unwrap() else {
                     return;
                 };
@@ -108,8 +133,8 @@ async fn proxy(to: Listening, [cut, replies_cut]: [watch::Receiver<bool>; 2], li
                 let (near_in, near_out) = near.into_split();
                 let (far_in, far_out) = far.into_split();
                 tokio::select! {
-                    () = pump(near_in, far_out, cut, &line.requests) => {}
-                    () = pump(far_in, near_out, replies_cut, &line.replies) => {}
+                    () = pump(near_in, far_out, cut, &line.requests, &line.delay) => {}
+                    () = pump(far_in, near_out, replies_cut, &line.replies, &line.delay) => {}
                 }
             });
         }
@@ -122,19 +147,43 @@ async fn pump(
     mut to: tokio::net::tcp::OwnedWriteHalf,
     mut cut: watch::Receiver<bool>,
     quality: &Mutex<Quality>,
+    delay: &Mutex<Delay>,
 ) {
-    let mut buffer = vec![0; 64 * 1024];
-    loop {
-        let Ok(n) = from.read(&mut buffer).await else { return };
-        let quality = *quality.lock().unwrap();
-        match quality {
-            Quality::LosesLargePackets if n > PACKET_BYTES => return tokio::time::sleep(ACK_TIMEOUT).await,
-            Quality::BytesPerSecond(rate) => tokio::time::sleep(Duration::from_secs_f64(n as f64 / rate)).await,
-            _ => {}
+    let (send, mut in_flight) = mpsc::channel(PACKETS_IN_FLIGHT);
+    let read = async move {
+        let mut buffer = vec![0; 64 * 1024];
+        let mut rng = StdRng::seed_from_u64(0);
+        while let Ok(n @ 1..) = from.read(&mut buffer).await {
+            let Delay { least, jitter } = *delay.lock().unwrap();
+            let arrival = Instant::now() + least + jitter.mul_f64(rng.random());
+            if send.send((arrival, buffer[..n].to_vec())).await.is_err() {
+                break;
+            }
         }
-        if n == 0 || cut.wait_for(|c| !*c).await.is_err() || to.write_all(&buffer[..n]).await.is_err() {
-            return;
+        drop(send);
+        // The connection ends when everything has arrived.
+        std::future::pending().await
+    };
+    let write = async {
+        while let Some((arrival, packet)) = in_flight.recv().await {
+            if arrival > Instant::now() {
+                tokio::time::sleep_until(arrival).await;
+            }
+            let n = packet.len();
+            let quality = *quality.lock().unwrap();
+            match quality {
+                Quality::LosesLargePackets if n > PACKET_BYTES => return tokio::time::sleep(ACK_TIMEOUT).await,
+                Quality::BytesPerSecond(rate) => tokio::time::sleep(Duration::from_secs_f64(n as f64 / rate)).await,
+                _ => {}
+            }
+            if cut.wait_for(|c| !*c).await.is_err() || to.write_all(&packet).await.is_err() {
+                return;
+            }
         }
+    };
+    tokio::select! {
+        () = read => {}
+        () = write => {}
     }
 }
 
@@ -173,6 +222,14 @@ impl Cluster {
     /// Members 1..=count, all voting.
     pub async fn new(count: u64, tuning: Tuning) -> Self {
         let mut cluster = Self::prepare(count, tuning).await;
+        cluster.form(count).await;
+        cluster
+    }
+
+    /// Like [`Cluster::new`] with the product's timings, but a keepalive outlasts the handshakes of a delayed link.
+    pub async fn for_round_trips(count: u64, longest: Duration) -> Self {
+        let mut cluster = Self::prepare(count, Tuning::default()).await;
+        cluster.keepalive_timeout = Some(KEEPALIVE_TIMEOUT + longest * 3);
         cluster.form(count).await;
         cluster
     }
@@ -307,6 +364,13 @@ impl Cluster {
     pub fn set_quality(&self, from: u64, to: u64, quality: Quality) {
         *self.lines[&(from, to)].requests.lock().unwrap() = quality;
         *self.lines[&(to, from)].replies.lock().unwrap() = quality;
+    }
+
+    /// For all packets between two members.
+    pub fn set_delay(&self, a: u64, b: u64, delay: Delay) {
+        for ends in [(a, b), (b, a)] {
+            *self.lines[&ends].delay.lock().unwrap() = delay;
+        }
     }
 
     pub fn dials(&self, from: u64, to: u64) -> u64 {

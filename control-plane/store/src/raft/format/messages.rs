@@ -69,6 +69,10 @@ pub(in crate::raft) enum Complaint {
     CannotForward,
 }
 
+/// Follows a conflict in place of a [`Complaint`], and precedes log IDs that show where the follower's log ends. Without
+/// them the leader needs a round trip for each step of a binary search. Release 0.8.0 ignores it as an unknown complaint.
+pub(in crate::raft) const CONFLICT_HINT: u8 = 64;
+
 #[derive(Serialize, Deserialize)]
 pub(in crate::raft) struct VoteRequest {
     vote: Vote,

@@ -99,6 +99,18 @@ fn a_complaint_only_adds_bytes_after_the_released_reply() {
 }
 
 #[test]
+fn a_conflict_hint_only_adds_bytes_that_are_no_complaint() {
+    let log_id = votes().2.unwrap();
+    let conflict = |hint| -> AppendResult<TypeConfig> { Err(AppendError::Conflict { log_id, hint }) };
+    let hinted = conflict(Some(openraft::raft::ConflictHint::new(vec![log_id])));
+    let bytes = wire::append_reply(&hinted, None).unwrap().payload;
+    assert!(bytes.starts_with(&wire::append_reply(&conflict(None), None).unwrap().payload));
+    assert_eq!(wire::decode_append_reply(&bytes).unwrap(), (hinted, None));
+    let complaining = wire::append_reply(&conflict(None), Some(Complaint::SlowDisk)).unwrap().payload;
+    assert_eq!(wire::decode_append_reply(&complaining).unwrap(), (conflict(None), Some(Complaint::SlowDisk)));
+}
+
+#[test]
 fn votes_have_the_released_bytes() {
     let (leader, candidate, last) = votes();
     let ordinary = VoteRequest::<TypeConfig>::new(candidate, last);

@@ -32,7 +32,7 @@ impl Dialer for TlsDialer {
     }
 
     fn bulk_channel(&self, peer_address: &str) -> Result<Channel, String> {
-        client::bulk_channel(&format!("https://{peer_address}"), &self.0).map_err(|e| e.message().to_string())
+        client::peer_bulk_channel(&format!("https://{peer_address}"), &self.0).map_err(|e| e.message().to_string())
     }
 
     fn only_member(&self, name: &str) -> Option<Box<dyn Dialer>> {

@@ -12,10 +12,11 @@ use trellis_store::raft::{Consensus, Tuning};
 
 use super::calm;
 use crate::simdisk::SimDisk;
-use crate::support::{Cluster, Quality, eventually, put, within};
+use crate::support::{Cluster, Delay, Quality, eventually, put, within};
 
 /// A deadline for a busy machine. The promise is 15 s, and each graph's time is printed.
 const LIMIT: Duration = Duration::from_secs(60);
+const MAX_ROUND_TRIP_MILLIS: u64 = 1_000;
 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
@@ -27,6 +28,8 @@ enum Fault {
     OneWay,
     LosesLargePackets,
     LosesLargePacketsOneWay,
+    /// It can come on top of another fault.
+    Delay(Delay),
 }
 
 impl Fault {
@@ -47,6 +50,7 @@ impl Fault {
                 cluster.set_quality(b, a, Quality::LosesLargePackets);
             }
             Self::LosesLargePacketsOneWay => cluster.set_quality(a, b, Quality::LosesLargePackets),
+            Self::Delay(delay) => cluster.set_delay(a, b, delay),
         }
     }
 }
@@ -59,7 +63,9 @@ async fn write_until_accepted(member: &Consensus) {
 
 /// Member 1 leads when the faults begin. Returns how long the members of `majority` refused writes.
 async fn outage(count: u64, majority: &[u64], faults: &[(u64, u64, Fault)]) -> Duration {
-    let cluster = Cluster::new(count, Tuning::default()).await;
+    let is_delayed = faults.iter().any(|(_, _, fault)| matches!(fault, Fault::Delay(_)));
+    let longest = if is_delayed { Duration::from_millis(MAX_ROUND_TRIP_MILLIS) } else { Duration::ZERO };
+    let cluster = Cluster::for_round_trips(count, longest).await;
     for (a, b, fault) in faults {
         fault.inject(&cluster, *a, *b);
     }
@@ -91,6 +97,14 @@ async fn outage_of_seed(seed: u64) -> Duration {
         if !majority.contains(&a) || !majority.contains(&b) {
             let fault = if rng.random_bool(0.6) { prevailing } else { *Fault::ALL.choose(&mut rng).unwrap() };
             faults.push(if rng.random() { (a, b, fault) } else { (b, a, fault) });
+        }
+    }
+    // Every other graph has delay and jitter on all its links, also within the majority.
+    if !seed.is_multiple_of(2) {
+        for (a, b) in (1..=count).flat_map(|a| (a + 1..=count).map(move |b| (a, b))) {
+            let millis = rng.random_range(0..=MAX_ROUND_TRIP_MILLIS);
+            let jitter_millis = rng.random_range(0..=millis / 2);
+            faults.push((a, b, Fault::Delay(Delay::round_trip(millis, jitter_millis))));
         }
     }
     let outage = outage(count, &majority, &faults).await;
@@ -239,6 +253,8 @@ async fn a_follower_that_gets_no_entries_is_named_and_not_relied_on() {
 async fn writes_do_not_make_followers_ask_for_versions() {
     const WRITES: u64 = 200;
     let cluster = Cluster::new(3, calm()).await;
+    let begun = Instant::now();
+    let before = cluster.asked(3, "Version");
     let writes = async {
         for number in 0..WRITES {
             cluster.node(1).propose(put("a", &number.to_string())).await.unwrap();
@@ -248,6 +264,7 @@ async fn writes_do_not_make_followers_ask_for_versions() {
         () = within("the writes", LIMIT, writes) => {}
         () = cluster.node(2).negotiate_feature_level() => panic!("Raft has stopped"),
     }
-    let asked = cluster.asked(3, "Version");
-    assert!((1..WRITES / 10).contains(&asked), "{asked} calls");
+    let asked = cluster.asked(3, "Version") - before;
+    // Measuring the round trips takes less than a call a second.
+    assert!((1..WRITES / 10 + begun.elapsed().as_secs()).contains(&asked), "{asked} calls");
 }
