@@ -70,6 +70,7 @@ mod quota;
 pub mod recovery;
 pub mod renewal;
 pub mod rotation;
+pub mod round_trips;
 #[cfg(target_os = "linux")]
 pub mod server;
 #[cfg(target_os = "linux")]

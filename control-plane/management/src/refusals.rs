@@ -34,10 +34,11 @@ pub async fn collect(cluster: &ClusterOps, request: &RefusalsRequest) -> Refusal
 
 async fn ask(cluster: &ClusterOps, address: &str, namespace: &str) -> Option<RefusalsReply> {
     let tls = ClientTls::to_member(&cluster.credentials).ok()?;
-    let connection = Connection::new(vec![format!("https://{address}")], tls);
+    let connection = Connection::to_distant_member(format!("https://{address}"), tls);
     let mut client = RefusalsClient::new(connection.chan());
     let call = client.list(RefusalsRequest { namespace: namespace.to_owned(), local: true });
-    Some(tokio::time::timeout(stretched(MEMBER_TIMEOUT), call).await.ok()?.ok()?.into_inner())
+    let limit = stretched(MEMBER_TIMEOUT) + cluster.consensus.distance_allowance();
+    Some(tokio::time::timeout(limit, call).await.ok()?.ok()?.into_inner())
 }
 
 /// A Pod's requests are spread over the members.

@@ -22,8 +22,10 @@ use crate::config::Settings;
 pub(super) const FILE: &str = "member.json";
 /// Between two rounds of asking the other members.
 const ASK_PAUSE: Duration = Duration::from_millis(500);
-/// How long one round may take.
-const ASK_WITHIN: Duration = Duration::from_secs(5);
+/// How long one round may take. With distant members it needs about ten round trips.
+pub(super) const ASK_WITHIN: Duration = Duration::from_secs(15);
+/// The first round is shorter, so that the log soon says what is waited for.
+const FIRST_ASK_WITHIN: Duration = Duration::from_secs(5);
 /// How often the log says what is waited for.
 const SAY_EVERY: Duration = Duration::from_secs(10);
 
@@ -121,14 +123,19 @@ pub(super) fn refresh_endpoints(settings: &Settings, others: &Connection) {
 }
 
 /// Asks the others to add this member. This is one round.
-pub(super) async fn add_self(settings: &Settings, others: &Connection, fresh: bool) -> tonic::Result<MembersReply> {
+pub(super) async fn add_self(
+    settings: &Settings,
+    others: &Connection,
+    fresh: bool,
+    limit: Duration,
+) -> tonic::Result<MembersReply> {
     let name = settings.node.node_name.clone();
     let (api_address, peer_address) =
         settings.me().map(|m| (m.api_address.clone(), m.peer_address.clone())).unwrap_or_default();
     let feature_level = settings.tuning.feature_level;
     let request = &AddMemberRequest { name, api_address, peer_address, fresh, feature_level };
     let send = |channel| async move { ClusterClient::new(channel).add_member(request.clone()).await };
-    Ok(others.call_within(stretched(ASK_WITHIN), send).await?.into_inner())
+    Ok(others.call_within(stretched(limit), send).await?.into_inner())
 }
 
 /// Asks the others for an unused ID until they answer. Meanwhile `problem` is logged as an error.
@@ -143,7 +150,8 @@ pub(super) async fn ask(settings: &Settings, problem: Option<&str>) -> Result<u6
                 .to_owned(),
             Some(others) => {
                 refresh_endpoints(settings, others);
-                match add_self(settings, others, true).await {
+                let limit = if said.is_none() { FIRST_ASK_WITHIN } else { ASK_WITHIN };
+                match add_self(settings, others, true, limit).await {
                     Ok(answer) => return Ok(answer.your_id),
                     Err(refused) => refused.message().to_owned(),
                 }

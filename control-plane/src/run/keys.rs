@@ -133,11 +133,13 @@ impl Follower<'_> {
     async fn fetch_encryption_key(&self, id: [u8; 4]) -> anyhow::Result<Key> {
         let tls = ClientTls::to_member(&self.settings.credentials)?;
         let others = self.consensus.members().into_iter().filter(|other| other.member.id != self.consensus.id());
+        let limit = stretched(FETCH_WITHIN) + self.consensus.distance_allowance();
         for other in others {
-            let connection = Connection::new(vec![format!("https://{}", other.member.api_address)], tls.clone());
+            let connection =
+                Connection::to_distant_member(format!("https://{}", other.member.api_address), tls.clone());
             let mut client = KeyRotationClient::new(connection.chan());
             let call = client.get_encryption_key(GetEncryptionKeyRequest { id: pki::hex(&id) });
-            let Ok(Ok(reply)) = tokio::time::timeout(stretched(FETCH_WITHIN), call).await else { continue };
+            let Ok(Ok(reply)) = tokio::time::timeout(limit, call).await else { continue };
             if let Some(key) = Key::from_bytes(&reply.get_ref().key).ok().filter(|key| key.id() == id) {
                 return Ok(key);
             }

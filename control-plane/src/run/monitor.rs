@@ -1,6 +1,7 @@
 //! Connects a running member to its metrics and health port.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use trellis_proto::monitoring::{Metrics, Monitored};
 use trellis_proto::thread::Lag;
@@ -46,6 +47,10 @@ impl Monitored for Monitor {
 
     async fn ready(&self) -> Result<(), String> {
         monitoring::ready(&self.consensus).await
+    }
+
+    fn ready_allowance(&self) -> Duration {
+        self.consensus.distance_allowance()
     }
 
     async fn collect(&self, metrics: &mut Metrics) {

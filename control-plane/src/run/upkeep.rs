@@ -12,7 +12,7 @@ use trellis_proto::node_config::{MemberAddress, NodeConfig};
 use trellis_proto::renewal::{self, Files};
 use trellis_store::raft::Consensus;
 
-use super::identity::{add_self, others, refresh_endpoints};
+use super::identity::{ASK_WITHIN, add_self, others, refresh_endpoints};
 use super::serving_names;
 use crate::config::Settings;
 
@@ -107,7 +107,7 @@ pub(super) async fn stay_a_member(settings: &Settings, consensus: &Consensus) {
             continue;
         }
         refresh_endpoints(settings, &connection);
-        match add_self(settings, &connection, false).await {
+        match add_self(settings, &connection, false, ASK_WITHIN).await {
             Ok(answer) if answer.your_id != id => {
                 let now = answer.your_id;
                 tracing::error!(id, now, "another machine has replaced this member; stop this one");

@@ -46,6 +46,10 @@ pub trait Monitored: Send + Sync + 'static {
     fn live(&self) -> impl Future<Output = Result<(), String>> + Send;
     /// Whether it can do its work now.
     fn ready(&self) -> impl Future<Output = Result<(), String>> + Send;
+    /// How much longer than usual [`Monitored::ready`] may take, because it asks distant machines.
+    fn ready_allowance(&self) -> Duration {
+        Duration::ZERO
+    }
     /// Adds its metrics.
     fn collect(&self, metrics: &mut Metrics) -> impl Future<Output = ()> + Send;
 }
@@ -126,8 +130,8 @@ async fn respond(daemon: &impl Monitored, method: &Method, path: &str) -> Respon
         return refusal;
     }
     let result = match path {
-        "/livez" => check(daemon.live()).await,
-        "/readyz" | "/healthz" => check(daemon.ready()).await,
+        "/livez" => check(daemon.live(), Duration::ZERO).await,
+        "/readyz" | "/healthz" => check(daemon.ready(), daemon.ready_allowance()).await,
         "/metrics" => match scrape(daemon).await {
             Ok(text) => return response(StatusCode::OK, CONTENT_TYPE, text),
             Err(error) => Err(format!("cannot encode the metrics: {error}")),
@@ -140,8 +144,8 @@ async fn respond(daemon: &impl Monitored, method: &Method, path: &str) -> Respon
     }
 }
 
-async fn check(check: impl Future<Output = Result<(), String>>) -> Result<(), String> {
-    let limit = stretched(CHECK_TIMEOUT);
+async fn check(check: impl Future<Output = Result<(), String>>, allowance: Duration) -> Result<(), String> {
+    let limit = stretched(CHECK_TIMEOUT) + allowance;
     timeout(limit, check).await.unwrap_or_else(|_| Err(format!("the check timed out after {} s", limit.as_secs())))
 }
 
@@ -153,7 +157,7 @@ pub async fn scrape(daemon: &impl Monitored) -> Result<String, std::fmt::Error> 
     let mut metrics = Metrics::of_process();
     // A daemon that is stuck still reports what it has collected by then.
     let collecting = timeout(stretched(CHECK_TIMEOUT), daemon.collect(&mut metrics));
-    let (_, ready) = tokio::join!(collecting, check(daemon.ready()));
+    let (_, ready) = tokio::join!(collecting, check(daemon.ready(), daemon.ready_allowance()));
     metrics.gauge("trellis_ready", "Whether the daemon's /readyz succeeds", u8::from(ready.is_ok()));
     metrics.encode()
 }

@@ -20,6 +20,8 @@ use crate::output;
 use crate::session::{Query, Session};
 
 const NODES_TIMEOUT: Duration = Duration::from_secs(2);
+/// Three for a read through a follower, and the client may be as far away.
+const ROUND_TRIPS_PER_LIST: u32 = 4;
 /// The member gives the write 5 s.
 const TEST_WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -42,9 +44,10 @@ pub(super) struct FailoverPause {
 }
 
 /// `None` also if the Nodes cannot be read: the status must be shown without quorum, and without that permission.
-pub(super) async fn failover_pause(session: &Session) -> Option<FailoverPause> {
+pub(super) async fn failover_pause(session: &Session, round_trip: Duration) -> Option<FailoverPause> {
+    let limit = NODES_TIMEOUT + round_trip * ROUND_TRIPS_PER_LIST;
     let query = Query::default();
-    let nodes: Vec<Node> = tokio::time::timeout(NODES_TIMEOUT, session.list_typed(&query)).await.ok()?.ok()?;
+    let nodes: Vec<Node> = tokio::time::timeout(limit, session.list_typed(&query)).await.ok()?.ok()?;
     let paused =
         nodes.iter().filter_map(|node| Some((node.metadata.name.clone()?, node_loss::failover_pause(&node.metadata)?)));
     let (nodes, reasons): (Vec<_>, Vec<_>) = paused.unzip();

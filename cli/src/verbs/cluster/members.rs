@@ -4,10 +4,13 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use tonic::Response;
 use trellis_proto::api::{
     AddMemberRequest, CreateTokenRequest, Member, RemoveMemberRequest, StatusReply, StatusRequest,
     TransferLeaderRequest, cluster_client::ClusterClient,
 };
+use trellis_proto::patience::stretched;
+use trellis_proto::round_trips::{self, RoundTrips};
 
 use crate::duration;
 use crate::error::CliError;
@@ -19,6 +22,8 @@ use crate::yaml;
 /// A new member first catches up as a learner, for a minute at most; and the call may have waited
 /// for another change and an election before.
 const CHANGE_LIMIT: Duration = Duration::from_secs(90);
+/// Between distant members, a handover and the status before and after it take about ten round trips.
+const TRANSFER_LIMIT: Duration = Duration::from_secs(20);
 
 /// How to print.
 #[derive(clap::Args, Debug)]
@@ -69,29 +74,35 @@ pub enum Token {
 /// The leader's view. A member that finds none may be the one that is cut off: the others are asked as well, each
 /// once, before its own view is taken.
 pub(crate) async fn ask(session: &Session) -> Result<StatusReply, CliError> {
-    let status = ask_any(session).await?;
+    Ok(ask_with_round_trips(session).await?.0)
+}
+
+async fn ask_with_round_trips(session: &Session) -> Result<(StatusReply, RoundTrips), CliError> {
+    let reply = ask_any(session).await?;
+    let round_trips = round_trips::read(reply.metadata());
+    let status = reply.into_inner();
     if let Some(endpoints) = session.take_endpoints() {
         endpoints.update(session.conn()?, &status).await;
     }
-    Ok(status)
+    Ok((status, round_trips))
 }
 
-async fn ask_any(session: &Session) -> Result<StatusReply, CliError> {
+async fn ask_any(session: &Session) -> Result<Response<StatusReply>, CliError> {
     let conn = session.conn()?;
     let status = || {
         conn.call(|chan| async move {
             let member = conn.in_use();
-            Ok((member, ClusterClient::new(chan).status(StatusRequest {}).await?.into_inner()))
+            Ok((member, ClusterClient::new(chan).status(StatusRequest {}).await?))
         })
     };
     let (mut asked, first) = status().await?;
     for _ in 1..conn.endpoints().len() {
-        if first.note.is_empty() {
+        if first.get_ref().note.is_empty() {
             break;
         }
         conn.leave(asked);
         match status().await {
-            Ok((_, reply)) if reply.note.is_empty() => return Ok(reply),
+            Ok((_, reply)) if reply.get_ref().note.is_empty() => return Ok(reply),
             Ok((member, _)) => asked = member,
             // The first has answered, after all.
             Err(_) => break,
@@ -106,23 +117,36 @@ pub(super) fn value(m: &Member) -> Value {
         "featureLevel": m.feature_level})
 }
 
+const COLUMNS: [&str; 7] = ["ID", "NAME", "ROLE", "REACHABLE", "LOG", "API", "PEER"];
+
+fn row(m: &Member) -> Vec<String> {
+    let reachable = m.reachable.map_or("-", |r| if r { "yes" } else { "no" });
+    vec![
+        m.id.to_string(),
+        m.name.clone(),
+        m.role.clone(),
+        reachable.to_owned(),
+        m.matched_log_index.map_or_else(|| "-".to_owned(), |index| index.to_string()),
+        m.api_address.clone(),
+        m.peer_address.clone(),
+    ]
+}
+
 fn members_table(members: &[Member]) -> String {
-    let rows: Vec<Vec<String>> = members
-        .iter()
-        .map(|m| {
-            let reachable = m.reachable.map_or("-", |r| if r { "yes" } else { "no" });
-            vec![
-                m.id.to_string(),
-                m.name.clone(),
-                m.role.clone(),
-                reachable.to_owned(),
-                m.matched_log_index.map_or_else(|| "-".to_owned(), |index| index.to_string()),
-                m.api_address.clone(),
-                m.peer_address.clone(),
-            ]
-        })
-        .collect();
-    table::render(["ID", "NAME", "ROLE", "REACHABLE", "LOG", "API", "PEER"], &rows)
+    table::render(COLUMNS, &members.iter().map(row).collect::<Vec<_>>())
+}
+
+fn round_trip_millis(round_trips: &RoundTrips, member: &Member) -> Option<f64> {
+    round_trips.get(&member.id).map(|time| time.as_micros() as f64 / 1_000.0)
+}
+
+fn status_table(members: &[Member], round_trips: &RoundTrips) -> String {
+    let with_round_trip = |member: &Member| {
+        let mut cells = row(member);
+        cells.push(round_trip_millis(round_trips, member).map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1}ms")));
+        cells
+    };
+    table::render(COLUMNS.into_iter().chain(["ROUND-TRIP"]), &members.iter().map(with_round_trip).collect::<Vec<_>>())
 }
 
 /// Why figures are missing, for a person.
@@ -148,22 +172,28 @@ pub async fn list(global: &Global, args: &List) -> Result<(), CliError> {
 /// `cluster status`
 pub async fn status(global: &Global, args: &Status) -> Result<(), CliError> {
     let session = Session::open(global);
-    let r = ask(&session).await?;
+    let (r, round_trips) = ask_with_round_trips(&session).await?;
     tell(&r.note);
     let rotations = super::rotate::Summary::get(session.conn()?).await;
-    let pause = if r.leader_id == 0 { None } else { super::check::failover_pause(&session).await };
+    let farthest = round_trips.values().max().copied().unwrap_or_default();
+    let pause = if r.leader_id == 0 { None } else { super::check::failover_pause(&session, farthest).await };
     let pause_line =
         pause.as_ref().map(|pause| format!("Failover:  paused for {}: {}\n", pause.nodes.join(", "), pause.reason));
     // A member that predates feature levels reports 0.
     let feature_level = r.feature_level.max(1);
     let (release, commit) = trellis_proto::version::split(&r.version);
+    let member_value = |member: &Member| {
+        let mut fields = value(member);
+        fields["roundTripMillis"] = json!(round_trip_millis(&round_trips, member));
+        fields
+    };
     let all = || {
         json!({"clusterName": r.cluster_name, "version": release, "commit": commit, "term": r.term,
             "leaderId": r.leader_id,
             "revision": r.revision, "lastLogIndex": r.last_log_index, "appliedLogIndex": r.applied_log_index,
             "featureLevel": feature_level, "keyRotation": rotations.to_json(),
             "failoverPause": pause.as_ref().map(|pause| json!({"nodes": pause.nodes, "reason": pause.reason})),
-            "members": r.members.iter().map(value).collect::<Vec<_>>()})
+            "members": r.members.iter().map(member_value).collect::<Vec<_>>()})
     };
     let leader = r.members.iter().find(|m| m.id == r.leader_id).map_or("none", |m| m.name.as_str());
     output::print(&match args.output {
@@ -179,7 +209,7 @@ pub async fn status(global: &Global, args: &Status) -> Result<(), CliError> {
             r.last_log_index,
             pause_line.unwrap_or_default(),
             rotations.to_lines(),
-            members_table(&r.members)
+            status_table(&r.members, &round_trips)
         ),
     })?;
     if args.check { super::check::run(&session, &r).await } else { Ok(()) }
@@ -225,7 +255,7 @@ pub async fn transfer(global: &Global, member: String) -> Result<(), CliError> {
     let session = Session::open(global);
     let request = TransferLeaderRequest { member };
     let send = |chan| async { ClusterClient::new(chan).transfer_leader(request.clone()).await };
-    let reply = session.conn()?.call(send).await?.into_inner();
+    let reply = session.conn()?.call_within(stretched(TRANSFER_LIMIT), send).await?.into_inner();
     let leader = reply.members.iter().find(|m| m.id == reply.leader_id);
     output::print(&format!("leader is {}\n", leader.map_or("not known yet", |m| m.name.as_str())))
 }
@@ -273,6 +303,14 @@ mod tests {
              1    n1     leader     yes         7     a:1   a:2\n\
              2    n2     follower   no          7     a:1   a:2\n\
              3    n3     follower   -           -     a:1   a:2\n"
+        );
+        let round_trips = RoundTrips::from([(1, Duration::ZERO), (2, Duration::from_micros(600_420))]);
+        assert_eq!(
+            status_table(&all, &round_trips),
+            "ID   NAME   ROLE       REACHABLE   LOG   API   PEER   ROUND-TRIP\n\
+             1    n1     leader     yes         7     a:1   a:2    0.0ms\n\
+             2    n2     follower   no          7     a:1   a:2    600.4ms\n\
+             3    n3     follower   -           -     a:1   a:2    -\n"
         );
     }
 }

@@ -100,7 +100,7 @@ impl Scheduler {
 
     async fn ask(&self, member: &Member) -> anyhow::Result<ListBackupsReply> {
         let tls = ClientTls::to_member(&self.source.credentials)?.only_member(&member.name);
-        let connection = Connection::new(vec![format!("https://{}", member.api_address)], tls);
+        let connection = Connection::to_distant_member(format!("https://{}", member.api_address), tls);
         let mut client = ScheduledBackupsClient::new(connection.chan());
         let call = client.list(ListBackupsRequest { this_member_only: true });
         match timeout(stretched(MEMBER_TIMEOUT), call).await.ok().context("timed out")? {

@@ -9,7 +9,8 @@ use trellis_proto::peer::locator_client::LocatorClient;
 use trellis_proto::peer::{LocateReply, LocateRequest};
 use trellis_proto::tls::{ClientTls, Credentials, TlsError};
 
-const LOCATE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Three round trips to a distant member: for TCP, TLS and the call.
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]

@@ -12,6 +12,8 @@ use std::sync::{Arc, PoisonError};
 use trellis_apiserver::cluster_config::ClusterConfig;
 use trellis_apiserver::ops::ApiError;
 use trellis_proto::api;
+use trellis_proto::round_trips::RoundTrips;
+use trellis_store::raft::Overview;
 
 pub use self::locate::{LocateError, locate};
 pub use self::replaced::{RegistrationCheck, refuse_replaced};
@@ -24,7 +26,10 @@ pub(crate) const ADDING_AT_ONCE: usize = 8;
 impl ClusterOps {
     /// The membership as the leader knows it.
     pub async fn membership(&self) -> api::MembersReply {
-        let told = self.consensus.overview().await;
+        self.describe_all(self.consensus.overview().await)
+    }
+
+    fn describe_all(&self, told: Overview) -> api::MembersReply {
         api::MembersReply {
             leader_id: told.leader_id.unwrap_or(0),
             note: told.note.unwrap_or_default(),
@@ -34,10 +39,16 @@ impl ClusterOps {
     }
 
     pub async fn status(&self) -> api::StatusReply {
-        let api::MembersReply { members, leader_id, note, .. } = self.membership().await;
+        self.status_and_round_trips().await.0
+    }
+
+    pub async fn status_and_round_trips(&self) -> (api::StatusReply, RoundTrips) {
+        let overview = self.consensus.overview().await;
+        let round_trips = overview.round_trips.clone();
+        let api::MembersReply { members, leader_id, note, .. } = self.describe_all(overview);
         let stats = self.consensus.stats();
         let config = ClusterConfig::read(self.ops.store());
-        api::StatusReply {
+        let status = api::StatusReply {
             cluster_name: config.map(|c| c.cluster_name).unwrap_or_default(),
             members,
             leader_id,
@@ -49,7 +60,8 @@ impl ClusterOps {
             applied_log_index: stats.applied_index.unwrap_or(0),
             version: trellis_proto::version::program().into(),
             feature_level: self.ops.store().feature_level(),
-        }
+        };
+        (status, round_trips)
     }
 
     /// Why a write cannot commit; empty if it can.

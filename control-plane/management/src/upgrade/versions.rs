@@ -32,7 +32,7 @@ const MAX_VERSION_CHARS: usize = 64;
 /// Ends with a read barrier, so the store is current afterwards.
 pub(super) async fn collect(cluster: &ClusterOps, run_dir: &Path) -> Result<Vec<NodeVersions>, ApiError> {
     let members: Vec<Member> = cluster.consensus.members().into_iter().map(|status| status.member).collect();
-    let limit = stretched(ASK_TIMEOUT);
+    let limit = stretched(ASK_TIMEOUT) + cluster.consensus.distance_allowance();
     let asking = join_all(members.iter().map(|member| timeout(limit, ask(cluster, member))));
     let (answers, view) = tokio::join!(asking, timeout(limit, gossip_view(run_dir)));
     cluster.ops.backend().read_barrier().await?;
@@ -76,7 +76,7 @@ async fn ask(cluster: &ClusterOps, member: &Member) -> Option<DaemonVersion> {
         cluster.status().await
     } else {
         let tls = ClientTls::to_member(&cluster.credentials).ok()?;
-        let connection = Connection::new(vec![format!("https://{}", member.api_address)], tls);
+        let connection = Connection::to_distant_member(format!("https://{}", member.api_address), tls);
         connection.cluster().status(StatusRequest {}).await.ok()?.into_inner()
     };
     let itself = status.members.iter().find(|listed| listed.id == member.id)?;

@@ -23,7 +23,8 @@ pub async fn ready(consensus: &Consensus) -> Result<(), String> {
     if let Some(why) = consensus.disk_full() {
         return Err(why);
     }
-    match tokio::time::timeout(stretched(READY_WITHIN), consensus.read_barrier()).await {
+    let limit = stretched(READY_WITHIN) + consensus.distance_allowance();
+    match tokio::time::timeout(limit, consensus.read_barrier()).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err(format!("no quorum: {error}")),
         Err(_) => Err("no quorum, or this member is behind: a linearizable read timed out".to_owned()),

@@ -22,7 +22,7 @@ use trellis_proto::identity::Identity;
 use trellis_proto::pki::{CertificateAuthority, Key};
 use trellis_proto::server::{PeerInfo, peer};
 use trellis_proto::tls::Credentials;
-use trellis_proto::{TEST_WRITE_METADATA, api};
+use trellis_proto::{TEST_WRITE_METADATA, api, round_trips};
 use trellis_store::raft::Consensus;
 
 use crate::grpc::status::status;
@@ -83,8 +83,11 @@ impl Cluster for ClusterService {
         // Daemons of every role learn the members' addresses from it, to fail over to.
         let (_, _permit) = self.limits.call(&request)?;
         let tests_write = request.metadata().contains_key(TEST_WRITE_METADATA);
-        let problems = if tests_write { self.cluster.test_write().await } else { Vec::new() };
-        let mut reply = Response::new(self.cluster.status().await);
+        let test_write = async { if tests_write { self.cluster.test_write().await } else { Vec::new() } };
+        // Between distant members, one after the other would outlast the client's timeout.
+        let (problems, (status, times)) = tokio::join!(test_write, self.cluster.status_and_round_trips());
+        let mut reply = Response::new(status);
+        round_trips::write(reply.metadata_mut(), &times);
         for problem in problems {
             reply.metadata_mut().append_bin(TEST_WRITE_METADATA, MetadataValue::from_bytes(problem.as_bytes()));
         }
