@@ -24,7 +24,7 @@ const MAX_DOUBLINGS: u32 = 3;
 /// Chooses the time for a TCP connect. It must be short to pass over a dead member quickly, and long to reach a distant one.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ConnectBackoff {
-    /// Since the last connect that was quick.
+    /// Since the last connect to a member that is near.
     timeouts: Arc<AtomicUsize>,
     /// After how many of them the long time applies; `None`: never.
     threshold: Option<usize>,
@@ -41,14 +41,14 @@ impl ConnectBackoff {
         self.timeouts.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn limit(&self) -> Duration {
-        let is_distant = self.threshold.is_some_and(|threshold| self.timeouts.load(Ordering::Relaxed) >= threshold);
-        stretched(if is_distant { DISTANT_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT })
+    fn is_distant(&self) -> bool {
+        self.threshold.is_some_and(|threshold| self.timeouts.load(Ordering::Relaxed) >= threshold)
     }
 
     /// Also returns what the connection's timeouts add for its distance: two round trips, or nothing on a fast network.
     pub(super) async fn run<T>(&self, connect: impl Future<Output = io::Result<T>>) -> io::Result<(T, Duration)> {
-        let limit = self.limit();
+        let is_distant = self.is_distant();
+        let limit = stretched(if is_distant { DISTANT_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT });
         let started = Instant::now();
         let Ok(result) = tokio::time::timeout(limit, connect).await else {
             self.expect_distance();
@@ -56,7 +56,8 @@ impl ConnectBackoff {
         };
         let stream = result?;
         let round_trip = started.elapsed();
-        if round_trip >= stretched(NEAR) {
+        // One slow connect alone shows no distance: the member's machine may have been starting.
+        if is_distant && round_trip >= stretched(NEAR) {
             return Ok((stream, round_trip * 2));
         }
         self.timeouts.store(0, Ordering::Relaxed);
@@ -165,17 +166,18 @@ mod tests {
         let shared = ConnectBackoff::default();
         let backoff = shared.after(2);
         shared.expect_distance();
-        assert_eq!(backoff.limit(), stretched(CONNECT_TIMEOUT));
+        assert!(!backoff.is_distant());
         backoff.run(std::future::pending::<io::Result<()>>()).await.unwrap_err();
-        let slow = async {
+        let slow = || async {
             tokio::time::sleep(stretched(NEAR)).await;
             Ok(())
         };
-        let ((), allowance) = backoff.run(slow).await.unwrap();
+        let ((), allowance) = backoff.run(slow()).await.unwrap();
         assert!(allowance >= stretched(NEAR) * 2, "{allowance:?}");
-        assert_eq!(backoff.limit(), stretched(DISTANT_CONNECT_TIMEOUT));
+        assert!(backoff.is_distant());
         backoff.run(std::future::ready(Ok(()))).await.unwrap();
-        assert_eq!(backoff.limit(), stretched(CONNECT_TIMEOUT));
+        assert!(!backoff.is_distant());
+        assert_eq!(backoff.run(slow()).await.unwrap(), ((), Duration::ZERO));
     }
 
     #[tokio::test]

@@ -23,7 +23,7 @@ const NEAR: Duration = Duration::from_millis(200);
 /// A longer round trip lengthens the timeouts no further.
 const MAX_ALLOWANCE: Duration = Duration::from_secs(3);
 const PERIOD: Duration = Duration::from_secs(5);
-/// A slow or failed call is repeated, because it may have waited for a new connection or a stalled process.
+/// A slow call is repeated, because it may have waited for a new connection or a stalled process.
 const ATTEMPTS: usize = 2;
 /// A read through a follower takes up to three, and a new connection to the leader two more.
 const ROUND_TRIPS_PER_REQUEST: u32 = 5;
@@ -103,9 +103,16 @@ async fn ping(inner: &Inner, member: &Member) -> Option<Duration> {
 async fn measure(inner: &Inner, member: Member) -> u64 {
     let mut shortest = Duration::MAX;
     for _ in 0..ATTEMPTS {
-        let Some(round_trip) = ping(inner, &member).await else {
-            inner.round_trips.measured().remove(&member.id);
-            continue;
+        let reply = match ping(inner, &member).await {
+            // The channel may have reported the failure of an earlier dial.
+            None => {
+                inner.round_trips.measured().remove(&member.id);
+                ping(inner, &member).await
+            }
+            reply => reply,
+        };
+        let Some(round_trip) = reply else {
+            break;
         };
         shortest = shortest.min(round_trip);
         inner.round_trips.measured().insert(member.id, shortest);
