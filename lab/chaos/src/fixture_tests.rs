@@ -17,7 +17,7 @@ fn report(level: u32) -> PathBuf {
 
 #[test]
 fn a_released_report_can_be_replayed() {
-    for report in [3, 4, 5, 6, 7].map(report) {
+    for report in [3, 4, 5, 6, 7, 8].map(report) {
         let mut run = EarlierRun::load(&report).unwrap();
         assert_eq!((run.verdict(), run.lab_size()), (Verdict::Failed, (1, 0)));
         assert_eq!(run.options("replay".into()).unwrap().seed, Some(7));
@@ -33,6 +33,7 @@ fn a_released_report_can_be_replayed() {
 fn a_released_run_on_a_context_can_be_replayed_and_cleaned_up() {
     assert_context_run_opens(6);
     assert_context_run_opens(7);
+    assert_context_run_opens(8);
 }
 
 fn assert_context_run_opens(level: u32) {
@@ -49,16 +50,21 @@ fn assert_context_run_opens(level: u32) {
 
 #[test]
 fn released_runs_of_kill_nodes_and_explore_can_be_repeated() {
+    assert_runs_can_be_repeated(7);
+    assert_runs_can_be_repeated(8);
+}
+
+fn assert_runs_can_be_repeated(level: u32) {
     let topology = Topology::simple("fixtures", 1, 2).unwrap();
     for (command, faults) in [("kill-nodes", 2), ("explore", 1)] {
-        let report = report(7).join(command);
+        let report = report(level).join(command);
         let mut run = EarlierRun::load(&report).unwrap();
         run.relocate(&report).unwrap();
         let scenario = run.scenario(&topology, Targeting::ByNode).unwrap();
         assert_eq!((run.verdict(), scenario.faults.len()), (Verdict::Passed, faults), "{command}");
     }
 
-    let file = report(7).join("explore/scenario.toml");
+    let file = report(level).join("explore/scenario.toml");
     let relocated = fs::read_to_string(&file).unwrap().replace("directory = \"/srv/chaos\"\n", "");
     assert_eq!(crate::scenario::Scenario::parse(&relocated, &file, &topology).unwrap().faults.len(), 1);
 }
@@ -85,6 +91,11 @@ fn a_released_history_keeps_its_verdict() {
         (7, "queue", (Status::Passed, 81, 0)),
         (7, "registers", (Status::Passed, 82, 0)),
         (7, "deletes", (Status::Passed, 87, 0)),
+        (8, "values", (Status::Failed, 60, 26)),
+        (8, "transactions", (Status::Passed, 79, 0)),
+        (8, "queue", (Status::Passed, 67, 0)),
+        (8, "registers", (Status::Passed, 69, 0)),
+        (8, "deletes", (Status::Passed, 71, 0)),
     ] {
         let file = report(level).join(format!("logs/data-{name}.json"));
         let history: History = serde_json::from_slice(&fs::read(file).unwrap()).unwrap();

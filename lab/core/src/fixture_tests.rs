@@ -18,6 +18,7 @@ fn a_released_lab_opens() {
     assert_opens(5);
     assert_opens(6);
     assert_opens(7);
+    assert_opens(8);
 }
 
 #[test]

@@ -421,6 +421,7 @@ mod tests {
             (5, "volumes.backup", 1),
             (6, "volumes.backup", 1),
             (7, "volumes.backup", 1),
+            (8, "volumes.backup", 1),
         ] {
             let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/fixtures/level-{level}"));
             let dir = tempfile::tempdir().unwrap();
