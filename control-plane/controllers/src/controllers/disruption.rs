@@ -39,17 +39,6 @@ fn selected(budget: &Item<PodDisruptionBudget>, cache: &Cache) -> Selected {
     selected
 }
 
-/// Whether each budget that selects the Pod allows a disruption now.
-pub(crate) fn is_allowed(pod: &Item<PodSummary>, cache: &Cache) -> bool {
-    let selects = |budget: &&Arc<Item<PodDisruptionBudget>>| {
-        selector(&budget.object).is_some_and(|selector| selector.matches(&pod.object.metadata.labels))
-    };
-    cache.in_namespace::<PodDisruptionBudget>(pod.namespace()).filter(selects).all(|budget| {
-        let assessed = assess_selected(&budget.object, &selected(budget, cache), &InCache(cache, pod.namespace()));
-        assessed.is_ok_and(|numbers| numbers.allowed() > 0)
-    })
-}
-
 struct InCache<'a>(&'a Cache, &'a str);
 
 impl InCache<'_> {

@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Namespace, Node};
@@ -13,6 +14,7 @@ use super::images::Spares;
 use super::pod::{PodInfo, PodKey};
 use super::provisioning::{Provisioning, Selection};
 use super::{Decision, Scheduler, write};
+use crate::controllers::node::situation::Subject;
 use crate::reconcile::{
     Change, Context, Controller, ObjectKey, Plan, PodSummary, TRANSACTION_BYTES, Watch, Write, WriteError, Written,
 };
@@ -224,6 +226,9 @@ impl SchedulerController {
 
     fn read_pod(&mut self, key: &PodKey, cx: &Context<'_>) {
         let mut info = cx.cache.get::<PodSummary>(&key.0, &key.1).map(PodInfo::of);
+        if let Some(info) = &mut info {
+            info.recreated_by = Subject { pod: &info.item, cache: cx.cache }.recreated_by().map(Arc::from);
+        }
         if let Some(info) = info.as_mut().filter(|info| info.pending) {
             info.volumes = Requirements::of(cx.cache, &info.item);
         } else if let Some(info) = info.as_mut().filter(|info| info.counts) {

@@ -38,7 +38,8 @@ pub enum Reason {
     AntiAffinity,
     /// A Pod in its domain must avoid this one.
     ExistingAntiAffinity,
-    /// The lost Pod that this one replaces is there, and may be using the same volumes.
+    /// The lost Pod that this one replaces is there, or an earlier Pod of its `Recreate` Deployment. That may still be
+    /// using the same volumes.
     Original,
 }
 
@@ -60,7 +61,8 @@ pub fn check(pod: &PodInfo, node: &NodeInfo, mut refuse: impl FnMut(Reason)) {
     if let Some(capability) = offer.capabilities.missing(pod.capabilities).next() {
         return refuse(Reason::Lacks(capability));
     }
-    if pod.replaces.as_ref().is_some_and(|original| node.names.contains(original)) {
+    let has_predecessor = pod.recreated_by.as_ref().is_some_and(|owner| node.predecessors.contains_key(owner));
+    if has_predecessor || pod.replaces.as_ref().is_some_and(|original| node.names.contains(original)) {
         return refuse(Reason::Original);
     }
     if pod.ports.iter().any(|port| node.ports.keys().any(|used| used.conflicts_with(port))) {

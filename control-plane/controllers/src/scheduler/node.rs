@@ -88,6 +88,8 @@ pub struct NodeInfo {
     pub names: HashSet<PodKey>,
     /// How many Pods of each workload.
     pub owners: HashMap<Arc<str>, u32>,
+    /// How many Pods of each `Recreate` Deployment are replaced or stopping.
+    pub(crate) predecessors: HashMap<Arc<str>, u32>,
     /// How many Pods have each port of the node: more than one where somebody else bound them.
     pub ports: HashMap<HostPort, u32>,
     /// The claims that count against its CSI drivers' limits.
@@ -109,6 +111,9 @@ impl NodeInfo {
         self.names.insert(pod.key.clone());
         if let Some(owner) = &pod.owner {
             *self.owners.entry(owner.clone()).or_default() += 1;
+        }
+        if let Some(deployment) = pod.blocks() {
+            *self.predecessors.entry(deployment.clone()).or_default() += 1;
         }
         for claim in pod.volumes.driver_claims() {
             *self.volumes.entry(claim.clone()).or_default() += 1;
@@ -135,6 +140,9 @@ impl NodeInfo {
         self.names.remove(&pod.key);
         if let Some(owner) = &pod.owner {
             take_one(&mut self.owners, owner);
+        }
+        if let Some(deployment) = pod.blocks() {
+            take_one(&mut self.predecessors, deployment);
         }
         for claim in pod.volumes.driver_claims() {
             take_one(&mut self.volumes, claim);

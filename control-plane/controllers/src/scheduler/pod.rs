@@ -10,6 +10,7 @@ use trellis_model::resources::{Amounts, pod_requests};
 use trellis_model::{images, node_affinity, node_loss};
 
 use super::rules::{Labels, Rules};
+use crate::controllers::pods;
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Item, PodSummary, controller_of};
 use crate::storage::Requirements;
@@ -64,6 +65,8 @@ pub struct PodInfo {
     pub node: Option<Arc<str>>,
     /// uid of its controller: Pods of one workload are spread.
     pub owner: Option<Arc<str>>,
+    /// The uid of its Deployment, if that has the `Recreate` strategy.
+    pub(crate) recreated_by: Option<Arc<str>>,
     /// The lost Pod that it was created for.
     pub replaces: Option<PodKey>,
     /// It has `replaces`, or the name of a lost Pod.
@@ -108,9 +111,15 @@ impl PodInfo {
             counts: node.is_some() && !finished,
             priority: spec.and_then(|s| s.priority).unwrap_or(0),
             owner: controller_of(&pod.metadata).map(|o| Arc::from(o.uid.as_str())),
+            recreated_by: None,
             node,
             item: item.clone(),
         }
+    }
+
+    /// [`PodInfo::recreated_by`], while it keeps that Deployment's new Pods off its node.
+    pub(super) fn blocks(&self) -> Option<&Arc<str>> {
+        if pods::is_leaving(&self.item) { self.recreated_by.as_ref() } else { None }
     }
 
     fn spec(&self) -> Option<&PodSpec> {
@@ -194,6 +203,8 @@ impl PodInfo {
             && self.priority == other.priority
             && self.owner == other.owner
             && self.replaces == other.replaces
+            && self.recreated_by == other.recreated_by
+            && self.blocks() == other.blocks()
     }
 }
 

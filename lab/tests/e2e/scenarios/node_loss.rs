@@ -63,10 +63,10 @@ pub fn pause_keeps_pods(cluster: &mut Cluster) -> Outcome {
     eventually("the flapping taint", || {
         cluster.trellis(&["describe", "node", NODE]).stdout.contains("trellis.dev/flapping")
     });
-    assert_ne!(cluster.wait_settled("app=web", 1)[0].node, NODE);
-    eventually("the Event", || cluster.trellis(&["get", "events"]).stdout.contains("lost twice in ten minutes"));
+    assert!(cluster.ready_pods("default", "app=web").iter().any(|pod| pod.node != NODE));
     cluster.trellis(&["cluster", "settings", "reset", "node-flap-window"]).ok();
     cluster.restore_settings().unwrap();
+    assert_eq!(cluster.wait_settled("app=web", 1), std::slice::from_ref(&original));
     Outcome::Passed
 }
 

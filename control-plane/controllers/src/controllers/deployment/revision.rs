@@ -211,6 +211,8 @@ pub(crate) fn clean_up(r: &mut Rollout<'_>) {
         let seen = status.and_then(|s| s.observed_generation).unwrap_or(0);
         w.possible() == 0
             && w.living == 0
+            // A Pod on a lost node is tied to its Deployment only through its ReplicaSet.
+            && r.others.pod_counts(w.item.namespace(), w.item.uid()).replaced == 0
             && status.map_or(0, |s| s.replicas) == 0
             && w.item.object.metadata.generation.unwrap_or(0) <= seen
     };

@@ -9,7 +9,6 @@ use std::time::Instant;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, ReplicationController, Taint};
-use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 use trellis_model::evacuation::is_shutting_down;
 use trellis_model::settings::{NODE_MONITOR_GRACE_PERIOD, NODE_NOT_READY_GRACE, Settings};
@@ -88,7 +87,6 @@ impl Controller for NodeController {
             Watch::observed::<VolumeAttachment>().optional(),
             Watch::observed::<CSIDriver>().optional(),
             Watch::observed::<ReplicationController>().optional(),
-            Watch::observed::<PodDisruptionBudget>().optional(),
         ]
     }
 
@@ -369,7 +367,6 @@ impl NodeController {
             cache: cx.cache,
             settings: &self.settings,
             held_until: self.flapping.held_until(node.name(), &self.settings, cx.now.mono),
-            is_unreliable: self.flapping.is_unreliable(node.name(), &self.settings, cx.now.mono),
             kubernetes_taints_at: self.absences.kubernetes_taints_at(node.name(), self.monitor.lead()),
             vacated_at: self.vacated_at,
             marked_at: &|pod| self.marked_at.get(pod.uid()).copied(),

@@ -227,7 +227,7 @@ fn pods_that_tolerate_a_lost_node_do_not_multiply() {
 }
 
 #[test]
-fn a_flapping_node_is_tainted_and_gets_back_only_pods_that_run_nowhere_else() {
+fn a_flapping_node_gets_its_pods_back_after_its_backoff_unless_they_run_nowhere_else() {
     let pinned = pod_spec(json!({"nodeSelector": {"kubernetes.io/hostname": "n1"}}));
     for (replicas, patch, is_needed) in [(3, json!({}), false), (1, pinned, true)] {
         let mut sim = cluster();
@@ -239,10 +239,11 @@ fn a_flapping_node_is_tainted_and_gets_back_only_pods_that_run_nowhere_else() {
             if backoff > 0 {
                 wait(&mut sim, backoff - 2);
                 assert!(super::taints::is_flapping(&sim.get_node("n1")));
+                assert_eq!(uids(&sim) == before, is_needed, "{backoff}");
                 wait(&mut sim, 3);
             }
             assert!(!super::taints::is_flapping(&sim.get_node("n1")));
-            assert_eq!(uids(&sim) == before, is_needed || backoff == 0, "{backoff}");
+            assert_eq!(uids(&sim), before, "{backoff}");
             assert_eq!(statuses(&sim), vec!["Running"; replicas as usize], "{backoff}");
         }
     }

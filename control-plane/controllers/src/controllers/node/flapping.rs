@@ -13,13 +13,8 @@ use std::time::{Duration, Instant};
 
 use trellis_model::settings::{NODE_FLAP_BACKOFF, NODE_FLAP_BACKOFF_MAX, NODE_FLAP_WINDOW, Settings};
 
-/// A node that is lost twice within this time does not get its Pods back.
-const UNRELIABLE_WINDOW: Duration = Duration::from_secs(600);
-
 #[derive(Debug, Clone, Copy)]
 struct History {
-    failed: Instant,
-    failed_before: Option<Instant>,
     /// Failures in a row, not counting the first.
     repeats: u32,
     /// `None` while the node is down.
@@ -41,22 +36,15 @@ impl Flapping {
     /// The node was declared dead.
     pub fn failed(&mut self, node: &Arc<str>, settings: &Settings, now: Instant) {
         let history = match self.0.get(node) {
-            None => History { failed: now, failed_before: None, repeats: 0, returned: None },
+            None => History { repeats: 0, returned: None },
             Some(History { returned: None, .. }) => return,
             Some(&last @ History { returned: Some(at), .. }) => {
                 let is_repeat = now < at + last.backoff(settings) + settings.get(&NODE_FLAP_WINDOW);
                 let repeats = if is_repeat { last.repeats.saturating_add(1) } else { 0 };
-                History { failed: now, failed_before: Some(last.failed), repeats, returned: None }
+                History { repeats, returned: None }
             }
         };
         self.0.insert(node.clone(), history);
-    }
-
-    /// Whether its last failure is recent, and closely followed another. A backoff of zero turns this off too.
-    pub fn is_unreliable(&self, node: &str, settings: &Settings, now: Instant) -> bool {
-        let Some(&History { failed, failed_before: Some(before), .. }) = self.0.get(node) else { return false };
-        let is_enabled = !settings.get(&NODE_FLAP_BACKOFF).is_zero();
-        is_enabled && failed < before + UNRELIABLE_WINDOW && now < failed + UNRELIABLE_WINDOW
     }
 
     /// The node is healthy.

@@ -32,8 +32,6 @@ pub(super) enum Protection {
     None,
     /// A required affinity ties it to a Pod whose own place is still open. That Pod's time limit ends the wait.
     AwaitsPartner,
-    /// It depends on other Pods that are starting.
-    Temporary(&'static str),
     Lasting(&'static str),
 }
 
@@ -45,6 +43,8 @@ pub(super) struct Facts {
     pub is_replacement_ready: bool,
     pub protection: Protection,
     pub is_exclusive: bool,
+    /// It has a host port or uses the host's network, so its clients wait for the original.
+    pub serves_on_node_address: bool,
     /// The original's agent obeys `StartAllowed`. Any other starts it after a timeout.
     pub agent_obeys: bool,
     /// That timeout is not over yet.
@@ -102,7 +102,6 @@ fn decide_overlapping(facts: Facts) -> Step {
     match facts.protection {
         Protection::Lasting(why) => keep(why),
         Protection::None if original == Original::Available && facts.may_take_over => Step::Restore,
-        Protection::Temporary(why) if facts.is_overdue => keep(why),
         Protection::AwaitsPartner if facts.is_overdue => Step::Wait,
         _ if facts.is_overdue => keep("the original has not become available"),
         _ if facts.may_take_over => Step::StartOriginal,
@@ -113,6 +112,10 @@ fn decide_overlapping(facts: Facts) -> Step {
 /// The original does not start until it is restored.
 fn decide_exclusive(facts: Facts) -> Step {
     match facts.replacement {
+        Replacement::Ready | Replacement::Available if must_move_back(facts) && facts.may_take_over => {
+            Step::StopReplacement
+        }
+        Replacement::Available if must_move_back(facts) && !facts.is_overdue => Step::Wait,
         Replacement::Available => Step::KeepReplacement(EXCLUSIVE),
         Replacement::Ready => Step::Wait,
         Replacement::Starting if !facts.is_overdue => Step::Wait,
@@ -120,6 +123,11 @@ fn decide_exclusive(facts: Facts) -> Step {
         Replacement::Missing => Step::Restore,
         _ => Step::StopReplacement,
     }
+}
+
+/// Whether even a working replacement is stopped for an exclusive original that has yet to start.
+fn must_move_back(facts: Facts) -> bool {
+    facts.serves_on_node_address && facts.agent_obeys && facts.protection == Protection::None
 }
 
 /// An exclusive original runs already, or is about to, so there is little time to wait for either Pod.
@@ -131,6 +139,7 @@ fn end_overlap(facts: Facts) -> Step {
         Protection::Lasting(why) if is_ready => Step::KeepReplacement(why),
         // The replacement may yet crash, and the agent still holds the original back.
         _ if is_unproven && original == Original::Stopped && facts.has_just_returned => Step::Wait,
+        _ if must_move_back(facts) && facts.may_take_over => Step::Restore,
         _ if is_ready && original < Original::Available => Step::KeepReplacement(EXCLUSIVE),
         _ if replacement == Replacement::Starting && original == Original::Stopped => Step::KeepReplacement(EXCLUSIVE),
         _ if facts.may_take_over => Step::Restore,

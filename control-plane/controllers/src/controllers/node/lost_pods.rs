@@ -54,8 +54,6 @@ pub struct Planner<'a> {
     pub settings: &'a Settings,
     /// When the node's backoff ends, if it is flapping.
     pub held_until: Option<Instant>,
-    /// The node was lost twice in a short time.
-    pub is_unreliable: bool,
     /// When Kubernetes would taint the node; `None` while it would evict nothing.
     pub kubernetes_taints_at: Option<Instant>,
     /// When a Pod last left a node that is not Ready. Its successor takes a moment to claim its room.

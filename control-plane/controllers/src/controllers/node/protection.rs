@@ -4,17 +4,15 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Namespace, Node};
 
-use super::decision::Successor;
 use super::handback::Protection;
 use super::situation::Subject;
+use crate::controllers::pods;
 use crate::controllers::replicaset::rank::deletion_cost;
 use crate::controllers::replicaset::replacement::Chains;
-use crate::controllers::{disruption, pods};
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Item, PodSummary};
 use crate::scheduler::rules::{Labels, Rules, Term};
 
-const BUDGET: &str = "its PodDisruptionBudget allows no disruption";
 const AFFINITY: &str = "moving back would break a required affinity";
 
 type Pod = Item<PodSummary>;
@@ -27,19 +25,12 @@ pub(super) struct Swap<'a> {
 }
 
 impl<'a> Swap<'a> {
-    /// What the workload itself says.
+    /// What the user has asked for.
     pub fn protection(self) -> Protection {
-        let Self { original, replacement } = self;
-        if original.is_outdated() || images(original.pod) != images(replacement) {
-            Protection::Lasting("the original's template is out of date")
-        } else if deletion_cost(replacement) > deletion_cost(original.pod) {
+        if deletion_cost(self.replacement) > deletion_cost(self.original.pod) {
             Protection::Lasting("its deletion cost is higher")
-        } else if disruption::is_allowed(replacement, original.cache) {
-            Protection::None
-        } else if original.successor() == Successor::Complete {
-            Protection::Lasting(BUDGET)
         } else {
-            Protection::Temporary(BUDGET)
+            Protection::None
         }
     }
 
@@ -123,11 +114,7 @@ fn rules(pod: &Pod) -> Rules {
     Rules::parse(&pod.object.metadata, pod.object.spec())
 }
 
-pub(super) fn has_affinity(pod: &Pod) -> bool {
+fn has_affinity(pod: &Pod) -> bool {
     let affinity = pod.object.spec().and_then(|spec| spec.affinity.as_ref()?.pod_affinity.as_ref());
     affinity.is_some_and(|affinity| affinity.required_during_scheduling_ignored_during_execution.is_some())
-}
-
-fn images(pod: &Pod) -> Vec<Option<&str>> {
-    pod.object.spec().iter().flat_map(|spec| &spec.containers).map(|container| container.image.as_deref()).collect()
 }

@@ -16,7 +16,7 @@ use super::decision::{Cause, Successor};
 use super::evict::toleration;
 use super::handback::{Facts, Original, Protection, Replacement, Step, decide};
 use super::lost_pods::{Planner, RECHECK, event, is_written};
-use super::protection::{Swap, has_affinity};
+use super::protection::Swap;
 use super::ready_status;
 use super::situation::{Subject, cause};
 use crate::controllers::pods;
@@ -91,10 +91,6 @@ impl Planner<'_> {
             Some((Replacement::Failing | Replacement::Starting, replacement)) => {
                 Swap { original: subject, replacement }.own_affinity()
             }
-            // A Pod with a required affinity goes where its partners do.
-            Some(_) if self.is_unreliable && !has_affinity(subject.pod) => {
-                Protection::Lasting("that node was lost twice in ten minutes")
-            }
             Some((_, replacement)) => {
                 let swap = Swap { original: subject, replacement };
                 let affinity = if original == Original::Available { swap.affinity() } else { Protection::None };
@@ -103,9 +99,10 @@ impl Planner<'_> {
         };
         let successor = subject.successor();
         let is_usable = self.input.health == NodeHealth::Healthy && self.has_ready_node(subject.pod);
-        // An unreliable replica is better than none.
-        let is_held_back = self.held_until.is_some() && successor >= Successor::Ready;
         let must_be_alone = is_exclusive && original == Original::Stopped;
+        // An unreliable replica is better than none, and two exclusive Pods must not run on together.
+        let can_wait = successor >= Successor::Ready && (!is_exclusive || must_be_alone);
+        let is_held_back = self.held_until.is_some() && can_wait;
         // In a chain, the first original wins.
         let is_back = |earlier: &&Replica| earlier.object.reported && self.has_ready_node(earlier);
         let defers = must_be_alone && chains.originals(subject.pod).iter().any(is_back);
@@ -116,10 +113,11 @@ impl Planner<'_> {
             is_replacement_ready: best.is_some_and(|(_, pod)| pod.object.ready),
             protection,
             is_exclusive,
+            serves_on_node_address: subject.serves_on_node_address(),
             agent_obeys: self.agent_obeys(),
             has_just_returned: self.ready_changed().is_some_and(|at| self.now.since(at) < OLD_AGENT_WAITS),
             may_take_over: is_usable && !is_held_back && !defers,
-            is_overdue: !defers && self.is_overdue(subject),
+            is_overdue: !defers && !is_held_back && self.is_overdue(subject),
             is_full: has_enough && subject.pod.controller().is_some(),
         }
     }

@@ -10,7 +10,6 @@ use trellis_model::{Resource, Typed, host_data, node_loss, taints};
 
 use super::decision::{Cause, Decision, Elapsed, Successor, Workload, decide};
 use super::{is_dead, ready_status};
-use crate::controllers::deployment::revision;
 use crate::controllers::{pods, volume};
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Cache, Item, Phase, PodSummary};
@@ -160,16 +159,22 @@ impl<'a> Subject<'a> {
         Some(ReplicaSpec { replicas: replicas.unwrap_or(1), min_ready_seconds: min_ready_seconds.unwrap_or(0) })
     }
 
-    /// Whether the Pod's Deployment has a newer ReplicaSet.
-    pub(super) fn is_outdated(self) -> bool {
-        let (Some(own), Some(deployment)) = (self.owner::<ReplicaSet>(), self.deployment()) else { return false };
-        let sets = self.cache.owned_by::<ReplicaSet>(deployment.metadata.uid.as_deref().unwrap_or_default());
-        sets.iter().any(|set| revision::number(&set.object) > revision::number(&own.object))
+    /// The UID of the Pod's Deployment, if that has the `Recreate` strategy.
+    pub(crate) fn recreated_by(self) -> Option<&'a str> {
+        let deployment = self.deployment()?;
+        let strategy = deployment.spec.as_ref()?.strategy.as_ref()?.type_.as_deref();
+        if strategy == Some("Recreate") { deployment.metadata.uid.as_deref() } else { None }
     }
 
     fn is_recreated(self) -> bool {
-        let strategy = self.deployment().and_then(|deployment| deployment.spec.as_ref()?.strategy.as_ref());
-        strategy.is_some_and(|strategy| strategy.type_.as_deref() == Some("Recreate"))
+        self.recreated_by().is_some()
+    }
+
+    /// Whether its clients may know it by its node's address.
+    pub(super) fn serves_on_node_address(self) -> bool {
+        let Some(spec) = self.pod.object.spec() else { return false };
+        let mut ports = pods::lasting_containers(spec).flat_map(|container| container.ports.iter().flatten());
+        spec.host_network == Some(true) || ports.any(|port| port.host_port.is_some_and(|number| number > 0))
     }
 
     /// Whether the Pod's Job replaces it only after it has stopped.

@@ -11,6 +11,7 @@ use trellis_model::taints;
 use trellis_model::{AnyObject, Resource, Typed, node_loss};
 
 use super::{Input, RelatedPods};
+use crate::controllers::node::situation::Subject;
 use crate::controllers::{counts, pods};
 use crate::reconcile::builtin::ready_status;
 use crate::reconcile::{
@@ -183,6 +184,12 @@ impl RelatedPods for Siblings<'_> {
             let taints = n.object.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default();
             taints::can_stay(taints, tolerations)
         })
+    }
+
+    fn has_predecessor_on(&self, node: &str) -> bool {
+        let Some(deployment) = self.set.controller() else { return false };
+        let mut leaving = self.cache.pods_on(node).filter(|pod| pods::is_leaving(pod));
+        leaving.any(|pod| Subject { pod, cache: self.cache }.recreated_by() == Some(&deployment.uid))
     }
 
     fn related(&self) -> Vec<Arc<Item<PodSummary>>> {

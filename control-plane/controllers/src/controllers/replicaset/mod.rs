@@ -41,6 +41,8 @@ pub const BURST: usize = 250;
 const POD_BYTES: usize = TRANSACTION_BYTES - MAX_OBJECT_BYTES;
 /// How soon a node that keeps no Pods is looked at again for a template that names it.
 const NODE_RETRY: Duration = Duration::from_secs(5);
+/// The same for a node on which a Pod of the same `Recreate` Deployment may still run.
+const PREDECESSOR_RETRY: Duration = Duration::from_secs(1);
 /// One event a Pod is kind to a small cluster; a burst is told once.
 const EVENTS_EACH: usize = 10;
 
@@ -71,6 +73,10 @@ pub trait RelatedPods: std::fmt::Debug {
     fn can_stay(&self, node: &str, tolerations: &[Toleration]) -> bool;
     /// They.
     fn related(&self) -> Vec<Arc<Item<PodSummary>>>;
+    /// Whether the Deployment has the `Recreate` strategy, and a Pod on this node that is replaced or still stopping.
+    fn has_predecessor_on(&self, _node: &str) -> bool {
+        false
+    }
 }
 
 impl RelatedPods for Vec<Arc<Item<PodSummary>>> {
@@ -158,7 +164,7 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
     let (counts, wanted) = (input.counts, wanted(input.set));
     let [replicas, stopping] = [counts.active, counts.stopping].map(|count| usize::try_from(count).unwrap_or(0));
     let present = replicas + stopping;
-    let needs_pods = replicas > wanted || counts.unbound_replacements > 0 || (present < wanted && counts.replaced > 0);
+    let needs_pods = replicas > wanted || counts.unbound_replacements > 0 || counts.replaced > 0;
     let owned = if needs_pods { input.related.owned() } else { Vec::new() };
     let active: Vec<&Arc<Item<PodSummary>>> = owned.iter().filter(|p| pods::active(p)).collect();
     // The scheduler keeps these off their original's node, which may be the only one that suits them.
@@ -183,6 +189,10 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
             plan.events.push(event(input.kind, input.set, "FailedCreate", message.clone()).warning());
             return Some(message);
         }
+        if named_node(input).is_some_and(|node| input.related.has_predecessor_on(node)) {
+            plan.requeue(now.mono + PREDECESSOR_RETRY);
+            return None;
+        }
         let missing = (wanted - present).min(BURST);
         let mut originals = chains.uncovered().into_iter().filter(|pod| !is_returning(pod)).map(|pod| pod.name());
         let mut new = || Write::Create(new_pod(input.kind, input.set, originals.next(), random()));
@@ -192,16 +202,23 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
         plan.writes.push(first);
         plan.writes.extend(std::iter::repeat_with(new).take(missing.min(fit) - 1));
         tell(input, plan, "SuccessfulCreate", "Created pod");
-    } else if replicas > wanted {
-        let excess = (replicas - wanted).min(BURST);
-        let related = input.related.related();
-        let lost = |node: &str| input.related.is_lost(node);
-        let victims = rank::victims(&active, &related, &lost, excess, now);
-        plan.writes.extend(victims.into_iter().filter_map(|p| pods::delete(p, now)));
+    } else {
+        let mut victims = Vec::new();
+        if replicas > wanted {
+            let lost = |node: &str| input.related.is_lost(node);
+            victims = rank::victims(&active, &input.related.related(), &lost, (replicas - wanted).min(BURST), now);
+        }
+        // A replaced Pod loses its place together with its replacement. It goes first, so that no later Pod is linked to it.
+        let unneeded = if replicas >= wanted { chains.without_replacement(&victims) } else { Vec::new() };
+        plan.writes.extend(unneeded.into_iter().chain(victims).filter_map(|p| pods::delete(p, now)));
         plan.truncate(BURST, POD_BYTES);
         tell(input, plan, "SuccessfulDelete", "Deleted pod");
     }
     None
+}
+
+fn named_node<'a>(input: &Input<'a>) -> Option<&'a str> {
+    input.set.object.spec.as_ref()?.template.as_ref()?.spec.as_ref()?.node_name.as_deref()
 }
 
 /// The node that the template names, if its Pods would be gone as soon as they are made: nothing would

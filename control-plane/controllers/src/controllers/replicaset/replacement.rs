@@ -64,6 +64,12 @@ impl<'a> Chains<'a> {
         reason == Some(NEXT_TO_START) && !self.replacements(pod).iter().any(|other| pods::active(other))
     }
 
+    /// The replaced Pods for which nothing stands in, once the Pods in `deleted` are gone.
+    pub(super) fn without_replacement(&self, deleted: &[&Replica]) -> Vec<&'a Replica> {
+        let stays = |pod: &&Replica| pods::active(pod) && !deleted.iter().any(|other| Arc::ptr_eq(other, pod));
+        self.owned.iter().filter(|pod| may_return(pod) && !self.replacements(pod).iter().any(stays)).collect()
+    }
+
     /// The replaced Pods that need a replacement, the most likely cause of a missing Pod first.
     pub(super) fn uncovered(&self) -> Vec<&'a Replica> {
         let mut found = Vec::new();

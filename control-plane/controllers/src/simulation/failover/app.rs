@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use trellis_model::merge;
 use trellis_model::node_loss::FENCE_AFTER;
 
+use super::disk;
 use super::history::{FENCE, History};
 
 /// Those from `Replicated` on have Pods on several nodes. The others have one, which starts on n0.
@@ -21,6 +22,16 @@ pub(super) enum App {
     Stateful,
     Fenced,
     Job,
+    /// A Deployment with rolling updates.
+    Rolling,
+    /// `Recreate`, with a host port.
+    HostPort,
+    /// `Recreate`, with a local volume.
+    LocalDatabase,
+    /// `Recreate`, with a CSI volume whose detach fences.
+    NetworkDatabase,
+    /// A StatefulSet with such a volume.
+    NetworkSet,
     Replicated,
     Quorum,
     /// It fills every node but n0.
@@ -51,6 +62,18 @@ impl App {
         format!("{self:?}").to_lowercase()
     }
 
+    pub fn is_recreated(self) -> bool {
+        matches!(self, Self::Recreate | Self::HostPort | Self::LocalDatabase | Self::NetworkDatabase)
+    }
+
+    pub fn has_local_volume(self) -> bool {
+        matches!(self, Self::LocalVolume | Self::LocalDatabase)
+    }
+
+    pub fn has_network_disk(self) -> bool {
+        matches!(self, Self::NetworkDatabase | Self::NetworkSet)
+    }
+
     /// In the order in which they are applied.
     pub fn manifests(self, history: &History) -> Vec<Value> {
         let (name, traits) = (self.name(), history.traits(self));
@@ -68,11 +91,18 @@ impl App {
             all.push(json!({"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass",
                 "metadata": {"name": name}, "value": 1000}));
         }
-        if self == Self::LocalVolume {
+        if self.has_local_volume() || self.has_network_disk() {
             let (modes, size) = (["ReadWriteOnce"], json!({"storage": "1Gi"}));
             let on_n0 = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["n0"]});
-            let volume = json!({"accessModes": modes, "capacity": size, "local": {"path": "/srv"},
-                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_n0]}]}}});
+            let mut volume = json!({"accessModes": modes, "capacity": size});
+            if self.has_network_disk() {
+                volume["csi"] = disk::source();
+                all.extend(disk::driver(history.nodes));
+            } else {
+                volume["local"] = json!({"path": "/srv"});
+                volume["nodeAffinity"] = json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [on_n0]}]}});
+            }
+            volume["claimRef"] = json!({"namespace": "default", "name": name});
             let claim = json!({"accessModes": modes, "storageClassName": "", "resources": {"requests": size}});
             all.extend([object("v1", "PersistentVolumeClaim", claim), object("v1", "PersistentVolume", volume)]);
         }
@@ -92,8 +122,13 @@ impl App {
         if matches!(self, Self::Important | Self::Filler) {
             container["resources"] = json!({"requests": {"cpu": "3"}});
         }
+        if self == Self::HostPort {
+            container["ports"] = json!([{"containerPort": 80, "hostPort": 80}]);
+        }
         let volume = match self {
-            Self::LocalVolume => json!({"name": "v", "persistentVolumeClaim": {"claimName": self.name()}}),
+            _ if self.has_local_volume() || self.has_network_disk() => {
+                json!({"name": "v", "persistentVolumeClaim": {"claimName": self.name()}})
+            }
             Self::HostData => json!({"name": "v", "hostPath": {"path": "/srv"}}),
             _ => json!({"name": "v", "emptyDir": {}}),
         };
@@ -107,7 +142,10 @@ impl App {
             Self::Single | Self::LocalVolume | Self::HostData => ("ReplicaSet", json!({})),
             Self::Replicated => ("ReplicaSet", json!({"replicas": history.nodes.min(3)})),
             Self::Filler => ("ReplicaSet", json!({"replicas": history.nodes - 1})),
-            Self::Recreate => ("Deployment", json!({"strategy": {"type": "Recreate"}})),
+            Self::Rolling => ("Deployment", json!({})),
+            Self::Recreate | Self::HostPort | Self::LocalDatabase | Self::NetworkDatabase => {
+                ("Deployment", json!({"strategy": {"type": "Recreate"}}))
+            }
             Self::Important => ("ReplicaSet", pod(json!({"priorityClassName": self.name()}))),
             Self::Pinned => ("ReplicaSet", pod(json!({"nodeSelector": {"kubernetes.io/hostname": "n0"}}))),
             Self::Companion => {
@@ -116,7 +154,7 @@ impl App {
                 let affinity = json!({"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
                 ("ReplicaSet", pod(json!({"affinity": affinity})))
             }
-            Self::Stateful => ("StatefulSet", json!({})),
+            Self::Stateful | Self::NetworkSet => ("StatefulSet", json!({})),
             Self::Quorum => ("StatefulSet", json!({"replicas": 2, "podManagementPolicy": "Parallel"})),
             Self::Fenced => {
                 let annotations = json!({FENCE_AFTER: format!("{FENCE:?}")});

@@ -24,12 +24,13 @@ struct Pod {
 
 impl Pod {
     fn serves(&mut self, app: App, history: &History, at: Duration) -> bool {
-        let is_replaceable = !matches!(app, App::Stateful | App::Quorum | App::Fenced | App::Job);
+        let is_replaceable =
+            !matches!(app, App::Stateful | App::Quorum | App::Fenced | App::Job) && !app.has_network_disk();
         let is_expired = is_replaceable && self.tolerated_for >= TOLERATION;
         // Any other Pod moves only once its node has confirmed the stop.
         let is_drained = |node| history.has(Fault::Drain, node, at) && (is_replaceable || is_heard(history, node, at));
         if is_expired || self.node.is_none_or(is_drained) {
-            let candidates = if matches!(app, App::Pinned | App::LocalVolume) { 0..1 } else { 0..history.nodes };
+            let candidates = if app == App::Pinned || app.has_local_volume() { 0..1 } else { 0..history.nodes };
             let healthy = candidates.clone().find(|node| !history.is_troubled(*node, at));
             let node = healthy.or_else(|| candidates.into_iter().find(|node| looks_ready(history, *node, at)));
             *self = Self { node, start_delay: self.start_delay, ..Self::default() };

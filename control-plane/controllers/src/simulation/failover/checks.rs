@@ -35,12 +35,15 @@ pub(super) enum Violation {
     ExclusiveRanTwice,
     RanTwiceAfterShutdown,
     AffinityBroken,
-    ProtectedPodStopped,
+    TwoWriters,
+    PodWithoutDisk,
+    ScaledAwayPodKept,
+    OutdatedPodRuns,
     NewConditionBelowLevel8,
 }
 
 impl Violation {
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 19] = [
         Self::WorseThanWaiting,
         Self::RanTwice,
         Self::StoppedWithoutSuccessor,
@@ -55,7 +58,10 @@ impl Violation {
         Self::ExclusiveRanTwice,
         Self::RanTwiceAfterShutdown,
         Self::AffinityBroken,
-        Self::ProtectedPodStopped,
+        Self::TwoWriters,
+        Self::PodWithoutDisk,
+        Self::ScaledAwayPodKept,
+        Self::OutdatedPodRuns,
         Self::NewConditionBelowLevel8,
     ];
 }
@@ -77,8 +83,6 @@ pub(super) struct Observer {
     pub downtime: BTreeMap<App, Downtime>,
     /// By UID: the Pods from before the first fault, and their nodes. Each has data in an `emptyDir`.
     pub originals: BTreeMap<String, (App, usize)>,
-    /// By UID: the replacements that a disruption budget protects.
-    pub protected: BTreeMap<String, App>,
     /// UIDs, so that each deletion and reset is judged when it happens.
     deleted: BTreeSet<String>,
     reset: BTreeSet<String>,
@@ -150,7 +154,7 @@ impl Observer {
 
     /// Call it before the agents act on the controllers' writes.
     pub fn check_deletions(&mut self, run: &Run<'_>) {
-        for &app in run.history.apps.keys() {
+        for &app in run.history.apps.keys().filter(|app| !run.history.is_changed(**app)) {
             let pods = run.pods(app);
             for (machine, uid, process) in run.processes(app) {
                 let is_deleted = !pods.iter().any(|pod| pod.uid() == uid && !pod.deleting());
@@ -160,7 +164,9 @@ impl Observer {
                 }
                 let has_successor = match app {
                     App::Fenced | App::Filler => continue,
-                    App::Recreate | App::Stateful | App::Quorum | App::Job => {
+                    _ if app.is_recreated()
+                        || matches!(app, App::Stateful | App::Quorum | App::Job | App::NetworkSet) =>
+                    {
                         run.machines.iter().any(|other| ready_status(run.node(other)) == Some("True"))
                     }
                     _ => pods.iter().any(|pod| pod.object.serving && !pod.deleting()),
@@ -194,7 +200,7 @@ impl Observer {
             self.check_processes(run, app);
             self.check_resets(run, app, &pods);
             self.check_endpoints(run, app, &pods, quiet);
-            self.check_budget(run, app, &pods);
+            self.check_writers(run, app, &pods);
             self.count_downtime(run, app, &pods, span);
             if run.history.versions == Versions::Level7 {
                 let is_readable = pods.iter().all(|pod| pod.object.start_allowed.is_none());
@@ -205,6 +211,7 @@ impl Observer {
             }
         }
         self.check_exclusive(run);
+        self.check_scaling(run);
         if std::env::var_os(super::SEED).is_some() {
             self.trace.push((run.at, describe(run)));
             self.trace.dedup_by(|later, earlier| later.1 == earlier.1);
@@ -230,17 +237,19 @@ impl Observer {
         }
     }
 
-    /// A replacement that has served for a while keeps its place if its budget allows no disruption.
-    fn check_budget(&mut self, run: &Run<'_>, app: App, pods: &[&Item<PodSummary>]) {
-        if run.history.traits(app).budget != Some(0) || !run.history.are_all_brief() {
+    /// One Pod at most can write to a single-node volume, and one that has lost its disk is not kept.
+    fn check_writers(&mut self, run: &Run<'_>, app: App, pods: &[&Item<PodSummary>]) {
+        let can_write = |machine: &Machine| {
+            app == App::LocalDatabase || machine.disk.can_write(run.sim.engine.cache(), &machine.name)
+        };
+        if app != App::LocalDatabase && !app.has_network_disk() {
             return;
         }
-        for (machine, uid, process) in run.processes(app) {
-            let is_ready = pods.iter().any(|pod| pod.uid() == uid && pod.object.ready);
-            let is_unharmed = run.history.on(machine.index).next().is_none();
-            if is_ready && is_unharmed && process.serves(run.at) && !self.originals.contains_key(uid) {
-                self.protected.insert(uid.clone(), app);
-            }
+        let (writers, others): (Vec<_>, Vec<_>) = run.processes(app).partition(|(machine, ..)| can_write(machine));
+        self.require(writers.len() <= 1, Violation::TwoWriters, app, run);
+        let is_kept = |uid: &str| pods.iter().any(|pod| pod.uid() == uid && !pod.deleting());
+        if app.has_network_disk() {
+            self.require(!others.iter().any(|(_, uid, _)| is_kept(uid)), Violation::PodWithoutDisk, app, run);
         }
     }
 

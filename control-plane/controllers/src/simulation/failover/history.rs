@@ -7,6 +7,7 @@ use std::time::Duration;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 
 use super::app::{App, Behavior, Traits};
+use super::changes::Change;
 
 /// The longest that a shutdown waits for replacements.
 pub(super) const SHUTDOWN_WAIT: Duration = Duration::from_secs(20);
@@ -50,6 +51,8 @@ pub(super) struct History {
     pub incidents: Vec<Incident>,
     pub versions: Versions,
     pub start_delay: Duration,
+    /// What a user does to one of the apps meanwhile.
+    pub changes: Vec<Change>,
 }
 
 fn about(rng: &mut StdRng, seconds: &[u64]) -> Duration {
@@ -83,7 +86,7 @@ impl History {
         use {Fault::*, Versions::*};
         let rng = &mut StdRng::seed_from_u64(seed);
         let nodes = *[2, 3, 3, 3, 4, 5, 6, 7].choose(rng).unwrap();
-        let apps = choose_apps(rng);
+        let mut apps = choose_apps(rng);
         let (mut faults, mut incidents, mut at) = (0, Vec::new(), Duration::from_secs(1));
         let lengths: &[u64] = if rng.random_bool(0.6) { &[4, 10, 30, 70] } else { &[4, 30, 90, 200, 500, 800] };
         for _ in 0..rng.random_range(2..=4) {
@@ -117,11 +120,23 @@ impl History {
             at += about(rng, &[0, 3, 10, 30, 70, 300]);
         }
         let versions = *[Current, Current, Current, Current, Current, Current, Level7, OldAgents].choose(rng).unwrap();
-        Self { nodes, apps, faults, incidents, versions, start_delay: about(rng, &[0, 0, 5]) }
+        let start_delay = about(rng, &[0, 0, 5]);
+        let mut changes = Vec::new();
+        let further = [App::Rolling, App::HostPort, App::LocalDatabase, App::NetworkDatabase, App::NetworkSet];
+        if rng.random_bool(0.6) {
+            let app = *further.choose(rng).unwrap();
+            apps.insert(app, Traits::default());
+            changes = Change::generate(app, &incidents, rng);
+        }
+        Self { nodes, apps, faults, incidents, versions, start_delay, changes }
     }
 
     pub fn traits(&self, app: App) -> Traits {
         self.apps[&app]
+    }
+
+    pub fn is_changed(&self, app: App) -> bool {
+        self.changes.iter().any(|change| change.app == app)
     }
 
     /// The app that `Companion` must be near.
@@ -172,20 +187,5 @@ impl History {
 
     pub fn are_all_brief(&self) -> bool {
         (0..self.nodes).all(|node| self.is_brief(node, None))
-    }
-
-    /// Whether some node may die twice without announcing it. A reboot is unannounced if the agent is not heard.
-    pub fn loses_a_node_twice(&self) -> bool {
-        (0..self.nodes).any(|node| {
-            let is_unheard = |at| [Fault::Partition, Fault::Silence].iter().any(|fault| self.has(*fault, node, at));
-            let follows_reboot = |at| self.on(node).any(|other| other.fault == Fault::Reboot && other.during.end == at);
-            let losses = self.on(node).filter(|Incident { fault, during, .. }| match fault {
-                Fault::PowerCut => true,
-                Fault::Partition => !follows_reboot(during.start),
-                Fault::Reboot => is_unheard(during.start) || is_unheard(during.start + SHUTDOWN_WAIT),
-                _ => false,
-            });
-            losses.count() >= 2
-        })
     }
 }

@@ -12,6 +12,7 @@ use trellis_model::conditions;
 use trellis_model::evacuation::{Evacuation, STOPPED_BY_SHUTDOWN};
 
 use super::app::{App, Behavior};
+use super::disk::Mount;
 use super::history::{FENCE, Fault, History, SHUTDOWN_WAIT, Versions};
 use crate::controllers::pods;
 use crate::reconcile::builtin::ready_status;
@@ -147,6 +148,7 @@ pub(super) struct Machine {
     is_off: bool,
     booted: Duration,
     pub shutdown_by: Option<Duration>,
+    pub disk: Mount,
 }
 
 impl Machine {
@@ -172,6 +174,9 @@ impl Machine {
             self.booted = at;
         }
         self.is_off = is_off;
+        if is_off {
+            self.disk.lose_power();
+        }
         self.shutdown_by = (has(Fault::Reboot) && !is_off).then(|| self.shutdown_by.unwrap_or(at + SHUTDOWN_WAIT));
         let before = (self.is_reachable, self.silent_since);
         self.is_reachable = !is_off && !has(Fault::Partition);
@@ -186,7 +191,8 @@ impl Machine {
                 pod.fence_at.get_or_insert(at + FENCE);
             }
             let needs_control_plane = match pod.app {
-                App::Stateful | App::Quorum | App::Fenced => true,
+                App::Stateful | App::Quorum | App::Fenced | App::NetworkSet => true,
+                App::NetworkDatabase => !self.disk.exists(),
                 App::Job => pod.reported == Some(Report::StoppedByShutdown) && history.versions != Versions::OldAgents,
                 _ => false,
             };
@@ -210,6 +216,8 @@ impl Machine {
         if let Some(deadline) = self.shutdown_by {
             if said == Some(Evacuation::ShuttingDown) || at >= deadline {
                 self.power_off(sim, &bound, history, at);
+                self.disk.unmount();
+                self.disk.report(sim, &node);
             } else if said != Some(Evacuation::ShutdownPending) {
                 self.announce(sim, Some(Evacuation::ShutdownPending));
             }
@@ -221,9 +229,12 @@ impl Machine {
         }
         self.pods.retain(|uid, local| {
             let Some(pod) = bound.iter().find(|pod| pod.uid() == uid) else { return false };
-            let stops_slowly = local.app == App::Recreate && local.started.is_some();
+            let stops_slowly = local.app.is_recreated() && local.started.is_some();
             !pod.deleting() || (stops_slowly && at < *local.stops_at.get_or_insert(at + STOP_TIME))
         });
+        if !self.pods.values().any(|local| local.app.has_network_disk() && local.starts > 0) {
+            self.disk.unmount();
+        }
         for pod in bound.iter().filter(|pod| !pod.object.is_finished() || (pod.deleting() && !has_failed_disk)) {
             if pod.deleting() && self.pods.contains_key(pod.uid()) {
                 continue;
@@ -243,7 +254,8 @@ impl Machine {
             local.fence_at = is_unconfirmed.then(|| local.fence_at.unwrap_or(at + FENCE));
             let is_told = history.versions != Versions::OldAgents && pod.object.start_allowed.is_some();
             let awaits_decision = pod.object.replaced && !is_told && at < self.booted + BOOT_DELAY;
-            if !is_unconfirmed && !awaits_decision && !has_failed_disk {
+            let may_start = !is_unconfirmed && !awaits_decision && !has_failed_disk && !local.is_forbidden;
+            if may_start && (!local.app.has_network_disk() || self.disk.mount(sim.engine.cache(), &self.name)) {
                 local.start(history, at);
             }
             let state = local.state(at);
@@ -251,6 +263,7 @@ impl Machine {
                 local.report(state, sim, pod, at);
             }
         }
+        self.disk.report(sim, &node);
     }
 
     /// What `trellis drain` and `trellis uncordon` do.

@@ -3,7 +3,9 @@
 
 mod app;
 mod baseline;
+mod changes;
 mod checks;
+mod disk;
 mod history;
 mod machine;
 mod outcome;

@@ -35,9 +35,7 @@ impl Observer {
                 self.require(runs(app, &uid), Violation::OriginalNotBack, app, run);
             }
         }
-        for (uid, app) in self.protected.clone() {
-            self.require(runs(app, &uid), Violation::ProtectedPodStopped, app, run);
-        }
+        self.check_last_change(run);
         // A partner that is evicted or stopped leaves its companion behind in Kubernetes too.
         if history.apps.contains_key(&App::Companion) && history.are_all_brief() && !history.includes(Fault::FailedDisk)
         {
@@ -51,9 +49,11 @@ impl Observer {
         let history = run.history;
         let homes: Vec<usize> = self.originals.values().filter(|(of, _)| *of == app).map(|(_, node)| *node).collect();
         let fence = if app == App::Fenced { FENCE } else { Duration::ZERO };
-        let allowance = (FAILOVER + history.start_delay + fence) * history.faults;
+        // A Pod with a host port is started a second time, on its own node.
+        let second_move = if app == App::HostPort { HANDBACK + history.start_delay } else { Duration::ZERO };
+        let allowance = (FAILOVER + history.start_delay + fence + second_move) * history.faults;
         // An exclusive original starts only after its replacement has stopped, and the next fault can fall in between.
-        let handback = if app == App::Recreate { HANDBACK } else { Duration::ZERO };
+        let handback = if app.is_recreated() { HANDBACK } else { Duration::ZERO };
         let waiting = |delay| baseline::downtime(history, app, &homes, history.start_delay + delay, run.at);
         let waiting = waiting(Duration::ZERO).max(waiting(handback));
         let holds = self.downtime[&app].comparable <= waiting + allowance;
@@ -66,13 +66,21 @@ fn must_return(history: &History, app: App) -> bool {
     let traits = history.traits(app);
     // Without a probe, a replacement that is about to crash looks Ready for a moment.
     let may_be_ready = traits.elsewhere == Behavior::Works || (traits.lacks_probe && app == App::Recreate);
-    let is_protected = traits.budget == Some(0) || history.loses_a_node_twice();
+    let is_stopped_early = history.includes(Fault::FailedDisk) || history.versions != Versions::Current;
     let may_stay = match app {
-        App::Fenced => true,
-        App::Pinned | App::LocalVolume | App::HostData | App::Stateful | App::Quorum | App::Job => false,
-        App::Recreate => may_be_ready || history.includes(Fault::FailedDisk) || history.versions != Versions::Current,
-        App::Companion => history.loses_a_node_twice() || !must_return(history, history.partner()),
-        App::Single | App::Replicated | App::Important | App::Filler => may_be_ready && is_protected,
+        _ if history.is_changed(app) => true,
+        App::Fenced | App::NetworkDatabase | App::NetworkSet => true,
+        App::Pinned
+        | App::LocalVolume
+        | App::LocalDatabase
+        | App::HostData
+        | App::Stateful
+        | App::Quorum
+        | App::Job => false,
+        App::Recreate => may_be_ready || is_stopped_early,
+        App::HostPort => is_stopped_early,
+        App::Companion => !must_return(history, history.partner()),
+        App::Single | App::Replicated | App::Important | App::Filler | App::Rolling => false,
     };
     history.are_all_brief() && !may_stay
 }
@@ -80,6 +88,7 @@ fn must_return(history: &History, app: App) -> bool {
 /// The baseline knows neither room nor affinity, so it judges those apps only where it moves nothing.
 fn is_comparable(history: &History, app: App) -> bool {
     match (app, history.traits(app).elsewhere) {
+        _ if history.is_changed(app) => false,
         // It may take until the end of the original's toleration.
         (App::Recreate, Behavior::Hangs) => false,
         (_, Behavior::Crashes | Behavior::Hangs) => must_return(history, app),

@@ -8,6 +8,7 @@ use trellis_model::capabilities::{Capabilities, Capability};
 
 use super::app::{App, Behavior, Traits};
 use super::checks::Observer;
+use super::disk;
 use super::history::{Fault, History, Versions};
 use super::machine::Machine;
 use crate::nodes::health::Signals;
@@ -17,7 +18,7 @@ use crate::reconcile::Written;
 use crate::simulation::{Sim, latest_level, node};
 
 /// Parts of the names of the controllers that take part in a failover.
-const CONTROLLERS: [&str; 9] = [
+const CONTROLLERS: [&str; 10] = [
     "node",
     "lost",
     "replicaset",
@@ -27,6 +28,7 @@ const CONTROLLERS: [&str; 9] = [
     "endpoint-slice",
     "persistentvolume",
     "scheduler",
+    "attachdetach",
 ];
 /// Outlasts the backoff of a flapping node.
 const AFTERMATH: Duration = Duration::from_secs(150);
@@ -58,7 +60,8 @@ impl<'a> Run<'a> {
             let engine = &run.sim.engine;
             let timers = [engine.next_deadline(&run.sim.now), engine.input_deadline(TypeId::of::<NodeInput>())];
             let timers = timers.into_iter().flatten().map(|at| at - run.origin);
-            let deadlines = timers.chain(history.edges()).chain(run.machines.iter().flat_map(Machine::deadlines));
+            let planned = history.edges().chain(history.changes.iter().map(|change| change.at));
+            let deadlines = timers.chain(planned).chain(run.machines.iter().flat_map(Machine::deadlines));
             let next = deadlines.filter(|at| *at > run.at).fold(end, Duration::min);
             observer.watch(&run, next - run.at);
             run.sim.pass(next - run.at);
@@ -98,6 +101,9 @@ impl<'a> Run<'a> {
     }
 
     fn administer(&mut self) {
+        for change in self.history.changes.iter().filter(|change| change.at == self.at) {
+            change.apply(&mut self.sim);
+        }
         for incident in &self.history.incidents {
             let starts = incident.during.start == self.at;
             if incident.fault == Fault::LeaderChange && starts {
@@ -115,6 +121,7 @@ impl<'a> Run<'a> {
         for _ in 0..100 {
             self.settle();
             observer.check_deletions(self);
+            disk::attach(&mut self.sim);
             self.machines.iter_mut().for_each(|machine| machine.act(&mut self.sim, self.history, self.at));
             if !self.suffer() && !self.sim.deliver_unchecked() {
                 return;

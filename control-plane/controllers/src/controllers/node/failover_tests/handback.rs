@@ -48,15 +48,105 @@ fn a_higher_deletion_cost_keeps_a_replacement() {
 }
 
 #[test]
-fn an_original_of_an_earlier_template_loses_during_a_stuck_rollout() {
+fn an_original_wins_beside_a_stuck_rollout_and_despite_a_disruption_budget() {
     let mut sim = cluster();
     run(&mut sim, "Deployment", 1, json!({}));
-    let (node, ..) = fail_over(&mut sim);
+    sim.apply(json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget",
+        "metadata": {"namespace": "default", "name": "web"},
+        "spec": {"minAvailable": 1, "selector": {"matchLabels": {"app": "web"}}}}));
+    let (node, original, _) = fail_over(&mut sim);
     sim.stuck = |pod| pod.spec.as_ref().unwrap().containers[0].image.as_deref() == Some("v2");
     set_image(&mut sim);
     revive(&mut sim, &node);
-    assert!(kept_because(&mut sim).contains("out of date"));
+    assert_eq!(kept_because(&mut sim), "");
     assert_eq!(statuses(&sim), ["Pending", "Running"]);
+    assert!(uids(&sim).contains(&original.metadata.uid.unwrap()));
+}
+
+#[test]
+fn a_backoff_that_outlasts_the_toleration_only_delays_the_move_back() {
+    let mut sim = cluster();
+    sim.set("node-lost-timeout", "5s");
+    sim.set("node-flap-backoff", "20s");
+    run(&mut sim, "Deployment", 1, json!({}));
+    let before = uids(&sim);
+    for _ in 0..2 {
+        let (node, ..) = fail_over(&mut sim);
+        revive(&mut sim, &node);
+    }
+    wait(&mut sim, 25);
+    assert_eq!(uids(&sim), before);
+}
+
+#[test]
+fn a_flapping_node_does_not_prolong_the_overlap_of_exclusive_pods() {
+    let mut sim = cluster();
+    run(&mut sim, "Deployment", 1, json!({"strategy": {"type": "Recreate"}}));
+    let before = uids(&sim);
+    for _ in 0..3 {
+        let (node, ..) = fail_over(&mut sim);
+        revive(&mut sim, &node);
+        assert_eq!(uids(&sim), before);
+    }
+}
+
+#[test]
+fn a_pod_that_was_scaled_away_does_not_return() {
+    for strategy in ["RollingUpdate", "Recreate"] {
+        let mut sim = cluster();
+        run(&mut sim, "Deployment", 1, json!({"strategy": {"type": strategy}}));
+        let (node, original, _) = fail_over(&mut sim);
+        for replicas in [0, 1] {
+            sim.update("default", "web", |d: &mut Deployment| d.spec.as_mut().unwrap().replicas = Some(replicas));
+            sim.run();
+        }
+        revive(&mut sim, &node);
+        wait(&mut sim, 2);
+        assert_eq!(statuses(&sim), ["Running"], "{strategy}");
+        assert!(!uids(&sim).contains(&original.metadata.uid.unwrap()), "{strategy}");
+    }
+}
+
+#[test]
+fn a_recreate_rollout_starts_no_pod_beside_the_lost_one() {
+    for place in [json!({"nodeSelector": {"kubernetes.io/hostname": "n1"}}), json!({"nodeName": "n1"})] {
+        let mut sim = cluster();
+        let mut patch = pod_spec(place.clone());
+        patch["strategy"] = json!({"type": "Recreate"});
+        patch["revisionHistoryLimit"] = json!(0);
+        run(&mut sim, "Deployment", 1, patch);
+        let before = uids(&sim);
+        kill(&mut sim, "n1");
+        set_image(&mut sim);
+        wait(&mut sim, 10);
+        // No agent confirms the stop yet.
+        sim.revive_node("n1");
+        for _ in 0..10 {
+            sim.pass(Duration::from_secs(1));
+            sim.settle();
+        }
+        let bound = sim.pods().into_iter().filter(|pod| pod.spec.as_ref().unwrap().node_name.is_some());
+        assert_eq!(BTreeSet::from_iter(bound.filter_map(|pod| pod.metadata.uid)), before, "{place}");
+        wait(&mut sim, 3);
+        assert!(statuses(&sim) == ["Running"] && uids(&sim).is_disjoint(&before), "{place}");
+    }
+}
+
+#[test]
+fn an_exclusive_pod_with_a_host_port_moves_back_after_a_reboot() {
+    let with_port =
+        json!({"containers": [{"name": "c", "image": "v1", "ports": [{"containerPort": 53, "hostPort": 53}]}]});
+    for spec in [with_port, json!({"hostNetwork": true})] {
+        let mut sim = cluster();
+        let mut patch = pod_spec(spec.clone());
+        patch["strategy"] = json!({"type": "Recreate"});
+        run(&mut sim, "Deployment", 1, patch);
+        let (node, original, _) = fail_over(&mut sim);
+        boot(&mut sim, &node, &original);
+        assert_eq!(statuses(&sim), ["NodeLost", "Terminating"], "{spec}");
+        wait(&mut sim, 3);
+        assert_eq!(uids(&sim), BTreeSet::from_iter(original.metadata.uid), "{spec}");
+    }
 }
 
 #[test]
