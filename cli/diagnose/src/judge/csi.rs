@@ -1,6 +1,7 @@
 //! Why a Pod waits for a CSI driver or for the attachment of a volume, and why a volume stays on a lost node.
 
-use trellis_model::k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use trellis_model::host_data;
+use trellis_model::k8s_openapi::api::core::v1::{Container, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use trellis_model::k8s_openapi::api::storage::v1::{CSIDriver, CSINode, VolumeAttachment};
 use trellis_model::node_loss::{self, FENCE_AFTER};
 use trellis_model::storage::detach::{self, DETACH_FENCES, Fencing};
@@ -13,6 +14,10 @@ use crate::context::{Context, Found};
 use crate::object::{Named, Parts, items, text};
 use crate::report::{Finding, Reason};
 use crate::text::quoted;
+
+const REPLICA_OWNERS: [&str; 3] = ["ReplicaSet", "ReplicationController", "StatefulSet"];
+/// A container's start is dated by its node, and a VolumeAttachment by a member.
+const CLOCK_SKEW_SECONDS: i64 = 5;
 
 /// For a Pod on a Ready node that has not started, or is terminating.
 pub(super) fn examine(cx: Context<'_>, pod: &Pod) -> Option<Finding> {
@@ -129,12 +134,43 @@ fn obstacle_to_detach(cx: Context<'_>, pod: &Pod) -> String {
         volume_of(cx, claim).is_some_and(|v| csi::source(v).is_none() || !csi::is_single_node(v) || is_weaker(v))
     };
     let mut writable = detach::writable_volumes(pod.spec());
-    match writable.find(|volume| storage::claim_name(pod, volume).is_none_or(|claim| is_not_cut_off(&claim))) {
-        Some(volume) => format!("a detach would not keep the Pod from writing to its volume {:?}", volume.name),
-        None => "it is detached only from a dead node, if every Pod that uses it there belongs to a Deployment or a \
-                 StatefulSet, has no host data and no toleration without a time limit, and fits on one other node"
-            .to_owned(),
+    let shared = writable.find(|volume| storage::claim_name(pod, volume).is_none_or(|claim| is_not_cut_off(&claim)));
+    let is_replica = pod.controller().is_some_and(|owner| REPLICA_OWNERS.contains(&owner.kind.as_str()));
+    let takes_pods = |node: &&Node| node::is_ready(node) && node.spec().unschedulable != Some(true);
+    if !is_replica {
+        "only the Pods of Deployments and StatefulSets leave a dead node with their volumes".to_owned()
+    } else if let Some(volume) = shared {
+        format!("a detach would not keep the Pod from writing to its volume {:?}", volume.name)
+    } else if let Some(volume) = host_data::volumes(pod.spec()).next() {
+        format!("the Pod waits for its node, which has the data of its hostPath volume {:?}", volume.name)
+    } else if cx.list::<Node>().is_some_and(|nodes| !nodes.iter().any(takes_pods)) {
+        "no other node can run the Pod: all are cordoned or not Ready. It moves once one of them takes Pods".to_owned()
+    } else {
+        "it is detached only from a dead node, if every Pod that uses it there belongs to a Deployment or a \
+         StatefulSet, has no host data and no toleration without a time limit, and fits on one other node"
+            .to_owned()
     }
+}
+
+/// For a running Pod: a volume that has been detached from under one of its containers, and attached again.
+pub(super) fn stale_mount(cx: Context<'_>, pod: &Pod) -> Option<Finding> {
+    let node = text(&pod.spec().node_name);
+    storage::claims_of(pod).find_map(|(used, claim)| {
+        let volume = volume_of(cx, &claim)?;
+        let attached_at = attachment(cx, volume, node)?.metadata.creation_timestamp.as_ref()?.0;
+        let mounts_it = |container: &&Container| items(&container.volume_mounts).any(|mount| mount.name == used.name);
+        let users: Vec<&str> = pod.spec().containers.iter().filter(mounts_it).map(|user| user.name.as_str()).collect();
+        let statuses = items(&pod.status().container_statuses).filter(|status| users.contains(&status.name.as_str()));
+        let mut starts = statuses.filter_map(|status| status.state.as_ref()?.running.as_ref()?.started_at.as_ref());
+        let is_older = starts.any(|start| attached_at.duration_since(start.0).as_secs() > CLOCK_SKEW_SECONDS);
+        if !is_older || fencing(cx, volume) != Some(Fencing::Detach) {
+            return None;
+        }
+        let cause = format!("volume {} was detached while the Pod ran, so its mount has lost the disk", volume.name());
+        let fix = "delete the Pod, not its claim: a new Pod mounts the volume again, with the data that was synced";
+        let detail = format!("its VolumeAttachment was created at {attached_at}, after the container had started");
+        Some(Finding::new(Reason::WaitingForAttachment, cause, fix).likely().with([detail]))
+    })
 }
 
 fn not_attached(cx: Context<'_>, volume: &PersistentVolume, node: &str) -> Option<Finding> {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use trellis_model::k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Pod};
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use trellis_model::resources::is_finished;
 use trellis_model::{Resource, storage};
 
 use super::{admission, clone, pod, pod_info};
@@ -91,6 +92,13 @@ pub(super) fn of_pod(cx: Context<'_>, pod: &Pod) -> Finding {
         pod_info::statuses(pod).any(|status| status.state.as_ref().is_some_and(|state| state.running.is_some()));
     if let Some(finding) = examine(cx, Resource::Pod, &pod.metadata).filter(|held| !is_running || !held.is_unknown()) {
         return finding;
+    }
+    if is_finished(pod) && !is_running {
+        let node = text(&pod.spec().node_name);
+        let cause = format!("the Pod was deleted and has stopped, but node {node} has not removed it yet");
+        let fix = "if this lasts, check the node's agent, and the driver of each volume that it has to unmount";
+        let warning = cx.warnings(pod.uid()).first().map(|event| text(&event.message).to_owned());
+        return Finding::new(Reason::Terminating, cause, fix).with(warning);
     }
     let overdue = pod.metadata.deletion_timestamp.as_ref().map(|end| cx.now().duration_since(end.0).as_secs());
     if let Some(seconds) = overdue.filter(|seconds| *seconds > CLEANUP_SECONDS) {

@@ -176,7 +176,8 @@ fn findings<'a>(cx: Context<'a>, pod: &'a Pod) -> Vec<Finding> {
     {
         return vec![finding];
     }
-    if phase == "Succeeded" {
+    let is_overdue = pod.metadata.deletion_timestamp.as_ref().is_some_and(|end| end.0 < cx.now());
+    if phase == "Succeeded" && !is_overdue {
         cx.checked("finished Pods have succeeded");
         return Vec::new();
     }
@@ -210,7 +211,7 @@ fn findings<'a>(cx: Context<'a>, pod: &'a Pod) -> Vec<Finding> {
     if pod.is_deleted() {
         return vec![deletion::of_pod(cx, pod)];
     }
-    if let Some(finding) = devices::of_pod(cx, pod, is_waiting) {
+    if let Some(finding) = devices::of_pod(cx, pod, is_waiting).or_else(|| csi::stale_mount(cx, pod)) {
         return vec![finding];
     }
     let missing = if is_waiting { prerequisites(cx, pod) } else { Vec::new() };

@@ -91,38 +91,67 @@ fn a_replacement_that_stops_on_time_gets_no_warning() {
     }
 }
 
+/// A StatefulSet's Pod with the claim `data` and this other volume.
+fn database(other: &Value, state: Value) -> Value {
+    let mounts = ["data", "other"].map(|name| json!({"name": name, "mountPath": format!("/{name}")}));
+    let mut pod = pod(json!({"volumeMounts": mounts}), state);
+    pod["metadata"] = json!({"ownerReferences": owner("StatefulSet", "db")});
+    pod["spec"]["volumes"] = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}, other]);
+    pod
+}
+
+/// The claim `data`, whose CSI volume is attached to `node`. `attachment` is the metadata of its VolumeAttachment.
+fn disk(node: &str, detach_fences: bool, attachment: &Value) -> Vec<AnyObject> {
+    let claim = json!({"spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}});
+    let volume = json!({"accessModes": ["ReadWriteOnce"], "csi": {"driver": "disk.test", "volumeHandle": "h"}});
+    let annotations = json!({"trellis.dev/detach-fences": detach_fences.to_string()});
+    let attachment = json!({"metadata": attachment, "spec": {"attacher": "disk.test", "nodeName": node, "source": {}}});
+    vec![
+        object(Resource::PersistentVolumeClaim, "data", claim),
+        object(Resource::PersistentVolume, "pv", json!({"spec": volume, "status": {"phase": "Bound"}})),
+        object(Resource::CSIDriver, "disk.test", json!({"metadata": {"annotations": annotations}, "spec": {}})),
+        object(Resource::VolumeAttachment, &trellis_proto::csi::attachment_name("disk.test", "h", node), attachment),
+    ]
+}
+
 #[test]
 fn a_lost_pod_names_the_volume_that_keeps_it_and_what_would_let_it_move() {
-    let declared = json!({"trellis.dev/detach-fences": "true"});
     let share = json!({"name": "other", "nfs": {"server": "nas", "path": "/"}});
+    let on_host = json!({"name": "other", "hostPath": {"path": "/srv"}});
     let scratch = json!({"name": "other", "emptyDir": {}});
-    for (annotations, other, is_detaching, expected) in [
-        (&Value::Null, &scratch, false, "trellis annotate csidriver disk.test trellis.dev/detach-fences=true"),
-        (&declared, &share, false, "would not keep the Pod from writing to its volume \"other\""),
-        (&declared, &scratch, false, "fits on one other node"),
-        (&declared, &scratch, true, "is still being detached"),
+    for (detach_fences, other, is_detaching, expected) in [
+        (false, &scratch, false, "trellis annotate csidriver disk.test trellis.dev/detach-fences=true"),
+        (true, &share, false, "would not keep the Pod from writing to its volume \"other\""),
+        (true, &on_host, false, "the data of its hostPath volume \"other\""),
+        (true, &scratch, false, "fits on one other node"),
+        (true, &scratch, true, "is still being detached"),
     ] {
-        let mounts = ["data", "other"].map(|name| json!({"name": name, "mountPath": format!("/{name}")}));
-        let mut pod = pod(json!({"volumeMounts": mounts}), json!({"running": {}}));
+        let mut pod = database(other, json!({"running": {}}));
         pod["spec"]["nodeName"] = "n2".into();
-        pod["spec"]["volumes"] = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}, other]);
         pod["status"]["conditions"] = json!([{"type": CONDITION, "status": "True"}]);
-        let node = json!({"status": {"volumesInUse": ["kubernetes.io/csi/disk.test^h"]}});
-        let claim = json!({"spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}});
-        let volume = json!({"accessModes": ["ReadWriteOnce"], "csi": {"driver": "disk.test", "volumeHandle": "h"}});
-        let attachment = json!({"metadata": {"deletionTimestamp": is_detaching.then_some(TIME)},
-            "spec": {"attacher": "disk.test", "nodeName": "n2", "source": {}}});
-        let others = [
-            object(Resource::Node, "n2", node),
-            object(Resource::PersistentVolumeClaim, "data", claim),
-            object(Resource::PersistentVolume, "pv", json!({"spec": volume, "status": {"phase": "Bound"}})),
-            object(Resource::CSIDriver, "disk.test", json!({"metadata": {"annotations": annotations}, "spec": {}})),
-            object(
-                Resource::VolumeAttachment,
-                &trellis_proto::csi::attachment_name("disk.test", "h", "n2"),
-                attachment,
-            ),
-        ];
+        let mut others = disk("n2", detach_fences, &json!({"deletionTimestamp": is_detaching.then_some(TIME)}));
+        others.push(object(
+            Resource::Node,
+            "n2",
+            json!({"status": {"volumesInUse": ["kubernetes.io/csi/disk.test^h"]}}),
+        ));
         assert_says(&Case::of_pod(pod, &others).first(), expected);
     }
+}
+
+#[test]
+fn a_volume_that_was_attached_after_its_container_started_is_reported() {
+    for (started_at, is_stale) in [("2025-12-31T23:00:00Z", true), (TIME, false)] {
+        let pod = database(&json!({"name": "other", "emptyDir": {}}), json!({"running": {"startedAt": started_at}}));
+        let finding = Case::of_pod(pod, &disk("n1", true, &json!({"creationTimestamp": TIME}))).first().to_string();
+        assert_eq!(finding.contains("its mount has lost the disk"), is_stale, "{finding}");
+    }
+}
+
+#[test]
+fn a_pod_that_has_completed_but_cannot_be_removed_is_a_problem() {
+    let mut pod = pod(json!({}), json!({"terminated": {"exitCode": 0}}));
+    pod["status"]["phase"] = "Succeeded".into();
+    pod["metadata"] = json!({"deletionTimestamp": "2025-12-31T23:59:55Z"});
+    assert_says(&Case::of_pod(pod, &[]).first(), "has stopped, but node n1 has not removed it");
 }
