@@ -30,7 +30,7 @@ use trellis_proto::client::Connection;
 use self::facts::{Extent, Facts};
 use self::judge::Subject;
 pub use self::judge::certificates;
-pub use self::report::{Finding, Origin, Report};
+pub use self::report::{Finding, Origin, Report, shows_failure};
 pub use self::summary::{Problem, Survey};
 pub use self::survey::{Scope, survey};
 pub use self::url::{Url, UrlError};

@@ -278,6 +278,15 @@ impl Report {
     }
 }
 
+pub(crate) const NO_PROBLEM: &str = "No problem found";
+pub(crate) const NO_FAILURE: &str = "No current failure found";
+
+/// Whether the printed form of a [`Report`] or a [`Survey`](crate::Survey) has more than warnings.
+pub fn shows_failure(printed: &str) -> bool {
+    let conclusion = printed.lines().next_back().unwrap_or(NO_PROBLEM);
+    !conclusion.starts_with(NO_PROBLEM) && !conclusion.starts_with(NO_FAILURE)
+}
+
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write_line(f, &format!("{}: {}", self.object, self.symptom))?;
@@ -290,9 +299,9 @@ impl fmt::Display for Report {
         write_checks(f, &self.checked, &self.skipped)?;
         self.warnings.iter().try_for_each(|warning| write_line(f, &format!("Warning: {warning}")))?;
         if self.findings.is_empty() {
-            writeln!(f, "No problem found.")?;
+            writeln!(f, "{NO_PROBLEM}.")?;
         } else if self.findings.iter().all(Finding::is_warning) {
-            writeln!(f, "No current failure found.")?;
+            writeln!(f, "{NO_FAILURE}.")?;
         }
         Ok(())
     }

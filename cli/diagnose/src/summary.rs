@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::report::{Finding, Reason, Report, Role, write_checks, write_line};
+use crate::report::{Finding, NO_FAILURE, NO_PROBLEM, Reason, Report, Role, write_checks, write_line};
 use crate::text::some_of;
 
 const MAX_PROBLEMS: usize = 100;
@@ -170,10 +170,10 @@ impl fmt::Display for Survey {
             writeln!(f, "The time ran out before {} objects were examined; name one, or use -n.", self.unexamined)?;
         }
         match self.problems.len() + self.omitted {
-            0 if self.checked.is_empty() => writeln!(f, "No problem found: {place} has nothing to examine."),
-            0 => writeln!(f, "No problem found."),
+            0 if self.checked.is_empty() => writeln!(f, "{NO_PROBLEM}: {place} has nothing to examine."),
+            0 => writeln!(f, "{NO_PROBLEM}."),
             _ if self.problems.iter().all(|problem| problem.finding.is_warning()) => {
-                writeln!(f, "No current failure found in {place}.")
+                writeln!(f, "{NO_FAILURE} in {place}.")
             }
             1 => writeln!(f, "1 problem in {place}."),
             all if self.omitted > 0 => writeln!(f, "{all} problems in {place}; {} are not shown.", self.omitted),

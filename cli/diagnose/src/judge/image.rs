@@ -1,12 +1,13 @@
-//! Why an image cannot be pulled, and why the node tried to.
+//! Why an image cannot be pulled, why the node tried to, and whether a Pod runs an outdated one.
 
-use trellis_model::images::repository;
-use trellis_model::k8s_openapi::api::core::v1::{Node, Secret};
+use trellis_model::images::{self, repository};
+use trellis_model::k8s_openapi::api::core::v1::{Node, Pod, Secret};
 use trellis_proto::evidence::{Pull, PullOutcome, PullTrigger};
 
 use super::references::Need;
 use super::suspect::Suspect;
-use super::{program, references};
+use super::{pod_info, program, references};
+use crate::context::Context;
 use crate::object::{Named, Parts, items, text};
 use crate::report::{Code, Finding, Reason};
 use crate::text::quoted;
@@ -37,6 +38,31 @@ pub(super) fn examine(container: &Suspect<'_>, reason: &str, message: &str) -> F
     };
     let error = container.warnings("Failed").into_iter().find(|warning| warning.contains(image)).unwrap_or(message);
     finding.with([error.to_owned()]).with(container.warning(COPY_FAILED))
+}
+
+/// Warns about a container whose tag has come to mean another image on its node.
+pub(super) fn warn_if_outdated(cx: Context<'_>, pod: &Pod) {
+    let Some(node) = cx.get::<Node>(text(&pod.spec().node_name)).object() else { return };
+    for container in &pod.spec().containers {
+        let status = pod_info::statuses(pod).find(|status| status.name == container.name);
+        let running = status.filter(|status| status.state.as_ref().is_some_and(|state| state.running.is_some()));
+        let Some(digest) = running.and_then(|status| status.image_id.rsplit('@').next()) else { continue };
+        let tag = images::full_name(text(&container.image));
+        let Some(current) = images::of_node(node).iter().find(|image| items(&image.names).any(|name| *name == tag))
+        else {
+            continue;
+        };
+        let is_same_tag = running.is_some_and(|status| images::full_name(&status.image) == tag);
+        if is_same_tag && !items(&current.names).any(|name| name.ends_with(digest)) {
+            let warning = pod_info::data_loss_warning(pod);
+            cx.warn(format!(
+                "{} still runs an earlier image than the one that was last imported or pulled as {}; replace its Pods to \
+                 use the new one{warning}",
+                pod_info::workload_name(pod),
+                text(&container.image)
+            ));
+        }
+    }
 }
 
 fn because(cause: impl Into<String>, fix: impl Into<String>) -> Finding {

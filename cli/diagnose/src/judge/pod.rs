@@ -14,8 +14,8 @@ use super::pod_info::{controller_uid, data_loss_warning, is_ready, sample, statu
 use super::references::Need;
 use super::suspect::Suspect;
 use super::{
-    access, addresses, claim, cni, csi, deletion, dependencies, devices, environment, eviction, failover, mounts, node,
-    precautions, program, references, revision, scheduling, stateful_set,
+    access, addresses, claim, cni, csi, deletion, dependencies, devices, environment, eviction, failover, image,
+    mounts, node, precautions, program, references, revision, scheduling, stateful_set,
 };
 use crate::context::Context;
 use crate::facts::Extent;
@@ -56,6 +56,9 @@ pub(super) fn examine<'a>(cx: Context<'a>, pod: &'a Pod) -> Report {
     if let Some(first) = findings.first_mut().filter(|first| first.reason != Reason::Starting && !is_ready(pod)) {
         revision::compare_pod(cx, pod, first);
         failover::add_to(cx, pod, first);
+    }
+    if !pod.is_deleted() && !is_finished(pod) {
+        image::warn_if_outdated(cx, pod);
     }
     let step = step_after_edit(cx, pod).unwrap_or_default();
     // A finding with a path is about another object.

@@ -112,6 +112,15 @@ impl Endpoint<'_> {
         sockets::current(cx, self.pod).is_some_and(|listeners| sockets::tcp(listeners).any(is_there))
     }
 
+    /// Whether the port, which was refused a moment ago, is now open on all addresses.
+    fn has_opened(&self, cx: Context<'_>, protocol: Protocol, port: u16) -> bool {
+        let is_open = |socket: &Listener| {
+            socket.port == u32::from(port) && socket.udp == (protocol == Protocol::Udp) && socket.address == "0.0.0.0"
+        };
+        let has_ipv4 = self.view.addresses.first().is_some_and(std::net::IpAddr::is_ipv4);
+        has_ipv4 && sockets::current(cx, self.pod).is_some_and(|listeners| listeners.sockets.iter().any(is_open))
+    }
+
     fn state(&self, cx: Context<'_>, port: ServicePort<'_>) -> State {
         let Some(target) = port.target_in(&self.view) else { return State::Unnamed };
         if !pod_info::is_ready(self.pod) {
@@ -126,6 +135,7 @@ impl Endpoint<'_> {
                 cx.skipped(format!("whether the sidecar proxy serves port {target}, which is open only on loopback"));
                 State::Unknown
             }
+            Some(false) if self.has_opened(cx, port.protocol, target) => State::Listening(target),
             Some(false) => State::Closed(target),
             None if self.declared().next().is_some() && !self.declared().any(is_target) => State::Undeclared(target),
             None => State::Unknown,

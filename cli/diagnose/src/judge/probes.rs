@@ -263,7 +263,15 @@ impl Failing<'_, '_> {
         let is_starting = self.is_starting(port);
         // Waiting does not help a container that its probe stops, so an undeclared port still counts against the probe.
         let was_stopped_early = is_starting && others.is_subset(&self.declared_ports());
-        let finding = if is_starting && !self.was_killed {
+        // The node lists the sockets after the probe.
+        let has_opened = sockets::tcp(listeners).any(|socket| socket.port == port && !sockets::is_loopback(socket));
+        let finding = if has_opened && self.was_killed {
+            self.maybe_starting(format!("port {port} opened only after the probe"))
+        } else if has_opened {
+            let cause = format!("container {:?} opened port {port} only after its last probe", self.container.name);
+            let fix = "wait, then ask again. If the probe still fails, make the program listen on 0.0.0.0";
+            Finding::new(Reason::Starting, cause, fix).code(Code::SlowStart).likely()
+        } else if is_starting && !self.was_killed {
             self.still_starting(closed)
         } else if let Some(local) =
             sockets::tcp(listeners).find(|socket| socket.port == port && sockets::is_loopback(socket))
@@ -272,7 +280,7 @@ impl Failing<'_, '_> {
             self.because(cause, "make the program listen on 0.0.0.0").code(Code::LoopbackOnly)
         } else if listeners.sockets.iter().any(|socket| socket.udp && socket.port == port) && others.is_empty() {
             self.because(format!("port {port} is UDP, and probes use TCP"), "use an exec probe").code(Code::ProbePort)
-        } else if others.is_empty() || others.contains(&port) || was_stopped_early {
+        } else if others.is_empty() || was_stopped_early {
             self.maybe_starting(closed)
         } else {
             let fix = format!("set the port of {} to where the program listens: {}", self.field(), some_of(&others));

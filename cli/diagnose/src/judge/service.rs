@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use trellis_model::k8s_openapi::api::apps::v1::StatefulSet;
 use trellis_model::k8s_openapi::api::core::v1::{Endpoints, Node, Pod, Service};
 use trellis_model::k8s_openapi::api::discovery::v1::EndpointSlice;
 use trellis_model::resources::is_finished;
@@ -197,6 +198,9 @@ fn no_pods(cx: Context<'_>, selector: &Labels) -> Vec<Finding> {
     let cause = format!("the selector {} matches no Pod in this namespace", labels_text(selector));
     let mut finding =
         Finding::new(Reason::NoMatchingPods, cause, "correct spec.selector or the Pods' labels, or start the Pods");
+    if let Some(causes) = unborn_pod(cx, selector) {
+        return causes;
+    }
     let mut meant = closest(selector, &cx.all());
     finding.details.extend(meant.map(|labels| format!("the closest Pod has {}", labels_text(labels))));
     let kinds = [Resource::Deployment, Resource::StatefulSet, Resource::DaemonSet];
@@ -236,6 +240,38 @@ fn no_pods(cx: Context<'_>, selector: &Labels) -> Vec<Finding> {
         finding.fix = "create the Service in the namespace of its Pods, or correct spec.selector".to_owned();
     }
     vec![finding]
+}
+
+/// The causes if the selector is right for one Pod of a StatefulSet, which does not exist.
+fn unborn_pod(cx: Context<'_>, selector: &Labels) -> Option<Vec<Finding>> {
+    let mut shared = selector.clone();
+    let name = shared.remove("statefulset.kubernetes.io/pod-name");
+    let index = shared.remove("apps.kubernetes.io/pod-index");
+    let ordinal: i32 = index.as_deref().or_else(|| name.as_deref()?.rsplit('-').next())?.parse().ok()?;
+    let (object, set) = cx.objects(Resource::StatefulSet)?.all.iter().find_map(|object| {
+        let set = object.downcast_ref::<StatefulSet>()?;
+        let labels = template_labels(&set.spec().template);
+        let has_labels = shared.iter().all(|(key, value)| labels.get(key) == Some(value));
+        let has_name = name.as_ref().is_none_or(|name| *name == format!("{}-{ordinal}", set.name()));
+        (has_labels && has_name).then_some((object, set))
+    })?;
+    let pod = format!("{}-{ordinal}", set.name());
+    let first = set.spec().ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or(0);
+    let replicas = set.spec().replicas.unwrap_or(1);
+    if !(first..first.saturating_add(replicas)).contains(&ordinal) {
+        let cause =
+            format!("it selects the Pod {pod}, which is not among the {replicas} of StatefulSet {}", set.name());
+        let fix = "scale the StatefulSet up, or delete the Service if that Pod is no longer needed";
+        return Some(vec![Finding::new(Reason::NoMatchingPods, cause, fix)]);
+    }
+    let mut causes = workload::examine(cx, object).into_causes();
+    let cause = format!("StatefulSet {} has not created its Pod {pod} yet", set.name());
+    let mut finding = Finding::new(Reason::NoMatchingPods, cause, "wait, then ask again");
+    if !causes.is_empty() {
+        finding.explain_by_others();
+    }
+    causes.push(finding);
+    Some(causes)
 }
 
 /// The Pod labels that come closest: a value under another key, or a misspelt one, counts too.

@@ -92,3 +92,47 @@ fn a_starting_container_may_be_waiting_for_its_dependency() {
     assert_says(&finding, "-> service/db: has no endpoints");
     assert!(!finding.is_warning(), "{finding}");
 }
+
+#[test]
+fn a_port_that_opened_after_the_probe_is_not_called_closed() {
+    let database = [object(Resource::Service, "db", json!({"spec": {"externalName": "db.example.com"}}))];
+    for (seconds, is_killed) in [(5, false), (90, false), (90, true)] {
+        let finding = Start { seconds, is_killed, socket: Some(("0.0.0.0", 3000)), ..YOUNG }.case(&database).first();
+        assert_says(&finding, "only after");
+        let text = finding.to_string();
+        assert!(!text.contains("nothing listens") && !text.contains("has not opened"), "{text}");
+    }
+}
+
+#[test]
+fn the_service_of_a_pod_that_its_stateful_set_has_yet_to_create_is_right() {
+    let template = json!({"metadata": {"labels": {"app": "db"}}, "spec": {"containers": [{"name": "c"}]}});
+    let set = object(Resource::StatefulSet, "db", json!({"spec": {"replicas": 2, "template": template}}));
+    for (selector, expected) in [
+        (json!({"app": "db", "statefulset.kubernetes.io/pod-name": "db-1"}), "has not created its Pod db-1 yet"),
+        (json!({"statefulset.kubernetes.io/pod-name": "db-1"}), "has not created its Pod db-1 yet"),
+        (json!({"app": "db", "apps.kubernetes.io/pod-index": "1"}), "has not created its Pod db-1 yet"),
+        (json!({"app": "db", "statefulset.kubernetes.io/pod-name": "db-2"}), "not among the 2 of StatefulSet db"),
+        (json!({"app": "bd", "statefulset.kubernetes.io/pod-name": "db-1"}), "spec.selector"),
+    ] {
+        let case = Case::new(&[object(Resource::Service, "one", json!({"spec": {"selector": selector}})), set.clone()]);
+        let text = judge(&case.facts, &case.subject).0.unwrap().to_string();
+        assert!(text.contains(expected), "{text}");
+        assert_eq!(text.contains("selector"), expected.contains("selector"), "{text}");
+    }
+}
+
+#[test]
+fn a_pod_that_runs_an_earlier_image_of_its_tag_gets_a_warning() {
+    for (digest, is_outdated) in [("sha256:old", true), ("sha256:new", false)] {
+        let mut running = pod(json!({"image": "app"}), json!({"running": {"startedAt": TIME}}));
+        running["spec"]["nodeName"] = json!("n2");
+        running["status"]["conditions"] = json!([{"type": "Ready", "status": "True"}]);
+        running["status"]["containerStatuses"][0]["imageID"] = json!(format!("docker.io/library/app@{digest}"));
+        let images = json!([{"names": ["docker.io/library/app:latest", "docker.io/library/app@sha256:new"]}]);
+        let status = json!({"images": images, "conditions": [{"type": "Ready", "status": "True"}]});
+        let case = Case::of_pod(running, &[object(Resource::Node, "n2", json!({"status": status}))]);
+        let text = judge(&case.facts, &case.subject).0.unwrap().to_string();
+        assert_eq!(text.contains("still runs an earlier image"), is_outdated, "{text}");
+    }
+}
