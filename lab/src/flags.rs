@@ -25,15 +25,20 @@ pub const RULES: &[Rule] = &[
     Rule::warn("chaos judge", GLOBAL, "a history is judged without a lab"),
     Rule::refuse("chaos clean", GLOBAL, ONLY_LABS),
     Rule::refuse(CHAOS_TESTS, "--name --vagrant", ONLY_LABS).when("--context"),
-    Rule::refuse("chaos run, chaos explore, chaos replay, chaos shrink", "--fresh --from-snapshot", ONLY_LABS)
-        .when("--context"),
+    Rule::refuse(
+        "chaos kill-nodes, chaos run, chaos explore, chaos replay, chaos shrink",
+        "--fresh --from-snapshot",
+        ONLY_LABS,
+    )
+    .when("--context"),
     Rule::refuse("chaos kill-nodes, chaos run, chaos explore", "--timing", ONLY_LABS).when("--context"),
     Rule::refuse("chaos kill-nodes, chaos explore, chaos init", "--image", ONLY_LABS).when("--context"),
     Rule::refuse("chaos run", "--check", "use --dry-run with --context").when("--context"),
     Rule::refuse("chaos run, chaos replay, chaos shrink", "--dry-run", "it needs --context").unless("--context"),
     Rule::refuse("chaos kill-nodes", "--dry-run", "it needs manifests, --namespace or --context")
         .unless("--context --namespace files"),
-    Rule::refuse("chaos explore", "--fresh --from-snapshot", "a dry run reads the lab as it is").when("--dry-run"),
+    Rule::refuse("chaos kill-nodes, chaos explore", "--fresh --from-snapshot", "a dry run reads the lab as it is")
+        .when("--dry-run"),
     Rule::warn("chaos run, chaos replay, chaos shrink", "--allow-writes", "in a lab, a scenario may always write")
         .unless("--context"),
     Rule::warn("list", "--name", "every lab is listed; `status` shows one").unless("--vagrant"),
@@ -51,8 +56,12 @@ pub const RULES: &[Rule] = &[
     Rule::warn("up", "--if-missing", "existing VMs are always reused").when("--vagrant"),
     Rule::warn("stop, shutdown", "--grace-period", "VMs always give Pods up to 60 seconds").when("--vagrant"),
     Rule::warn("expose", "--namespace", "the published Services of all namespaces are listed").unless("service"),
-    Rule::warn("chaos run, chaos explore, chaos replay, chaos shrink", "--name", "--fresh creates labs of its own")
-        .when("--fresh"),
+    Rule::warn(
+        "chaos kill-nodes, chaos run, chaos explore, chaos replay, chaos shrink",
+        "--name",
+        "--fresh creates labs of its own",
+    )
+    .when("--fresh"),
     Rule::warn("chaos kill-nodes", "--interval --timeout", "it applies only to --url")
         .unless("--url --namespace files"),
 ];

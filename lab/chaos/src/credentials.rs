@@ -1,32 +1,94 @@
-//! The headers of `--header`. They belong to the process and not to a scenario, so that no file can get them.
+//! The headers of `--header`, and the values of a scenario's variables. They belong to the process and not to a scenario,
+//! so that no file can get them.
 
-use std::{cmp::Reverse, collections::BTreeMap, sync::OnceLock};
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
+};
 
 use hyper::header::{self, HeaderName, HeaderValue};
 
 use crate::{
     Error, Result,
-    scenario::{Check, Probe, Request},
+    scenario::{Check, EnvValue, Probe, Request, Scenario, Variable},
 };
 
 const MAX_HEADERS: usize = 32;
 const MAX_HEADER_BYTES: usize = 16 << 10;
 /// A shorter word also occurs by chance.
-const MIN_SECRET_BYTES: usize = 8;
+pub(crate) const MIN_SECRET_BYTES: usize = 8;
 const PUBLIC_HEADERS: [&str; 6] = ["accept", "accept-language", "content-type", "host", "origin", "user-agent"];
 
 static HEADERS: OnceLock<BTreeMap<String, String>> = OnceLock::new();
+/// Those of `[headers]` that `--header` does not replace.
+static SCENARIO_HEADERS: OnceLock<BTreeMap<String, String>> = OnceLock::new();
+/// The variables that the test has read or defined.
+static VARIABLES: Mutex<BTreeMap<Variable, String>> = Mutex::new(BTreeMap::new());
+
+fn variables() -> MutexGuard<'static, BTreeMap<Variable, String>> {
+    VARIABLES.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Gives the variable a value for this process, as if its environment had it.
+pub(crate) fn define(variable: Variable, value: String) {
+    variables().insert(variable, value);
+}
+
+pub(crate) fn value_of(variable: &Variable) -> Result<String> {
+    if let Some(value) = variables().get(variable) {
+        return Ok(value.clone());
+    }
+    let what = || format!("the scenario needs the variable {}", variable.name());
+    let value = std::env::var(variable.name()).map_err(|_| Error::lacking(what(), "set it in the environment"))?;
+    if value.len() > MAX_HEADER_BYTES {
+        return Err(Error::format(what(), "its value exceeds the limit of 16 KiB"));
+    }
+    define(variable.clone(), value.clone());
+    Ok(value)
+}
+
+pub(crate) fn values_of_variables() -> Vec<String> {
+    variables().values().cloned().collect()
+}
+
+/// The variables of the scenario's data checks.
+pub(crate) fn variables_of(scenario: &Scenario) -> impl Iterator<Item = &Variable> {
+    scenario.data.iter().flat_map(|check| check.env.values()).filter_map(|value| match value {
+        EnvValue::Variable(variable) => Some(variable),
+        EnvValue::Text(_) | EnvValue::Secret { .. } => None,
+    })
+}
+
+/// Reads the variables that the scenario refers to. The first scenario with `[headers]` sets them for the process.
+pub(crate) fn load(scenario: &Scenario) -> Result<()> {
+    variables_of(scenario).try_for_each(|variable| value_of(variable).map(drop))?;
+    let is_given = |name: &str| HEADERS.get().is_some_and(|given| given.contains_key(&name.to_ascii_lowercase()));
+    let mut lines = Vec::new();
+    for (name, variable) in scenario.headers.iter().filter(|(name, _)| !is_given(name)) {
+        lines.push(format!("{name}: {}", value_of(variable)?));
+    }
+    if !lines.is_empty() {
+        let headers = parse(&lines, "[headers]")?;
+        SCENARIO_HEADERS.get_or_init(|| headers);
+    }
+    Ok(())
+}
+
+pub(crate) fn header_names() -> impl Iterator<Item = &'static String> {
+    headers().map(|(name, _)| name)
+}
 
 /// Adds these `NAME: VALUE` headers to the requests of every check. Only the first call has an effect.
 pub fn set_headers(lines: &[String]) -> Result<()> {
-    let headers = parse(lines)?;
+    let headers = parse(lines, "--header")?;
     HEADERS.get_or_init(|| headers);
     Ok(())
 }
 
 /// No error quotes the input.
-fn parse(lines: &[String]) -> Result<BTreeMap<String, String>> {
-    let invalid = |why: &str| Error::Format { what: "--header".to_owned(), why: why.to_owned() };
+fn parse(lines: &[String], source: &str) -> Result<BTreeMap<String, String>> {
+    let invalid = |why: &str| Error::Format { what: source.to_owned(), why: why.to_owned() };
     if lines.len() > MAX_HEADERS || lines.iter().any(|line| line.len() > MAX_HEADER_BYTES) {
         return Err(invalid("the limit is 32 headers of 16 KiB each"));
     }
@@ -47,7 +109,7 @@ fn parse(lines: &[String]) -> Result<BTreeMap<String, String>> {
 }
 
 fn headers() -> impl Iterator<Item = (&'static String, &'static String)> {
-    HEADERS.get().into_iter().flatten()
+    HEADERS.get().into_iter().chain(SCENARIO_HEADERS.get()).flatten()
 }
 
 pub(crate) fn are_set() -> bool {
@@ -106,9 +168,12 @@ mod tests {
 
     #[test]
     fn a_header_cannot_add_another_or_change_the_framing() {
-        assert_eq!(parse(&["Cookie: a=b:c ".into()]).ok(), Some([("cookie".into(), "a=b:c".into())].into()));
+        assert_eq!(
+            parse(&["Cookie: a=b:c ".into()], "--header").ok(),
+            Some([("cookie".into(), "a=b:c".into())].into())
+        );
         for line in ["token", ": a", "A: b\r\nC: d", "Content-Length: 1", &"A:".repeat(MAX_HEADER_BYTES)] {
-            assert!(parse(&[line.to_owned()]).is_err(), "{line}");
+            assert!(parse(&[line.to_owned()], "--header").is_err(), "{line}");
         }
     }
 }

@@ -8,9 +8,10 @@ use std::{
 };
 
 use crate::{
-    Error, Result,
+    Error, Result, Timing,
     backend::ChaosBackend,
     cluster::up::daemons_of,
+    credentials,
     report::{
         Report, SeedResult, Verdict,
         exploration::Exploration,
@@ -18,11 +19,14 @@ use crate::{
         html::{self, GENERATOR},
         junit, printable,
     },
+    scenario::{Scenario, Variable, document::Document},
 };
 
 const PAGE: &str = "index.html";
 pub(crate) const JSON: &str = "report.json";
 const JUNIT: &str = "junit.xml";
+const SCENARIO: &str = "scenario.toml";
+const SCENARIO_HEADER: &str = "# The scenario of this report. Edit a copy, because the next report replaces this file.";
 const POD_LOGS: &str = "logs/pods";
 
 /// Where each daemon's log ended when the test started.
@@ -105,6 +109,40 @@ impl ReportDirectory {
             self.file(&format!("logs/{node}-{daemon}.log"), log)?;
         }
         Ok(())
+    }
+
+    /// Saves the scenario that repeats the test. A file of the user's stays, and so does one that has this scenario already.
+    pub fn write_scenario(&self, scenario: &Scenario, report: &Report) -> Result<()> {
+        let mut document = scenario.document.clone();
+        if let Ok(seed) = i64::try_from(report.seed) {
+            document.set("seed", seed);
+        }
+        let mut headers = scenario.headers.clone();
+        for name in credentials::header_names() {
+            if !headers.keys().any(|own| own.eq_ignore_ascii_case(name)) {
+                headers.insert(name.clone(), Variable::for_words(&format!("header {name}")));
+            }
+        }
+        if !headers.is_empty() {
+            let references = headers.iter().map(|(name, variable)| (name.clone(), variable.to_value()));
+            document.set("headers", toml::Table::from_iter(references));
+        }
+        let path = self.0.join(SCENARIO);
+        if path.is_file() {
+            let existing = fs::read_to_string(&path).unwrap_or_default();
+            let is_same = toml::from_str(&existing).is_ok_and(|existing: Document| existing == document);
+            if is_same || !existing.starts_with(SCENARIO_HEADER) {
+                return Ok(());
+            }
+        }
+        let timing =
+            if report.timing == Timing::Kubernetes && report.context.is_none() { " --timing kubernetes" } else { "" };
+        let mut text = format!("{SCENARIO_HEADER}\n# Repeat the test with: trellis-lab chaos run {SCENARIO}{timing}\n");
+        let variables = Vec::from_iter(headers.values().chain(credentials::variables_of(scenario)).map(Variable::name));
+        if !variables.is_empty() {
+            text += &format!("# First set these variables: {}\n", variables.join(", "));
+        }
+        write_file(&path, text + &document.to_toml())
     }
 
     fn file(&self, name: &str, content: impl AsRef<[u8]>) -> Result<()> {

@@ -73,6 +73,9 @@ impl Reaction {
     pub fn lengthen(self, scenario: &mut Scenario) {
         if let Some(survival) = &mut scenario.survival {
             survival.reaction = self.grace_period + self.toleration;
+            if !survival.has_stated_limit {
+                survival.max_outage += self.grace_period;
+            }
         }
         let document = &scenario.document;
         let is_expected = |key: &str| document.0.get("expect").is_some_and(|expect| expect.get(key).is_some());

@@ -154,6 +154,9 @@ pub struct Read {
     pub failure: Option<Failure>,
     /// Empty for a register, and before the faults.
     pub difference: Difference,
+    /// How many values it returned. Only a history with [`Rules::may_be_paged`] has this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shown: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -194,6 +197,9 @@ pub struct Rules {
     /// For a register, it replaces linearizability.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consistency: Option<Consistency>,
+    /// A read of the set may return only some of its values, such as the newest 50.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_paged: bool,
 }
 
 impl FinalRead {

@@ -39,6 +39,9 @@ pub struct DataResult {
     /// Every read, in the order of its completion.
     #[serde(skip)]
     pub reads: Vec<DataRead>,
+    /// For each lost value of a set, when a read first showed that it was gone.
+    #[serde(skip)]
+    pub losses: Vec<Seconds>,
     /// The words of the check's commands, or its Service. They tell which workloads it depends on.
     #[serde(skip)]
     pub mentions: Vec<String>,

@@ -67,6 +67,7 @@ impl Application {
             har: self.har.clone(),
             har_hosts: self.har_host.clone(),
             interval: self.interval,
+            ..Subject::default()
         }
     }
 }

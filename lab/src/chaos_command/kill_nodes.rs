@@ -2,16 +2,18 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use clap::{ArgGroup, Args, value_parser};
+use clap::{ArgGroup, Args, builder::NonEmptyStringValueParser, value_parser};
 
 use super::{Common, Fresh, Place, derive::Application, run_once};
 use crate::{
     Error, Result,
+    backend::ChaosBackend,
     chaos::{
-        Verdict,
-        derive::is_manifest,
+        Options, Verdict,
+        derive::{Subject, WriteCommands, is_manifest},
         remote,
         scenario::{self, Scenario, Survival, data_table, parse_duration},
+        series::Venue,
     },
 };
 
@@ -30,16 +32,27 @@ pub struct KillNodes {
     // Not parsed by clap, which would repeat a URL with a password in its error.
     #[arg(long, value_name = "URL")]
     data: Vec<String>,
-    /// Pass although this workload, such as deployment/db, is down for as long as its node is (repeatable)
+    /// A shell command that saves $VALUE through the application. If it fails, the application is down; if it exits with
+    /// 0, the value must stay
+    #[arg(long, value_name = "COMMAND", requires_all = ["read", "requests"], conflicts_with = "read_only")]
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    write: Option<String>,
+    /// A shell command that prints all saved values, in any text such as JSON or HTML
+    #[arg(long, value_name = "COMMAND", requires = "write", value_parser = NonEmptyStringValueParser::new())]
+    read: Option<String>,
+    /// Run --write and --read with the image and the variables of this workload [default: an image with sh and wget]
+    #[arg(long, value_name = "WORKLOAD", requires = "write")]
+    image_of: Option<String>,
+    /// Pass although this workload, such as deployment/db, is down for as long as its node is, or has no volume for its data (repeatable)
     #[arg(long, value_name = "WORKLOAD", value_delimiter = ',', requires = "requests")]
     accept: Vec<String>,
     /// Number of kills; each node is killed once before any repeats [default: the number of nodes]
     #[arg(long, value_parser = value_parser!(u32).range(1..=10_000))]
     rounds: Option<u32>,
-    /// How long a node stays off [default: 10s; with manifests or --namespace, until the outcome is known]
+    /// How long a node stays off [default: until the outcome is known]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     down: Option<Duration>,
-    /// How long requests may fail after one kill [default: 5s; with manifests or --namespace, a single replica may
+    /// How long requests and writes may fail after one kill [default: 5s; with manifests or --namespace, a single replica may
     /// take longer to start on another node]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     max_outage: Option<Duration>,
@@ -50,6 +63,8 @@ pub struct KillNodes {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     converge_within: Option<Duration>,
     #[command(flatten)]
+    pub(super) fresh: Fresh,
+    #[command(flatten)]
     pub(super) common: Common,
 }
 
@@ -59,7 +74,14 @@ impl KillNodes {
             let why = "expected a .yaml, .yml or .json file, or a directory; `chaos run` takes a scenario".to_owned();
             return Err(Error::Format { what: file.display().to_string(), why });
         }
-        let subject = place.restrict(self.application.subject(&self.files, &self.common.cluster))?;
+        if self.fresh.fresh && self.files.is_empty() {
+            return Err(Error::format("--fresh", "a new lab is empty; name the manifests to deploy"));
+        }
+        let mut subject = place.restrict(self.application.subject(&self.files, &self.common.cluster))?;
+        subject.can_write = true;
+        if let (Some(write), Some(read)) = (self.write.clone(), self.read.clone()) {
+            subject.writes = Some(WriteCommands { write, read, image_of: self.image_of.clone() });
+        }
         let is_derived = subject.namespace.is_some() || !self.files.is_empty();
         let mut test = scenario::KillNodes {
             requests: subject.requests.clone(),
@@ -72,26 +94,42 @@ impl KillNodes {
             converge_within: self.converge_within,
             ..scenario::KillNodes::default()
         };
-        let lab = place.backend()?;
+        let venue = self.fresh.venue(place)?;
         if let Place::DryRun(context) = place {
-            test.deployment = subject.deployment(lab.topology())?.document;
-            let scenario = test.scenario(lab.topology())?;
+            test.deployment = subject.deployment(venue.topology())?.document;
+            let scenario = test.scenario(venue.topology())?;
             remote::dry_run(context, &scenario, Some(&subject).filter(|_| is_derived), &mut std::io::stdout())?;
             return Ok(Verdict::Passed);
         }
         if self.common.cluster.dry_run {
             return place.preview(&subject).map(|()| Verdict::Passed);
         }
+        venue.with_lab(&self.common.run_options(place, false), |lab, options| self.test(lab, options, &subject, test))
+    }
+
+    fn test(
+        &self,
+        lab: &dyn ChaosBackend,
+        options: &Options,
+        subject: &Subject,
+        mut test: scenario::KillNodes,
+    ) -> Result<Verdict> {
         let run = |test: scenario::KillNodes| {
             // The application is deployed already. The report still names its files, for a replay.
             let mut scenario = Scenario { manifests: Vec::new(), images: Vec::new(), ..test.scenario(lab.topology())? };
-            let options = self.common.options(place, &mut scenario, false);
-            Ok(run_once(&Fresh::default().venue(place)?, &scenario, &options)?.verdict())
+            if self.common.no_cluster_checks {
+                scenario.disable_cluster_checks();
+            }
+            Ok(run_once(&Venue::Existing(lab), &scenario, &Options { keep: false, ..options.clone() })?.verdict())
         };
-        if !is_derived && subject.requests.is_empty() {
+        let survival = test.survival.insert(Survival::default());
+        if subject.namespace.is_none() && subject.manifests.is_empty() && subject.requests.is_empty() {
+            // With --data alone, only the violations of the data checks fail the test.
+            survival.application = test.data.iter().find_map(|table| Some(table.get("service")?.as_str()?.to_owned()));
+            survival.wait = self.down.is_none();
             return run(test);
         }
-        test.survival.insert(Survival::default()).accept.clone_from(&self.accept);
-        subject.with_checks(lab, &self.common.run_options(place, false), test, run)
+        survival.accept.clone_from(&self.accept);
+        subject.with_checks(lab, options, test, run)
     }
 }

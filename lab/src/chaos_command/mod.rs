@@ -18,7 +18,7 @@ use crate::{
         series::{self, FreshLab, Venue},
     },
     lifecycle::snapshot::Snapshot,
-    topology::{self, Topology},
+    topology::{self, Storage, Topology},
 };
 use clap::{Args, Subcommand, builder::Resettable};
 
@@ -39,6 +39,7 @@ pub enum Chaos {
     /// It needs manifests, --namespace, --url or --data. TRELLIS_PATIENCE multiplies the default durations.
     #[command(after_help = "Examples:\n  trellis-lab chaos kill-nodes k8s/\n  \
                             trellis-lab chaos kill-nodes --namespace blog --accept deployment/db\n  \
+                            trellis-lab chaos kill-nodes k8s/ --fresh --write 'wget -qO- \"http://web/add?$VALUE\"' --read 'wget -qO- http://web/list'\n  \
                             trellis-lab chaos kill-nodes --url http://web.default/ --rounds 5 --max-outage 5s")]
     #[command(mut_arg("context", |context| context.requires("power_command")))]
     #[command(mut_arg("namespace", |namespace| namespace.required_unless_present(Resettable::Reset)))]
@@ -132,9 +133,25 @@ pub struct Fresh {
     /// Topology file of the fresh lab, as for `up --file`
     #[arg(long, value_name = "FILE", requires = "fresh")]
     topology: Option<PathBuf>,
+    /// What the fresh lab's claims get: `network` for disks that can move between nodes, or `local` [default: local]
+    #[arg(long, value_name = "KIND", requires = "fresh")]
+    storage: Option<Storage>,
+    /// Add a StorageClass of this name to the fresh lab, for manifests that name one (repeatable)
+    #[arg(long, value_name = "NAME", requires = "fresh")]
+    class: Vec<String>,
 }
 
 impl Fresh {
+    fn lab_options(&self) -> topology::Options {
+        topology::Options {
+            control_planes: self.control_planes,
+            workers: self.workers,
+            storage: self.storage,
+            storage_classes: self.class.clone(),
+            ..topology::Options::default()
+        }
+    }
+
     fn venue<'a>(&self, place: Place<'a>) -> Result<Venue<'a>> {
         match place {
             Place::Context(context) | Place::DryRun(context) => Ok(Venue::Existing(context)),
@@ -148,7 +165,7 @@ impl Fresh {
             },
             Place::FreshLabs => {
                 let exe = std::env::current_exe().map_err(Error::io("find this program"))?;
-                let lab = FreshLab::new(exe, self.topology.clone(), self.control_planes, self.workers)?;
+                let lab = FreshLab::new(exe, self.topology.clone(), self.lab_options())?;
                 Ok(Venue::Fresh(Box::new(lab)))
             }
         }
@@ -172,8 +189,10 @@ impl Chaos {
     /// Whether the command creates its own labs.
     pub fn is_fresh(&self) -> bool {
         match self {
-            Self::KillNodes(_) | Self::Init(_) | Self::Judge(_) | Self::Clean(_) => false,
-            Self::Run { fresh, .. } | Self::Explore(Explore { fresh, .. }) => fresh.fresh,
+            Self::Init(_) | Self::Judge(_) | Self::Clean(_) => false,
+            Self::Run { fresh, .. }
+            | Self::Explore(Explore { fresh, .. })
+            | Self::KillNodes(KillNodes { fresh, .. }) => fresh.fresh,
             Self::Replay(Replay { source, .. }) | Self::Shrink(Shrink { source, .. }) => source.fresh.fresh,
         }
     }
@@ -200,9 +219,7 @@ impl Chaos {
     /// `lab` is the topology of the lab, if it exists.
     pub(crate) fn check(&self, lab: Option<&Topology>) -> Result<ExitCode> {
         if let Self::Run { scenario, fresh, .. } = self {
-            let Fresh { control_planes, workers, .. } = *fresh;
-            let options = topology::Options { control_planes, workers, ..topology::Options::default() };
-            let own = Topology::load(fresh.topology.as_deref(), &options)?;
+            let own = Topology::load(fresh.topology.as_deref(), &fresh.lab_options())?;
             let topology = lab.filter(|_| !fresh.fresh).unwrap_or(&own);
             Scenario::load(scenario, topology)?.check_manifests()?;
             println!("{} is valid for a lab of {} nodes", scenario.display(), topology.nodes.len());

@@ -14,7 +14,7 @@ const QUOTED_CHARS: usize = 20;
 #[serde(untagged)]
 pub enum Payload {
     Number(u64),
-    /// `NUMBER:CHECKSUM:FILLER`, which needs no quoting in any protocol.
+    /// `NUMBER:CHECKSUM:FILLER`, or the word of a check with `search`. It needs no quoting in any protocol.
     Large(String),
 }
 

@@ -1,9 +1,13 @@
 //! Before the first fault: prove that the commands work on every node, and record what the store holds.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use futures::future::join_all;
 use tokio::time::sleep;
+use trellis_proto::patience::stretched;
 
 use super::{
     checker::{
@@ -19,6 +23,9 @@ use super::{
 };
 use crate::{relay::Failure, scenario::Model};
 
+/// How long the commands of a check with `search` may fail. They address an application that is healthy already.
+const COMMAND_PATIENCE: Duration = Duration::from_secs(15);
+
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Obstacle {
     #[error("on {node}, {failure}")]
@@ -29,6 +36,8 @@ pub(super) enum Obstacle {
     NotReadBack { node: String, marker: String, printed: String },
     #[error("read on {node} must print only the value that was written last, but it printed {printed}")]
     NotOneValue { node: String, printed: String },
+    #[error("read showed {before} values, and then only {after}; it must print all of them each time")]
+    Forgets { before: usize, after: usize },
 }
 
 impl Obstacle {
@@ -70,6 +79,9 @@ pub(super) async fn establish(clients: &Clients) -> Result<Keys, Obstacle> {
     while has_unread_replica(clients) {
         read_on_every_node(clients).await;
     }
+    if clients.check.searches_text() {
+        retry(clients, || read_again(clients, first)).await?;
+    }
     Ok(Keys::new(clients.check.workload.keys, &shards))
 }
 
@@ -88,6 +100,13 @@ async fn initialize_registers(clients: &Clients, link: &Link) -> Result<(), Obst
     Ok(())
 }
 
+/// A read that consumes what it prints would look like a store that has lost it.
+async fn read_again(clients: &Clients, link: &Link) -> Result<(), Obstacle> {
+    let before = clients.record.lock().history.reads.iter().filter_map(|read| read.shown).max().unwrap_or(0);
+    let after = clients.read(link, Phase::Before).await.map_err(Obstacle::command("read", link))?.len();
+    if after < before { Err(Obstacle::Forgets { before, after }) } else { Ok(()) }
+}
+
 async fn read_on_every_node(clients: &Clients) {
     for values in join_all(clients.links.iter().map(|link| clients.read(link, Phase::Before))).await {
         add_initial(clients, &values.unwrap_or_default());
@@ -98,9 +117,16 @@ async fn retry<T, F>(clients: &Clients, attempt: impl Fn() -> F) -> Result<T, Ob
 where
     F: Future<Output = Result<T, Obstacle>>,
 {
+    let mut failing_since = None;
     loop {
         match attempt().await {
             Err(obstacle) if !obstacle.is_permanent() => {
+                if clients.check.searches_text() && !matches!(obstacle, Obstacle::Absent { .. }) {
+                    let since: &Instant = failing_since.get_or_insert_with(Instant::now);
+                    if since.elapsed() > stretched(COMMAND_PATIENCE) {
+                        return Err(obstacle);
+                    }
+                }
                 clients.record.lock().stage = Stage::Preparing(obstacle.to_string());
             }
             finished => return finished,
@@ -129,7 +155,10 @@ async fn write_and_read(clients: &Clients, link: &Link) -> Result<(), Obstacle> 
     };
     match clients.check.model {
         Model::Register if !is_read_back => Err(Obstacle::NotOneValue { node, printed: describe(&values) }),
-        _ if !is_read_back => Err(Obstacle::NotReadBack { node, marker, printed: describe(&values) }),
+        _ if !is_read_back => {
+            let printed = clients.record.lock().unmatched_output.clone().unwrap_or_else(|| describe(&values));
+            Err(Obstacle::NotReadBack { node, marker, printed })
+        }
         _ => {
             add_initial(clients, &values);
             Ok(())

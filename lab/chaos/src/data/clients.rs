@@ -17,6 +17,7 @@ use super::{
     lists, queue, registers,
     replicas::{self, Pods},
     secrets::Redactor,
+    text::TextValues,
     transaction::{Generator, Step},
 };
 use crate::{
@@ -59,6 +60,9 @@ pub(super) struct Record {
     pub backlog: usize,
     /// That of the latest acknowledged write.
     pub latest_key: u32,
+    /// With `search`, the end of the latest read's output that had none of the values.
+    pub unmatched_output: Option<String>,
+    text: Option<TextValues>,
     /// How often each client has connected.
     sessions: HashMap<u32, u32>,
     position: u64,
@@ -78,7 +82,12 @@ impl Record {
 
     /// Whether a client may have written the value in this test.
     pub fn is_ours(&self, value: &str) -> bool {
-        value.parse().is_ok_and(|number| self.values.contains(&number))
+        let number = self.text.as_ref().map_or_else(|| value.parse().ok(), |text| text.number(value));
+        number.is_some_and(|number| self.values.contains(&number))
+    }
+
+    fn payload(&self, number: u64) -> Payload {
+        self.text.as_ref().map_or(Payload::Number(number), |text| Payload::Large(text.value(number)))
     }
 
     pub fn has_ours(&self, values: &[String]) -> bool {
@@ -148,6 +157,7 @@ impl Clients {
             delivery: check.delivery,
             order: check.order,
             consistency: check.workload.consistency,
+            may_be_paged: check.searches_text(),
         };
         let record = Record {
             history: History { rules, ..History::new(check.model) },
@@ -155,6 +165,8 @@ impl Clients {
             transactions: Generator::new(first),
             backlog: 0,
             latest_key: 0,
+            unmatched_output: None,
+            text: check.searches_text().then(|| TextValues::new(token)),
             sessions: HashMap::new(),
             position: 0,
             values: first..first,
@@ -214,14 +226,16 @@ impl Clients {
             let steps = self.record.lock().transactions.append();
             return lists::transact(self, client, steps, |order| order).await.reply.map(|_| "an element".to_owned());
         }
-        self.write_value(client).await.map(|value| value.to_string())
+        let number = self.write_value(client).await?;
+        Ok(self.record.lock().payload(number).to_string())
     }
 
     /// Adds, stores or publishes a new value.
     pub async fn write_value(&self, client: Client<'_>) -> Result<u64, Failure> {
         let value = self.record.lock().next_value();
-        let index = self.begin(client, Kind::Write, value.to_string(), Vec::new());
-        let reply = self.call(client, self.order(client, Action::Write { value: Payload::Number(value) })).await.reply;
+        let payload = self.record.lock().payload(value);
+        let index = self.begin(client, Kind::Write, payload.to_string(), Vec::new());
+        let reply = self.call(client, self.order(client, Action::Write { value: payload })).await.reply;
         self.end(index, &reply, |_, _| ());
         reply?;
         let mut record = self.record.lock();
@@ -244,7 +258,11 @@ impl Clients {
     pub async fn write_unrecorded(&self, link: &Link) -> Result<(), Failure> {
         let action = match self.check.model {
             Model::ListAppend => Action::Txn { steps: self.record.lock().transactions.append() },
-            _ => Action::Write { value: Payload::Number(self.record.lock().next_value()) },
+            _ => {
+                let mut record = self.record.lock();
+                let number = record.next_value();
+                Action::Write { value: record.payload(number) }
+            }
         };
         let client = self.first_writer(link);
         self.call(client, self.order(client, action)).await.reply.map(drop)
@@ -298,7 +316,9 @@ impl Clients {
         }
         let (node, end, failure) = (link.node.clone(), self.clock.now(), values.as_ref().err().cloned());
         let (client, session) = (reader.number, record.session_of(reader.number));
-        let read = Read { node, client, session, phase, called, start, end, pods, unreachable, failure, difference };
+        let shown = if self.check.searches_text() { values.as_ref().ok().map(Vec::len) } else { None };
+        let read =
+            Read { node, client, session, phase, called, start, end, pods, unreachable, failure, difference, shown };
         record.history.reads.push(read);
         values
     }
@@ -355,11 +375,20 @@ impl Clients {
 
     /// The answer is free of secrets.
     pub async fn call(&self, client: Client<'_>, order: Order) -> Answer {
+        let is_read = order.action == Action::Read;
         let mut answer = client.link.call(order).await;
         if answer.starts_session {
             *self.record.lock().sessions.entry(client.number).or_default() += 1;
         }
         match &mut answer.reply {
+            Ok(output) if self.check.searches_text() => {
+                let lines = std::mem::take(&mut output.values);
+                let mut record = self.record.lock();
+                output.values = record.text.iter().flat_map(|text| text.find(&lines)).collect();
+                if output.values.is_empty() && is_read {
+                    record.unmatched_output = Some(last_words(&self.redactor.apply(&lines.join("\n"))));
+                }
+            }
             Ok(output) => {
                 let record = self.record.lock();
                 for value in output.values.iter_mut().filter(|value| !record.is_ours(value)) {

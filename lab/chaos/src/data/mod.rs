@@ -26,6 +26,7 @@ mod registers;
 
 mod replicas;
 mod secrets;
+mod text;
 mod turns;
 mod workload;
 
@@ -114,7 +115,7 @@ impl<'a> DataChecks<'a> {
         let lookup = InNamespace { api, namespace: &check.namespace };
         let token = format!("{:08x}", rand::random::<u32>());
         let program = match &check.client {
-            DataClient::Commands(commands) => Program::of_commands(check, commands),
+            DataClient::Commands(commands) => Program::of_commands(check, commands, &lookup)?,
             DataClient::Process(process) => Program::of_process(check, process),
             DataClient::Preset(preset) => presets::program(check, preset, &lookup)?,
         };
@@ -199,6 +200,13 @@ impl<'a> DataChecks<'a> {
         times
     }
 
+    /// Calls `visit` with each check and what it has recorded so far.
+    pub fn visit(&self, mut visit: impl FnMut(&DataCheck, &history::History)) {
+        for Running { clients, .. } in &self.running {
+            visit(&clients.check, &clients.record.lock().history);
+        }
+    }
+
     pub fn mark_first_fault(&self) {
         for running in &self.running {
             let mut record = running.clients.record.lock();
@@ -270,7 +278,7 @@ fn sides(groups: &[Vec<String>], links: &[Link]) -> Vec<Vec<String>> {
 }
 
 /// The texts that may name the Services of a check.
-fn mentions(check: &DataCheck) -> Vec<String> {
+pub(crate) fn mentions(check: &DataCheck) -> Vec<String> {
     let words = match &check.client {
         DataClient::Preset(preset) => return vec![format!("{}.{}", preset.service, check.namespace)],
         DataClient::Commands(commands) => [&commands.write[..], &commands.read].concat(),
@@ -278,7 +286,7 @@ fn mentions(check: &DataCheck) -> Vec<String> {
     };
     let variables = check.env.values().filter_map(|value| match value {
         EnvValue::Text(text) => Some(text),
-        EnvValue::Secret { .. } => None,
+        EnvValue::Secret { .. } | EnvValue::Variable(_) => None,
     });
     words.iter().chain(variables).chain([&check.namespace]).cloned().collect()
 }

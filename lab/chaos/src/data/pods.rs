@@ -29,6 +29,7 @@ use crate::{
     Error, Result,
     backend::context::guard,
     cluster::{Client, decode},
+    credentials,
     history::obstacle,
     objects::{self, CLIENT_LABEL, Metadata, is_client, items, text},
     relay::{MAX_OUTPUT_BYTES, PORT},
@@ -103,7 +104,7 @@ pub(super) fn client_pod(check: &DataCheck, program: Program, token: &str, looku
     let client = json!({
         "name": "client", "image": program.image, "imagePullPolicy": "IfNotPresent",
         "command": [format!("{TOOLS}/busybox"), "sh", format!("{TOOLS}/client.sh")],
-        "env": environment(check, &program.env), "envFrom": program.env_from, "volumeMounts": mounts,
+        "env": environment(check, &program.env)?, "envFrom": program.env_from, "volumeMounts": mounts,
         "resources": resources, "securityContext": security,
     });
     let spec = json!({
@@ -139,18 +140,19 @@ fn selector(token: &str) -> LabelSelector {
     LabelSelector { match_labels: Some([(CLIENT_LABEL.to_owned(), token.to_owned())].into()), match_expressions: None }
 }
 
-fn environment(check: &DataCheck, login: &[EnvVar]) -> Vec<Value> {
+fn environment(check: &DataCheck, login: &[EnvVar]) -> Result<Vec<Value>> {
     let mut env: Vec<Value> = login.iter().map(|variable| json!(variable)).collect();
     env.push(json!({"name": "TRELLIS_CHAOS_NODE_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.hostIP"}}}));
     for (name, value) in &check.env {
         env.push(match value {
             EnvValue::Text(text) => json!({"name": name, "value": literal(text)}),
+            EnvValue::Variable(variable) => json!({"name": name, "value": literal(&credentials::value_of(variable)?)}),
             EnvValue::Secret { secret, key } => {
                 json!({"name": name, "valueFrom": {"secretKeyRef": {"name": secret, "key": key}}})
             }
         });
     }
-    env
+    Ok(env)
 }
 
 /// Only what a quota demands, because a client with requests could preempt the application.

@@ -1,10 +1,14 @@
 //! What a client Pod runs: an image, and shell functions for the check's commands.
 
-use trellis_model::k8s_openapi::api::core::v1::{EnvFromSource, EnvVar, LocalObjectReference, SecretEnvSource};
+use trellis_model::k8s_openapi::api::core::v1::{EnvFromSource, EnvVar, LocalObjectReference, Pod, SecretEnvSource};
 
+use super::secrets::Lookup;
 use crate::{
+    Error, Result,
     driver::Driver,
-    scenario::{Commands, DataCheck, Process},
+    objects::{self, Metadata, PodState, Workload, items, text},
+    report::printable,
+    scenario::{ClientImage, Commands, DataCheck, Process, Survival},
 };
 
 #[derive(Debug, Default)]
@@ -19,14 +23,39 @@ pub(super) struct Program {
 }
 
 impl Program {
-    pub fn of_commands(check: &DataCheck, commands: &Commands) -> Self {
+    pub fn of_commands(check: &DataCheck, commands: &Commands, lookup: &impl Lookup) -> Result<Self> {
         let functions = [
             ("setup", commands.setup.as_ref()),
             ("write", Some(&commands.write)),
             ("read", Some(&commands.read)),
             ("delete", commands.delete.as_ref()),
         ];
-        Self::of_user(check, &commands.image, &functions)
+        let workload = match &commands.image {
+            ClientImage::Named(image) => return Ok(Self::of_user(check, image, &functions)),
+            ClientImage::Of(workload) => workload,
+        };
+        let pods = lookup.list::<Pod>("")?;
+        let is_named =
+            |pod: &&Pod| Survival::names(workload, &Workload::of(pod)) && PodState::of(pod) < PodState::Terminating;
+        let missing = || Error::format("image_of", printable(&format!("{workload:?} has no Pod")));
+        let pod = pods.iter().find(is_named).ok_or_else(missing)?;
+        let spec = objects::pod_spec(pod);
+        let default = pod.annotation("kubectl.kubernetes.io/default-container");
+        let chosen = spec.containers.iter().find(|container| Some(container.name.as_str()) == default);
+        let container = chosen.or(spec.containers.first()).ok_or_else(missing)?;
+
+        let mut program = Self::of_user(check, text(&container.image), &functions);
+        // The others describe the workload's own Pod.
+        let is_portable = |variable: &&EnvVar| {
+            variable
+                .value_from
+                .as_ref()
+                .is_none_or(|from| from.secret_key_ref.is_some() || from.config_map_key_ref.is_some())
+        };
+        program.env.extend(items(&container.env).filter(is_portable).cloned());
+        program.env_from.splice(..0, items(&container.env_from).cloned());
+        program.pull_secrets.extend(items(&spec.image_pull_secrets).cloned());
+        Ok(program)
     }
 
     pub fn of_process(check: &DataCheck, process: &Process) -> Self {

@@ -10,6 +10,7 @@ use trellis_model::{
 use crate::{
     Error, Result,
     cluster::Client,
+    credentials,
     objects::{items, text},
 };
 
@@ -61,7 +62,11 @@ impl Redactor {
     pub fn for_pod(spec: &PodSpec, lookup: &impl Lookup) -> Result<Self> {
         let mut secrets = Vec::new();
         let sources = spec.containers.iter().flat_map(|container| items(&container.env_from));
-        let imported = sources.filter_map(|source| Some(&source.secret_ref.as_ref()?.name));
+        let (optional, required): (Vec<_>, Vec<_>) =
+            sources.filter_map(|source| source.secret_ref.as_ref()).partition(|source| source.optional == Some(true));
+        secrets
+            .extend(optional.iter().flat_map(|source| lookup.secret(&source.name).unwrap_or_default().into_values()));
+        let imported = required.iter().map(|source| &source.name);
         let mounted = items(&spec.volumes).filter_map(|volume| volume.secret.as_ref()?.secret_name.as_ref());
         for name in imported.chain(mounted) {
             secrets.extend(lookup.secret(name)?.into_values());
@@ -79,6 +84,7 @@ impl Redactor {
                 secrets.push(text(&variable.value).to_owned());
             }
         }
+        secrets.extend(credentials::values_of_variables());
         // Output is examined line by line.
         let lines = secrets.iter().flat_map(|secret| secret.lines()).map(str::trim);
         let mut secrets: Vec<String> = lines.filter(|line| !line.is_empty()).map(str::to_owned).collect();

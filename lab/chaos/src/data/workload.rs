@@ -37,6 +37,7 @@ pub(super) async fn run(clients: Arc<Clients>, healed: watch::Receiver<bool>) {
 async fn run_phases(clients: &Clients, healed: watch::Receiver<bool>) -> Stage {
     let keys = match baseline::establish(clients).await {
         Ok(keys) => keys,
+        Err(obstacle) if clients.check.searches_text() => return Stage::Broken(obstacle.to_string()),
         Err(obstacle) => return Stage::Broken(format!("{obstacle}; check the command and `image`")),
     };
     clients.record.lock().stage = Stage::Writing;

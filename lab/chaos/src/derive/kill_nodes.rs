@@ -1,6 +1,6 @@
 //! Completes `chaos kill-nodes` with what the healthy application shows: its checks, their answers and its workloads.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use trellis_proto::patience::stretched;
 
@@ -8,16 +8,19 @@ use super::{
     Candidate, Derived, Live, Subject,
     checks::Permission,
     healthy::{self, MAX_TIMEOUT},
-    ports,
+    ports, require_writes,
 };
 use crate::{
     Options, Result,
     backend::ChaosBackend,
     credentials,
     dependencies::Graph,
+    objects::Workload,
     report_directory::ReportDirectory,
     runner::{self, Inspector},
-    scenario::{DEFAULT_INTERVAL, DEFAULT_TIMEOUT, KillNodes, Scenario, Survival, document::duration_value},
+    scenario::{
+        DEFAULT_INTERVAL, DEFAULT_TIMEOUT, KillNodes, MAX_NAME_CHARS, Scenario, Survival, document::duration_value,
+    },
     series::say,
 };
 
@@ -44,6 +47,9 @@ impl Subject {
             ReportDirectory::create(&options.report)?;
         }
         test.clone().scenario(lab.topology())?;
+        if self.writes.is_some() && self.manifests.is_empty() && !self.allow_writes {
+            require_writes(Permission::Reads)?;
+        }
         let mut deployment = self.deployment(lab.topology())?;
         deployment.converge_within = test.converge_within.unwrap_or(deployment.converge_within);
         let inspect = |inspector: &Inspector<'_>| {
@@ -69,6 +75,10 @@ impl Subject {
         let mut prober = Live::new(inspector, lab.topology()).with_timeout(test.timeout);
         let graph = Graph(inspector.objects.clone());
         let mut survival = test.survival.take().unwrap_or_default();
+        survival.strict = true;
+        survival.wait = test.down.is_none();
+        let has_own_data = self.writes.is_some() || !test.data.is_empty();
+        let mut workloads = graph.user_workloads();
         let mut candidates = if self.namespace.is_none() && self.manifests.is_empty() {
             survival.application = self.requests.first().map(|request| request.host.clone());
             survival.fixed_limit = true;
@@ -76,11 +86,26 @@ impl Subject {
             self.given(&prober.chooser(&graph, Permission::Reads), &ports::all(&graph, |_| true))?
         } else {
             let mut derived = self.examine(deployment, &prober, lab)?;
-            omit_peer_addresses(&mut derived.candidates);
+            if has_own_data {
+                derived.candidates.retain(|candidate| candidate.key != "data");
+            }
+            omit_peer_addresses(&mut derived.candidates, has_own_data);
             describe(&derived, &mut survival);
-            survival.wait = test.down.is_none();
+            workloads = derived.workloads;
             derived.candidates
         };
+        if let Some(commands) = &self.writes {
+            let mut table =
+                commands.table(&self.home(&graph, &workloads), &workloads, &inspector.secrets(&workloads))?;
+            let name = survival.application.iter().flat_map(|name| name.chars()).take(MAX_NAME_CHARS);
+            // A preset is named after its Service, as the application may be.
+            let name = if test.data.is_empty() { name.collect() } else { "the application".to_owned() };
+            table.insert("name".to_owned(), name.into());
+            for (key, duration) in [("interval", test.interval), ("timeout", test.timeout)] {
+                table.extend(duration.map(|duration| (key.to_owned(), duration_value(duration))));
+            }
+            test.data.push(table);
+        }
         survival.left_out.extend(candidates.iter().filter(|one| one.is_used()).filter_map(refused_login));
         survival.left_out.iter().for_each(|check| say(&format!("not checking {check}")));
         let count = candidates.iter().filter(|one| one.is_used()).count() as u32;
@@ -89,13 +114,12 @@ impl Subject {
         let (fastest, timeout) = (stretched(fastest), stretched(timeout));
         healthy::pace(&graph, &mut candidates, test.interval, fastest);
         test.interval.get_or_insert(fastest);
-        let has_own_data = !test.data.is_empty();
         for mut candidate in candidates.into_iter().filter(Candidate::is_used) {
             if candidate.key == "check" {
                 let longer = candidate.timeout(timeout).filter(|_| test.timeout.is_none());
                 candidate.table.extend(longer.map(|longer| ("timeout".to_owned(), duration_value(longer))));
                 test.checks.push(candidate.table);
-            } else if !has_own_data {
+            } else {
                 test.data.push(candidate.table);
             }
         }
@@ -105,13 +129,21 @@ impl Subject {
         test.survival = Some(survival);
         Ok(())
     }
+
+    /// The Namespace in which the user's commands look up short names.
+    fn home(&self, graph: &Graph, workloads: &BTreeSet<Workload>) -> String {
+        let requested = self.requests.iter().find_map(|request| graph.of_host(&request.host).direct.pop_first());
+        let deployed = if self.manifests.is_empty() { None } else { workloads.first().cloned() };
+        let found = deployed.or(requested).map(|workload| workload.namespace);
+        self.namespace.clone().or(found).unwrap_or_else(|| "default".to_owned())
+    }
 }
 
 /// Such a Service is for a database's own members, and its clients pass over one that is down.
-fn omit_peer_addresses(candidates: &mut [Candidate]) {
-    if candidates.iter().any(|one| one.is_used() && one.key == "check" && !one.reaches_unready) {
-        for one in candidates.iter_mut().filter(|one| one.reaches_unready) {
-            one.omitted.get_or_insert_with(|| "its Service also lists Pods that are not Ready".to_owned());
+fn omit_peer_addresses(candidates: &mut [Candidate], has_own_data: bool) {
+    if has_own_data || candidates.iter().any(|one| one.is_used() && !one.is_for_peers) {
+        for one in candidates.iter_mut().filter(|one| one.is_for_peers) {
+            one.omitted.get_or_insert_with(|| "its Service also leads to a member whose node is off".to_owned());
         }
     }
 }

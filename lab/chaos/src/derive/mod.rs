@@ -11,6 +11,7 @@ mod site;
 #[cfg(test)]
 mod tests;
 mod visit;
+mod writes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,6 +24,7 @@ use toml::{Table, Value};
 use trellis_proto::patience::stretched;
 
 pub(crate) use self::healthy::Trial;
+pub use self::writes::WriteCommands;
 use self::{
     checks::{Chooser, Permission, Prober, Refusal},
     live::Live,
@@ -35,7 +37,7 @@ use crate::{
     dependencies::{Graph, belongs_to_test},
     interrupt,
     objects::{Objects, PodState, Workload},
-    report::printable,
+    report::{printable, write_flags},
     runner::Inspector,
     scenario::{RESILIENCE_INTERVAL, Request, Scenario, document::Document, har, manifest},
     topology::Topology,
@@ -65,6 +67,10 @@ pub struct Subject {
     pub har_hosts: Vec<(String, String)>,
     /// The time between two requests of a check. Without it, that follows the healthy latency.
     pub interval: Option<Duration>,
+    /// For `kill-nodes`: a data check through the application's own interface.
+    pub writes: Option<WriteCommands>,
+    /// For `kill-nodes`, whose errors can suggest `writes`.
+    pub can_write: bool,
 }
 
 /// A `[[check]]` or `[[data]]` table.
@@ -76,8 +82,8 @@ pub(crate) struct Candidate {
     /// Why it is not used.
     pub omitted: Option<String>,
     pub reach: Reach,
-    /// Its Service also leads to Pods that are not Ready.
-    pub reaches_unready: bool,
+    /// Its Service is for the members of a replicated workload: it also leads to Pods that are not Ready, or to one of them.
+    pub is_for_peers: bool,
     /// Of the healthy application.
     pub latency: Duration,
 }
@@ -100,7 +106,7 @@ impl Candidate {
             reason,
             omitted: None,
             reach: Reach::Entry,
-            reaches_unready: false,
+            is_for_peers: false,
             latency: Duration::ZERO,
         }
     }
@@ -211,11 +217,17 @@ impl Subject {
             }
         }
         interrupt::check()?;
-        if !candidates.iter().any(Candidate::is_used) {
+        if self.writes.is_some() {
+            require_writes(permission)?;
+        } else if !candidates.iter().any(Candidate::is_used) {
             let failure = candidates.iter().find_map(|first| Some((first.name(), first.omitted.as_ref()?)));
-            let why = failure.map_or("no Service with a TCP port leads to its Pods".to_owned(), |(name, why)| {
+            let mut why = failure.map_or("no Service with a TCP port leads to its Pods".to_owned(), |(name, why)| {
                 format!("no check works; {name}: {why}")
             });
+            if self.can_write {
+                why +=
+                    &format!(". To test it with commands of your own, add: {}", write_flags(None, workloads.first()));
+            }
             return Err(self.error(&why));
         }
         let (entries, health_only) = (checks::entries(&graph, &candidates), checks::health_only(&graph, &candidates));
@@ -289,6 +301,16 @@ impl Subject {
         }
         Ok(workloads)
     }
+}
+
+fn require_writes(permission: Permission) -> Result<()> {
+    if permission < Permission::Writes {
+        return Err(Error::lacking(
+            "--write leaves test data in an application that existed before",
+            "add --allow-writes",
+        ));
+    }
+    Ok(())
 }
 
 /// The file itself, or the manifests directly in a directory.

@@ -38,6 +38,8 @@ pub(super) struct Port {
     target: u16,
     is_headless: bool,
     publishes_unready: bool,
+    /// Each Pod of the workload has such a Service, which is rightly unreachable while that Pod's node is off.
+    is_of_member: bool,
     containers: Vec<Container>,
     /// What its pages need.
     headers: BTreeMap<String, String>,
@@ -54,13 +56,31 @@ pub(super) fn all(graph: &Graph, is_included: impl Fn(&Workload) -> bool) -> Vec
         let tcp = service.ports.iter().flatten().filter(|port| port.protocol.as_deref().unwrap_or("TCP") == "TCP");
         let found = tcp.filter_map(|port| Port::of(object.name(), service.cluster_ip.as_deref()?, port, pod));
         let publishes_unready = service.publish_not_ready_addresses == Some(true);
-        ports.extend(found.map(|port| Port { publishes_unready, ..port }));
+        let is_of_sibling = |other: &Service| {
+            let is_sibling = |one: &&Pod| one.uid() != pod.uid() && Workload::of(one) == Workload::of(pod);
+            selects_by_name(other) && graph.pods_of(other).iter().any(is_sibling)
+        };
+        let is_of_member = selects_by_name(object) && graph.0.of::<Service>().any(is_of_sibling);
+        ports.extend(found.map(|port| Port { publishes_unready, is_of_member, ..port }));
     }
     ports.sort_by_key(|port| {
-        (port.workload.clone(), port.target, port.is_read_only(), port.is_headless, port.service.clone())
+        (
+            port.workload.clone(),
+            port.target,
+            port.is_read_only(),
+            port.is_of_member,
+            port.is_headless,
+            port.service.clone(),
+        )
     });
     ports.dedup_by_key(|port| (port.workload.clone(), port.target));
     ports
+}
+
+/// Whether the Service selects one Pod of a StatefulSet.
+fn selects_by_name(service: &Service) -> bool {
+    let mut keys = objects::service_spec(service).selector.iter().flat_map(BTreeMap::keys);
+    keys.any(|key| matches!(key.as_str(), "statefulset.kubernetes.io/pod-name" | "apps.kubernetes.io/pod-index"))
 }
 
 impl Port {
@@ -85,6 +105,7 @@ impl Port {
             target,
             is_headless,
             publishes_unready: false,
+            is_of_member: false,
             containers,
             headers: BTreeMap::new(),
         })
@@ -160,7 +181,10 @@ impl Port {
 
     pub fn tcp(&self) -> Candidate {
         let check = Candidate::check(format!("A port of {}; this only connects", self.workload));
-        Candidate { reaches_unready: self.publishes_unready, ..check.with("tcp", self.authority()).shallow() }
+        Candidate {
+            is_for_peers: self.publishes_unready || self.is_of_member,
+            ..check.with("tcp", self.authority()).shallow()
+        }
     }
 
     pub fn data(&self, preset: PresetKind) -> Candidate {

@@ -7,6 +7,7 @@ use super::{
     Candidate, Subject, Trial,
     checks::{Chooser, Permission, Prober, Refusal},
     ports::{self, Port},
+    require_writes,
 };
 use crate::{
     Result,
@@ -46,6 +47,10 @@ impl Subject {
         for candidate in self.candidates(&Chooser { graph: &graph, prober: &Assumed, permission }, &ports)? {
             let unused = candidate.omitted.as_ref().map(|why| format!("; not a check: {why}")).unwrap_or_default();
             lines.push(printable(&format!("{}: {}{unused}", candidate.name(), candidate.reason)));
+        }
+        if self.writes.is_some() {
+            require_writes(permission)?;
+            lines.push("the commands of --write and --read, from a Pod on each node".to_owned());
         }
         lines.push("the redirects of each home page, within its Service".to_owned());
         if permission == Permission::Writes {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use trellis_model::Resource;
+use trellis_model::{AnyObject, Resource};
 use trellis_proto::patience::stretched;
 
 use super::{Options, Runner};
@@ -44,6 +44,7 @@ pub(crate) fn with_application<I, T>(
     inspect: impl FnOnce(&Inspector<'_>) -> Result<I>,
     test: impl FnOnce(I) -> Result<T>,
 ) -> Result<T> {
+    credentials::load(scenario)?;
     remote::admit(lab, scenario)?;
     let lock = chaos_lock(lab)?;
     let mut application = Application::new(lab, scenario);
@@ -94,6 +95,11 @@ impl<'a> Inspector<'a> {
             calls.add_caller(&graph, pod, &servers);
         }
         calls
+    }
+
+    /// The Secrets that the workloads' variables come from.
+    pub fn secrets(&self, workloads: &BTreeSet<Workload>) -> Vec<AnyObject> {
+        self.runner.secrets_of(workloads.iter().filter_map(|one| objects::ready_pods(&self.objects, one).next()))
     }
 
     /// Sends the request from the first node.

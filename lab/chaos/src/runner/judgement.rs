@@ -27,6 +27,7 @@ use crate::{
     },
     resilience::Profile,
     scenario::When,
+    survival,
 };
 
 impl Runner<'_> {
@@ -36,6 +37,8 @@ impl Runner<'_> {
         let sources = self.cluster_activity();
         let (scenario, topology, duration) = (self.scenario, self.lab.topology(), self.clock.now());
         self.traffic.stop();
+        self.data.stop();
+        let data_requests = self.data_requests(0.0);
         let mut data = self.data.finish(&self.faults);
         let recorded = std::mem::take(&mut *self.traffic.recorded.lock());
         let history = self.observed.lock().history.clone();
@@ -91,8 +94,7 @@ impl Runner<'_> {
 
         self.add_causes(&mut data, &mut cluster);
         let targets = self.faults.iter().flat_map(|fault| &fault.impacts).map(|impact| &impact.workload);
-        let is_profiled = scenario.resilience || scenario.survival.is_some();
-        let profiled = BTreeSet::from_iter(targets.chain(&self.scope.application).filter(|_| is_profiled));
+        let profiled = BTreeSet::from_iter(targets.chain(&self.scope.application).filter(|_| scenario.resilience));
         let mut run = Run {
             duration,
             error: error.map(|error| error.to_string()),
@@ -107,6 +109,8 @@ impl Runner<'_> {
             replacement_p99: scenario.replacement_p99,
             resilience: scenario.resilience.then(|| scenario.accepted.clone()),
             survival: self.scope.survival.clone(),
+            data_requests,
+            stores: self.stores(),
             ..Run::default()
         };
         let events = self.add_logs_and_events(&mut run);
@@ -171,12 +175,13 @@ impl Runner<'_> {
     fn add_causes(&self, data: &mut [DataResult], cluster: &mut [Outcome]) {
         for data in data {
             let dependencies = self.scope.graph.of_texts(data.mentions.iter().map(String::as_str));
+            let faults = self.suspects_of(&data.losses);
             for violation in &mut data.outcome.violations {
                 let (Some(from), Some(until)) = (violation.at, violation.until) else { continue };
                 let lost = lost_writes(&data.writes, from..=until);
-                let blamed = causes::blame_losses(&lost, &self.faults, &dependencies);
+                let blamed = causes::blame_losses(&lost, &faults, &dependencies);
                 violation.fault = blamed.first().map(|(index, _)| *index);
-                let mut found = causes::explain_losses(&lost, &self.faults, &dependencies);
+                let mut found = causes::explain_losses(&lost, &faults, &dependencies);
                 let reads = if lost.is_empty() { anomalous_reads(&data.reads, from..=until) } else { Vec::new() };
                 if let Some((index, cause)) = causes::explain_reads(&reads, &self.faults, &dependencies) {
                     violation.fault = Some(index);
@@ -197,6 +202,17 @@ impl Runner<'_> {
         }
     }
 
+    /// The faults. A kill after which the reads showed no new loss is not blamed, so it is listed without its impacts.
+    fn suspects_of(&self, losses: &[Seconds]) -> Vec<FaultRecord> {
+        let mut faults = self.faults.clone();
+        if self.scenario.survival.is_some() && !losses.is_empty() {
+            let guilty = BTreeSet::from_iter(losses.iter().map(|at| survival::kill_at(&self.faults, *at)));
+            let innocent = faults.iter_mut().enumerate().filter(|(index, _)| !guilty.contains(index));
+            innocent.for_each(|(_, fault)| fault.impacts.clear());
+        }
+        faults
+    }
+
     fn record(&self, report: &Report) -> Recording {
         let failed_data = report.data.iter().filter(|data| !data.outcome.violations.is_empty());
         let mut failed: Vec<_> =
@@ -214,7 +230,9 @@ impl Runner<'_> {
 
     fn add_logs_and_events(&mut self, run: &mut Run) -> Result<()> {
         self.progress.now("collecting Events and logs");
-        let (origin, secrets) = (Origin::of(&self.clock), credentials::secrets(&self.scenario.checks));
+        let (origin, mut secrets) = (Origin::of(&self.clock), credentials::secrets(&self.scenario.checks));
+        let passwords = credentials::values_of_variables();
+        secrets.extend(passwords.iter().map(String::as_str).filter(|one| one.len() >= credentials::MIN_SECRET_BYTES));
         for mut log in self.pod_logs.take().into_iter().flat_map(|logs| logs.finish(self.runtime.handle(), origin)) {
             let lines = log.lines.drain(..).map(|(at, line)| (at, credentials::redact(&line, &secrets))).collect();
             run.pod_logs.push((log, lines));

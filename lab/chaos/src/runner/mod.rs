@@ -33,6 +33,7 @@ use super::{
     checks::{api_clients::ApiClients, convergence},
     clock::{Clock, Shared},
     console::Console,
+    credentials,
     data::{DataChecks, Surroundings},
     diagnostics::logs::PodLogs,
     faults, interrupt,
@@ -118,7 +119,8 @@ pub(crate) fn run_planned(
 ) -> Result<Report> {
     let planned = OnceCell::new();
     // No earlier verdict may remain after a refusal.
-    remote::admit(lab, scenario).inspect_err(|_| drop(ReportDirectory::create(&options.report)))?;
+    let admitted = credentials::load(scenario).and_then(|()| remote::admit(lab, scenario));
+    admitted.inspect_err(|_| drop(ReportDirectory::create(&options.report)))?;
     let _lock = chaos_lock(lab)?;
     let adapt = |scenario: &Scenario| match lab.remote() {
         Some(context) => remote::adapt(context, scenario),
@@ -154,7 +156,8 @@ pub(crate) fn run_planned(
     let finished = finished.and_then(|()| runner.wait_for_final_results());
     let report = runner.judge(finished.err());
     runner.callers.lock().finish();
-    let written = directory.write(&report, &logs, lab);
+    let written =
+        directory.write(&report, &logs, lab).and_then(|()| directory.write_scenario(runner.scenario, &report));
     runner.clean_up(options.keep);
     written.map(|()| report)
 }

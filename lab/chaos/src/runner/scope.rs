@@ -12,7 +12,7 @@ use trellis_model::{
 
 use super::Runner;
 use crate::{
-    Result,
+    Result, data,
     dependencies::{self, Dependencies, Graph},
     faults, host_paths, ingress,
     objects::{Metadata, Objects, Workload},
@@ -31,6 +31,8 @@ pub(super) struct Scope {
     pub application: BTreeSet<Workload>,
     /// In the order of the scenario's checks.
     pub checks: Vec<Dependencies>,
+    /// In the order of its data checks.
+    pub data: Vec<Dependencies>,
     pub off_disk_paths: BTreeSet<OffDiskPath>,
     pub volumes: Volumes,
     pub survival: Option<Rules>,
@@ -131,7 +133,9 @@ impl Runner<'_> {
         let pods = graph.0.pods().filter(|pod| application.contains(&Workload::of(pod)));
         let volumes = self.list_volumes()?;
         let off_disk_paths = host_paths::find(self.lab, pods, &volumes.persistent);
-        Ok(Scope { graph, application, checks, off_disk_paths, volumes, survival: None })
+        let of_data = |check| graph.of_texts(data::mentions(check).iter().map(String::as_str));
+        let data = scenario.data.iter().map(of_data).collect();
+        Ok(Scope { graph, application, checks, data, off_disk_paths, volumes, survival: None })
     }
 
     fn list_volumes(&self) -> Result<Volumes> {

@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeSet, thread, time::Duration};
 
-use trellis_proto::patience::stretched;
+use trellis_chaos_verdict::run::CheckRecord;
+use trellis_proto::patience::{self, stretched};
 
 use super::Runner;
 use crate::{
@@ -12,12 +13,14 @@ use crate::{
     interrupt,
     objects::Workload,
     report::printable,
-    scenario::{Survival, When},
-    survival::{Fate, Rules, Seen},
+    scenario::{CheckSpec, DataClient, Sender, Survival, When},
+    survival::{DataRequests, Fate, Rules, Seen, Store, read_samples, write_samples},
 };
 
 /// How long a lab may take from a kill until it has created a replacement.
 const REACTION: Duration = Duration::from_secs(5);
+/// How long a node stays off beyond `max_outage`, so that an outage which has not ended exceeds it.
+const PAST_LIMIT: Duration = Duration::from_secs(3);
 /// Each look goes through the recent requests.
 const LOOK_PERIOD: Duration = Duration::from_millis(200);
 /// A look considers the requests of this many seconds, which is more than any rule needs.
@@ -48,22 +51,40 @@ impl Runner<'_> {
             fixed_limit: survival.fixed_limit,
             patience: self.scenario.converge_within.as_secs_f64(),
             reaction: (stretched(REACTION) + survival.reaction).as_secs_f64(),
+            strict: survival.strict,
+            waits: survival.wait,
+            has_stated_limit: survival.has_stated_limit,
         }))
     }
 
     /// Call it when the duration of the kill with this record is over.
     pub(super) fn await_outcome(&mut self, record: usize) -> Result<()> {
         let Some(survival) = &self.scenario.survival else { return Ok(()) };
-        let deadline = self.faults[record].start + self.scenario.converge_within.as_secs_f64();
         self.begin_wait();
         loop {
             interrupt::check()?;
             self.record_fates(record);
+            let deadline = self.faults[record].start + self.longest_kill(survival, record).as_secs_f64();
             let may_wait = survival.wait && !self.faults[record].lost_quorum && self.clock.now() < deadline;
             let Some(awaited) = self.undecided(record).filter(|_| may_wait) else { return Ok(()) };
             self.announce_wait(&format!("{} stays off for {awaited}", self.faults[record].nodes.join(", ")));
             thread::sleep(LOOK_PERIOD);
         }
+    }
+
+    /// A failover may take as long as its limit allows, unless a workload is known not to move.
+    fn longest_kill(&self, survival: &Survival, record: usize) -> Duration {
+        let usual = self.scenario.converge_within;
+        if !survival.strict || self.is_blocked(record) {
+            return usual;
+        }
+        let limits = self.checks_of(When::During).into_iter().map(|(_, check)| check.max_outage);
+        usual.max(limits.fold(survival.max_outage, Duration::max) + stretched(PAST_LIMIT))
+    }
+
+    fn is_blocked(&self, record: usize) -> bool {
+        let mut own = self.faults[record].impacts.iter().filter(|one| self.scope.application.contains(&one.workload));
+        own.any(|impact| impact.fate.as_ref().is_some_and(Fate::is_stuck))
     }
 
     fn record_fates(&mut self, record: usize) {
@@ -78,7 +99,7 @@ impl Runner<'_> {
         let fault = &self.faults[record];
         let own = fault.impacts.iter().filter(|impact| self.scope.application.contains(&impact.workload));
         // A replacement may never become Ready while something that it needs is down.
-        let is_blocked = own.clone().any(|impact| impact.fate.as_ref().is_some_and(Fate::is_stuck));
+        let is_blocked = self.is_blocked(record);
         let reaction = self.scope.survival.as_ref().map_or(0.0, |rules| rules.reaction);
         let is_on_its_way = |impact: &&Impact| match impact.fate {
             Some(Fate::Starting) => true,
@@ -91,8 +112,82 @@ impl Runner<'_> {
         let mut checks = self.checks_of(When::During).into_iter();
         let is_decided =
             |index: usize| self.look_at(index, fault.start, |seen| seen.is_decided(fault, &self.scope.checks[index]));
-        let (_, check) = checks.find(|(index, _)| !is_decided(*index))?;
-        Some(format!("check {:?} to work again", check.name))
+        if let Some((_, check)) = checks.find(|(index, _)| !is_decided(*index)) {
+            return Some(format!("check {:?} to work again", check.name));
+        }
+        let now = self.clock.now();
+        let since = fault.start.max(now - WINDOW * f64::from(patience::factor()));
+        let off = self.nodes_off();
+        let is_open = |requests: &DataRequests| {
+            let CheckRecord { spec, samples, dependencies, .. } = &requests.record;
+            let others = samples.iter().filter(|one| one.node.is_none_or(|node| !off.contains(&node)));
+            let seen = Seen::of(spec, others, since..now);
+            let is_needed = !requests.are_reads || seen.last_failure.is_some();
+            is_needed && !seen.is_decided(fault, dependencies)
+        };
+        let open = self.data_requests(since).into_iter().find(is_open)?;
+        Some(format!("the {} to work again", open.record.spec.name))
+    }
+
+    /// The writes and the reads of each data check that started at or after `since`.
+    pub(super) fn data_requests(&self, since: Seconds) -> Vec<DataRequests> {
+        let Some(survival) = &self.scenario.survival else { return Vec::new() };
+        let nodes = self.node_names();
+        let mut dependencies = self.scope.data.iter();
+        let mut all = Vec::new();
+        self.data.visit(|check, history| {
+            let writes = CheckSpec {
+                name: format!("writes to {}", check.name),
+                sender: Sender::Nodes,
+                invariant: false,
+                interval: check.interval,
+                timeout: check.timeout,
+                max_outage: survival.max_outage,
+                min_success: None,
+                latency_p99: None,
+                timeout_scale: patience::factor(),
+            };
+            let reads =
+                CheckSpec { name: format!("reads of {}", check.name), interval: check.read_interval, ..writes.clone() };
+            let dependencies = dependencies.next().cloned().unwrap_or_default();
+            let requests = |samples, spec, are_reads| {
+                let dependencies = dependencies.clone();
+                DataRequests {
+                    data_check: check.name.clone(),
+                    record: CheckRecord {
+                        spec,
+                        dependencies,
+                        samples,
+                        unrecovered: None,
+                        one_time: None,
+                        notes: Vec::new(),
+                    },
+                    is_preset: matches!(check.client, DataClient::Preset(_)),
+                    are_reads,
+                }
+            };
+            all.push(requests(write_samples(history, &writes, &nodes, since), writes, false));
+            all.push(requests(read_samples(history, &nodes, since), reads, true));
+        });
+        all
+    }
+
+    /// The application's stores without a persistent volume.
+    pub(super) fn stores(&self) -> Vec<(Workload, Store)> {
+        let store = |workload: &Workload| Some((workload.clone(), Store::of(&self.scope.graph, workload)?));
+        self.scope.application.iter().filter_map(store).collect()
+    }
+
+    /// Whether a data check has been unable to write since the last kill, for which the next would be blamed.
+    pub(super) fn has_stopped_writing(&self) -> bool {
+        let is_strict = self.scenario.survival.as_ref().is_some_and(|survival| survival.strict);
+        is_strict && self.data.last_acknowledged().iter().any(|(_, at)| *at < self.healed())
+    }
+
+    /// Their indexes in the topology.
+    fn nodes_off(&self) -> Vec<usize> {
+        let active = self.faults.iter().filter(|fault| fault.end.is_none());
+        active.flat_map(|fault| &fault.nodes).flat_map(|node| self.lab.topology().index(node)).collect()
     }
 
     /// Whether the check has got a different answer for so long since `healed` that waiting is pointless.
@@ -105,9 +200,7 @@ impl Runner<'_> {
         let (spec, now) = (self.scenario.checks[check].spec(), self.clock.now());
         let window = WINDOW * f64::from(spec.timeout_scale) + 4.0 * spec.interval.as_secs_f64();
         let span = since.max(now - window)..now;
-        let active = self.faults.iter().filter(|fault| fault.end.is_none());
-        let off =
-            Vec::from_iter(active.flat_map(|fault| &fault.nodes).flat_map(|node| self.lab.topology().index(node)));
+        let off = self.nodes_off();
         let recorded = self.traffic.recorded.lock();
         let recent = recorded.samples.iter().rev().take_while(|one| one.start + one.latency >= span.start);
         let own = recent.filter(|one| one.check == check && one.node.is_none_or(|node| !off.contains(&node)));

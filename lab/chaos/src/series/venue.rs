@@ -47,7 +47,7 @@ impl Venue<'_> {
     }
 
     /// Prepares a lab for one test.
-    pub(super) fn with_lab<T>(
+    pub fn with_lab<T>(
         &self,
         options: &Options,
         test: impl FnOnce(&dyn ChaosBackend, &Options) -> Result<T>,
@@ -85,18 +85,17 @@ pub struct FreshLab {
 
 impl FreshLab {
     /// The lab has a name of its own, so that no existing lab can be removed in its place.
-    pub fn new(
-        exe: PathBuf,
-        file: Option<PathBuf>,
-        control_planes: Option<usize>,
-        workers: Option<usize>,
-    ) -> Result<Self> {
+    ///
+    /// Of the `options`, it uses the numbers of nodes and the storage.
+    pub fn new(exe: PathBuf, file: Option<PathBuf>, options: topology::Options) -> Result<Self> {
         let name = Some(format!("chaos-{:08x}", rand::random::<u32>()));
-        let options = topology::Options { name, control_planes, workers, ..topology::Options::default() };
+        let options = topology::Options { name, ..options };
         let topology = Topology::load(file.as_deref(), &options)?;
         let mut up_arguments = vec![OsString::from("up")];
-        up_arguments.extend(control_planes.map(|count| format!("--control-planes={count}").into()));
-        up_arguments.extend(workers.map(|count| format!("--workers={count}").into()));
+        up_arguments.extend(options.control_planes.map(|count| format!("--control-planes={count}").into()));
+        up_arguments.extend(options.workers.map(|count| format!("--workers={count}").into()));
+        up_arguments.extend(options.storage.map(|storage| format!("--storage={storage}").into()));
+        up_arguments.extend(options.storage_classes.iter().map(|class| format!("--class={class}").into()));
         if let Some(file) = file {
             up_arguments.extend(["--file".into(), file.into()]);
         }

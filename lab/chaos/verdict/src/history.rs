@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use trellis_model::{
     AnyObject,
-    k8s_openapi::api::core::v1::{Container, Pod},
+    k8s_openapi::{
+        api::core::v1::{Container, Pod},
+        apimachinery::pkg::apis::meta::v1::Time,
+    },
 };
 
 use super::{
@@ -17,6 +20,7 @@ use crate::{Seconds, addresses::Addresses, record::FaultRecord};
 /// A Deployment's default `progressDeadlineSeconds`.
 const MAX_START_TIME: Seconds = 600.0;
 const EXIT_CODE_OF_SIGKILL: i32 = 137;
+const CRASH_REASONS: [&str; 3] = ["Error", "OOMKilled", "StartError"];
 
 /// The changes of each node's Ready condition.
 pub type Readiness = BTreeMap<String, Vec<(Seconds, bool)>>;
@@ -47,6 +51,21 @@ pub struct PodRecord {
     pub grace_period: Option<Seconds>,
     /// A container whose last run ended with SIGKILL.
     pub killed_container: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub crashes: Vec<Crash>,
+}
+
+/// A container has exited with an error.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Crash {
+    /// When it was seen.
+    pub at: Seconds,
+    pub container: String,
+    pub exit_code: i32,
+    /// By the node's clock. It tells one run from another.
+    #[serde(skip)]
+    pub finished: Option<Time>,
 }
 
 /// From the first to the last time that a quorum confirmed the leader of a term.
@@ -68,6 +87,28 @@ impl PodRecord {
             let terminated = status.state.as_ref()?.terminated.as_ref()?;
             (terminated.exit_code == EXIT_CODE_OF_SIGKILL).then(|| status.name.clone())
         });
+    }
+
+    /// A container that a power cut or a deletion has stopped has not crashed.
+    fn follow_crashes(&mut self, pod: &Pod, now: Seconds) {
+        if pod.metadata.deletion_timestamp.is_some() {
+            return;
+        }
+        for status in objects::container_statuses(pod) {
+            let states = [&status.last_state, &status.state].into_iter().flatten();
+            for end in states.filter_map(|state| state.terminated.as_ref()) {
+                let is_same = |known: &Crash| known.container == status.name && known.finished == end.finished_at;
+                if CRASH_REASONS.contains(&text(&end.reason)) && !self.crashes.iter().any(is_same) {
+                    let container = status.name.clone();
+                    self.crashes.push(Crash {
+                        at: now,
+                        container,
+                        exit_code: end.exit_code,
+                        finished: end.finished_at.clone(),
+                    });
+                }
+            }
+        }
     }
 
     pub fn state_at(&self, at: Seconds) -> PodState {
@@ -140,6 +181,7 @@ impl History {
                 ..PodRecord::default()
             });
             pod.follow_containers(object, now);
+            pod.follow_crashes(object, now);
             objects::node_of(object).clone_into(&mut pod.node);
             pod.obstacle = obstacle(object).or(pod.obstacle.take());
             push_change(&mut pod.states, now, if deleted { PodState::Gone } else { PodState::of(object) });

@@ -11,11 +11,11 @@ use crate::{
     history::{PodRecord, Readiness},
     objects::Workload,
     outages::{self, Availability, recovery::Unrecovered, senders::Senders},
-    outcome::Outcome,
+    outcome::{Outcome, Violation},
     record::{ContainerLog, Event, FaultRecord, Sample},
     report::{Figures, data::DataResult, judge_proofs},
     resilience::{self, Profile, Weakness},
-    survival,
+    survival::{self, DataRequests, Store},
 };
 
 /// It borrows the kinds of faults from the text that it is read from.
@@ -40,6 +40,12 @@ pub struct Run {
     pub resilience: Option<Vec<Weakness>>,
     #[serde(default)]
     pub survival: Option<survival::Rules>,
+    /// With `survival`, the writes and reads of the data checks.
+    #[serde(default)]
+    pub data_requests: Vec<DataRequests>,
+    /// With `survival`, the application's stores without a persistent volume.
+    #[serde(default)]
+    pub stores: Vec<(Workload, Store)>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -74,6 +80,8 @@ impl Run {
             application.push(outcome);
         }
         application.extend(self.replacement_p99.map(|limit| outages::judge_replacements(faults, duration, limit)));
+        let (cluster, unrecovered) = self.separate_unconverged();
+        application.extend(unrecovered);
         let logs = self.pod_logs.iter().cloned().map(|(log, lines)| ContainerLog { lines, ..log });
         let mut report = Report {
             duration,
@@ -82,7 +90,7 @@ impl Run {
             kills,
             application,
             data,
-            cluster: self.cluster.clone(),
+            cluster,
             workloads: self.workloads.clone(),
             run: vec![judge_proofs(faults)],
             faults: faults.clone(),
@@ -98,5 +106,23 @@ impl Run {
         report.link_dependencies();
         resilience::judge(&mut report);
         report
+    }
+
+    /// The outcomes of the cluster, and one for the application's workloads that a kill has left broken.
+    fn separate_unconverged(&self) -> (Vec<Outcome>, Option<Outcome>) {
+        let mut cluster = self.cluster.clone();
+        if self.survival.is_none() {
+            return (cluster, None);
+        }
+        let mut own = Vec::new();
+        for outcome in cluster.iter_mut().filter(|outcome| !outcome.violations.is_empty()) {
+            let is_own = |problem: &mut Violation| survival::unconverged_workload(self, problem).is_some();
+            own.extend(outcome.violations.extract_if(.., is_own));
+            if outcome.violations.is_empty() {
+                *outcome = Outcome::not_run(&outcome.name, "the test ended at the application's failure");
+            }
+        }
+        let summary = "not Ready again after the node had returned".to_owned();
+        (cluster, (!own.is_empty()).then(|| Outcome::new("Workloads recovered", summary, own)))
     }
 }

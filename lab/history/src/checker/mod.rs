@@ -3,6 +3,7 @@
 pub mod ending;
 mod evidence;
 mod list_append;
+mod losses;
 mod queue;
 mod reads;
 mod recovery;
@@ -19,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::ending::Ending;
 use super::history::{Completion, FinalRead, History};
 use crate::{
+    Seconds,
     guarantee::Model,
     outcome::{Outcome, Status, Violation},
     result::{Anomaly, Cycle, DataEvidence, DataResult, DataWrite, Fate, StaleReads},
@@ -41,6 +43,7 @@ struct Findings {
     anomalous_operations: BTreeSet<usize>,
     anomalous_reads: BTreeSet<usize>,
     lost_initial: usize,
+    losses: Vec<Seconds>,
     duplicated: usize,
     invented: usize,
     stale_reads: Vec<StaleReads>,
@@ -113,6 +116,7 @@ impl History {
             evidence,
             writes,
             reads,
+            losses: findings.losses,
             mentions: Vec::new(),
             history: None,
         }

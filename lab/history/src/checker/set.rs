@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{
     Findings, count,
     ending::{Ending, MIN_READS},
-    sessions, tally, transient, with_counts,
+    losses, sessions, tally, transient, with_counts,
 };
 use crate::{
     Seconds,
@@ -49,10 +49,16 @@ pub(super) fn check(history: &History, ending: &Ending<'_>, values: &[String], c
         transient::check(history, &last, &mut findings);
     }
     report_additions(history, &last, &mut findings);
+    if history.rules.may_be_paged {
+        losses::keep_proven(history, &mut last, &mut findings);
+    } else {
+        findings.losses = losses::times(history, &last);
+    }
     report_losses(history, &last, &mut findings);
     if let Some(latest) = findings.violations.last_mut()
         && !last.missing.is_empty()
         && history.has_read_command
+        && !history.rules.may_be_paged
         && ending.lacks_latest_writes()
     {
         latest.causes.push(format!("Writes from after healing are absent too. {TRUNCATION_HINT}"));

@@ -158,8 +158,20 @@ impl Importer {
             Function::ReadSet => {
                 let (pods, unreachable, difference) = (BTreeSet::new(), BTreeSet::new(), Difference::default());
                 let (phase, end, failure) = (Phase::During, start, None);
-                let read =
-                    Read { node, client, session, phase, called, start, end, pods, unreachable, failure, difference };
+                let read = Read {
+                    node,
+                    client,
+                    session,
+                    phase,
+                    called,
+                    start,
+                    end,
+                    pods,
+                    unreachable,
+                    failure,
+                    difference,
+                    shown: None,
+                };
                 return Ok(Target::SetRead(Box::new(read)));
             }
             // Only the completion of a read says what it read.

@@ -13,6 +13,7 @@ mod chaos_data;
 mod chaos_faults;
 mod chaos_network;
 mod chaos_reports;
+mod chaos_writes;
 mod check;
 mod cli;
 mod cli_writes;
@@ -148,6 +149,7 @@ const MODULES: &[&[Scenario]] = &[
     chaos_faults::SCENARIOS,
     chaos_network::SCENARIOS,
     chaos_data::SCENARIOS,
+    chaos_writes::SCENARIOS,
     node_timing::SCENARIOS,
     rejoin::SCENARIOS,
     overload::SCENARIOS,

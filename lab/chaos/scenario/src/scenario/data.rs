@@ -15,7 +15,7 @@ use self::{
     workload::Workload,
 };
 use super::{
-    Consistency, Delivery, Isolation, MessageOrder,
+    Consistency, Delivery, Isolation, MessageOrder, Variable,
     source::{Source, Time, is_label, span, time_or, value},
     values::check_command,
 };
@@ -25,7 +25,7 @@ use crate::{
 };
 
 pub const MAX_DATA_CHECKS: usize = 8;
-const MAX_NAME_CHARS: usize = 63;
+pub const MAX_NAME_CHARS: usize = 63;
 /// The commands become one argument of a container, which Linux limits to 128 KiB.
 const MAX_COMMAND_BYTES: usize = 8 << 10;
 /// AMQP allows no longer name.
@@ -104,11 +104,20 @@ pub struct Process {
 
 #[derive(Clone, Debug)]
 pub struct Commands {
-    pub image: String,
+    pub image: ClientImage,
     pub setup: Option<Vec<String>>,
     pub write: Vec<String>,
     pub read: Vec<String>,
     pub delete: Option<Vec<String>>,
+    /// Whether `read` prints any text with the values in it, instead of one a line.
+    pub search: bool,
+}
+
+#[derive(Clone, Debug)]
+pub enum ClientImage {
+    Named(String),
+    /// The image and the variables of this workload.
+    Of(String),
 }
 
 #[derive(Clone, Debug)]
@@ -123,10 +132,15 @@ pub struct Preset {
 }
 
 #[derive(Clone, Debug, Deserialize)]
-#[serde(untagged, deny_unknown_fields, expecting = "a string or { secret = \"NAME\", key = \"KEY\" }")]
+#[serde(
+    untagged,
+    deny_unknown_fields,
+    expecting = "a string or { secret = \"NAME\", key = \"KEY\" } or { variable = \"TRELLIS_NAME\" }"
+)]
 pub enum EnvValue {
     Text(String),
     Secret { secret: String, key: String },
+    Variable(Variable),
 }
 
 impl DataCheck {
@@ -135,6 +149,11 @@ impl DataCheck {
         let DataClient::Preset(preset) = &self.client else { return false };
         let configures_etcdctl = preset.image.is_some() || self.env.keys().any(|name| name.starts_with("ETCDCTL_"));
         preset.kind == PresetKind::Etcd && configures_etcdctl
+    }
+
+    /// Whether the values are looked for in any text.
+    pub fn searches_text(&self) -> bool {
+        matches!(self.client, DataClient::Commands(Commands { search: true, .. }))
     }
 
     /// The name as it appears in file names and in the presets' keys.
@@ -149,6 +168,8 @@ pub(super) struct DataTable {
     name: Option<Spanned<String>>,
     model: Option<Spanned<Model>>,
     image: Option<Spanned<String>>,
+    image_of: Option<Spanned<String>>,
+    search: Option<Spanned<bool>>,
     setup: Option<Spanned<Vec<String>>>,
     write: Option<Spanned<Vec<String>>>,
     read: Option<Spanned<Vec<String>>>,
@@ -350,6 +371,17 @@ impl Source<'_> {
         if !(1..=MAX_NAME_CHARS).contains(&check.name.chars().count()) {
             return refuse(span(&table.name), format!("the name must have 1 to {MAX_NAME_CHARS} characters"));
         }
+        if table.write.is_none() {
+            let why = "`image_of` and `search` apply only to the commands `write` and `read`";
+            self.forbid(span(&table.image_of).or(span(&table.search)), why)?;
+        }
+        if check.searches_text() {
+            let options = [span(&table.delete), span(&table.value_size), span(&table.keys), span(&table.consistency)];
+            if check.model != Model::Set || options.iter().any(Option::is_some) {
+                let why = "`search` needs the set model, without `delete`, `value_size`, `keys` or `consistency`";
+                return refuse(span(&table.search), why.to_owned());
+            }
+        }
         if !is_label(&check.namespace) {
             return refuse(span(&table.namespace), format!("{:?} is not a valid namespace", check.namespace));
         }
@@ -390,16 +422,24 @@ impl Source<'_> {
                 .map_err(|why| self.error(command.span(), why))?;
         }
         let missing = |field: &str| self.error(spanned.span(), format!("a data check needs `{field}`, or a `preset`"));
-        let image = value(&table.image).filter(|image| !image.is_empty()).ok_or_else(|| missing("image"))?;
+        let image = value(&table.image).filter(|image| !image.is_empty());
         let setup = value(&table.setup);
         if let Some(command) = value(&table.client) {
             self.forbid(span(&table.delete), "a `client` performs the deletes itself; set `deletes = true` instead")?;
             self.forbid(span(&table.write).or(span(&table.read)), "`client` replaces `write` and `read`")?;
+            let image = image.ok_or_else(|| missing("image"))?;
             return Ok(DataClient::Process(Process { image, setup, command }));
         }
+        let image = match (image, &table.image_of) {
+            (Some(image), None) => ClientImage::Named(image),
+            (None, Some(workload)) => ClientImage::Of(workload.get_ref().clone()),
+            (Some(_), Some(workload)) => return Err(self.error(workload.span(), "set `image` or `image_of`, not both")),
+            (None, None) => return Err(missing("image")),
+        };
+        let search = value(&table.search).unwrap_or(false);
         let write = value(&table.write).ok_or_else(|| missing("write"))?;
         let read = value(&table.read).ok_or_else(|| missing("read"))?;
-        Ok(DataClient::Commands(Commands { image, setup, write, read, delete: value(&table.delete) }))
+        Ok(DataClient::Commands(Commands { image, setup, write, read, delete: value(&table.delete), search }))
     }
 
     /// Sets `namespace` if the Service's address has one.
@@ -480,6 +520,10 @@ mod tests {
             (with_commands("interval = '1ms'"), "the interval must be at least"),
             (with_commands("read_interval = '0s'"), "s.toml:5: read_interval must be at least"),
             (with_commands("model = 'register'\nmax_staleness = '1s'"), "s.toml:6: this field applies only to a set"),
+            (with_commands("image_of = 'db'"), "s.toml:5: set `image` or `image_of`"),
+            (with_commands("search = true\nmodel = 'register'"), "s.toml:5: `search` needs the set model"),
+            (with_commands("env = { A = { variable = 'HOME' } }"), "s.toml:5: a string or { secret"),
+            (preset("redis", "search = true"), "s.toml:4: `image_of` and `search` apply only"),
             (with_commands("timeout = '2m'"), "the timeout must be"),
             (with_commands(&format!("[[data]]\n{COMMANDS}")), "s.toml:5: duplicate data check name"),
             ("preset = 'redis'".to_owned(), "s.toml:1: a preset needs `service`"),

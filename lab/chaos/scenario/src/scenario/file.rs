@@ -1,6 +1,7 @@
 //! Reads a scenario file. Every error names its line.
 
 use std::{
+    collections::BTreeMap,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -10,7 +11,8 @@ use toml::Spanned;
 use trellis_lab_core::{text_file::LineIndex, toml_file};
 
 use super::{
-    Action, DEFAULT_CONVERGENCE, DEFAULT_SETTLE, Probe, RESILIENCE_INTERVAL, Scenario, Survival, Timing, When,
+    Action, DEFAULT_CONVERGENCE, DEFAULT_MAX_OUTAGE, DEFAULT_SETTLE, Probe, RESILIENCE_INTERVAL, Scenario, Survival,
+    Timing, Variable, When,
     check::CheckTable,
     data::DataTable,
     document::Document,
@@ -38,6 +40,7 @@ struct ScenarioTable {
     manifests: Vec<Spanned<PathBuf>>,
     images: Vec<Spanned<PathBuf>>,
     settle: Option<Time>,
+    headers: BTreeMap<String, Variable>,
     check: Vec<Spanned<CheckTable>>,
     data: Vec<Spanned<DataTable>>,
     fault: Vec<Spanned<FaultTable>>,
@@ -106,7 +109,7 @@ impl Scenario {
         if self.faults.is_empty() || self.resilience || !self.faults.iter().all(is_single_kill) {
             return Some("[survival] needs faults of the kind `kill` without `at`, and no `resilience`".to_owned());
         }
-        if !self.checks.iter().any(|check| check.when == When::During) {
+        if self.data.is_empty() && !self.checks.iter().any(|check| check.when == When::During) {
             return Some("[survival] needs a check that runs during the faults".to_owned());
         }
         let (key, _) = survival.lists().into_iter().find(|(_, list)| list.len() > MAX_ENTRIES)?;
@@ -139,6 +142,7 @@ impl Scenario {
             seed: table.seed,
             manifests: files(&table.manifests)?,
             images: files(&table.images)?,
+            headers: table.headers.clone(),
             checks: table.check.iter().map(|check| source.check(check, &table.expect)).collect::<Result<_>>()?,
             data: source.data_checks(&table.data)?,
             faults: table.fault.iter().map(|fault| source.fault(fault)).collect::<Result<_>>()?,
@@ -161,7 +165,10 @@ impl Scenario {
             if let Some(why) = scenario.obstacle_to(survival.get_ref()) {
                 return Err(source.error(survival.span(), why));
             }
-            scenario.survival.insert(survival.get_ref().clone()).fixed_limit |= table.expect.max_outage.is_some();
+            let survival = scenario.survival.insert(survival.get_ref().clone());
+            survival.has_stated_limit = table.expect.max_outage.is_some();
+            survival.fixed_limit |= survival.has_stated_limit;
+            survival.max_outage = time_or(table.expect.max_outage, DEFAULT_MAX_OUTAGE);
         }
         let invalid = |why: String| Error::Format { what: path.display().to_string(), why };
         scenario.validate_size().map_err(invalid)?;

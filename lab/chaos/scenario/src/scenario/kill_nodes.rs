@@ -67,7 +67,9 @@ impl KillNodes {
     fn document(self, topology: &Topology) -> Document {
         let rounds = self.rounds.unwrap_or(u32::try_from(topology.nodes.len()).unwrap_or(MAX_FAULTS));
         let waits = self.survival.as_ref().is_some_and(|survival| survival.wait);
-        let down = or_default(self.down, if waits { SHORTEST_KILL } else { DEFAULT_DURATION });
+        // Without a list of workloads, less is known about what a longer kill would show.
+        let knows_workloads = self.survival.as_ref().is_some_and(|survival| !survival.workloads.is_empty());
+        let down = or_default(self.down, if waits && knows_workloads { SHORTEST_KILL } else { DEFAULT_DURATION });
         let mut checks = Vec::new();
         let requested = self.requests.iter().map(|url| Table::from_iter([("http".to_owned(), url.to_string().into())]));
         for table in requested.chain(self.checks) {
@@ -86,7 +88,9 @@ impl KillNodes {
         document.0.retain(|key, _| matches!(key, "manifests" | "images"));
         let at_least = if waits { "at least " } else { "" };
         document.set("description", format!("Kills one node at a time, for {at_least}{down:?} each."));
-        if let Some(survival) = self.survival.filter(|_| !checks.is_empty()) {
+        if let Some(survival) = self.survival
+            && !(checks.is_empty() && self.data.is_empty())
+        {
             document.set("survival", survival.to_table());
         }
         document.set("fault", vec![fault]);

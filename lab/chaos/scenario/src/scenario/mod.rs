@@ -14,18 +14,20 @@ mod survival;
 #[cfg(test)]
 mod tests;
 mod values;
+mod variable;
 
-use std::{path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use trellis_lab_history::guarantee;
-pub use trellis_lab_model::check::CheckSpec;
 use trellis_lab_model::check::IN_FLIGHT_WINDOW;
+pub use trellis_lab_model::check::{CheckSpec, Sender};
 use trellis_proto::patience::stretched;
 
 pub use self::data::parse_data_check;
 pub use self::data::url::data_table;
 pub use self::data::{
-    Commands, DataCheck, DataClient, EnvValue, MAX_DATA_CHECKS, Model, Preset, Process, Rate,
+    ClientImage, Commands, DataCheck, DataClient, EnvValue, MAX_DATA_CHECKS, MAX_NAME_CHARS, Model, Preset, Process,
+    Rate,
     preset::{PresetKind, PresetOptions, QueueType, ReadConcern, SqlIsolation, preset_of_image},
 };
 pub use self::{
@@ -43,6 +45,7 @@ pub use self::{
     request::{AddressError, Request},
     survival::Survival,
     values::parse_duration,
+    variable::Variable,
 };
 
 pub const MAX_CHECKS: usize = 16;
@@ -69,6 +72,8 @@ pub struct Scenario {
     pub seed: Option<u64>,
     pub manifests: Vec<PathBuf>,
     pub images: Vec<PathBuf>,
+    /// For the requests of all checks, by their names.
+    pub headers: BTreeMap<String, Variable>,
     pub checks: Vec<Check>,
     pub data: Vec<DataCheck>,
     pub faults: Vec<Fault>,

@@ -30,6 +30,14 @@ pub struct Survival {
     pub fixed_limit: bool,
     /// Whether a node stays off beyond its fault's duration, until the outcome is known.
     pub wait: bool,
+    /// Whether failed writes and a wiped database fail a kill, and with `wait`, any outage that its node's return ends.
+    pub strict: bool,
+    /// The limit for the writes of data checks.
+    #[serde(skip)]
+    pub max_outage: Duration,
+    /// Whether `[expect]` has `max_outage`.
+    #[serde(skip)]
+    pub has_stated_limit: bool,
     /// How much later than in a lab the cluster replaces a lost Pod.
     #[serde(skip)]
     pub reaction: Duration,
@@ -69,6 +77,7 @@ impl Survival {
         }
         table.insert("fixed_limit".to_owned(), self.fixed_limit.into());
         table.insert("wait".to_owned(), self.wait.into());
+        table.insert("strict".to_owned(), self.strict.into());
         table
     }
 }

@@ -114,7 +114,7 @@ impl<'a> Runner<'a> {
             let callers_resumed = self.follow_dependents()?;
             // These tests would blame a later fault for a check that still fails.
             let is_broken = (scenario.resilience || scenario.survival.is_some()) && !self.unrecovered.is_empty();
-            if !callers_resumed || !self.unconverged.is_empty() || is_broken {
+            if !callers_resumed || !self.unconverged.is_empty() || is_broken || self.has_stopped_writing() {
                 break;
             }
             self.wait_out_pressure()?;

@@ -13,7 +13,7 @@ const OPEN_VIOLATIONS: usize = 3;
 const OPEN_EVIDENCE_LINES: usize = 10;
 const MAX_NAMED_PODS: usize = 6;
 const FILES: &str = r#"<p class="dim">Also in this directory: <a href="report.json">report.json</a>,
-<a href="junit.xml">junit.xml</a>, <a href="logs/requests.csv">every request</a> that counts,
+<a href="junit.xml">junit.xml</a>, <a href="scenario.toml">the scenario</a>, <a href="logs/requests.csv">every request</a> that counts,
 <a href="logs/excused.csv">the excused ones</a>,
 <a href="logs/writes.csv">every write</a> and the <a href="logs/">daemons' logs</a>.</p>"#;
 const JUDGED_FILES: &str = r#"<p class="dim">Also in this directory: <a href="report.json">report.json</a>,

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::{
-    Report, Verdict,
+    Report, Verdict, escape,
     html::{cells, table},
 };
 use crate::{
     impact::Impact,
     objects::Workload,
     outcome::{Outcome, Status, Violation},
-    survival::{Anchor, Cause, Fate, Kill, KillOutcome, Rules},
+    survival::{Anchor, Cause, FailedCheck, Fate, Kill, KillOutcome, Rules},
 };
 
 /// A headline names this many nodes or workloads of one kind, and counts the rest.
@@ -28,6 +28,9 @@ pub(super) struct Answer<'a> {
     pub kills: Vec<Line<'a>>,
     /// The workloads whose failover no kill has tested.
     untested: BTreeSet<&'a Workload>,
+    /// After a pass without a data check, how to add one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next_step: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -54,7 +57,8 @@ impl Report {
         let tested: BTreeSet<&Workload> = tested.flat_map(|kill| &kill.workloads).collect();
         let untested = self.workloads.iter().filter(|one| one.kind != "Job" && !tested.contains(one)).collect();
         let line = |kill| Line { kill, summary: summary(kill), why: writer.why(kill), detail: writer.detail(kill) };
-        Some(Answer { headline: writer.headline(&untested), kills: self.kills.iter().map(line).collect(), untested })
+        let kills = self.kills.iter().map(line).collect();
+        Some(Answer { headline: writer.headline(&untested), kills, untested, next_step: writer.next_step() })
     }
 }
 
@@ -71,6 +75,7 @@ impl Answer<'_> {
                 lines.push(format!("  {:node_width$}    {second}", ""));
             }
         }
+        lines.extend(self.next_step.clone());
         lines
     }
 
@@ -84,7 +89,8 @@ impl Answer<'_> {
             };
             format!("{}<td class=\"{class}\">{summary}</td>{}", cells(&[&kill.node]), cells(&[&line.explanation()]))
         };
-        table("kills", &["Node", "Outcome", "Why"], self.kills.iter().map(row))
+        let next_step = self.next_step.as_deref().map(|text| format!("<p>{}</p>", escape(text)));
+        table("kills", &["Node", "Outcome", "Why"], self.kills.iter().map(row)) + &next_step.unwrap_or_default()
     }
 
     pub fn outcomes(&self) -> Vec<Outcome> {
@@ -115,6 +121,29 @@ fn summary(kill: &Kill) -> String {
         KillOutcome::FailedOver => format!("failed over in {:.1} s", kill.outage_while_off),
         other => other.words().to_owned(),
     }
+}
+
+/// The flags that check for lost writes: for the site at `page` if there is one, or else with the client of `workload`.
+pub fn write_flags(page: Option<&str>, workload: Option<&Workload>) -> String {
+    let authority = page.and_then(|url| url.strip_prefix("http://")?.split('/').next());
+    let is_plain = |text: &&str| text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | ':'));
+    if let Some(site) = authority.filter(is_plain) {
+        return format!(
+            "--allow-writes --write 'wget -qO- --post-data \"FIELD=$VALUE\" http://{site}/SAVE' \
+             --read 'wget -qO- http://{site}/LIST'"
+        );
+    }
+    let name = workload.map_or("WORKLOAD".to_owned(), |one| format!("{}/{}", one.kind.to_lowercase(), one.name));
+    format!("--allow-writes --image-of {name} --write 'CLIENT SAVE $VALUE' --read 'CLIENT LIST'")
+}
+
+/// Every check that failed.
+fn failures(kill: &Kill) -> String {
+    let describe = |FailedCheck { name, outage }: &FailedCheck| {
+        if *outage < 0.05 { format!("{name} for a moment") } else { format!("{name} for {outage:.1} s") }
+    };
+    let failures = Vec::from_iter(kill.failures.iter().map(describe));
+    if failures.is_empty() { String::new() } else { format!("Failed: {}.", failures.join(", ")) }
 }
 
 pub(super) fn health_only(names: String) -> String {
@@ -151,19 +180,19 @@ impl Writer<'_> {
     }
 
     fn why(&self, kill: &Kill) -> String {
-        let reason = |cause: &Cause| format!("{}: {}.", self.name(&cause.workload), cause.reason);
-        let mut sentences = Vec::from_iter(kill.causes.iter().map(reason));
-        if kill.status == Status::Failed {
-            sentences.extend(BTreeSet::from_iter(kill.causes.iter().map(|cause| cause.remedy.clone())));
-        }
-        sentences.join(" ")
+        let explain = |Cause { workload, reason, remedy, .. }: &Cause| match kill.status {
+            Status::Failed => format!("{}: {reason}. {remedy}", self.name(workload)),
+            Status::Passed | Status::NotRun => format!("{}: {reason}.", self.name(workload)),
+        };
+        Vec::from_iter(kill.causes.iter().map(explain)).join(" ")
     }
 
     fn detail(&self, kill: &Kill) -> String {
         let mut sentences = Vec::new();
-        if kill.outcome > KillOutcome::FailedOver || kill.status == Status::Failed {
+        if kill.outcome > KillOutcome::DataGone || kill.status == Status::Failed {
             sentences.push(kill.evidence.clone());
         }
+        sentences.push(failures(kill));
         sentences.push(self.advice(kill));
         if self.could_use_network_disks(kill) {
             sentences.push(NETWORK_DISKS.to_owned());
@@ -192,6 +221,13 @@ impl Writer<'_> {
         let flag = |one: &Workload| format!("--accept {}{}/{}", self.prefix(one), one.kind.to_lowercase(), one.name);
         let flags = Vec::from_iter(BTreeSet::from_iter(unaccepted.map(flag)));
         match kill.outcome {
+            KillOutcome::PartlyAffected | KillOutcome::FailedOver | KillOutcome::TooShort if kill.accepted => {
+                "This outage is accepted.".to_owned()
+            }
+            KillOutcome::DataGone if kill.accepted => "This loss is accepted.".to_owned(),
+            KillOutcome::DataGone if kill.status == Status::Failed => {
+                format!("To allow this loss, pass {}.", flags.join(" "))
+            }
             KillOutcome::NotAffected if kill.workloads.is_empty() => "It ran no Pod of the application.".to_owned(),
             KillOutcome::FailedOver if kill.outage_after_return >= 0.05 => {
                 format!("Requests failed for {:.1} s after the node had returned.", kill.outage_after_return)
@@ -201,7 +237,9 @@ impl Writer<'_> {
                  application; test with three control-plane nodes.",
                 kill.node
             ),
-            KillOutcome::ChangedAfterwards if kill.fault + 1 == self.report.kills.len() => {
+            KillOutcome::ChangedAfterwards
+                if kill.fault + 1 == self.report.kills.len() && self.report.kills.len() < self.report.nodes.len() =>
+            {
                 "The test ended with this kill.".to_owned()
             }
             KillOutcome::TooShort if self.report.error.is_none() => {
@@ -209,6 +247,9 @@ impl Writer<'_> {
             }
             KillOutcome::DownUntilReturned if kill.accepted => {
                 format!("This outage of {:.1} s is accepted.", kill.outage)
+            }
+            KillOutcome::DownUntilReturned if kill.status == Status::Passed && !kill.is_limited => {
+                "Writes that only fail do not fail this test.".to_owned()
             }
             KillOutcome::DownUntilReturned if kill.status == Status::Passed => {
                 format!("Its {:.1} s are within the limit, but a longer loss would not be.", kill.outage)
@@ -221,6 +262,23 @@ impl Writer<'_> {
             }
             _ => String::new(),
         }
+    }
+
+    fn has_passed_without_writes(&self) -> bool {
+        self.report.data.is_empty() && self.report.verdict() == Verdict::Passed
+    }
+
+    fn next_step(&self) -> Option<String> {
+        if !self.has_passed_without_writes() {
+            return None;
+        }
+        let checks = &self.report.input.checks;
+        let page = checks.iter().map(|check| check.spec.name.as_str()).find(|name| name.starts_with("http://"));
+        let workload = checks.iter().find_map(|check| check.dependencies.direct.first());
+        Some(format!(
+            "To check that you can still save, and that nothing is lost, add: {}",
+            write_flags(page, workload)
+        ))
     }
 
     fn headline(&self, untested: &BTreeSet<&Workload>) -> String {
@@ -261,15 +319,21 @@ impl Writer<'_> {
         let spared = self.report.nodes.iter().filter(|node| !killed.contains(*node)).cloned();
         let members = self.nodes(|kill| self.report.faults[kill.fault].lost_quorum);
         let unobserved = kills.iter().flat_map(|kill| &kill.unobserved).map(|cause| &cause.workload);
+        let partly = kills.iter().filter(|kill| kill.outcome == KillOutcome::PartlyAffected);
+        let partly = partly.flat_map(|kill| &kill.failures).map(|failure| failure.name.clone());
+        let wiped = kills.iter().flat_map(|kill| &kill.wiped);
         let clauses = [
+            self.names(wiped).map(|names| format!("the data of {names} is gone")),
             passed_as(KillOutcome::DownUntilReturned).map(|nodes| format!("it is DOWN without {nodes}")),
             slowest.map(|seconds| format!("requests fail for up to {seconds:.1} s")),
+            list(partly).map(|names| format!("failed for a while: {names}")),
             passed_as(KillOutcome::TooShort).map(|nodes| format!("too short to tell: {nodes}")),
             list(members).map(|nodes| format!("no Pod can fail over without {nodes}, which the control plane needs")),
             list(spared).map(|nodes| format!("not killed: {nodes}")),
             self.names(untested.iter().copied()).map(|names| format!("untested: {names}")),
             self.names(unobserved).map(|names| format!("down, but not checked: {names}")),
             self.names(&self.rules.health_only).map(health_only),
+            self.has_passed_without_writes().then(|| "no write was checked".to_owned()),
         ];
         clauses.into_iter().flatten().collect()
     }

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 pub use trellis_lab_history::result as data;
 pub use trellis_lab_model::printable;
 
-pub use self::{html::render as render_page, proofs::judge_proofs};
+pub use self::{html::render as render_page, kills::write_flags, proofs::judge_proofs};
 use super::{
     history::{Leadership, PodRecord},
     objects::Workload,
@@ -228,7 +228,7 @@ impl Report {
             unchecked.push(Unchecked { name: "availability", advice: "Add a [[check]] to the scenario." });
         }
         if self.data.is_empty() {
-            let advice = "Add a [[data]] check, or --data, to find lost writes.";
+            let advice = "Add a [[data]] check, --write and --read, or --data, to find lost writes.";
             unchecked.push(Unchecked { name: "application data", advice });
         }
         let application = data.chain(self.application.clone()).collect();

@@ -61,6 +61,7 @@ fn lost_writes() -> DataResult {
         duplicated: 0,
         invented: 0,
         writes: (0..200).map(write).collect(),
+        losses: Vec::new(),
         mentions: Vec::new(),
         history: None,
     }

@@ -65,10 +65,6 @@ pub struct Profile {
 }
 
 impl Profile {
-    pub(crate) fn is_volatile_database(&self, workload: &Workload) -> bool {
-        self.workload == *workload && self.is_database_without_volume
-    }
-
     pub fn of(graph: &Graph, workload: &Workload) -> Self {
         let is_own = |service: &&Service| graph.pods_of(service).into_iter().any(|pod| Workload::of(pod) == *workload);
         let addresses = Vec::from_iter(graph.0.of::<Service>().filter(is_own).map(objects::cluster_ip));

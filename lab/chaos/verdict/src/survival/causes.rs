@@ -5,14 +5,29 @@ use trellis_model::storage::detach;
 
 use super::{Anchor, Fate};
 use crate::{
+    history::{Crash, PodRecord},
     impact::{Impact, Storage},
     objects::Workload,
 };
 
 const REPLICATE: &str = "Set up its own replication, with a volume for each replica.";
 
+const KEEP_DATA: &str = "Keep its data on a PersistentVolumeClaim, and replicate it.";
+
+/// What a cause rests on, from the strongest evidence to the weakest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Basis {
+    Crash,
+    /// What has become of its Pods.
+    Fate,
+    Guess,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Cause {
+    /// It is first, so that causes are sorted by it.
+    #[serde(skip)]
+    basis: Basis,
     pub workload: Workload,
     pub reason: String,
     pub remedy: String,
@@ -20,7 +35,38 @@ pub struct Cause {
 
 impl Cause {
     fn new(impact: &Impact, (reason, remedy): (String, impl Into<String>)) -> Self {
-        Self { workload: impact.workload.clone(), reason, remedy: remedy.into() }
+        Self { basis: Basis::Fate, workload: impact.workload.clone(), reason, remedy: remedy.into() }
+    }
+
+    fn guess(impact: &Impact, reason: &str, remedy: &str) -> Self {
+        Self { basis: Basis::Guess, ..Self::new(impact, (reason.to_owned(), remedy)) }
+    }
+
+    pub(super) fn of_crash(pod: &PodRecord, crash: &Crash, last_error: Option<String>) -> Self {
+        let error = last_error.map(|line| format!(", after printing {line:?}")).unwrap_or_default();
+        Self {
+            basis: Basis::Crash,
+            workload: pod.workload.clone(),
+            reason: format!("its Pod {} crashes with exit code {}{error}", pod.name, crash.exit_code),
+            remedy: "Make it start after a power cut, and on any node; see the report's logs.".to_owned(),
+        }
+    }
+
+    pub(super) fn of_wiped_store(impact: &Impact) -> Self {
+        Self::new(impact, ("it has no persistent volume, so its data is gone".to_owned(), KEEP_DATA))
+    }
+
+    /// Why the workload may be the one that has lost acknowledged writes.
+    pub(super) fn of_lost_writes(impact: &Impact) -> Self {
+        if !impact.lost_all() {
+            let remedy = "Acknowledge a write only when it is synced and another replica has it.";
+            Self::guess(impact, "one of its Pods may have acknowledged writes that the others did not get", remedy)
+        } else if impact.has_claim {
+            let remedy = "Keep all of its data on its volume, and sync each write before it is acknowledged.";
+            Self::guess(impact, "it came back without some of its data", remedy)
+        } else {
+            Self::of_change(impact)
+        }
     }
 
     /// Why the workload did not serve while its node was off.
@@ -51,7 +97,7 @@ impl Cause {
                 (format!("its replacement did not start ({why})"), "Make it work on any node; see the report's logs.")
             }
             Fate::Replaced if !impact.has_claim => (
-                "its replacement ran, but without the data that its lost Pod had".to_owned(),
+                "its replacement ran, but without any data that its lost Pod had".to_owned(),
                 "Keep that data in a replicated database; if it has none, see the report's logs.",
             ),
             Fate::Replaced => ("its replacement ran, but requests still failed".to_owned(), "See the report's logs."),
@@ -72,18 +118,12 @@ impl Cause {
 
     /// Why the workload is not the same after its node has returned.
     pub(super) fn of_change(impact: &Impact) -> Self {
-        let (reason, remedy) = if impact.has_claim {
-            (
-                "it did not come back as it was",
-                "Keep all of its state on its volume, sync it, and make its callers reconnect.",
-            )
+        if impact.has_claim || !impact.lost_all() {
+            let remedy = "Keep all of its state on a volume, sync it, and make its callers reconnect.";
+            Self::guess(impact, "it did not come back as it was", remedy)
         } else {
-            (
-                "it has no persistent volume, so its data was lost",
-                "Keep its data on a PersistentVolumeClaim, and replicate it.",
-            )
-        };
-        Self::new(impact, (reason.to_owned(), remedy))
+            Self::guess(impact, "it has no persistent volume, so it lost whatever its Pod had stored", KEEP_DATA)
+        }
     }
 }
 

@@ -5,21 +5,31 @@ use std::{ops::Range, time::Duration};
 
 use serde_json::{Value, json};
 
+use trellis_lab_history::{
+    guarantee::Model,
+    history::{Completion, History, Kind, Operation},
+};
+
 use super::*;
 use crate::{
     Report, Verdict,
     dependencies::Dependencies,
+    history::{Crash, PodRecord},
     impact,
     objects::{
-        Objects,
+        Objects, PodState,
         fixtures::{node, pod, typed},
     },
+    outages::recovery::Unrecovered,
     outages::tests::{check, kill, nodes, samples},
-    record::Proof,
+    outcome::{Outcome, Violation},
+    preset::PresetKind,
+    record::{ContainerLog, Proof, Sample},
+    report::data::Anomaly,
     report::{files, html, junit},
 };
 
-fn named(name: &str) -> Workload {
+pub(super) fn named(name: &str) -> Workload {
     Workload::new("Deployment", "default", name)
 }
 
@@ -29,12 +39,36 @@ fn pod_of(workload: &str, name: &str, node: &str) -> Value {
     pod
 }
 
-fn volume() -> Fate {
+pub(super) fn volume() -> Fate {
     Fate::Stuck(Anchor::Volume("data".to_owned()))
 }
 
+pub(super) fn impact_on(workload: &str, fate: Fate) -> Impact {
+    let survivor = (fate == Fate::Reduced || fate == Fate::Unnoticed).then(|| pod_of(workload, "b", "n2"));
+    let pods = Objects::with([pod_of(workload, "a", "n1")].into_iter().chain(survivor));
+    let mut impact = impact::assess(&pods, &["n1".to_owned()]).remove(0);
+    impact.replaced_after = (fate == Fate::Replaced).then_some(1.0);
+    impact.fate = Some(fate);
+    impact
+}
+
+/// The data check called `preset` is one.
+pub(super) fn requests(data_check: &str, record: CheckRecord) -> DataRequests {
+    DataRequests { data_check: data_check.to_owned(), record, is_preset: data_check == "preset", are_reads: false }
+}
+
+pub(super) fn data_result(name: &str, losses: Vec<Seconds>) -> DataResult {
+    let violations = Vec::from_iter(losses.first().map(|_| Violation::at(0.0, "Writes are lost.".to_owned())));
+    DataResult {
+        anomalies: losses.iter().map(|_| Anomaly::Lost).collect(),
+        outcome: Outcome::new(name, String::new(), violations),
+        losses,
+        ..History::new(Model::Set).judge(name)
+    }
+}
+
 /// n1 is off from 10 s to 20 s. The check of `web`, which uses `db`, may fail for 2 s.
-struct Case(Run);
+struct Case(Run, Vec<DataResult>);
 
 fn case() -> Case {
     let proven = || Proof::Proven(String::new());
@@ -45,17 +79,12 @@ fn case() -> Case {
     let check = CheckRecord { spec, dependencies, samples, unrecovered: None, one_time: None, notes: Vec::new() };
     let rules = Rules { application: "blog".to_owned(), patience: 90.0, reaction: 5.0, ..Rules::default() };
     let (checks, faults, survival) = (vec![check], vec![fault], Some(rules));
-    Case(Run { duration: 100.0, checks, faults, nodes: nodes(), survival, ..Run::default() })
+    Case(Run { duration: 100.0, checks, faults, nodes: nodes(), survival, ..Run::default() }, Vec::new())
 }
 
 impl Case {
     fn hits(mut self, workload: &str, fate: Fate) -> Self {
-        let survivor = (fate == Fate::Reduced || fate == Fate::Unnoticed).then(|| pod_of(workload, "b", "n2"));
-        let pods = Objects::with([pod_of(workload, "a", "n1")].into_iter().chain(survivor));
-        let mut impact = impact::assess(&pods, &["n1".to_owned()]).remove(0);
-        impact.replaced_after = (fate == Fate::Replaced).then_some(1.0);
-        impact.fate = Some(fate);
-        self.0.faults[0].impacts.push(impact);
+        self.0.faults[0].impacts.push(impact_on(workload, fate));
         self.0.workloads.insert(named(workload));
         self
     }
@@ -86,13 +115,28 @@ impl Case {
 
     fn limit(self, seconds: u64) -> Self {
         let case = self.with(|run| run.checks[0].spec.max_outage = Duration::from_secs(seconds));
-        case.rules(|rules| rules.fixed_limit = true)
+        case.rules(|rules| rules.fixed_limit = true).rules(|rules| rules.has_stated_limit = true)
+    }
+
+    /// The rules of `kill-nodes` without `--down`.
+    fn strict(self) -> Self {
+        self.rules(|rules| rules.strict = true).rules(|rules| rules.waits = true)
+    }
+
+    /// Adds a data check of `web`, whose writes fail `during` that time.
+    fn writes(mut self, name: &str, during: Range<Seconds>, losses: &[Seconds]) -> Self {
+        let samples = samples(|index| during.contains(&(index as f64 / 10.0)));
+        let mut record = CheckRecord { samples, ..self.0.checks[0].clone() };
+        record.spec.name = format!("writes to {name}");
+        self.0.data_requests.push(requests(name, record));
+        self.1.push(data_result(name, losses.to_vec()));
+        self
     }
 
     /// The headline and the kill's line must have the texts.
     #[track_caller]
     fn is(self, verdict: Verdict, texts: &[&str]) -> Report {
-        let report = self.0.judge(Vec::new());
+        let report = self.0.judge(self.1);
         let summary = report.summary();
         let answer = Vec::from_iter(summary.trim_start().lines().take(3)).join("\n");
         assert_eq!(report.verdict(), verdict, "{summary}");
@@ -156,7 +200,7 @@ fn a_short_outage_that_only_the_return_ends_fails_too() {
 }
 
 #[test]
-fn a_back_end_counts_only_if_a_page_notices_its_failover_or_it_stays_down() {
+fn a_back_end_fails_a_kill_only_if_it_stays_down_or_exceeds_a_stated_limit() {
     let with_port = |fate, until| {
         let case = case().hits("db", fate).fails(10.0..until);
         case.with(|run| {
@@ -166,7 +210,10 @@ fn a_back_end_counts_only_if_a_page_notices_its_failover_or_it_stays_down() {
             run.checks.push(page);
         })
     };
-    with_port(Fate::Reduced, 16.0).is(Verdict::Passed, &["n1  not affected"]);
+    with_port(Fate::Reduced, 16.0).is(Verdict::Passed, &["n1  partly affected", "tcp://db:5432 for 5.9 s"]);
+    with_port(Fate::Reduced, 16.0).limit(5).is(Verdict::Passed, &["n1  partly affected"]);
+    with_port(Fate::Reduced, 16.0).strict().is(Verdict::Passed, &["failed for a while: tcp://db:5432"]);
+    with_port(Fate::Reduced, 16.0).strict().limit(5).is(Verdict::Failed, &["partly affected", "The limit is 5 s"]);
     with_port(volume(), 24.0).is(Verdict::Failed, &["down until the node returned", "The pages worked meanwhile"]);
 }
 
@@ -247,7 +294,7 @@ fn a_node_stays_off_only_while_the_outcome_is_open() {
         (Fate::Starting, 10.0..50.0, 404, false),
         (volume(), 10.0..50.0, 500, true),
     ] {
-        let Case(Run { checks, faults, .. }) = case().hits("db", fate.clone()).answers(failing, status);
+        let Case(Run { checks, faults, .. }, _) = case().hits("db", fate.clone()).answers(failing, status);
         let samples = checks[0].samples.iter().filter(|one: &&Sample| one.node != Some(0));
         let seen = Seen::of(&checks[0].spec, samples, 10.0..50.0);
         assert_eq!(seen.is_decided(&faults[0], &checks[0].dependencies), is_decided, "{fate:?} {status}");
@@ -317,9 +364,9 @@ fn a_csi_volume_holds_its_pod_unless_the_driver_fences() {
     let share = [json!({"name": "share", "nfs": {"server": "nas", "path": "/"}})];
     for kind in ["Deployment", "StatefulSet"] {
         for (driver, fence_after, others, advice) in [
-            (driver("false", true), None, &[][..], Some("csidriver disk.test trellis.dev/detach-fences=true. ")),
-            (driver("false", true), Some("10s"), &[], Some("trellis.dev/detach-fences=true. ")),
-            (driver("false", false), None, &[], Some("=true, and give the Pod the annotation")),
+            (driver("false", true), None, &[][..], Some("csidriver disk.test trellis.dev/detach-fences=true`. ")),
+            (driver("false", true), Some("10s"), &[], Some("trellis.dev/detach-fences=true`. ")),
+            (driver("false", false), None, &[], Some("=true`, and give the Pod the annotation")),
             (driver("true", false), None, &[], Some("fence-after, which lets this volume move")),
             (driver("true", true), None, &share, Some("Mount that volume read-only")),
             (driver("true", false), Some("10s"), &[], None),
@@ -346,4 +393,98 @@ fn a_verdict_says_how_to_get_network_disks_and_what_they_do_not_show() {
     moving(Fate::Awaited).fails(10.0..24.0).is(Verdict::Incomplete, &["too short to tell", "network disks"]);
     let report = moving(Fate::Replaced).fails(10.0..14.0).is(Verdict::Passed, &["failed over in 3.9 s"]);
     assert!(report.summary().contains("does not predict Kubernetes' time"));
+}
+
+#[test]
+fn no_limit_allows_an_outage_until_the_return_unless_the_time_was_fixed() {
+    let down = || case().hits("db", volume()).fails(10.0..24.0).strict().limit(600);
+    down().is(Verdict::Failed, &["down until the node returned", "--accept deployment/db"]);
+    down().accepts("db").is(Verdict::Passed, &["DOWN without n1"]);
+    down().rules(|rules| rules.waits = false).is(Verdict::Passed, &["within the limit"]);
+}
+
+#[test]
+fn failed_writes_are_outages() {
+    let failing = |name, until| case().hits("db", Fate::Reduced).writes(name, 10.0..until, &[]);
+    failing("preset", 16.0).strict().is(Verdict::Passed, &["partly affected", "writes to preset for "]);
+    failing("notes", 16.0)
+        .strict()
+        .is(Verdict::Failed, &["failed over in", "writes to notes failed", "The limit is 2 s"]);
+    for name in ["preset", "notes"] {
+        failing(name, 24.0).strict().is(Verdict::Failed, &["down until the node returned", name]);
+        failing(name, 24.0).strict().accepts("db").is(Verdict::Passed, &["DOWN without n1"]);
+        // As with --data alone, and in a scenario file without `strict`.
+        failing(name, 24.0).is(Verdict::Passed, &["down until the node returned", "do not fail this test"]);
+    }
+}
+
+#[test]
+fn nothing_excuses_a_lost_write() {
+    let lossy = case().hits("db", volume()).writes("notes", 10.0..24.0, &[24.5, 24.5]).strict().accepts("db");
+    lossy.is(Verdict::Failed, &["changed afterwards", "notes lost 2 acknowledged values", "Deployment db"]);
+}
+
+#[test]
+fn a_store_without_a_volume_loses_its_data_with_its_pods() {
+    let wiped = |kind, fate, has_empty_dir| {
+        case().hits("db", fate).strict().with(|run| run.stores.push((named("db"), Store { kind, has_empty_dir })))
+    };
+    let texts = ["n1  data is gone", "the data of Deployment db is gone"];
+    wiped(PresetKind::Postgres, Fate::Replaced, true).is(Verdict::Failed, &texts);
+    wiped(PresetKind::Postgres, Fate::Replaced, false).accepts("db").is(Verdict::Passed, &texts);
+    wiped(PresetKind::Redis, Fate::Replaced, false).is(Verdict::Passed, &texts);
+    wiped(PresetKind::Postgres, Fate::Reduced, false).is(Verdict::Passed, &["not affected"]);
+    wiped(PresetKind::Postgres, Fate::Stuck(Anchor::UnfencedStatefulSet), true).is(Verdict::Passed, &["not affected"]);
+}
+
+#[test]
+fn a_crash_is_named_first_and_is_not_the_clusters_failure() {
+    let crash = Crash { at: 40.0, container: "c".to_owned(), exit_code: 3, finished: None };
+    let states = vec![(0.0, PodState::NotReady)];
+    let pod = PodRecord {
+        name: "web-1".to_owned(),
+        workload: named("web"),
+        states,
+        crashes: vec![crash],
+        ..PodRecord::default()
+    };
+    let log: ContainerLog = serde_json::from_value(
+        json!({"namespace": "default", "pod": "web-1", "container": "c", "node": "n1", "deleted": false, "file": ""}),
+    )
+    .unwrap();
+    let lines = vec![(39.0, "Error: stale lock".to_owned()), (39.5, "bye".to_owned())];
+    let problem = Violation::new("Pod web-1 of Deployment default/web is NotReady".to_owned());
+    let broken = case().hits("db", Fate::Replaced).hits("web", volume()).with(|run| {
+        run.faults[0].converged = None;
+        run.stores.push((named("db"), Store { kind: PresetKind::Redis, has_empty_dir: false }));
+        run.pods.push(pod);
+        run.pod_logs.push((log, lines));
+        run.cluster.push(Outcome::new("Converged", String::new(), vec![problem]));
+    });
+    let line = "afterwards   Deployment web: its Pod web-1 crashes with exit code 3, after printing \"Error: stale lock\". Make it";
+    let report = broken.is(Verdict::Failed, &[line, "logs. Deployment db: it has no persistent volume"]);
+    assert!(report.cluster.iter().all(|outcome| outcome.violations.is_empty()));
+    assert!(report.failures().iter().all(|failure| !failure.cluster));
+}
+
+#[test]
+fn a_pass_without_writes_shows_the_flags_for_this_site() {
+    let site = || case().with(|run| run.checks[0].spec.name = "http://web.blog/about".to_owned());
+    site().is(Verdict::Passed, &["no write was checked", "--read 'wget -qO- http://web.blog/LIST'"]);
+    case().is(Verdict::Passed, &["--image-of deployment/web --write"]);
+    assert!(!site().writes("notes", 0.0..0.0, &[]).is(Verdict::Passed, &[]).summary().contains("--write"));
+}
+
+#[test]
+fn thinning_out_the_writes_keeps_every_failure_and_its_end() {
+    let mut history = History::new(Model::Set);
+    for number in 1..=1000 {
+        let result = if (300..305).contains(&number) { Completion::Unknown } else { Completion::Ok };
+        let write = Operation::synthetic(Kind::Write, number, result, number, number + 1);
+        let at = number as f64 / 1000.0;
+        history.operations.push(Operation { start: at, end: at, ..write });
+    }
+    let samples = write_samples(&history, &check(), &nodes(), 0.0);
+    assert_eq!(samples.iter().filter(|sample| sample.error.is_some()).count(), 5);
+    assert!(samples.len() < 25 && samples.iter().any(|sample| sample.start == 0.305), "{samples:?}");
 }

@@ -1,6 +1,7 @@
 //! The checkers are trusted for the planted bugs that they find, and for the correct stores that they pass.
 #![allow(clippy::unwrap_used)]
 
+mod pages;
 mod planted;
 mod sets;
 mod simulation;

@@ -27,6 +27,7 @@ fn parse(text: &str) -> History {
                 unreachable: Default::default(),
                 failure: None,
                 difference: Difference::of(&history, &values, called),
+                shown: None,
             });
             history.final_read = FinalRead::Done { values, covers: called };
             continue;

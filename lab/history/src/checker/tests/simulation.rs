@@ -72,6 +72,7 @@ pub const CORRECT: Store = Store {
         delivery: Delivery::AtLeastOnce,
         order: MessageOrder::None,
         consistency: None,
+        may_be_paged: false,
     },
     acknowledges: |write| !write.is_cut_off(),
     answers: |read| !read.is_cut_off(),
@@ -217,6 +218,7 @@ impl Run {
             unreachable: (!listens).then_some(pod).into_iter().collect(),
             failure: (!succeeds).then(|| Failure::Exited { code: 1, output: "refused".to_owned() }),
             difference,
+            shown: None,
         });
     }
 }

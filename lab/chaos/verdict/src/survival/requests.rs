@@ -1,0 +1,74 @@
+//! The writes and reads of a data check, in the form of a check's requests, so that the same rules find their outages.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use trellis_lab_history::{
+    guarantee::Model,
+    history::{Completion, History, Kind, Operation, Phase, Read},
+};
+
+use crate::{Seconds, check::CheckSpec, record::Sample, run::CheckRecord};
+
+/// A transaction that fails this soon after another has succeeded has met a conflict, and no outage.
+const CONFLICT_WINDOW: Seconds = 1.0;
+
+/// The writes or the reads of one data check.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(bound(deserialize = "'de: 'static"))]
+pub struct DataRequests {
+    /// The name of the data check.
+    pub data_check: String,
+    pub record: CheckRecord,
+    /// A preset addresses the database, and not the application.
+    pub is_preset: bool,
+    pub are_reads: bool,
+}
+
+/// The finished writes that started at or after `since`. `nodes` are those of the topology.
+///
+/// Successes are thinned out to one for each `spec.interval`, so that a number of them stands for a time.
+pub fn write_samples(history: &History, spec: &CheckSpec, nodes: &[String], since: Seconds) -> Vec<Sample> {
+    let first = history.operations.partition_point(|one| one.start < since || one.called < history.faults_from);
+    let is_finished = |write: &&Operation| write.kind == Kind::Write && write.returned > write.called;
+    let mut samples = Vec::new();
+    let mut failing = BTreeSet::new();
+    let mut last_success = Seconds::NEG_INFINITY;
+    let mut next_due = Seconds::NEG_INFINITY;
+    for write in history.operations[first..].iter().filter(is_finished) {
+        let is_aborted = write.result == Completion::Failed && !write.steps.is_empty();
+        let is_conflict = write.is_mismatch() || (is_aborted && write.start < last_success + CONFLICT_WINDOW);
+        if write.result == Completion::NotStarted || is_conflict {
+            continue;
+        }
+        let node = nodes.iter().position(|node| *node == write.node);
+        let sample = Sample { node, start: write.start, latency: write.end - write.start, ..Sample::default() };
+        if write.result.is_error() {
+            failing.insert(node);
+            next_due = write.start;
+            samples.push(Sample { error: Some(write.error.clone().unwrap_or_default()), ..sample });
+            continue;
+        }
+        last_success = write.start;
+        if failing.remove(&node) || write.start >= next_due {
+            next_due = write.start + spec.interval.as_secs_f64();
+            samples.push(sample);
+        }
+    }
+    samples
+}
+
+/// The reads of a set. In the other models, a client reads in turn with its writes.
+pub fn read_samples(history: &History, nodes: &[String], since: Seconds) -> Vec<Sample> {
+    let counts = |read: &&Read| {
+        history.model == Model::Set && read.phase != Phase::Before && read.has_started() && read.start >= since
+    };
+    let sample = |read: &Read| Sample {
+        node: nodes.iter().position(|node| *node == read.node),
+        start: read.start,
+        latency: read.end - read.start,
+        error: read.failure.as_ref().map(ToString::to_string),
+        ..Sample::default()
+    };
+    history.reads.iter().filter(counts).map(sample).collect()
+}
