@@ -43,10 +43,16 @@ impl Runner<'_> {
             }
             accepted.extend(found);
         }
+        let has_data_check = |workload: &Workload| self.scope.data.iter().any(|check| check.contains(workload));
         Ok(Some(Rules {
             application: survival.application.clone().unwrap_or_else(|| "the application".to_owned()),
             accepted,
-            health_only: survival.health_only.iter().flat_map(|name| named(name)).collect(),
+            health_only: survival
+                .health_only
+                .iter()
+                .flat_map(|name| named(name))
+                .filter(|one| !has_data_check(one))
+                .collect(),
             left_out: survival.left_out.clone(),
             fixed_limit: survival.fixed_limit,
             patience: self.scenario.converge_within.as_secs_f64(),
