@@ -195,8 +195,10 @@ fn patched(kind: Option<Resource>, last: Option<&Value>, live: &Value, mut new: 
 /// Moves a Secret's `stringData` to its `data`, and removes the keys that have left the manifest's `stringData`.
 fn store_string_data(secret: &mut Value, last: &Value, new: &Value) {
     let mut changes = Map::new();
+    // An unset variable leaves a null, for one key or for all.
+    let is_unset = new.get("stringData") == Some(&Value::Null);
     for key in last["stringData"].as_object().into_iter().flat_map(Map::keys) {
-        if new["stringData"].get(key).is_none() && new["data"].get(key).is_none() {
+        if !is_unset && new["stringData"].get(key).is_none() && new["data"].get(key).is_none() {
             changes.insert(key.clone(), Value::Null);
         }
     }

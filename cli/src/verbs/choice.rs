@@ -98,6 +98,9 @@ pub async fn named_targets(
 ) -> Result<(Vec<Target>, Vec<CliError>), CliError> {
     let choice = Choice { type_alone: true, ..Choice::default() };
     let (targets, unusable) = choice.targets_or_manifests(verb, resources, source, session).await?;
+    if targets.is_empty() && unusable.is_empty() {
+        return Err(CliError::Local(format!("no objects passed to {verb}")));
+    }
     match targets.iter().find(|t| t.name.is_none()) {
         Some(t) => Err(CliError::Usage(format!("specify which {} to {verb}: `trellis {verb} TYPE/NAME`", t.kind))),
         None => Ok((targets, unusable)),

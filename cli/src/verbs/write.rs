@@ -147,12 +147,29 @@ pub async fn one(session: &Session, m: &Manifest, action: Action, options: &Opti
             metadata.shift_remove("resourceVersion");
         }
     }
+    if matches!(action.operation, Operation::ServerSideApply { .. }) && m.kind == Kind::SECRET {
+        refuse_null_values(&object)?;
+    }
     if action.is_local(options) {
         return Ok(Written { object, outcome: ApplyOutcome::Created, warnings: Vec::new() });
     }
     let manager = options.field_manager.as_deref().filter(|name| !name.is_empty()).unwrap_or(action.manager);
     let how = WriteOptions { validate: options.validate, ..WriteOptions::new(manager, options.dry_run.is_on()) };
     session.write_as(action.operation, m.kind, &object, how).await
+}
+
+/// Server-side apply stores a null as an empty value, so an unset variable would erase a password.
+fn refuse_null_values(secret: &Value) -> Result<(), CliError> {
+    for field in ["data", "stringData"] {
+        let mut values = secret[field].as_object().into_iter().flatten();
+        if let Some((key, _)) = values.find(|(_, value)| value.is_null()) {
+            let name = identity(secret).1;
+            return Err(CliError::Local(format!(
+                "Secret {name:?}: {field}.{key} has no value; write \"\" for an empty one"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Records an object in its own annotation, as `apply` does.

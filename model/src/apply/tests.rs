@@ -134,6 +134,7 @@ fn a_secret_loses_only_the_keys_that_left_its_manifest() {
     let live = json!({"data": {"pw": "YQ==", "moved": "Yg==", "theirs": "Yw=="}});
     let data = |new: Value| three_way(Kind::Secret, Some(&last), &live, &new)["data"].take();
     assert_eq!(data(json!({"stringData": {"pw": null}, "data": {"moved": "Yg=="}})), live["data"]);
+    assert_eq!(data(json!({"stringData": null})), live["data"]);
     assert_eq!(data(json!({})), json!({"theirs": "Yw=="}));
     let mistyped = three_way(Kind::Secret, Some(&last), &live, &json!({"stringData": {"pw": 1}}));
     assert_eq!((&mistyped["stringData"], &mistyped["data"]), (&json!({"pw": 1}), &live["data"]));

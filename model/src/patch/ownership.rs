@@ -22,6 +22,7 @@ const MERGED_UPDATERS: &str = "ancient-changes";
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 /// The manager of `kubectl apply --server-side`, which takes over from client-side apply.
 const KUBECTL: &str = "kubectl";
+const KUBECTL_CLIENT_SIDE: &str = "kubectl-client-side-apply";
 /// Keeps the annotation of client-side apply when kubectl's server-side apply takes over.
 const KUBECTL_LAST_APPLIED: &str = "kubectl-last-applied";
 /// Metadata that no manager owns.
@@ -272,6 +273,29 @@ impl Ownership {
         ownership
     }
 
+    /// Moves the fields of the last client-side apply from the manager `trellis` to kubectl's.
+    ///
+    /// The CLI of 0.8.0 writes as `trellis` in every verb. Taking over from client-side apply would otherwise remove
+    /// what its other verbs have set.
+    pub fn separate_client_side_apply(&mut self, schema: Schema<'_>, live: &Value, applier: &Manager<'_>) {
+        let shared = Manager { name: Manager::TRELLIS, subresource: "", ..*applier };
+        let annotation = last_applied_field();
+        let has_applied = |entry: &&mut Entry| {
+            entry.is(&shared, Operation::Update) && !entry.fields.intersection(&annotation).is_empty()
+        };
+        let Some(entry) = self.entries.iter_mut().find(has_applied) else { return };
+        let last = last_applied(live).unwrap_or_else(|| json!({}));
+        let mut declared = fields_of(schema, &last);
+        declared.subtract(&changed_since(schema, live, &last, &canonical));
+        declared.add(annotation);
+        let applied = entry.fields.intersection(&declared);
+        entry.fields.subtract(&applied);
+        let time = entry.time.clone();
+        let client_side = self.entry(&Manager { name: KUBECTL_CLIENT_SIDE, ..shared }, Operation::Update);
+        client_side.fields.add(applied);
+        client_side.time = time;
+    }
+
     /// Gives the fields of client-side apply to `applier`, as kubectl does after a server-side apply. Returns whether
     /// there were any. The applier's next apply then removes those that its configuration lacks.
     pub fn migrate_client_side_apply(&mut self, applier: &Manager<'_>) -> bool {
@@ -298,11 +322,14 @@ impl Ownership {
         true
     }
 
-    /// The part of `live` that `kubectl apply --server-side` set, if it manages the object.
+    /// The part of `live` that `kubectl apply --server-side` set and no other applier shares, if it manages the object.
     pub fn applied_by_kubectl(&self, schema: Schema<'_>, live: &Value) -> Option<Value> {
         let is_kubectl =
             |e: &&Entry| e.manager == KUBECTL && e.operation == Operation::Apply && e.subresource.is_empty();
-        Some(extract(schema, live, &self.entries.iter().find(is_kubectl)?.fields))
+        let mut fields = self.entries.iter().find(is_kubectl)?.fields.clone();
+        let other_appliers = self.entries.iter().filter(|e| e.operation == Operation::Apply && !is_kubectl(e));
+        other_appliers.for_each(|entry| fields.subtract(&entry.fields));
+        Some(extract(schema, live, &fields))
     }
 
     /// Merges a configuration into `live` and removes the fields that only this manager owned and no longer names.

@@ -238,6 +238,8 @@ fn only_kubectl_takes_over_from_client_side_apply() {
         serde_json::from_str(map.live["metadata"]["annotations"][LAST_APPLIED].as_str().unwrap()).unwrap();
     assert_eq!(last, data("2", "edited"));
     assert_eq!(map.owners.applied_by_kubectl(schema, &map.live).unwrap(), json!({"data": last["data"]}));
+    map.apply("team", &json!({"data": {"a": "2"}}), false).unwrap();
+    assert_eq!(map.owners.applied_by_kubectl(schema, &map.live).unwrap(), json!({"data": {"b": "edited"}}));
 }
 
 #[test]
@@ -254,6 +256,20 @@ fn migration_removes_only_what_client_side_apply_still_owns() {
     assert_eq!(map.live["data"], json!({"kept": "1", "edited": "2"}));
     assert!(map.live["metadata"]["annotations"][LAST_APPLIED].is_string());
     assert!(!map.owners.migrate_client_side_apply(&manager("kubectl")));
+}
+
+#[test]
+fn migration_keeps_what_the_other_verbs_of_an_older_cli_set() {
+    let schema = Schema::builtin(Resource::ConfigMap);
+    let mut map = Managed::new(schema);
+    map.update("trellis", &annotated(&json!({"data": {"kept": "1", "dropped": "1", "edited": "1"}})));
+    map.update("trellis", &json!({"data": {"edited": "2", "added": "2"}}));
+    map.owners.separate_client_side_apply(schema, &map.live, &manager("kubectl"));
+    let config = json!({"data": {"kept": "1"}});
+    map.apply("kubectl", &config, false).unwrap();
+    assert!(map.owners.migrate_client_side_apply(&manager("kubectl")));
+    map.apply("kubectl", &config, false).unwrap();
+    assert_eq!(map.live["data"], json!({"kept": "1", "edited": "2", "added": "2"}));
 }
 
 #[test]

@@ -74,7 +74,7 @@ pub fn object(args: &Args, kinds: &Kinds) -> Result<Value, CliError> {
     for text in distinct_or_all(&args.resources) {
         let (word, subresource) = split_subresource(text);
         let (plural, group) = resolve(word, &verbs, kinds)?;
-        let resource = format!("{plural}{subresource}");
+        let resource = format!("{plural}{}", subresource.trim_end_matches('/'));
         let resources = by_group.entry(group).or_default();
         if !resources.contains(&resource) {
             resources.push(resource);

@@ -78,6 +78,7 @@ impl Configuration {
         let apply = Apply { manager, config: &self.value, force: self.force, normalize: &normalize };
         let mut ownership = old.map(owners).unwrap_or_default();
         let mut merged = with_schema(kind, |schema| {
+            ownership.separate_client_side_apply(schema, &live, &manager);
             if old.is_some() && ownership.is_empty() {
                 ownership = Ownership::before_first_apply(schema, &live, &manager);
             }

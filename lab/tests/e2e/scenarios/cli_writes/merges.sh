@@ -9,6 +9,7 @@ says 'secret/db unchanged' trellis apply -f secret.yaml
 trellis patch secret db -p '{"data": {"theirs": "eA==", "absent": null}}'
 refused 1 'pw' trellis patch secret db -p 'stringData: {pw: 123456}'
 secret 'pw: null'
+refused 1 'stringData.pw has no value' trellis apply --server-side -f secret.yaml
 says 'secret/db configured' trellis apply -f secret.yaml
 has secret/db '{.data}' '{"pw":"b2xk","theirs":"eA=="}'
 says '(no change)' trellis patch secret db -p 'stringData: {pw: old}'
