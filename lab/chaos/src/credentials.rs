@@ -53,7 +53,7 @@ pub(crate) fn values_of_variables() -> Vec<String> {
 }
 
 /// The variables of the scenario's data checks.
-pub(crate) fn variables_of(scenario: &Scenario) -> impl Iterator<Item = &Variable> {
+fn variables_of(scenario: &Scenario) -> impl Iterator<Item = &Variable> {
     scenario.data.iter().flat_map(|check| check.env.values()).filter_map(|value| match value {
         EnvValue::Variable(variable) => Some(variable),
         EnvValue::Text(_) | EnvValue::Secret { .. } => None,
@@ -75,8 +75,8 @@ pub(crate) fn load(scenario: &Scenario) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn header_names() -> impl Iterator<Item = &'static String> {
-    headers().map(|(name, _)| name)
+pub(crate) fn variable_for_header(name: &str) -> Variable {
+    Variable::for_words(&format!("header {name}"))
 }
 
 /// Adds these `NAME: VALUE` headers to the requests of every check. Only the first call has an effect.
@@ -108,7 +108,7 @@ fn parse(lines: &[String], source: &str) -> Result<BTreeMap<String, String>> {
     Ok(headers)
 }
 
-fn headers() -> impl Iterator<Item = (&'static String, &'static String)> {
+pub(crate) fn headers() -> impl Iterator<Item = (&'static String, &'static String)> {
     HEADERS.get().into_iter().chain(SCENARIO_HEADERS.get()).flatten()
 }
 

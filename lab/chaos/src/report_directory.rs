@@ -1,6 +1,7 @@
 //! Writes the report's files.
 
 use std::{
+    collections::BTreeMap,
     fs,
     io::{self, BufWriter, Write},
     os::unix::fs::lchown,
@@ -19,7 +20,7 @@ use crate::{
         html::{self, GENERATOR},
         junit, printable,
     },
-    scenario::{Scenario, Variable, document::Document},
+    scenario::{DataCheck, DataClient, EnvValue, Scenario, Variable, document::Document},
 };
 
 const PAGE: &str = "index.html";
@@ -27,6 +28,8 @@ pub(crate) const JSON: &str = "report.json";
 const JUNIT: &str = "junit.xml";
 const SCENARIO: &str = "scenario.toml";
 const SCENARIO_HEADER: &str = "# The scenario of this report. Edit a copy, because the next report replaces this file.";
+/// How much of a command shows what a variable in it stands for.
+const CONTEXT_BYTES: usize = 30;
 const POD_LOGS: &str = "logs/pods";
 
 /// Where each daemon's log ended when the test started.
@@ -118,9 +121,9 @@ impl ReportDirectory {
             document.set("seed", seed);
         }
         let mut headers = scenario.headers.clone();
-        for name in credentials::header_names() {
+        for (name, _) in credentials::headers() {
             if !headers.keys().any(|own| own.eq_ignore_ascii_case(name)) {
-                headers.insert(name.clone(), Variable::for_words(&format!("header {name}")));
+                headers.insert(name.clone(), credentials::variable_for_header(name));
             }
         }
         if !headers.is_empty() {
@@ -138,9 +141,14 @@ impl ReportDirectory {
         let timing =
             if report.timing == Timing::Kubernetes && report.context.is_none() { " --timing kubernetes" } else { "" };
         let mut text = format!("{SCENARIO_HEADER}\n# Repeat the test with: trellis-lab chaos run {SCENARIO}{timing}\n");
-        let variables = Vec::from_iter(headers.values().chain(credentials::variables_of(scenario)).map(Variable::name));
+        let of_headers = headers.iter().map(|(name, variable)| (variable, format!("the value of the header {name}")));
+        let mut variables = BTreeMap::from_iter(scenario.data.iter().flat_map(describe_variables));
+        variables.extend(of_headers);
         if !variables.is_empty() {
-            text += &format!("# First set these variables: {}\n", variables.join(", "));
+            text += "# First set these variables:\n";
+        }
+        for (variable, meaning) in variables {
+            text += &format!("#   {}: {}\n", variable.name(), printable(&meaning.replace('\n', " ")));
         }
         write_file(&path, text + &document.to_toml())
     }
@@ -148,6 +156,27 @@ impl ReportDirectory {
     fn file(&self, name: &str, content: impl AsRef<[u8]>) -> Result<()> {
         write_file(&self.0.join(name), content)
     }
+}
+
+/// The variables of a data check, each with its place in the commands.
+fn describe_variables(check: &DataCheck) -> Vec<(&Variable, String)> {
+    let commands = match &check.client {
+        DataClient::Commands(commands) => [&commands.write[..], &commands.read].concat().join(" "),
+        DataClient::Process(_) | DataClient::Preset(_) => String::new(),
+    };
+    let mut described = Vec::new();
+    for (name, value) in &check.env {
+        let EnvValue::Variable(variable) = value else { continue };
+        let meaning = match commands.split_once(&format!("$({name})")) {
+            Some((before, _)) => {
+                let start = before.floor_char_boundary(before.len().saturating_sub(CONTEXT_BYTES));
+                format!("the text for $({name}) in `{}$({name})`", &before[start..])
+            }
+            None => format!("the value of {name}"),
+        };
+        described.push((variable, meaning));
+    }
+    described
 }
 
 /// Replaces a file, which then belongs to the user who ran the command.

@@ -127,7 +127,11 @@ where
                         return Err(obstacle);
                     }
                 }
-                clients.record.lock().stage = Stage::Preparing(obstacle.to_string());
+                // The runner takes any stage after sampling for its end.
+                let mut record = clients.record.lock();
+                if record.stage != Stage::Sampling {
+                    record.stage = Stage::Preparing(obstacle.to_string());
+                }
             }
             finished => return finished,
         }

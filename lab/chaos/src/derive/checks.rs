@@ -129,7 +129,10 @@ impl Chooser<'_> {
 
     fn of_database(&self, port: &Port) -> Vec<Candidate> {
         let connect = self.tried(port.tcp());
-        let data = port.database.filter(|_| !port.is_read_only()).map(|preset| port.data(preset).shallow());
+        let data = port
+            .database
+            .filter(|_| port.wants_preset && !port.is_read_only())
+            .map(|preset| port.data(preset).shallow());
         let data = data.map(|data| {
             if port.has_claim {
                 self.tried_with(Permission::Writes, data)

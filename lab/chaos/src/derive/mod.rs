@@ -276,7 +276,9 @@ impl Subject {
         if let Some(file) = &self.har {
             given.extend(visit::checks(file, &self.har_hosts, chooser, ports)?);
         }
-        Ok(chooser.choose(given, ports))
+        let mut ports = ports.to_vec();
+        ports.iter_mut().for_each(|port| port.wants_preset = self.writes.is_none());
+        Ok(chooser.choose(given, &ports))
     }
 
     pub(crate) fn workloads(

@@ -34,6 +34,8 @@ pub(super) struct Port {
     pub address: SocketAddr,
     pub database: Option<PresetKind>,
     pub has_claim: bool,
+    /// Whether a database gets a preset, which it does not if the user's own commands write.
+    pub wants_preset: bool,
     spec: ServicePort,
     target: u16,
     is_headless: bool,
@@ -101,6 +103,7 @@ impl Port {
             address,
             database: images.find_map(|image| preset_of_image(image).filter(|kind| data::listens_on(*kind, target))),
             has_claim: impact::has_claim(pod),
+            wants_preset: true,
             spec: spec.clone(),
             target,
             is_headless,

@@ -142,7 +142,10 @@ impl References {
             self.hidden.push(value.to_owned());
             let of_secret = self.known.iter().find(|(known, _)| known == value).and_then(|(_, source)| source.clone());
             let source = of_secret.unwrap_or_else(|| {
-                let variable = Variable::for_words(&name);
+                let variable = match credentials::headers().find(|(_, own)| *own == value) {
+                    Some((header, _)) => credentials::variable_for_header(header),
+                    None => Variable::for_words(&name),
+                };
                 credentials::define(variable.clone(), value.to_owned());
                 variable.to_value()
             });

@@ -188,7 +188,9 @@ impl<'a> Ending<'a> {
         };
         let (history, newest) = (self.history, &self.history.operations[newest]);
         let later = history.acknowledged().filter(|(_, write)| write.called > newest.returned);
-        newest.called > history.faults_until && later.count() < MARKER_WRITES
+        // A page of the newest values always lacks recent ones, and may be shorter than the markers.
+        let enough = if history.rules.may_be_paged { 1 } else { MARKER_WRITES };
+        newest.called > history.faults_until && later.count() < enough
     }
 
     /// Whether [`MARKER_WRITES`] could show that the store is not just behind, which would take `converge_within`.

@@ -15,7 +15,7 @@ use crate::{
 const CURRENT_READS_BETWEEN_PERIODS: usize = 15;
 
 pub(super) fn check(history: &History, last: &Difference, findings: &mut Findings) {
-    let is_judged = |read: &&Read| read.phase != Phase::Before && read.failure.is_none();
+    let is_judged = |read: &&Read| read.phase != Phase::Before && read.failure.is_none() && read.shown != Some(0);
     let mut reads: Vec<&Read> = history.reads.iter().filter(is_judged).collect();
     reads.sort_by_key(|read| read.called);
     report_stale(history, stale_periods(history, &reads, last), findings);

@@ -171,7 +171,7 @@ fn commands(cluster: &mut Cluster) -> Outcome {
     for (write, read, error) in [
         ("NOSUCH $VALUE", "SMEMBERS a", "unknown command"),
         ("SADD b $VALUE", "ECHO 'an empty page'", "it printed an empty page"),
-        ("SADD c $VALUE", "SPOP c 1000", "read "),
+        ("SADD c $VALUE", "SPOP c 1000", "it must print all of them each time"),
     ] {
         let ran = test(write, read);
         assert!(ran.code == 2 && ran.stderr.contains(error) && !ran.stderr.contains("[1/1]"), "{ran:?}");
@@ -186,7 +186,7 @@ fn commands(cluster: &mut Cluster) -> Outcome {
         cluster::run(Command::new("grep").args(["-re", PASSWORD, "-e", "cookie-of-a-login"]).arg(&report), LIMIT);
     assert_eq!(found.code, 1, "{found:?}");
     let saved = fs::read_to_string(report.join("scenario.toml")).unwrap();
-    assert!(saved.contains("variables: TRELLIS_HEADER_COOKIE, TRELLIS_SECRET_1"), "{saved}");
+    assert!(saved.contains("TRELLIS_HEADER_COOKIE: the value of") && saved.contains("-a $(SECRET_1)`"), "{saved}");
     let repeat = ["run", "chaos-report/scenario.toml"];
     let refused = chaos(cluster, &repeat, &[]);
     assert!(refused.code == 2 && refused.stderr.contains("needs the variable TRELLIS_SECRET_1"), "{refused:?}");

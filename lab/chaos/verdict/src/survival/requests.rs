@@ -67,7 +67,12 @@ pub fn read_samples(history: &History, nodes: &[String], since: Seconds) -> Vec<
         node: nodes.iter().position(|node| *node == read.node),
         start: read.start,
         latency: read.end - read.start,
-        error: read.failure.as_ref().map(ToString::to_string),
+        error: match (&read.failure, read.shown) {
+            (Some(failure), _) => Some(failure.to_string()),
+            // An error page can have any status.
+            (None, Some(0)) => Some("the output has none of the saved values".to_owned()),
+            (None, _) => None,
+        },
         ..Sample::default()
     };
     history.reads.iter().filter(counts).map(sample).collect()

@@ -6,6 +6,7 @@ use std::{ops::Range, time::Duration};
 use serde_json::{Value, json};
 
 use trellis_lab_history::{
+    difference::Difference,
     guarantee::Model,
     history::{Completion, History, Kind, Operation},
 };
@@ -487,4 +488,16 @@ fn thinning_out_the_writes_keeps_every_failure_and_its_end() {
     let samples = write_samples(&history, &check(), &nodes(), 0.0);
     assert_eq!(samples.iter().filter(|sample| sample.error.is_some()).count(), 5);
     assert!(samples.len() < 25 && samples.iter().any(|sample| sample.start == 0.305), "{samples:?}");
+}
+
+#[test]
+fn a_read_that_shows_none_of_the_values_has_failed() {
+    let mut history = History::new(Model::Set);
+    for shown in [3, 0] {
+        let read = json!({"node": "n2", "phase": "during", "called": 1, "start": 1.0, "end": 1.0, "pods": [],
+            "unreachable": [], "failure": null, "difference": Difference::default(), "shown": shown});
+        history.reads.push(serde_json::from_value(read).unwrap());
+    }
+    let failed = Vec::from_iter(read_samples(&history, &nodes(), 0.0).iter().map(|sample| sample.error.is_some()));
+    assert_eq!(failed, [false, true]);
 }
