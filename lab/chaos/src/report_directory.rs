@@ -21,6 +21,7 @@ use crate::{
         junit, printable,
     },
     scenario::{DataCheck, DataClient, EnvValue, Scenario, Variable, document::Document},
+    topology::Topology,
 };
 
 const PAGE: &str = "index.html";
@@ -115,7 +116,7 @@ impl ReportDirectory {
     }
 
     /// Saves the scenario that repeats the test. A file of the user's stays, and so does one that has this scenario already.
-    pub fn write_scenario(&self, scenario: &Scenario, report: &Report) -> Result<()> {
+    pub fn write_scenario(&self, scenario: &Scenario, report: &Report, topology: &Topology) -> Result<()> {
         let mut document = scenario.document.clone();
         if let Ok(seed) = i64::try_from(report.seed) {
             document.set("seed", seed);
@@ -141,6 +142,9 @@ impl ReportDirectory {
         let timing =
             if report.timing == Timing::Kubernetes && report.context.is_none() { " --timing kubernetes" } else { "" };
         let mut text = format!("{SCENARIO_HEADER}\n# Repeat the test with: trellis-lab chaos run {SCENARIO}{timing}\n");
+        if report.context.is_none() && document.0.contains_key("manifests") {
+            text += &format!("# In a new lab like this one, add: {}\n", fresh_flags(topology));
+        }
         let of_headers = headers.iter().map(|(name, variable)| (variable, format!("the value of the header {name}")));
         let mut variables = BTreeMap::from_iter(scenario.data.iter().flat_map(describe_variables));
         variables.extend(of_headers);
@@ -156,6 +160,13 @@ impl ReportDirectory {
     fn file(&self, name: &str, content: impl AsRef<[u8]>) -> Result<()> {
         write_file(&self.0.join(name), content)
     }
+}
+
+fn fresh_flags(topology: &Topology) -> String {
+    let control_planes = topology.control_planes().count();
+    let workers = topology.nodes.len() - control_planes;
+    let flags = format!("--fresh --control-planes {control_planes} --workers {workers} --storage {}", topology.storage);
+    topology.storage_classes.iter().fold(flags, |flags, class| format!("{flags} --class {class}"))
 }
 
 /// The variables of a data check, each with its place in the commands.

@@ -242,6 +242,13 @@ impl History {
         self.reads.iter().any(|read| read.difference.missing.contains(index))
     }
 
+    /// Whether a read that ended after `since` showed fewer values than the one before it, as when replicas disagree.
+    pub fn has_shrunk_since(&self, since: Seconds) -> bool {
+        let recent = self.reads.iter().rev().take_while(|read| read.end > since);
+        let newest_first: Vec<&Read> = recent.filter(|read| read.shown.is_some()).collect();
+        newest_first.windows(2).any(|pair| pair[1].end <= pair[0].start && pair[0].shown < pair[1].shown)
+    }
+
     pub fn reads_in(&self, phase: Phase) -> impl Iterator<Item = &Read> {
         self.reads.iter().filter(move |read| read.phase == phase)
     }

@@ -9,6 +9,9 @@ use crate::{Error, Result, data::Stage, plan, report::printable};
 
 /// How long the next fault waits for the writes to succeed again.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(10);
+/// For how long the reads of a check with `search` must agree before the next fault, and how long that waits for it.
+const AGREEMENT: Duration = Duration::from_secs(6);
+const AGREEMENT_LIMIT: Duration = Duration::from_secs(30);
 const SAMPLING_LIMIT: Duration = Duration::from_secs(600);
 /// How often to ask the cluster why a client Pod does not run.
 const DIAGNOSIS_PERIOD: Duration = Duration::from_secs(2);
@@ -67,7 +70,22 @@ impl Runner<'_> {
         let succeed = || if self.data.all_succeed(self.healed()) { Ok(()) } else { Err(()) };
         self.poll(stretched(RECOVERY_LIMIT), succeed).map(drop)?;
         let has_more = self.faults.len() < plan::steps(&self.scenario.faults, self.seed, self.scenario.shuffle).len();
-        if has_more { self.wait_for_any_write() } else { Ok(()) }
+        if has_more { self.wait_for_any_write().and_then(|()| self.wait_for_agreement()) } else { Ok(()) }
+    }
+
+    /// A former primary may serve for a while after its return, and the next kill must not be blamed for what it loses.
+    fn wait_for_agreement(&self) -> Result<()> {
+        let agree = || {
+            let since = self.clock.now() - stretched(AGREEMENT).as_secs_f64();
+            let mut disagree = false;
+            self.data.visit(|_, history| disagree |= history.has_shrunk_since(since));
+            if !disagree {
+                return Ok(());
+            }
+            self.announce_wait("the reads disagree");
+            Err(())
+        };
+        self.poll(stretched(AGREEMENT_LIMIT), agree).map(drop)
     }
 
     /// A fault would prove little about a store that is down. One that has missed this deadline gets no second.

@@ -156,8 +156,9 @@ pub(crate) fn run_planned(
     let finished = finished.and_then(|()| runner.wait_for_final_results());
     let report = runner.judge(finished.err());
     runner.callers.lock().finish();
-    let written =
-        directory.write(&report, &logs, lab).and_then(|()| directory.write_scenario(runner.scenario, &report));
+    let written = directory
+        .write(&report, &logs, lab)
+        .and_then(|()| directory.write_scenario(runner.scenario, &report, lab.topology()));
     runner.clean_up(options.keep);
     written.map(|()| report)
 }

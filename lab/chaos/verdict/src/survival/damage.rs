@@ -85,7 +85,9 @@ impl<'a> Judge<'a> {
         let has_only_losses = data.anomalies.iter().all(|one| matches!(one, Anomaly::Lost | Anomaly::LostInitial));
         if data.losses.is_empty() || !has_only_losses {
             let own = data.outcome.violations.iter().filter(|violation| kill_of(faults, violation) == self.index);
-            findings.extend(own.map(|violation| self.change(&hit, violation.message.clone())));
+            findings.extend(
+                own.map(|violation| self.change(&hit, format!("{}.", violation.message.trim_end_matches('.')))),
+            );
         }
         findings
     }
