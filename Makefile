@@ -96,7 +96,7 @@ install-manifest: ## Regenerate the package behind `cargo install trellis`, afte
 	@scripts/install-manifest >packaging/cargo/Cargo.toml
 
 ##@ Slow test suites
-.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-wordpress test-parity test-node-parity test-chaos-context test-conformance test-clients test-vagrant test-vm test-vm-smoke test-vm-hosts test-vm-chaos test-arm64 test-image chaos fuzz
+.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-wordpress test-parity test-parity-commands test-node-parity test-chaos-context test-conformance test-clients test-vagrant test-vm test-vm-smoke test-vm-hosts test-vm-chaos test-arm64 test-image chaos fuzz
 
 test-long: ## Run the long end-to-end scenarios, which make test leaves out
 	@scripts/need build
@@ -142,10 +142,17 @@ test-wordpress: ## Compare the verdicts of `chaos kill-nodes` on WordPress with 
 	@$(CARGO) build $(PROGRAM_PACKAGES) --bins
 	@tests/wordpress/run $(TARGET)/debug $(FORMS)
 
-test-parity: ## Compare the REST API with a real kube-apiserver; SCENARIO=word selects scenarios
+test-parity: ## Compare the REST API, and then the CLI, with a real kube-apiserver; SCENARIO=word selects scenarios of the API
 	@scripts/need build
 	@$(CARGO) build $(PROGRAM_PACKAGES) --bins
 	@scripts/with-kube-apiserver tests/parity/run $(TARGET)/debug $(SCENARIO)
+	@$(if $(SCENARIO),,$(MAKE) --no-print-directory test-parity-commands)
+
+test-parity-commands: ## Compare the CLI with kubectl on a real kube-apiserver (SEED=1000, COMMANDS=5000)
+	@scripts/need build
+	@$(CARGO) build $(PROGRAM_PACKAGES) --bins
+	@PATH=$$(scripts/clients path) scripts/with-kube-apiserver tests/parity/run-commands $(TARGET)/debug \
+		--seed $(or $(SEED),1000) --commands $(or $(COMMANDS),5000) --jobs 2
 
 test-node-parity: ## Compare Pods with those of a real kubelet and containerd (SCENARIO=word, CACHE=dir; see docs/develop/testing.md)
 	@scripts/need build

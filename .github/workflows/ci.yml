@@ -21,7 +21,7 @@ jobs:
       fail-fast: false
       matrix:
         # Together, these are all that .ci/run runs.
-        part: [lint, programs, e2e, packaging]
+        part: [lint, programs, e2e, commands, packaging]
     steps:
       - uses: actions/checkout@v4
         with:

@@ -11,6 +11,8 @@ import subprocess
 import tempfile
 import time
 import urllib.parse
+from collections.abc import Callable, Iterator
+from typing import Any
 
 CONTENT_TYPES = {
     "json": "application/json-patch+json",
@@ -24,7 +26,7 @@ CHOSEN = re.compile(r"(uid|resourceVersion|Timestamp|Time|clusterIP|clusterIPs\[
 
 
 class Server:
-    def __init__(self, kubeconfig, apply_command, timeout=60):
+    def __init__(self, kubeconfig: str, apply_command: list[str], timeout: float = 60) -> None:
         self.timeout = timeout
         self.kubeconfig = kubeconfig
         self.apply_command = apply_command
@@ -46,13 +48,13 @@ class Server:
                 self.tls.load_cert_chain(pem.name)
         self.connection = http.client.HTTPConnection(self.url.netloc)
 
-    def another(self):
+    def another(self) -> "Server":
         """A client with a connection of its own, for another thread."""
         other = copy.copy(self)
         other.connection = http.client.HTTPConnection(self.url.netloc)
         return other
 
-    def kubectl(self, *arguments, manifest=None):
+    def kubectl(self, *arguments: str, manifest: Any = None) -> subprocess.CompletedProcess[str]:
         return run(["kubectl", "--kubeconfig", self.kubeconfig, *arguments], manifest)
 
     def request(self, method, path, body=None, patch=None, **query):
@@ -69,13 +71,13 @@ class Server:
         self.connection.request(method, f"{path}?{urllib.parse.urlencode(query)}", text, headers)
         return self.connection.getresponse()
 
-    def send(self, method, path, body=None, patch=None, **query):
+    def send(self, method: str, path: str, body: Any = None, patch: Any = None, **query: Any) -> tuple[int, Any, list[str]]:
         """Returns the status code, the parsed body and the warnings."""
         response = self.request(method, path, body, patch, **query)
         text = response.read()
         return response.status, json.loads(text) if text.startswith(b"{") else {}, response.headers.get_all("Warning", [])
 
-    def get(self, path):
+    def get(self, path: str) -> Any:
         return self.send("GET", path)[1]
 
     def resource(self, manifest):
@@ -124,11 +126,11 @@ class Server:
         self.records[self.prefix + name] = facts
 
 
-def run(command, manifest=None):
+def run(command: list[str], manifest: Any = None) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, input=manifest and json.dumps(manifest), capture_output=True, text=True, timeout=120)
 
 
-def wait_for(what, condition):
+def wait_for(what: str, condition: Callable[[], Any]) -> Any:
     deadline = time.monotonic() + 120
     while not (result := condition()):
         if time.monotonic() > deadline:
@@ -137,7 +139,7 @@ def wait_for(what, condition):
     return result
 
 
-def flatten(value, path):
+def flatten(value: Any, path: str) -> Iterator[tuple[str, Any]]:
     if isinstance(value, dict) and value:
         for key, child in value.items():
             yield from flatten(child, f"{path}.{key}")
@@ -148,7 +150,7 @@ def flatten(value, path):
         yield path, "(set)" if value and CHOSEN.search(path) else value
 
 
-def owned(fields, path):
+def owned(fields: dict[str, Any], path: str) -> Iterator[str]:
     """The paths in a FieldsV1 set."""
     for key, child in fields.items():
         step = "" if key == "." else f".{key[2:]}" if key.startswith("f:") else f"[{key[2:]}]"

@@ -1,0 +1,1 @@
+"""Compares the `trellis` CLI with kubectl. See `run-commands`."""
