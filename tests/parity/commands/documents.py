@@ -26,12 +26,17 @@ def find(document: Json, path: Path) -> Json:
     return document
 
 
+def holds(value: Json, step: str) -> bool:
+    """Whether it is the kind of container that the step leads into."""
+    return isinstance(value, list if step.startswith("=") or step.isdigit() else dict)
+
+
 def put(document: Document, path: Path, value: Json) -> None:
-    """Creates the maps and named list items on the way."""
+    """Creates the maps and named list items on the way, also in place of an odd value that was stored earlier."""
     steps = path.split("/")
     parent: Json = document
     for step, following in zip(steps, steps[1:], strict=False):
-        if child(parent, step) is None:
+        if not holds(child(parent, step), following):
             if step.startswith("="):
                 parent.append({"name": step[1:]})
             else:
