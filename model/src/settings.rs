@@ -49,6 +49,7 @@ pub const ALL: &[&dyn Definition] = &[
     &BACKUP_SCHEDULE,
     &BACKUP_VOLUMES,
     &BACKUP_RETENTION,
+    &BACKUP_STALL_TIMEOUT,
     &BACKUP_DESTINATION,
     &BACKUP_PASSPHRASE_SECRET,
     &BACKUP_S3_ENDPOINT,
@@ -236,15 +237,29 @@ pub const BACKUP_VOLUMES: Setting<bool> = Setting {
     parse: |text| text.parse().map_err(|_| "must be true or false".to_owned()),
 };
 
+/// The value of [`BACKUP_RETENTION`] while it is `off`.
+pub const KEEP_ALL_BACKUPS: usize = usize::MAX;
+
 /// How many scheduled backups stay in a member's directory.
 pub const BACKUP_RETENTION: Setting<usize> = Setting {
     name: "backup-retention",
     default: "7",
-    help: "Number of scheduled backups to keep in the directory",
+    help: "Number of scheduled backups to keep; off deletes nothing, as an append-only server needs",
     parse: |text| {
+        if text == "off" {
+            return Ok(KEEP_ALL_BACKUPS);
+        }
         let count = text.parse().ok().filter(|count| (1..=1000).contains(count));
-        count.ok_or_else(|| "must be a number from 1 to 1000".to_owned())
+        count.ok_or_else(|| "must be a number from 1 to 1000, or off".to_owned())
     },
+};
+
+/// How long a scheduled backup waits for a restic repository or a directory that does not answer.
+pub const BACKUP_STALL_TIMEOUT: Setting<Duration> = Setting {
+    name: "backup-stall-timeout",
+    default: "2m",
+    help: "Time without progress after which a scheduled backup to a directory or a restic repository fails",
+    parse: |text| duration(text, 10..=24 * HOUR),
 };
 
 /// Where scheduled backups are written.

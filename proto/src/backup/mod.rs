@@ -15,6 +15,7 @@
 
 mod checksum;
 mod partial;
+pub mod passphrase;
 mod read;
 #[cfg(test)]
 mod tests;

@@ -6,6 +6,7 @@ use ring::digest::{Context, Digest, SHA256};
 use zeroize::Zeroizing;
 
 use super::checksum::Checksum;
+use super::passphrase::variants;
 use super::{
     CHECKSUM_BYTES, Cipher, Contents, Error, HEADER_BYTES, MAGIC, MAX_RECORD_BYTES, Position, VERSION_WITH_VOLUMES,
     VERSION_WITHOUT_VOLUMES, Volume,
@@ -42,8 +43,12 @@ impl<R: Read + Seek> Unverified<R> {
     }
 
     /// Verifies the checksum and authenticates every record, in one pass over an intact file.
+    ///
+    /// Tries each of the passphrase's [`variants`].
     pub fn unlock(mut self, passphrase: &[u8]) -> Result<(Contents, Reader<R>), Error> {
-        let result = self.authenticate(passphrase);
+        let mut attempts = variants(passphrase).into_iter().map(|variant| self.authenticate(&variant));
+        let decisive = attempts.find(|attempt| !matches!(attempt, Err(Error::WrongPassphrase)));
+        let result = decisive.unwrap_or(Err(Error::WrongPassphrase));
         if !matches!(result, Ok(_) | Err(Error::Io(_))) {
             // Damage can look like a wrong passphrase.
             verify_checksum(&mut self.input, self.checksum_offset)?;
