@@ -96,7 +96,7 @@ install-manifest: ## Regenerate the package behind `cargo install trellis`, afte
 	@scripts/install-manifest >packaging/cargo/Cargo.toml
 
 ##@ Slow test suites
-.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-wordpress test-parity test-parity-commands test-node-parity test-chaos-context test-conformance test-clients test-vagrant test-vm test-vm-smoke test-vm-hosts test-vm-chaos test-arm64 test-image chaos fuzz
+.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-wordpress test-parity test-parity-commands test-node-parity test-chaos-context test-conformance test-clients test-restic test-vagrant test-vm test-vm-smoke test-vm-hosts test-vm-chaos test-arm64 test-image chaos fuzz
 
 test-long: ## Run the long end-to-end scenarios, which make test leaves out
 	@scripts/need build
@@ -180,6 +180,11 @@ test-clients: ## Build the client for Windows and macOS, and run the Windows one
 	@$(if $(PROGRAMS),,$(CARGO) build $(PROGRAM_PACKAGES) --bins)
 	@CARGO="$(CARGO)" packaging/tests/clients/build
 	@$(if $(ROOT),$(ROOT) --preserve-env=TRELLIS_PATIENCE) packaging/tests/clients/run $(or $(PROGRAMS),$(TARGET)/debug) $(TARGET)
+
+test-restic: ## Run scheduled backups through random failures, with real restic on a path, S3 and an append-only server (SEEDS=1-100)
+	@scripts/need build
+	@scripts/need test
+	@TRELLIS_RESTIC_SEEDS=$(or $(SEEDS),1-100) $(CARGO) test -p trellis-management --lib restic_tests::seeded -- --nocapture
 
 test-vagrant: ## Run Vagrant through random commands and failures, with stand-ins for VirtualBox and the VMs (SEEDS=1-100)
 	@scripts/need test

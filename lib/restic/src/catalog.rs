@@ -1,4 +1,4 @@
-//! Finds, reads and forgets backups. Reading takes no lock, so a full, locked or read-only repository can be restored.
+//! Finds and reads backups. Reading takes no lock, so a full, locked or read-only repository can be restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -8,49 +8,94 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use trellis_proto::api::StoredBackup;
 
-use crate::{BYTES_TAG, CA_TAG, Error, GROUP_TAG, NAME_TAG, OBJECTS_FILE, Reference, Repository, TAG, VOLUMES_TAG};
+use crate::process::Process;
+use crate::{BYTES_TAG, CA_TAG, Error, GROUP_TAG, NAME_TAG, READ_BACK_TAG, Reference, Repository, TAG, VOLUMES_TAG};
+
+/// `restic repair snapshots` adds it to a snapshot from which it has cut lost data.
+const REPAIRED_TAG: &str = "repaired";
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Snapshot {
-    id: String,
+pub(crate) struct Snapshot {
+    pub id: String,
     /// Its ID before `restic copy` or `restic tag`.
     original: String,
     time: Timestamp,
     hostname: String,
+    paths: Vec<String>,
     tags: Vec<String>,
 }
 
 impl Snapshot {
-    fn tag(&self, prefix: &str) -> Option<&str> {
+    pub fn tag(&self, prefix: &str) -> Option<&str> {
         self.tags.iter().find_map(|tag| tag.strip_prefix(prefix))
+    }
+
+    fn has_tag(&self, name: &str) -> bool {
+        self.tags.iter().any(|tag| tag == name)
+    }
+
+    /// The name of its only file.
+    pub fn file(&self) -> &str {
+        self.paths.first().and_then(|path| path.rsplit(['/', '\\']).next()).unwrap_or_default()
+    }
+
+    /// The same for all copies of a snapshot.
+    fn first_id(&self) -> &str {
+        if self.original.is_empty() { &self.id } else { &self.original }
+    }
+
+    fn cluster(&self) -> (&str, &str) {
+        (&self.hostname, self.tag(CA_TAG).unwrap_or_default())
+    }
+
+    /// The number of volumes that the backup of these objects was made with.
+    fn volumes(&self) -> Option<usize> {
+        self.tag(VOLUMES_TAG)?.parse().ok()
     }
 }
 
 /// The snapshots that Trellis has written to a repository.
 pub struct Catalog {
-    repository: Repository,
+    pub(crate) repository: Repository,
+    /// Oldest first.
     snapshots: Vec<Snapshot>,
 }
 
 impl Catalog {
     /// Asks restic.
     pub fn read(repository: &Repository) -> io::Result<Self> {
-        repository.check_version()?;
-        let listing = repository.run(&["snapshots", "--no-lock", "--json", "--tag", TAG])?;
-        let mut snapshots: Vec<Snapshot> = serde_json::from_str(&listing)?;
+        let listing = repository.open(&["snapshots", "--no-lock", "--json", "--tag", TAG])?;
+        let parsed = serde_json::from_str::<Vec<Snapshot>>(&listing);
+        let mut snapshots =
+            parsed.map_err(|error| Error::Failed(format!("its list of snapshots is invalid: {error}")))?;
         snapshots.sort_by_key(|snapshot| snapshot.time);
         Ok(Self { repository: repository.clone(), snapshots })
     }
 
+    /// The snapshots of objects, each with its backup's name.
+    pub(crate) fn named(&self) -> impl DoubleEndedIterator<Item = (&str, &Snapshot)> {
+        self.snapshots.iter().filter_map(|snapshot| Some((snapshot.tag(NAME_TAG)?, snapshot)))
+    }
+
+    /// The snapshots of volumes, each with its group.
+    pub(crate) fn volumes(&self) -> impl DoubleEndedIterator<Item = (&str, &Snapshot)> {
+        let volumes = self.snapshots.iter().filter(|snapshot| snapshot.tag(NAME_TAG).is_none());
+        volumes.filter_map(|snapshot| Some((snapshot.tag(GROUP_TAG)?, snapshot)))
+    }
+
+    pub(crate) fn find(&self, name: &str) -> Option<&Snapshot> {
+        self.named().find(|(found, _)| *found == name).map(|(_, objects)| objects)
+    }
+
     /// Oldest first. The location is only the name, and the size is that before deduplication.
     pub fn backups(&self) -> impl Iterator<Item = StoredBackup> {
-        self.snapshots.iter().filter_map(|snapshot| {
+        self.named().filter_map(|(name, objects)| {
             Some(StoredBackup {
-                started_unix_seconds: snapshot.time.as_second(),
-                bytes: snapshot.tag(BYTES_TAG)?.parse().ok()?,
-                location: snapshot.tag(NAME_TAG)?.to_owned(),
-                incomplete: !self.is_complete(snapshot),
+                started_unix_seconds: objects.time.as_second(),
+                bytes: objects.tag(BYTES_TAG)?.parse().ok()?,
+                location: name.to_owned(),
+                incomplete: !self.is_complete(objects),
                 ..StoredBackup::default()
             })
         })
@@ -58,61 +103,62 @@ impl Catalog {
 
     /// The name of the newest complete backup, if all are of one cluster.
     pub fn newest(&self) -> io::Result<&str> {
-        let mut newest = BTreeMap::new();
-        for last in self.snapshots.iter().filter(|snapshot| self.is_complete(snapshot)) {
-            let cluster = format!("{} ({})", last.hostname, last.tag(CA_TAG).unwrap_or_default());
-            newest.extend(last.tag(NAME_TAG).map(|name| (cluster, name)));
-        }
+        let complete = self.named().filter(|(_, objects)| self.is_complete(objects));
+        let newest: BTreeMap<_, _> = complete.map(|(name, objects)| (objects.cluster(), name)).collect();
         if newest.len() > 1 {
-            return Err(Error::SeveralClusters(format!("{newest:?}")).into());
+            let each =
+                newest.iter().map(|((cluster, ca), name)| format!("{name:?} of cluster {cluster:?} with CA {ca:?}"));
+            return Err(Error::SeveralClusters(each.collect::<Vec<_>>().join(" and ")).into());
         }
         Ok(newest.into_values().next().ok_or(Error::NoBackup)?)
     }
 
-    /// Whether a snapshot has the objects of a backup that left no volume out, and has lost none since.
-    fn is_complete(&self, objects: &Snapshot) -> bool {
-        let name = objects.tag(NAME_TAG).filter(|name| objects.tag(GROUP_TAG) == Some(name));
-        let volumes = objects.tag(VOLUMES_TAG).and_then(|count| count.parse().ok());
-        name.zip(volumes).is_some_and(|(name, volumes)| self.count_volumes(name) >= volumes)
+    /// If the backup `name` has no volumes, the newest one of its cluster that has some, preferably a complete one.
+    pub fn alternative_with_volumes(&self, name: &str) -> Option<&str> {
+        let chosen = self.find(name).filter(|objects| objects.volumes() == Some(0))?;
+        let candidates = self.named().filter(|(_, objects)| {
+            objects.cluster() == chosen.cluster() && objects.volumes() > Some(0) && self.has_its_volumes(objects)
+        });
+        candidates.max_by_key(|(_, objects)| self.is_complete(objects)).map(|(name, _)| name)
     }
 
-    pub(crate) fn count_volumes(&self, group: &str) -> usize {
-        let is_volume = |one: &&Snapshot| one.tag(GROUP_TAG) == Some(group) && one.tag(NAME_TAG).is_none();
-        self.snapshots.iter().filter(is_volume).count()
+    /// Whether a snapshot has the objects of a backup that left no volume out, and has lost none since.
+    pub(crate) fn is_complete(&self, objects: &Snapshot) -> bool {
+        objects.tag(NAME_TAG) == objects.tag(GROUP_TAG) && self.has_its_volumes(objects)
+    }
+
+    pub(crate) fn has_its_volumes(&self, objects: &Snapshot) -> bool {
+        let own = self.volumes().filter(|(group, _)| objects.tag(GROUP_TAG) == Some(group));
+        let whole = own.filter(|(_, volume)| !volume.has_tag(REPAIRED_TAG));
+        let distinct: BTreeSet<&str> = whole.map(|(_, volume)| volume.first_id()).collect();
+        !objects.has_tag(REPAIRED_TAG) && objects.volumes().is_some_and(|expected| distinct.len() >= expected)
+    }
+
+    /// Whether one of the newest `count` backups with such a name was read back.
+    pub(crate) fn has_read_back(&self, count: usize, is_wanted: impl Fn(&str) -> bool) -> bool {
+        let wanted = self.named().filter(|(name, _)| is_wanted(name));
+        wanted.rev().take(count).any(|(_, objects)| objects.has_tag(READ_BACK_TAG))
     }
 
     /// The backup file with the objects.
     pub fn objects(&self, name: &str) -> io::Result<impl Read + use<>> {
-        let found = self.snapshots.iter().find(|snapshot| snapshot.tag(NAME_TAG) == Some(name));
-        self.dump(found.ok_or(Error::NoBackup)?, OBJECTS_FILE)
+        self.dump(self.find(name).ok_or(Error::NoBackup)?)
     }
 
     /// The archive of a volume. restic verifies what it reads.
-    pub fn volume(&self, Reference { snapshot: id, file, .. }: &Reference) -> io::Result<impl Read + use<>> {
+    pub fn volume(&self, reference: &Reference) -> io::Result<impl Read + use<>> {
+        let deleted = || Error::Unreadable(format!("the snapshot of {:?} was deleted", reference.file));
+        self.dump(self.resolve(reference).ok_or_else(deleted)?)
+    }
+
+    pub(crate) fn resolve(&self, reference: &Reference) -> Option<&Snapshot> {
         // restic 0.14 reports only the start of a new snapshot's ID.
-        let found = self.snapshots.iter().find(|found| found.id.starts_with(id) || found.original.starts_with(id));
-        self.dump(found.ok_or_else(|| Error::Unreadable(format!("the snapshot of {file:?} was deleted")))?, file)
+        let is_meant = |id: &str| id.starts_with(&reference.snapshot);
+        let itself = self.snapshots.iter().find(|snapshot| is_meant(&snapshot.id));
+        itself.or_else(|| self.snapshots.iter().find(|snapshot| is_meant(&snapshot.original)))
     }
 
-    fn dump(&self, snapshot: &Snapshot, file: &str) -> io::Result<impl Read + use<>> {
-        self.repository.spawn(&["dump", "--no-lock", &snapshot.id, &format!("/{file}")], Stdio::null())
-    }
-
-    /// Deletes the backups `names`, then all volumes without objects whose backup's name starts with `prefix`.
-    pub fn forget(&self, names: &[String], prefix: &str) -> io::Result<()> {
-        self.repository.remove_stale_locks()?;
-        self.forget_tagged(NAME_TAG, |name| names.iter().any(|expired| expired == name))?;
-
-        let rest = Self::read(&self.repository)?;
-        let objects = rest.snapshots.iter().filter(|snapshot| snapshot.tag(NAME_TAG).is_some());
-        let kept: BTreeSet<_> = objects.filter_map(|snapshot| snapshot.tag(GROUP_TAG)).collect();
-        rest.forget_tagged(GROUP_TAG, |group| group.starts_with(prefix) && !kept.contains(group))?;
-        self.repository.run(&["prune", "--quiet"]).map(drop)
-    }
-
-    fn forget_tagged(&self, tag: &str, matches: impl Fn(&str) -> bool) -> io::Result<()> {
-        let snapshots = self.snapshots.iter().filter(|snapshot| snapshot.tag(tag).is_some_and(&matches));
-        let ids: Vec<&str> = snapshots.map(|snapshot| snapshot.id.as_str()).collect();
-        if ids.is_empty() { Ok(()) } else { self.repository.run(&[&["forget"], &ids[..]].concat()).map(drop) }
+    pub(crate) fn dump(&self, snapshot: &Snapshot) -> io::Result<Process> {
+        self.repository.spawn(&["dump", "--no-lock", &snapshot.id, &format!("/{}", snapshot.file())], Stdio::null())
     }
 }

@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 use trellis_proto::api::backup_part::Part;
 use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::api::{BackupHead, BackupVolume, BackupVolumeEnd};
-use trellis_restic::{Catalog, Reference, Repository, Upload};
+use trellis_restic::{Catalog, Finished, Reference, Repository, Upload};
+use trellis_test_support::restic::{AppendOnlyServer, NO_RCLONE};
 
 const PASSWORD: &str = "correct horse battery";
 const LIMIT: Duration = Duration::from_secs(120);
@@ -30,7 +31,7 @@ fn with_each_restic(case: impl Fn(&Bed)) {
     for bin in installed {
         eprintln!("with {}/restic", bin.display());
         let bed = Bed { bin, dir: tempfile::tempdir().unwrap() };
-        bed.restic(&["init"]);
+        trellis_test_support::restic::init(Path::new(&bed.path("repo")), PASSWORD);
         case(&bed);
     }
 }
@@ -41,7 +42,12 @@ impl Bed {
     }
 
     fn at(&self, name: &str) -> Repository {
-        let mut repository = Repository::new(&self.path(name), PASSWORD.as_bytes());
+        self.open(&self.path(name))
+    }
+
+    fn open(&self, location: &str) -> Repository {
+        let mut repository = Repository::new(location, PASSWORD.as_bytes());
+        repository.set_state_directory(self.path("state").into());
         repository.set_variable("PATH", self.bin.to_str().unwrap());
         repository.set_variable("RESTIC_CACHE_DIR", &self.path("cache"));
         repository
@@ -90,15 +96,29 @@ impl Bed {
         begin(self.at("repo"), cluster, name, data)
     }
 
-    /// The objects have only the volume's reference.
-    fn back_up(&self, cluster: &str, name: &str, data: &[u8], state: State) -> io::Result<String> {
-        let mut upload = self.begin(cluster, name, data)?;
-        let mut objects = tempfile::tempfile()?;
-        for part in upload.divert(end(state))? {
-            objects.write_all(if let Part::VolumeData(reference) = &part { reference } else { b"\n" })?;
-        }
-        Ok(upload.finish(objects)?.0)
+    fn back_up(&self, cluster: &str, name: &str, data: &[u8], state: State) -> io::Result<Finished> {
+        finish(self.begin(cluster, name, data)?, state)
     }
+
+    /// Kills a restic of the user's while it has an exclusive lock.
+    fn leave_foreign_lock(&self) {
+        // `check` may end before it is killed.
+        until("a stale lock", || {
+            let mut check = self.command(&["check"]).stdout(Stdio::null()).spawn().unwrap();
+            until("a lock", || (self.count("locks") > 0 || check.try_wait().unwrap().is_some()).then_some(()));
+            check.kill().and_then(|()| check.wait()).unwrap();
+            (self.count("locks") > 0).then_some(())
+        });
+    }
+}
+
+/// The objects have only the volume's reference.
+fn finish(mut upload: Upload, state: State) -> io::Result<Finished> {
+    let mut objects = tempfile::tempfile()?;
+    for part in upload.divert(end(state))? {
+        objects.write_all(if let Part::VolumeData(reference) = &part { reference } else { b"\n" })?;
+    }
+    upload.finish(objects)
 }
 
 fn begin(repository: Repository, cluster: &str, name: &str, data: &[u8]) -> io::Result<Upload> {
@@ -135,7 +155,8 @@ fn noise(mut state: u64) -> Vec<u8> {
 #[track_caller]
 fn assert_fails<T>(result: io::Result<T>, why: &str) {
     let error = result.err().unwrap_or_else(|| panic!("expected {why:?}")).to_string();
-    assert!(error.contains(why) && !error.contains(PASSWORD) && !error.contains('\n'), "{error}");
+    assert!(error.contains(why) && !error.contains(PASSWORD), "{error}");
+    assert!(!["\n", "{\"", ".go:"].iter().any(|noise| error.contains(noise)), "{error}");
 }
 
 fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
@@ -154,6 +175,7 @@ fn an_interrupted_or_incomplete_backup_is_never_the_newest() {
     with_each_restic(|bed| {
         drop(bed.begin("home", "dropped.backup", &noise(1)).unwrap());
         assert_eq!(bed.count("snapshots"), 0, "restic saw the end of its input");
+        assert_eq!(bed.count("locks"), 0);
         let mut without_objects = bed.begin("home", "orphan.backup", b"whole").unwrap();
         without_objects.divert(end(State::Included)).unwrap();
         assert_eq!(bed.count("snapshots"), 1);
@@ -170,29 +192,29 @@ fn an_interrupted_or_incomplete_backup_is_never_the_newest() {
 }
 
 #[test]
-fn retention_passes_a_stale_lock_and_spares_other_snapshots() {
+fn retention_spares_other_snapshots_and_newer_interrupted_backups() {
     with_each_restic(|bed| {
         fs::write(bed.path("photo"), "mine").unwrap();
         bed.restic(&["backup", "--host", "home", "--tag", "backup=ours-0.backup", &bed.path("photo")]);
-        for (cluster, name) in [("shop", "theirs-1.backup"), ("home", "ours-1.backup"), ("home", "ours-2.backup")] {
+        for (cluster, name) in [("shop", "theirs-1.backup"), ("home", "ours-1.backup")] {
             bed.back_up(cluster, name, name.as_bytes(), State::Included).unwrap();
         }
-        for name in ["ours-3.backup", "theirs-2.backup"] {
+        for name in ["ours-11.backup", "ours-3.backup", "theirs-2.backup"] {
             bed.begin("home", name, b"orphan").unwrap().divert(end(State::Included)).unwrap();
         }
-        drop(bed.begin("home", "ours-4.backup", &noise(1)).unwrap());
-        assert_eq!(bed.count("locks"), 1);
+        let newest = bed.back_up("home", "ours-2.backup", b"ours-2.backup", State::Included).unwrap();
 
-        bed.catalog().forget(&["ours-1.backup".to_owned()], "ours-").unwrap();
+        let is_ours = |name: &str| name.starts_with("ours-");
+        bed.catalog().expire(&newest.verified.unwrap(), &["ours-1.backup".to_owned()], is_ours).unwrap();
         let snapshots: Vec<Value> = serde_json::from_str(&bed.restic(&["snapshots", "--json"])).unwrap();
         let tags = snapshots.iter().flat_map(|snapshot| snapshot["tags"].as_array().unwrap());
         let mut groups: Vec<_> =
             tags.filter_map(|tag| tag.as_str()?.strip_prefix("backup=")?.split('.').next()).collect();
         groups.sort_unstable();
-        assert_eq!(groups, ["ours-0", "ours-2", "ours-2", "theirs-1", "theirs-1", "theirs-2"]);
+        assert_eq!(groups, ["ours-0", "ours-2", "ours-2", "ours-3", "theirs-1", "theirs-1", "theirs-2"]);
         let catalog = bed.catalog();
         assert_eq!(read_volume(&catalog, "ours-2.backup").unwrap(), b"ours-2.backup");
-        assert_fails(catalog.newest(), r#": "theirs-1.backup""#);
+        assert_fails(catalog.newest(), r#""theirs-1.backup" of cluster "home""#);
         bed.restic(&["check"]);
     });
 }
@@ -203,21 +225,14 @@ fn a_repository_that_cannot_be_written_fails_before_the_stream() {
         let open = |repository| Upload::begin(repository, "a.backup".to_owned());
         assert_fails(open(bed.at("missing")), "restic -r REPOSITORY init");
         let mut wrong = bed.at("repo");
-        wrong.set_variable("RESTIC_PASSWORD", "another");
+        wrong.set_password(b"another");
         assert_fails(Catalog::read(&wrong), "wrong password");
         assert_fails(open(wrong), "wrong password");
 
-        // `check` locks exclusively, and may end before it is killed.
-        until("a stale lock", || {
-            let mut check = bed.command(&["check"]).stdout(Stdio::null()).spawn().unwrap();
-            until("a lock", || (bed.count("locks") > 0 || check.try_wait().unwrap().is_some()).then_some(()));
-            check.kill().and_then(|()| check.wait()).unwrap();
-            (bed.count("locks") > 0).then_some(())
-        });
+        bed.leave_foreign_lock();
+        assert_eq!(bed.at("repo").remove_stale_locks().unwrap().len(), 1, "it may be of another machine of this name");
         assert_fails(open(bed.at("repo")), "restic -r REPOSITORY unlock");
         assert!(bed.names().is_empty(), "reading needs no lock");
-        bed.at("repo").remove_stale_locks().unwrap();
-        open(bed.at("repo")).unwrap();
     });
 }
 
@@ -233,7 +248,7 @@ fn a_copy_can_be_read_but_not_a_damaged_pack_or_a_forgotten_volume() {
         assert_fails(read_volume(&bed.catalog(), "a.backup"), "check --read-data");
 
         let snapshots: Value =
-            serde_json::from_str(&bed.restic(&["snapshots", "--json", "--path", "/shop_db.tar"])).unwrap();
+            serde_json::from_str(&bed.restic(&["snapshots", "--json", "--path", "/shop_db.a.backup.tar"])).unwrap();
         bed.restic(&["forget", snapshots[0]["id"].as_str().unwrap()]);
         assert_fails(read_volume(&bed.catalog(), "a.backup"), "was deleted");
         assert!(bed.catalog().backups().all(|backup| backup.incomplete));
@@ -254,20 +269,139 @@ fn a_backup_that_depends_on_a_lost_or_corrupted_pack_fails() {
 }
 
 #[test]
-fn volumes_are_read_back_except_from_an_object_store() {
-    for (location, reads) in [("/repo", true), ("rest:http://nas/", true), ("sftp:nas:/r", true), ("s3:host/b", false)]
-    {
+fn a_damaged_index_fails_the_backup_although_it_is_cached() {
+    with_each_restic(|bed| {
+        bed.back_up("home", "a.backup", b"first", State::Included).unwrap();
+        let index = fs::read_dir(bed.path("repo/index")).unwrap().next().unwrap().unwrap().path();
+        fs::set_permissions(&index, fs::Permissions::from_mode(0o600)).unwrap();
+        trellis_test_support::files::flip_bits(&index, 40, 1);
+        assert_fails(bed.back_up("home", "b.backup", b"second", State::Included), "is damaged");
+    });
+}
+
+#[test]
+fn an_object_store_is_read_back_only_now_and_then() {
+    with_each_restic(|bed| {
+        // Only the location says what kind of repository it is.
+        let mut repository = bed.open("s3:host/bucket");
+        repository.set_variable("RESTIC_REPOSITORY", &bed.path("repo"));
+        let back_up = |number: u32| {
+            let mut upload = begin(repository.clone(), "home", &format!("ours-{number}.backup"), &noise(1))?;
+            upload.read_back_one_in(2);
+            finish(upload, State::Included).map(|finished| finished.verified.is_some())
+        };
+        assert_eq!([1, 2, 3, 4].map(|number| back_up(number).unwrap()), [true, false, true, false]);
+        bed.corrupt_largest_pack();
+        assert_fails(back_up(5), "is damaged");
+        assert_fails(back_up(6), "is damaged");
+    });
+}
+
+#[test]
+fn a_backup_without_volumes_names_the_newest_that_has_them() {
+    with_each_restic(|bed| {
+        bed.back_up("home", "a.backup", b"first", State::Included).unwrap();
+        bed.back_up("shop", "b.backup", b"other", State::Included).unwrap();
+        bed.back_up("home", "c.backup", b"", State::NotRequested).unwrap();
+        let catalog = bed.catalog();
+        assert_eq!(
+            ["a.backup", "c.backup"].map(|name| catalog.alternative_with_volumes(name)),
+            [None, Some("a.backup")]
+        );
+    });
+}
+
+#[test]
+fn a_cluster_that_can_roll_back_keeps_its_objects_where_release_0_8_finds_them() {
+    with_each_restic(|bed| {
+        bed.back_up("home", "a.backup", b"first", State::Included).unwrap();
+        assert!(bed.restic(&["dump", "--tag", "name=a.backup", "latest", "/objects.backup"]).contains("shop_db"));
+    });
+}
+
+#[test]
+fn a_lock_is_removed_after_a_day_but_never_while_another_may_be_live() {
+    let lock = |hours: i64| {
+        let time = jiff::Timestamp::now() - jiff::SignedDuration::from_hours(hours);
+        json!({"time": time.to_string(), "hostname": "laptop", "pid": 7}).to_string()
+    };
+    for (locks, holders, unlocks) in [
+        ([lock(25), lock(48)], 0, true),
+        ([lock(25), lock(23)], 1, false),
+        ([lock(25), "unreadable".to_owned()], 1, false),
+    ] {
         let dir = tempfile::tempdir().unwrap();
-        let script = r#"echo "$1" >>"$DIR/calls"; case $1 in
+        fs::create_dir(dir.path().join("locks")).unwrap();
+        for (number, lock) in locks.iter().enumerate() {
+            fs::write(dir.path().join(format!("locks/{number:064}")), lock).unwrap();
+        }
+        let script = r#"cd "$DIR"; case $1 in
             version) echo restic 1.0.0 ;;
-            backup) cat >/dev/null; echo '{"snapshot_id": "1"}' ;;
-            snapshots) echo '[{"id": "1", "tags": ["backup=a.backup"]}]' ;;
+            list) ls locks ;;
+            cat) cat "locks/$3" ;;
+            unlock) touch unlocked ;;
             esac"#;
-        let mut upload = begin(scripted_at(location, dir.path(), script), "home", "a.backup", b"data").unwrap();
-        upload.divert(end(State::Included)).unwrap();
-        upload.finish(tempfile::tempfile().unwrap()).unwrap();
-        assert_eq!(fs::read_to_string(dir.path().join("calls")).unwrap().contains("dump"), reads, "{location}");
+        let on_server = scripted_at("rest:http://nas/", dir.path(), script);
+        assert_eq!(on_server.remove_stale_locks().unwrap().len(), holders);
+        assert_eq!(dir.path().join("unlocked").exists(), unlocks);
+        scripted_at(dir.path().to_str().unwrap(), dir.path(), script).remove_stale_locks().unwrap();
+        assert_eq!(fs::read_dir(dir.path().join("locks")).unwrap().count(), holders);
     }
+}
+
+#[test]
+fn a_cancellation_leaves_no_lock() {
+    with_each_restic(|bed| {
+        let repository = bed.at("repo");
+        let cancel = repository.cancel_on_drop();
+        let used = repository.clone();
+        let writing = thread::spawn(move || -> io::Result<()> {
+            loop {
+                Upload::begin(used.clone(), "a.backup".to_owned())?;
+            }
+        });
+        // restic 0.14 forgets a lock that it has only just written.
+        until("a lock", || (bed.count("locks") > 0).then_some(()));
+        drop(cancel);
+        assert_fails(writing.join().unwrap(), "interrupted");
+        repository.remove_own_locks().unwrap();
+        assert_eq!(bed.count("locks"), 0);
+    });
+}
+
+#[test]
+fn a_silent_server_fails_the_call() {
+    with_each_restic(|bed| {
+        let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut repository = bed.open(&format!("rest:http://{}/", server.local_addr().unwrap()));
+        repository.set_stall_timeout(Duration::from_secs(2));
+        assert_fails(Catalog::read(&repository), "no progress for 2 s");
+    });
+}
+
+#[test]
+fn a_server_that_needs_a_login_and_refuses_deletions_is_explained() {
+    with_each_restic(|bed| {
+        let Some(server) = AppendOnlyServer::start(bed.dir.path(), &["--user=me", "--pass=secret"]) else {
+            return eprintln!("SKIPPED: {NO_RCLONE}");
+        };
+        let mut repository = bed.open(&server.location("repo"));
+        // restic 0.14 retries a refusal for a minute.
+        repository.set_stall_timeout(Duration::from_secs(10));
+        assert_fails(Catalog::read(&repository), "refused the login");
+        repository.set_variable("RESTIC_REST_USERNAME", "me");
+        repository.set_variable("RESTIC_REST_PASSWORD", "secret");
+        if bed.restic(&["version"]).starts_with("restic 0.14") {
+            assert_fails(Catalog::read(&repository), "install restic 0.16.1");
+            repository.set_variable("RESTIC_REPOSITORY", &server.location("repo").replace("//", "//me:secret@"));
+        }
+        bed.back_up("home", "a.backup", b"first", State::Included).unwrap();
+        let verified = bed.back_up("home", "b.backup", b"second", State::Included).unwrap().verified.unwrap();
+        let packs = bed.restic(&["list", "packs"]).len();
+        let catalog = Catalog::read(&repository).unwrap();
+        assert_fails(catalog.expire(&verified, &["a.backup".to_owned()], |_| true), "backup-retention=off");
+        assert_eq!(bed.restic(&["list", "packs"]).len(), packs);
+    });
 }
 
 /// A repository whose restic is a shell script, which has `$DIR`.
@@ -327,6 +461,6 @@ fn the_password_is_no_argument_and_a_cancellation_ends_a_stuck_restic() {
     assert!(read("args").contains("--stdin") && !read("args").contains(PASSWORD));
     drop(cancel);
     until("the write to fail", || writing.is_finished().then_some(()));
-    assert_fails(writing.join().unwrap(), "SIGKILL");
-    assert_fails(Catalog::read(&repository), "cancelled");
+    assert_fails(writing.join().unwrap(), "interrupted");
+    assert_fails(Catalog::read(&repository), "interrupted");
 }

@@ -96,6 +96,14 @@ impl SeaweedFs {
         self.curl(&["-X", method, "-H", "Content-Length: 0"], path).unwrap_or_else(|| panic!("{method} {path} failed"))
     }
 
+    pub fn download(&self, key: &str, file: &Path) {
+        self.curl(&["-o", file.to_str().unwrap()], &format!("/{key}")).unwrap_or_else(|| panic!("cannot get {key}"));
+    }
+
+    pub fn upload(&self, file: &Path, key: &str) {
+        self.curl(&["-T", file.to_str().unwrap()], &format!("/{key}")).unwrap_or_else(|| panic!("cannot put {key}"));
+    }
+
     /// The first page.
     pub fn keys(&self, prefix: &str) -> Vec<String> {
         elements(&self.request("GET", &format!("?list-type=2&prefix={prefix}")), "Key")

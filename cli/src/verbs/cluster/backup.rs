@@ -5,6 +5,7 @@ use trellis_proto::api::backup_part::Part;
 use trellis_proto::api::backups_client::BackupsClient;
 use trellis_proto::api::recovery_client::RecoveryClient;
 use trellis_proto::api::{BackupHead, BackupRequest, CreateBackupRequest};
+use trellis_proto::backup::passphrase::visible;
 use trellis_proto::backup::{Contents, Cost, Writer};
 use trellis_proto::export::ExportReport;
 
@@ -53,11 +54,13 @@ pub fn explain(status: Status) -> CliError {
 /// Makes the backup.
 pub async fn run(session: Session, args: &Args) -> Result<(), CliError> {
     let Some(file) = &args.file else { return backups::run_now(session).await };
-    let destination = Destination::check(file, args.force)?;
+    let mut destination = Destination::check(file, args.force)?;
     session.conn()?;
-    let passphrase = prompt::new_passphrase()?;
+    let given = prompt::new_passphrase()?;
+    destination.set_passphrase(&given);
+    let passphrase = visible(&given);
     let interruption = destination.interruption().map_err(CliError::local)?;
-    let out = destination.create(&passphrase)?;
+    let out = destination.create()?;
     let Contents { manifest, volumes, .. } = tokio::select! {
         written = download(&session, args, &passphrase, &destination, &out) => written?,
         _ = interruption => return Err(CliError::Local("interrupted; nothing was written".into())),

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Write};
 use std::path::PathBuf;
 
+use tempfile::TempDir;
 use trellis_model::s3::Url;
 use trellis_proto::api::backup_part::Part;
 use trellis_proto::backup::{self, Partial, Writer};
@@ -20,7 +21,31 @@ pub enum Destination {
     File(PathBuf),
     Stdout,
     S3 { bucket: Bucket, url: Url, force: bool },
-    Restic(String),
+    Restic(Box<Restic>),
+}
+
+/// Dropping it removes the locks that its processes have left.
+pub struct Restic {
+    location: String,
+    repository: Repository,
+    state: TempDir,
+}
+
+impl Restic {
+    fn new(location: &str) -> io::Result<Self> {
+        Ok(Self {
+            location: location.to_owned(),
+            repository: Repository::new(location, b""),
+            state: tempfile::tempdir()?,
+        })
+    }
+}
+
+impl Drop for Restic {
+    fn drop(&mut self) {
+        // The command reports its own error, and the next one a lock that stays.
+        let _ = self.repository.remove_own_locks();
+    }
 }
 
 impl Destination {
@@ -41,7 +66,9 @@ impl Destination {
                 destination.refuse_existing_object()?;
                 Ok(destination)
             }
-            Location::Restic(repository, None) => Ok(Self::Restic(repository.clone())),
+            Location::Restic(repository, None) => {
+                Ok(Self::Restic(Box::new(Restic::new(repository).map_err(location.about())?)))
+            }
             Location::Restic(..) => Err((&InvalidUrl::Repository).into()),
             Location::Invalid(error) => Err(error.into()),
         }
@@ -58,14 +85,23 @@ impl Destination {
         Err(CliError::Local(format!("{url}: {why}")))
     }
 
-    /// Completes at a signal that ends the command, and then also unblocks a write to S3.
+    /// A repository takes it as its password.
+    pub fn set_passphrase(&mut self, passphrase: &[u8]) {
+        if let Self::Restic(restic) = self {
+            restic.repository = Repository::new(&restic.location, passphrase);
+            restic.repository.set_state_directory(restic.state.path().to_owned());
+        }
+    }
+
+    /// Completes at a signal that ends the command, and then also unblocks a write to S3 or restic.
     ///
-    /// For standard output and restic, signals keep their default action: Trellis has nothing to remove.
+    /// For standard output, signals keep their default action: Trellis has nothing to remove.
     pub fn interruption(&self) -> io::Result<impl Future + use<>> {
-        let cancel = match self {
-            Self::Stdout | Self::Restic(_) => return Ok(tokio::spawn(std::future::pending())),
+        let cancel: Option<Box<dyn Send>> = match self {
+            Self::Stdout => return Ok(tokio::spawn(std::future::pending())),
             Self::File(_) => None,
-            Self::S3 { bucket, .. } => Some(bucket.cancel_on_drop()),
+            Self::S3 { bucket, .. } => Some(Box::new(bucket.cancel_on_drop())),
+            Self::Restic(restic) => Some(Box::new(restic.repository.cancel_on_drop())),
         };
         let stop = platform::stop_requested()?;
         Ok(tokio::spawn(async move {
@@ -74,7 +110,7 @@ impl Destination {
         }))
     }
 
-    pub fn create(&self, passphrase: &[u8]) -> Result<Output, CliError> {
+    pub fn create(&self) -> Result<Output, CliError> {
         let output = match self {
             Self::File(path) => {
                 Partial::create(path).map(|partial| Output::File(partial, path.clone(), Writeback::default()))
@@ -83,9 +119,9 @@ impl Destination {
             Self::S3 { bucket, url, .. } => {
                 bucket.upload(url.key()).map(|upload| Output::S3(Box::new(upload))).map_err(io::Error::from)
             }
-            Self::Restic(location) => {
+            Self::Restic(restic) => {
                 let name = jiff::Timestamp::now().strftime("manual-%Y%m%dT%H%M%S%3fZ.backup").to_string();
-                let upload = trellis_restic::Upload::begin(Repository::new(location, passphrase), name);
+                let upload = trellis_restic::Upload::begin(restic.repository.clone(), name);
                 upload.and_then(|upload| Ok(Output::Restic(tempfile::tempfile()?, Box::new(upload.into()))))
             }
         };
@@ -117,7 +153,9 @@ impl Destination {
             (Self::Stdout, backup::Error::Io(error)) => CliError::unwritten(&error),
             (Self::Stdout, error) => CliError::local(error),
             (Self::S3 { url, .. }, error) => CliError::Local(format!("cannot upload {url}: {error}")),
-            (Self::Restic(location), error) => CliError::Local(format!("cannot write to restic:{location}: {error}")),
+            (Self::Restic(restic), error) => {
+                CliError::Local(format!("cannot write to restic:{}: {error}", restic.location))
+            }
         }
     }
 }

@@ -5,6 +5,7 @@ use std::io::{BufRead as _, BufReader, IsTerminal, Write as _, stdin};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use trellis_proto::backup::PASSPHRASE_BYTES;
+use trellis_proto::backup::passphrase::visible;
 use zeroize::Zeroizing;
 
 use crate::error::CliError;
@@ -36,12 +37,12 @@ pub fn passphrase() -> Result<Passphrase, CliError> {
     from_environment().map_or_else(|| hidden("Passphrase of the backup: "), Ok)
 }
 
-/// The passphrase for a new backup. On a terminal it is entered twice.
+/// The passphrase for a new backup, which is encrypted with its [`visible`] form. On a terminal it is entered twice.
 pub fn new_passphrase() -> Result<Passphrase, CliError> {
     let given = from_environment();
     let typed = given.is_none();
     let passphrase = given.map_or_else(|| hidden("New passphrase for the backup: "), Ok)?;
-    if !PASSPHRASE_BYTES.contains(&passphrase.len()) {
+    if !PASSPHRASE_BYTES.contains(&passphrase.len()) || visible(&passphrase).is_empty() {
         let (min, max) = PASSPHRASE_BYTES.into_inner();
         return Err(CliError::Usage(format!("the passphrase must have {min} to {max} bytes")));
     }

@@ -412,6 +412,25 @@ mod tests {
         assert!(fs::read(etc.join(SNAPSHOT_FILE)).unwrap().starts_with(b"TRLSTORE"));
     }
 
+    #[test]
+    fn the_visible_passphrase_opens_a_released_repository() {
+        if trellis_test_support::restic::system().is_none() {
+            return eprintln!("SKIPPED: {}", trellis_test_support::restic::NOT_INSTALLED);
+        }
+        let repository = trellis_test_support::files::fixture("level-8-restic").display().to_string();
+        let catalog = trellis_restic::Catalog::read(&trellis_restic::Repository::new(&repository, PASSPHRASE)).unwrap();
+        assert_eq!(catalog.backups().count(), 3);
+        for stored in catalog.backups() {
+            let location = format!("restic:{repository}#{}", stored.location);
+            let args = Line::parse_from(["restore", &location, "--dry-run"]).args;
+            let backup = Backup::open(&args, || Ok(PASSPHRASE.to_vec().into())).unwrap();
+            let [volume] = backup.included()[..] else { panic!("expected one volume") };
+            let mut archive = Vec::new();
+            std::io::copy(&mut backup.source.volume_data(&backup.reader, volume).unwrap(), &mut archive).unwrap();
+            assert!(String::from_utf8_lossy(&archive).contains(" note\n"), "{location}");
+        }
+    }
+
     #[tokio::test]
     async fn released_backups_restore_with_and_without_volumes() {
         for (level, name, volumes) in [

@@ -14,6 +14,7 @@ use trellis_s3::Object;
 use super::location::{Location, bucket_of};
 use super::prompt::{self, Passphrase};
 use crate::error::CliError;
+use crate::output;
 use crate::platform::{self, Writeback};
 use crate::verbs::volume::progress::{Progress, size};
 
@@ -80,6 +81,11 @@ impl Source {
     fn open_snapshots(repository: &str, name: Option<&str>, passphrase: &[u8]) -> Result<Self, backup::Error> {
         let catalog = Catalog::read(&Repository::new(repository, passphrase))?;
         let name = name.map_or_else(|| catalog.newest(), Ok)?;
+        if let Some(other) = catalog.alternative_with_volumes(name) {
+            let other = Location::Restic(repository.to_owned(), Some(other.to_owned())).argument();
+            let warning = format!("Warning: {name} has no volumes. The newest backup that has them is {other}");
+            eprintln!("{}", output::escaped(&warning));
+        }
         let objects = Spool::create()?.fill(catalog.objects(name)?, &Progress::new("downloading", 0))?;
         // A resumed restore must not take a newer backup.
         let location = Location::Restic(repository.to_owned(), Some(name.to_owned()));

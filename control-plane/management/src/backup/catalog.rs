@@ -74,7 +74,7 @@ impl Scheduler {
         let _cancel = destination.cancel_on_drop();
         let (names, store) = (self.names(), self.source.ops.store());
         let listing = {
-            let (destination, names) = (destination.clone(), names.clone());
+            let destination = destination.clone();
             tokio::task::spawn_blocking(move || destination.list(&names))
         };
         let files = match timeout(LISTING_TIMEOUT, listing).await.ok().context("timed out")?? {
@@ -84,16 +84,13 @@ impl Scheduler {
         };
         let retention = Record::read(store).retention(store, settings);
         let member = if is_on_member(place) { &self.member } else { "" };
-        let backups = files.into_iter().filter_map(|file| {
-            let (started, kind) = names.parse(&file.name).filter(|(_, kind)| *kind != Kind::Partial)?;
-            Some(StoredBackup {
-                started_unix_seconds: started.as_second(),
-                bytes: file.bytes,
-                member: member.to_owned(),
-                location: destination.path_of(&file.name),
-                incomplete: kind == Kind::Incomplete,
-                exempt_from_retention: retention.exempts(started),
-            })
+        let backups = files.into_iter().map(|file| StoredBackup {
+            started_unix_seconds: file.started.as_second(),
+            bytes: file.bytes,
+            member: member.to_owned(),
+            location: destination.path_of(&file.name),
+            incomplete: file.kind == Kind::Incomplete,
+            exempt_from_retention: retention.exempts(file.started),
         });
         Ok(backups.collect())
     }

@@ -12,13 +12,14 @@ use trellis_proto::api::backup_part::Part;
 use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::backup::{Contents, Cost, Error, Partial, Writer};
 use trellis_proto::export::ExportReport;
-use trellis_restic::{Catalog, Repository, Upload};
+use trellis_restic::{Catalog, Repository, Upload, Verified};
 use trellis_s3::{Bucket, Listed};
 use zeroize::Zeroizing;
 
 use super::directory::{Directory, GuardedFile, check_space};
 use super::inventory::explain_unavailable;
-use super::retention::{Kind, Names, Retention};
+use super::retention::{Kind, Names, Retention, Stored};
+use super::watchdog::Watchdog;
 
 #[derive(Clone)]
 pub(super) enum Destination {
@@ -36,27 +37,31 @@ impl Destination {
         }
     }
 
-    /// It may include files that are not backups.
-    pub fn list(&self, names: &Names) -> io::Result<Vec<Listed>> {
-        match self {
-            Self::Directory(directory) => directory.list(),
-            Self::S3 { bucket, prefix } => Ok(bucket.list(prefix.join(&names.prefix).key())?),
-            Self::Restic { repository, .. } => {
-                let catalog = Catalog::read(repository)?;
-                Ok(catalog.backups().map(|backup| Listed { name: backup.location, bytes: backup.bytes }).collect())
-            }
-        }
+    pub fn list(&self, names: &Names) -> io::Result<Vec<Stored>> {
+        let files: Vec<Listed> = match self {
+            Self::Directory(directory) => directory.list()?,
+            Self::S3 { bucket, prefix } => bucket.list(prefix.join(&names.prefix).key())?,
+            Self::Restic { repository, .. } => return Ok(list_catalog(&Catalog::read(repository)?, names)),
+        };
+        Ok(files.into_iter().filter_map(|file| names.stored(file.name, file.bytes)).collect())
     }
 
     /// One backup that cannot be deleted, such as a locked object, does not keep the others.
-    pub fn prune(&self, names: &Names, written: &str, retention: Retention) -> io::Result<()> {
-        let listed = self.list(names)?.into_iter().map(|file| file.name).collect();
-        let expired = names.expired(listed, written, retention);
+    pub fn prune(
+        &self,
+        names: &Names,
+        written: &str,
+        verified: Option<&Verified>,
+        retention: Retention,
+    ) -> io::Result<()> {
+        let expired = || self.list(names).map(|listed| names.expired(listed, written, retention));
         match self {
-            Self::Directory(directory) => expired.iter().map(|name| directory.remove(name)).fold(Ok(()), Result::and),
+            Self::Directory(directory) => {
+                expired()?.iter().map(|name| directory.remove(name)).fold(Ok(()), Result::and)
+            }
             Self::S3 { bucket, prefix } => {
                 let mut outcome = Ok(());
-                for name in &expired {
+                for name in &expired()? {
                     match bucket.delete(prefix.join(name).key()) {
                         Err(error) if !error.is_access_denied() => return Err(error.into()),
                         removed => outcome = outcome.and(removed),
@@ -64,8 +69,36 @@ impl Destination {
                 }
                 Ok(outcome?)
             }
-            Self::Restic { repository, .. } => Catalog::read(repository)?.forget(&expired, &names.prefix),
+            Self::Restic { repository, .. } => {
+                let Some(verified) = verified else { return Ok(()) };
+                let catalog = Catalog::read(repository)?;
+                let expired = names.expired(list_catalog(&catalog, names), written, retention);
+                catalog.expire(verified, &expired, |name| is_managed(name, names, retention))
+            }
         }
+    }
+
+    /// Frees what a failed run has left in a repository. A partial file or upload removes itself.
+    pub fn clean_up(
+        &self,
+        names: &Names,
+        started: Timestamp,
+        cause: Option<&io::Error>,
+        retention: Retention,
+    ) -> io::Result<()> {
+        let Self::Restic { repository, .. } = self else { return Ok(()) };
+        let did_not_fit = match (cause.map(io::Error::kind), cause.and_then(trellis_restic::Error::of)) {
+            (Some(io::ErrorKind::StorageFull), _) | (_, Some(trellis_restic::Error::Full(_))) => true,
+            (_, Some(trellis_restic::Error::Failed(_))) => false,
+            // The repository is damaged, locked or out of reach.
+            (Some(io::ErrorKind::TimedOut), _) | (_, Some(_)) => return Ok(()),
+            _ => false,
+        };
+        let catalog = Catalog::read(repository)?;
+        if did_not_fit {
+            catalog.discard(&names.name(started, Kind::Complete), |name| is_managed(name, names, retention))?;
+        }
+        catalog.prune_unused_packs()
     }
 
     pub fn path_of(&self, name: &str) -> String {
@@ -75,6 +108,19 @@ impl Destination {
             Self::Restic { .. } => format!("{self}#{name}"),
         }
     }
+}
+
+fn list_catalog(catalog: &Catalog, names: &Names) -> Vec<Stored> {
+    let backups = catalog.backups().filter_map(|backup| {
+        let kind = if backup.incomplete { Kind::Incomplete } else { Kind::Complete };
+        Some(Stored { kind, ..names.stored(backup.location, backup.bytes)? })
+    });
+    backups.collect()
+}
+
+/// Whether retention may delete what has this backup's name.
+fn is_managed(name: &str, names: &Names, retention: Retention) -> bool {
+    names.parse(name).is_some_and(|(started, _)| !retention.exempts(started))
 }
 
 impl fmt::Display for Destination {
@@ -93,7 +139,11 @@ pub(super) struct Job {
     pub destination: Destination,
     pub names: Names,
     pub passphrase: Zeroizing<Vec<u8>>,
+    pub cost: Cost,
     pub started: Timestamp,
+    /// The retention. It says how often to read back from an object store.
+    pub keep: usize,
+    pub watchdog: Watchdog,
     pub with_volumes: bool,
     pub skip_unavailable: bool,
 }
@@ -112,6 +162,8 @@ pub(super) struct Written {
     pub contents: Contents,
     /// Added by the side that read the volumes.
     pub report: Option<ExportReport>,
+    /// In a repository, retention needs this proof.
+    pub verified: Option<Verified>,
 }
 
 impl Job {
@@ -119,25 +171,27 @@ impl Job {
         match &self.destination {
             Destination::Directory(directory) => self.write_file(directory, input),
             Destination::S3 { bucket, prefix } => self.upload(bucket, prefix, input),
-            Destination::Restic { repository, location } => self.write_snapshots(repository, location, input),
+            Destination::Restic { repository, .. } => self.write_snapshots(repository, input),
         }
     }
 
     fn written(&self, name: String, bytes: u64, contents: Contents) -> Written {
-        Written { report: None, path: self.destination.path_of(&name), name, bytes, contents }
+        Written { report: None, verified: None, path: self.destination.path_of(&name), name, bytes, contents }
     }
 
     fn write_file(&self, directory: &Directory, input: Input) -> Result<Written, Error> {
-        directory.prepare(&self.names)?;
-        let partial = Partial::create(&directory.path.join(self.name(Kind::Complete)))?;
+        let watchdog = &self.watchdog;
+        watchdog.watch(|| directory.prepare(&self.names))?;
+        let partial = watchdog.watch(|| Partial::create(&directory.path.join(self.name(Kind::Complete))))?;
         let file = partial.file();
-        let contents = self.encrypt(input, GuardedFile::new(file), |part| match &part {
-            Part::Head(head) => check_space(file, head.expected_bytes).map(|()| vec![part]),
+        let contents = self.encrypt(input, watchdog.writer(GuardedFile::new(file)), |part| match &part {
+            Part::Head(head) => watchdog.watch(|| check_space(file, head.expected_bytes)).map(|()| vec![part]),
             _ => Ok(vec![part]),
         })?;
         let kind = if unavailable(&contents).is_some() { Kind::Incomplete } else { Kind::Complete };
-        let (name, bytes) = (self.name(kind), file.metadata()?.len());
-        partial.persist(&directory.path.join(&name))?;
+        let name = self.name(kind);
+        let bytes = watchdog.watch(|| file.metadata())?.len();
+        watchdog.watch(|| partial.persist(&directory.path.join(&name)))?;
         Ok(self.written(name, bytes, contents))
     }
 
@@ -155,18 +209,21 @@ impl Job {
         Ok(self.written(name, bytes, contents))
     }
 
-    fn write_snapshots(&self, repository: &Repository, location: &str, input: Input) -> Result<Written, Error> {
+    fn write_snapshots(&self, repository: &Repository, input: Input) -> Result<Written, Error> {
         // A leader that died has left one.
         repository.remove_stale_locks()?;
         let mut upload = Upload::begin(repository.clone(), self.name(Kind::Complete))?;
-        let local = location.starts_with('/').then(|| File::open(location)).transpose()?;
+        upload.read_back_one_in(self.keep);
+        let local = self.watchdog.watch(|| repository.path().map(File::open)).transpose()?;
         let objects = tempfile::tempfile()?;
         let contents = self.encrypt(input, &objects, |part| {
-            local.as_ref().map_or(Ok(()), |directory| check_space(directory, 0))?;
+            if let Some(directory) = &local {
+                self.watchdog.watch(|| check_space(directory, 0))?;
+            }
             upload.divert(part)
         })?;
-        let (name, bytes) = upload.finish(objects)?;
-        Ok(self.written(name, bytes, contents))
+        let finished = upload.finish(objects)?;
+        Ok(Written { verified: finished.verified, ..self.written(finished.name, finished.bytes, contents) })
     }
 
     /// `prepare` sees each part first, and returns those to write.
@@ -176,7 +233,7 @@ impl Job {
         out: impl Write,
         mut prepare: impl FnMut(Part) -> io::Result<Vec<Part>>,
     ) -> Result<Contents, Error> {
-        let mut writer = Writer::new(out, &self.passphrase, Cost::DEFAULT, self.with_volumes)?;
+        let mut writer = Writer::new(out, &self.passphrase, self.cost, self.with_volumes)?;
         // If the receiver is gone, `parts` is closed too.
         let _ = input.ready.send(());
         while let Some(part) = input.parts.blocking_recv() {

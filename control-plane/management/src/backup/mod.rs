@@ -7,6 +7,8 @@ mod directory;
 mod inventory;
 pub mod namespace;
 mod requester;
+#[cfg(test)]
+mod restic_tests;
 pub mod restored;
 mod retention;
 pub mod schedule;
@@ -14,6 +16,7 @@ pub mod scheduled;
 mod secrets;
 mod stream;
 mod volumes;
+mod watchdog;
 
 pub use requester::Requester;
 pub use stream::{BackupError, Chunks, Snapshot, Source};
@@ -26,3 +29,5 @@ pub const S3_FEATURE_LEVEL: u32 = 4;
 pub const TRIGGER_AND_COPY_FEATURE_LEVEL: u32 = 5;
 /// The first level whose leaders write scheduled backups to a restic repository.
 pub const RESTIC_FEATURE_LEVEL: u32 = 8;
+/// The first level whose leaders know `backup-retention=off` and `backup-stall-timeout`.
+pub const SAFEGUARDS_FEATURE_LEVEL: u32 = 9;

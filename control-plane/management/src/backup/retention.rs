@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use sha2::{Digest as _, Sha256};
+use trellis_model::settings::KEEP_ALL_BACKUPS;
 
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 const COMPLETE: &str = ".backup";
@@ -26,9 +27,23 @@ pub(super) struct Retention {
 }
 
 impl Retention {
+    pub fn is_off(self) -> bool {
+        self.keep == KEEP_ALL_BACKUPS
+    }
+
     pub fn exempts(self, started: Timestamp) -> bool {
         self.exempt_until.is_some_and(|until| started.as_second() <= until)
     }
+}
+
+/// One of this cluster's scheduled backups, as its destination has it now.
+#[derive(Debug, Clone)]
+pub(super) struct Stored {
+    pub name: String,
+    pub bytes: u64,
+    pub started: Timestamp,
+    /// In a repository, a backup can lose a volume and keep its name.
+    pub kind: Kind,
 }
 
 /// Recognizes one cluster's scheduled backups among other files or objects.
@@ -70,18 +85,23 @@ impl Names {
         Some((started, kind))
     }
 
+    /// `None` for a partial file, and for whatever is not a backup of this cluster.
+    pub fn stored(&self, name: String, bytes: u64) -> Option<Stored> {
+        let (started, kind) = self.parse(&name).filter(|(_, kind)| *kind != Kind::Partial)?;
+        Some(Stored { name, bytes, started, kind })
+    }
+
     /// The names to delete, oldest first.
     ///
     /// Keeps `keep` backups of the kind that was just `written`, which counts as the newest even if the clock went
     /// back. An incomplete backup never displaces a complete one, and goes when `keep` complete ones are newer.
-    pub fn expired(&self, mut listed: Vec<String>, written: &str, retention: Retention) -> Vec<String> {
+    pub fn expired(&self, mut listed: Vec<Stored>, written: &str, retention: Retention) -> Vec<String> {
         let Some(written_kind) = self.kind_of(written) else { return Vec::new() };
-        listed.sort();
+        listed.sort_by(|one, other| one.name.cmp(&other.name));
         // A name on two pages of a listing would be both kept and deleted.
-        listed.dedup();
+        listed.dedup_by(|one, other| one.name == other.name);
         let (mut kept, mut expired) = (1, Vec::new());
-        for name in listed.into_iter().rev() {
-            let Some((started, kind)) = self.parse(&name) else { continue };
+        for Stored { name, started, kind, .. } in listed.into_iter().rev() {
             let superseded = kind == written_kind || (kind, written_kind) == (Kind::Incomplete, Kind::Complete);
             if name == written || !superseded || retention.exempts(started) {
                 continue;
@@ -119,7 +139,9 @@ mod tests {
             let written = ours.name(at(second), kind);
             stored.push(written.clone());
             let retention = Retention { keep: 2, exempt_until: None };
-            let expired = ours.expired([&stored[..], &foreign, &stored].concat(), &written, retention);
+            let files = [&stored[..], &foreign, &stored].concat();
+            let listed = files.into_iter().filter_map(|name| ours.stored(name, 0)).collect();
+            let expired = ours.expired(listed, &written, retention);
             assert!(expired.iter().all(|name| stored.contains(name)), "{expired:?}");
             stored.retain(|name| !expired.contains(name));
             stored.iter().map(|name| name.rsplit_once("T00000").unwrap().1.replace(".backup", "")).collect::<Vec<_>>()
@@ -138,6 +160,7 @@ mod tests {
         let names = Names::of_cluster("our CA");
         let name = |second| names.name(Timestamp::from_second(second).unwrap(), Kind::Complete);
         let retention = Retention { keep: 2, exempt_until: Some(20) };
-        assert_eq!(names.expired((1..=23).map(name).collect(), &name(23), retention), [name(21)]);
+        let listed = (1..=23).filter_map(|second| names.stored(name(second), 0)).collect();
+        assert_eq!(names.expired(listed, &name(23), retention), [name(21)]);
     }
 }

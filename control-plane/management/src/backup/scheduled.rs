@@ -14,22 +14,31 @@ use trellis_apiserver::settings;
 use trellis_model::Resource;
 use trellis_model::backup::NAMESPACE;
 use trellis_model::s3::Url;
-use trellis_model::settings::{BACKUP_DESTINATION, BACKUP_S3_COPY, BACKUP_VOLUMES, BackupDestination, Settings};
+use trellis_model::settings::{
+    BACKUP_DESTINATION, BACKUP_RETENTION, BACKUP_S3_COPY, BACKUP_S3_ENDPOINT, BACKUP_STALL_TIMEOUT, BACKUP_VOLUMES,
+    BackupDestination, Settings,
+};
 use trellis_proto::api::CreateBackupRequest;
+use trellis_proto::backup::Cost;
+use trellis_restic::Verified;
 use trellis_s3::Bucket;
 use trellis_store::raft::Consensus;
 use trellis_store::{Command, Op, SysWhen};
 
 use super::destination::{Destination, Input, Job, Written, unavailable, upload_file};
 use super::directory::Directory;
-use super::retention::Names;
+use super::retention::{Names, Retention};
 use super::schedule::{self, Active, Record, Run, Step};
+use super::watchdog::Watchdog;
 use super::{BackupError, FEATURE_LEVEL, Requester, Source, TRIGGER_AND_COPY_FEATURE_LEVEL, secrets};
 use crate::leader::while_leading;
 use crate::volumes::restore;
 
 const POLL: Duration = Duration::from_secs(1);
 const DEFAULT_DIRECTORY: &str = "backups";
+const RESTIC_CACHE: &str = "restic-cache";
+/// In the cache, where restic leaves it alone.
+const RESTIC_STATE: &str = "trellis";
 const COMPONENT: &str = "scheduled-backup";
 const MAX_ERROR_BYTES: usize = 1024;
 
@@ -122,11 +131,34 @@ impl Scheduler {
                     let run = Run { member, started: started.as_second(), ticket, ..Run::default() };
                     record.running = Some(run.clone());
                     self.save(&record).await;
-                    let run = self.back_up(run, &record, &settings, started).await;
+                    let run = tokio::select! {
+                        run = self.back_up(run.clone(), &record, &settings, started) => run,
+                        name = self.destination_changed(&settings) => {
+                            Run { error: format!("it was cancelled, because {name} has changed"), ..run }
+                        }
+                    };
                     self.finish(&mut record, run).await;
                 }
             }
             self.save(&record).await;
+        }
+    }
+
+    /// Returns the setting's name. A run that is stuck on the old destination must not hold up the new one.
+    async fn destination_changed(&self, before: &Settings) -> &'static str {
+        let store = self.source.ops.store();
+        let mut changes = store.watch_system();
+        loop {
+            let now = settings::read(store);
+            if now.get(&BACKUP_DESTINATION) != before.get(&BACKUP_DESTINATION) {
+                return BACKUP_DESTINATION.name;
+            }
+            if now.get(&BACKUP_S3_ENDPOINT) != before.get(&BACKUP_S3_ENDPOINT) {
+                return BACKUP_S3_ENDPOINT.name;
+            }
+            if changes.changed().await.is_err() {
+                return std::future::pending().await;
+            }
         }
     }
 
@@ -208,27 +240,34 @@ impl Scheduler {
             passphrase: secrets::passphrase(&self.source.ops, settings)?,
             destination: self.open(place, settings).await?,
             names: self.names(),
+            cost: Cost::DEFAULT,
             started,
+            keep: settings.get(&BACKUP_RETENTION),
+            watchdog: Watchdog::default(),
             with_volumes: settings.get(&BACKUP_VOLUMES),
             // One dead node must not stop the backups of everything else.
             skip_unavailable: true,
         };
         let destination = job.destination.clone();
         let _cancel = destination.cancel_on_drop();
-        let written = self.write_job(job).await?;
-        self.prune(destination, &written.name, record).await;
-        Ok(written)
+        match self.write_job(job, settings.get(&BACKUP_STALL_TIMEOUT)).await {
+            Ok(mut written) => {
+                self.prune(destination, &written.name, written.verified.take(), record).await;
+                Ok(written)
+            }
+            Err(error) => Err(self.clean_up(destination, started, error, record).await?),
+        }
     }
 
-    async fn write_job(&self, job: Job) -> anyhow::Result<Written> {
+    async fn write_job(&self, job: Job, stall_timeout: Duration) -> anyhow::Result<Written> {
         // S3 cannot rename an object that turns out to be incomplete. A dead node fails this attempt before any freeze.
         if matches!(job.destination, Destination::S3 { .. }) {
-            match self.attempt(Job { skip_unavailable: false, ..job.clone() }).await {
+            match self.attempt(Job { skip_unavailable: false, ..job.clone() }, stall_timeout).await {
                 Err(error) if matches!(error.downcast_ref(), Some(BackupError::VolumesUnavailable(_))) => {}
                 result => return result,
             }
         }
-        self.attempt(job).await
+        self.attempt(job, stall_timeout).await
     }
 
     /// Uploads a file, and returns its URL. No Pod is frozen meanwhile.
@@ -239,19 +278,54 @@ impl Scheduler {
         let (path, url) = (PathBuf::from(&file.path), prefix.join(&file.name));
         tokio::task::spawn_blocking(move || upload_file(&path, &bucket, &url)).await??;
         let url = destination.path_of(&file.name);
-        self.prune(destination, &file.name, record).await;
+        self.prune(destination, &file.name, None, record).await;
         Ok(url)
     }
 
-    async fn prune(&self, destination: Destination, written: &str, record: &Record) {
+    /// The setting may have been raised during the run.
+    fn current_retention(&self, record: &Record) -> Retention {
+        let store = self.source.ops.store();
+        record.retention(store, &settings::read(store))
+    }
+
+    /// Otherwise a backup that did not fit would block those that do. Returns `failure`.
+    async fn clean_up(
+        &self,
+        destination: Destination,
+        started: Timestamp,
+        failure: anyhow::Error,
+        record: &Record,
+    ) -> anyhow::Result<anyhow::Error> {
+        let retention = self.current_retention(record);
+        if retention.is_off() || self.retention_pause().is_some() {
+            return Ok(failure);
+        }
+        let names = self.names();
+        let cleaning = tokio::task::spawn_blocking(move || {
+            let cause = match failure.downcast_ref() {
+                Some(WriteError { error: trellis_proto::backup::Error::Io(cause), .. }) => Some(cause),
+                _ => None,
+            };
+            if let Err(error) = destination.clean_up(&names, started, cause, retention) {
+                tracing::warn!(%error, "cannot delete the data of a failed backup");
+            }
+            failure
+        });
+        Ok(cleaning.await?)
+    }
+
+    async fn prune(&self, destination: Destination, written: &str, verified: Option<Verified>, record: &Record) {
+        let retention = self.current_retention(record);
+        if retention.is_off() {
+            return;
+        }
         if let Some(why) = self.retention_pause() {
             return self.record_warning("BackupRetentionPaused", &format!("Keeping old backups: {why}")).await;
         }
-        let store = self.source.ops.store();
-        // The setting may have been raised during the run.
-        let retention = record.retention(store, &settings::read(store));
-        let (names, written) = (self.names(), written.to_owned());
-        let pruned = tokio::task::spawn_blocking(move || destination.prune(&names, &written, retention)).await;
+        let names = self.names();
+        let written = written.to_owned();
+        let prune = move || destination.prune(&names, &written, verified.as_ref(), retention);
+        let pruned = tokio::task::spawn_blocking(prune).await;
         if let Err(error) = pruned.unwrap_or_else(|error| Err(error.into())) {
             tracing::warn!(%error, "cannot delete old backups");
             self.record_warning("BackupRetentionFailed", &format!("Cannot delete old backups: {error}")).await;
@@ -263,7 +337,10 @@ impl Scheduler {
             BackupDestination::S3(prefix) => Destination::S3 { bucket: self.bucket(&prefix, settings).await?, prefix },
             BackupDestination::Restic(location) => {
                 let mut repository = secrets::repository(&self.source.ops, settings, &location)?;
-                repository.set_variable("RESTIC_CACHE_DIR", &self.data_dir.join("restic-cache").to_string_lossy());
+                let cache = self.data_dir.join(RESTIC_CACHE);
+                repository.set_variable("RESTIC_CACHE_DIR", &cache.to_string_lossy());
+                repository.set_state_directory(cache.join(RESTIC_STATE));
+                repository.set_stall_timeout(settings.get(&BACKUP_STALL_TIMEOUT));
                 Destination::Restic { repository, location }
             }
             BackupDestination::Directory(path) => Destination::Directory(Directory { path }),
@@ -277,7 +354,16 @@ impl Scheduler {
         Ok(tokio::task::spawn_blocking(move || Bucket::new(&config, &name)).await??)
     }
 
-    async fn attempt(&self, job: Job) -> anyhow::Result<Written> {
+    async fn attempt(&self, job: Job, stall_timeout: Duration) -> anyhow::Result<Written> {
+        let destination = job.destination.to_string();
+        let watchdog = job.watchdog.clone();
+        tokio::select! {
+            written = self.stream(job) => written,
+            error = watchdog.expired(stall_timeout) => Err(WriteError { destination, error: error.into() }.into()),
+        }
+    }
+
+    async fn stream(&self, job: Job) -> anyhow::Result<Written> {
         let destination = job.destination.to_string();
         let request =
             CreateBackupRequest { stale: false, volumes: job.with_volumes, skip_unavailable: job.skip_unavailable };

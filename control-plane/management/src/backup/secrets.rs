@@ -11,6 +11,7 @@ use trellis_model::settings::{
 };
 use trellis_model::{AnyObject, Resource};
 use trellis_proto::backup::PASSPHRASE_BYTES;
+use trellis_proto::backup::passphrase::{visible, without_line_breaks};
 use trellis_restic::Repository;
 use trellis_s3::{Config, Credentials};
 use zeroize::Zeroizing;
@@ -19,7 +20,8 @@ const CA_KEY: &str = "ca.crt";
 /// The keys that reach restic. Others, such as `RESTIC_PASSWORD_COMMAND`, would let a Secret start a program.
 const S3_VARIABLES: [&str; 4] =
     ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_DEFAULT_REGION"];
-const RESTIC_VARIABLES: [&str; 3] = ["RESTIC_PASSWORD", "RESTIC_REST_USERNAME", "RESTIC_REST_PASSWORD"];
+const REPOSITORY_PASSWORD_KEY: &str = "RESTIC_PASSWORD";
+const RESTIC_VARIABLES: [&str; 2] = ["RESTIC_REST_USERNAME", "RESTIC_REST_PASSWORD"];
 
 type Data = BTreeMap<String, Zeroizing<Vec<u8>>>;
 
@@ -36,19 +38,29 @@ fn read(ops: &Ops, name: &str, create_flags: &str) -> anyhow::Result<Data> {
     Ok(secret.data.into_iter().flatten().map(|(key, value)| (key, Zeroizing::new(value.0))).collect())
 }
 
-pub(super) fn passphrase(ops: &Ops, settings: &Settings) -> anyhow::Result<Zeroizing<Vec<u8>>> {
+fn stored_passphrase(ops: &Ops, settings: &Settings) -> anyhow::Result<Zeroizing<Vec<u8>>> {
     let name = settings.get(&BACKUP_PASSPHRASE_SECRET);
     let value = read(ops, &name, &format!("--from-file={PASSPHRASE_KEY}=FILE"))?.remove(PASSPHRASE_KEY);
-    let mut passphrase = value.with_context(|| format!("Secret {NAMESPACE}/{name} has no key {PASSPHRASE_KEY:?}"))?;
-    // A restore reads it from a terminal or the environment, where it cannot end in a newline or contain NUL.
-    while passphrase.pop_if(|byte| matches!(byte, b'\n' | b'\r')).is_some() {}
+    let stored = value.with_context(|| format!("Secret {NAMESPACE}/{name} has no key {PASSPHRASE_KEY:?}"))?;
+    // A restore reads it from a terminal or the environment, where it cannot contain NUL.
+    let is_valid = |text: &[u8]| PASSPHRASE_BYTES.contains(&text.len()) && !text.contains(&0);
+    // Release 0.8.0 counted a byte order mark.
     ensure!(
-        PASSPHRASE_BYTES.contains(&passphrase.len()) && !passphrase.contains(&0),
+        is_valid(&visible(&stored)) || is_valid(without_line_breaks(&stored)),
         "the passphrase in Secret {NAMESPACE}/{name} must have {} to {} bytes, none of them NUL",
         PASSPHRASE_BYTES.start(),
         PASSPHRASE_BYTES.end()
     );
-    Ok(passphrase)
+    Ok(stored)
+}
+
+pub(super) fn passphrase(ops: &Ops, settings: &Settings) -> anyhow::Result<Zeroizing<Vec<u8>>> {
+    Ok(visible(&stored_passphrase(ops, settings)?))
+}
+
+/// A value that may have come from a file.
+fn text_of(value: &[u8]) -> Zeroizing<String> {
+    Zeroizing::new(String::from_utf8_lossy(&visible(value)).trim().to_owned())
 }
 
 pub(super) fn s3_config(ops: &Ops, settings: &Settings) -> anyhow::Result<Config> {
@@ -58,7 +70,10 @@ pub(super) fn s3_config(ops: &Ops, settings: &Settings) -> anyhow::Result<Config
 }
 
 pub(super) fn repository(ops: &Ops, settings: &Settings, location: &str) -> anyhow::Result<Repository> {
-    let mut repository = Repository::new(location, &passphrase(ops, settings)?);
+    let mut repository = Repository::new(location, without_line_breaks(&stored_passphrase(ops, settings)?));
+    if let Some(password) = read(ops, &settings.get(&BACKUP_PASSPHRASE_SECRET), "")?.get(REPOSITORY_PASSWORD_KEY) {
+        repository.set_password(text_of(password).as_bytes());
+    }
     let mut secrets = vec![(BACKUP_PASSPHRASE_SECRET, &RESTIC_VARIABLES[..])];
     if location.starts_with("s3:") {
         // Without keys, restic would ask for the role of an EC2 instance.
@@ -68,7 +83,7 @@ pub(super) fn repository(ops: &Ops, settings: &Settings, location: &str) -> anyh
     for (setting, variables) in secrets {
         let data = read(ops, &settings.get(&setting), "")?;
         for (name, value) in variables.iter().filter_map(|name| Some((name, data.get(*name)?))) {
-            repository.set_variable(name, String::from_utf8_lossy(value).trim());
+            repository.set_variable(name, &text_of(value));
         }
     }
     Ok(repository)
@@ -76,7 +91,7 @@ pub(super) fn repository(ops: &Ops, settings: &Settings, location: &str) -> anyh
 
 /// Only an administrator may decide where the cluster's keys go, so the endpoint never comes from the Secret.
 fn config_from(data: &Data, settings: &Settings) -> anyhow::Result<Config> {
-    let text = |key: &str| data.get(key).map(|value| String::from_utf8_lossy(value).trim().to_owned());
+    let text = |key: &str| data.get(key).map(|value| text_of(value).to_string());
     let credentials = Credentials::from_variables(text)?;
     let mut config =
         Config::new(credentials.context("the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY are missing")?);

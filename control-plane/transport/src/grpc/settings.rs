@@ -31,6 +31,7 @@ const LATER_SETTINGS: &[(&str, u32)] = &[
     (BACKUP_S3_REGION.name, backup::S3_FEATURE_LEVEL),
     (BACKUP_S3_SECRET.name, backup::S3_FEATURE_LEVEL),
     (BACKUP_S3_COPY.name, backup::TRIGGER_AND_COPY_FEATURE_LEVEL),
+    (trellis_model::settings::BACKUP_STALL_TIMEOUT.name, backup::SAFEGUARDS_FEATURE_LEVEL),
     (BUILTIN_LOAD_BALANCER.name, 4),
     (LOAD_BALANCER_POOL.name, 4),
     (API_ADDRESS.name, 4),
@@ -51,6 +52,10 @@ fn required_level(change: &api::SettingChange) -> Option<u32> {
     }
     if change.name == BACKUP_DESTINATION.name && value.starts_with("restic:") {
         return Some(backup::RESTIC_FEATURE_LEVEL);
+    }
+    // An older leader would use the default, and delete backups.
+    if change.name == trellis_model::settings::BACKUP_RETENTION.name && value == "off" {
+        return Some(backup::SAFEGUARDS_FEATURE_LEVEL);
     }
     if change.name.starts_with(oidc::NAME_PREFIX) {
         return Some(OIDC_FEATURE_LEVEL);
@@ -211,6 +216,8 @@ mod tests {
             ("backup-directory", Some("restic:/mnt/backups"), Some(8)),
             ("backup-s3-endpoint", Some("https://s3.example"), Some(4)),
             ("backup-s3-endpoint", None, None),
+            ("backup-retention", Some("off"), Some(9)),
+            ("backup-retention", Some("3"), None),
             ("api-address", Some("192.0.2.9"), Some(4)),
             ("oidc-client-id", Some("trellis"), Some(4)),
         ] {

@@ -1,6 +1,7 @@
 //! Backups in a restic repository.
 
 mod growth;
+mod recovery;
 
 use std::{
     collections::BTreeMap,
@@ -30,6 +31,7 @@ use crate::{
 
 pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("restic_restores_a_chosen_backup_and_nothing_from_a_damaged_one", restores).no_faults(),
+    Scenario::new("restic_backups_survive_a_silent_server_and_an_interruption", recovery::recovers).long(),
     Scenario::new("restic_keeps_postgres_on_a_path", |_| database(restic::system(), Place::Path)).long(),
     Scenario::new("restic_keeps_postgres_in_s3", |_| database(restic::system(), Place::S3)).long(),
     Scenario::new("current_restic_keeps_postgres_on_a_path", |_| database(restic::current(), Place::Path)).long(),
@@ -41,7 +43,9 @@ const MANUAL: &str = include_str!("../../../../docs/storage/recovery.md");
 /// While `/tmp/hold` exists, a backup stops in the middle of its first volume.
 const RESTIC_ON_MEMBER: &str = r#"#!/bin/sh
 [ "$1" = backup ] && [ -e /tmp/hold ] || exec real-restic "$@"
-{ head -c 100000; touch /tmp/held; while [ -e /tmp/hold ]; do sleep 0.1; done; cat; } | real-restic "$@"
+rm -f /tmp/input; mkfifo /tmp/input; exec 3<&0
+{ head -c 100000; touch /tmp/held; while [ -e /tmp/hold ]; do sleep 0.1; done; cat; } <&3 >/tmp/input &
+exec real-restic "$@" </tmp/input
 "#;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -204,7 +208,7 @@ fn kill_leader_in_a_backup(desk: &Desk, cluster: &Cluster) {
         on_node(cluster, leader, "rm /tmp/hold").unwrap();
         assert_says(&backup.join().unwrap(), 1, &["lost the leadership during the backup"]);
     });
-    // To another machine, a lock that the kill has left is stale only after 30 minutes.
+    // To another machine, a lock that the kill has left is stale only after a day.
     until("the killed member to lead", || {
         let ran = cluster.trellis(&["cluster", "transfer-leader", leader]);
         let members = cluster.api.status().map_err(|error| error.to_string())?.members;

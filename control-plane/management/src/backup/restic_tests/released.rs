@@ -1,0 +1,42 @@
+//! The CLI's tests restore this fixture. See `tests/fixtures/README.md`.
+
+use jiff::{SignedDuration, Timestamp};
+use trellis_proto::api::backup_volume_end::State;
+use trellis_test_support::{files, restic};
+
+use super::PASSPHRASE;
+use super::checker::{Checker, View};
+use super::member::{Export, Member};
+use crate::backup::retention::Names;
+
+#[test]
+fn backups_of_release_0_8_expire_once_their_volume_is_backed_up_again() {
+    if restic::directories().is_empty() {
+        eprintln!("SKIPPED: {}", restic::NOT_INSTALLED);
+    }
+    for bin in restic::directories() {
+        let repository = files::copy_of(&files::fixture("level-8-restic"));
+        let location = repository.path().to_str().unwrap();
+        let checker = Checker::new(&bin, location, &format!("\u{feff}{PASSPHRASE}"));
+        let view = checker.look(&View::default());
+        let [first, second, manual] = view.backups().collect::<Vec<_>>()[..] else { panic!("expected three backups") };
+
+        let names = Names { prefix: format!("{}-", first.rsplit_once('-').unwrap().0) };
+        let mut now: Timestamp = names.parse(second).unwrap().0;
+        let member = Member::new(location, &bin, names);
+        assert_eq!(member.complete_backups(), [first, second]);
+        let mut back_up = |data: &[u8], state, keep| {
+            now += SignedDuration::from_hours(1);
+            let outcome =
+                member.back_up(now, &[Export { name: "data".to_owned(), data: data.to_vec(), state }], keep, None);
+            outcome.retention.unwrap();
+            outcome.written.unwrap()
+        };
+        let without_volumes = back_up(b"", State::NotRequested, 1);
+        assert_eq!(member.complete_backups(), [first, second, &without_volumes]);
+        let newest = back_up(b"third note", State::Included, 1);
+        let after = checker.look(&view);
+        assert_eq!(after.backups().collect::<Vec<_>>(), [manual, &newest]);
+        assert!(after.is_intact && after.snapshots.len() == 4);
+    }
+}

@@ -1,0 +1,84 @@
+//! What the operating system knows about processes. Only Linux has the files in `/proc`.
+
+use std::fs;
+use std::process::Child;
+use std::time::Duration;
+
+#[cfg(unix)]
+use rustix::process::{Pid, Signal};
+
+/// The unit of the times in `/proc`.
+const CLOCK_TICK: Duration = Duration::from_millis(10);
+
+/// The work that a process and its descendants have done.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Usage {
+    /// Read and written, in files, pipes and sockets.
+    pub bytes: u64,
+    pub cpu_time: Duration,
+}
+
+impl Usage {
+    /// `None` if the system does not tell.
+    pub fn of(pid: u32) -> Option<Self> {
+        let io = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+        let counters = io.lines().filter_map(|line| line.strip_prefix("rchar: ").or(line.strip_prefix("wchar: ")));
+        let bytes = counters.filter_map(|counter| counter.parse::<u64>().ok()).sum();
+
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        let (_, after_name) = stat.rsplit_once(')')?;
+        let user_and_system = after_name.split_whitespace().skip(11).take(2);
+        let ticks: u32 = user_and_system.filter_map(|ticks| ticks.parse::<u32>().ok()).sum();
+
+        let mut usage = Self { bytes, cpu_time: CLOCK_TICK * ticks };
+        for child in children(pid).into_iter().filter_map(Self::of) {
+            usage.bytes += child.bytes;
+            usage.cpu_time += child.cpu_time;
+        }
+        Some(usage)
+    }
+}
+
+/// `restic` may be a script that starts the real program.
+fn children(pid: u32) -> Vec<u32> {
+    let list = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
+    list.split_whitespace().filter_map(|child| child.parse().ok()).collect()
+}
+
+/// As Ctrl-C does. On Windows, only the console can do that.
+pub(crate) fn interrupt(child: &Child) {
+    #[cfg(unix)]
+    let _ = rustix::process::kill_process(Pid::from_child(child), Signal::INT);
+    #[cfg(windows)]
+    let _ = child;
+}
+
+/// Also kills its children, which would keep its pipes open.
+pub(crate) fn kill(child: &mut Child) {
+    #[cfg(unix)]
+    for pid in children(child.id()).into_iter().filter_map(to_pid) {
+        let _ = rustix::process::kill_process(pid, Signal::KILL);
+    }
+    let _ = child.kill();
+}
+
+/// Whether a process of this machine and user no longer exists. False for every other process.
+pub(crate) fn has_ended(hostname: &str, uid: u32, pid: u32) -> bool {
+    cfg_select! {
+        unix => {
+            let is_here = rustix::system::uname().nodename().to_bytes() == hostname.as_bytes();
+            let is_ours = is_here && rustix::process::getuid().as_raw() == uid;
+            // Without permission, the ID now belongs to another user's process.
+            is_ours && to_pid(pid).is_some_and(|pid| rustix::process::test_kill_process(pid).is_err())
+        }
+        windows => {
+            let _ = (hostname, uid, pid);
+            false
+        }
+    }
+}
+
+#[cfg(unix)]
+fn to_pid(pid: u32) -> Option<Pid> {
+    Pid::from_raw(pid.try_into().ok()?)
+}
