@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use trellis_proto::api::StoredBackup;
 
+use crate::locks::is_id;
 use crate::process::Process;
 use crate::{BYTES_TAG, CA_TAG, Error, GROUP_TAG, NAME_TAG, READ_BACK_TAG, Reference, Repository, TAG, VOLUMES_TAG};
 
@@ -24,6 +25,18 @@ pub(crate) struct Snapshot {
     hostname: String,
     paths: Vec<String>,
     tags: Vec<String>,
+    /// Since restic 0.17.
+    summary: Option<Summary>,
+}
+
+#[derive(Deserialize)]
+struct SnapshotId {
+    id: String,
+}
+
+#[derive(Deserialize)]
+struct Summary {
+    total_files_processed: Option<u64>,
 }
 
 impl Snapshot {
@@ -33,6 +46,12 @@ impl Snapshot {
 
     fn has_tag(&self, name: &str) -> bool {
         self.tags.iter().any(|tag| tag == name)
+    }
+
+    /// False if `restic repair` has cut its file, or `restic rewrite` has excluded it.
+    fn is_whole(&self) -> bool {
+        let files = self.summary.as_ref().and_then(|summary| summary.total_files_processed);
+        !self.has_tag(REPAIRED_TAG) && files != Some(0)
     }
 
     /// The name of its only file.
@@ -73,6 +92,17 @@ impl Catalog {
         Ok(Self { repository: repository.clone(), snapshots })
     }
 
+    /// Says how many snapshots restic cannot read, if any. It lists the others as if those did not exist.
+    pub fn describe_unreadable(&self) -> io::Result<Option<String>> {
+        let files = self.repository.run(&["list", "snapshots", "--no-lock"])?;
+        let readable = self.repository.run(&["snapshots", "--no-lock", "--json"])?;
+        let readable: Vec<SnapshotId> = serde_json::from_str(&readable)?;
+        let readable: BTreeSet<&str> = readable.iter().map(|snapshot| snapshot.id.as_str()).collect();
+        let count = files.lines().filter(|id| is_id(id) && !readable.contains(id)).count();
+        let advice = "so a backup may be missing; run `restic -r REPOSITORY check`";
+        Ok((count > 0).then(|| format!("restic cannot read {count} of the repository's snapshots, {advice}")))
+    }
+
     /// The snapshots of objects, each with its backup's name.
     pub(crate) fn named(&self) -> impl DoubleEndedIterator<Item = (&str, &Snapshot)> {
         self.snapshots.iter().filter_map(|snapshot| Some((snapshot.tag(NAME_TAG)?, snapshot)))
@@ -85,12 +115,15 @@ impl Catalog {
     }
 
     pub(crate) fn find(&self, name: &str) -> Option<&Snapshot> {
-        self.named().find(|(found, _)| *found == name).map(|(_, objects)| objects)
+        let copies = self.named().filter(|(found, _)| *found == name).map(|(_, objects)| objects);
+        copies.min_by_key(|objects| !objects.is_whole())
     }
 
     /// Oldest first. The location is only the name, and the size is that before deduplication.
     pub fn backups(&self) -> impl Iterator<Item = StoredBackup> {
-        self.named().filter_map(|(name, objects)| {
+        // `restic rewrite` and `restic repair` add a second snapshot with the same tags.
+        let distinct = self.named().filter(|(name, objects)| self.find(name).is_some_and(|best| best.id == objects.id));
+        distinct.filter_map(|(name, objects)| {
             Some(StoredBackup {
                 started_unix_seconds: objects.time.as_second(),
                 bytes: objects.tag(BYTES_TAG)?.parse().ok()?,
@@ -129,9 +162,9 @@ impl Catalog {
 
     pub(crate) fn has_its_volumes(&self, objects: &Snapshot) -> bool {
         let own = self.volumes().filter(|(group, _)| objects.tag(GROUP_TAG) == Some(group));
-        let whole = own.filter(|(_, volume)| !volume.has_tag(REPAIRED_TAG));
+        let whole = own.filter(|(_, volume)| volume.is_whole());
         let distinct: BTreeSet<&str> = whole.map(|(_, volume)| volume.first_id()).collect();
-        !objects.has_tag(REPAIRED_TAG) && objects.volumes().is_some_and(|expected| distinct.len() >= expected)
+        objects.is_whole() && objects.volumes().is_some_and(|expected| distinct.len() >= expected)
     }
 
     /// Whether one of the newest `count` backups with such a name was read back.
@@ -154,8 +187,8 @@ impl Catalog {
     pub(crate) fn resolve(&self, reference: &Reference) -> Option<&Snapshot> {
         // restic 0.14 reports only the start of a new snapshot's ID.
         let is_meant = |id: &str| id.starts_with(&reference.snapshot);
-        let itself = self.snapshots.iter().find(|snapshot| is_meant(&snapshot.id));
-        itself.or_else(|| self.snapshots.iter().find(|snapshot| is_meant(&snapshot.original)))
+        let copies = self.snapshots.iter().filter(|snapshot| is_meant(&snapshot.id) || is_meant(&snapshot.original));
+        copies.min_by_key(|snapshot| !snapshot.is_whole())
     }
 
     pub(crate) fn dump(&self, snapshot: &Snapshot) -> io::Result<Process> {

@@ -34,8 +34,15 @@ pub struct Repository {
     passwords: Arc<Mutex<VecDeque<Zeroizing<String>>>>,
     stall_timeout: Duration,
     pub(crate) state_directory: Option<PathBuf>,
-    temporary_cache: Option<Arc<TempDir>>,
+    cache: Cache,
     is_cancelled: Arc<AtomicBool>,
+}
+
+#[derive(Clone)]
+enum Cache {
+    Usual,
+    Temporary(Arc<TempDir>),
+    Off,
 }
 
 impl Repository {
@@ -47,7 +54,7 @@ impl Repository {
             passwords: Arc::default(),
             stall_timeout: DEFAULT_STALL_TIMEOUT,
             state_directory: None,
-            temporary_cache: None,
+            cache: Cache::Usual,
             is_cancelled: Arc::default(),
         };
         repository.set_variable("RESTIC_REPOSITORY", location);
@@ -69,6 +76,11 @@ impl Repository {
     /// Adds to the environment that restic inherits.
     pub fn set_variable(&mut self, name: &'static str, value: &str) {
         self.variables.push((name, value.to_owned().into()));
+    }
+
+    /// A cache can hide damage, even that of another copy of the repository.
+    pub fn disable_cache(&mut self) {
+        self.cache = Cache::Off;
     }
 
     /// On Linux, a call fails if restic makes no progress for this long.
@@ -100,7 +112,7 @@ impl Repository {
         Some(Path::new(&self.location)).filter(|path| path.is_absolute())
     }
 
-    /// A copy that sees the repository as a new machine does. A cache can hide a damaged index.
+    /// A copy that sees the repository as a new machine does, and downloads each index and tree only once.
     pub(crate) fn with_empty_cache(&self) -> io::Result<Self> {
         let parent = match &self.state_directory {
             Some(directory) => {
@@ -112,7 +124,7 @@ impl Repository {
             }
             None => env::temp_dir(),
         };
-        Ok(Self { temporary_cache: Some(Arc::new(tempfile::tempdir_in(parent)?)), ..self.clone() })
+        Ok(Self { cache: Cache::Temporary(Arc::new(tempfile::tempdir_in(parent)?)), ..self.clone() })
     }
 
     /// Runs the first command, with errors that name a restic that is too old.
@@ -156,9 +168,11 @@ impl Repository {
         }
         let mut command = Command::new("restic");
         command.args(args).stdin(stdin);
-        if let Some(cache) = &self.temporary_cache {
-            command.arg("--cache-dir").arg(cache.path());
-        }
+        match &self.cache {
+            Cache::Usual => &mut command,
+            Cache::Temporary(directory) => command.arg("--cache-dir").arg(directory.path()),
+            Cache::Off => command.arg("--no-cache"),
+        };
         if let Some(password) = self.passwords().front() {
             command.env("RESTIC_PASSWORD", password.as_str());
         }

@@ -269,6 +269,38 @@ fn a_backup_that_depends_on_a_lost_or_corrupted_pack_fails() {
 }
 
 #[test]
+fn a_backup_is_incomplete_once_a_rewrite_has_replaced_its_volume() {
+    with_each_restic(|bed| {
+        if bed.restic(&["version"]).starts_with("restic 0.14") {
+            return;
+        }
+        bed.back_up("home", "a.backup", b"first", State::Included).unwrap();
+        let incomplete = || bed.catalog().backups().map(|backup| backup.incomplete).collect::<Vec<_>>();
+        bed.restic(&["rewrite", "--exclude", "shop_db.*", "--exclude", "objects.*"]);
+        assert_eq!(incomplete(), [false]);
+        assert_eq!(read_volume(&bed.catalog(), "a.backup").unwrap(), b"first");
+        bed.restic(&["rewrite", "--exclude", "*.tar", "--forget"]);
+        assert_eq!(incomplete(), [true]);
+    });
+}
+
+#[test]
+fn a_damaged_snapshot_is_reported_although_it_is_cached() {
+    with_each_restic(|bed| {
+        bed.back_up("home", "a.backup", b"", State::NotRequested).unwrap();
+        assert_eq!(bed.catalog().describe_unreadable().unwrap(), None);
+        let snapshot = fs::read_dir(bed.path("repo/snapshots")).unwrap().next().unwrap().unwrap().path();
+        fs::set_permissions(&snapshot, fs::Permissions::from_mode(0o600)).unwrap();
+        trellis_test_support::files::flip_bits(&snapshot, 40, 1);
+        let mut repository = bed.at("repo");
+        repository.disable_cache();
+        let catalog = Catalog::read(&repository).unwrap();
+        assert_eq!(catalog.backups().count(), 0);
+        assert!(catalog.describe_unreadable().unwrap().unwrap().contains("cannot read 1 of"));
+    });
+}
+
+#[test]
 fn a_damaged_index_fails_the_backup_although_it_is_cached() {
     with_each_restic(|bed| {
         bed.back_up("home", "a.backup", b"first", State::Included).unwrap();

@@ -46,12 +46,15 @@ impl<R: Read + Seek> Unverified<R> {
     ///
     /// Tries each of the passphrase's [`variants`].
     pub fn unlock(mut self, passphrase: &[u8]) -> Result<(Contents, Reader<R>), Error> {
-        let mut attempts = variants(passphrase).into_iter().map(|variant| self.authenticate(&variant));
-        let decisive = attempts.find(|attempt| !matches!(attempt, Err(Error::WrongPassphrase)));
-        let result = decisive.unwrap_or(Err(Error::WrongPassphrase));
+        let mut result = self.authenticate(passphrase);
         if !matches!(result, Ok(_) | Err(Error::Io(_))) {
             // Damage can look like a wrong passphrase.
             verify_checksum(&mut self.input, self.checksum_offset)?;
+        }
+        for variant in variants(passphrase).iter().skip(1) {
+            if matches!(result, Err(Error::WrongPassphrase)) {
+                result = self.authenticate(variant);
+            }
         }
         let (contents, cipher) = result?;
         Ok((contents, Reader { input: self.input, cipher, position: Position::FIRST }))

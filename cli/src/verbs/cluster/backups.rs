@@ -71,9 +71,13 @@ fn list_repository(location: &Location) -> Result<ListBackupsReply, CliError> {
         Location::Invalid(error) => return Err(error.into()),
         _ => return Err((&InvalidUrl::Repository).into()),
     };
-    let catalog = Catalog::read(&Repository::new(repository, &prompt::passphrase()?)).map_err(location.about())?;
+    let mut repository = Repository::new(repository, &prompt::passphrase()?);
+    repository.disable_cache();
+    let catalog = Catalog::read(&repository).map_err(location.about())?;
+    let unreadable = catalog.describe_unreadable().map_err(location.about())?;
+    let errors = unreadable.iter().map(|why| format!("all of {location}: {why}")).collect();
     let backups = catalog.backups().map(|one| StoredBackup { location: format!("{location}#{}", one.location), ..one });
-    Ok(ListBackupsReply { backups: backups.collect(), ..ListBackupsReply::default() })
+    Ok(ListBackupsReply { backups: backups.collect(), errors, ..ListBackupsReply::default() })
 }
 
 /// For a cluster that has just been restored.

@@ -87,7 +87,7 @@ pub struct Restored {
 impl Backup {
     fn open(args: &Args, ask: impl Fn() -> Result<prompt::Passphrase, CliError>) -> Result<Self, CliError> {
         let (location, mut entered) = (&args.file, None);
-        let source = Source::open(location, || ask().inspect(|typed| entered = Some(typed.clone())))?;
+        let source = Source::open(location, args.dry_run, || ask().inspect(|typed| entered = Some(typed.clone())))?;
         let file = Unverified::open(source.reader()).map_err(location.about())?;
         let passphrase = entered.map_or_else(ask, Ok);
         if matches!(passphrase, Err(CliError::Usage(_))) {

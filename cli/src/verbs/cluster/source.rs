@@ -64,6 +64,7 @@ impl Source {
     /// Blocks until a pipe or a download has ended. Only a repository needs the passphrase.
     pub fn open(
         location: &Location,
+        is_dry_run: bool,
         passphrase: impl FnOnce() -> Result<Passphrase, CliError>,
     ) -> Result<Self, CliError> {
         let data = match location {
@@ -71,15 +72,23 @@ impl Source {
             Location::Stdio => Data::file(open_stdin()?),
             Location::S3(url) => open_object(url, location)?,
             Location::Restic(repository, name) => {
-                return Self::open_snapshots(repository, name.as_deref(), &passphrase()?).map_err(location.about());
+                let mut opened = Repository::new(repository, &passphrase()?);
+                // A dry run must see what a new machine would. A real restore may use whatever helps.
+                if is_dry_run {
+                    opened.disable_cache();
+                }
+                return Self::open_snapshots(repository, name.as_deref(), &opened).map_err(location.about());
             }
             Location::Invalid(error) => return Err(error.into()),
         };
         Ok(Self { location: location.clone(), data, catalog: None })
     }
 
-    fn open_snapshots(repository: &str, name: Option<&str>, passphrase: &[u8]) -> Result<Self, backup::Error> {
-        let catalog = Catalog::read(&Repository::new(repository, passphrase))?;
+    fn open_snapshots(repository: &str, name: Option<&str>, opened: &Repository) -> Result<Self, backup::Error> {
+        let catalog = Catalog::read(opened)?;
+        if let Some(why) = catalog.describe_unreadable()? {
+            eprintln!("Warning: {why}");
+        }
         let name = name.map_or_else(|| catalog.newest(), Ok)?;
         if let Some(other) = catalog.alternative_with_volumes(name) {
             let other = Location::Restic(repository.to_owned(), Some(other.to_owned())).argument();
