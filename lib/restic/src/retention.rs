@@ -4,14 +4,16 @@
 //! therefore deleted only when another has just been read back, or the volume no longer exists.
 
 use std::collections::BTreeSet;
-use std::io;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use trellis_proto::api::BackupVolume;
 use trellis_proto::api::backup_volume_end::State;
 
 use crate::catalog::Snapshot;
+use crate::locks::{is_id, remove_if_present};
 use crate::upload::archive_stem;
-use crate::{Catalog, Error, GROUP_TAG, VOLUME_TAG};
+use crate::{Catalog, Error, GROUP_TAG, VOLUME_TAG, system};
 
 /// Keeps restic's command line short.
 const MAX_IDS_PER_CALL: usize = 400;
@@ -124,12 +126,24 @@ impl Catalog {
     }
 
     fn prune(&self, flags: &[&str]) -> io::Result<()> {
+        // Listed first, so that none is of a process that starts after the check of the locks.
+        let partial = self.repository.path().map(partial_packs).unwrap_or_default();
         self.repository.ensure_unlocked()?;
+        partial.iter().try_for_each(|file| remove_if_present(file))?;
         if self.repository.was_just_unlocked() {
             return Ok(());
         }
         self.repository.run(&[&["prune", "--quiet"], flags].concat()).map(drop).map_err(explain_refusal)
     }
+}
+
+/// What this user's restic was writing when it was stopped. `restic prune` leaves these files.
+fn partial_packs(repository: &Path) -> Vec<PathBuf> {
+    let entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
+    let files = entries(repository.join("data")).flat_map(|directory| entries(directory.path()));
+    let is_partial = |name: &str| name.split_once("-tmp-").is_some_and(|(id, _)| is_id(id));
+    let partial = files.filter(|file| file.file_name().to_str().is_some_and(is_partial)).map(|file| file.path());
+    partial.filter(|path| system::is_own_file(path)).collect()
 }
 
 fn explain_refusal(error: io::Error) -> io::Error {

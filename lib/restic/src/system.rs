@@ -1,6 +1,7 @@
 //! What the operating system knows about processes. Only Linux has the files in `/proc`.
 
 use std::fs;
+use std::path::Path;
 use std::process::Child;
 use std::time::Duration;
 
@@ -73,6 +74,16 @@ pub(crate) fn has_ended(hostname: &str, uid: u32, pid: u32) -> bool {
         }
         windows => {
             let _ = (hostname, uid, pid);
+            false
+        }
+    }
+}
+
+pub(crate) fn is_own_file(path: &Path) -> bool {
+    cfg_select! {
+        unix => rustix::fs::lstat(path).is_ok_and(|file| file.st_uid == rustix::process::getuid().as_raw()),
+        windows => {
+            let _ = path;
             false
         }
     }

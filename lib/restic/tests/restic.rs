@@ -301,6 +301,21 @@ fn a_damaged_snapshot_is_reported_although_it_is_cached() {
 }
 
 #[test]
+fn a_partial_pack_is_removed_unless_the_repository_is_locked() {
+    with_each_restic(|bed| {
+        let partial = PathBuf::from(bed.path(&format!("repo/data/00/{:064}-tmp-1", 0)));
+        fs::create_dir(bed.path("repo/data/00")).unwrap();
+        fs::write(&partial, "half").unwrap();
+        let running = bed.begin("home", "a.backup", &noise(1)).unwrap();
+        assert_fails(bed.catalog().prune_unused_packs(), "is locked");
+        assert!(partial.exists());
+        drop(running);
+        bed.catalog().prune_unused_packs().unwrap();
+        assert!(!partial.exists());
+    });
+}
+
+#[test]
 fn a_damaged_index_fails_the_backup_although_it_is_cached() {
     with_each_restic(|bed| {
         bed.back_up("home", "a.backup", b"first", State::Included).unwrap();

@@ -60,7 +60,10 @@ pub(super) fn check_space(file: &File, bytes: u64) -> io::Result<()> {
         return Ok(());
     }
     let [needed, available, reserved] = [bytes, available, reserved].map(|bytes| bytes.div_ceil(1 << 20));
-    let message = format!("not enough space: {needed} MiB needed, {available} MiB free, {reserved} MiB must stay free");
+    let message = match needed {
+        0 => format!("not enough space: the disk is down to the {reserved} MiB that must stay free"),
+        _ => format!("not enough space: {needed} MiB needed, {available} MiB free, {reserved} MiB must stay free"),
+    };
     Err(io::Error::new(io::ErrorKind::StorageFull, message))
 }
 
