@@ -21,7 +21,7 @@ const PROCESSES: &str = "processes";
 const UNLOCKED: &str = "unlocked";
 /// A process that has lost its lock has written a new one by then.
 const RELOCK_TIME: Duration = Duration::from_secs(10 * 60);
-const EXIT_STALL_TIMEOUT: Duration = Duration::from_secs(5);
+const EXIT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Deserialize)]
 struct Lock {
@@ -77,7 +77,7 @@ impl Repository {
         Ok(holders)
     }
 
-    /// For a command that is about to exit, even after a cancellation. restic does not always remove its lock when it stops.
+    /// For the end of a run, even after a cancellation. restic does not always remove its lock when it stops.
     pub fn remove_own_locks(&self) -> io::Result<()> {
         if self.process_records().is_empty() {
             return Ok(());

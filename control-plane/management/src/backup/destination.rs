@@ -171,7 +171,14 @@ impl Job {
         match &self.destination {
             Destination::Directory(directory) => self.write_file(directory, input),
             Destination::S3 { bucket, prefix } => self.upload(bucket, prefix, input),
-            Destination::Restic { repository, .. } => self.write_snapshots(repository, input),
+            Destination::Restic { repository, .. } => {
+                let written = self.write_snapshots(repository, input);
+                // Retention may be off, and the next run may be another member's.
+                if let Err(error) = repository.remove_own_locks() {
+                    tracing::debug!(%error, "cannot look for locks that restic has left");
+                }
+                written
+            }
         }
     }
 
