@@ -51,6 +51,8 @@ pub enum Error {
     DeletionRefused(String),
     #[error("restic made no progress for {seconds} s; check that the repository's server or disk answers ({output})")]
     Stalled { seconds: u64, output: String },
+    #[error("restic was killed, perhaps for lack of memory ({0})")]
+    Killed(ExitStatus),
     #[error("restic was interrupted")]
     Cancelled,
     #[error("restic failed: {0}")]
@@ -69,6 +71,7 @@ impl Error {
         match output {
             // Ctrl-C reaches restic directly.
             _ if output.contains("signal interrupt received") => Self::Cancelled,
+            _ if status.code().is_none() => Self::Killed(status),
             _ if output.contains("wrong password") => Self::WrongPassword,
             _ if output.contains("already locked") => Self::Locked(text),
             _ if is_full(output) => Self::Full(text),

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use std::{env, fs, io};
 
@@ -35,6 +35,7 @@ pub struct Repository {
     stall_timeout: Duration,
     pub(crate) state_directory: Option<PathBuf>,
     cache: Cache,
+    version: Arc<OnceLock<String>>,
     is_cancelled: Arc<AtomicBool>,
 }
 
@@ -55,6 +56,7 @@ impl Repository {
             stall_timeout: DEFAULT_STALL_TIMEOUT,
             state_directory: None,
             cache: Cache::Usual,
+            version: Arc::default(),
             is_cancelled: Arc::default(),
         };
         repository.set_variable("RESTIC_REPOSITORY", location);
@@ -129,8 +131,7 @@ impl Repository {
 
     /// Runs the first command, with errors that name a restic that is too old.
     pub(crate) fn open(&self, args: &[&str]) -> io::Result<String> {
-        let output = self.run(&["version"])?;
-        let version = output.split_whitespace().nth(1).unwrap_or_default();
+        let version = self.version()?;
         let numbers = version.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
         if numbers.clone().lt(MIN_VERSION) {
             return Err(Error::Unavailable(format!("version {version:?} is installed")).into());
@@ -140,6 +141,14 @@ impl Repository {
             Some(Error::Unauthorized(_)) if ignores_login => Error::RestLoginIgnored(version.to_owned()).into(),
             _ => error,
         })
+    }
+
+    fn version(&self) -> io::Result<&str> {
+        if let Some(version) = self.version.get() {
+            return Ok(version);
+        }
+        let output = self.run(&["version"])?;
+        Ok(self.version.get_or_init(|| output.split_whitespace().nth(1).unwrap_or_default().to_owned()))
     }
 
     fn has(&self, variable: &str) -> bool {

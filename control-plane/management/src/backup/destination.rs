@@ -89,7 +89,7 @@ impl Destination {
         let Self::Restic { repository, .. } = self else { return Ok(()) };
         let did_not_fit = match (cause.map(io::Error::kind), cause.and_then(trellis_restic::Error::of)) {
             (Some(io::ErrorKind::StorageFull), _) | (_, Some(trellis_restic::Error::Full(_))) => true,
-            (_, Some(trellis_restic::Error::Failed(_))) => false,
+            (_, Some(trellis_restic::Error::Failed(_) | trellis_restic::Error::Killed(_))) => false,
             // The repository is damaged, locked or out of reach.
             (Some(io::ErrorKind::TimedOut), _) | (_, Some(_)) => return Ok(()),
             _ => false,

@@ -92,6 +92,12 @@ impl Checker {
         output.status.success().then_some(output.stdout)
     }
 
+    /// The process that holds a lock. `None` if the file is gone.
+    pub fn holder(&self, file: &str) -> Option<u64> {
+        let lock = self.run(&["cat", "lock", file.strip_prefix("locks/")?])?;
+        serde_json::from_slice::<serde_json::Value>(&lock).unwrap()["pid"].as_u64()
+    }
+
     /// An ID is the hash of its snapshot, so in an intact repository a known snapshot still has its content.
     pub fn look(&self, earlier: &View) -> View {
         let is_intact = self.run(&["check", "--read-data"]).is_some();

@@ -70,7 +70,9 @@ enum Obstacle {
 
 struct RunningBackup {
     process: Child,
-    locks: Vec<String>,
+    /// Its first lock, and the process ID in it. restic replaces the file every five minutes.
+    lock: String,
+    pid: u64,
 }
 
 pub struct Sequence<'a> {
@@ -150,6 +152,7 @@ impl<'a> Sequence<'a> {
         if self.owners_backup.is_some() {
             self.start_or_finish_owners_backup();
         }
+        eprintln!("sequence {} passed", self.seed);
         self.tally.count(format!("sequences passed: {:?}, {}", self.site.place, self.bin.display()));
     }
 
@@ -254,7 +257,8 @@ impl<'a> Sequence<'a> {
         }
         if let Some(running) = &self.owners_backup {
             let locks = self.site.files("locks/");
-            self.require(running.locks.iter().all(|lock| locks.contains(lock)), "1: a running backup keeps its lock");
+            let is_refreshed = || locks.iter().any(|lock| self.checker.holder(lock) == Some(running.pid));
+            self.require(locks.contains(&running.lock) || is_refreshed(), "1: a running backup keeps its lock");
         }
         if !self.is_damaged {
             self.require(self.view.is_intact, "1: the repository stays intact");
@@ -356,7 +360,7 @@ impl<'a> Sequence<'a> {
         command.arg(self.bin.join("restic")).args(["--no-cache", "backup", "--stdin", "--stdin-filename", "photos"]);
         restic_environment(&mut command, location, PASSPHRASE);
         let earlier_locks = self.site.files("locks/");
-        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        let process = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
 
         // This is more than a pipe holds, and restic reads only once it has its lock.
         let photos = self.noise(100_000);
@@ -367,11 +371,10 @@ impl<'a> Sequence<'a> {
             self.require(self.is_damaged || !earlier_locks.is_empty(), "the owner's backup fails only for a reason");
             return None;
         }
-        let locks: Vec<String> =
-            self.site.files("locks/").into_iter().filter(|lock| !earlier_locks.contains(lock)).collect();
-        assert!(!locks.is_empty() && process.try_wait().unwrap().is_none());
+        let lock = self.site.files("locks/").into_iter().find(|lock| !earlier_locks.contains(lock)).unwrap();
+        let pid = self.checker.holder(&lock).unwrap();
         self.log.push("the owner's backup starts".to_owned());
-        Some(RunningBackup { process, locks })
+        Some(RunningBackup { process, lock, pid })
     }
 
     fn finish_owners_backup(&mut self, running: RunningBackup) {
