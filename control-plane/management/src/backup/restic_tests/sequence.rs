@@ -231,7 +231,7 @@ impl<'a> Sequence<'a> {
         let before = self.look();
         self.check_owners_data(&before);
         self.check_last_copies(&before);
-        self.check_complete_backups(&before);
+        self.check_complete_backups(Some(&self.member.names.name(self.now, Kind::Complete)));
         match obstacle {
             Obstacle::None => self.check_recovery(&outcome),
             Obstacle::Oversized if outcome.written.is_err() => self.tally.count("backups that did not fit"),
@@ -283,10 +283,11 @@ impl<'a> Sequence<'a> {
         }
     }
 
-    fn check_complete_backups(&self, before: &View) {
+    /// `written` is the name of the backup that this step may have made.
+    fn check_complete_backups(&self, written: Option<&str>) {
         for name in self.member.complete_backups() {
             let restores = self.view.restore(&name).as_ref() == self.sent.get(&name);
-            let is_new = !before.backups().any(|known| known == name);
+            let is_new = written == Some(name.as_str());
             // An object store is not read back every time.
             let may_be_unread = self.site.place == Place::S3 && self.has_corrupted_pack;
             if !self.is_damaged {
@@ -333,18 +334,18 @@ impl<'a> Sequence<'a> {
         let complete = self.member.complete_backups();
         let policy = FORGET_POLICIES.choose(&mut self.random).unwrap();
         let succeeded = self.run_as_owner(&[&["forget"], *policy].concat());
-        let before = self.look();
+        self.look();
         if succeeded {
             self.require(self.member.complete_backups() == complete, "3: a forget policy takes no backup apart");
         }
-        self.check_complete_backups(&before);
+        self.check_complete_backups(None);
     }
 
     fn forget_one_snapshot(&mut self) {
         let Some(id) = self.view.snapshots.choose(&mut self.random).map(|snapshot| snapshot.id.clone()) else { return };
         self.run_as_owner(&["forget", &id]);
-        let before = self.look();
-        self.check_complete_backups(&before);
+        self.look();
+        self.check_complete_backups(None);
     }
 
     fn start_or_finish_owners_backup(&mut self) {
