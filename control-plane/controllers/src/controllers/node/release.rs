@@ -17,8 +17,8 @@ use super::evict::toleration;
 use super::handback::{Facts, Original, Protection, Replacement, Step, decide};
 use super::lost_pods::{Planner, RECHECK, event, is_written};
 use super::protection::Swap;
-use super::ready_status;
 use super::situation::{Subject, cause};
+use super::{READY, prior_health, ready_status};
 use crate::controllers::pods;
 use crate::controllers::replicaset::replacement::{Chains, NEXT_TO_START};
 use crate::nodes::NodeHealth;
@@ -31,6 +31,8 @@ const START_ALLOWED_LEVEL: u32 = 8;
 const UNPROBED_UPTIME: Duration = Duration::from_secs(20);
 /// An agent that does not obey [`START_ALLOWED`] starts a marked Pod after 15 s. The rest is for stopping one of the two.
 const OLD_AGENT_WAITS: Duration = Duration::from_secs(10);
+/// How long a workload stays down for a silent agent to stop a replacement that is not Ready. It outlasts a restart.
+const SILENT_STOP_WAIT: Duration = Duration::from_secs(15);
 
 type Replica = Arc<Item<PodSummary>>;
 
@@ -169,11 +171,15 @@ impl Planner<'_> {
 
     /// Whether a Pod that is no replica may still have a process. As in a failover, one on a lost node does not count.
     fn may_run(&self, pod: &Item<PodSummary>) -> bool {
-        let is_heard = |node: &Node| !matches!(cause(node), Some(Cause::Dead | Cause::NotReady));
+        let Some(node) = self.host(pod) else { return false };
+        let is_lost = matches!(cause(node), Some(Cause::Dead | Cause::NotReady));
+        let is_abandoned =
+            !pod.object.serving && silent_since(node).is_some_and(|at| self.now.since(at) >= SILENT_STOP_WAIT);
         let has_stopped = pod.object.is_finished() || pod.object.stopped_by_shutdown;
-        self.host(pod).is_some_and(is_heard)
-            && !has_stopped
-            && (pod.deleting() || (pod.object.reported && has_sandbox(pod)))
+        if is_lost || is_abandoned || has_stopped {
+            return false;
+        }
+        pod.deleting() || (pod.object.reported && has_sandbox(pod))
     }
 
     fn host(&self, pod: &Item<PodSummary>) -> Option<&Node> {
@@ -248,6 +254,13 @@ pub(super) fn remove_condition(pod: &mut Pod, type_: &str) {
     if let Some(all) = pod.status.as_mut().and_then(|status| status.conditions.as_mut()) {
         all.retain(|condition| condition.type_ != type_);
     }
+}
+
+fn silent_since(node: &Node) -> Option<&Time> {
+    if prior_health(node) != NodeHealth::Silent {
+        return None;
+    }
+    conditions::find(node.status.as_ref()?.conditions.as_ref(), READY)?.last_transition_time.as_ref()
 }
 
 /// An agent restarts the containers of such a Pod without asking.
