@@ -10,6 +10,22 @@ const GRACE_PERIOD: Duration = Duration::from_secs(50);
 const TOLERATION: Duration = Duration::from_secs(300);
 /// Faults begin and end on whole seconds.
 const STEP: Duration = Duration::from_secs(1);
+const UNANNOUNCED: [Fault; 3] = [Fault::PowerCut, Fault::Partition, Fault::Silence];
+
+/// Kubernetes' scheduler cannot tell a healthy node from one that has just failed, and may choose either.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Placement {
+    #[default]
+    Lucky,
+    Unlucky,
+}
+
+/// How the Pods of an app start.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct Start {
+    pub delay: Duration,
+    pub placement: Placement,
+}
 
 #[derive(Default)]
 struct Pod {
@@ -19,7 +35,7 @@ struct Pod {
     serves_at: Option<Duration>,
     unheard_for: Duration,
     tolerated_for: Duration,
-    start_delay: Duration,
+    start: Start,
 }
 
 impl Pod {
@@ -31,9 +47,10 @@ impl Pod {
         let is_drained = |node| history.has(Fault::Drain, node, at) && (is_replaceable || is_heard(history, node, at));
         if is_expired || self.node.is_none_or(is_drained) {
             let candidates = if app == App::Pinned || app.has_local_volume() { 0..1 } else { 0..history.nodes };
-            let healthy = candidates.clone().find(|node| !history.is_troubled(*node, at));
-            let node = healthy.or_else(|| candidates.into_iter().find(|node| looks_ready(history, *node, at)));
-            *self = Self { node, start_delay: self.start_delay, ..Self::default() };
+            let wants_trouble = self.start.placement == Placement::Unlucky;
+            let ready = candidates.filter(|node| looks_ready(history, *node, at));
+            let node = ready.min_by_key(|node| history.is_troubled(*node, at) != wants_trouble);
+            *self = Self { node, start: self.start, ..Self::default() };
         }
         let Some(node) = self.node else { return false };
         let has = |fault| history.has(fault, node, at);
@@ -53,7 +70,7 @@ impl Pod {
         if is_off || (!is_heard && self.serves_at.is_some_and(|since| since > at)) {
             self.serves_at = None;
         } else if is_heard && !has(Fault::FailedDisk) {
-            self.serves_at.get_or_insert(at + self.start_delay);
+            self.serves_at.get_or_insert(at + self.start.delay);
         }
         let is_reachable = !has(Fault::Partition) && self.unheard_for <= GRACE_PERIOD;
         is_reachable && self.serves_at.is_some_and(|since| since <= at)
@@ -63,8 +80,12 @@ impl Pod {
 /// The scheduler learns of a fault that nobody announces only after the grace period.
 fn looks_ready(history: &History, node: usize, at: Duration) -> bool {
     history.on(node).filter(|incident| incident.during.contains(&at)).all(|incident| {
-        let is_unannounced = matches!(incident.fault, Fault::PowerCut | Fault::Partition | Fault::Silence);
-        is_unannounced && at - incident.during.start < GRACE_PERIOD
+        let begin = incident.during.start;
+        let is_unannounced = match incident.fault {
+            Fault::Reboot => UNANNOUNCED.iter().any(|fault| history.has(*fault, node, begin)),
+            fault => UNANNOUNCED.contains(&fault),
+        };
+        is_unannounced && at - begin < GRACE_PERIOD
     })
 }
 
@@ -73,10 +94,10 @@ fn is_heard(history: &History, node: usize, at: Duration) -> bool {
     !faults.iter().any(|fault| history.has(*fault, node, at))
 }
 
-/// How long no Pod of the app serves until `end`, if its Pods begin on the nodes `homes` and take `start_delay` to start.
-pub(super) fn downtime(history: &History, app: App, homes: &[usize], start_delay: Duration, end: Duration) -> Duration {
+/// How long no Pod of the app serves until `end`, if its Pods begin on the nodes `homes`.
+pub(super) fn downtime(history: &History, app: App, homes: &[usize], start: Start, end: Duration) -> Duration {
     let serves_at = Some(Duration::ZERO);
-    let running = |node: &usize| Pod { node: Some(*node), serves_at, start_delay, ..Pod::default() };
+    let running = |node: &usize| Pod { node: Some(*node), serves_at, start, ..Pod::default() };
     let mut pods: Vec<Pod> = homes.iter().map(running).collect();
     let mut total = Duration::ZERO;
     for at in (0..end.as_secs()).map(Duration::from_secs) {

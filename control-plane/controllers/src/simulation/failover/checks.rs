@@ -71,7 +71,7 @@ pub(super) struct Downtime {
     /// Without the time that is down to luck: after a fault hit the node that a Pod had moved to, the workload waits
     /// as Kubernetes would have, if it is slow to move or most nodes are gone.
     pub comparable: Duration,
-    is_unlucky: bool,
+    pub is_unlucky: bool,
 }
 
 #[derive(Default)]

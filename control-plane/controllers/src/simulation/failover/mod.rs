@@ -69,6 +69,12 @@ fn an_original_is_not_evicted_sooner_than_under_kubernetes() {
     assert_eq!(judge(5380).violations, BTreeMap::new());
 }
 
+/// The original's node returns while the replacement's agent is silent, and cannot confirm the stop.
+#[test]
+fn an_exclusive_original_waits_only_briefly_for_a_silent_replacement_that_is_not_ready() {
+    assert_eq!(judge(11877).violations, BTreeMap::new());
+}
+
 #[test]
 fn failover_is_no_worse_than_waiting() {
     let number = |text: &str| text.parse::<u64>().unwrap();

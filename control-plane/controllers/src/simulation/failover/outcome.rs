@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::app::{App, Behavior};
-use super::baseline;
+use super::baseline::{self, Placement, Start};
 use super::checks::{Observer, Violation};
 use super::history::{FENCE, Fault, History, Versions};
 use super::run::Run;
@@ -54,8 +54,16 @@ impl Observer {
         let allowance = (FAILOVER + history.start_delay + fence + second_move) * history.faults;
         // An exclusive original starts only after its replacement has stopped, and the next fault can fall in between.
         let handback = if app.is_recreated() { HANDBACK } else { Duration::ZERO };
-        let waiting = |delay| baseline::downtime(history, app, &homes, history.start_delay + delay, run.at);
-        let waiting = waiting(Duration::ZERO).max(waiting(handback));
+        let waiting = |extra_delay, placement| {
+            let start = Start { delay: history.start_delay + extra_delay, placement };
+            baseline::downtime(history, app, &homes, start, run.at)
+        };
+        let worst = |placement| waiting(Duration::ZERO, placement).max(waiting(handback, placement));
+        let mut waiting = worst(Placement::Lucky);
+        // Only a Pod that was itself placed on a troubled node is compared with one that Kubernetes places there.
+        if self.downtime[&app].is_unlucky {
+            waiting = waiting.max(worst(Placement::Unlucky));
+        }
         let holds = self.downtime[&app].comparable <= waiting + allowance;
         self.require(holds, Violation::WorseThanWaiting, app, run);
     }
