@@ -331,7 +331,8 @@ impl Scheduler {
                 }
                 State::Assumed(seq, node)
             }
-            state @ (State::Active(_) | State::Waiting(..)) if same => state,
+            state @ State::Active(_) if entry.info.priority == info.priority => state,
+            state @ State::Waiting(..) if same => state,
             _ => {
                 self.leave(&entry);
                 self.enter(info)
