@@ -47,11 +47,14 @@ pub(super) fn of_service(service: &Item<Service>, cache: &Cache) -> Vec<Group> {
         (traffic != Some(Traffic::None) && !is_unknown).then_some((pod, ip, host, traffic))
     });
     let placed: Vec<_> = placed.collect();
-    let has_healthy =
-        placed.iter().any(|(pod, .., traffic)| traffic.is_none() && pod.object.serving && !pod.deleting());
+    let untroubled = || placed.iter().filter(|(pod, .., traffic)| traffic.is_none() && pod.object.serving);
+    let has_healthy = untroubled().any(|(pod, ..)| !pod.deleting());
+    let has_only_terminating = !has_healthy && untroubled().next().is_some();
     let mut groups = Vec::new();
     for (pod, ip, host, traffic) in placed {
-        let serving = pod.object.serving;
+        // Among terminating endpoints too, one on a troubled node is the last resort.
+        let is_outranked = has_only_terminating && pod.deleting() && traffic == Some(Traffic::LastResort);
+        let serving = pod.object.serving && !is_outranked;
         let in_subdomain = pod.object.spec().is_some_and(|s| s.subdomain.as_deref() == Some(service.name()));
         // No other Pod answers to its DNS name.
         let is_named = in_subdomain && pod.object.hostname.is_some() && is_headless(spec) && !pod.object.lost;
