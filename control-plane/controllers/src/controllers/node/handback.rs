@@ -39,7 +39,7 @@ pub(super) enum Protection {
 pub(super) struct Facts {
     pub original: Original,
     pub replacement: Replacement,
-    /// Also a failing one can be, for a while.
+    /// Also a failing one can be, for a while, and one that is itself being replaced.
     pub is_replacement_ready: bool,
     pub protection: Protection,
     pub is_exclusive: bool,
@@ -91,7 +91,8 @@ fn decide_overlapping(facts: Facts) -> Step {
         // An agent that cannot be told would wait for its timeout, while nothing serves.
         let can_wait = facts.agent_obeys || facts.is_replacement_ready;
         let is_open = (original < Original::Ready && can_wait) || facts.protection != Protection::None;
-        let is_race = replacement > Replacement::Unscheduled && is_open;
+        let has_rival = replacement > Replacement::Unscheduled || facts.is_replacement_ready;
+        let is_race = has_rival && is_open;
         return match (facts.is_overdue, facts.may_take_over) {
             (false, false) => Step::Wait,
             (false, true) if is_race => Step::StartOriginal,

@@ -109,10 +109,12 @@ impl Planner<'_> {
         let is_back = |earlier: &&Replica| earlier.object.reported && self.has_ready_node(earlier);
         let defers = must_be_alone && chains.originals(subject.pod).iter().any(is_back);
         let has_enough = successor == Successor::Complete || (must_be_alone && subject.has_all_replicas());
+        let still_serves = |pod: &&Replica| pod.object.replaced && pod.object.serving && !pod.deleting();
+        let is_best_ready = best.is_some_and(|(_, pod)| pod.object.ready);
         Facts {
             original,
             replacement: best.map_or(Replacement::Missing, |(progress, _)| progress),
-            is_replacement_ready: best.is_some_and(|(_, pod)| pod.object.ready),
+            is_replacement_ready: is_best_ready || chains.replacements(subject.pod).iter().any(still_serves),
             protection,
             is_exclusive,
             serves_on_node_address: subject.serves_on_node_address(),

@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::replacement::Chains;
 use crate::controllers::pods;
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Item, Now, Phase, PodSummary};
@@ -44,7 +45,7 @@ pub fn victims<'a>(
             *per_node.entry(node).or_default() += 1;
         }
     }
-    let redundant = super::replacement::redundant(active);
+    let redundant = Chains::new(related).superseded();
     let mut ranked: Vec<_> = active.iter().map(|p| (rank(p, &per_node, lost, now), *p)).collect();
     ranked.iter_mut().for_each(|(rank, _)| rank.redundant = redundant.contains(rank.name));
     ranked.sort_by(|a, b| compare(&a.0, &b.0));

@@ -70,8 +70,15 @@ impl<'a> Chains<'a> {
         self.owned.iter().filter(|pod| may_return(pod) && !self.replacements(pod).iter().any(stays)).collect()
     }
 
+    /// The names of the Pods in a chain whose original is active again, and which so have no place of their own.
+    pub(super) fn superseded(&self) -> HashSet<&'a str> {
+        let originals = self.owned.iter().filter(|pod| pods::active(pod));
+        originals.flat_map(|pod| self.replacements(pod)).map(|pod| pod.name()).collect()
+    }
+
     /// The replaced Pods that need a replacement, the most likely cause of a missing Pod first.
     pub(super) fn uncovered(&self) -> Vec<&'a Replica> {
+        let superseded = self.superseded();
         let mut found = Vec::new();
         for pod in self.owned.iter().filter(|pod| pod.object.replaced) {
             let live = self.replacements(pod).into_iter().filter(|other| pods::active(other) || may_return(other));
@@ -79,7 +86,8 @@ impl<'a> Chains<'a> {
             let lost_at = lost_at(pod);
             // A replacement that has stayed from an earlier loss does not cover this one.
             if newest < lost_at {
-                found.push(((newest.is_some(), pod.deleting(), Reverse(lost_at)), pod));
+                let rank = (superseded.contains(pod.name()), newest.is_some(), pod.deleting(), Reverse(lost_at));
+                found.push((rank, pod));
             }
         }
         found.sort_by(|(a, _), (b, _)| a.cmp(b));

@@ -12,6 +12,8 @@ use super::run::Run;
 use crate::simulation::Sim;
 
 const FIRST_IMAGE: &str = "v1";
+/// The controllers' time to act on a change. The next change comes later.
+const REACTION: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Edit {
@@ -66,8 +68,9 @@ impl Change {
 
 impl Observer {
     /// A workload that is scaled to zero has no Pod that could run again.
-    pub(super) fn check_scaling(&mut self, run: &Run<'_>) {
-        for change in run.history.changes.iter().filter(|change| change.at == run.at && change.edit == Edit::Scale(0)) {
+    pub(super) fn check_scaling(&mut self, run: &Run<'_>, span: Duration) {
+        let is_due = |change: &&Change| (run.at..run.at + span).contains(&(change.at + REACTION));
+        for change in run.history.changes.iter().filter(is_due).filter(|change| change.edit == Edit::Scale(0)) {
             let are_deleted = run.pods(change.app).iter().all(|pod| pod.deleting());
             self.require(are_deleted, Violation::ScaledAwayPodKept, change.app, run);
         }

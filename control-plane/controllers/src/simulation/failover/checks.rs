@@ -211,7 +211,7 @@ impl Observer {
             }
         }
         self.check_exclusive(run);
-        self.check_scaling(run);
+        self.check_scaling(run, span);
         if std::env::var_os(super::SEED).is_some() {
             self.trace.push((run.at, describe(run)));
             self.trace.dedup_by(|later, earlier| later.1 == earlier.1);

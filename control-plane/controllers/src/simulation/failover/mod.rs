@@ -75,6 +75,28 @@ fn an_exclusive_original_waits_only_briefly_for_a_silent_replacement_that_is_not
     assert_eq!(judge(11877).violations, BTreeMap::new());
 }
 
+/// The replacement's disk fails, or its node begins to shut down, just as the original's node returns.
+#[test]
+fn a_replacement_that_is_being_replaced_serves_until_its_original_does() {
+    for seed in [238, 2287, 3999] {
+        assert_eq!(judge(seed).violations, BTreeMap::new());
+    }
+}
+
+/// A node with an original and a replacement of one workload is lost just as the other node returns.
+#[test]
+fn a_new_pod_stands_in_for_the_original_that_needs_it() {
+    for seed in [7479, 7672] {
+        assert_eq!(judge(seed).violations, BTreeMap::new());
+    }
+}
+
+/// A `Recreate` rollout deletes both the original on a silent node and its replacement.
+#[test]
+fn a_terminating_pod_on_a_silent_node_is_the_last_resort() {
+    assert_eq!(judge(4653).violations, BTreeMap::new());
+}
+
 #[test]
 fn failover_is_no_worse_than_waiting() {
     let number = |text: &str| text.parse::<u64>().unwrap();
