@@ -95,7 +95,7 @@ async fn one(session: &Session, kind: Kind, mut object: Value, args: &Args) -> R
 
 /// The patch for the Scale of an object that is to have `expected` replicas now.
 fn if_still(kind: Kind, now: &Value, expected: u32, replicas: u32) -> Result<Value, CliError> {
-    let found = kind.replicas_path().into_iter().fold(now, |value, field| &value[field]).as_u64().unwrap_or(1);
+    let found = kind.replicas_path().into_iter().fold(now, |value, field| &value[field]).as_u64().unwrap_or(0);
     if found != u64::from(expected) {
         return Err(CliError::Local(format!("expected replicas to be {expected}, was {found}")));
     }
@@ -114,5 +114,12 @@ mod tests {
         assert_eq!(patch, json!({"metadata": {"resourceVersion": "7"}, "spec": {"replicas": 3}}));
         let told = if_still(Kind::DEPLOYMENT, &now(4), 5, 3).unwrap_err().to_string();
         assert_eq!(told, "error: expected replicas to be 5, was 4");
+    }
+
+    /// Only a custom resource can lack the field.
+    #[test]
+    fn an_object_without_replicas_has_none() {
+        let refusal = if_still(Kind::DEPLOYMENT, &json!({"spec": {}}), 1, 3).unwrap_err().to_string();
+        assert_eq!(refusal, "error: expected replicas to be 1, was 0");
     }
 }
