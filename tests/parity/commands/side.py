@@ -86,6 +86,8 @@ class Side:
                 # Without garbage collection, kubectl needs much less CPU time.
                 env={**os.environ, "KUBE_EDITOR": f"cp {edited.name}", "GOGC": "off"},
             )
+        if "failed to re-apply" in ran.stderr:
+            notes.append("not applied again")
         return Outcome(exit_class(command, ran.returncode), ", ".join(filter(None, notes)), text, ran.stderr.strip())
 
     def circumstances(self, command: Command, manifest: Json) -> list[str]:
