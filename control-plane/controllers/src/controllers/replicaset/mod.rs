@@ -15,6 +15,7 @@ pub mod status;
 #[cfg(test)]
 mod tests;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -172,10 +173,8 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
     let unscheduled = active.iter().filter(|pod| node_of(pod).is_none() && redundant.contains(pod.name()));
     let obsolete: Vec<Write> = unscheduled.filter_map(|pod| pods::delete(pod, now)).take(BURST).collect();
     let chains = Chains::new(&owned);
-    let is_returning = |pod: &Item<PodSummary>| {
-        chains.awaits_stop(pod) && node_of(pod).is_some_and(|node| !input.related.is_lost(node))
-    };
-    let present = present + owned.iter().filter(|pod| is_returning(pod)).count();
+    let is_back = |pod: &Item<PodSummary>| node_of(pod).is_some_and(|node| !input.related.is_lost(node));
+    let present = present + owned.iter().filter(|pod| chains.awaits_stop(pod) && is_back(pod)).count();
     if !obsolete.is_empty() {
         plan.writes.extend(obsolete);
         tell(input, plan, "SuccessfulDelete", "Deleted pod");
@@ -194,7 +193,11 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
             return None;
         }
         let missing = (wanted - present).min(BURST);
-        let mut originals = chains.uncovered().into_iter().filter(|pod| !is_returning(pod)).map(|pod| pod.name());
+        // A Pod that joined the chain of a returning original would be deleted at once, again and again.
+        let returning = owned.iter().filter(|pod| replacement::is_next_to_start(pod) && is_back(pod));
+        let in_their_chains = returning.flat_map(|pod| chains.replacements(pod).into_iter().chain([pod]));
+        let closed: HashSet<&str> = in_their_chains.map(|pod| pod.name()).collect();
+        let mut originals = chains.uncovered().into_iter().map(|pod| pod.name()).filter(|name| !closed.contains(name));
         let mut new = || Write::Create(new_pod(input.kind, input.set, originals.next(), random()));
         let first = new();
         // They are all of one size.

@@ -56,12 +56,7 @@ impl<'a> Chains<'a> {
 
     /// Whether a replaced Pod starts as soon as its deleted replacement has stopped, and so needs no other.
     pub(super) fn awaits_stop(&self, pod: &Item<PodSummary>) -> bool {
-        if !may_return(pod) || !pod.object.reported || pod.object.start_allowed != Some(false) {
-            return false;
-        }
-        let decoded = pod.object.decode();
-        let reason = pods::condition(&decoded, node_loss::START_ALLOWED).and_then(|order| order.reason.as_deref());
-        reason == Some(NEXT_TO_START) && !self.replacements(pod).iter().any(|other| pods::active(other))
+        is_next_to_start(pod) && !self.replacements(pod).iter().any(|other| pods::active(other))
     }
 
     /// The replaced Pods for which nothing stands in, once the Pods in `deleted` are gone.
@@ -97,6 +92,15 @@ impl<'a> Chains<'a> {
 
 fn may_return(pod: &Item<PodSummary>) -> bool {
     pod.object.replaced && !pod.deleting() && !pod.object.is_finished()
+}
+
+/// Whether a replaced Pod waits only for its replacements to stop.
+pub(super) fn is_next_to_start(pod: &Item<PodSummary>) -> bool {
+    if !may_return(pod) || !pod.object.reported || pod.object.start_allowed != Some(false) {
+        return false;
+    }
+    let decoded = pod.object.decode();
+    pods::condition(&decoded, node_loss::START_ALLOWED).and_then(|order| order.reason.as_deref()) == Some(NEXT_TO_START)
 }
 
 fn lost_at(pod: &Item<PodSummary>) -> Option<Time> {

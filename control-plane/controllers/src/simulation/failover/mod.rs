@@ -97,6 +97,14 @@ fn a_terminating_pod_on_a_silent_node_is_the_last_resort() {
     assert_eq!(judge(4653).violations, BTreeMap::new());
 }
 
+/// A Deployment with a host port is scaled up while its original waits for the replacement to stop.
+#[test]
+fn a_further_replica_does_not_give_way_to_a_returning_original() {
+    for seed in [17223, 19766] {
+        assert_eq!(judge(seed).violations, BTreeMap::new());
+    }
+}
+
 #[test]
 fn failover_is_no_worse_than_waiting() {
     let number = |text: &str| text.parse::<u64>().unwrap();

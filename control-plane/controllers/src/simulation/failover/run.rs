@@ -176,6 +176,6 @@ impl<'a> Run<'a> {
                 }
             }
         }
-        panic!("the controllers never come to rest at {:?}", self.at);
+        panic!("the controllers never come to rest at {:?} in {:?}", self.at, self.history);
     }
 }
