@@ -17,8 +17,6 @@ pub mod engine;
 #[cfg(test)]
 mod fixture_tests;
 pub mod kernel;
-#[cfg(test)]
-mod layer_tests;
 mod released;
 pub mod sources;
 pub mod state;

@@ -1,0 +1,37 @@
+//! Keeps the larger programs in layers. It reads their source, so it compiles none of them.
+#![cfg(test)]
+#![allow(clippy::unwrap_used)]
+
+mod rules;
+mod source;
+mod tests;
+
+use std::path::Path;
+
+use rules::Rule;
+
+/// A crate's directory, or `DIRECTORY/**` for every crate in and below it, and what must hold there.
+const RULES: &[(&str, Rule)] = &[
+    (
+        "netd",
+        Rule::Layers(&[
+            &["released"],
+            &["daemon"],
+            &["sources"],
+            &["engine"],
+            &["subsystems"],
+            &["state"],
+            &["kernel"],
+        ]),
+    ),
+    ("netd", Rule::NoCycleIn("sources")),
+    ("netd", Rule::NoCycleIn("subsystems")),
+    ("netd", Rule::NoCycleIn("state")),
+];
+
+#[test]
+fn the_crates_keep_their_layers() {
+    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let violations = rules::check(&workspace, RULES);
+    assert!(violations.is_empty(), "\n{}", violations.join("\n"));
+}
