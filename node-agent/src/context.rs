@@ -1,7 +1,7 @@
 //! What the Pods' workers, the server and the background loops share.
 use crate::{
     api::{events::Recorder, node::Machine, refs::RefCache, services::ServiceCache},
-    pod::{admission::Admission, clock::Clock, event::Now, eviction::pressure::Pressure, registry::Registry},
+    pod::{admission::Admission, clock::Clock, eviction::pressure::Pressure, registry::Registry},
     runtime::{cluster_dns::LastDnsAddress, netd::Netd, program::ShimProgram, spec::env::Facts, warmth::Warmth},
     volume,
 };
@@ -12,6 +12,7 @@ use std::{
 };
 use tokio::sync::{Notify, Semaphore};
 use trellis_image::ImageStore;
+use trellis_pod_machine::event::Now;
 use trellis_proto::client::Connection;
 
 /// Sandboxes and containers made at once: beyond this they only take CPU from each other.

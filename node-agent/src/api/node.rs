@@ -5,7 +5,6 @@ use crate::disk_health::DiskHealth;
 use crate::evidence::node_architecture;
 use crate::pod::eviction::pressure::Pressure;
 use crate::pod::eviction::thresholds::{Condition, Conditions};
-use crate::pod::status::time;
 use crate::runtime::userns;
 use k8s_openapi::{
     api::core::v1::{
@@ -19,6 +18,7 @@ use tokio::sync::watch;
 use trellis_client::Api;
 use trellis_devices::NodeReport;
 use trellis_model::{capabilities::Capabilities, conditions, devices, evacuation::Evacuation, node_labels};
+use trellis_pod_machine::status::time;
 use trellis_proto::{
     api::{Consistency, ObjectKey},
     client::Connection,

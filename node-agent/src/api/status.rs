@@ -5,12 +5,12 @@
 //! runs, would wait for the one before. So a status that says no more than "not yet" waits a moment
 //! for a better one.
 use super::{ApiError, get, key};
-use crate::pod::machine::{ALL_RESTARTING, DISRUPTION_TARGET, EVICTED_BY_NODE};
-use crate::pod::status::{SCHEDULED, sort_conditions};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 use trellis_api_client::pod::write_status;
+use trellis_pod_machine::machine::{ALL_RESTARTING, DISRUPTION_TARGET, EVICTED_BY_NODE};
+use trellis_pod_machine::status::{SCHEDULED, sort_conditions};
 use trellis_proto::client::Connection;
 
 /// Between two tries when the control plane cannot be reached.

@@ -16,8 +16,10 @@ use trellis_proto::heartbeat::{Heartbeat, LeaseStatus, Urgency};
 use trellis_proto::patience::stretched;
 
 use crate::api::{self, ApiError};
-use crate::pod::{persist::PodDir, status::time, stop_report};
+use crate::pod::persist::PodDir;
+use crate::pod::stop_report;
 use crate::runtime::shim::Shim;
+use trellis_pod_machine::status::time;
 
 /// Outlasts a leader election.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use trellis_proto::evidence::{self, Kill, Killer, Listeners, ProbeFacts, ProbeResult, Pull, Run};
 
 use super::Layout;
-use crate::pod::event::{Exit, ProbeKind};
+use trellis_pod_machine::event::{Exit, ProbeKind};
 
 const MAX_RUNS: usize = 4;
 

@@ -1,17 +1,15 @@
 //! When images go: every minute the store is asked to keep within its limits, and told which
 //! images Pods of this node refer to. What it decides stands in [`trellis_image::gc`].
 use crate::context::Context;
-use crate::pod::{
-    event::Note,
-    machine::Persisted,
-    persist::{self, PodDir},
-};
+use crate::pod::persist::{self, PodDir};
 use k8s_openapi::api::core::v1::Pod;
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 use trellis_image::{
     Image, ImageStore,
     gc::{Collected, Limits},
 };
+use trellis_pod_machine::event::Note;
+use trellis_pod_machine::machine::Persisted;
 
 /// A kubelet looks every 5 minutes; a small disk fills faster than that.
 const LOOK_EVERY: Duration = Duration::from_secs(60);

@@ -59,7 +59,7 @@ pub struct Registry {
     mailboxes: RwLock<HashMap<String, Mailbox>>,
     /// Which of them a volume transfer has frozen, or keeps from starting.
     pub(crate) transfers: Arc<crate::transfer::Gate>,
-    pub(crate) terminations: super::terminations::Terminations,
+    pub(crate) terminations: trellis_pod_machine::terminations::Terminations,
     pub(crate) metrics: super::metrics::PodMetrics,
     pub(crate) history: crate::evidence::History,
 }

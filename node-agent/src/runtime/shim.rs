@@ -1,7 +1,6 @@
 //! One Pod's shim, from the async side: requests run on blocking threads with the protocol's own
 //! client; the event stream, which waits for days, has an async socket instead of a thread.
 use super::program::ShimProgram;
-use crate::pod::event::Exit as PodExit;
 use crate::volume::propagation::{self, PropagationError};
 use jiff::Timestamp;
 use std::{
@@ -15,6 +14,7 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::UnixStream,
 };
+use trellis_pod_machine::event::Exit as PodExit;
 use trellis_shim_protocol::{
     Client, ClientError, ContainerState, CreateContainer, Event, Exec, Exit, Moment, Reply, Request, SandboxConfig,
     SandboxState,

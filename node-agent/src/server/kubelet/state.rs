@@ -7,8 +7,8 @@ use trellis_proto::version::git_version;
 
 use super::exposition::Exposition;
 use crate::context::Context;
-use crate::pod::status::is_terminal;
 use crate::volume::used;
+use trellis_pod_machine::status::is_terminal;
 
 pub(super) fn write(out: &mut Exposition, ctx: &Context, credentials: &Credentials) {
     out.gauge("kubernetes_build_info", "The Kubernetes version").sample(&[("git_version", &git_version())], 1);

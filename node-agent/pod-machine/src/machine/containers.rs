@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use std::time::Duration;
 
 /// The runtime's code for "could not be started" (Kubernetes, as shells: 128).
-pub(crate) const START_FAILED_CODE: i32 = 128;
+pub const START_FAILED_CODE: i32 = 128;
 /// The shortest wait of a container that could not be configured.
 const CONFIG_RETRY: Duration = Duration::from_secs(2);
 
@@ -65,7 +65,7 @@ fn tell_start(name: &str, out: &mut Vec<Effect>) {
 
 impl Machine {
     /// Whether a `RestartAllContainers` rule is stopping the containers.
-    pub(crate) fn is_stopping_all(&self) -> bool {
+    pub fn is_stopping_all(&self) -> bool {
         self.restart_all.as_ref().is_some_and(|restart| restart.is_stopping)
     }
 

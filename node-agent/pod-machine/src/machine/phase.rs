@@ -3,12 +3,12 @@ use super::{super::plan::Role, DownStep, Machine, Record, State, Then, advance::
 use jiff::Timestamp;
 
 /// The condition that lets a Job tell an eviction from a failure. The control plane sets it too, with other reasons.
-pub(crate) const DISRUPTION_TARGET: &str = "DisruptionTarget";
+pub const DISRUPTION_TARGET: &str = "DisruptionTarget";
 /// Its reason after an eviction for node pressure.
-pub(crate) const EVICTED_BY_NODE: &str = "TerminationByKubelet";
+pub const EVICTED_BY_NODE: &str = "TerminationByKubelet";
 
 /// The condition that is true while a restart rule has all containers stopped.
-pub(crate) const ALL_RESTARTING: &str = "AllContainersRestarting";
+pub const ALL_RESTARTING: &str = "AllContainersRestarting";
 
 /// `status.phase`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,7 +96,7 @@ impl Machine {
     }
 
     /// The init and main containers that have ended, and that their restart policy does not start again.
-    pub(crate) fn final_exits(&self) -> usize {
+    pub fn final_exits(&self) -> usize {
         let is_final = |c: &&Record| matches!(&c.state, State::Ended(e) if !restarts(c, e, self.plan.restart));
         self.containers.iter().filter(|c| matches!(c.plan.role, Role::Init | Role::Main)).filter(is_final).count()
     }

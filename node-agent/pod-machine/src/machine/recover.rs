@@ -146,12 +146,13 @@ impl Persisted {
         self.version == VERSION && self.uid == uid
     }
 
-    pub(crate) fn is_evicted(&self) -> bool {
+    /// Whether the saved state records an eviction.
+    pub fn is_evicted(&self) -> bool {
         self.evicted.is_some() && !self.awaits_handler
     }
 
     /// Makes the next agent report the Pod as failed by a disruption, unless it has failed for another reason.
-    pub(crate) fn fail_by_shutdown(&mut self) {
+    pub fn fail_by_shutdown(&mut self) {
         if self.evicted.is_none() && !self.deadline_exceeded {
             self.evicted = Some("Pod was terminated in response to imminent node shutdown.".to_owned());
             (self.disrupted, self.shut_down) = (true, true);

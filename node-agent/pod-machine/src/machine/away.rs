@@ -4,7 +4,7 @@ use super::{
     tests::{acts, ask, at, attached, cleanup, exit, exited, image, ready, running, start, started},
     *,
 };
-use crate::pod::{
+use crate::{
     event::{Exit, StopKind},
     plan::RestartPolicy,
     status,

@@ -206,11 +206,11 @@ pub struct Record {
     /// of a run that another release began.
     pub(super) begun_with: Option<String>,
     /// Its image was changed in the spec, or its volumes are restored: start again whatever the policy says.
-    pub(crate) replaced: bool,
+    pub replaced: bool,
     /// It was stopped because a probe found it so: a failure, whatever code it ends with.
     pub(super) unhealthy: bool,
     /// What the last try found missing: shown until a try gets further.
-    pub(crate) config_error: Option<String>,
+    pub config_error: Option<String>,
     pub(super) config_backoff: Backoff,
 }
 
@@ -299,12 +299,12 @@ impl Record {
     }
 
     /// It has been asked to end.
-    pub(crate) fn is_stopping(&self) -> bool {
+    pub fn is_stopping(&self) -> bool {
         self.stopping.is_some()
     }
 
     /// When the current run began, if it is running.
-    pub(crate) fn running_since(&self) -> Option<Timestamp> {
+    pub fn running_since(&self) -> Option<Timestamp> {
         match self.state {
             State::Running { since } => Some(since),
             _ => None,
@@ -320,7 +320,8 @@ impl Record {
         self.probe_ready = false;
     }
 
-    pub(crate) fn alive(&self) -> bool {
+    /// Whether it is starting or running.
+    pub fn alive(&self) -> bool {
         matches!(self.state, State::Starting | State::Running { .. })
     }
 

@@ -14,7 +14,7 @@ pub const STEP_FIRST: Duration = Duration::from_millis(250);
 /// Longest wait of a local step.
 pub const STEP_LONGEST: Duration = Duration::from_secs(20);
 /// How often a step that waits for a ConfigMap or Secret runs without a change, which keeps its Event from expiring.
-pub(crate) const RECHECK: Duration = Duration::from_secs(120);
+pub const RECHECK: Duration = Duration::from_secs(120);
 
 /// A wait of less than an hour, as the kubelet's messages write it.
 pub(crate) fn in_message(wait: Duration) -> String {

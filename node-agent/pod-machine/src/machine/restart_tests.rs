@@ -8,8 +8,8 @@ use trellis_model::restart::Rules;
 
 use super::tests::{at, attached, exit, exited, plan, ready, reason, started};
 use super::*;
-use crate::pod::event::StopKind;
-use crate::pod::plan::RestartPolicy::{self, Always, Never, OnFailure};
+use crate::event::StopKind;
+use crate::plan::RestartPolicy::{self, Always, Never, OnFailure};
 
 const NONE: [&str; 0] = [];
 

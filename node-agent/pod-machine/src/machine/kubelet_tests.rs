@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 
 use super::tests::{acts, ask, at, exit, exited, image, plan, ready, running, start, started, up};
 use super::*;
-use crate::pod::event::{Exit, ProbeKind, StopKind};
-use crate::pod::plan::RestartPolicy::{Always, Never};
-use crate::pod::status;
+use crate::event::{Exit, ProbeKind, StopKind};
+use crate::plan::RestartPolicy::{Always, Never};
+use crate::status;
 
 const TWO: [(&str, Role); 2] = [("a", Role::Main), ("b", Role::Main)];
 const MESHED: [(&str, Role); 3] = [("s", Role::Sidecar), ("t", Role::Sidecar), ("a", Role::Main)];

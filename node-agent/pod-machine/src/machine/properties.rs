@@ -2,7 +2,7 @@
 //! order, with success or failure; whatever happens, the invariants of the module hold.
 #![allow(clippy::unwrap_used, missing_docs)]
 use super::{tests, *};
-use crate::pod::{event::StopKind, plan::RestartPolicy};
+use crate::{event::StopKind, plan::RestartPolicy};
 use proptest::{prelude::*, test_runner::RngSeed};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use trellis_model::restart::Action;
 
 use super::{GONE_GRACE, Machine, Record, State, note, stop, warn};
-use crate::pod::backoff::{Backoff, RESET_AFTER};
-use crate::pod::event::{Effect, Now};
-use crate::pod::plan::Role;
+use crate::backoff::{Backoff, RESET_AFTER};
+use crate::event::{Effect, Now};
+use crate::plan::Role;
 
 /// The reason of the Event, and in the status of the containers that were stopped.
 pub(super) const REASON: &str = "RestartingAllContainers";

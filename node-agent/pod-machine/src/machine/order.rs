@@ -5,7 +5,7 @@ use super::{
     tests::{acts, ask, at, attached, exit, exited, image, plan, ready, start, started, up},
     *,
 };
-use crate::pod::{
+use crate::{
     event::{ProbeKind, StopKind},
     plan::RestartPolicy,
     status,

@@ -13,7 +13,7 @@ use trellis_model::{capabilities::has_level_4_behavior, resources::qos_class};
 /// The scheme of container ids in status.
 const ID_SCHEME: &str = "trellis://";
 /// The scheduler sets this condition, and the agent takes it over.
-pub(crate) const SCHEDULED: &str = "PodScheduled";
+pub const SCHEDULED: &str = "PodScheduled";
 /// The termination messages of a Pod's containers share this equally.
 const MESSAGES_MAX_BYTES: usize = 12 * 1024;
 /// The conditions that the machine decides.
@@ -124,7 +124,7 @@ fn conditions(machine: &Machine, old: &PodStatus, pod: &Pod) -> Vec<PodCondition
 }
 
 /// Puts conditions in the kubelet's order: those of others come first.
-pub(crate) fn sort_conditions(conditions: &mut [PodCondition]) {
+pub fn sort_conditions(conditions: &mut [PodCondition]) {
     const ORDER: [&str; 7] = [
         "PodResizeInProgress",
         "PodReadyToStartContainers",

@@ -42,8 +42,8 @@ mod suspend;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use containers::START_FAILED_CODE;
-pub(crate) use phase::{ALL_RESTARTING, DISRUPTION_TARGET, EVICTED_BY_NODE};
+pub use containers::START_FAILED_CODE;
+pub use phase::{ALL_RESTARTING, DISRUPTION_TARGET, EVICTED_BY_NODE};
 pub use phase::{Condition, Phase};
 use record::Drain;
 pub(crate) use record::{CONFIG_ERROR, DownStep, Ending, Step, StepAt, Stopping, Then, waiting};
@@ -72,41 +72,45 @@ const EVICTION_GRACE: Duration = Duration::from_secs(1);
 /// The lifecycle of one Pod.
 #[derive(Clone, Debug)]
 pub struct Machine {
-    pub(crate) plan: PodPlan,
+    /// What the Pod's spec asks for.
+    pub plan: PodPlan,
     /// The Pod has `trellis.dev/fence-after`, so its shim may kill its containers.
-    pub(crate) fenceable: bool,
+    pub fenceable: bool,
     /// An agent of an earlier release started the Pod, so it keeps that release's restart policy and token permissions.
-    pub(crate) is_legacy: bool,
+    pub is_legacy: bool,
     /// An agent of 0.4.0 or earlier started the Pod, so its containers are set up as they were then.
-    pub(crate) predates_level_5: bool,
+    pub predates_level_5: bool,
     /// An agent of 0.5.0 or earlier started the Pod, and ignored `hostUsers`.
-    pub(crate) predates_level_6: bool,
-    pub(crate) containers: Vec<Record>,
+    pub predates_level_6: bool,
+    /// One record for each container of the plan.
+    pub containers: Vec<Record>,
     restart_all: Option<restart_all::RestartAll>,
     /// How long a running container continues after its image was edited. The driver sets it.
-    pub(crate) image_change_delay: Duration,
+    pub image_change_delay: Duration,
     /// When the containers with an outdated image are stopped.
     replace_at: Duration,
     /// Exits that the driver has not counted yet.
-    pub(crate) terminations: Vec<Termination>,
-    pub(crate) addresses: Vec<String>,
+    pub terminations: Vec<Termination>,
+    /// The Pod's IP addresses, while it has a network.
+    pub addresses: Vec<String>,
     /// What a finished Pod had: status goes on showing it, as in Kubernetes.
     pub(crate) released: Vec<String>,
     pub(crate) start_time: Timestamp,
-    pub(crate) deadline_exceeded: bool,
+    /// The Pod has outlived its `activeDeadlineSeconds`.
+    pub deadline_exceeded: bool,
     /// Why it was evicted.
-    pub(crate) evicted: Option<String>,
+    pub evicted: Option<String>,
     /// The reason in place of `Evicted`, if the Pod was never admitted.
     pub(crate) rejected: Option<String>,
     /// Why the Pod waits for a runtime handler, until it has a sandbox.
-    pub(crate) missing_handler: Option<String>,
+    pub missing_handler: Option<String>,
     /// The eviction was for the node's sake, which makes the Pod a `DisruptionTarget`.
-    pub(crate) disrupted: bool,
+    pub disrupted: bool,
     /// The eviction was a shutdown of the machine.
     pub(crate) shut_down: bool,
     pub(crate) conditions: BTreeMap<&'static str, Condition>,
     /// Why the readiness gates keep the Pod unready. The driver sets it from the object, before an event.
-    pub(crate) unmet_gates: Option<String>,
+    pub unmet_gates: Option<String>,
     /// How long the Pod had been active when this agent took it, at `started_mono`: the monotonic
     /// clock may begin with the agent.
     active_before: Duration,
@@ -312,12 +316,12 @@ impl Machine {
     }
 
     /// Whether the Pod has ended and none of its containers runs any more.
-    pub(crate) fn has_stopped(&self) -> bool {
+    pub fn has_stopped(&self) -> bool {
         matches!(self.phase(), Phase::Succeeded | Phase::Failed) && !self.containers.iter().any(Record::alive)
     }
 
     /// Whether any container has been handed to the runtime.
-    pub(crate) fn has_run(&self) -> bool {
+    pub fn has_run(&self) -> bool {
         self.containers.iter().any(|c| c.next > 0)
     }
 

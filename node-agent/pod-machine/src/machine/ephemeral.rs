@@ -43,7 +43,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::super::tests::{acts, ask, at, attached, exited, image, plan, ready, running, start, started, up};
     use super::*;
-    use crate::pod::{event::Event, machine::Phase, plan::RestartPolicy, status};
+    use crate::{event::Event, machine::Phase, plan::RestartPolicy, status};
     use serde_json::json;
 
     fn debugged(policy: RestartPolicy) -> Machine {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::advance::restarts;
 use super::{Machine, State, StepAt, Then, note};
-use crate::pod::event::{Effect, Now};
+use crate::event::{Effect, Now};
 
 /// Every other Pod of the restore is down meanwhile, and the data is about to be replaced.
 const MAX_GRACE: Duration = Duration::from_secs(30);
@@ -49,8 +49,8 @@ mod tests {
     use super::super::Phase;
     use super::super::tests::{acts, ask, at, attached, exited, image, ready, running, start};
     use super::*;
-    use crate::pod::event::{Event, Retry};
-    use crate::pod::plan::RestartPolicy;
+    use crate::event::{Event, Retry};
+    use crate::plan::RestartPolicy;
 
     #[test]
     fn a_suspended_pod_starts_again_whatever_its_restart_policy() {

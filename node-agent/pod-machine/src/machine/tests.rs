@@ -1,7 +1,7 @@
 //! The transition table: what a Pod is told, what it answers, what its status shows.
 #![allow(clippy::unwrap_used, missing_docs)]
 use super::*;
-use crate::pod::{
+use crate::{
     event::{Exit, ProbeKind, StopKind},
     plan::{ContainerPlan, RestartPolicy},
     status,
@@ -657,7 +657,7 @@ fn a_rejected_pod_fails_without_starting() {
     m.on_event(Event::Rejected { reason: "NodePorts", message: "taken".into() }, at(0.0));
     assert!(m.has_stopped());
     let again = Machine::recover(m.plan.clone(), &m.snapshot().unwrap().clone(), None, at(1.0));
-    let status = crate::pod::status::build(&again, &Default::default(), "10.0.0.1");
+    let status = crate::status::build(&again, &Default::default(), "10.0.0.1");
     assert_eq!((status.phase.as_deref(), status.reason.as_deref()), (Some("Failed"), Some("NodePorts")));
 }
 
