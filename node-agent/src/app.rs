@@ -1,6 +1,7 @@
 //! Putting the agent together, in the order in which its needs appear: configuration,
 //! certificate, images; then everything runs at once, netd and control plane come when they come.
 use crate::{
+    admission::Admission,
     api::{
         self,
         events::Recorder,
@@ -12,15 +13,11 @@ use crate::{
     context::{Context, STARTS_AT_ONCE},
     disk_health, image,
     monitoring::Monitor,
-    pod::{
-        admission::Admission,
-        clock::Clock,
-        eviction::{self, EvictionConfig, Pressure},
-        log_layout, manager,
-        registry::Registry,
-    },
+    pod::manager,
+    pressure::{self, EvictionConfig, Pressure},
     runtime::{cluster_dns::LastDnsAddress, netd::Netd, program::ShimProgram, userns, warmth::Warmth},
     server,
+    state::{clock::Clock, log_layout, registry::Registry},
     volume::{csi::Csi, kubelet::KubeletPods},
 };
 use std::{
@@ -131,9 +128,9 @@ pub async fn run_monitored(
     }
     tokio::spawn(image::gc::run(ctx.clone(), settings.image_limits));
     tokio::spawn(trellis_image_sharing::run(ctx.sharing.clone(), ctx.clone(), settings.image_limits));
-    tokio::spawn(crate::volume::reclaim::run(crate::pod::transfers::context(&ctx)));
-    tokio::spawn(crate::transfer::release_abandoned(crate::pod::transfers::context(&ctx)));
-    tokio::spawn(crate::transfer::maintain_trash(crate::pod::transfers::context(&ctx)));
+    tokio::spawn(crate::volume::reclaim::run(crate::context::transfers::context(&ctx)));
+    tokio::spawn(crate::transfer::release_abandoned(crate::context::transfers::context(&ctx)));
+    tokio::spawn(crate::transfer::maintain_trash(crate::context::transfers::context(&ctx)));
     tokio::spawn(ctx.csi.clone().run());
     tokio::spawn(crate::pod::devices::run(ctx.clone()));
     tokio::spawn(manager::run(ctx.clone(), network_tx));
@@ -234,7 +231,7 @@ async fn context(
     let images =
         ImageStore::open(&images_dir, options)?.with_registry_config(settings.config_dir.join("registries.json"));
     let sharing = Sharing::new(images.clone(), &images_dir, conn.clone(), credentials.clone(), &config.node_name);
-    let node = eviction::pressure::Node {
+    let node = pressure::Node {
         data_dir: &settings.data_dir,
         cgroup_root: &settings.cgroup_root,
         is_member: config.is_control_plane(),

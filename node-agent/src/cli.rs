@@ -2,9 +2,9 @@
 
 use crate::app::{Settings, run_monitored};
 use crate::end::{Ending, end_pods};
-use crate::pod::eviction::EvictionConfig;
-use crate::pod::log_layout;
+use crate::pressure::EvictionConfig;
 use crate::runtime::userns;
+use crate::state::log_layout;
 use clap::{CommandFactory, Parser, ValueEnum, error::ErrorKind};
 use std::{path::PathBuf, time::Duration};
 use tokio::signal::unix::{SignalKind, signal};

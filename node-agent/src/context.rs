@@ -1,8 +1,12 @@
 //! What the Pods' workers, the server and the background loops share.
+pub(crate) mod transfers;
+
 use crate::{
+    admission::Admission,
     api::{events::Recorder, node::Machine, refs::RefCache, services::ServiceCache},
-    pod::{admission::Admission, clock::Clock, eviction::pressure::Pressure, registry::Registry},
+    pressure::Pressure,
     runtime::{cluster_dns::LastDnsAddress, netd::Netd, program::ShimProgram, spec::env::Facts, warmth::Warmth},
+    state::{clock::Clock, registry::Registry},
     volume,
 };
 use std::{
@@ -108,34 +112,6 @@ impl Context {
             allocatable_cpu_milli: self.machine.cpus * 1000,
             allocatable_storage_bytes: i64::try_from(self.machine.disk_bytes / 1024 * 1024).unwrap_or(i64::MAX),
             allocatable_memory_bytes: i64::try_from(self.pressure.memory().allocatable_bytes).unwrap_or(i64::MAX),
-        }
-    }
-}
-
-impl trellis_image_sharing::Agent for Context {
-    fn users(&self) -> trellis_image_sharing::Users {
-        let mut users = trellis_image_sharing::Users::new();
-        for view in self.registry.all() {
-            for name in view.pod.spec.iter().flat_map(trellis_model::images::used_by_pod) {
-                users.entry(name).or_default().extend(view.pod.metadata.namespace.clone());
-            }
-        }
-        users
-    }
-
-    fn image_arrived(&self) {
-        self.imported.notify_one();
-    }
-
-    fn images_in_use(&self) -> std::collections::BTreeSet<String> {
-        crate::image::gc::in_use(&self.images, &self.data_dir)
-    }
-
-    fn eviction_threshold(&self, disk: trellis_image::gc::Disk) -> trellis_image_sharing::Reserve {
-        use crate::pod::eviction::Signal;
-        trellis_image_sharing::Reserve {
-            bytes: self.pressure.threshold(Signal::DiskBytes, disk.capacity_bytes),
-            files: self.pressure.threshold(Signal::DiskInodes, disk.capacity_files),
         }
     }
 }

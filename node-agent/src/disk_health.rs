@@ -18,9 +18,9 @@ use trellis_proto::client::Connection;
 use trellis_proto::patience::stretched;
 use trellis_proto::tls::ClientTls;
 
-use crate::api;
+use crate::api::{self, node::DiskHealth};
 use crate::context::Context;
-use crate::pod::reserve::{Probe, write_through};
+use crate::state::reserve::{Probe, write_through};
 
 const IDLE_PERIOD: Duration = Duration::from_secs(10);
 /// On a healthy disk with nothing to do, only one of so many probes writes data, which spares flash memory.
@@ -37,9 +37,6 @@ const HANG_AFTER: Duration = Duration::from_secs(30);
 /// For a file system without device statistics, such as btrfs, where a busy disk looks the same.
 const HANG_WITHOUT_STATISTICS_AFTER: Duration = Duration::from_secs(120);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The message of the Node's Ready condition, if the disk has failed.
-pub(crate) type DiskHealth = watch::Receiver<Result<(), String>>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum Fault {

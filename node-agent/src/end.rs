@@ -5,12 +5,9 @@ mod announcement;
 
 use self::announcement::Announcement;
 use crate::{
-    pod::{
-        persist::{self, PodDir},
-        shutdown::RunningPod,
-        steps::sandbox::cgroup_path,
-    },
+    pod::{shutdown::RunningPod, steps::sandbox::cgroup_path},
     runtime::shim::{Shim, ShimError},
+    state::persist::{self, PodDir},
     volume,
 };
 use k8s_openapi::api::core::v1::Pod;

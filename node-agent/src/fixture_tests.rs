@@ -7,16 +7,16 @@ use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, Pod, Secret};
 use serde_json::Value;
 use tempfile::TempDir;
 use trellis_image::{Auth, ImageStore, Options, sharing};
+use trellis_pod_machine::machine::Persisted;
 use trellis_proto::client::{Connection, Contexts};
 use trellis_test_support::files;
 
 use crate::{
     api::{kept::Kept, services::ServiceCache, tokens::Tokens},
-    pod::persist,
     runtime::{spec::env::RefKind, userns::ranges},
+    state::persist,
     volume::store::Store,
 };
-use trellis_pod_machine::machine::Persisted;
 
 const LEVEL_2_POD: &str = "bde74cad-8e8e-4133-8425-89c4e45241f3";
 const LEVEL_2_VOLUME: &str = "pvc-4184c853-828f-47d8-a30b-43aba4ecea0f";

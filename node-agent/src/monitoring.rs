@@ -12,8 +12,8 @@ use trellis_proto::patience::stretched;
 use trellis_proto::tls::Credentials;
 
 use crate::context::Context;
-use crate::pod::eviction::pressure::Pressure;
-use crate::pod::eviction::thresholds::Condition;
+use crate::pressure::Pressure;
+use crate::pressure::thresholds::Condition;
 
 /// Outlasts a leader election.
 const READY_WITHOUT_LEASE: Duration = Duration::from_secs(3);

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 
-use crate::pod::persist::{self, PodDir};
+use crate::state::persist::{self, PodDir};
 use crate::volume::kubelet;
 
 /// Removes the bind mounts in the kubelet directory, which the daemon's next start creates again, and those of network

@@ -10,8 +10,8 @@
 //! acted on. What no Pod refers to any more is removed, and so is an object that the control plane
 //! says is gone.
 use super::{describe, key};
-use crate::pod::persist::entry_names;
 use crate::runtime::spec::env::RefKind;
+use crate::state::persist::entry_names;
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
     collections::{BTreeSet, HashMap},

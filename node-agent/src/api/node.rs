@@ -1,10 +1,9 @@
 //! This machine's Node object: made if it is not there, its labels and taints from the node's
 //! configuration, its status kept true: written when it changes and every 5 minutes.
 use super::{ApiError, create, get, key, renew::validity_annotation, update};
-use crate::disk_health::DiskHealth;
 use crate::evidence::node_architecture;
-use crate::pod::eviction::pressure::Pressure;
-use crate::pod::eviction::thresholds::{Condition, Conditions};
+use crate::pressure::Pressure;
+use crate::pressure::thresholds::{Condition, Conditions};
 use crate::runtime::userns;
 use k8s_openapi::{
     api::core::v1::{
@@ -55,6 +54,9 @@ pub struct Machine {
 
 /// Whether Pods can have a network here, and why not.
 pub type NetworkReady = watch::Receiver<Result<(), String>>;
+
+/// The message of the Node's Ready condition, if the disk has failed.
+pub(crate) type DiskHealth = watch::Receiver<Result<(), String>>;
 
 impl Machine {
     /// Asks the kernel; `data` is where Pods write.

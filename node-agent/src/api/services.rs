@@ -170,7 +170,7 @@ fn set(services: &mut ByNamespace, namespace: String, name: String, address: Opt
 }
 
 fn load(path: &Path) -> Option<ByNamespace> {
-    let file: File<ByNamespace> = crate::pod::persist::read_json(path)?;
+    let file: File<ByNamespace> = crate::state::persist::read_json(path)?;
     (file.version == VERSION).then_some(file.services)
 }
 

@@ -10,16 +10,16 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use tokio::time::{Instant, sleep, timeout};
 use trellis_model::evacuation::{Evacuation, STOPPED_BY_SHUTDOWN, must_withdraw_stop};
 use trellis_model::{conditions, node_loss};
+use trellis_pod_machine::status::time;
 use trellis_proto::api::{FencedPod, FencedPodState};
 use trellis_proto::client::Connection;
 use trellis_proto::heartbeat::{Heartbeat, LeaseStatus, Urgency};
 use trellis_proto::patience::stretched;
 
 use crate::api::{self, ApiError};
-use crate::pod::persist::PodDir;
 use crate::pod::stop_report;
 use crate::runtime::shim::Shim;
-use trellis_pod_machine::status::time;
+use crate::state::persist::PodDir;
 
 /// Outlasts a leader election.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);

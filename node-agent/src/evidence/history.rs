@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use jiff::Timestamp;
+use trellis_pod_machine::event::{Exit, ProbeKind};
 use trellis_proto::evidence::{self, Kill, Killer, Listeners, ProbeFacts, ProbeResult, Pull, Run};
 
 use super::Layout;
-use trellis_pod_machine::event::{Exit, ProbeKind};
 
 const MAX_RUNS: usize = 4;
 

@@ -1,7 +1,7 @@
 //! When images go: every minute the store is asked to keep within its limits, and told which
 //! images Pods of this node refer to. What it decides stands in [`trellis_image::gc`].
 use crate::context::Context;
-use crate::pod::persist::{self, PodDir};
+use crate::state::persist::{self, PodDir};
 use k8s_openapi::api::core::v1::Pod;
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 use trellis_image::{

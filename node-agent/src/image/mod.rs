@@ -2,6 +2,7 @@
 //! (The store itself shares one pull between callers that ask for one name, and shows progress.)
 pub(crate) mod access;
 pub mod gc;
+mod sharing;
 
 use k8s_openapi::api::core::v1::{Container, Secret};
 use serde_json::Value;

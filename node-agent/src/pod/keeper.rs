@@ -6,7 +6,7 @@
 //! milliseconds later. One at a time, and always what is newest: an older write never replaces a
 //! newer one. [`Keeper::close`] ends it before the folder is removed, or it would come back.
 
-use super::persist::{PersistError, PodDir};
+use crate::state::persist::{PersistError, PodDir};
 use k8s_openapi::api::core::v1::Pod;
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::Mutex as AsyncMutex;
@@ -76,7 +76,7 @@ impl Keeper {
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
-    use crate::pod::persist::{Kept, read_kept};
+    use crate::state::persist::{Kept, read_kept};
 
     fn pod(image: &str) -> Arc<Pod> {
         let pod = serde_json::json!({"metadata": {"name": "p", "uid": "u"},

@@ -7,21 +7,17 @@
 //! and what belongs to no Pod (shims, folders, netd's attachments) is cleaned up.
 //!
 //! A StatefulSet Pod is never started from disk: it may have been replaced while this node was off.
-use super::{
-    backoff::Backoff,
-    event::Event,
-    eviction::{self, Verdict},
-    identity::Identities,
-    mailbox::{Mailbox, Message},
-    persist::{self, Kept, PodDir},
-    reserve,
-    steps::sandbox,
-    worker::Worker,
-};
+use super::{backoff::Backoff, event::Event, identity::Identities, steps::sandbox, worker::Worker};
 use crate::{
     api::{self, watch::Item},
     context::Context,
+    eviction::{self, Verdict},
     runtime::netd::NetdError,
+    state::{
+        mailbox::{Mailbox, Message},
+        persist::{self, Kept, PodDir},
+        reserve,
+    },
     volume,
 };
 use k8s_openapi::api::core::v1::Pod;
@@ -359,7 +355,7 @@ async fn remove_orphan(ctx: Arc<Context>, uid: String) -> bool {
         ctx.kubelet.remove(&orphan).map_err(std::io::Error::other)?;
         volume::local::remove(&dir.volumes())?;
         volume::local::remove(&memory)?;
-        super::log_layout::remove(&dir)?;
+        crate::state::log_layout::remove(&dir)?;
         volume::local::remove(dir.path())
     });
     match removed.await {

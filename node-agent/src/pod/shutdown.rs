@@ -14,16 +14,16 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use trellis_shim_protocol::ContainerState;
 
-use super::clock::Clock;
 use super::event::{Effect, Event, Note, StopKind};
-use super::eviction::ranking::is_critical;
 use super::machine::{Machine, Persisted, Record, ShimReport};
-use super::mailbox::Message;
-use super::persist::{PodDir, read_json, write_json};
 use super::plan::{PodPlan, RestartPolicy};
 use super::steps::hooks::Instance;
 use super::steps::sandbox;
+use crate::pressure::thresholds::is_critical;
 use crate::runtime::shim::{self, Shim, ShimError};
+use crate::state::clock::Clock;
+use crate::state::mailbox::Message;
+use crate::state::persist::{PodDir, read_json, write_json};
 
 /// How long after the grace period a container may take to exit, SIGKILL included.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(12);

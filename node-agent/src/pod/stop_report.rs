@@ -10,9 +10,9 @@ use k8s_openapi::api::core::v1::Pod;
 use trellis_model::evacuation::{STOPPED_BY_SHUTDOWN, is_stopped, must_withdraw_stop};
 use trellis_proto::patience::stretched;
 
-use super::persist::PodDir;
 use super::steps::Step;
 use crate::api::{self, ApiError};
+use crate::state::persist::PodDir;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -3,8 +3,8 @@
 use super::detached::{DetachedCommands, MAX_PER_POD};
 use super::service::{Service, container};
 use crate::{
-    pod::registry::{ContainerView, PodView},
     runtime::shim::Shim,
+    state::registry::{ContainerView, PodView},
 };
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};

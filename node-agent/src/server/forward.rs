@@ -1,7 +1,7 @@
 //! Port-forward: a TCP connection made inside the Pod's network namespace, by a thread that enters
 //! it and ends; the socket stays there and is then driven from here.
 use super::service::Service;
-use crate::{pod::registry::PodView, runtime::shim::Shim};
+use crate::{runtime::shim::Shim, state::registry::PodView};
 use futures::{Stream, StreamExt as _};
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},

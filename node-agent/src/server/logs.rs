@@ -1,11 +1,9 @@
 //! Reading and following a container's log. Following waits on inotify, not on a timer; it continues
 //! across rotation, and ends when the container exits.
-use super::log_file::{self, files, format, parse};
 use crate::context::Context;
-use crate::pod::{
-    persist::PodDir,
-    registry::{ContainerView, PodView},
-};
+use crate::runtime::log_file::{self, files, format, parse};
+use crate::state::persist::PodDir;
+use crate::state::registry::{ContainerView, PodView};
 use jiff::{SignedDuration, Timestamp};
 use rustix::fs::inotify;
 use std::{

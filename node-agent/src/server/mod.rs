@@ -9,7 +9,6 @@ mod forward;
 mod images;
 mod inspections;
 mod kubelet;
-pub(crate) mod log_file;
 mod logs;
 mod metrics;
 mod probes;
@@ -84,7 +83,7 @@ pub(crate) async fn start(monitor: Monitor, config: &NodeConfig, metrics_address
         images::tidy(&ctx.data_dir).await;
         let service = Service { ctx: ctx.clone(), detached: Default::default() };
         let usage = metrics::Service::new(ctx.clone());
-        let transfers = crate::transfer::Service::new(crate::pod::transfers::context(&ctx));
+        let transfers = crate::transfer::Service::new(crate::context::transfers::context(&ctx));
         let routes = Routes::new(PodsServer::with_interceptor(service.clone(), members_only))
             .add_service(MetricsServer::with_interceptor(usage.clone(), members_only))
             .add_service(PathsServer::with_interceptor(service.clone(), members_only))

@@ -1,6 +1,6 @@
 //! The state of the gRPC services, and how they find the Pod and container that a request names.
 use crate::context::Context;
-use crate::pod::registry::{ContainerView, PodView};
+use crate::state::registry::{ContainerView, PodView};
 use std::sync::Arc;
 use tonic::{Code, Status};
 

@@ -27,6 +27,21 @@ const RULES: &[(&str, Rule)] = &[
     ("netd", Rule::NoCycleIn("sources")),
     ("netd", Rule::NoCycleIn("subsystems")),
     ("netd", Rule::NoCycleIn("state")),
+    (
+        "node-agent",
+        Rule::Layers(&[
+            &["cli", "app", "end", "rollback"],
+            &["server"],
+            &["pod"],
+            &["eviction", "image", "disk_health", "monitoring"],
+            &["context"],
+            &["admission", "api"],
+            &["state", "pressure"],
+            &["evidence", "probe"],
+            &["runtime", "confinement"],
+        ]),
+    ),
+    ("node-agent/**", Rule::MaxLines(26_000)),
 ];
 
 #[test]

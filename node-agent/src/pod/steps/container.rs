@@ -1,10 +1,5 @@
 //! Containers: image, start and stop signal.
-use super::{
-    super::{event::Event, mailbox::Message},
-    Step,
-    failure::Failure,
-    volumes,
-};
+use super::{super::event::Event, Step, failure::Failure, volumes};
 use crate::{
     evidence::{self, Layout, pull},
     image,
@@ -13,6 +8,7 @@ use crate::{
         spec::{self, SpecError, capabilities, env, user},
         userns,
     },
+    state::mailbox::Message,
     volume::{mounts, propagation},
 };
 use k8s_openapi::api::core::v1::{Container, Secret};
@@ -185,7 +181,7 @@ fn build(
     if let Err(error) = step.dir.prune_logs(&c.name, attempt) {
         tracing::warn!(pod = step.uid(), container = c.name, %error, "cannot remove logs of earlier runs");
     }
-    if let Err(error) = crate::pod::log_layout::prepare(&step.dir, &step.pod, &c.name, attempt, id) {
+    if let Err(error) = crate::state::log_layout::prepare(&step.dir, &step.pod, &c.name, attempt, id) {
         tracing::warn!(pod = step.uid(), container = c.name, %error, "cannot make a log available to log collectors");
     }
     let own = step.dir.containers().join(id);

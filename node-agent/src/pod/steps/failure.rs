@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::api::refs::Held;
 use crate::pod::backoff::RECHECK;
 use crate::pod::event::{Event, Retry};
-use crate::pod::mailbox::{Mailbox, Message};
+use crate::state::mailbox::{Mailbox, Message};
 
 /// The objects stay watched until the next attempt holds them, so that it need not fetch them again.
 const OVERLAP: Duration = Duration::from_secs(5);

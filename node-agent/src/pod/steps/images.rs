@@ -11,7 +11,8 @@ use super::{
 use crate::{
     evidence::pull::Attempt,
     image::{self, access::Access},
-    pod::{machine::Persisted, metrics::Operation, persist},
+    pod::machine::Persisted,
+    state::{metrics::Operation, persist},
 };
 use std::{
     fs,

@@ -19,11 +19,7 @@ pub mod sandbox;
 mod user_namespace;
 pub mod volumes;
 
-use super::{
-    event::{Event, Note},
-    mailbox::Mailbox,
-    persist::PodDir,
-};
+use super::event::{Event, Note};
 pub use crate::context::{Context, STARTS_AT_ONCE};
 use crate::{
     api,
@@ -31,6 +27,7 @@ use crate::{
         shim::Shim,
         spec::env::{self, RefKind},
     },
+    state::{mailbox::Mailbox, persist::PodDir},
     volume,
 };
 use k8s_openapi::api::core::v1::Pod;

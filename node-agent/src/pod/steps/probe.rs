@@ -1,9 +1,6 @@
 //! Running one probe of one run of a container until it is aborted.
 use super::{
-    super::{
-        event::{Event, ProbeKind},
-        mailbox::Message,
-    },
+    super::event::{Event, ProbeKind},
     Step,
 };
 use crate::{
@@ -13,6 +10,7 @@ use crate::{
         run as try_once,
     },
     runtime::spec::expand::expand,
+    state::mailbox::Message,
 };
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Probe};

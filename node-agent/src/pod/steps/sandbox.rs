@@ -4,8 +4,6 @@ use super::{
         backoff::Backoff,
         event::{Event, Note},
         machine::{ShimContainer, ShimReport},
-        mailbox::{Mailbox, Message},
-        persist::{Kept, PodDir, read_kept},
     },
     Step, cni, dns,
     foreign::{self, Unwanted},
@@ -18,6 +16,10 @@ use crate::{
         shim::{self, Shim},
         spec::{capabilities, resources},
         userns::ranges,
+    },
+    state::{
+        mailbox::{Mailbox, Message},
+        persist::{Kept, PodDir, read_kept},
     },
     volume,
 };
@@ -178,7 +180,7 @@ fn remove_files(dir: &PodDir, memory: &Path, keep_logs: bool, keep_volumes: bool
     if keep_logs {
         return Ok(());
     }
-    crate::pod::log_layout::remove(dir)?;
+    crate::state::log_layout::remove(dir)?;
     volume::local::remove(dir.path())
 }
 

@@ -4,14 +4,17 @@ use super::{
         event::ProbeKind,
         keeper::Keeper,
         machine::{ALL_RESTARTING, Condition, DISRUPTION_TARGET, GONE_GRACE, Machine, Persisted, ShimReport},
-        persist::{PodDir, read_json},
         plan::PodPlan,
         status,
         steps::{self, sandbox::Inquiry},
     },
     Mailbox, Message, Worker, deletion,
 };
-use crate::{context::Context, runtime::shim::Shim};
+use crate::{
+    context::Context,
+    runtime::shim::Shim,
+    state::persist::{PodDir, read_json},
+};
 use k8s_openapi::api::core::v1::Pod;
 use std::{collections::HashMap, sync::Arc};
 use tokio::{

@@ -8,19 +8,20 @@ mod perform;
 mod resize_events;
 
 use super::{
-    admission,
     event::{Event, ProbeKind},
     keeper::Keeper,
     machine::{Machine, Phase, State},
-    persist::PodDir,
     plan::{PodPlan, seconds},
-    registry::{ContainerView, PodView},
     status, steps,
 };
 use crate::{
-    api,
+    admission, api,
     context::Context,
     runtime::shim::{self, Shim},
+    state::{
+        persist::PodDir,
+        registry::{ContainerView, PodView},
+    },
 };
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use std::{
@@ -36,8 +37,8 @@ use trellis_image::Image;
 use trellis_model::node_loss::{is_replaced, replaces, start_allowed};
 use trellis_model::resources::Amounts;
 
-pub use super::clock::Clock;
-pub use super::mailbox::{Mailbox, Message};
+pub use crate::state::clock::Clock;
+pub use crate::state::mailbox::{Mailbox, Message};
 
 /// Events waiting for one Pod's machine. Senders wait for room: none is lost.
 const QUEUE: usize = 64;

@@ -5,12 +5,12 @@ use super::{
         event::{Effect, Event, ProbeKind, Retry, StopKind},
         handback,
         machine::Phase,
-        metrics::Operation,
         steps::{self, hooks::Instance, probe, runtime_class::Handler, volumes},
         stop_report,
     },
     Message, Worker,
 };
+use crate::state::metrics::Operation;
 use k8s_openapi::api::core::v1::Container;
 use std::{sync::Arc, time::Instant};
 

@@ -1,6 +1,7 @@
 //! The kubelet's metrics that are derived from the agent's state at each scrape.
 
 use jiff::Timestamp;
+use trellis_pod_machine::status::is_terminal;
 use trellis_proto::renewal::{self, Validity};
 use trellis_proto::tls::Credentials;
 use trellis_proto::version::git_version;
@@ -8,7 +9,6 @@ use trellis_proto::version::git_version;
 use super::exposition::Exposition;
 use crate::context::Context;
 use crate::volume::used;
-use trellis_pod_machine::status::is_terminal;
 
 pub(super) fn write(out: &mut Exposition, ctx: &Context, credentials: &Credentials) {
     out.gauge("kubernetes_build_info", "The Kubernetes version").sample(&[("git_version", &git_version())], 1);

@@ -15,10 +15,10 @@ use trellis_sandbox::cgroup::{Cgroup, CgroupRoot, Cgroups, CpuStats, DiskStats, 
 use super::Error;
 use super::volumes::FileSystem;
 use crate::context::Context;
-use crate::pod::persist::PodDir;
-use crate::pod::registry::{ContainerView, PodView};
 use crate::pod::steps::sandbox::cgroup_path;
 use crate::server::metrics;
+use crate::state::persist::PodDir;
+use crate::state::registry::{ContainerView, PodView};
 
 /// Bounds the work that callers can cause.
 const REUSE_FOR: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use trellis_proto::patience::stretched;
 
 use super::exposition::Exposition;
 use crate::context::Context;
-use crate::pod::persist::PodDir;
+use crate::state::persist::PodDir;
 use crate::volume::probe::Probes;
 
 const TIMEOUT: Duration = Duration::from_secs(2);

@@ -109,7 +109,8 @@ impl Node {
             .parent_death_signal(9)
             .env(
                 "RUST_LOG",
-                "info,trellis_node_agent=debug,trellis_volume=debug,trellis_api_client=debug,trellis_client=debug",
+                "info,trellis_node_agent=debug,trellis_pod_machine=debug,trellis_volume=debug,\
+                 trellis_api_client=debug,trellis_client=debug",
             );
         for (name, value) in arguments {
             command = command.arg(name).arg(value);

@@ -2,37 +2,30 @@
 //!
 //! | Module | Job |
 //! |---|---|
-//! | `config` | Thresholds and reservations |
-//! | `thresholds`, `ranking`, `limits` | The policy: conditions, admission, and which Pod goes. No I/O. |
-//! | `node`, `usage` | Measurements, and the limits of the Pods' parent cgroup |
-//! | `pressure` | The latest measurements and conditions, for the rest of the agent |
+//! | `ranking`, `limits` | The policy: which Pod goes. No I/O. |
+//! | `usage` | Measurements of Pods; those of the node are in [`crate::pressure`] |
 //! | `evictor` | Evicts one Pod at a time |
 //! | `monitor`, `disk` | The two loops. Counting files can take long, so memory and PIDs do not wait for it. |
 //!
 //! An idle node reads a few files in `/proc` and `/sys` every five seconds. Files are counted once a minute for Pods
 //! with a disk limit, and for the others only under disk pressure.
 
-mod config;
 mod disk;
 mod evictor;
 mod limits;
 mod monitor;
-mod node;
-pub(crate) mod pressure;
-pub(crate) mod ranking;
-pub(crate) mod thresholds;
+mod ranking;
 mod usage;
 
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-pub(crate) use config::Signal;
-pub use config::{ConfigError, EvictionConfig};
 pub use evictor::Verdict;
-pub use pressure::Pressure;
 
 use crate::context::Context;
+#[doc(hidden)]
+pub use crate::pressure::{ConfigError, EvictionConfig, Pressure};
 use evictor::Evictor;
 
 /// Runs until the agent ends.

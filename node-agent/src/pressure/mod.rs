@@ -1,4 +1,14 @@
 //! The latest measurements of the node's resources, and the conditions that follow from them.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `config` | Thresholds and reservations |
+//! | `thresholds` | The policy for conditions and admission. No I/O. |
+//! | `node` | Measurements, and the limits of the Pods' parent cgroup |
+
+pub(crate) mod config;
+pub(crate) mod node;
+pub(crate) mod thresholds;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,12 +20,13 @@ use tokio::sync::watch;
 use trellis_image::gc::Limits;
 use trellis_sandbox::cgroup::Cgroups;
 
-use super::config::{EvictionConfig, Signal};
-use super::node::{NodeMemory, Sampler};
-use super::thresholds::{self, Breach, Conditions, Observations, Tracker};
+pub(crate) use config::Signal;
+pub use config::{ConfigError, EvictionConfig};
+use node::{NodeMemory, Sampler};
+use thresholds::{Breach, Conditions, Observations, Tracker};
 
 /// The metric label of evictions for a Pod's own disk limits.
-pub(super) const LIMIT_LABEL: &str = "ephemeral-storage.limit";
+pub(crate) const LIMIT_LABEL: &str = "ephemeral-storage.limit";
 
 /// What the Node's status says about pressure.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,10 +38,10 @@ pub(crate) struct NodePressure {
 /// The node's pressure, for all parts of the agent.
 #[derive(Debug)]
 pub struct Pressure {
-    pub(super) config: EvictionConfig,
+    pub(crate) config: EvictionConfig,
     /// Removes every unused image that is old enough.
-    pub(super) image_reclaim: Limits,
-    pub(super) cgroups: Option<Cgroups>,
+    pub(crate) image_reclaim: Limits,
+    pub(crate) cgroups: Option<Cgroups>,
     started: Instant,
     measuring: Mutex<(Sampler, Tracker)>,
     status: watch::Sender<NodePressure>,
@@ -38,10 +49,10 @@ pub struct Pressure {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Latest {
-    pub(super) observations: Observations,
-    pub(super) breaches: Vec<Breach>,
-    pub(super) evictions: BTreeMap<&'static str, u64>,
+pub(crate) struct Latest {
+    pub(crate) observations: Observations,
+    pub(crate) breaches: Vec<Breach>,
+    pub(crate) evictions: BTreeMap<&'static str, u64>,
 }
 
 /// What [`Pressure`] needs to know about its node.
@@ -102,7 +113,7 @@ impl Pressure {
     }
 
     /// Blocks.
-    pub(super) fn measure(&self, data_dir: &Path) {
+    pub(crate) fn measure(&self, data_dir: &Path) {
         let mut measuring = self.measuring.lock().unwrap_or_else(PoisonError::into_inner);
         let (sampler, tracker) = &mut *measuring;
         // The trash is emptied first, so a shortage on the disk counts only once that is done.
@@ -118,7 +129,7 @@ impl Pressure {
         latest.breaches = breaches;
     }
 
-    pub(super) fn latest(&self) -> MutexGuard<'_, Latest> {
+    pub(crate) fn latest(&self) -> MutexGuard<'_, Latest> {
         self.latest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -10,11 +10,8 @@ use k8s_openapi::api::core::v1::Pod;
 use trellis_model::pod_resources::effective_spec;
 use trellis_model::resources::pod_requests;
 
-use super::config::Signal;
-use super::thresholds::Breach;
-
-/// The priority of `system-cluster-critical`.
-const CRITICAL_PRIORITY: i32 = 2_000_000_000;
+use crate::pressure::Signal;
+use crate::pressure::thresholds::{Breach, is_critical, priority};
 
 /// A Pod and its use of one resource.
 #[derive(Clone, Debug)]
@@ -91,15 +88,6 @@ impl Candidate {
         }
         message
     }
-}
-
-fn priority(pod: &Pod) -> i32 {
-    pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0)
-}
-
-/// A critical Pod is never evicted or rejected.
-pub(crate) fn is_critical(pod: &Pod) -> bool {
-    priority(pod) >= CRITICAL_PRIORITY
 }
 
 /// Less than this of the disk is noise, such as a few log lines.
@@ -182,8 +170,8 @@ mod tests {
 
     use serde_json::json;
 
-    use super::super::thresholds::Observation;
     use super::*;
+    use crate::pressure::thresholds::{CRITICAL_PRIORITY, Observation};
 
     const MIB: u64 = 1 << 20;
 

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use trellis_sandbox::cgroup::Resource;
+use trellis_shim_protocol::launch::cgroup_path;
 
-use super::config::Signal;
 use super::evictor::Evictor;
 use super::ranking::{self, Candidate};
-use super::thresholds::{Breach, Condition, Conditions};
-use crate::pod::steps::sandbox::cgroup_path;
+use crate::pressure::Signal;
+use crate::pressure::thresholds::{Breach, Condition, Conditions};
 
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
 /// While memory or PIDs are within twice their hard threshold, or below a soft one.

@@ -25,7 +25,7 @@ fn is_ready(path: &Path) -> bool {
 }
 
 /// Creates the files that are missing.
-pub(super) fn refill(data_dir: &Path) -> io::Result<()> {
+pub(crate) fn refill(data_dir: &Path) -> io::Result<()> {
     let _busy = BUSY.lock().unwrap_or_else(PoisonError::into_inner);
     for path in paths(data_dir).filter(|path| !is_ready(path)) {
         fs::create_dir_all(data_dir.join("reserve"))?;
@@ -58,7 +58,7 @@ pub(crate) fn write_through(data_dir: &Path, probe: Probe) -> io::Result<()> {
 }
 
 /// Replaces the JSON in `path` without allocating disk space.
-pub(super) fn overwrite(data_dir: &Path, path: &Path, json: &[u8]) -> io::Result<()> {
+pub(crate) fn overwrite(data_dir: &Path, path: &Path, json: &[u8]) -> io::Result<()> {
     if path.metadata().is_ok_and(|metadata| metadata.blocks() * 512 >= json.len() as u64) {
         return write_padded(path, json);
     }

@@ -17,8 +17,8 @@ use trellis_proto::api::ListSettingsRequest;
 use trellis_proto::api::cluster_settings_client::ClusterSettingsClient;
 use trellis_proto::client::Connection;
 
-use super::eviction::ranking::is_critical;
 use crate::api;
+use crate::pressure::thresholds::is_critical;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 

@@ -1,13 +1,11 @@
 //! What runs on this node, for those who ask by name: the server on 10250.
-use super::{
-    event::Event,
-    mailbox::{Mailbox, Message},
-};
+use super::mailbox::{Mailbox, Message};
 use k8s_openapi::api::core::v1::Pod;
 use std::{
     collections::HashMap,
     sync::{Arc, PoisonError, RwLock},
 };
+use trellis_pod_machine::event::Event;
 
 /// A container, as far as a server needs it.
 #[derive(Clone, Debug)]
@@ -78,7 +76,7 @@ impl Registry {
         self.mailboxes.write().unwrap_or_else(PoisonError::into_inner).remove(uid);
     }
 
-    pub(super) fn set_mailbox(&self, uid: &str, mailbox: Mailbox) {
+    pub(crate) fn set_mailbox(&self, uid: &str, mailbox: Mailbox) {
         self.mailboxes.write().unwrap_or_else(PoisonError::into_inner).insert(uid.to_owned(), mailbox);
     }
 

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::mpsc;
 use trellis_model::resources::is_finished;
+use trellis_pod_machine::event::{Event, Note};
 
 use super::ranking::Candidate;
-use super::thresholds::Breach;
 use crate::context::Context;
-use crate::pod::event::{Event, Note};
-use crate::pod::persist::PodDir;
-use crate::pod::registry::PodView;
+use crate::pressure::thresholds::Breach;
+use crate::state::persist::PodDir;
+use crate::state::registry::PodView;
 
 /// How long after its grace period an evicted Pod may take to release its resources before the next one is evicted.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,8 +1,8 @@
 //! Converts between the times of a Pod's state machine and the agent's timers.
-use super::event::Now;
 use jiff::Timestamp;
 use rustix::time::{ClockId, clock_gettime};
 use std::time::{Duration, Instant};
+use trellis_pod_machine::event::Now;
 
 /// Nobody waits longer at once: a grace period may have as many seconds as an i64, an `Instant` has not.
 const WAIT_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
@@ -38,7 +38,7 @@ impl Clock {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pod::plan::seconds;
+    use trellis_pod_machine::plan::seconds;
 
     #[test]
     fn a_wait_of_any_length_is_an_instant() {

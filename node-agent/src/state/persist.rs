@@ -1,7 +1,6 @@
 //! A Pod's files on this node's disk: the machine's state and the object it was last seen as,
 //! each replaced atomically. What a power cut may take away says each function; how the object and
-//! the final state get on disk for good: [`super::keeper`].
-use super::machine::Machine;
+//! the final state get on disk for good: [`crate::pod::keeper`].
 use k8s_openapi::api::core::v1::Pod;
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
@@ -11,6 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use trellis_atomic_file::AtomicFile;
+use trellis_pod_machine::machine::Machine;
 use trellis_proto::node_config::write_private;
 
 /// What went wrong with which file.
@@ -175,7 +175,7 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
 }
 
 /// Replaces a file as a whole for whoever reads it; not durably.
-pub(super) fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), PersistError> {
+pub(crate) fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), PersistError> {
     let fail = |source| PersistError { path: path.to_owned(), source };
     let bytes = serde_json::to_vec(value).map_err(|e| fail(io::Error::other(e)))?;
     if let Some(parent) = path.parent() {

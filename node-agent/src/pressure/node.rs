@@ -162,7 +162,7 @@ impl Sampler {
 }
 
 /// The signals of the file system that holds images, logs and volumes. Some report no size, or no inodes.
-pub(super) fn disk(data_dir: &Path) -> Observations {
+pub(crate) fn disk(data_dir: &Path) -> Observations {
     let Ok(stats) = rustix::fs::statvfs(data_dir) else { return Observations::new() };
     let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
     let all = [

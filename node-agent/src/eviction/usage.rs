@@ -11,8 +11,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod, Volume};
 use trellis_model::storage;
 
-use crate::pod::persist::PodDir;
-use crate::pod::registry::{ContainerView, PodView};
+use crate::state::persist::PodDir;
+use crate::state::registry::{ContainerView, PodView};
 use crate::volume::store::Store;
 
 /// A longer directory name is replaced by a descriptor: the kernel takes no path above 4 KiB.

@@ -8,7 +8,9 @@ use trellis_model::resources::qos_class;
 use trellis_model::taints;
 
 use super::config::{EvictionConfig, Signal};
-use super::ranking::is_critical;
+
+/// The priority of `system-cluster-critical`.
+pub(crate) const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
 /// What a Pod gets after a hard threshold, and at least after a soft one.
 const MIN_GRACE: Duration = Duration::from_secs(1);
@@ -75,7 +77,7 @@ pub(crate) type Conditions = BTreeMap<Condition, String>;
 
 /// A threshold that calls for an eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Breach {
+pub(crate) struct Breach {
     pub signal: Signal,
     pub observed: Observation,
     pub threshold: u64,
@@ -86,7 +88,7 @@ pub(super) struct Breach {
 }
 
 impl Breach {
-    pub(super) fn deficit(&self) -> u64 {
+    pub(crate) fn deficit(&self) -> u64 {
         self.target.saturating_sub(self.observed.available)
     }
 }
@@ -172,6 +174,15 @@ fn tolerates_memory_pressure(pod: &Pod) -> bool {
     let taint = Taint { key: taints::MEMORY_PRESSURE.into(), effect: taints::NO_SCHEDULE.into(), ..Taint::default() };
     let mut tolerations = spec.tolerations.iter().flatten();
     qos_class(spec) != "BestEffort" || tolerations.any(|toleration| taints::tolerates(toleration, &taint))
+}
+
+pub(crate) fn priority(pod: &Pod) -> i32 {
+    pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0)
+}
+
+/// A critical Pod is never evicted or rejected.
+pub(crate) fn is_critical(pod: &Pod) -> bool {
+    priority(pod) >= CRITICAL_PRIORITY
 }
 
 #[cfg(test)]

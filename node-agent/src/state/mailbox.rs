@@ -1,9 +1,9 @@
 //! The messages that a Pod's worker receives.
-use super::event::Event;
 use k8s_openapi::api::core::v1::Pod;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use trellis_image::Image;
+use trellis_pod_machine::event::Event;
 
 /// What the manager and the Pod's own tasks say to its worker.
 #[derive(Debug)]

@@ -51,12 +51,12 @@ impl EvictionConfig {
         }
     }
 
-    pub(super) fn hard_threshold(&self, signal: Signal, capacity: u64) -> u64 {
+    pub(crate) fn hard_threshold(&self, signal: Signal, capacity: u64) -> u64 {
         self.hard.get(&signal).map_or(signal.default_threshold(capacity), |amount| amount.of(capacity))
     }
 
     /// The threshold and its grace period.
-    pub(super) fn soft_threshold(&self, signal: Signal, capacity: u64) -> Option<(u64, Duration)> {
+    pub(crate) fn soft_threshold(&self, signal: Signal, capacity: u64) -> Option<(u64, Duration)> {
         Some((self.soft.get(&signal)?.of(capacity), *self.soft_grace.get(&signal)?))
     }
 
@@ -70,7 +70,7 @@ impl EvictionConfig {
         self.minimum_reclaim.get(&signal).map_or(0, |amount| amount.of(capacity))
     }
 
-    pub(super) fn max_pod_grace(&self) -> Duration {
+    pub(crate) fn max_pod_grace(&self) -> Duration {
         Duration::from_secs(self.max_pod_grace_seconds)
     }
 
@@ -113,7 +113,7 @@ fn duration(text: &str) -> Result<Duration, ConfigError> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     #![allow(clippy::unwrap_used)]
     use clap::Parser;
 
@@ -129,7 +129,7 @@ pub(super) mod tests {
         Flags::try_parse_from(["agent"].into_iter().chain(flags.split_whitespace())).map(|flags| flags.config)
     }
 
-    pub(in crate::pod::eviction) fn config(flags: &str) -> EvictionConfig {
+    pub(crate) fn config(flags: &str) -> EvictionConfig {
         parse(flags).unwrap()
     }
 

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use trellis_pod_machine::event::{Event, Note};
 use trellis_volume::transfer::{self, Agent, LocalPod};
 
-use super::event::{Event, Note};
-use super::eviction::Signal;
-use super::persist::PodDir;
-use super::registry::PodView;
 use crate::context::Context;
+use crate::pressure::Signal;
+use crate::state::persist::PodDir;
+use crate::state::registry::PodView;
 
 pub(crate) fn context(ctx: &Arc<Context>) -> Arc<transfer::Context> {
     Arc::new(transfer::Context {

@@ -7,19 +7,20 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use trellis_model::storage;
+use trellis_pod_machine::event::Event;
 
-use super::config::Signal;
 use super::evictor::Evictor;
-use super::pressure::LIMIT_LABEL;
+use super::limits;
 use super::ranking::{self, Candidate, VolumeUse};
-use super::thresholds::Breach;
 use super::usage::{self, Ephemeral, Written};
-use super::{limits, node};
 use crate::api;
 use crate::context::Context;
-use crate::pod::event::Event;
-use crate::pod::persist::PodDir;
-use crate::pod::registry::PodView;
+use crate::pressure::LIMIT_LABEL;
+use crate::pressure::Signal;
+use crate::pressure::node;
+use crate::pressure::thresholds::{Breach, is_critical};
+use crate::state::persist::PodDir;
+use crate::state::registry::PodView;
 
 const PERIOD: Duration = Duration::from_secs(5);
 const LIMITS_PERIOD: Duration = Duration::from_secs(60);
@@ -77,7 +78,7 @@ async fn blocking<T: Send + 'static>(
 async fn enforce_limits(evictor: &mut Evictor) {
     let mut pods = evictor.active_pods();
     pods.retain(|view| view.pod.metadata.deletion_timestamp.is_none());
-    pods.retain(|view| limits::is_limited(&view.pod) && !ranking::is_critical(&view.pod));
+    pods.retain(|view| limits::is_limited(&view.pod) && !is_critical(&view.pod));
     if pods.is_empty() {
         return;
     }
@@ -96,7 +97,7 @@ async fn enforce_limits(evictor: &mut Evictor) {
 async fn relieve(evictor: &mut Evictor, mut breach: Breach, shortage: &mut Shortage) {
     evictor.announce(&breach);
     let pods = evictor.active_pods();
-    let volumes = crate::pod::transfers::context(&evictor.ctx);
+    let volumes = crate::context::transfers::context(&evictor.ctx);
     let measured = blocking(&evictor.ctx, move |ctx| {
         crate::transfer::make_room(&volumes, &ctx.data_dir, breach.target - breach.threshold);
         reclaim(ctx, &breach);
@@ -153,7 +154,7 @@ fn reclaim(ctx: &Context, breach: &Breach) {
         let dir = PodDir::new(&ctx.data_dir, view.uid());
         if reason == Some("Evicted")
             && amount(usage::walk(&dir.logs()).all, breach.signal) > ranking::negligible(breach)
-            && let Err(error) = crate::pod::log_layout::remove(&dir)
+            && let Err(error) = crate::state::log_layout::remove(&dir)
         {
             tracing::warn!(%error, uid = view.uid(), "cannot remove the logs of an evicted Pod");
         }
