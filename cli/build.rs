@@ -16,6 +16,8 @@ const RELEASED: &str = include_str!("released-phrases.txt");
 fn main() -> Result<(), Box<dyn Error>> {
     let mut phrases: BTreeSet<String> = RELEASED.lines().map(str::to_owned).collect();
     println!("cargo:rerun-if-changed=build.rs");
+    // A new crate is a new log target, and would lose all of its lines.
+    println!("cargo:rerun-if-changed=../Cargo.toml");
     for source in SOURCES {
         collect(Path::new(source), &mut phrases)?;
         // An outdated list only omits more, so a debug build need not follow every edit of a daemon.
