@@ -22,7 +22,8 @@ mod json;
 mod layer;
 mod lent;
 mod manifest;
-mod members;
+#[doc(hidden)] // Public for the fuzz targets.
+pub mod members;
 mod name;
 mod pipe;
 mod platform;

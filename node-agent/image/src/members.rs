@@ -53,8 +53,8 @@ impl EntryType {
 
 /// A header, merged with the extension headers before it. A number that does not parse is `None`.
 #[derive(Debug)]
-pub(crate) struct Member {
-    pub kind: EntryType,
+pub struct Member {
+    pub(crate) kind: EntryType,
     pub path: Vec<u8>,
     pub link_target: Vec<u8>,
     pub mode: Option<i64>,
@@ -71,7 +71,7 @@ pub(crate) struct Member {
     /// Where the content begins in the archive.
     pub offset: u64,
     /// Where the content belongs, if the file has holes.
-    pub sparse: Option<SparseMap>,
+    pub(crate) sparse: Option<SparseMap>,
 }
 
 /// The extension headers before an entry. A second one of a kind replaces the first.
@@ -83,7 +83,7 @@ struct Extensions {
 }
 
 /// The members of an archive. Reading from it gives the current member's content.
-pub(crate) struct Members<R> {
+pub struct Members<R> {
     source: R,
     /// Returns how many bytes it skipped.
     skip: fn(&mut R, u64) -> io::Result<u64>,
@@ -114,6 +114,7 @@ impl<R: Read> Members<R> {
     }
 
     /// The next member; `None` at the end of the archive.
+    #[expect(clippy::should_implement_trait, reason = "the content is read between two calls")]
     pub fn next(&mut self) -> Result<Option<Member>, UnpackError> {
         let mut extensions = Extensions::default();
         while let Some(header) = self.header().map_err(UnpackError::Stream)? {

@@ -18,7 +18,7 @@ const AMPLE_GROWTH: u64 = 16;
 const EXPLICIT_JOURNAL_FROM_BYTES: u64 = 8 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Layout {
+pub struct Layout {
     image_bytes: u64,
     block_bytes: u32,
     inodes: u32,

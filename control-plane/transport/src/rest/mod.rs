@@ -21,7 +21,8 @@ mod metrics;
 mod node_proxy;
 pub(crate) mod openapi;
 mod openid;
-mod protobuf;
+#[doc(hidden)] // Public for the fuzz targets.
+pub mod protobuf;
 mod queuing;
 mod read;
 mod registry;
@@ -42,6 +43,8 @@ pub(crate) use error::{Error, Result};
 pub(crate) use request::{Query, Request};
 pub(crate) use route::Route;
 pub use router::router;
+#[doc(hidden)] // Public for the fuzz targets.
+pub use streams::spdy::frame as spdy_frame;
 use tokio_util::sync::CancellationToken;
 use trellis_apiserver::ops::Ops;
 use trellis_management::agents::Agents;

@@ -2,7 +2,8 @@
 //!
 //! An operation runs as a task of its own, so that it always cleans up, and does its file I/O on a blocking thread.
 
-pub(crate) mod archive;
+#[doc(hidden)] // Public for the fuzz targets.
+pub mod archive;
 mod capture;
 mod chunks;
 mod context;

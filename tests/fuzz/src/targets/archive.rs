@@ -7,8 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Once;
 
-use crate::members::Members;
-use crate::unpack::Limits;
+use trellis_image::members::Members;
+use trellis_image::unpack::Limits;
 
 const EXTENSION_BYTES: u64 = 1024;
 
@@ -61,14 +61,14 @@ pub fn unpack(data: &[u8]) {
     fs::create_dir(LAYER).unwrap();
     let root = fs::File::open(LAYER).unwrap().into();
     let before = OUTSIDE.map(snapshot);
-    let _ = crate::unpack::unpack(with_checksums(data).as_slice(), &root, &limits);
+    let _ = trellis_image::unpack::unpack(with_checksums(data).as_slice(), &root, &limits);
     assert_eq!(OUTSIDE.map(snapshot), before, "one of {OUTSIDE:?} changed");
     fs::remove_dir_all(LAYER).unwrap();
 }
 
 /// An import changes nothing outside the volume, and a volume that was imported survives an export and another import.
 pub fn volume(data: &[u8]) {
-    use crate::transfer::archive::{pack, peek_layout, unpack};
+    use trellis_volume::transfer::archive::{pack, peek_layout, unpack};
 
     JAIL.call_once(enter_jail);
     let root = Path::new(LAYER);

@@ -4,12 +4,14 @@
 use std::io::{Cursor, Read};
 
 use sha2::{Digest, Sha256};
-
-use crate::api::backup_part::Part;
-use crate::api::{BackupEnd, BackupHead, BackupVolume, BackupVolumeEnd};
-use crate::backup::{Cost, Error, Intact, Writer};
+use trellis_proto::api::backup_part::Part;
+use trellis_proto::api::{BackupEnd, BackupHead, BackupVolume, BackupVolumeEnd};
+use trellis_proto::backup::{Cost, Error, Intact, Writer};
 
 const PASSPHRASE: &[u8] = b"passphrase";
+const MANIFEST: &str = r#"{"version":1,"release":"","cluster_name":"","unix_seconds":0,"revision":0,"objects":0,
+    "pod_cidrs":[],"service_cidr":"","certificate_lifetime_seconds":0,"ca_certificate":"","ca_key_sealed":"",
+    "key_encryption_key":"","gossip_key":""}"#;
 const CHECKSUM_BYTES: usize = 32;
 /// The header's bytes that can make the key expensive to derive.
 const MEMORY_COST: std::ops::Range<usize> = 9..11;
@@ -44,10 +46,10 @@ fn write<'a>(lines: impl Iterator<Item = &'a [u8]>) -> Result<(Vec<u8>, Data), E
     for (verb, rest) in lines.filter_map(<[u8]>::split_first) {
         let text = String::from_utf8_lossy(rest).into_owned();
         writer.append(match verb {
-            b'h' => Part::Head(BackupHead { manifest: br#"{"version":1}"#.to_vec(), expected_bytes: 0 }),
-            b's' => Part::Snapshot(rest.to_vec()),
+            b'h' => Part::Head(BackupHead { manifest: MANIFEST.into(), expected_bytes: 0 }),
+            b's' => Part::Snapshot(rest.to_vec().into()),
             b'v' => Part::Volume(BackupVolume { name: text.clone(), ..BackupVolume::default() }),
-            b'd' => Part::VolumeData(rest.to_vec()),
+            b'd' => Part::VolumeData(rest.to_vec().into()),
             b'e' => Part::VolumeEnd(BackupVolumeEnd { state: rest.len() as i32, detail: text.clone() }),
             b'.' => Part::End(BackupEnd {}),
             _ => continue,

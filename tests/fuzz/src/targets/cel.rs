@@ -1,12 +1,11 @@
 //! CEL expressions, from their source to their value.
 
 use serde_json::{Value as Json, json};
-
-use crate::budget::Budget;
-use crate::cel::admission::{PolicyInput, environment};
-use crate::cel::{AdmissionInput, Authorizer, Decision, Type};
-use crate::pattern::Compiler;
-use crate::rbac::Access;
+use trellis_expressions::budget::Budget;
+use trellis_expressions::cel::admission::{PolicyInput, environment};
+use trellis_expressions::cel::{AdmissionInput, Authorizer, Decision, Type};
+use trellis_expressions::pattern::Compiler;
+use trellis_model::rbac::Access;
 
 struct DenyAll;
 

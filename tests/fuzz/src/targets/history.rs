@@ -1,9 +1,9 @@
 //! The files of `chaos judge`, from their text to their verdict.
 
-use crate::file::{self, Claims};
-use crate::guarantee::{Isolation, Model};
-use crate::jepsen::{self, Syntax};
-use crate::outcome::Status;
+use trellis_lab_history::file::{self, Claims};
+use trellis_lab_history::guarantee::{Isolation, Model};
+use trellis_lab_history::jepsen::{self, Syntax};
+use trellis_lab_history::outcome::Status;
 
 const BUDGET: u64 = 100_000;
 

@@ -8,11 +8,7 @@ use std::time::Duration;
 
 use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
-
-use crate::config::{Config, Effect};
-use crate::identity::NodeIdentity;
-use crate::machine::Gossip;
-use crate::seal::{GossipKey, MAX_PACKET_BYTES};
+use trellis_gossip::{Config, Effect, Gossip, GossipKey, MAX_PACKET_BYTES, NodeIdentity};
 
 const KEY: [u8; 32] = [7; 32];
 const VERSION: u8 = 1;
@@ -26,7 +22,14 @@ pub fn gossip(data: &[u8]) {
     let Some((limit, mut rest)) = data.split_first() else { return };
     let config = if limit % 2 == 0 { Config::default() } else { Config { max_members: 3, ..Config::default() } };
     let max_members = config.max_members;
-    let identity = NodeIdentity { name: "a".to_owned(), epoch: 5, ..NodeIdentity::nameless(OWN) };
+    let identity = NodeIdentity {
+        name: "a".to_owned(),
+        address: OWN,
+        pod_cidr: None,
+        version: String::new(),
+        epoch: 5,
+        api_addresses: Vec::new(),
+    };
     let mut now = Duration::ZERO;
     let mut node = Gossip::new(identity, &GossipKey::new(KEY), config, 1, now).unwrap();
     node.announce(now, [PEER]);

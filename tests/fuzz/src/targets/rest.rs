@@ -1,7 +1,7 @@
 //! What clients send to the REST API.
 
-use crate::rest::protobuf;
-use crate::rest::spdy::{Decoder, Frame, FrameError, MAX_CONTROL_BYTES, MAX_DATA_BYTES};
+use trellis_transport::rest::protobuf;
+use trellis_transport::rest::spdy_frame::{Decoder, Frame, FrameError, MAX_CONTROL_BYTES, MAX_DATA_BYTES};
 
 /// An accepted body is JSON with a kind. `serde_json` refuses more than 128 levels.
 pub fn protobuf(data: &[u8]) {

@@ -3,15 +3,15 @@
 use std::sync::LazyLock;
 
 use serde_json::{Value, json};
-
-use crate::jsonpath::Template;
-use crate::quantity::Quantity;
-use crate::selector::{FieldSelector, LabelSelector};
+use trellis_image::normalize;
+use trellis_model::Resource;
+use trellis_model::jsonpath::Template;
+use trellis_model::quantity::Quantity;
+use trellis_model::selector::{FieldSelector, LabelSelector};
 
 /// A normalized name is valid, normalizes to itself, and is safe to put into a URL.
 pub fn image_name(data: &[u8]) {
     let Ok(text) = str::from_utf8(data) else { return };
-    let normalize = |text: &str| crate::name::parse(text).map(|reference| reference.0);
     let Ok(full) = normalize(text) else { return };
     assert_eq!(normalize(&full).expect("the normalized name is valid"), full);
     assert!(full.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-/:@".contains(&b)), "{full:?}");
@@ -53,7 +53,7 @@ pub fn selector(data: &[u8]) {
         assert_eq!(LabelSelector::parse(&parsed.to_string()), Ok(parsed));
     }
     if let Ok(parsed) = FieldSelector::parse(text) {
-        let _ = parsed.check(crate::resource::Resource);
+        let _ = parsed.check(Resource::Pod);
         // An index lookup by the required value must not miss a matching object.
         if parsed.matches(|field| (field == "metadata.name").then_some("web")) {
             assert!(matches!(parsed.required_value("metadata.name"), None | Some("web")));

@@ -9,7 +9,7 @@ mod forward;
 mod log;
 mod process;
 mod proxy;
-mod spdy;
+pub(super) mod spdy;
 mod upgrade;
 
 use http::Method;

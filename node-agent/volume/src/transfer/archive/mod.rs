@@ -26,10 +26,11 @@ mod walk;
 use std::io;
 
 pub(crate) use changes::{Pass, SETTLE_TIME};
-pub(crate) use pack::{Size, digest_tree, measure, pack, pack_empty};
-pub(crate) use parse::peek_layout;
+pub use pack::pack;
+pub(crate) use pack::{Size, digest_tree, measure, pack_empty};
+pub use parse::peek_layout;
 pub(crate) use spool::Spool;
-pub(crate) use unpack::unpack;
+pub use unpack::unpack;
 
 const BLOCK_BYTES: usize = 512;
 /// File contents are read and written in pieces of this size.
@@ -51,14 +52,14 @@ const MAX_LINK_TABLE_BYTES: usize = 32 << 20;
 
 /// What an archive holds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Summary {
+pub struct Summary {
     pub archive_bytes: u64,
     pub entries: u64,
     pub tree_digest: u64,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ArchiveError {
+pub enum ArchiveError {
     #[error("the archive is truncated")]
     Truncated,
     #[error("the archive is damaged or is not an uncompressed tar file: {0}")]

@@ -13,7 +13,7 @@ use super::walk::walk;
 use super::{ArchiveError, BLOCK_BYTES, BUFFER_BYTES, Summary, digest, file_error, padding, shown, trailer};
 use crate::layout::Layout;
 
-pub(crate) fn pack(root: &Path, layout: Option<Layout>, out: &mut dyn Write) -> Result<Summary, ArchiveError> {
+pub fn pack(root: &Path, layout: Option<Layout>, out: &mut dyn Write) -> Result<Summary, ArchiveError> {
     let mut packer = Packer::begin(layout, out)?;
     packer.add_tree(root)?;
     packer.finish()

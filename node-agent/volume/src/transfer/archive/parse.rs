@@ -245,7 +245,7 @@ impl Records {
 }
 
 /// Returns the layout of the archive's source, if it states one, and the whole stream.
-pub(crate) fn peek_layout(mut input: impl Read) -> Result<(Option<Layout>, impl Read), ArchiveError> {
+pub fn peek_layout(mut input: impl Read) -> Result<(Option<Layout>, impl Read), ArchiveError> {
     let mut head = Vec::new();
     input.by_ref().take(2 * BLOCK_BYTES as u64).read_to_end(&mut head).map_err(ArchiveError::Stream)?;
     Ok((stated_layout(&head), io::Cursor::new(head).chain(input)))

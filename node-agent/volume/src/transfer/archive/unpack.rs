@@ -20,7 +20,7 @@ use crate::store::Pool;
 
 /// Unpacks, syncs, and reads the result again to compare it with the archive's digest. After an error the directory
 /// holds a partial tree.
-pub(crate) fn unpack(input: &mut dyn Read, root: &Path) -> Result<Summary, ArchiveError> {
+pub fn unpack(input: &mut dyn Read, root: &Path) -> Result<Summary, ArchiveError> {
     let mut parser = Parser::new(input);
     let mut tree = Tree { root: Level::new(Vec::new(), open_root(root)?), below: Vec::new() };
     let mut buffer = vec![0; BUFFER_BYTES];

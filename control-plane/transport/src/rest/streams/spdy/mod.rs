@@ -1,6 +1,7 @@
 //! The server side of a SPDY connection: accepts the client's streams and delivers their data.
 
-pub(super) mod frame;
+#[doc(hidden)]
+pub mod frame;
 #[cfg(test)]
 mod tests;
 
