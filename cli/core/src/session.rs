@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use serde_json::Value;
 use tokio::sync::OnceCell;
 use tonic::{Code, Status};
-use trellis_client::{Api, List, Typed};
+use trellis_client::{Api, Deleted, List, Typed};
 use trellis_proto::api::{self, EventType, GetRequest, TableRow, evictions_client::EvictionsClient};
 use trellis_proto::client::{Connection, ContextEndpoints, Contexts, Expiring};
 
@@ -306,7 +306,12 @@ impl Session {
         }
     }
 
-    /// Deletes an object. Answers whether it is gone already, and its uid.
+    /// Deletes an object, without waiting until it is gone.
+    pub async fn remove(&self, kind: Kind, namespace: &str, name: &str, how: &Deletion) -> Result<Deleted, CliError> {
+        self.run(self.api(kind, namespace)?.remove(name, &how.into())).await
+    }
+
+    /// Like [`Session::remove`]. Returns whether the object is gone already, and its UID.
     pub async fn delete(
         &self,
         kind: Kind,
@@ -314,8 +319,8 @@ impl Session {
         name: &str,
         how: &Deletion,
     ) -> Result<(bool, String), CliError> {
-        let (removed, object) = self.run(self.api(kind, namespace)?.delete(name, &how.into())).await?;
-        Ok((removed, object["metadata"]["uid"].as_str().unwrap_or_default().to_owned()))
+        let Deleted { is_gone, object, .. } = self.remove(kind, namespace, name, how).await?;
+        Ok((is_gone, object["metadata"]["uid"].as_str().unwrap_or_default().to_owned()))
     }
 
     /// Deletes a Pod if its PodDisruptionBudget allows it. A server of release 0.1 has no budgets, and just deletes it.
@@ -323,7 +328,7 @@ impl Session {
         let request = trellis_client::Deletion::from(how).request(key(Kind::POD, Some(namespace), name));
         let conn = self.conn()?;
         match self.run(conn.call(|chan| async { EvictionsClient::new(chan).evict(request.clone()).await })).await {
-            Err(error) if is_unimplemented(&error) => self.delete(Kind::POD, namespace, name, how).await.map(drop),
+            Err(error) if is_unimplemented(&error) => self.remove(Kind::POD, namespace, name, how).await.map(drop),
             evicted => evicted.map(drop),
         }
     }

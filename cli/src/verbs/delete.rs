@@ -113,11 +113,12 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     }
     let mut leaving = Vec::new();
     for (kind, namespace, name) in victims {
-        match session.delete(kind, &namespace, &name, &how).await {
-            Ok((removed, uid)) => {
+        match session.remove(kind, &namespace, &name, &how).await {
+            Ok(deleted) => {
                 output::print(&args.report(kind, &namespace, &name))?;
-                if !removed && !args.dry_run.is_on() {
-                    leaving.push(Awaited::new(kind, &namespace, &name, &uid));
+                if !deleted.is_gone && !args.dry_run.is_on() {
+                    let uid = deleted.object["metadata"]["uid"].as_str().unwrap_or_default();
+                    leaving.push(Awaited::new(kind, &namespace, &name, uid));
                 }
             }
             Err(e) if args.may_be_gone() && e.is_not_found() => {}

@@ -62,12 +62,15 @@ async fn delete(session: &Session, manifests: &[Manifest], args: &Args) -> Resul
     let mut leaving = Vec::new();
     for m in manifests {
         let (namespace, name) = identity(&m.object);
-        match session.delete(m.kind, namespace, name, &how).await {
-            Ok((removed, uid)) => {
+        match session.remove(m.kind, namespace, name, &how).await {
+            Ok(deleted) => {
                 if args.options.output.is_none() {
                     output::print(&format!("{} {name:?} deleted\n", m.kind.qualified_singular()))?;
                 }
-                leaving.extend((!removed).then(|| Awaited::new(m.kind, namespace, name, &uid)));
+                if !deleted.is_gone {
+                    let uid = deleted.object["metadata"]["uid"].as_str().unwrap_or_default();
+                    leaving.push(Awaited::new(m.kind, namespace, name, uid));
+                }
             }
             Err(e) if e.is_not_found() => {}
             Err(e) => return Err(e),

@@ -148,7 +148,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
         let uid = object["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
         let how = Deletion { grace_period_seconds: Some(1), uid, ..Deletion::default() };
         let (namespace, name) = identity(object);
-        match session.delete(*kind, namespace, name, &how).await {
+        match session.remove(*kind, namespace, name, &how).await {
             Err(e) if !e.is_not_found() => return Err(e),
             _ if args.quiet => {}
             _ => eprintln!("{} {name:?} deleted", kind.qualified_singular()),

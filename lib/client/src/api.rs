@@ -69,6 +69,16 @@ pub struct Written<K = Value> {
     pub warnings: Vec<String>,
 }
 
+/// The server's reply to a deletion.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Deleted<K = Value> {
+    /// The object's last state.
+    pub object: K,
+    /// False while a grace period or a finalizer keeps the object.
+    pub is_gone: bool,
+}
+
 /// How to delete.
 #[derive(Clone, Debug, Default)]
 pub struct Deletion {
@@ -249,12 +259,18 @@ impl<K> Api<K> {
         self.written(self.call(name, |chan| chan.patch(request.clone())).await?)
     }
 
-    /// Returns whether the object is gone already, and its last state.
-    pub async fn delete(&self, name: &str, how: &Deletion) -> Result<(bool, K), Error> {
+    /// Deletes an object, without waiting until it is gone.
+    pub async fn remove(&self, name: &str, how: &Deletion) -> Result<Deleted<K>, Error> {
         let mut request = how.request(self.key(name));
         request.dry_run |= self.dry_run;
         let reply = self.call(name, |chan| chan.delete(request.clone())).await?;
-        Ok((reply.removed, self.decode(reply.object)?))
+        Ok(Deleted { is_gone: reply.removed, object: self.decode(reply.object)? })
+    }
+
+    /// [`Api::remove`], with [`Deleted::is_gone`] and [`Deleted::object`] as a pair.
+    pub async fn delete(&self, name: &str, how: &Deletion) -> Result<(bool, K), Error> {
+        let Deleted { is_gone, object } = self.remove(name, how).await?;
+        Ok((is_gone, object))
     }
 
     /// Lists the objects, and then follows them. The stream ends after any error except [`Error::Json`].

@@ -94,7 +94,7 @@ impl Prune {
                     let uid = object["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
                     let how = Deletion { uid, dry_run: options.dry_run.is_on(), ..Deletion::default() };
                     let (namespace, name) = identity(&object);
-                    match session.delete(kind, namespace, name, &how).await {
+                    match session.remove(kind, namespace, name, &how).await {
                         Err(error) if error.is_not_found() => {}
                         deleted => deleted.and_then(|_| printer.add(kind, object, "pruned"))?,
                     }

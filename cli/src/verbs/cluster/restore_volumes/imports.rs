@@ -83,7 +83,7 @@ impl Operation<'_> {
         let grace_seconds = i64::from(!self.is_given_up(text(&pod.spec().node_name)).await?);
         let deletion =
             Deletion { grace_period_seconds: Some(grace_seconds), uid: pod.uid().into(), ..Deletion::default() };
-        self.session.delete(Kind::POD, namespace, name, &deletion).await?;
+        self.session.remove(Kind::POD, namespace, name, &deletion).await?;
         let deadline = Instant::now() + STOP_WITHIN;
         while self.pod(namespace, name).await?.is_some_and(|(now, _)| now.uid() == pod.uid()) {
             if Instant::now() >= deadline {

@@ -100,7 +100,7 @@ pub(super) async fn run(
     }
     if is_pending && matches!(task, Task::Install(_)) {
         // It must not begin when nobody watches. If it does, the timer undoes it.
-        drop(session.delete(Kind::POD, NAMESPACE, &name, &Deletion::default()).await);
+        drop(session.remove(Kind::POD, NAMESPACE, &name, &Deletion::default()).await);
     }
     Err(PodError::TimedOut { name, state })
 }
@@ -150,7 +150,7 @@ pub(super) async fn list(session: &Session) -> Result<Vec<Existing>, CliError> {
 
 pub(super) async fn delete_all(session: &Session, node: &str) -> Result<(), CliError> {
     for pod in list(session).await?.iter().filter(|pod| pod.node == node) {
-        match session.delete(Kind::POD, NAMESPACE, &pod.name, &Deletion::default()).await {
+        match session.remove(Kind::POD, NAMESPACE, &pod.name, &Deletion::default()).await {
             Err(error) if !error.is_not_found() => return Err(error),
             _ => {}
         }
