@@ -20,8 +20,9 @@ use crate::global::Global;
 use crate::kinds::{Kind, Kinds, builtin};
 use crate::lab::Lab;
 pub use crate::object::{Row, identity};
-pub use managed::{Operation, PatchType, WriteOptions};
-pub use writes::{Deletion, Write, Written, unless_changed};
+pub use managed::{Operation, PatchType, WriteOptions, default_manager};
+pub use trellis_client::{Deletion, Write, Written};
+pub use writes::unless_changed;
 
 /// Which objects of a kind.
 #[derive(Clone, Debug, Default)]
@@ -308,7 +309,7 @@ impl Session {
 
     /// Deletes an object, without waiting until it is gone.
     pub async fn remove(&self, kind: Kind, namespace: &str, name: &str, how: &Deletion) -> Result<Deleted, CliError> {
-        self.run(self.api(kind, namespace)?.remove(name, &how.into())).await
+        self.run(self.api(kind, namespace)?.remove(name, how)).await
     }
 
     /// Like [`Session::remove`]. Returns whether the object is gone already, and its UID.
@@ -325,7 +326,7 @@ impl Session {
 
     /// Deletes a Pod if its PodDisruptionBudget allows it. A server of release 0.1 has no budgets, and just deletes it.
     pub async fn evict(&self, namespace: &str, name: &str, how: &Deletion) -> Result<(), CliError> {
-        let request = trellis_client::Deletion::from(how).request(key(Kind::POD, Some(namespace), name));
+        let request = how.request(key(Kind::POD, Some(namespace), name));
         let conn = self.conn()?;
         match self.run(conn.call(|chan| async { EvictionsClient::new(chan).evict(request.clone()).await })).await {
             Err(error) if is_unimplemented(&error) => self.remove(Kind::POD, namespace, name, how).await.map(drop),

@@ -8,7 +8,7 @@ use super::until::{self, Awaited};
 use super::write;
 use crate::error::CliError;
 use crate::manifest::{self, Manifest, Source};
-use crate::session::{Deletion, Session, Write, identity};
+use crate::session::{Deletion, Session, Write, default_manager, identity};
 use crate::{duration, output};
 
 pub const EXAMPLES: &str = "Examples:
@@ -54,7 +54,8 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
         }
     }
     delete(&session, &loaded.manifests, &args).await?;
-    write::all(&session, loaded, write::Action::create(Write::Replace.manager(), "replaced"), &args.options).await
+    write::all(&session, loaded, write::Action::create(default_manager(Write::Replace), "replaced"), &args.options)
+        .await
 }
 
 async fn delete(session: &Session, manifests: &[Manifest], args: &Args) -> Result<(), CliError> {

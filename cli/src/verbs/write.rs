@@ -13,7 +13,7 @@ use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::manifest::{self, Loaded, Manifest, Validate};
 use crate::output::{self, Format};
-use crate::session::{self, Operation, Session, Write, WriteOptions, Written, identity};
+use crate::session::{self, Operation, Session, Write, WriteOptions, Written, default_manager, identity};
 
 /// Writes in flight at once. The server commits concurrent writes in one batch.
 const WINDOW: usize = 64;
@@ -68,7 +68,7 @@ impl From<Write> for Action {
             Write::Replace => Some("replaced"),
             Write::Apply => None,
         };
-        Self { operation: Operation::Whole(write), manager: write.manager(), done }
+        Self { operation: Operation::Whole(write), manager: default_manager(write), done }
     }
 }
 

@@ -103,6 +103,14 @@ impl Deletion {
     }
 }
 
+/// Keeps the released conversion from `trellis_cli_core::session::Deletion`, which is this type.
+#[doc(hidden)]
+impl From<&Deletion> for Deletion {
+    fn from(how: &Deletion) -> Self {
+        how.clone()
+    }
+}
+
 /// The key of an object of a built-in kind. A cluster-scoped kind ignores the Namespace.
 pub fn key_of(kind: Resource, namespace: &str, name: &str) -> ObjectKey {
     let namespace = if kind.namespaced() { namespace } else { "" };

@@ -57,6 +57,15 @@ pub enum Operation {
     Patch(PatchType),
 }
 
+/// The field manager that kubectl uses for such a write.
+pub fn default_manager(how: Write) -> &'static str {
+    match how {
+        Write::Create => "kubectl-create",
+        Write::Apply => "kubectl-client-side-apply",
+        Write::Replace => "kubectl-replace",
+    }
+}
+
 /// The options of a write.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteOptions<'a> {
@@ -150,7 +159,7 @@ impl Session {
 
     /// [`Session::write_as`] with the default field manager of the operation.
     pub async fn write(&self, how: Write, kind: Kind, object: &Value, dry_run: bool) -> Result<Written, CliError> {
-        self.write_as(Operation::Whole(how), kind, object, WriteOptions::new(how.manager(), dry_run)).await
+        self.write_as(Operation::Whole(how), kind, object, WriteOptions::new(default_manager(how), dry_run)).await
     }
 
     /// [`Session::patch_as`] with a JSON merge patch, for the commands that kubectl lacks.
