@@ -1,6 +1,9 @@
 """The prerequisite checks on hosts without apt, the test runners, and the package behind `cargo install trellis`."""
 
+import os
+import re
 import shutil
+import signal
 import subprocess
 import tempfile
 import unittest
@@ -89,20 +92,61 @@ class VmRunner(unittest.TestCase):
         ]:
             (self.root / name).write_text(text)
         (self.root / "lab").chmod(0o755)
+        self.variables = {"PATH": "/usr/bin:/bin", "TRELLIS_VM_DIR": str(self.root / "vms")}
 
     def run_suite(self, *words):
-        variables = {"PATH": "/usr/bin:/bin", "TRELLIS_VM_DIR": str(self.root / "vms")}
-        return subprocess.run([self.root / "test", *words], env=variables, capture_output=True, text=True)
+        return subprocess.run([self.root / "test", *words], env=self.variables, capture_output=True, text=True)
+
+    def assert_resumes(self, started, verdicts):
+        result = self.run_suite("--resume")
+        self.assertEqual((result.returncode, result.stderr), (0, ""))
+        self.assertEqual(re.findall(r" == (\w+)", result.stdout), started)
+        self.assertEqual(re.findall(r"^(\w+ \w+) \(\d+ s\)$", result.stdout, re.M), verdicts)
+        self.assertIn("there is no run to resume", self.run_suite("--resume").stderr)
 
     def test_passes_only_if_a_scenario_does(self):
         for words, code in [(["skips"], 1), (["works", "skips"], 0), (["works"], 0), (["--list"], 0)]:
             self.assertEqual(self.run_suite(*words).returncode, code, words)
 
-    def test_a_failure_ends_the_run_and_names_the_rest(self):
-        (self.root / "scenarios/15-fails").write_text("false\ntrue\n")
-        result = self.run_suite()
-        self.assertEqual(result.returncode, 1)
-        self.assertTrue(result.stderr.endswith("/test up fails skips\n"), result.stderr)
+    def test_a_failure_ends_the_run_which_resumes_there(self):
+        scenario = self.root / "scenarios/15-fails"
+        scenario.write_text("echo the reason\nfalse\ntrue\n")
+        for words in [], ["--resume"]:
+            result = self.run_suite(*words)
+            self.assertEqual(result.returncode, 1)
+            self.assertTrue(result.stdout.endswith("== fails\n   the reason\n"), result.stdout)
+            self.assertTrue(result.stderr.endswith("/test --resume\n"), result.stderr)
+        self.assertEqual(self.run_suite("fails").stderr, "test: fails failed\n")
+        scenario.write_text("true\n")
+        self.assertEqual(self.run_suite("fails").returncode, 0)
+        verdicts = ["passed up", "passed works", "passed up", "passed up", "passed fails", "SKIPPED skips"]
+        self.assert_resumes(["up", "fails", "skips"], verdicts)
+
+    def test_a_failed_up_is_resumed_once(self):
+        (self.root / "scenarios/05-up").write_text("false\n")
+        self.run_suite("up", "works")
+        (self.root / "scenarios/05-up").write_text("true\n")
+        self.assert_resumes(["up", "works"], ["passed up", "passed works"])
+
+    def test_an_interruption_ends_the_scenario_and_the_run_resumes_there(self):
+        scenario = self.root / "scenarios/15-hangs"
+        cleaned = self.root / "cleaned"
+        for number in signal.SIGINT, signal.SIGKILL:
+            scenario.write_text(f"trap 'touch {cleaned}' EXIT\nsh -c 'echo waiting; exec sleep 60'\n")
+            with subprocess.Popen(
+                # A background job, as which these tests may run, passes an ignored SIGINT on.
+                ["env", "--default-signal=INT", self.root / "test", "works", "hangs", "skips"],
+                env=self.variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True,
+            ) as process:
+                self.assertIn("   waiting\n", process.stdout)
+                os.killpg(process.pid, number)
+                output, _ = process.communicate(timeout=30)
+            if number == signal.SIGINT:
+                self.assertIn("hangs was interrupted", output)
+                self.assertTrue(cleaned.exists())
+            scenario.write_text("true\n")
+            verdicts = ["passed works", "passed up", "passed hangs", "SKIPPED skips"]
+            self.assert_resumes(["up", "hangs", "skips"], verdicts)
 
     def test_only_up_replaces_existing_vms(self):
         (self.root / "vms/dot/machines/n1/libvirt").mkdir(parents=True)
