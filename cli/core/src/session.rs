@@ -2,17 +2,17 @@
 
 mod fallback;
 mod managed;
-mod watch;
 mod writes;
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
+use futures::TryStreamExt;
 use serde_json::Value;
 use tokio::sync::OnceCell;
 use tonic::{Code, Status};
-use trellis_client::{Api, Deleted, List, Typed};
-use trellis_proto::api::{self, EventType, GetRequest, TableRow, evictions_client::EvictionsClient};
+use trellis_client::{Api, Deleted, Detail, List, Typed};
+use trellis_proto::api::{self, GetRequest, TableRow, evictions_client::EvictionsClient};
 use trellis_proto::client::{Connection, ContextEndpoints, Contexts, Expiring};
 
 use crate::error::CliError;
@@ -21,7 +21,7 @@ use crate::kinds::{Kind, Kinds, builtin};
 use crate::lab::Lab;
 pub use crate::object::{Row, identity};
 pub use managed::{Operation, PatchType, WriteOptions, default_manager};
-pub use trellis_client::{Deletion, Write, Written};
+pub use trellis_client::{Change, Deletion, Write, Written};
 pub use writes::unless_changed;
 
 /// Which objects of a kind.
@@ -42,17 +42,6 @@ impl Query {
     pub fn in_namespace(namespace: &str) -> Self {
         Self { namespace: Some(namespace.to_owned()), ..Self::default() }
     }
-}
-
-/// A change that a watch tells.
-#[derive(Debug)]
-pub struct Change {
-    /// What happened.
-    pub event: EventType,
-    /// The object, or its last state.
-    pub object: Value,
-    /// Its table cells, if they were asked for.
-    pub cells: Vec<String>,
 }
 
 /// The cluster of a context.
@@ -92,10 +81,10 @@ pub fn key(kind: Kind, namespace: Option<&str>, name: &str) -> api::ObjectKey {
 }
 
 /// Decodes a row. The cells are computed here if the server sent none.
-fn decode_row(kind: Kind, TableRow { object, cells }: TableRow, table: bool) -> Result<Row, Status> {
+fn decode_row(kind: Kind, TableRow { object, cells }: TableRow) -> Result<Row, Status> {
     let object = serde_json::from_slice(&object.unwrap_or_default().json);
     let object = object.map_err(|e| Status::internal(format!("the reply's object is not JSON: {e}")))?;
-    Ok(if table && cells.is_empty() { builtin::row(kind, object) } else { Row { object, cells } })
+    Ok(if cells.is_empty() { builtin::row(kind, object) } else { Row { object, cells } })
 }
 
 /// Whether the member predates the Discovery service.
@@ -273,7 +262,7 @@ impl Session {
         let conn = self.conn()?;
         match self.run(conn.call(|_| async { conn.discovery().get_row(request.clone()).await })).await {
             Err(error) if is_unimplemented(&error) => Ok(builtin::row(kind, self.get(kind, namespace, name).await?)),
-            row => Ok(decode_row(kind, row?.into_inner(), true)?),
+            row => Ok(decode_row(kind, row?.into_inner())?),
         }
     }
 
@@ -295,7 +284,7 @@ impl Session {
         let conn = self.conn()?;
         let fetch = |request| async move {
             let page = conn.discovery().list_rows(request).await?.into_inner();
-            let rows = page.rows.into_iter().map(|row| decode_row(kind, row, true));
+            let rows = page.rows.into_iter().map(|row| decode_row(kind, row));
             Ok((rows.collect::<Result<_, _>>()?, page.revision, page.continue_token))
         };
         match self.run(self.selecting(kind, query)?.pages(fetch)).await {
@@ -305,6 +294,56 @@ impl Session {
             }
             list => list.map(|list| (list.items, list.revision)),
         }
+    }
+
+    /// Shows `each` the changes after `revision` until it answers false.
+    pub async fn watch(
+        &self,
+        kind: Kind,
+        query: &Query,
+        revision: u64,
+        each: impl FnMut(Change) -> Result<bool, CliError>,
+    ) -> Result<(), CliError> {
+        self.follow(kind, query, revision, Detail::Objects, each).await
+    }
+
+    /// Like [`Session::watch`], with table cells.
+    pub async fn watch_rows(
+        &self,
+        kind: Kind,
+        query: &Query,
+        revision: u64,
+        mut each: impl FnMut(Change) -> Result<bool, CliError>,
+    ) -> Result<(), CliError> {
+        let with_cells = |mut change: Change| {
+            if change.cells.is_empty() {
+                Row { object: change.object, cells: change.cells } = builtin::row(kind, change.object);
+            }
+            each(change)
+        };
+        self.follow(kind, query, revision, Detail::Rows, with_cells).await
+    }
+
+    async fn follow(
+        &self,
+        kind: Kind,
+        query: &Query,
+        revision: u64,
+        detail: Detail,
+        mut each: impl FnMut(Change) -> Result<bool, CliError>,
+    ) -> Result<(), CliError> {
+        let key = key(kind, query.namespace.as_deref(), query.name.as_deref().unwrap_or_default());
+        let api = Api::dynamic(self.conn()?, key).labels(&query.labels).fields(&query.fields);
+        let lab = self.lab.clone();
+        let mut changes = api.changes_unless(revision, detail, move || lab.as_ref().and_then(Lab::why_off));
+        // A lab that was switched off gives the same error as in any other call.
+        let explain = |error: trellis_client::Error| self.conn().err().unwrap_or_else(|| error.into());
+        while let Some(change) = changes.try_next().await.map_err(explain)? {
+            if !each(change)? {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Deletes an object, without waiting until it is gone.

@@ -16,7 +16,7 @@ use trellis_proto::client::{Chan, Connection, request_id};
 use trellis_proto::patience::stretched;
 
 use crate::Error;
-use crate::watcher::{Event, Retry, watcher};
+use crate::watcher::{Change, Detail, Event, Retry, changes, watcher};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -286,14 +286,47 @@ impl<K> Api<K> {
     where
         K: Send + 'static,
     {
-        let ListRequest { label_selector, field_selector, .. } = self.query.clone();
-        let (key, decode) = (self.key.clone(), self.decode);
-        let request = WatchRequest { key: Some(key.clone()), label_selector, field_selector, ..Default::default() };
-        let decode = move |object| decode(&key, object).map_err(|why| Error::json(&key, why));
-        let updates = watcher(&self.connection, Request::new(request), retry);
+        let decode = self.decoder();
+        let updates = watcher(&self.connection, Request::new(self.watch_request()), retry);
         updates
             .try_filter_map(move |update| ready(update.event.map(|event| event.try_map(&decode)).transpose()))
             .boxed()
+    }
+
+    /// The changes after a revision, such as a [`List`]'s, each once and in order. Unlike [`Api::watch`] it never lists
+    /// again, so a compaction ends it with [`Error::Expired`]. It retries as [`Retry::Briefly`] does.
+    pub fn changes(&self, revision: u64, detail: Detail) -> BoxStream<'static, Result<Change<K>, Error>>
+    where
+        K: Send + 'static,
+    {
+        self.changes_unless(revision, detail, || None)
+    }
+
+    /// Like [`Api::changes`], but fails instead of connecting to a member if `obstacle` returns a reason not to.
+    pub fn changes_unless(
+        &self,
+        revision: u64,
+        detail: Detail,
+        obstacle: impl Fn() -> Option<String> + Send + Sync + 'static,
+    ) -> BoxStream<'static, Result<Change<K>, Error>>
+    where
+        K: Send + 'static,
+    {
+        let decode = self.decoder();
+        let request = WatchRequest { from_revision: revision, ..self.watch_request() };
+        let decoded = move |Change { event, object, cells }| Ok(Change { event, object: decode(object)?, cells });
+        changes(&self.connection, request, detail, obstacle).map(move |change| change.and_then(&decoded)).boxed()
+    }
+
+    fn watch_request(&self) -> WatchRequest {
+        let ListRequest { label_selector, field_selector, .. } = self.query.clone();
+        WatchRequest { key: Some(self.key.clone()), label_selector, field_selector, ..Default::default() }
+    }
+
+    fn decoder(&self) -> impl Fn(Object) -> Result<K, Error> + use<K> {
+        let key = self.key.clone();
+        let decode = self.decode;
+        move |object| decode(&key, object).map_err(|why| Error::json(&key, why))
     }
 
     fn key(&self, name: &str) -> ObjectKey {

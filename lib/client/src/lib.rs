@@ -14,4 +14,4 @@ pub use api::{Api, Deleted, Deletion, List, Write, Written, key_of};
 pub use error::{Error, Failure, describe};
 pub use trellis_model::{Typed, k8s_openapi};
 pub use trellis_proto::client::{Connection, Contexts};
-pub use watcher::{Event, Retry};
+pub use watcher::{Change, Detail, Event, Retry};

@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, FutureExt};
+use futures::future::{BoxFuture, FutureExt, ready};
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
-use tonic::{Request, Response, Status};
+use serde_json::Value;
+use tonic::{Code, Request, Response, Status};
 use trellis_proto::POLICY_PEERS_METADATA;
-use trellis_proto::api::{EventType, Object, ObjectKey, WatchEvent, WatchRequest};
+use trellis_proto::api::{EventType, Object, ObjectKey, RowEvent, TableRow, WatchEvent, WatchRequest};
 use trellis_proto::client::{Connection, WatchMessage};
 use trellis_proto::status::throttled;
 
@@ -52,6 +53,27 @@ pub enum Retry {
     Forever,
 }
 
+/// An item of [`Api::changes`](crate::Api::changes).
+#[derive(Debug)]
+pub struct Change<K = Value> {
+    /// What happened.
+    pub event: EventType,
+    /// The object, or its last state.
+    pub object: K,
+    /// Its table cells, if they were asked for.
+    pub cells: Vec<String>,
+}
+
+/// What a [`Change`] holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Detail {
+    /// Only the object.
+    Objects,
+    /// Also its table cells, unless the member predates the Discovery service.
+    Rows,
+}
+
 /// An item of [`watcher`].
 #[derive(Debug)]
 #[non_exhaustive]
@@ -75,6 +97,7 @@ impl WatchMessage for Update {
 }
 
 type Events = BoxStream<'static, Result<WatchEvent, Status>>;
+type Rows = BoxStream<'static, Result<RowEvent, Status>>;
 /// Opens one stream from a revision, on the member in use.
 type Open = Arc<dyn Fn(u64) -> BoxFuture<'static, Result<Response<Events>, Status>> + Send + Sync>;
 
@@ -103,6 +126,50 @@ async fn open_events(connection: Connection, request: Request<WatchRequest>) -> 
         });
         batches.try_flatten().boxed()
     }))
+}
+
+/// The changes after the request's revision, without bookmarks.
+pub(crate) fn changes(
+    connection: &Connection,
+    request: WatchRequest,
+    detail: Detail,
+    obstacle: impl Fn() -> Option<String> + Send + Sync + 'static,
+) -> BoxStream<'static, Result<Change<Object>, Error>> {
+    let key = request.key.clone().unwrap_or_default();
+    let revision = request.from_revision;
+    let own = connection.clone();
+    let open = move |_, from_revision| match obstacle() {
+        // This code is not retried.
+        Some(why) => ready(Err(Status::failed_precondition(why))).boxed(),
+        None => open_rows(own.clone(), WatchRequest { from_revision, ..request.clone() }, detail).boxed(),
+    };
+    let deliveries = connection.watch(revision, open).map_err(move |status| Error::new(&key, status));
+    deliveries.try_filter_map(|delivery| ready(Ok(change_in(delivery.message)))).boxed()
+}
+
+async fn open_rows(connection: Connection, request: WatchRequest, detail: Detail) -> Result<Rows, Status> {
+    if detail == Detail::Rows {
+        match connection.discovery().watch_rows(request.clone()).await {
+            Err(status) if status.code() == Code::Unimplemented => {}
+            rows => return Ok(rows?.into_inner().boxed()),
+        }
+    }
+    let events = open_events(connection, Request::new(request)).await?.into_inner();
+    let without_cells = |WatchEvent { r#type, object, revision }| RowEvent {
+        r#type,
+        row: Some(TableRow { object, cells: Vec::new() }),
+        revision,
+    };
+    Ok(events.map_ok(without_cells).boxed())
+}
+
+fn change_in(message: RowEvent) -> Option<Change<Object>> {
+    if message.is_bookmark() {
+        return None;
+    }
+    let event = message.r#type();
+    let TableRow { object, cells } = message.row?;
+    Some(Change { event, object: object.unwrap_or_default(), cells })
 }
 
 /// One stream's events, with the start and the end of its list.

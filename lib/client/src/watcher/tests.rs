@@ -173,3 +173,23 @@ async fn a_refusal_ends_every_watch_and_another_error_only_a_brief_one() {
         assert_eq!((first.is_err(), connection.in_use()), (ends, u64::from(!ends)), "{code:?} {retry:?}");
     }
 }
+
+#[tokio::test]
+async fn an_obstacle_ends_the_changes_without_trying_another_member() {
+    let connection = connection();
+    let mut stream = changes(&connection, WatchRequest::default(), Detail::Rows, || Some("switched off".to_owned()));
+    let error = tokio::time::timeout(DEADLINE, stream.next()).await.unwrap().unwrap().unwrap_err();
+    assert_eq!(Status::from(error).message(), "switched off");
+    assert_eq!(connection.in_use(), 0);
+    assert!(stream.next().await.is_none());
+}
+
+#[test]
+fn a_bookmark_is_no_change() {
+    let row = Some(TableRow { object: None, cells: vec!["web".to_owned()] });
+    let message = |type_: EventType| RowEvent { r#type: type_.into(), row: row.clone(), revision: 1 };
+    assert!(change_in(message(EventType::Bookmark)).is_none());
+    let change = change_in(message(EventType::Deleted)).unwrap();
+    assert_eq!(change.event, EventType::Deleted);
+    assert_eq!(change.cells, ["web"]);
+}
