@@ -96,7 +96,7 @@ install-manifest: ## Regenerate the package behind `cargo install trellis`, afte
 	@scripts/install-manifest >packaging/cargo/Cargo.toml
 
 ##@ Slow test suites
-.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-wordpress test-parity test-parity-commands test-node-parity test-chaos-context test-conformance test-clients test-restic test-vagrant test-vm test-vm-smoke test-vm-hosts test-vm-chaos test-arm64 test-image chaos fuzz
+.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-wordpress test-parity test-parity-commands test-node-parity test-chaos-context test-conformance test-clients test-restic test-vagrant test-vm test-vm-smoke test-vm-hosts test-vm-chaos test-vm-rollback test-arm64 test-image chaos fuzz
 
 test-long: ## Run the long end-to-end scenarios, which make test leaves out
 	@scripts/need build
@@ -211,6 +211,13 @@ test-vm-chaos: ## Run the README's block for VMs on four emulated ones, with the
 	@test -e $(TARGET)/box/libvirt.box || $(MAKE) --no-print-directory box ARCH=
 	@test -n "$$TRELLIS_DIST" || $(MAKE) --no-print-directory dist-static ARCH= PROFILE=release
 	@$(if $(ROOT),$(ROOT) --preserve-env=TRELLIS_DIST) packaging/vm/test box
+
+test-vm-rollback: ## Upgrade three emulated VMs and roll them back with install.sh (OLD=the previous release's tarball)
+	@test -f "$(OLD)" || { echo "set OLD to the tarball of the previous release" >&2; exit 2; }
+	@scripts/need test-vm-rollback
+	@test -n "$$TRELLIS_DIST" || $(MAKE) --no-print-directory dist-static ARCH= PROFILE=release
+	@redis=$$(scripts/database-image redis) && \
+		$(if $(ROOT),$(ROOT) --preserve-env=TRELLIS_DIST --preserve-env=TRELLIS_CONTROL_PLANES) packaging/vm/rollback "$(OLD)" "$$redis"
 
 test-arm64: ## Build the static arm64 release and run Pods and a node kill on three emulated arm64 VMs
 	@scripts/need test-arm64
