@@ -256,7 +256,7 @@ bench-tables: ## Rewrite the tables and the chart of docs/reference/benchmarks.m
 	@scripts/bench-tables $(ARGS)
 
 ##@ Release
-.PHONY: release-check dist release dist-static deb image box next artifacts publish
+.PHONY: release-check dist release dist-static deb image box next artifacts publish released-phrases
 
 release-check: ## Run what a release needs and has not passed yet (ONLY=names, PROGRAMS=dir, AGAIN=1; see docs/develop/releasing.md)
 	@scripts/release-check $(if $(PROGRAMS),--programs "$(PROGRAMS)") $(if $(filter-out 0,$(AGAIN)),--again) $(ONLY)
@@ -300,3 +300,9 @@ publish: ## Upload target/artifacts as a draft release on GitHub (TAG=vVERSION; 
 	@cd $(TARGET)/artifacts && sha256sum --check --quiet SHA256SUMS
 	@scripts/release-notes "$${TAG#v}" >$(TARGET)/release-notes.md
 	@gh release create "$$TAG" --draft --verify-tag --title "Trellis $${TAG#v}" --notes-file $(TARGET)/release-notes.md $(TARGET)/artifacts/*
+
+released-phrases: ## After a release, add its log phrases to those that later support bundles keep
+	@scripts/need build
+	@mkdir -p $(TARGET)
+	@scripts/released-phrases >$(TARGET)/released-phrases.txt
+	@mv $(TARGET)/released-phrases.txt cli/released-phrases.txt

@@ -10,7 +10,7 @@ use syn::Lit;
 
 const SOURCES: [&str; 7] =
     ["../control-plane", "../gossip", "../model", "../netd", "../node-agent", "../proto", "src/verbs/cluster"];
-/// The list of 0.7.0, whose daemons and logs outlast an upgrade of the CLI.
+/// The lists of the releases since 0.7.0, whose daemons and logs outlast an upgrade of the CLI. See `make released-phrases`.
 const RELEASED: &str = include_str!("released-phrases.txt");
 
 fn main() -> Result<(), Box<dyn Error>> {
