@@ -70,6 +70,7 @@ check: ## Check formatting, lints, licences and advisories, documentation
 
 check-api: ## Compare the public Rust items with the last release; builds cargo-semver-checks once
 	@scripts/need build
+	@scripts/need check-api
 	@scripts/check-api
 
 docs: ## Build the manual as a site with search, in target/docs
