@@ -4,11 +4,6 @@
 
 use std::{fs, io::Write, path::PathBuf, process::ExitCode, time::Duration};
 
-use crate::{
-    cluster::{api, contexts},
-    layout::Layout,
-    lifecycle::snapshot,
-};
 use trellis_completion::{Position, Shell, Values};
 use trellis_proto::{
     api::{Consistency, ListRequest, resources_client::ResourcesClient},
@@ -16,7 +11,12 @@ use trellis_proto::{
     patience::stretched,
 };
 
-use crate::commands::DEFAULT_NAME;
+use crate::{
+    cluster::{api, contexts},
+    layout::Layout,
+    lifecycle::snapshot,
+    shared::DEFAULT_NAME,
+};
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_NAMES: u32 = 2_000;

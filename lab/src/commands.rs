@@ -9,33 +9,33 @@ use std::{
     time::Duration,
 };
 
+use nix::sys::stat::{Mode, umask};
+
 use crate::{
     Error, Result,
+    args::{Args, Command, Nodes, Up},
     backend::{Backend, ChaosBackend, Namespaces},
     bench, cgroup, chaos,
     cluster::{contexts, kubeconfig, restore::Staged, up},
-    demo,
+    demo, expose_command,
     fault::{
         delay_line, kernel,
         state::{parse_delay, parse_percent},
     },
     layout::{Layout, Made},
-    network_disks,
+    lifecycle_command, network_disks,
     node::{enter, init, limits, spawn},
     outside::{self, Outbound, api_port, egress, expose, host_ports, registry, relay},
     peer,
     programs::Programs,
     progress::Progress,
-    remains, status,
+    remains,
+    shared::{DEFAULT_NAME, control_daemon, for_each, open, own_exe, partition, print_status, resume},
+    sudo,
     topology::{Options, Purpose, Storage, Topology},
-    wait,
+    vms, wait,
 };
-use nix::sys::stat::{Mode, umask};
 
-use crate::args::{Args, Command, Nodes, Up};
-use crate::{expose_command, lifecycle_command, sudo, vms};
-
-pub const DEFAULT_NAME: &str = "lab";
 /// The bench's own lab.
 const BENCH_NAME: &str = "bench";
 /// What was on its way into a lab that is gone needs moments to end.
@@ -192,16 +192,7 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
 }
 
 fn warn_about_capacity(nodes: usize) {
-    trellis_lab_core::capacity::warnings(nodes).iter().for_each(|warning| eprintln!("Warning: {warning}"));
-}
-
-pub(crate) fn open(name: &str) -> Result<Namespaces> {
-    Namespaces::open(name, own_exe()?)
-}
-
-pub(crate) fn resume(lab: &dyn Backend, nodes: &[String]) -> Result<()> {
-    lab.topology().select(nodes)?;
-    for_each(nodes, |node| lab.resume(node))
+    trellis_lab_core::base::capacity::warnings(nodes).iter().for_each(|warning| eprintln!("Warning: {warning}"));
 }
 
 fn kill(lab: &Namespaces, nodes: &[String]) -> Result<()> {
@@ -210,10 +201,6 @@ fn kill(lab: &Namespaces, nodes: &[String]) -> Result<()> {
         eprintln!("{UNSYNCED_WRITES_SURVIVE} on {node}, because it has no disk of its own");
     }
     Ok(())
-}
-
-pub(crate) fn own_exe() -> Result<PathBuf> {
-    std::env::current_exe().map_err(Error::io("find this program"))
 }
 
 fn topology_of(name: Option<String>, options: &Up) -> Result<Topology> {
@@ -388,19 +375,6 @@ fn down(name: &str, all: bool) -> Result<()> {
     for_each(&names, remove)
 }
 
-/// One that fails holds up no other. The first error is the answer; those after it are told at once.
-fn for_each(names: &[String], act: impl Fn(&str) -> Result<()>) -> Result<()> {
-    let mut done = Ok(());
-    for name in names {
-        match act(name) {
-            Err(e) if done.is_err() => eprintln!("trellis-lab: {e}"),
-            Err(e) => done = Err(e),
-            Ok(()) => {}
-        }
-    }
-    done
-}
-
 fn remove(name: &str) -> Result<()> {
     let layout = Layout::of(name);
     let was_there = match open(name) {
@@ -426,46 +400,6 @@ fn remove(name: &str) -> Result<()> {
     })?;
     println!("lab {name} removed");
     Ok(())
-}
-
-pub(crate) fn print_status(lab: &dyn Backend, layout: &Layout, output: &str) -> Result<()> {
-    let status = status::collect(lab, layout)?;
-    if output == "json" {
-        let text = serde_json::to_string_pretty(&status).map_err(|e| Error::format("the status", e))?;
-        println!("{text}");
-    } else {
-        print!("{}", status::table(&status));
-    }
-    Ok(())
-}
-
-/// Cuts nodes off, each way or one way.
-pub fn partition(lab: &impl Backend, words: &[String], one_way: bool) -> Result<()> {
-    let groups = parse_groups(words)?;
-    if !one_way {
-        return lab.partition(&groups);
-    }
-    let [from, to] = groups.as_slice() else {
-        let why = format!("expected two groups, as in `partition --one-way n1 / n2,n3`, but got {}", groups.len());
-        return Err(Error::format(format!("partition --one-way {:?}", words.join(" ")), why));
-    };
-    lab.cut_one_way(from, to)
-}
-
-/// `a,b / c` as separate words, as one, or without blanks.
-pub(crate) fn parse_groups(words: &[String]) -> Result<Vec<Vec<String>>> {
-    let invalid = |why: String| Err(Error::Format { what: format!("partition {:?}", words.join(" ")), why });
-    let names = |group: &str| group.split([',', ' ']).filter(|n| !n.is_empty()).map(str::to_owned).collect();
-    let groups: Vec<Vec<String>> = words.join(" ").split('/').map(names).collect();
-    if groups.iter().any(Vec::is_empty) {
-        return invalid("a group is empty; write it as in `partition n1,n2 / n3`".to_owned());
-    }
-    let mut all: Vec<&String> = groups.iter().flatten().collect();
-    all.sort();
-    if let Some(twice) = all.windows(2).find(|w| w[0] == w[1]) {
-        return invalid(format!("{} is listed twice", twice[0]));
-    }
-    Ok(groups)
 }
 
 fn exec(name: &str, node: &str, env: &[String], command: &[String]) -> Result<ExitCode> {
@@ -516,52 +450,5 @@ fn logs(lab: &Namespaces, node: &str, daemon: &str, follow: bool) -> Result<()> 
             return Ok(());
         }
         thread::sleep(FOLLOW_PERIOD);
-    }
-}
-
-pub(crate) fn control_daemon(lab: &dyn Backend, action: &str, node: &str, daemon: &str) -> Result<()> {
-    let start = || -> Result<()> {
-        let mut all = up::daemons_of(lab.topology().node(node)?);
-        if daemon == network_disks::plugin::DAEMON && lab.daemons(node)?.iter().any(|known| known.name == daemon) {
-            all.push(network_disks::plugin::daemon());
-        }
-        let unknown = || Error::format(format!("daemon {daemon:?}"), format!("node {node} has no such daemon"));
-        lab.start_daemon(node, all.into_iter().find(|d| d.name == daemon).ok_or_else(unknown)?)
-    };
-    match action {
-        "stop" => lab.stop_daemon(node, daemon),
-        "start" => start(),
-        "crash" => lab.signal_daemon(node, daemon, nix::sys::signal::Signal::SIGKILL as i32),
-        _ => {
-            lab.stop_daemon(node, daemon)?;
-            start()
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn a_lab_that_cannot_be_removed_holds_up_no_other() {
-        let tried = std::cell::RefCell::new(Vec::new());
-        let done = for_each(&["a", "b", "c"].map(str::to_owned), |name| {
-            tried.borrow_mut().push(name.to_owned());
-            if name == "b" { Ok(()) } else { Err(Error::Topology(name.to_owned())) }
-        });
-        assert_eq!(tried.into_inner(), ["a", "b", "c"]);
-        assert_eq!(done.unwrap_err().to_string(), "topology: a");
-    }
-
-    #[test]
-    fn groups_are_read_however_they_are_spaced() {
-        let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        for text in ["n1,n2 / n3", "n1,n2/n3", "n1 n2 / n3"] {
-            assert_eq!(parse_groups(&words(text)).unwrap(), [vec!["n1", "n2"], vec!["n3"]], "{text}");
-        }
-        assert!(parse_groups(&words("n1 /")).is_err());
-        assert!(parse_groups(&words("n1 / n1")).unwrap_err().to_string().contains("n1 is listed twice"));
     }
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use trellis_devices::test_plugin::TestPlugin;
-use trellis_lab_core::{Result, concurrency::local_runtime, devices};
+use trellis_lab_core::{Result, base::concurrency::local_runtime, node::devices};
 
 const KUBELET_DIR: &str = "/var/lib/kubelet";
 

@@ -6,11 +6,11 @@ use crate::{
     Error, Result,
     args::Expose,
     backend::Namespaces,
-    commands::{DEFAULT_NAME, open},
     outside::{
         expose::{self, Ports, Target},
         host_ports,
     },
+    shared::{DEFAULT_NAME, open},
 };
 
 pub fn run(name: Option<&str>, options: &Expose) -> Result<()> {

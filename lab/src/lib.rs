@@ -14,6 +14,7 @@ mod flags;
 mod lifecycle_command;
 #[cfg(test)]
 mod reference;
+mod shared;
 mod sudo;
 mod vms;
 
@@ -21,7 +22,7 @@ pub use cli::main;
 pub use trellis_lab_bench as bench;
 pub use trellis_lab_chaos as chaos;
 pub use trellis_lab_core::{
-    Error, Result, backend, cgroup, cluster, csi, devices, error, fault, flood, http, layout, lifecycle, netns,
-    network_disks, node, outside, peer, process, programs, progress, remains, router, sites, status, topology, wait,
-    workload,
+    Error, Result, backend, backend::namespaces::network_disks, cgroup, cluster, devices, disk::csi, error, fault,
+    flood, http, layout, lifecycle, netns, node, outside, peer, process, programs, progress, remains, router, sites,
+    status, topology, wait, workload,
 };

@@ -2,6 +2,9 @@
 
 use std::{io::Write, time::Duration};
 
+use clap::{Args, Subcommand, ValueEnum, value_parser};
+use serde::Serialize;
+
 use crate::{
     Error, Result,
     backend::{Backend, Lifecycle, Namespaces},
@@ -10,12 +13,9 @@ use crate::{
         snapshot::{self, IfExists},
     },
     progress::Progress,
+    shared::{open, own_exe},
     topology::{Limits, NewNode, Storage, parse_memory},
 };
-use clap::{Args, Subcommand, ValueEnum, value_parser};
-use serde::Serialize;
-
-use crate::commands::{open, own_exe};
 
 #[derive(Subcommand, Debug)]
 pub enum Command {

@@ -10,17 +10,16 @@ use std::{
 
 use crate::{
     Error, Result,
+    args::{Args, Command, Expose, Nodes},
     backend::{Backend, ChaosBackend, Power, Vagrant},
     cluster::kubeconfig,
     demo,
     fault::state::{parse_delay, parse_percent},
     lifecycle_command,
     outside::expose::Target,
+    shared::{control_daemon, own_exe, partition, print_status, resume},
     topology::Storage,
 };
-
-use crate::args::{Args, Command, Expose, Nodes};
-use crate::commands::{control_daemon, own_exe, partition, print_status, resume};
 
 /// Does what was asked.
 pub fn dispatch(args: &Args) -> Result<ExitCode> {

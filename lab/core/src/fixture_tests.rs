@@ -4,10 +4,12 @@
 use std::path::Path;
 
 use crate::{
-    cluster::contexts,
-    layout::Layout,
-    outside::{Outbound, host_ports::HostPort},
-    topology::Limits,
+    backend::namespaces::outside::host_ports::HostPort,
+    base::{
+        layout::{Layout, Outbound},
+        topology::Limits,
+    },
+    client::contexts,
 };
 
 #[test]

@@ -29,7 +29,7 @@ use crate::{
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
-use trellis_lab_core::concurrency::lock;
+use trellis_lab_core::base::concurrency::lock;
 use trellis_proto::client::Contexts;
 
 use self::fault::{Fault, FaultError};

@@ -1,8 +1,7 @@
 //! What a chaos test needs from a backend in addition to its faults.
 
 use std::{
-    fs::{self, File},
-    io::{Read, Seek, SeekFrom},
+    fs::File,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -12,8 +11,13 @@ use nix::{
     fcntl::{Flock, FlockArg},
 };
 
-use super::{Backend, Durability, KubeContext, Namespaces, disk, durability};
-use crate::{Error, Result, cluster::Kubectl, fault::kernel::Feature, layout::Layout};
+use super::{Backend, Durability, KubeContext};
+use crate::{
+    Error, Result,
+    base::layout::Layout,
+    client::{Api, Client, Kubectl},
+    faults::kernel::Feature,
+};
 
 /// In the lab's directory: the timing settings that a chaos test has replaced.
 pub const CHAOS_TIMING_FILE: &str = "chaos-timing.json";
@@ -21,6 +25,8 @@ pub const CHAOS_TIMING_FILE: &str = "chaos-timing.json";
 pub(super) const CLIENT_SUBCOMMAND: &str = "chaos-client";
 /// A report keeps the end of a longer log.
 pub(super) const LOG_LIMIT_BYTES: u64 = 16 << 20;
+/// In memory, or emptied at boot.
+const VOLATILE: [&str; 3] = ["/run", "/tmp", "/dev/shm"];
 
 /// Two tests on one lab would heal each other's faults.
 ///
@@ -83,7 +89,7 @@ pub trait ChaosBackend: Backend {
     /// What a power cut of the running node would do to a path, which has no symbolic links.
     fn durability(&self, _node: &str, path: &Path) -> Durability {
         let is_shared = self.topology().mounts.iter().any(|mount| path.starts_with(&mount.node));
-        if is_shared { Durability::Shared } else { durability::on_any_machine(path) }
+        if is_shared { Durability::Shared } else { on_any_machine(path) }
     }
 
     /// Moves the files of a node that is off to a file system of its own.
@@ -96,61 +102,16 @@ pub trait ChaosBackend: Backend {
     fn log_since(&self, node: &str, daemon: &str, position: u64) -> Result<Vec<u8>>;
 }
 
-impl ChaosBackend for Namespaces {
-    fn lab_layout(&self) -> &Layout {
-        self.layout()
+impl Client {
+    /// Sends no request yet.
+    pub fn open(lab: &dyn ChaosBackend) -> Result<Self> {
+        Ok(match lab.kubectl() {
+            Some(kubectl) => Self::Context(kubectl.clone()),
+            None => Self::Lab(Box::new(Api::open(&lab.lab_layout().contexts())?)),
+        })
     }
+}
 
-    fn cli(&self) -> PathBuf {
-        self.bin_dir().join("trellis")
-    }
-
-    fn client_command(&self, node: &str) -> Result<Command> {
-        self.init_of(node)?;
-        let mut command = Command::new(self.exe());
-        // The node's file system need not contain this program.
-        command.args(["--name", &self.topology().name, "exec", node, "--", "/proc/self/exe", CLIENT_SUBCOMMAND]);
-        Ok(command)
-    }
-
-    fn outside_client_command(&self) -> Result<Command> {
-        self.topology().routing.require_one_link("an outside client")?;
-        crate::sites::refuse(self.topology(), "an outside client")?;
-        let mut command = Command::new(self.exe());
-        command.args(["--name", &self.topology().name, "outside", "--", "/proc/self/exe", CLIENT_SUBCOMMAND]);
-        Ok(command)
-    }
-
-    fn require_kernel(&self, feature: Feature) -> Result<()> {
-        feature.require()
-    }
-
-    fn has_own_disk(&self, node: &str) -> bool {
-        disk::is_mounted(&self.layout().node(node))
-    }
-
-    fn durability(&self, node: &str, path: &Path) -> Durability {
-        self.durability_of(node, path)
-    }
-
-    fn add_disk(&self, node: &str) -> Result<()> {
-        disk::create(&self.layout().node(node), disk::DEFAULT_DISK_BYTES)
-    }
-
-    fn log_position(&self, node: &str, daemon: &str) -> u64 {
-        fs::metadata(self.log(node, daemon)).map_or(0, |metadata| metadata.len())
-    }
-
-    fn log_since(&self, node: &str, daemon: &str, position: u64) -> Result<Vec<u8>> {
-        let path = self.log(node, daemon);
-        let read = || {
-            let mut file = File::open(&path)?;
-            let start = position.max(file.metadata()?.len().saturating_sub(LOG_LIMIT_BYTES));
-            file.seek(SeekFrom::Start(start))?;
-            let mut bytes = Vec::new();
-            file.take(LOG_LIMIT_BYTES).read_to_end(&mut bytes)?;
-            Ok(bytes)
-        };
-        read().map_err(Error::io(path.display().to_string()))
-    }
+pub(super) fn on_any_machine(path: &Path) -> Durability {
+    if VOLATILE.iter().any(|directory| path.starts_with(directory)) { Durability::Erased } else { Durability::Disk }
 }

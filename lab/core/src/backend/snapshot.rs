@@ -1,260 +1,116 @@
-//! Snapshots of namespace nodes: copies of their disks and of the network disks, without their memory.
-//!
-//! A restore copies the snapshot to a temporary directory, powers the lab off, and commits by renaming that directory
-//! to `restoring`. From there on every step can be repeated, and no node starts until the directory is gone.
+//! A snapshot's directory and manifest, which are the same for every backend.
 
 use std::{
-    fs,
+    collections::BTreeMap,
+    fs, io,
     path::{Path, PathBuf},
 };
 
-use super::{Backend, Namespaces, Power, directories, disk};
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use trellis_proto::file::{self, FileError};
+
 use crate::{
-    Error, Result, cgroup,
-    cluster::{contexts, up::in_parallel},
-    layout::NodeLayout,
-    lifecycle::{files, snapshot::Snapshot},
-    network_disks::{
-        self,
-        images::{self, Images},
-    },
-    outside,
-    progress::Progress,
-    topology::Node,
+    Error, Result,
+    base::{layout::Layout, topology::Topology},
 };
 
-const NODES: &str = "nodes";
-const CONTEXTS: &str = "config.json";
-/// Files in the lab's directory that describe its cluster.
-const CLUSTER_FILES: [&str; 2] = [CONTEXTS, super::CHAOS_TIMING_FILE];
+pub(crate) const MANIFEST: &str = "snapshot.json";
+/// In version 1, a node's disk had only its `/var/lib/trellis`.
+pub(crate) const VERSION: u32 = 2;
+pub(crate) const MAX_NAME_BYTES: usize = 63;
 
-fn node_in(directory: &Path, name: &str) -> NodeLayout {
-    NodeLayout { root: directory.join(NODES).join(name) }
+/// The contents of `snapshot.json`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    pub(crate) version: u32,
+    /// Unique, unlike the name, which a later snapshot may take over.
+    pub id: String,
+    pub(crate) created: Timestamp,
+    pub topology: Topology,
+    /// The size of each disk image, by node.
+    #[serde(default)]
+    pub disk_bytes: BTreeMap<String, u64>,
+    /// The size of each network disk, by handle. Absent if the lab did not have their driver.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network_disk_bytes: Option<BTreeMap<String, u64>>,
 }
 
-impl Namespaces {
-    pub(super) fn save(&self, snapshot: &mut Snapshot, running: &[&Node]) -> Result<()> {
-        if self.layout().contexts().exists() {
-            // After a CA rotation, this brings the file up to date.
-            contexts::read(&self.layout().contexts())?;
-        }
-        let copied = self.copy_paused(snapshot.directory(), running);
-        let resumed = in_parallel(running, |node| match self.resume(&node.name) {
-            Err(Error::Off { .. }) => Ok(()),
-            resumed => resumed,
-        });
-        copied.and(resumed)?;
-        for node in &self.topology().nodes {
-            if let Some(bytes) = disk::size_bytes(&node_in(snapshot.directory(), &node.name)) {
-                snapshot.manifest.disk_bytes.insert(node.name.clone(), bytes);
-            }
-        }
-        let network_disks = snapshot.directory().join(images::DIRECTORY);
-        if network_disks.exists() {
-            snapshot.manifest.network_disk_bytes = Some(images::sizes_in(&network_disks)?);
-        }
-        Ok(())
+/// One snapshot.
+#[derive(Clone, Debug)]
+pub struct Snapshot {
+    pub(crate) directory: PathBuf,
+    pub(crate) manifest: Manifest,
+}
+
+impl Snapshot {
+    /// Fails with the names of the lab's snapshots if it has no such one.
+    pub fn open(layout: &Layout, name: &str) -> Result<Self> {
+        Self::read(&find(layout, name)?)
     }
 
-    /// No copy begins before the last node has stopped, so no member forgets what another has heard from it.
-    fn copy_paused(&self, target: &Path, running: &[&Node]) -> Result<()> {
-        let nodes: Vec<&Node> = self.topology().nodes.iter().collect();
-        // Most of the writing is then done before the pause.
-        in_parallel(running, |node| self.flush(&node.name))?;
-        in_parallel(running, |node| self.pause(&node.name))?;
-        in_parallel(&nodes, |node| {
-            self.flush(&node.name)?;
-            let source = self.layout().node(&node.name);
-            let copy = node_in(target, &node.name);
-            let _frozen = disk::freeze(&source)?;
-            directories::copy(&source, &copy)?;
-            self.save_legacy_root(&node.name, &copy)
-        })?;
-        Images::of(self.layout()).copy_to(target)?;
-        for node in &nodes {
-            if self.power(&node.name)? == Power::On {
-                let what = format!("node {} was started or resumed during the snapshot", node.name);
-                return Err(Error::Lacking { what, how: "save it again".to_owned() });
-            }
-        }
-        let cluster_files = CLUSTER_FILES.iter().map(|name| self.layout().root.join(name));
-        files::copy_into(cluster_files.filter(|path| path.exists()), target)
+    pub(crate) fn read(directory: &Path) -> Result<Self> {
+        let path = directory.join(MANIFEST);
+        let missing = || FileError::io(&path)(io::ErrorKind::NotFound.into());
+        let manifest = file::read(&path, VERSION).and_then(|manifest| manifest.ok_or_else(missing));
+        let unreadable = |error: FileError| Error::format("cannot read the snapshot", error);
+        Ok(Self { directory: directory.to_owned(), manifest: manifest.map_err(unreadable)? })
     }
 
-    pub(super) fn restore(&self, snapshot: &Snapshot, progress: &Progress) -> Result<()> {
-        check_complete(snapshot)?;
-        progress.now("copying the snapshot");
-        let staged = files::Temporary::create(&self.layout().root)?;
-        let nodes: Vec<&Node> = snapshot.topology().nodes.iter().collect();
-        in_parallel(&nodes, |node| {
-            files::copy_into([node_in(snapshot.directory(), &node.name).root], &staged.path().join(NODES))?;
-            node_in(staged.path(), &node.name).create()
-        })?;
-        let names = CLUSTER_FILES.into_iter().chain([images::DIRECTORY]);
-        let cluster_files = names.map(|name| snapshot.directory().join(name));
-        files::copy_into(cluster_files.filter(|path| path.exists()), staged.path())?;
-        snapshot.write_manifest(staged.path())?;
-        files::sync_tree(staged.path())?;
-
-        progress.now("powering off");
-        self.release_nodes()?;
-        files::rename(staged.path(), &self.restoring())?;
-        self.finish_restore()
+    pub(crate) fn write_manifest(&self, directory: &Path) -> Result<()> {
+        file::write(&directory.join(MANIFEST), &self.manifest)
+            .map_err(|error| Error::format("cannot write the snapshot", error))
     }
 
-    /// Powers all nodes off and unmounts their disks. They lose nothing, in case the restore goes no further.
-    fn release_nodes(&self) -> Result<()> {
-        let nodes: Vec<&Node> = self.topology().nodes.iter().collect();
-        // It must not apply what it has read from this cluster to the snapshot's disks.
-        network_disks::controller::stop(self.layout())?;
-        self.freeze_together(&nodes)?;
-        in_parallel(&nodes, |node| {
-            // A broken disk is a reason to restore, and must not prevent it.
-            let _ = self.flush(&node.name);
-            let _ = self.save_legacy_root(&node.name, &self.layout().node(&node.name));
-            self.cut_power(&node.name)?;
-            cgroup::destroy(&self.cgroups_of(&node.name)?)?;
-            disk::unmount(&self.layout().node(&node.name))
-        })
+    /// The name that the user gave it.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.directory.file_name().and_then(|name| name.to_str()).unwrap_or_default()
     }
 
-    fn restoring(&self) -> PathBuf {
-        self.layout().root.join("restoring")
+    /// The nodes that the lab had.
+    #[must_use]
+    pub fn topology(&self) -> &Topology {
+        &self.manifest.topology
     }
 
-    pub(super) fn is_restoring(&self) -> bool {
-        self.restoring().exists()
-    }
-
-    pub(super) fn refuse_during_restore(&self) -> Result<()> {
-        if self.is_restoring() { Err(crate::lifecycle::unfinished_restore(self)) } else { Ok(()) }
-    }
-
-    /// Does nothing unless a restore has committed.
-    pub(super) fn finish_restore(&self) -> Result<()> {
-        let (root, staged) = (&self.layout().root, self.restoring());
-        if !staged.exists() {
-            return Ok(());
-        }
-        let topology = Snapshot::read(&staged)?.manifest.topology;
-        let replaced = staged.join("replaced");
-        if staged.join(NODES).exists() {
-            // `kill` and `wipe` mount a disk again.
-            for node in &self.reload()?.topology().nodes {
-                disk::unmount(&self.layout().node(&node.name))?;
-            }
-            replace_network_disks(root, &staged)?;
-            if root.join(NODES).exists() {
-                files::rename(&root.join(NODES), &replaced)?;
-            }
-            files::rename(&staged.join(NODES), &root.join(NODES))?;
-        }
-        for node in &topology.nodes {
-            // Logs are not part of a snapshot. A node that had been removed has none.
-            let _ = fs::rename(replaced.join(&node.name).join("logs"), self.layout().node(&node.name).path("logs"));
-        }
-        if staged.join(CONTEXTS).exists()
-            && let Err(error) = contexts::follow_restored(self.layout(), &staged.join(CONTEXTS))
-        {
-            eprintln!("Warning: cannot update your context: {error}");
-        }
-        for name in CLUSTER_FILES {
-            files::replace_or_remove(&staged.join(name), &root.join(name))?;
-        }
-        let lab = self.store_topology(topology)?;
-        lab.forget_faults()?;
-        outside::follow_nodes(&lab)?;
-        files::discard(&staged).map(drop)
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
     }
 }
 
-/// Either side may have none. The restored disks are not attached: the attacher does that again.
-fn replace_network_disks(root: &Path, staged: &Path) -> Result<()> {
-    let current = root.join(images::DIRECTORY);
-    let restored = staged.join(images::DIRECTORY);
-    // Once it exists, a repetition leaves `current` alone.
-    let replaced = staged.join("replaced-disks");
-    if !replaced.exists() {
-        if current.exists() { files::rename(&current, &replaced)? } else { files::create_private(&replaced)? }
-    }
-    if restored.exists() { files::rename(&restored, &current) } else { Ok(()) }
+pub(crate) fn root(layout: &Layout) -> PathBuf {
+    layout.root.join("snapshots")
 }
 
-/// Refuses a snapshot that has lost files, before anything is changed.
-fn check_complete(snapshot: &Snapshot) -> Result<()> {
-    let damaged = |directory: &Path| {
-        let why = format!("files in {} are missing or truncated; the lab was not changed", directory.display());
-        Err(Error::format(format!("snapshot {} is damaged", snapshot.name()), why))
-    };
-    for node in &snapshot.topology().nodes {
-        let saved = node_in(snapshot.directory(), &node.name);
-        if !directories::is_complete(&saved, snapshot.manifest.disk_bytes.get(&node.name).copied()) {
-            return damaged(&saved.root);
-        }
-    }
-    let directory = snapshot.directory().join(images::DIRECTORY);
-    if let Some(expected) = &snapshot.manifest.network_disk_bytes
-        && !(directory.exists() && images::sizes_in(&directory)? == *expected)
+pub(crate) fn check_name(name: &str) -> Result<()> {
+    let has_valid_bytes = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    if has_valid_bytes && name.starts_with(|first: char| first.is_ascii_alphanumeric()) && name.len() <= MAX_NAME_BYTES
     {
-        return damaged(&directory);
+        return Ok(());
     }
-    Ok(())
+    let why =
+        format!("expected 1 to {MAX_NAME_BYTES} letters, digits, '-', '_' or '.', starting with a letter or digit");
+    Err(Error::format(format!("snapshot name {name:?}"), why))
 }
 
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use std::process::Command;
+/// The names of the lab's snapshots, sorted.
+#[must_use]
+pub fn names(layout: &Layout) -> Vec<String> {
+    let entries = fs::read_dir(root(layout)).into_iter().flatten().flatten();
+    let mut names: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+    names.retain(|name| check_name(name).is_ok());
+    names.sort();
+    names
+}
 
-    use super::*;
-    use crate::layout::Layout;
-
-    /// See `tests/fixtures/README.md`.
-    #[test]
-    fn a_released_snapshot_is_complete_and_its_disk_mounts() {
-        assert_mounts(3, &["data/note"]);
-        for level in [4, 5, 6, 7, 8] {
-            assert_mounts(level, &["data/note", "layers/root/upper/etc/note", "layers/root/upper/mnt/note"]);
-        }
+pub(crate) fn find(layout: &Layout, name: &str) -> Result<PathBuf> {
+    check_name(name)?;
+    let directory = root(layout).join(name);
+    if directory.exists() {
+        return Ok(directory);
     }
-
-    #[test]
-    fn replacing_the_network_disks_can_be_repeated() {
-        for (before, saved) in [(Some("old"), Some("new")), (None, Some("new")), (Some("old"), None)] {
-            let dir = tempfile::tempdir().unwrap();
-            let staged = dir.path().join("restoring");
-            fs::create_dir(&staged).unwrap();
-            for (parent, text) in [(dir.path(), before), (&staged, saved)] {
-                let Some(text) = text else { continue };
-                fs::create_dir(parent.join(images::DIRECTORY)).unwrap();
-                fs::write(parent.join("disks/a.ext4"), text).unwrap();
-            }
-            for _ in 0..2 {
-                replace_network_disks(dir.path(), &staged).unwrap();
-                assert_eq!(fs::read_to_string(dir.path().join("disks/a.ext4")).ok().as_deref(), saved);
-            }
-        }
-    }
-
-    fn assert_mounts(level: u32, notes: &[&str]) {
-        let dir = tempfile::tempdir().unwrap();
-        let archive = format!("{}/../../tests/fixtures/level-{level}/lab/snapshots.tar.gz", env!("CARGO_MANIFEST_DIR"));
-        assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(dir.path()).status().unwrap().success());
-        let layout = Layout { root: dir.path().to_owned(), name: "fixtures".to_owned() };
-        let snapshot = Snapshot::open(&layout, "saved").unwrap();
-        assert_eq!(snapshot.manifest.disk_bytes["n1"], 1 << 30);
-        check_complete(&snapshot).unwrap();
-
-        if !nix::unistd::geteuid().is_root() || !Path::new("/dev/loop-control").exists() {
-            return eprintln!(
-                "SKIPPED: a_released_snapshot_is_complete_and_its_disk_mounts: needs root and loop devices"
-            );
-        }
-        let node = node_in(snapshot.directory(), "n1");
-        fs::create_dir(node.path(if level < 4 { "data" } else { disk::MOUNT_POINT })).unwrap();
-        disk::mount(&node).unwrap();
-        let found: std::io::Result<String> = notes.iter().map(|note| fs::read_to_string(node.path(note))).collect();
-        disk::unmount(&node).unwrap();
-        assert_eq!(found.unwrap(), "on the disk\n".repeat(notes.len()));
-    }
+    let known = names(layout);
+    let how = if known.is_empty() { "it has none".to_owned() } else { format!("it has {}", known.join(", ")) };
+    Err(Error::lacking(format!("lab {} has no snapshot {name:?}", layout.name), how))
 }

@@ -6,8 +6,11 @@ use serde_json::json;
 use trellis_model::node_labels;
 use trellis_proto::{node_config::Role, patience::stretched};
 
-use super::Api;
-use crate::{Result, topology::Node, wait};
+use crate::{
+    Result,
+    base::{topology::Node, wait},
+    client::Api,
+};
 
 const REGISTRATION_LIMIT: Duration = Duration::from_secs(120);
 

@@ -17,15 +17,15 @@ use ipnetwork::Ipv4Network;
 use serde_json::Value;
 use trellis_proto::{client::request_id, node_config::Role};
 
-use super::{
-    Api,
-    up::{common, succeeded},
-};
+use super::up::common;
 use crate::{
     Error, Result,
-    backend::Output,
-    layout::{Layout, NodeLayout},
-    topology::Topology,
+    base::{
+        layout::{Layout, NodeLayout},
+        process::{Output, succeeded},
+        topology::Topology,
+    },
+    client::Api,
 };
 
 const STDIN: &str = "-";

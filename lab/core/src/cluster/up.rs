@@ -2,21 +2,26 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, thread,
+    fs,
     time::Duration,
 };
 
 use trellis_proto::{client::ClusterContext, node_config::Role, patience::stretched};
 
-use super::{Api, contexts, restore::Staged};
+use super::restore::Staged;
+pub use crate::base::process::succeeded;
 use crate::{
     Error, Result,
-    backend::{Backend, Output},
-    layout::Layout,
+    base::{
+        concurrency::in_parallel,
+        layout::Layout,
+        progress::Progress,
+        topology::{Node, Topology},
+        wait,
+    },
+    client::{Api, contexts},
+    machines::Backend,
     node::{NODE_BIN, TRELLIS_USER, control::DaemonSpec},
-    progress::Progress,
-    topology::{Node, Topology},
-    wait,
 };
 
 /// Where the first node's `cluster init` leaves the administrator's context, as the node sees it.
@@ -246,15 +251,6 @@ fn trellis(backend: &dyn Backend, node: &Node, args: &[String]) -> Result<()> {
     succeeded(&format!("trellis {} {} on {}", args[0], args[1], node.name), &output)
 }
 
-/// An error that shows what a failed command printed.
-pub fn succeeded(what: &str, output: &Output) -> Result<()> {
-    if output.code == 0 {
-        return Ok(());
-    }
-    let printed = output.stdout.lines().chain(output.stderr.lines()).map(|l| format!("\n    {l}")).collect();
-    Err(Error::Command { what: what.to_owned(), status: format!("exit code {}", output.code), output: printed })
-}
-
 /// The daemons of a node, in the order in which they are started.
 #[must_use]
 pub fn daemons_of(node: &Node) -> Vec<DaemonSpec> {
@@ -283,7 +279,7 @@ pub fn daemons_of(node: &Node) -> Vec<DaemonSpec> {
         // The one daemon that needs no privilege runs without any.
         user: (name == "control-plane").then_some(TRELLIS_USER),
     };
-    let device_plugin = (node.devices > 0).then(|| crate::devices::daemon(node.devices));
+    let device_plugin = (node.devices > 0).then(|| crate::node::devices::daemon(node.devices));
     names.into_iter().map(spec).chain(device_plugin).collect()
 }
 
@@ -318,15 +314,5 @@ pub fn wait_ready(api: &Api, topology: &Topology, progress: &Progress) -> Result
         let missing: Vec<_> = all.iter().filter(|n| !told.contains(**n)).copied().collect();
         progress.now(&format!("waiting for {}", missing.join(", ")));
         if missing.is_empty() { Ok(()) } else { Err(format!("not Ready: {}", missing.join(", "))) }
-    })
-}
-
-/// Does `work` for each node on a thread of its own; the first error wins.
-pub(crate) fn in_parallel<T: Copy + Sync>(nodes: &[T], work: impl Fn(T) -> Result<()> + Sync) -> Result<()> {
-    let work = &work;
-    thread::scope(|scope| {
-        let threads: Vec<_> = nodes.iter().map(|node| scope.spawn(move || work(*node))).collect();
-        let results: Vec<_> = threads.into_iter().map(|t| t.join()).collect();
-        results.into_iter().try_for_each(|r| r.unwrap_or_else(|panicked| std::panic::resume_unwind(panicked)))
     })
 }

@@ -7,12 +7,14 @@ use trellis_proto::patience::stretched;
 use super::{Exclusive, images, open_cluster, update_contexts};
 use crate::{
     Error, Result,
-    backend::{Backend, Namespaces},
-    cluster::{Api, up},
-    outside::registry,
-    progress::Progress,
-    topology::{NewNode, Node, Topology},
-    wait,
+    backend::{Backend, Namespaces, namespaces::outside::registry},
+    base::{
+        progress::Progress,
+        topology::{NewNode, Node, Topology},
+        wait,
+    },
+    client::Api,
+    cluster::up,
 };
 
 /// A new member copies the whole store first.
@@ -55,7 +57,7 @@ fn join(lab: &Namespaces, api: &Api, node: &Node, progress: &Progress) -> Result
     // Before the join, so that `start` has nothing else to complete after an interruption.
     update_contexts(lab)?;
     registry::publish(lab)?;
-    crate::outside::host_ports::publish(lab);
+    crate::backend::namespaces::outside::host_ports::publish(lab);
     up::join(lab, api, node)?;
     progress.done(&format!("{} joined", node.name));
     if node.is_control_plane() {

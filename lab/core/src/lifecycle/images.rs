@@ -14,11 +14,10 @@ use std::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::files;
 use crate::{
     Error, Result,
     backend::{Backend, Namespaces},
-    progress::Progress,
+    base::{files, progress::Progress},
 };
 
 const STORE: &str = "data/node-agent/images";

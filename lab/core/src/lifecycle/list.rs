@@ -4,11 +4,12 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use super::{nodes_with, snapshot};
+use super::snapshot;
 use crate::{
     Result,
     backend::{ChaosBackend, Namespaces, Power},
-    layout::{Layout, Made},
+    base::layout::{Layout, Made},
+    machines::nodes_with,
 };
 
 /// The state of a whole lab.

@@ -3,12 +3,12 @@
 //! They exclude each other and chaos tests. Each can be interrupted at any point, and repeated.
 
 mod add;
-pub(crate) mod files;
 mod images;
 pub mod list;
 mod readiness;
 mod remove;
 pub mod snapshot;
+pub mod status;
 mod storage;
 mod volumes;
 
@@ -24,12 +24,12 @@ pub use self::{
     remove::{Removal, remove_node},
     storage::set_storage,
 };
+pub use crate::machines::nodes_with;
 use crate::{
     Error, Result,
     backend::{Backend, Lifecycle, Namespaces, Power, chaos_lock},
-    cluster::{Api, contexts},
-    progress::Progress,
-    topology::Node,
+    base::{files, progress::Progress},
+    client::{Api, contexts},
 };
 
 /// Exclusive use of a lab, until this is dropped.
@@ -94,22 +94,6 @@ fn start(lab: &dyn Lifecycle, progress: &Progress) -> Result<()> {
         lab.finish_start()?;
     }
     Ok(())
-}
-
-/// The nodes that are in this state, in the order of the topology.
-pub fn nodes_with(lab: &dyn Backend, power: Power) -> Result<Vec<&Node>> {
-    let mut nodes = Vec::new();
-    for node in &lab.topology().nodes {
-        if lab.power(&node.name)? == power {
-            nodes.push(node);
-        }
-    }
-    Ok(nodes)
-}
-
-pub(crate) fn unfinished_restore(lab: &dyn Backend) -> Error {
-    let how = format!("`{} start --all` finishes it", lab.command());
-    Error::lacking(format!("the restore of a snapshot of lab {} has not finished", lab.topology().name), how)
 }
 
 /// The API of a cluster that has a quorum. `None` in a lab of bare nodes.

@@ -10,11 +10,10 @@ use trellis_proto::{api::StatusReply, patience::stretched};
 use crate::{
     Error, Result,
     backend::Lifecycle,
-    cluster::{Api, up},
-    fault::state::Wires,
-    progress::Progress,
-    topology::Node,
-    wait,
+    base::{progress::Progress, topology::Node, wait},
+    client::Api,
+    cluster::up,
+    faults::state::Wires,
 };
 
 pub(super) const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);

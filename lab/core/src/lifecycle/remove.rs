@@ -9,11 +9,14 @@ use super::{Exclusive, open_cluster, readiness, update_contexts, volumes};
 use crate::{
     Error, Result,
     backend::{Backend, ChaosBackend, Namespaces, Power},
-    cluster::{Api, up},
-    error::{indented, require_success},
-    progress::Progress,
-    topology::Node,
-    wait,
+    base::{
+        error::{indented, require_success},
+        progress::Progress,
+        topology::Node,
+        wait,
+    },
+    client::Api,
+    cluster::up,
 };
 
 /// A new leader needs a moment to hear from every member.
@@ -65,8 +68,8 @@ pub fn remove_node(lab: &Namespaces, name: &str, removal: Removal, progress: &Pr
     let remaining = lab.delete_node(node)?;
     update_contexts(&remaining)?;
     // A stale endpoint gets no traffic, because only its own node would use it.
-    let _ = crate::outside::registry::publish(&remaining);
-    crate::outside::host_ports::publish(&remaining);
+    let _ = crate::backend::namespaces::outside::registry::publish(&remaining);
+    crate::backend::namespaces::outside::host_ports::publish(&remaining);
     Ok(deleted)
 }
 

@@ -7,91 +7,29 @@ use std::{
     collections::BTreeMap,
     fs, io,
     os::unix::process::CommandExt,
-    path::{Path, PathBuf},
+    path::Path,
     process::{Child, Stdio},
     thread,
 };
 
 use jiff::Timestamp;
 use rustix::fs::{CWD, RenameFlags};
-use serde::{Deserialize, Serialize};
-use trellis_proto::file::{self, FileError};
+use serde::Serialize;
 
-use super::{Exclusive, files, nodes_with};
+use super::Exclusive;
+pub use crate::backend::snapshot::{Snapshot, names};
 use crate::{
     Error, Result,
-    backend::{Backend, Lifecycle, Power},
-    cluster::up::in_parallel,
-    layout::Layout,
-    progress::Progress,
-    topology::{Node, Topology},
+    backend::{
+        Backend, Lifecycle, Power,
+        snapshot::{Manifest, VERSION, check_name, find, root},
+    },
+    base::{concurrency::in_parallel, files, layout::Layout, progress::Progress, topology::Node},
+    machines::nodes_with,
 };
 
 /// The hidden subcommand that runs [`resume_on_exit`].
 pub const RESUME_SUBCOMMAND: &str = "resume-on-exit";
-const MANIFEST: &str = "snapshot.json";
-/// In version 1, a node's disk had only its `/var/lib/trellis`.
-const VERSION: u32 = 2;
-const MAX_NAME_BYTES: usize = 63;
-
-/// The contents of `snapshot.json`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Manifest {
-    version: u32,
-    /// Unique, unlike the name, which a later snapshot may take over.
-    pub id: String,
-    created: Timestamp,
-    pub topology: Topology,
-    /// The size of each disk image, by node.
-    #[serde(default)]
-    pub disk_bytes: BTreeMap<String, u64>,
-    /// The size of each network disk, by handle. Absent if the lab did not have their driver.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub network_disk_bytes: Option<BTreeMap<String, u64>>,
-}
-
-/// One snapshot.
-#[derive(Clone, Debug)]
-pub struct Snapshot {
-    directory: PathBuf,
-    pub(crate) manifest: Manifest,
-}
-
-impl Snapshot {
-    /// Fails with the names of the lab's snapshots if it has no such one.
-    pub fn open(layout: &Layout, name: &str) -> Result<Self> {
-        Self::read(&find(layout, name)?)
-    }
-
-    pub(crate) fn read(directory: &Path) -> Result<Self> {
-        let path = directory.join(MANIFEST);
-        let missing = || FileError::io(&path)(io::ErrorKind::NotFound.into());
-        let manifest = file::read(&path, VERSION).and_then(|manifest| manifest.ok_or_else(missing));
-        let unreadable = |error: FileError| Error::format("cannot read the snapshot", error);
-        Ok(Self { directory: directory.to_owned(), manifest: manifest.map_err(unreadable)? })
-    }
-
-    pub(crate) fn write_manifest(&self, directory: &Path) -> Result<()> {
-        file::write(&directory.join(MANIFEST), &self.manifest)
-            .map_err(|error| Error::format("cannot write the snapshot", error))
-    }
-
-    /// The name that the user gave it.
-    #[must_use]
-    pub fn name(&self) -> &str {
-        self.directory.file_name().and_then(|name| name.to_str()).unwrap_or_default()
-    }
-
-    /// The nodes that the lab had.
-    #[must_use]
-    pub fn topology(&self) -> &Topology {
-        &self.manifest.topology
-    }
-
-    pub(crate) fn directory(&self) -> &Path {
-        &self.directory
-    }
-}
 
 /// A row of `snapshot list`. A damaged snapshot has only a name and an error.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -109,42 +47,6 @@ pub struct Summary {
     /// Why it cannot be read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-}
-
-fn root(layout: &Layout) -> PathBuf {
-    layout.root.join("snapshots")
-}
-
-fn check_name(name: &str) -> Result<()> {
-    let has_valid_bytes = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    if has_valid_bytes && name.starts_with(|first: char| first.is_ascii_alphanumeric()) && name.len() <= MAX_NAME_BYTES
-    {
-        return Ok(());
-    }
-    let why =
-        format!("expected 1 to {MAX_NAME_BYTES} letters, digits, '-', '_' or '.', starting with a letter or digit");
-    Err(Error::format(format!("snapshot name {name:?}"), why))
-}
-
-/// The names of the lab's snapshots, sorted.
-#[must_use]
-pub fn names(layout: &Layout) -> Vec<String> {
-    let entries = fs::read_dir(root(layout)).into_iter().flatten().flatten();
-    let mut names: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
-    names.retain(|name| check_name(name).is_ok());
-    names.sort();
-    names
-}
-
-fn find(layout: &Layout, name: &str) -> Result<PathBuf> {
-    check_name(name)?;
-    let directory = root(layout).join(name);
-    if directory.exists() {
-        return Ok(directory);
-    }
-    let known = names(layout);
-    let how = if known.is_empty() { "it has none".to_owned() } else { format!("it has {}", known.join(", ")) };
-    Err(Error::lacking(format!("lab {} has no snapshot {name:?}", layout.name), how))
 }
 
 /// The lab's snapshots, oldest first.
@@ -294,6 +196,7 @@ pub fn resume_on_exit(lab: &dyn Backend, names: &[String]) -> Result<()> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::backend::snapshot::{MANIFEST, MAX_NAME_BYTES};
 
     #[test]
     fn a_name_cannot_leave_the_directory_or_look_temporary() {

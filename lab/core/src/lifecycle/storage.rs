@@ -9,10 +9,11 @@ use trellis_model::{
 use super::{Exclusive, open_cluster};
 use crate::{
     Error, Result,
-    backend::{Backend, Namespaces},
-    network_disks,
-    progress::Progress,
-    topology::{Storage, Topology, add_classes},
+    backend::{Backend, Namespaces, namespaces::network_disks},
+    base::{
+        progress::Progress,
+        topology::{Storage, Topology, add_classes},
+    },
 };
 
 /// A note names at most this many claims.

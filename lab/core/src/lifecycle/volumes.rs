@@ -8,7 +8,11 @@ use trellis_model::{
     storage,
 };
 
-use crate::{Error, Result, cluster::Api, error::if_exists, layout::NodeLayout};
+use crate::{
+    Error, Result,
+    base::{error::if_exists, layout::NodeLayout},
+    client::Api,
+};
 
 /// Describes each volume that only this node has, and each retained directory whose volume object is gone.
 pub(super) fn on_node(api: &Api, layout: &NodeLayout, node: &str) -> Result<Vec<String>> {

@@ -15,7 +15,8 @@ use nix::{
 };
 
 use super::NODE_PATH;
-use crate::{Error, Result, cgroup};
+pub use crate::base::process::exit_code;
+use crate::{Error, Result, base::cgroup};
 
 /// In the order in which they can be entered: the mount namespace last, since the others' files
 /// are found through the machine's /proc.
@@ -70,11 +71,4 @@ pub fn run(
         keys.thread_unblock().map_err(Error::errno("let Ctrl-C through"))?;
     }
     Ok(status)
-}
-
-/// The exit code a shell would give: 128 + signal when killed.
-#[must_use]
-pub fn exit_code(status: ExitStatus) -> u8 {
-    let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default());
-    u8::try_from(code).unwrap_or(u8::MAX)
 }

@@ -34,7 +34,10 @@ use super::{
     spawn,
     supervisor::Supervisor,
 };
-use crate::{Error, Result, netns, text_file::read_json};
+use crate::{
+    Error, Result,
+    base::{netns, text_file::read_json},
+};
 
 /// Who connects speaks at once; a stuck one must not hold the init.
 const REQUEST_LIMIT: Duration = Duration::from_secs(2);

@@ -2,7 +2,7 @@
 
 use std::{fs, io};
 
-use crate::{cgroup::CgroupDir, topology::Node};
+use crate::base::{cgroup::CgroupDir, topology::Node};
 
 /// With less, the kernel would kill the daemons as they start.
 const MIN_MEMORY_MIB: u32 = 128;
@@ -68,7 +68,7 @@ fn no_controller(name: &str) -> io::Error {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::topology::{Limits, Topology};
+    use crate::base::topology::{Limits, Topology};
 
     #[test]
     fn limits_are_written_on_both_cgroup_versions() {

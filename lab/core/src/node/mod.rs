@@ -10,6 +10,7 @@
 //! Power off is SIGKILL to node-init: the kernel then ends everything in its PID namespace.
 
 pub mod control;
+pub mod devices;
 pub mod enter;
 pub(crate) mod identity;
 pub mod init;
@@ -24,12 +25,11 @@ use std::{net::Ipv4Addr, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{cgroup::CgroupDir, topology::Mount};
+pub use crate::base::paths::NODE_PATH;
+use crate::base::{cgroup::CgroupDir, topology::Mount};
 
 /// Where the cluster's binaries are on a node.
 pub const NODE_BIN: &str = "/opt/trellis/bin";
-/// What is looked up first on a node.
-pub const NODE_PATH: &str = "/opt/trellis/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The ordinary user that the control plane runs as on a node; no machine has it already.
 pub const TRELLIS_USER: u32 = 64_646;
 /// The init's control socket below the node's `lab` folder.

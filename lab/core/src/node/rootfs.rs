@@ -25,7 +25,11 @@ use trellis_proto::patience::stretched;
 use trellis_sandbox::mountinfo::{self, MountTable};
 
 use super::{NODE_BIN, NODE_PATH, NodeSpec, identity, shared};
-use crate::{Error, Result, backend::disk, cgroup, layout::NodeLayout, topology::mount::real_path};
+use crate::{
+    Error, Result,
+    base::{cgroup, layout::NodeLayout, topology::mount::real_path},
+    disk,
+};
 
 /// In the node's directory: one upper layer for each file system of the host that the node can write to.
 pub(crate) const LAYERS: &str = "layers";

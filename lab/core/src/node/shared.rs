@@ -10,7 +10,7 @@ use rustix::{
     mount::{MountFlags, MoveMountFlags, OpenTreeFlags, mount_remount, move_mount, open_tree},
 };
 
-use crate::{Error, Result, topology::Mount};
+use crate::{Error, Result, base::topology::Mount};
 
 pub(super) struct Detached<'a> {
     mounts: &'a [Mount],

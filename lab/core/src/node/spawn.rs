@@ -17,7 +17,10 @@ use nix::{
 };
 
 use super::{NodeSpec, rootfs};
-use crate::{Error, Result, cgroup, layout::NodeLayout, process::Process, text_file::read_json};
+use crate::{
+    Error, Result,
+    base::{cgroup, layout::NodeLayout, process::Process, text_file::read_json},
+};
 
 /// Starts a node's init in fresh namespaces. `lab_exe` is this program. The caller notes who it is when the node is
 /// whole.

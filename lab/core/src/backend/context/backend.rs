@@ -8,12 +8,9 @@ use super::{
 };
 use crate::{
     Error, Result,
-    backend::{Backend, ChaosBackend, Output, Power},
-    cluster::up::in_parallel,
-    http::Response,
-    layout::Layout,
+    backend::{Backend, ChaosBackend, Power},
+    base::{concurrency::in_parallel, http::Response, layout::Layout, process::Output, topology::Topology},
     node::control::{DaemonSpec, DaemonState},
-    topology::Topology,
 };
 
 fn needs_lab<T>(what: &str) -> Result<T> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{Error, Result, cluster::Kubectl};
+use crate::{Error, Result, client::Kubectl};
 
 /// The label's key.
 pub const LABEL: &str = "trellis.dev/chaos";

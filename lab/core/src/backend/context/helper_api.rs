@@ -6,7 +6,7 @@ use reqwest::{Certificate, Client, Method, StatusCode, redirect::Policy};
 use serde_json::Value;
 
 use super::node::HelperPod;
-use crate::{Error, Result, http::Failure};
+use crate::{Error, Result, base::http::Failure};
 
 /// In the container. The usual path may lead through an absolute link, which the node would resolve in its own root.
 pub(super) const CREDENTIALS: &str = "/trellis-chaos-api";

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use trellis_model::{Resource, k8s_openapi::api::core::v1::Namespace};
 use trellis_proto::patience::stretched;
 
-use crate::{Error, Result, backend::context::NAMESPACE, cluster::Kubectl};
+use crate::{Error, Result, backend::context::NAMESPACE, client::Kubectl};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 const CALL_LIMIT: Duration = Duration::from_secs(30);

@@ -15,7 +15,10 @@ use trellis_proto::patience::stretched;
 use trellis_sandbox::mountinfo::MountTable;
 
 use super::{VOLUME, program};
-use crate::{Error, Result, cgroup, process::Process, wait};
+use crate::{
+    Error, Result,
+    base::{cgroup, process::Process, wait},
+};
 
 pub(super) const POD_UID_VARIABLE: &str = "TRELLIS_CHAOS_POD_UID";
 const VOLUME_VARIABLE: &str = "TRELLIS_CHAOS_VOLUME";

@@ -22,7 +22,11 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{Access, UPLOAD_LIMIT, node::HelperPod, program};
-use crate::{Error, Result, backend::chaos::CLIENT_SUBCOMMAND, concurrency::lock, wait};
+use crate::{
+    Error, Result,
+    backend::chaos::CLIENT_SUBCOMMAND,
+    base::{concurrency::lock, wait},
+};
 
 const TARGET_VARIABLE: &str = "TRELLIS_CHAOS_TUNNEL";
 /// A session's first line. Until then the tunnel leaves its stdin unread, and can try another Pod.

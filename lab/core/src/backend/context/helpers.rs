@@ -38,8 +38,9 @@ use trellis_proto::patience::{self, stretched};
 
 use crate::{
     Error, Result,
-    cluster::{Kubectl, decode, up},
-    concurrency::lock,
+    base::concurrency::{in_parallel, lock},
+    client::{Kubectl, decode},
+    cluster::up,
 };
 
 /// This variant has a static `/bin/busybox`, which the data clients copy into other images.
@@ -160,7 +161,7 @@ impl Helpers {
         let archive = program::archive()?;
         let pods = self.wait_for_pods()?;
         for batch in Vec::from_iter(&pods).chunks(CONCURRENT_UPLOADS) {
-            up::in_parallel(batch, |(node, pod)| self.access.upload(node, pod, &archive))?;
+            in_parallel(batch, |(node, pod)| self.access.upload(node, pod, &archive))?;
         }
         *lock(&self.pods) = pods;
         Ok(())

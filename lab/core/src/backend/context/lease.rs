@@ -13,8 +13,8 @@ use trellis_proto::patience::stretched;
 
 use crate::{
     Error, Result,
-    cluster::{Kubectl, decode},
-    wait,
+    base::wait,
+    client::{Kubectl, decode},
 };
 
 /// It exists only during a test, and holds the helpers and the Lease.

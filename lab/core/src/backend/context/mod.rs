@@ -22,10 +22,12 @@ pub use self::lease::{NAME as LEASE, NAMESPACE};
 use self::{helpers::Helpers, session::Session};
 use crate::{
     Error, Result,
-    cluster::Kubectl,
-    concurrency::lock,
-    layout::Layout,
-    topology::{self, Topology},
+    base::{
+        concurrency::lock,
+        layout::Layout,
+        topology::{self, Topology},
+    },
+    client::Kubectl,
 };
 
 /// Each node needs several `kubectl` processes on this machine.
@@ -166,7 +168,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::decode;
+    use crate::client::decode;
 
     #[test]
     fn a_node_needs_a_dns_name_and_an_internal_ipv4_address() {

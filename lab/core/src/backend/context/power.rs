@@ -20,7 +20,11 @@ use nix::{
 };
 use trellis_proto::patience::stretched;
 
-use crate::{Error, Result, backend::Power, process::Process, wait};
+use crate::{
+    Error, Result,
+    backend::Power,
+    base::{process::Process, wait},
+};
 
 const COMMAND_LIMIT: Duration = Duration::from_secs(120);
 /// How long the `off` of a killed test may go on.

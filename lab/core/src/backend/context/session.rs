@@ -13,7 +13,7 @@ use nix::{
 };
 
 use super::{KubeContext, lease::Holder};
-use crate::{Error, Result, backend::chaos::test_is_running, concurrency};
+use crate::{Error, Result, backend::chaos::test_is_running, base::concurrency};
 
 /// Held by a test or a cleanup. A second one is refused.
 const OWNER_LOCK: &str = "owner.lock";

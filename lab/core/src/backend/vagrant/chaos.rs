@@ -14,8 +14,7 @@ use crate::{
         ChaosBackend,
         chaos::{CLIENT_SUBCOMMAND, LOG_LIMIT_BYTES},
     },
-    error::require_success,
-    layout::Layout,
+    base::{error::require_success, layout::Layout},
 };
 
 /// Where this program is copied to on a VM whose own `trellis-lab` has no client.

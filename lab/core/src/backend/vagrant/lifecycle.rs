@@ -9,11 +9,10 @@ use std::{fs, path::PathBuf, process::Command, time::Duration};
 use super::{Vagrant, provider::Act};
 use crate::{
     Error, Result,
-    backend::{Backend, Lifecycle, Power},
-    cluster::{contexts, up::in_parallel},
-    lifecycle::{self, files, nodes_with, snapshot::Snapshot},
-    progress::Progress,
-    topology::Node,
+    backend::{Backend, Lifecycle, Power, snapshot::Snapshot},
+    base::{concurrency::in_parallel, files, progress::Progress, topology::Node},
+    client::contexts,
+    machines::{nodes_with, unfinished_restore},
 };
 
 /// The name under which the provider knows the snapshot.
@@ -36,7 +35,7 @@ impl Vagrant {
     }
 
     pub(super) fn refuse_during_restore(&self) -> Result<()> {
-        if self.restoring().exists() { Err(lifecycle::unfinished_restore(self)) } else { Ok(()) }
+        if self.restoring().exists() { Err(unfinished_restore(self)) } else { Ok(()) }
     }
 
     fn has_snapshot(&self, node: &str, tag: &str) -> Result<bool> {

@@ -22,18 +22,22 @@ use std::{
 };
 
 use self::provider::{Act, Provider};
-use super::{Backend, Output, Power};
+use super::{Backend, Power};
 use crate::{
     Error, Result,
-    cluster::up::in_parallel,
-    error::ignore_missing,
-    fault::state::Wires,
-    http::{self, Response},
-    layout::Layout,
-    lifecycle::{files, nodes_with},
+    base::{
+        concurrency::in_parallel,
+        error::ignore_missing,
+        files,
+        http::{self, Response},
+        layout::Layout,
+        process::Output,
+        topology::{Options, Topology, networks::refuse_sites},
+        wait,
+    },
+    faults::state::Wires,
+    machines::nodes_with,
     node::control::{DaemonSpec, DaemonState},
-    topology::{Options, Topology},
-    wait,
 };
 
 /// A VM boots within a minute where the processor helps, and under emulation on a busy machine:
@@ -109,10 +113,10 @@ impl Vagrant {
         let path = self.layout.root.join("fetched.json");
         trellis_proto::node_config::write_private(&path, text.as_bytes())
             .map_err(Error::io(path.display().to_string()))?;
-        let mut context = crate::cluster::contexts::read(&path)?;
+        let mut context = crate::client::contexts::read(&path)?;
         context.endpoints = self.topology.control_planes().map(|n| self.api_endpoint(&n.name)).collect();
         let _ = fs::remove_file(&path);
-        crate::cluster::contexts::add(&self.layout.contexts(), &self.context(), context)
+        crate::client::contexts::add(&self.layout.contexts(), &self.context(), context)
     }
 
     fn vagrant(&self, args: &[&str]) -> Result<String> {
@@ -228,9 +232,9 @@ fn layout(name: &str, state: &Path, labs_are_named: bool) -> Layout {
 
 /// Refuses the fields that only a namespace lab implements, as the Vagrantfile does.
 fn refuse_unsupported(topology: &Topology) -> Result<()> {
-    crate::sites::refuse(topology, OPTION)?;
+    refuse_sites(topology, OPTION)?;
     if topology.has_custom_storage() {
-        return Err(crate::network_disks::unavailable_on_vms());
+        return Err(crate::backend::namespaces::network_disks::unavailable_on_vms());
     }
     if topology.routing.is_routed() || topology.nodes.iter().any(|node| node.devices > 0) {
         return Err(Error::lacking(

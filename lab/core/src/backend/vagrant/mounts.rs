@@ -9,9 +9,12 @@ use super::{Vagrant, environment, topology_with};
 use crate::{
     Error, Result,
     backend::Power,
-    error::if_exists,
-    lifecycle::{files, nodes_with},
-    topology::{Mount, MountError, Options, Purpose, mount::real_path},
+    base::{
+        error::if_exists,
+        files,
+        topology::{Mount, MountError, Options, Purpose, mount::real_path},
+    },
+    machines::nodes_with,
 };
 
 /// Below `.vagrant`: one `HOST:NODE[:ro]` on each line.

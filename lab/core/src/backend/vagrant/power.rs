@@ -19,7 +19,7 @@ use super::{
 use crate::{
     Error, Result,
     backend::{Backend, Power},
-    error::if_exists,
+    base::error::if_exists,
 };
 
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);

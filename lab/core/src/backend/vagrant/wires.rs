@@ -6,8 +6,8 @@ use std::{collections::BTreeMap, fmt::Write, fs};
 use super::Vagrant;
 use crate::{
     Error, Result,
-    error::ignore_missing,
-    fault::state::{WHOLE, Wires},
+    base::error::ignore_missing,
+    faults::state::{WHOLE, Wires},
 };
 
 const TABLE: &str = "trellis_lab_partition";

@@ -1,0 +1,216 @@
+//! The cluster's API for a caller that is not async: what the lab itself asks of it.
+
+use std::{collections::BTreeMap, path::Path, time::Duration};
+
+use serde_json::Value;
+use tokio::runtime::Runtime;
+use tonic::{Code, Status};
+use trellis_client::{Deletion, Write, key_of};
+use trellis_model::{AnyObject, Resource, Typed};
+use trellis_proto::{
+    api::{
+        CreateTokenRequest, ListImagesRequest, ListSettingsRequest, ObjectKey, RemoveMemberRequest,
+        ReplaceMachineRequest, ServiceAccountTokenRequest, SettingChange, StatusReply, StatusRequest,
+        UpdateSettingsRequest, access_client::AccessClient, cluster_client::ClusterClient,
+        cluster_settings_client::ClusterSettingsClient, images_client::ImagesClient, recovery_client::RecoveryClient,
+    },
+    client::{Chan, Connection},
+    patience::stretched,
+};
+
+use super::contexts;
+use crate::{Error, Result, base::concurrency::threaded_runtime};
+
+/// Long enough for a member without a leader to say so (5 s) and for the next one to answer.
+const LIMIT: Duration = Duration::from_secs(15);
+/// A member leaves only when the others have agreed.
+const CHANGE_LIMIT: Duration = Duration::from_secs(60);
+/// A token for a join that begins right away.
+const TOKEN_TTL: Duration = Duration::from_secs(300);
+
+/// A connection to a lab's API, with a runtime of its own.
+pub struct Api {
+    runtime: Runtime,
+    connection: Connection,
+}
+
+/// The identity of one object, from its kind.
+#[must_use]
+pub fn key(kind: &str, namespace: &str, name: &str) -> ObjectKey {
+    let unknown =
+        || ObjectKey { kind: kind.into(), namespace: namespace.into(), name: name.into(), group: String::new() };
+    Resource::from_resource_name(kind).map_or_else(unknown, |kind| key_of(kind, namespace, name))
+}
+
+impl Api {
+    /// As the administrator whose context the file holds.
+    pub fn open(context_file: &Path) -> Result<Self> {
+        let bad = |why: String| Error::format(context_file.display(), why);
+        let connection = contexts::read(context_file)?.connect("lab").map_err(|e| bad(e.to_string()))?;
+        Ok(Self { runtime: threaded_runtime(1)?, connection })
+    }
+
+    /// The connection, for who is async.
+    #[must_use]
+    pub fn connection(&self) -> &Connection {
+        &self.connection
+    }
+
+    /// The runtime, for who watches beside.
+    #[must_use]
+    pub fn runtime(&self) -> &Runtime {
+        &self.runtime
+    }
+
+    /// One call, on whichever member answers it.
+    fn call<Q, T, F, Fut>(&self, limit: Duration, request: Q, method: F) -> std::result::Result<T, Status>
+    where
+        Q: Clone,
+        F: Fn(Chan, Q) -> Fut,
+        Fut: Future<Output = std::result::Result<tonic::Response<T>, Status>>,
+    {
+        let reply = self.connection.call_within(stretched(limit), |chan| method(chan, request.clone()));
+        self.runtime.block_on(reply).map(tonic::Response::into_inner)
+    }
+
+    fn wait<T>(&self, what: String, call: impl Future<Output = Result<T, trellis_client::Error>>) -> Result<T> {
+        self.runtime.block_on(call).map_err(|error| Error::api(what)(error.into()))
+    }
+
+    fn objects(&self, kind: &str, namespace: &str) -> trellis_client::Api<Value> {
+        trellis_client::Api::dynamic(&self.connection, key(kind, namespace, "")).timeout(LIMIT)
+    }
+
+    /// The objects that match a label selector. An empty namespace or selector stands for all.
+    pub fn list(&self, kind: &str, namespace: &str, selector: &str) -> Result<Vec<Value>> {
+        Ok(self.wait(format!("list {kind}s"), self.objects(kind, namespace).labels(selector).list())?.items)
+    }
+
+    pub(crate) fn list_any(&self, kind: Resource, namespace: &str, selector: &str) -> Result<Vec<AnyObject>> {
+        let objects = trellis_client::Api::any(&self.connection, kind, namespace).timeout(LIMIT);
+        Ok(self.wait(format!("list {kind}s"), objects.labels(selector).list())?.items)
+    }
+
+    /// All objects of a kind, in all Namespaces.
+    pub(crate) fn list_typed<T: Typed>(&self) -> Result<Vec<T>> {
+        Ok(self.list_any(T::RESOURCE, "", "")?.into_iter().filter_map(T::from_owned).collect())
+    }
+
+    /// One object; none when there is none of that name.
+    pub fn get(&self, kind: &str, namespace: &str, name: &str) -> Result<Option<Value>> {
+        self.wait(format!("get {kind} {name}"), self.objects(kind, namespace).get_opt(name))
+    }
+
+    /// Applies a manifest in namespace "default" unless it names another.
+    pub fn apply(&self, manifest: &Value) -> Result<()> {
+        let kind = manifest["kind"].as_str().unwrap_or_default();
+        let name = manifest["metadata"]["name"].as_str().unwrap_or_default();
+        let objects = self.objects(kind, manifest["metadata"]["namespace"].as_str().unwrap_or("default"));
+        self.wait(format!("apply {kind} {name}"), objects.write_json(Write::Apply, name, manifest.to_string().into()))
+            .map(drop)
+    }
+
+    /// Applies a JSON merge patch.
+    pub fn patch(&self, kind: &str, namespace: &str, name: &str, patch: &Value) -> Result<()> {
+        self.wait(format!("patch {kind} {name}"), self.objects(kind, namespace).patch(name, patch)).map(drop)
+    }
+
+    /// Deletes an object; none of that name is fine.
+    pub fn delete(&self, kind: &str, namespace: &str, name: &str, grace_seconds: Option<i64>) -> Result<()> {
+        let how = Deletion { grace_period_seconds: grace_seconds, ..Deletion::default() };
+        match self.runtime.block_on(self.objects(kind, namespace).delete(name, &how)) {
+            Ok(_) | Err(trellis_client::Error::NotFound(_)) => Ok(()),
+            Err(error) => Err(Error::api(format!("delete {kind} {name}"))(error.into())),
+        }
+    }
+
+    /// The control plane's members and who leads.
+    pub fn status(&self) -> Result<StatusReply> {
+        let reply = self.call(LIMIT, StatusRequest {}, |c, q| async move { ClusterClient::new(c).status(q).await });
+        reply.map_err(Error::api("cluster status"))
+    }
+
+    /// Changes a cluster setting; `None` restores its default.
+    pub fn set_setting(&self, name: &str, value: Option<&str>) -> Result<()> {
+        self.set_settings(&BTreeMap::from([(name.to_owned(), value.map(str::to_owned))]))
+    }
+
+    /// Changes several settings in one transaction.
+    pub fn set_settings(&self, values: &BTreeMap<String, Option<String>>) -> Result<()> {
+        let changes = values.iter().map(|(name, value)| SettingChange { name: name.clone(), value: value.clone() });
+        let request = UpdateSettingsRequest { changes: changes.collect() };
+        let reply = self.call(LIMIT, request, |c, q| async move { ClusterSettingsClient::new(c).update(q).await });
+        let names: Vec<&str> = values.keys().map(String::as_str).collect();
+        reply.map(drop).map_err(Error::api(format!("set {}", names.join(", "))))
+    }
+
+    /// Every setting that the control plane knows; `None` stands for its default.
+    pub fn settings(&self) -> Result<BTreeMap<String, Option<String>>> {
+        let request = ListSettingsRequest::default();
+        let reply = self.call(LIMIT, request, |c, q| async move { ClusterSettingsClient::new(c).list(q).await });
+        let settings = reply.map_err(Error::api("list the settings"))?.settings;
+        Ok(settings.into_iter().map(|s| (s.name, (s.value != s.default_value).then_some(s.value))).collect())
+    }
+
+    /// A token for one join.
+    pub fn token(&self, control_plane: bool) -> Result<String> {
+        let request = CreateTokenRequest { ttl_seconds: TOKEN_TTL.as_secs(), control_plane };
+        let reply = self.call(LIMIT, request, |c, q| async move { ClusterClient::new(c).create_token(q).await });
+        reply.map(|r| r.token).map_err(Error::api("create a join token"))
+    }
+
+    /// A bearer token for a ServiceAccount.
+    pub(crate) fn service_account_token(&self, namespace: &str, name: &str, lifetime: Duration) -> Result<String> {
+        let json = serde_json::json!({"spec": {"expirationSeconds": lifetime.as_secs()}}).to_string().into();
+        let request = ServiceAccountTokenRequest { namespace: namespace.to_owned(), name: name.to_owned(), json };
+        let what = format!("create a token for ServiceAccount {name}");
+        let reply = self.call(LIMIT, request, |c, q| async move { AccessClient::new(c).request_token(q).await });
+        let issued: Value = serde_json::from_slice(&reply.map_err(Error::api(what.clone()))?.json).unwrap_or_default();
+        let token = issued["status"]["token"].as_str().map(str::to_owned);
+        token.ok_or(Error::format(what, "the response has no token"))
+    }
+
+    /// Removes a member of the control plane.
+    pub fn remove_member(&self, name: &str) -> Result<()> {
+        let request = RemoveMemberRequest { member: name.to_owned() };
+        let reply =
+            self.call(CHANGE_LIMIT, request, |c, q| async move { ClusterClient::new(c).remove_member(q).await });
+        reply.map(drop).map_err(Error::api(format!("remove member {name}")))
+    }
+
+    /// Lets a new machine take over the Node of this name, if there is one.
+    pub fn replace_machine(&self, node: &str) -> Result<()> {
+        let request = ReplaceMachineRequest { node: node.to_owned() };
+        match self.call(LIMIT, request, |c, q| async move { RecoveryClient::new(c).replace_machine(q).await }) {
+            Err(status) if status.code() != Code::NotFound => Err(Error::api(format!("replace node {node}"))(status)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Succeeds if the node's agent answers.
+    pub fn reach_agent(&self, node: &str) -> Result<()> {
+        let request = ListImagesRequest { node: node.to_owned() };
+        let reply = self.call(LIMIT, request, |c, q| async move { ImagesClient::new(c).list(q).await });
+        reply.map(drop).map_err(Error::api(format!("reach the agent of {node}")))
+    }
+
+    /// Names of the Nodes that are Ready.
+    pub fn ready_nodes(&self) -> Result<Vec<String>> {
+        let nodes = self.list("Node", "", "")?;
+        let ready = nodes.iter().filter(|n| condition(n, "Ready") == Some("True"));
+        Ok(ready.filter_map(|n| n["metadata"]["name"].as_str().map(str::to_owned)).collect())
+    }
+}
+
+/// The status of an object's condition.
+#[must_use]
+pub fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a str> {
+    let conditions = object["status"]["conditions"].as_array()?;
+    conditions.iter().find(|c| c["type"] == kind)?["status"].as_str()
+}
+
+/// Whether a Pod is shown as NodeLost. It then gets no traffic, even if it is Ready.
+#[must_use]
+pub fn is_lost(pod: &Value) -> bool {
+    condition(pod, "trellis.dev/NodeLost") == Some("True")
+}
