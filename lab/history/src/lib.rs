@@ -3,16 +3,17 @@
 #![allow(missing_docs, reason = "only the lab's own crates use these items")]
 
 pub mod checker;
-pub mod difference;
-pub mod failure;
 pub mod file;
 pub mod guarantee;
 pub mod history;
 pub mod imported;
-pub mod jepsen;
 pub mod outcome;
 pub mod result;
-pub mod transaction;
+
+pub use self::{
+    file::jepsen,
+    history::{difference, failure, transaction},
+};
 
 /// Seconds since the start of the test.
 pub type Seconds = f64;

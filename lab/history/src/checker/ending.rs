@@ -8,9 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::reliability::Reliability;
 use crate::{
     Seconds,
-    failure::Failure,
     guarantee::Model,
-    history::{Completion, History, Kind, Operation, Phase, Read},
+    history::{Completion, History, Kind, Operation, Phase, Read, failure::Failure},
 };
 
 /// One of three replicas behind a proxy escapes this many reads once in 190,000 tests.

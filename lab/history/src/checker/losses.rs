@@ -6,8 +6,10 @@
 use super::{Findings, count};
 use crate::{
     Seconds,
-    difference::{Difference, Indexes},
-    history::{History, Kind, Operation, Phase, Read},
+    history::{
+        History, Kind, Operation, Phase, Read,
+        difference::{Difference, Indexes},
+    },
 };
 
 /// Writes that are closer together may be stored in either order, as by several workers.

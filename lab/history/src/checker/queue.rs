@@ -7,9 +7,12 @@ use std::{
 
 use super::{Findings, count, ending::Ending, set};
 use crate::{
-    difference::{Difference, EXAMPLES},
     guarantee::{Delivery, MessageOrder},
-    history::{Completion, FinalRead, History, Kind, Operation, quoted},
+    history::{
+        Completion, FinalRead, History, Kind, Operation,
+        difference::{Difference, EXAMPLES},
+        quoted,
+    },
     outcome::Violation,
     result::Anomaly,
 };

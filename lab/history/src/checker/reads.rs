@@ -3,9 +3,8 @@
 use super::Findings;
 use crate::{
     guarantee::Model,
-    history::{Completion, History, Kind, Operation, Phase, Read},
+    history::{Completion, History, Kind, Operation, Phase, Read, transaction::Step},
     result::{Anomaly, DataRead, ReadResult},
-    transaction::Step,
 };
 
 /// In the order of completion.

@@ -9,9 +9,8 @@ use super::{
 };
 use crate::{
     Seconds,
-    failure::Failure,
     guarantee::Model,
-    history::{Completion, FinalRead, History, Phase, Read},
+    history::{Completion, FinalRead, History, Phase, Read, failure::Failure},
     outcome::Violation,
     result::Anomaly,
 };

@@ -9,8 +9,11 @@ use super::{
 };
 use crate::{
     Seconds,
-    difference::{Difference, EXAMPLES, Indexes},
-    history::{Completion, History, Kind, Operation, Read, quoted},
+    history::{
+        Completion, History, Kind, Operation, Read,
+        difference::{Difference, EXAMPLES, Indexes},
+        quoted,
+    },
     outcome::Violation,
     result::Anomaly,
 };

@@ -5,8 +5,7 @@
 use super::{Findings, count, tally, with_counts};
 use crate::{
     Seconds,
-    difference::Difference,
-    history::{Completion, History, Phase, Read},
+    history::{Completion, History, Phase, Read, difference::Difference},
     outcome::Violation,
     result::{Anomaly, StaleReads},
 };

@@ -3,10 +3,9 @@
 
 use super::graph::{Edge, Reason};
 use crate::{
-    history::{History, Operation},
+    history::{History, Operation, transaction::Step},
     imported::Names,
     result::CycleStep,
-    transaction::Step,
 };
 
 /// The end of a list is what matters to a dependency.

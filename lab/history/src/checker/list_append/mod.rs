@@ -20,12 +20,10 @@ use self::{
 };
 use super::{Findings, count, ending::Ending, set};
 use crate::{
-    difference::Difference,
     guarantee::Isolation,
-    history::{Completion, FinalRead, History},
+    history::{Completion, FinalRead, History, difference::Difference, transaction},
     outcome::Violation,
     result::{Anomaly, Cycle},
-    transaction,
 };
 
 pub(super) fn check(history: &History, ending: &Ending<'_>) -> Findings {

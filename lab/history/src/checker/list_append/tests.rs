@@ -5,8 +5,7 @@ mod brute_force;
 use super::*;
 use crate::{
     guarantee::{Isolation::*, Model},
-    history::Operation,
-    transaction::Step,
+    history::{Operation, transaction::Step},
 };
 
 const LEVELS: [Isolation; 6] =

@@ -9,10 +9,12 @@ use super::{
 };
 use crate::{
     guarantee::Isolation,
-    history::{Completion, History, Operation},
+    history::{
+        Completion, History, Operation,
+        transaction::{self, Step},
+    },
     imported::Names,
     result::Anomaly,
-    transaction::{self, Step},
 };
 
 /// Each read of a whole list precedes each append that no read has, so these edges can be quadratic in number.

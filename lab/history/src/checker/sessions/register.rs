@@ -8,8 +8,11 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use super::Guarantees;
 use crate::{
     checker::{Findings, count, set},
-    difference::{Difference, EXAMPLES},
-    history::{Completion, History, Kind, Operation, quoted},
+    history::{
+        Completion, History, Kind, Operation,
+        difference::{Difference, EXAMPLES},
+        quoted,
+    },
 };
 
 /// Where the value of a read came from.

@@ -8,9 +8,8 @@ mod simulation;
 
 use self::simulation::{CORRECT, FAULT_END, FAULT_START, HEALED, Store};
 use crate::{
-    failure::Failure,
     guarantee::Model,
-    history::{Completion, FaultSpan, FinalRead, History, Phase, Rules},
+    history::{Completion, FaultSpan, FinalRead, History, Phase, Rules, failure::Failure},
     outcome::Status,
     result::{Anomaly, DataResult, Fate},
 };

@@ -1,9 +1,8 @@
 //! Reads that may return only one page of a set.
 
 use crate::{
-    difference::Difference,
     guarantee::Model,
-    history::{Completion, FaultSpan, FinalRead, History, Kind, Operation, Phase, Read},
+    history::{Completion, FaultSpan, FinalRead, History, Kind, Operation, Phase, Read, difference::Difference},
     result::DataResult,
 };
 

@@ -1,9 +1,8 @@
 //! Deletes and session guarantees of sets, on short histories.
 
 use crate::{
-    difference::Difference,
     guarantee::{Consistency, Model},
-    history::{Completion, FinalRead, History, Kind, Operation, Phase, Read},
+    history::{Completion, FinalRead, History, Kind, Operation, Phase, Read, difference::Difference},
     result::Anomaly::{self, *},
 };
 

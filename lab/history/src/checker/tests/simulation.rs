@@ -5,10 +5,11 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use crate::{
     Seconds,
     checker::ending::{Ending, MARKER_WRITES},
-    difference::Difference,
-    failure::Failure,
     guarantee::{Delivery, Isolation, MessageOrder, Model},
-    history::{Completion, FaultSpan, FinalRead, History, Kind, Operation, Phase, Read, Rules},
+    history::{
+        Completion, FaultSpan, FinalRead, History, Kind, Operation, Phase, Read, Rules, difference::Difference,
+        failure::Failure,
+    },
 };
 
 pub const FAULT_START: Seconds = 5.0;

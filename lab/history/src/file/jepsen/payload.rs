@@ -6,9 +6,11 @@ use super::{entries::Entry, value::Value};
 use crate::{
     file::Problem,
     guarantee::Model,
-    history::Kind,
+    history::{
+        Kind,
+        transaction::{self, MAX_STEPS, Step},
+    },
     imported::FIRST_SYMBOL,
-    transaction::{self, MAX_STEPS, Step},
 };
 
 const STEP: &str = "[:append KEY VALUE] or [:r KEY LIST]";

@@ -14,12 +14,14 @@ use super::{
 };
 use crate::{
     Seconds,
-    difference::Difference,
-    failure::Failure,
     file::{Claims, Located, Problem},
-    history::{Completion, FinalRead, History, MAX_OPERATIONS, Operation, Phase, Read},
+    history::{
+        Completion, FinalRead, History, MAX_OPERATIONS, Operation, Phase, Read,
+        difference::Difference,
+        failure::Failure,
+        transaction::{self, Step},
+    },
     imported::Imported,
-    transaction::{self, Step},
 };
 
 /// Each read of a set is compared with every operation before it.

@@ -1,16 +1,16 @@
 //! Reads a history from the content of a file: one that a chaos test saved, or one of Jepsen's.
 
+pub mod jepsen;
+
 use std::collections::HashSet;
 
 use serde::{Deserialize, de::IgnoredAny};
 
+use self::jepsen::{Entries, Syntax};
 use crate::{
     Seconds,
-    difference::Difference,
     guarantee::{Consistency, Delivery, Isolation, MessageOrder, Model},
-    history::History,
-    jepsen::{self, Entries, Syntax},
-    transaction::MAX_STEPS,
+    history::{History, difference::Difference, transaction::MAX_STEPS},
 };
 
 pub const MAX_FILE_BYTES: usize = 1 << 30;

@@ -5,9 +5,8 @@ use std::collections::HashSet;
 use crate::{
     checker::count,
     guarantee::{Delivery, Model},
-    history::{Completion, FinalRead, History, Kind, Operation},
+    history::{Completion, FinalRead, History, Kind, Operation, transaction},
     imported::Imported,
-    transaction,
 };
 
 const NO_WRITE: &str = "no write was acknowledged or read";

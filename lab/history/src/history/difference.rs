@@ -4,10 +4,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    history::{Completion, History, Kind, quoted},
-    transaction,
-};
+use super::{Completion, History, Kind, quoted, transaction};
 use crate::guarantee::{Delivery, Model};
 
 pub const EXAMPLES: usize = 3;

@@ -5,7 +5,7 @@ use std::ops::Range;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::history::Kind;
+use super::Kind;
 
 /// Few, so that concurrent transactions conflict.
 const ACTIVE_KEYS: usize = 4;

@@ -9,8 +9,7 @@ use super::Syntax;
 use crate::{
     Seconds,
     guarantee::Model,
-    history::{Completion, FinalRead, History, Kind, Operation},
-    transaction::Step,
+    history::{Completion, FinalRead, History, Kind, Operation, transaction::Step},
 };
 
 /// An operation with the `:f` and the two `:value`s of its entries.

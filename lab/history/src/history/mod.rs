@@ -1,15 +1,15 @@
 //! What the clients of one data check did and saw. The verdict is a function of this alone.
 
+pub mod difference;
+pub mod failure;
+pub mod transaction;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    difference::Difference,
-    failure::Failure,
-    imported::{Imported, Names},
-    transaction::{self, Step},
-};
+use self::{difference::Difference, failure::Failure, transaction::Step};
+use super::imported::{Imported, Names};
 use crate::{
     Seconds,
     guarantee::{Consistency, Delivery, Isolation, MessageOrder, Model},
