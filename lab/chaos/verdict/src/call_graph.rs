@@ -5,15 +5,15 @@ use std::{
     net::SocketAddr,
 };
 
-use serde::Serialize;
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 
+pub use crate::report::{Coverage, Edge};
 use crate::{
-    Report, Verdict,
     dependencies::{Graph, SYSTEM_NAMESPACE},
     objects::{self, Workload, text},
     preset::preset_of_image,
     record::{CallEffect, Contact, DependencyRecord},
+    report::{Report, Verdict},
     resilience::{HANG, was_disturbed},
 };
 
@@ -54,26 +54,6 @@ struct Evidence {
 /// By caller and callee.
 #[derive(Clone, Default)]
 pub struct CallGraph(BTreeMap<(Workload, Workload), Evidence>);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub enum Coverage {
-    Passed,
-    Failed,
-    NotTested,
-    /// Not tested, which the user has accepted.
-    Accepted,
-}
-
-#[derive(Debug, Serialize)]
-pub struct Edge {
-    /// `None` for a workload that nothing reached.
-    pub caller: Option<Workload>,
-    pub callee: Workload,
-    pub status: Coverage,
-    /// Why it was not tested, and how to test it.
-    pub advice: Option<String>,
-}
 
 impl CallGraph {
     /// `servers` are those to which the Pod has connections.

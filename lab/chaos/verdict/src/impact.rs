@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
 use trellis_model::{
     AnyObject,
     k8s_openapi::api::{
@@ -16,61 +15,13 @@ use super::{
     history::{History, PodRecord},
     objects::{self, Metadata, Objects, PodState, Workload, items, text},
 };
-use crate::{Seconds, record::FaultRecord, survival::Fate};
+pub use crate::record::{Impact, Storage};
+use crate::{Seconds, record::FaultRecord};
 
 /// Covers the rounding of times that are added and subtracted.
 const TOLERANCE: Seconds = 1e-6;
 /// The value of `pinned_by` for a Pod with any claim, also one that other nodes can mount.
 pub(crate) const CLAIM: &str = "PersistentVolumeClaim";
-
-/// A workload that had Ready Pods on the nodes of a fault.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Impact {
-    pub workload: Workload,
-    /// Ready Pods, on all nodes, when the fault started.
-    pub ready: usize,
-    /// The UIDs of those on the fault's nodes.
-    pub hit: BTreeSet<String>,
-    /// Their nodes, sorted.
-    pub nodes: Vec<String>,
-    /// What follows `pod:NAMESPACE/` in a target for the first of them.
-    pub selector: String,
-    /// The labels that all of the workload's Ready Pods have, as `KEY=VALUE`.
-    #[serde(skip)]
-    pub shared_labels: Vec<String>,
-    pub has_claim: bool,
-    pub storage: Storage,
-    /// What keeps the Pods from running on another node.
-    pub pinned_by: Option<&'static str>,
-    pub fenced: bool,
-    /// Whether a detach cuts the old node off from all of its writable volumes, so that they move with its Pods.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_network_disks: bool,
-    pub has_readiness_probe: bool,
-    /// Seconds from the start of the fault until as many Pods were Ready on other nodes.
-    pub replaced_after: Option<Seconds>,
-    /// Seconds from the start of the fault until the cluster no longer took the Pods for Ready.
-    pub detected_after: Option<Seconds>,
-    /// Seconds from the start of the fault until the last of the replacements was created.
-    pub recreated_after: Option<Seconds>,
-    /// What a replacement last waited for.
-    pub obstacle: Option<String>,
-    /// With `[survival]`, its state just before the nodes returned.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fate: Option<Fate>,
-}
-
-/// Where a Pod writes, which decides what advice is safe. Of several volumes, the one that comes last here counts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Storage {
-    /// Nowhere that outlives the Pod.
-    Temporary,
-    /// To a claim that a StatefulSet has made for this Pod.
-    Own,
-    /// To a volume that another replica may mount too.
-    Shared,
-}
 
 impl Storage {
     pub fn of(pod: &Pod, owner: Option<&AnyObject>) -> Self {

@@ -1,7 +1,7 @@
 //! Judges what a chaos test recorded, and renders the report. It uses no runtime, lab, file or clock.
 //!
 //! ```text
-//! run (record, history) -> outages, impact, causes, resilience, survival -> report
+//! run (record, history) -> impact, causes, outages, survival -> report -> resilience, call_graph
 //! ```
 #![forbid(unsafe_code)]
 #![allow(missing_docs, reason = "its items are public only for the other chaos crates")]
@@ -12,6 +12,7 @@ pub mod causes;
 pub mod dependencies;
 pub mod history;
 pub mod impact;
+mod judge;
 pub mod outages;
 pub mod record;
 pub mod recording;
@@ -22,8 +23,3 @@ pub mod survival;
 
 use trellis_lab_history::{Seconds, outcome};
 use trellis_lab_model::{Durability, check, counts::Counts, objects, preset, weakness};
-
-use self::{
-    record::Timing,
-    report::{Report, Verdict},
-};

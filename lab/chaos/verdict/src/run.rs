@@ -3,19 +3,20 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use serde::{Deserialize, Serialize};
+use trellis_model::k8s_openapi::api::core::v1::Service;
 
 use crate::{
-    Report, Seconds,
+    Seconds,
     check::CheckSpec,
-    dependencies::Dependencies,
+    dependencies::{Dependencies, Graph},
     history::{PodRecord, Readiness},
-    objects::Workload,
-    outages::{self, Availability, recovery::Unrecovered, senders::Senders},
-    outcome::{Outcome, Violation},
+    impact,
+    objects::{self, Workload},
+    outages::recovery::Unrecovered,
+    outcome::Outcome,
+    preset::PresetKind,
     record::{ContainerLog, Event, FaultRecord, Sample},
-    report::{Figures, data::DataResult, judge_proofs},
-    resilience::{self, Profile, Weakness},
-    survival::{self, DataRequests, Store},
+    weakness::Weakness,
 };
 
 /// It borrows the kinds of faults from the text that it is read from.
@@ -39,7 +40,7 @@ pub struct Run {
     /// The accepted weaknesses, if the test looks for any.
     pub resilience: Option<Vec<Weakness>>,
     #[serde(default)]
-    pub survival: Option<survival::Rules>,
+    pub survival: Option<Rules>,
     /// With `survival`, the writes and reads of the data checks.
     #[serde(default)]
     pub data_requests: Vec<DataRequests>,
@@ -60,69 +61,74 @@ pub struct CheckRecord {
     pub notes: Vec<String>,
 }
 
-impl Run {
-    /// Data checks have saved histories and checkers of their own.
-    pub fn judge(self, data: Vec<DataResult>) -> Report {
-        let (faults, duration) = (&self.faults, self.duration);
-        let mut availability = Vec::new();
-        for CheckRecord { spec, samples, unrecovered, .. } in self.checks.iter().filter(|one| one.one_time.is_none()) {
-            let senders = Senders::new(faults, &self.node_readiness, &self.nodes, duration, spec.timeout_scale);
-            let mut measured = Availability::of(spec, samples.clone(), &senders, faults);
-            measured.unrecovered.clone_from(unrecovered);
-            availability.push(measured);
-        }
-        let kills = survival::judge(&self, &mut availability, &data);
-        let (mut measured, mut application) = (availability.iter(), Vec::new());
-        for CheckRecord { spec, dependencies, one_time, notes, .. } in &self.checks {
-            let repeated = || Some(measured.next()?.judge(spec, dependencies, faults, &self.nodes));
-            let Some(mut outcome) = one_time.clone().or_else(repeated) else { continue };
-            outcome.notes.extend_from_slice(notes);
-            application.push(outcome);
-        }
-        application.extend(self.replacement_p99.map(|limit| outages::judge_replacements(faults, duration, limit)));
-        let (cluster, unrecovered) = self.separate_unconverged();
-        application.extend(unrecovered);
-        let logs = self.pod_logs.iter().cloned().map(|(log, lines)| ContainerLog { lines, ..log });
-        let mut report = Report {
-            duration,
-            error: self.error.clone(),
-            figures: Figures::of(faults, &availability, duration),
-            kills,
-            application,
-            data,
-            cluster,
-            workloads: self.workloads.clone(),
-            run: vec![judge_proofs(faults)],
-            faults: faults.clone(),
-            availability,
-            nodes: self.nodes.clone(),
-            node_readiness: self.node_readiness.clone(),
-            pods: self.pods.clone(),
-            events: self.events.clone(),
-            pod_logs: logs.collect(),
-            input: self,
-            ..Report::default()
-        };
-        report.link_dependencies();
-        resilience::judge(&mut report);
-        report
-    }
+/// What the rules need of a workload's objects. Those may have credentials, and are not saved.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Profile {
+    pub(crate) workload: Workload,
+    /// The workloads that its configuration names.
+    pub(crate) names: BTreeSet<Workload>,
+    pub(crate) may_hold_volatile_data: bool,
+    pub(crate) is_database_without_volume: bool,
+    pub(crate) has_headless_service: bool,
+    pub(crate) has_cluster_ip: bool,
+}
 
-    /// The outcomes of the cluster, and one for the application's workloads that a kill has left broken.
-    fn separate_unconverged(&self) -> (Vec<Outcome>, Option<Outcome>) {
-        let mut cluster = self.cluster.clone();
-        if self.survival.is_none() {
-            return (cluster, None);
+impl Profile {
+    pub fn of(graph: &Graph, workload: &Workload) -> Self {
+        let is_own = |service: &&Service| graph.pods_of(service).into_iter().any(|pod| Workload::of(pod) == *workload);
+        let addresses = Vec::from_iter(graph.0.of::<Service>().filter(is_own).map(objects::cluster_ip));
+        Self {
+            workload: workload.clone(),
+            names: graph.named_by(workload),
+            may_hold_volatile_data: objects::ready_pods(&graph.0, workload).any(impact::may_hold_volatile_data),
+            is_database_without_volume: objects::ready_pods(&graph.0, workload).any(impact::is_database_without_volume),
+            has_headless_service: addresses.contains(&"None"),
+            has_cluster_ip: addresses.iter().any(|address| *address != "None"),
         }
-        let mut own = Vec::new();
-        for outcome in cluster.iter_mut().filter(|outcome| !outcome.violations.is_empty()) {
-            let is_own = |problem: &mut Violation| survival::unconverged_workload(self, problem).is_some();
-            own.extend(outcome.violations.extract_if(.., is_own));
-            if outcome.violations.is_empty() {
-                *outcome = Outcome::not_run(&outcome.name, "the test ended at the application's failure");
-            }
-        }
-        let summary = "not Ready again after the node had returned".to_owned();
-        (cluster, (!own.is_empty()).then(|| Outcome::new("Workloads recovered", summary, own)))
     }
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Rules {
+    /// What the verdict calls the application.
+    pub application: String,
+    /// The workloads that may be down for as long as their node is.
+    pub accepted: BTreeSet<Workload>,
+    /// Those of which the checks see only a health endpoint or a port.
+    pub health_only: BTreeSet<Workload>,
+    pub left_out: Vec<String>,
+    /// Whether `max_outage` alone judges the length of an outage.
+    pub fixed_limit: bool,
+    /// The longest that a node stays off for a replacement.
+    pub patience: Seconds,
+    /// How long the cluster may take to create a replacement.
+    pub reaction: Seconds,
+    /// Whether failed writes and a wiped database can fail a kill.
+    #[serde(default)]
+    pub strict: bool,
+    /// Whether the test chose how long each node was off.
+    #[serde(default)]
+    pub waits: bool,
+    /// Whether the user chose `max_outage`.
+    #[serde(default)]
+    pub has_stated_limit: bool,
+}
+
+/// The writes or the reads of one data check.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(bound(deserialize = "'de: 'static"))]
+pub struct DataRequests {
+    /// The name of the data check.
+    pub data_check: String,
+    pub record: CheckRecord,
+    /// A preset addresses the database, and not the application.
+    pub is_preset: bool,
+    pub are_reads: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Store {
+    pub kind: PresetKind,
+    /// An emptyDir on disk outlasts a reboot, as long as its Pod is not replaced.
+    pub has_empty_dir: bool,
 }

@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CallEffect, DependencyRecord, Gap};
-use crate::{Seconds, impact::Impact};
+use super::{CallEffect, DependencyRecord, Gap, Impact};
+use crate::Seconds;
 
 /// A fault as it happened.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 mod calls;
 mod fault;
 mod gaps;
+mod impact;
 
 use std::{ops::Range, path::PathBuf};
 
@@ -12,6 +13,7 @@ pub use self::{
     calls::{CallEffect, CallerRecord, CheckImpact, Contact, DependencyRecord},
     fault::{FaultRecord, Proof, TriggerRecord},
     gaps::{Gap, Lapse, Reason},
+    impact::{Anchor, Fate, Impact, Storage},
 };
 use crate::{Durability, Seconds, objects::Workload};
 

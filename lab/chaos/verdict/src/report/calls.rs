@@ -1,14 +1,12 @@
 //! Draws the call graph: a box for each workload, and an arc from each caller to its callee.
 
+use serde::Serialize;
+
 use super::{
     escape,
     html::{cells, table},
 };
-use crate::{
-    call_graph::{Coverage, Edge},
-    objects::Workload,
-    outcome::Status,
-};
+use crate::{objects::Workload, outcome::Status};
 
 const BOX_WIDTH: usize = 340;
 const ROW_HEIGHT: usize = 48;
@@ -66,4 +64,24 @@ pub(super) fn render(edges: &[Edge]) -> String {
     format!(
         r#"<h2>Calls</h2><div class="table"><svg class="cycle" width="{width}" height="{height}">{shapes}</svg></div>{table}"#
     )
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Coverage {
+    Passed,
+    Failed,
+    NotTested,
+    /// Not tested, which the user has accepted.
+    Accepted,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Edge {
+    /// `None` for a workload that nothing reached.
+    pub caller: Option<Workload>,
+    pub callee: Workload,
+    pub status: Coverage,
+    /// Why it was not tested, and how to test it.
+    pub advice: Option<String>,
 }

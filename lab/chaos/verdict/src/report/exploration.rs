@@ -8,17 +8,17 @@ use std::{
 use serde::Serialize;
 
 use super::{
-    Group, Report, Verdict, calls, escape,
+    Coverage, Edge, Group, Report, Verdict, calls, escape,
     html::{self, cells, table},
     junit, kills, printable,
 };
 use crate::{
-    Seconds, Timing,
-    call_graph::{Coverage, Edge},
+    Seconds,
     objects::Workload,
     outcome::{Outcome, Status, Violation},
+    record::Timing,
     recording::Recording,
-    resilience::{self, Weakness},
+    weakness::Weakness,
 };
 
 /// The reason for an omission that a larger budget would avoid.
@@ -161,8 +161,7 @@ impl Exploration {
             let is_per_dependency = finding.weakness != Weakness::LivenessChecksDependency;
             if !self.findings.iter().any(|old| old.title == title && (!is_per_dependency || old.cause == finding.cause))
             {
-                let resilience::Finding { weakness, workload, what_broke, cause, fix, inferred_from, .. } =
-                    finding.clone();
+                let super::Finding { weakness, workload, what_broke, cause, fix, inferred_from, .. } = finding.clone();
                 let (weakness, workload, fix, run) = (Some(weakness), Some(workload), Some(fix), run.to_owned());
                 self.findings.push(ExploredFinding {
                     weakness,

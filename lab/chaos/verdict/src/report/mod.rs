@@ -7,6 +7,7 @@ mod evidence;
 pub mod exploration;
 mod failures;
 pub mod files;
+mod finding;
 pub mod html;
 pub mod junit;
 mod kills;
@@ -24,7 +25,13 @@ use serde::{Deserialize, Serialize};
 pub use trellis_lab_history::result as data;
 pub use trellis_lab_model::printable;
 
-pub use self::{html::render as render_page, kills::write_flags, proofs::judge_proofs};
+pub use self::{
+    calls::{Coverage, Edge},
+    finding::Finding,
+    html::render as render_page,
+    kills::write_flags,
+    proofs::judge_proofs,
+};
 use super::{
     history::{Leadership, PodRecord},
     objects::Workload,
@@ -95,7 +102,7 @@ pub struct Report {
     pub application: Vec<Outcome>,
     pub data: Vec<data::DataResult>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub findings: Vec<crate::resilience::Finding>,
+    pub findings: Vec<Finding>,
     pub cluster: Vec<Outcome>,
     /// Whether the test itself did what it claims.
     pub run: Vec<Outcome>,

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use super::NAME;
 use crate::{
-    Report, Verdict,
     outcome::{Outcome, Status},
+    report::{Report, Verdict},
 };
 
 const MAX_ATTEMPTS: u32 = 4;

@@ -11,73 +11,25 @@ mod tests;
 
 use std::{collections::BTreeSet, ops::Range};
 
-use serde::{Deserialize, Serialize};
-use trellis_model::k8s_openapi::api::core::v1::Service;
-
 pub use self::{attempts::Attempts, doubts::was_disturbed};
 pub use crate::weakness::{HANG, Weakness};
 use crate::{
-    Report, Seconds,
-    dependencies::Graph,
+    Seconds,
     history::PodRecord,
-    impact::{self, Impact},
-    objects::{self, PodState, Workload},
+    impact::Impact,
+    objects::{PodState, Workload},
     outages::{Availability, recovery::Unrecovered},
     outcome::{Outcome, Violation},
     record::{CallerRecord, FaultRecord, Sample},
+    report::Report,
 };
+pub use crate::{report::Finding, run::Profile};
 
 pub const NAME: &str = "Resilience";
 /// Fewer requests or probe timeouts may be an accident of a busy machine.
 const MIN_OCCURRENCES: u64 = 3;
 const ERROR_WORDS: [&str; 6] = ["error", "exception", "fail", "refused", "timeout", "timed out"];
 const SAVE_DATA: &str = " Rolling this out replaces the Pods: first save any data in their memory or emptyDir volumes.";
-
-#[derive(Clone, Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Finding {
-    pub weakness: Weakness,
-    /// The one to change.
-    pub workload: Workload,
-    pub what_broke: String,
-    pub cause: String,
-    pub fix: String,
-    /// The index of the fault that showed it.
-    pub fault: usize,
-    /// The workloads whose checks hung, if that is the only evidence. Their own retries would explain it too.
-    #[serde(skip)]
-    pub inferred_from: BTreeSet<Workload>,
-    /// A second run must show it too.
-    #[serde(skip)]
-    pub needs_confirmation: bool,
-}
-
-/// What the rules need of a workload's objects. Those may have credentials, and are not saved.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Profile {
-    workload: Workload,
-    /// The workloads that its configuration names.
-    names: BTreeSet<Workload>,
-    may_hold_volatile_data: bool,
-    is_database_without_volume: bool,
-    has_headless_service: bool,
-    has_cluster_ip: bool,
-}
-
-impl Profile {
-    pub fn of(graph: &Graph, workload: &Workload) -> Self {
-        let is_own = |service: &&Service| graph.pods_of(service).into_iter().any(|pod| Workload::of(pod) == *workload);
-        let addresses = Vec::from_iter(graph.0.of::<Service>().filter(is_own).map(objects::cluster_ip));
-        Self {
-            workload: workload.clone(),
-            names: graph.named_by(workload),
-            may_hold_volatile_data: objects::ready_pods(&graph.0, workload).any(impact::may_hold_volatile_data),
-            is_database_without_volume: objects::ready_pods(&graph.0, workload).any(impact::is_database_without_volume),
-            has_headless_service: addresses.contains(&"None"),
-            has_cluster_ip: addresses.iter().any(|address| *address != "None"),
-        }
-    }
-}
 
 /// One fault, and everything up to the next.
 struct Episode<'a> {

@@ -6,13 +6,18 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    Counts, Verdict,
+    Counts,
     call_graph::{CallGraph, Coverage, Disturbance, Reach},
     check::{CheckSpec, Sender},
+    dependencies::Graph,
     history::History,
+    impact,
     objects::{Objects, fixtures},
     record::{CallEffect, Contact, DependencyRecord, Event, Proof},
-    report::exploration::{Exploration, ExploredRun},
+    report::{
+        Verdict,
+        exploration::{Exploration, ExploredRun},
+    },
     run::{CheckRecord, Run},
 };
 

@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
+use trellis_lab_history::result::{Anomaly, DataResult};
+
 use super::{Cause, Finding, Judge, KillOutcome, Store, is_stuck, most_likely, select};
 use crate::{
     Seconds,
@@ -11,7 +13,6 @@ use crate::{
     objects::{PodState, Workload},
     outcome::{Status, Violation},
     record::FaultRecord,
-    report::data::{Anomaly, DataResult},
     run::Run,
 };
 

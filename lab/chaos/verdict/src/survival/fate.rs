@@ -1,6 +1,5 @@
 //! What has become of a workload while a node that ran its Pods is off.
 
-use serde::{Deserialize, Serialize};
 use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
 
 use super::Volumes;
@@ -8,54 +7,8 @@ use crate::{
     history,
     impact::{self, Impact},
     objects::{self, Metadata, Objects, PodState, Workload},
+    record::{Anchor, Fate},
 };
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum Fate {
-    /// The cluster still takes the node for Ready.
-    Unnoticed,
-    /// It also had Ready Pods on other nodes.
-    Reduced,
-    /// No replacement exists yet.
-    Awaited,
-    Starting,
-    /// Why the replacement does not start.
-    Failing(String),
-    /// The replacement is Ready.
-    Replaced,
-    /// It cannot run until the node returns.
-    Stuck(Anchor),
-}
-
-/// What keeps a workload from running on another node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum Anchor {
-    /// The name of a claim whose volume no other node can mount.
-    Volume(String),
-    /// A claim whose CSI driver does not declare that its detach cuts the old node off.
-    #[serde(rename_all = "camelCase")]
-    UnfencedDriver {
-        claim: String,
-        driver: String,
-        needs_fence_after: bool,
-    },
-    /// A claim whose CSI volume moves only with a Pod that has `fence-after`.
-    NoFenceAfter(String),
-    /// A claim that could move, and the name of a writable volume that a detach does not cut off.
-    OtherVolume {
-        claim: String,
-        other: String,
-    },
-    /// The field of the Pod that allows no other node.
-    Placement(String),
-    NoController,
-    DaemonSet,
-    UnfencedStatefulSet,
-    /// The scheduler's message.
-    Unschedulable(String),
-}
 
 impl Fate {
     /// `all` are the current objects.

@@ -21,18 +21,19 @@ mod volumes;
 
 use std::{collections::BTreeSet, ops::Range};
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
+use trellis_lab_history::result::DataResult;
 
 pub(crate) use self::damage::unconverged_workload;
 pub use self::{
     causes::Cause,
     damage::kill_at,
-    fate::{Anchor, Fate},
-    requests::{DataRequests, read_samples, write_samples},
+    requests::{read_samples, write_samples},
     seen::Seen,
-    store::Store,
     volumes::Volumes,
 };
+pub use crate::record::{Anchor, Fate};
+pub use crate::run::{DataRequests, Rules, Store};
 use crate::{
     Seconds,
     check::CheckSpec,
@@ -41,38 +42,11 @@ use crate::{
     outages::{Availability, senders::Senders},
     outcome::Status,
     record::FaultRecord,
-    report::data::DataResult,
     run::{CheckRecord, Run},
 };
 
 /// How the name of a `tcp` check starts.
 const CONNECTION: &str = "tcp:";
-
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Rules {
-    /// What the verdict calls the application.
-    pub application: String,
-    /// The workloads that may be down for as long as their node is.
-    pub accepted: BTreeSet<Workload>,
-    /// Those of which the checks see only a health endpoint or a port.
-    pub health_only: BTreeSet<Workload>,
-    pub left_out: Vec<String>,
-    /// Whether `max_outage` alone judges the length of an outage.
-    pub fixed_limit: bool,
-    /// The longest that a node stays off for a replacement.
-    pub patience: Seconds,
-    /// How long the cluster may take to create a replacement.
-    pub reaction: Seconds,
-    /// Whether failed writes and a wiped database can fail a kill.
-    #[serde(default)]
-    pub strict: bool,
-    /// Whether the test chose how long each node was off.
-    #[serde(default)]
-    pub waits: bool,
-    /// Whether the user chose `max_outage`.
-    #[serde(default)]
-    pub has_stated_limit: bool,
-}
 
 /// From the best to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

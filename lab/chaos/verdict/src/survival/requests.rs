@@ -2,28 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
 use trellis_lab_history::{
     guarantee::Model,
     history::{Completion, History, Kind, Operation, Phase, Read},
 };
 
-use crate::{Seconds, check::CheckSpec, record::Sample, run::CheckRecord};
+use crate::{Seconds, check::CheckSpec, record::Sample};
 
 /// A transaction that fails this soon after another has succeeded has met a conflict, and no outage.
 const CONFLICT_WINDOW: Seconds = 1.0;
-
-/// The writes or the reads of one data check.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(bound(deserialize = "'de: 'static"))]
-pub struct DataRequests {
-    /// The name of the data check.
-    pub data_check: String,
-    pub record: CheckRecord,
-    /// A preset addresses the database, and not the application.
-    pub is_preset: bool,
-    pub are_reads: bool,
-}
 
 /// The finished writes that started at or after `since`. `nodes` are those of the topology.
 ///

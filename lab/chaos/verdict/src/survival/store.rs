@@ -1,6 +1,5 @@
 //! Recognizes a database or a broker that has no persistent volume.
 
-use serde::{Deserialize, Serialize};
 use trellis_model::k8s_openapi::{
     api::core::v1::{Container, Service},
     apimachinery::pkg::util::intstr::IntOrString,
@@ -11,6 +10,7 @@ use crate::{
     impact::Storage,
     objects::{self, Workload, items, text},
     preset::{PresetKind, preset_of_image},
+    run::Store,
 };
 
 /// Each server's programs and its usual port.
@@ -23,13 +23,6 @@ const SERVERS: [(PresetKind, &[&str], u16); 7] = [
     (PresetKind::Nats, &["nats-server"], 4222),
     (PresetKind::Rabbitmq, &["rabbitmq-server"], 5672),
 ];
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Store {
-    pub kind: PresetKind,
-    /// An emptyDir on disk outlasts a reboot, as long as its Pod is not replaced.
-    pub has_empty_dir: bool,
-}
 
 impl Store {
     /// `None` if the workload is no known store, or has a persistent volume.

@@ -5,6 +5,7 @@ use std::{ops::Range, time::Duration};
 
 use serde_json::{Value, json};
 
+use trellis_lab_history::result::Anomaly;
 use trellis_lab_history::{
     difference::Difference,
     guarantee::Model,
@@ -13,7 +14,6 @@ use trellis_lab_history::{
 
 use super::*;
 use crate::{
-    Report, Verdict,
     dependencies::Dependencies,
     history::{Crash, PodRecord},
     impact,
@@ -21,13 +21,14 @@ use crate::{
         Objects, PodState,
         fixtures::{node, pod, typed},
     },
-    outages::recovery::Unrecovered,
-    outages::tests::{check, kill, nodes, samples},
+    outages::{
+        recovery::Unrecovered,
+        tests::{check, kill, nodes, samples},
+    },
     outcome::{Outcome, Violation},
     preset::PresetKind,
     record::{ContainerLog, Proof, Sample},
-    report::data::Anomaly,
-    report::{files, html, junit},
+    report::{Report, Verdict, files, html, junit},
 };
 
 pub(super) fn named(name: &str) -> Workload {

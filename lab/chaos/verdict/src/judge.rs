@@ -1,0 +1,78 @@
+//! Turns a [`Run`] into its [`Report`].
+
+use crate::{
+    outages::{self, Availability, senders::Senders},
+    outcome::{Outcome, Violation},
+    record::ContainerLog,
+    report::{Figures, Report, data::DataResult, judge_proofs},
+    resilience,
+    run::{CheckRecord, Run},
+    survival,
+};
+
+impl Run {
+    /// Data checks have saved histories and checkers of their own.
+    pub fn judge(self, data: Vec<DataResult>) -> Report {
+        let (faults, duration) = (&self.faults, self.duration);
+        let mut availability = Vec::new();
+        for CheckRecord { spec, samples, unrecovered, .. } in self.checks.iter().filter(|one| one.one_time.is_none()) {
+            let senders = Senders::new(faults, &self.node_readiness, &self.nodes, duration, spec.timeout_scale);
+            let mut measured = Availability::of(spec, samples.clone(), &senders, faults);
+            measured.unrecovered.clone_from(unrecovered);
+            availability.push(measured);
+        }
+        let kills = survival::judge(&self, &mut availability, &data);
+        let (mut measured, mut application) = (availability.iter(), Vec::new());
+        for CheckRecord { spec, dependencies, one_time, notes, .. } in &self.checks {
+            let repeated = || Some(measured.next()?.judge(spec, dependencies, faults, &self.nodes));
+            let Some(mut outcome) = one_time.clone().or_else(repeated) else { continue };
+            outcome.notes.extend_from_slice(notes);
+            application.push(outcome);
+        }
+        application.extend(self.replacement_p99.map(|limit| outages::judge_replacements(faults, duration, limit)));
+        let (cluster, unrecovered) = self.separate_unconverged();
+        application.extend(unrecovered);
+        let logs = self.pod_logs.iter().cloned().map(|(log, lines)| ContainerLog { lines, ..log });
+        let mut report = Report {
+            duration,
+            error: self.error.clone(),
+            figures: Figures::of(faults, &availability, duration),
+            kills,
+            application,
+            data,
+            cluster,
+            workloads: self.workloads.clone(),
+            run: vec![judge_proofs(faults)],
+            faults: faults.clone(),
+            availability,
+            nodes: self.nodes.clone(),
+            node_readiness: self.node_readiness.clone(),
+            pods: self.pods.clone(),
+            events: self.events.clone(),
+            pod_logs: logs.collect(),
+            input: self,
+            ..Report::default()
+        };
+        report.link_dependencies();
+        resilience::judge(&mut report);
+        report
+    }
+
+    /// The outcomes of the cluster, and one for the application's workloads that a kill has left broken.
+    fn separate_unconverged(&self) -> (Vec<Outcome>, Option<Outcome>) {
+        let mut cluster = self.cluster.clone();
+        if self.survival.is_none() {
+            return (cluster, None);
+        }
+        let mut own = Vec::new();
+        for outcome in cluster.iter_mut().filter(|outcome| !outcome.violations.is_empty()) {
+            let is_own = |problem: &mut Violation| survival::unconverged_workload(self, problem).is_some();
+            own.extend(outcome.violations.extract_if(.., is_own));
+            if outcome.violations.is_empty() {
+                *outcome = Outcome::not_run(&outcome.name, "the test ended at the application's failure");
+            }
+        }
+        let summary = "not Ready again after the node had returned".to_owned();
+        (cluster, (!own.is_empty()).then(|| Outcome::new("Workloads recovered", summary, own)))
+    }
+}
