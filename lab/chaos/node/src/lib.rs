@@ -11,10 +11,15 @@ pub mod helper;
 pub mod job;
 pub mod payload;
 pub mod relay;
-pub mod reversal;
 
 use trellis_chaos_scenario::{objects, printable, scenario};
-use trellis_lab_core::{Error, Result, backend, cgroup, cluster, fault, http, netns, node, process, wait};
+use trellis_lab_core::{
+    Error, Result, backend,
+    base::{cgroup, http, netns, process, wait},
+    cluster, faults as fault, node,
+};
 #[cfg(test)]
 use trellis_lab_history::history;
-use trellis_lab_history::transaction;
+use trellis_lab_history::{failure, transaction};
+
+pub use self::helper::reversal;

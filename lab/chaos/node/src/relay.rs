@@ -6,7 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    io,
+    io::{self, Write},
     net::SocketAddr,
     sync::Arc,
     time::Duration,
@@ -15,17 +15,14 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::{net::TcpListener, sync::mpsc, time::timeout};
 use trellis_lab_core::{
-    concurrency::local_runtime,
-    connections::{Destination, Trace},
+    base::concurrency::local_runtime,
+    faults::connections::{Destination, Trace},
 };
 pub use trellis_lab_history::failure::{Failure, MAX_OUTPUT_BYTES};
 
-use super::{
-    driver::{Driver, Pipe, Pod, Session},
-    payload::Payload,
-    transaction::Step,
-};
-use crate::{Error, Result, client::emit};
+use super::driver::{Driver, Pipe, Pod, Session};
+pub use crate::driver::{Action, Order, Output, Reply};
+use crate::{Error, Result};
 
 /// The client Pods connect to this port of their node.
 pub const PORT: u16 = 7948;
@@ -40,78 +37,6 @@ pub struct Config {
     /// By the check's token. A Pod sends its token first, which keeps out the Pods of earlier tests.
     pub drivers: BTreeMap<String, Driver>,
 }
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Order {
-    pub token: String,
-    pub client: u32,
-    pub action: Action,
-    /// Only if the check has several keys, and the action concerns one of them.
-    pub key: Option<u32>,
-    /// The size to which the relay enlarges the values. It verifies and shortens those that are read.
-    pub value_size: Option<usize>,
-    pub timeout: Duration,
-    /// Use a new connection, and report where the Pod connects to meanwhile.
-    pub trace: bool,
-}
-
-/// Users' clients receive this JSON.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "op", rename_all = "lowercase")]
-pub enum Action {
-    Setup,
-    Write {
-        value: Payload,
-    },
-    Read,
-    Delete {
-        value: Payload,
-    },
-    #[serde(rename = "cas")]
-    CompareAndSet {
-        expected: Payload,
-        value: Payload,
-    },
-    Txn {
-        steps: Vec<Step>,
-    },
-    Receive,
-    /// Of the message that this client has just received.
-    Ack,
-    /// Closes the connection or kills the client program, as when a consumer crashes. No driver sees it.
-    Abandon,
-}
-
-impl Action {
-    pub fn enlarge(&mut self, size: usize) {
-        match self {
-            Self::Write { value } | Self::Delete { value } => value.enlarge(size),
-            Self::CompareAndSet { expected, value } => {
-                expected.enlarge(size);
-                value.enlarge(size);
-            }
-            Self::Setup | Self::Read | Self::Txn { .. } | Self::Receive | Self::Ack | Self::Abandon => {}
-        }
-    }
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Output {
-    /// Of a read or a receive.
-    pub values: Vec<String>,
-    /// A transaction, with the results of its reads.
-    pub steps: Vec<Step>,
-    /// For each key, a number for the server that has it. Only the setup of a driver that knows returns them.
-    pub shards: Vec<usize>,
-}
-
-impl Output {
-    pub fn of(values: impl IntoIterator<Item: Into<String>>) -> Self {
-        Self { values: values.into_iter().map(Into::into).collect(), ..Self::default() }
-    }
-}
-
-pub type Reply = Result<Output, Failure>;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Event {
@@ -214,5 +139,12 @@ async fn serve(pod: Arc<Pod>, driver: Driver, mut orders: mpsc::Receiver<Order>)
         };
         let answer = Answer { reply, destinations, starts_session: session.connections != connections };
         emit(&Event::Reply { token: order.token, client: order.client, answer });
+    }
+}
+
+pub(crate) fn emit(event: &impl Serialize) {
+    if let Ok(line) = serde_json::to_string(event) {
+        // If the reader is gone, stdin closes too.
+        let _ = writeln!(io::stdout(), "{line}");
     }
 }

@@ -5,5 +5,5 @@
 pub mod plan;
 pub mod scenario;
 
-use trellis_lab_core::{Error, Result, cluster, fault, topology};
+use trellis_lab_core::{Error, Result, base::topology, cluster, faults as fault};
 pub use trellis_lab_model::{objects, printable, weakness};

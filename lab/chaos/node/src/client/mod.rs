@@ -14,7 +14,7 @@ mod websocket;
 
 use std::{
     collections::BTreeSet,
-    io::{self, Write},
+    io,
     net::{Ipv4Addr, SocketAddr},
     sync::Arc,
     time::{Duration, Instant},
@@ -27,13 +27,17 @@ use tokio::{
     sync::{Semaphore, oneshot},
     time::{MissedTickBehavior, interval_at, timeout},
 };
-use trellis_lab_core::concurrency::local_runtime;
+use trellis_lab_core::base::concurrency::local_runtime;
 
 pub(crate) use self::request::fetch;
 pub use self::request::{Answer, Fetched};
 use self::{dns::Resolver, pool::Pool};
 use super::{clock::Shared, scenario::Request};
-use crate::{Error, Result, backend::context::helpers::node::HelperPod, relay};
+use crate::{
+    Error, Result,
+    backend::context::helpers::node::HelperPod,
+    relay::{self, emit},
+};
 
 /// The test's Pods report to this port of their node.
 pub const REPORT_PORT: u16 = 7947;
@@ -140,13 +144,6 @@ pub fn main() -> Result<()> {
         let _ = closed.await;
         Ok(())
     })
-}
-
-pub(crate) fn emit(event: &impl Serialize) {
-    if let Ok(line) = serde_json::to_string(event) {
-        // If the reader is gone, stdin closes too.
-        let _ = writeln!(io::stdout(), "{line}");
-    }
 }
 
 /// Starts a request at every tick, unless `max_in_flight` earlier ones have not finished.

@@ -1,7 +1,10 @@
 //! The user's `setup`, `write`, `read` and `delete` commands: a process for each operation.
 
 use super::{Pipe, unsupported};
-use crate::relay::{Action, Failure, Output, Reply};
+use crate::{
+    driver::{Action, Output, Reply},
+    failure::Failure,
+};
 
 pub(super) async fn execute(pipe: &mut Pipe, action: &Action, key: Option<u32>) -> Reply {
     let key = key.map_or("-".to_owned(), |key| key.to_string());

@@ -15,7 +15,8 @@ use tonic_prost::ProstCodec;
 
 use super::{Target, if_found, key_name, unexpected, unsupported};
 use crate::{
-    relay::{Action, Failure, MAX_OUTPUT_BYTES, Output, Reply},
+    driver::{Action, Output, Reply},
+    failure::{Failure, MAX_OUTPUT_BYTES},
     scenario::Model,
 };
 

@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Pipe;
 use crate::{
-    relay::{Action, Failure, MAX_OUTPUT_BYTES, Output, Reply},
+    driver::{Action, Output, Reply},
+    failure::{Failure, MAX_OUTPUT_BYTES},
     transaction::{self, Mismatch, Step},
 };
 

@@ -8,6 +8,7 @@ mod etcd;
 mod json_lines;
 mod mongodb;
 mod nats;
+mod order;
 mod pipe;
 mod rabbitmq;
 mod redis;
@@ -19,6 +20,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
+pub use self::order::{Action, Order, Output, Reply};
 pub use self::pipe::{Pipe, Pod};
 use self::{
     etcd::Etcd,
@@ -29,10 +31,7 @@ use self::{
     redis::Redis,
     sql::{Dialect, Sql},
 };
-use super::{
-    payload,
-    relay::{Action, Failure, Order, Output, Reply},
-};
+use super::{failure::Failure, payload};
 use crate::scenario::{Model, PresetKind, PresetOptions};
 
 /// A broker delivers a message again if it is not acknowledged within this time. The final reads wait longer.

@@ -5,8 +5,9 @@ use serde_json::json;
 
 use super::{DEFAULT_DATABASE, Pipe, Server, Target, if_found, key_name, unexpected, unsupported, with_output};
 use crate::{
+    driver::{Action, Output, Reply},
+    failure::Failure,
     payload::Payload,
-    relay::{Action, Failure, Output, Reply},
     scenario::{Model, ReadConcern},
 };
 

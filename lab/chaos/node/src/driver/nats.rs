@@ -4,7 +4,10 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{Pipe, REDELIVERY_DELAY, Target, unexpected, unsupported};
-use crate::relay::{Action, Failure, Output, Reply};
+use crate::{
+    driver::{Action, Output, Reply},
+    failure::Failure,
+};
 
 const CONSUMER: &str = "trellis-chaos";
 /// Expires after 100 ms. With `no_wait` instead, a server that has miscounted its messages never answers.

@@ -22,7 +22,7 @@ use tokio::{
 
 use crate::{
     clock::Shared,
-    relay::{Failure, MAX_OUTPUT_BYTES},
+    failure::{Failure, MAX_OUTPUT_BYTES},
 };
 
 /// Follows a program's output, and precedes the end of its standard error and its exit code.

@@ -15,7 +15,8 @@ use amq_protocol::{
 
 use super::{Pipe, Target, unexpected, unsupported};
 use crate::{
-    relay::{Action, Failure, Output, Reply},
+    driver::{Action, Output, Reply},
+    failure::Failure,
     scenario::{PresetOptions, QueueType},
 };
 

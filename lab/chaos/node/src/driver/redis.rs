@@ -7,7 +7,8 @@ use std::{collections::HashMap, sync::Arc};
 
 use super::{Login, Pipe, Pod, REDELIVERY_DELAY, Target, if_found, not_sent, unexpected, unsupported};
 use crate::{
-    relay::{Action, Failure, Output, Reply},
+    driver::{Action, Output, Reply},
+    failure::Failure,
     scenario::Model,
 };
 

@@ -2,8 +2,9 @@
 
 use super::{DEFAULT_DATABASE, Pipe, Target, if_found, key_name, unexpected, unsupported, with_output};
 use crate::{
+    driver::{Action, Output, Reply},
+    failure::Failure,
     payload::Payload,
-    relay::{Action, Failure, Output, Reply},
     scenario::{Model, SqlIsolation},
     transaction::Step,
 };

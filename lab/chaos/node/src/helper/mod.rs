@@ -11,6 +11,7 @@ pub mod intercept;
 pub mod load;
 pub mod logs;
 mod pending;
+pub mod reversal;
 pub mod roles;
 mod server;
 pub mod volumes;

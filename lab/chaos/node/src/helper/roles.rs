@@ -11,8 +11,8 @@ use crate::{
     Result,
     backend::context::helpers::{api::PodApi, node::HelperPod, tunnel},
     cluster::Kubectl,
+    helper::reversal,
     process::Process,
-    reversal,
 };
 
 const SWEEP_PERIOD: Duration = Duration::from_millis(250);

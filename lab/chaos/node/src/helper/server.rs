@@ -24,8 +24,8 @@ use crate::{
         isolation,
         ports::{self, PortFaults, dns},
     },
+    helper::reversal::janitor,
     netns,
-    reversal::janitor,
 };
 
 #[derive(Default)]

@@ -8,7 +8,7 @@ use std::{
 
 use serde::Deserialize;
 use toml::Spanned;
-use trellis_lab_core::{text_file::LineIndex, toml_file};
+use trellis_lab_core::base::{text_file::LineIndex, toml_file};
 
 use super::{
     Action, DEFAULT_CONVERGENCE, DEFAULT_MAX_OUTAGE, DEFAULT_SETTLE, Probe, RESILIENCE_INTERVAL, Scenario, Survival,
@@ -64,12 +64,12 @@ pub(super) struct ExpectTable {
 impl Scenario {
     /// Reads a scenario file and validates it against the lab's nodes.
     pub fn load(path: &Path, topology: &Topology) -> Result<Self> {
-        Self::parse(&trellis_lab_core::text_file::read(path)?, path, topology)
+        Self::parse(&trellis_lab_core::base::text_file::read(path)?, path, topology)
     }
 
     /// Reads a scenario for `explore`, which has checks and no faults. With `resilience`, its faults are not used.
     pub fn load_without_faults(path: &Path, topology: &Topology) -> Result<Self> {
-        let scenario = Self::parse_tables(&trellis_lab_core::text_file::read(path)?, path, topology)?;
+        let scenario = Self::parse_tables(&trellis_lab_core::base::text_file::read(path)?, path, topology)?;
         if let Some(fault) = scenario.faults.first().filter(|_| !scenario.resilience) {
             let why = "explore chooses the faults; remove the [[fault]] tables, or use `chaos run`".to_owned();
             return Err(Error::Format { what: fault.origin.clone(), why });

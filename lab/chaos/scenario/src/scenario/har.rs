@@ -8,7 +8,7 @@ use std::{
 
 use hyper::Uri;
 use serde::Deserialize;
-use trellis_lab_core::text_file;
+use trellis_lab_core::base::text_file;
 
 use super::Http;
 use crate::{Error, Result};

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use serde_json::Value;
-use trellis_lab_core::text_file;
+use trellis_lab_core::base::text_file;
 use trellis_model::yaml::{Reader, compose};
 
 use crate::{Error, Result, objects::Workload};

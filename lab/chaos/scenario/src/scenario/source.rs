@@ -8,7 +8,7 @@ use std::{
 
 use serde::Deserialize;
 use toml::Spanned;
-use trellis_lab_core::text_file::LineIndex;
+use trellis_lab_core::base::text_file::LineIndex;
 use trellis_model::message::shorten;
 
 use super::{or_default, parse_duration};

@@ -20,7 +20,7 @@ use trellis_model::{
 use trellis_proto::patience::stretched;
 
 use self::api::{Api, Key};
-use super::helper::{self, Request};
+use super::Request;
 use crate::{
     Error, Result,
     backend::{
@@ -28,6 +28,7 @@ use crate::{
         context::{NAMESPACE, guard::Allowed, helpers::grant},
     },
     cluster::{Kubectl, decode},
+    helper,
     objects::{self, PodState, Replicas, items, text},
     printable, wait,
 };
