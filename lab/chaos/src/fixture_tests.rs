@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    Targeting, Verdict, checks::Status, data::history::History, remote::manifests::Record, series::EarlierRun,
+    Targeting, Verdict, application::manifests::Record, checks::Status, data::history::History, series::EarlierRun,
     topology::Topology,
 };
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use tokio::signal::unix::{SignalKind, signal};
-use trellis_lab_core::concurrency::{local_runtime, lock};
+use trellis_lab_core::base::concurrency::{local_runtime, lock};
 
 use crate::{Error, Result};
 

@@ -16,8 +16,8 @@ use trellis_lab_history::{
 
 use crate::{
     Error, Report, Result,
+    output::report_directory::{ReportDirectory, stream_file},
     record::FaultRecord,
-    report_directory::{ReportDirectory, stream_file},
 };
 
 /// With more clients' nodes or processes, the timeline has only the lanes for all of them together.

@@ -8,32 +8,23 @@
 //! ```
 #![forbid(unsafe_code)]
 
+mod admission;
 mod application;
-mod canary;
 mod checks;
-mod command_check;
-mod console;
-mod credentials;
 mod data;
 pub mod derive;
 mod diagnostics;
+mod environment;
 mod faults;
 #[cfg(test)]
 mod fixture_tests;
-mod host;
-mod host_paths;
-mod ingress;
 pub mod interrupt;
 pub mod judge;
-mod members;
-mod mesh;
 mod observer;
-mod recording;
+mod output;
 pub mod remote;
-mod report_directory;
 mod runner;
 pub mod series;
-mod timing;
 mod traffic;
 
 pub use trellis_chaos_node::client;
@@ -44,15 +35,19 @@ use trellis_chaos_verdict::{
     addresses, call_graph, causes, dependencies, history, impact, outages, record, report, resilience, survival,
 };
 use trellis_lab_core::{
-    Error, Result, backend, cluster, error, fault, flood, layout, lifecycle, progress, topology, wait, workload,
+    Error, Result, backend,
+    base::{error, layout, progress, topology, wait},
+    client::flood,
+    cluster::{self, workload},
+    faults as fault, lifecycle,
 };
 
-pub use credentials::set_headers;
 pub use data::generated::GeneratedHistory;
+pub use environment::credentials::set_headers;
 pub use helper::roles::HelperRole;
 pub use helper::serve as serve_faults;
+pub use output::recording::Targeting;
 pub use record::Timing;
-pub use recording::Targeting;
 pub use report::{Report, Verdict};
 pub use runner::restore_timing;
 pub use runner::{Options, run};

@@ -1,7 +1,7 @@
 //! Follows the cluster. In a lab it asks every member at once, so that no fault of one delays what is recorded.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -9,7 +9,7 @@ use futures::StreamExt;
 use tokio::runtime::Handle;
 use tonic::Request;
 use trellis_client::watcher::{Event, Retry, Update, watcher};
-use trellis_model::{AnyObject, Resource};
+use trellis_model::{AnyObject, Resource, k8s_openapi::api::core::v1::Service};
 use trellis_proto::{
     api::{Object, StatusReply, StatusRequest, WatchRequest},
     patience::stretched,
@@ -17,12 +17,14 @@ use trellis_proto::{
 
 use super::{
     clock::{Clock, Seconds, Shared},
+    environment::members::{self, Member, RETRY_DELAY},
     history::History,
-    members::{self, Member, RETRY_DELAY},
-    objects::{KINDS, Objects},
-    remote::Visible,
+    objects::{self, KINDS, Metadata, Objects},
 };
-use crate::cluster::{Change, Client, Kubectl, api::key};
+use crate::{
+    backend::ChaosBackend,
+    cluster::{Change, Client, Kubectl, api::key},
+};
 
 const STATUS_PERIOD: Duration = Duration::from_millis(250);
 /// An older status no longer describes the cluster.
@@ -184,6 +186,32 @@ impl Observer {
 fn parse(object: &Object) -> Option<AnyObject> {
     let key = object.key.as_ref()?;
     AnyObject::decode(Resource::from_group_kind(&key.group, &key.kind).ok()?, &object.json).ok()
+}
+
+/// The objects that a run works with. What it cannot see, it neither waits for nor disturbs.
+#[derive(Clone)]
+pub(crate) enum Visible {
+    All,
+    Namespaces(BTreeSet<String>),
+}
+
+impl Visible {
+    pub fn of(lab: &dyn ChaosBackend) -> Self {
+        lab.remote().map_or(Self::All, |context| Self::Namespaces(context.namespaces().clone()))
+    }
+
+    /// Also the Service whose address the checks need for DNS.
+    pub fn includes(&self, object: &AnyObject) -> bool {
+        let Self::Namespaces(names) = self else { return true };
+        let is_dns = object.downcast_ref().is_some_and(is_dns_service);
+        is_dns || object.namespace().is_empty() || names.contains(object.namespace())
+    }
+}
+
+/// Distributions give it different names.
+pub(crate) fn is_dns_service(service: &Service) -> bool {
+    let serves = objects::items(&objects::service_spec(service).ports).any(|port| port.port == 53);
+    matches!(service.namespace(), "kube-system" | "openshift-dns") && (serves || service.name() == "kube-dns")
 }
 
 #[cfg(test)]

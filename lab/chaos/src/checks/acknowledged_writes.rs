@@ -13,10 +13,10 @@ use trellis_proto::{
 
 use super::{Outcome, Violation};
 use crate::{
-    canary::NAMESPACE,
+    checks::canary::NAMESPACE,
     clock::{Clock, Seconds, Shared},
     cluster::api::key,
-    members,
+    environment::members,
 };
 
 pub(crate) const NAME: &str = "No acknowledged write lost";

@@ -17,10 +17,10 @@ use super::{
 };
 use crate::{
     Error, Result,
-    canary::NAMESPACE,
+    checks::canary::NAMESPACE,
     clock::{Clock, Shared},
     cluster::api::key,
-    members::{self, Member},
+    environment::members::{self, Member},
     wait,
 };
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use trellis_proto::patience::stretched;
 
 use super::{Outcome, Violation};
-use crate::{canary::Sighting, clock::Seconds, record::FaultRecord};
+use crate::{checks::canary::Sighting, clock::Seconds, record::FaultRecord};
 
 pub(crate) const NAME: &str = "No StatefulSet identity running twice";
 /// Heartbeats from two nodes may overtake each other by this much.

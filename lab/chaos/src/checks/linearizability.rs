@@ -25,10 +25,10 @@ use trellis_proto::{
 
 use super::{Outcome, Violation};
 use crate::{
-    canary::NAMESPACE,
+    checks::canary::NAMESPACE,
     clock::{Clock, Seconds, Shared},
     cluster::api::key,
-    members::{Member, once},
+    environment::members::{Member, once},
     record::{Entry, Operation},
 };
 

@@ -7,7 +7,7 @@ use tonic::Status;
 use trellis_proto::api::{Consistency, DiscoverRequest, ObjectKey};
 
 use super::{Outcome, Violation};
-use crate::members::{self, Member, RETRY_DELAY};
+use crate::environment::members::{self, Member, RETRY_DELAY};
 
 pub(crate) const NAME: &str = "Members' state equal";
 

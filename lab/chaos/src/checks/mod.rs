@@ -4,6 +4,7 @@ pub(crate) mod acknowledged_writes;
 pub(crate) mod activity;
 
 pub(crate) mod api_clients;
+pub(crate) mod canary;
 pub(crate) mod convergence;
 pub(crate) mod identity;
 pub(crate) mod linearizability;

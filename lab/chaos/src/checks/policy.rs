@@ -1,7 +1,7 @@
 //! No packet passes that a NetworkPolicy forbids. Denied and admitted Pods keep connecting to the same Service.
 
 use super::{Outcome, Violation};
-use crate::canary::Reports;
+use crate::checks::canary::Reports;
 
 pub(crate) const NAME: &str = "No forbidden packet";
 

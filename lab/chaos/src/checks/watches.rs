@@ -11,10 +11,10 @@ use trellis_proto::{
 
 use super::{Outcome, Violation};
 use crate::{
-    canary::NAMESPACE,
+    checks::canary::NAMESPACE,
     clock::{Clock, Seconds, Shared},
     cluster::api::key,
-    members::{self, Member, RETRY_DELAY, WATCH_SILENCE},
+    environment::members::{self, Member, RETRY_DELAY, WATCH_SILENCE},
 };
 
 pub(crate) const NAME: &str = "Watches complete and ordered";

@@ -7,7 +7,7 @@ use std::{
 };
 
 use tokio::{sync::SetOnce, time::sleep};
-use trellis_lab_core::connections::Destination;
+use trellis_lab_core::faults::connections::Destination;
 use trellis_proto::patience::stretched;
 
 use super::{
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     clock::{Clock, Shared},
-    mesh,
+    environment::mesh,
     observer::Observed,
     payload::Payload,
     relay::{Action, Answer, Failure, Order, Output, Reply},

@@ -12,7 +12,7 @@ use tokio::{
 
 use crate::{
     clock::Shared,
-    members::RETRY_DELAY,
+    environment::members::RETRY_DELAY,
     relay::{Answer, Config, Event, Failure, Order, QUEUED_ORDERS},
 };
 

@@ -29,7 +29,7 @@ use crate::{
     Error, Result,
     backend::context::guard,
     cluster::{Client, decode},
-    credentials,
+    environment::credentials,
     history::obstacle,
     objects::{self, CLIENT_LABEL, Metadata, is_client, items, text},
     relay::{MAX_OUTPUT_BYTES, PORT},

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use trellis_lab_core::connections::Destination;
+use trellis_lab_core::faults::connections::Destination;
 use trellis_model::k8s_openapi::api::core::v1::{Pod, Service};
 
 use crate::objects::{self, Metadata, Objects, PodState, Workload, text};

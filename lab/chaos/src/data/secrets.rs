@@ -10,7 +10,7 @@ use trellis_model::{
 use crate::{
     Error, Result,
     cluster::Client,
-    credentials,
+    environment::credentials,
     objects::{items, text},
 };
 

@@ -10,8 +10,8 @@ use super::{
 use crate::{
     call_graph::Reach,
     client::Fetched,
-    credentials,
     dependencies::Graph,
+    environment::credentials,
     objects::Workload,
     scenario::{MAX_CHECKS, MAX_DATA_CHECKS},
 };

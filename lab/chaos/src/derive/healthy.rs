@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use toml::Value;
 
-use super::Candidate;
-use crate::{client::Answer, credentials, dependencies::Graph, scenario::document::duration_value};
+use super::{Candidate, Trial};
+use crate::{dependencies::Graph, environment::credentials, scenario::document::duration_value};
 
 /// A workload is busy with the test's requests for at most a third of the time, if they are frequent enough then.
 const IDLE_FACTOR: u32 = 3;
@@ -15,14 +15,6 @@ const MAX_INTERVAL: Duration = Duration::from_secs(10);
 /// A request may take this many times its usual time, beyond the default timeout.
 const TIMEOUT_FACTOR: u32 = 10;
 pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// One request that succeeded.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Trial {
-    /// `None` unless it is an HTTP request.
-    pub answer: Option<Answer>,
-    pub latency: Duration,
-}
 
 /// The value that all items have.
 fn stable<T: PartialEq>(mut items: impl Iterator<Item = T>) -> Option<T> {

@@ -13,15 +13,14 @@ use super::{
 use crate::{
     Options, Result,
     backend::ChaosBackend,
-    credentials,
     dependencies::Graph,
+    environment::credentials,
     objects::Workload,
-    report_directory::ReportDirectory,
+    output::{console::say, report_directory::ReportDirectory},
     runner::{self, Inspector},
     scenario::{
         DEFAULT_INTERVAL, DEFAULT_TIMEOUT, KillNodes, MAX_NAME_CHARS, Scenario, Survival, document::duration_value,
     },
-    series::say,
 };
 
 /// There are many derived checks. This is still short enough to see a failover of one second.

@@ -23,7 +23,6 @@ use std::{
 use toml::{Table, Value};
 use trellis_proto::patience::stretched;
 
-pub(crate) use self::healthy::Trial;
 pub use self::writes::WriteCommands;
 use self::{
     checks::{Chooser, Permission, Prober, Refusal},
@@ -38,7 +37,7 @@ use crate::{
     interrupt,
     objects::{Objects, PodState, Workload},
     report::{printable, write_flags},
-    runner::Inspector,
+    runner::{Inspector, Trial},
     scenario::{RESILIENCE_INTERVAL, Request, Scenario, document::Document, har, manifest},
     topology::Topology,
 };

@@ -5,7 +5,7 @@ use serde_json::{Value as Json, json};
 use super::{pages::Page, *};
 use crate::{
     client::{Answer, Fetched},
-    credentials,
+    environment::credentials,
 };
 
 /// Serves its pages on port 80, and fails every check whose name contains "broken" or "closed".

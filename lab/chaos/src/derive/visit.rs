@@ -15,7 +15,7 @@ use super::{
 use crate::{
     Error, Result,
     dependencies::Graph,
-    ingress,
+    environment::ingress,
     objects::Workload,
     report::printable,
     scenario::{Request, har},

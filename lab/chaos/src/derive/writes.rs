@@ -7,7 +7,8 @@ use toml::{Table, Value};
 use trellis_model::{AnyObject, k8s_openapi::api::core::v1::Secret};
 
 use crate::{
-    Error, Result, credentials,
+    Error, Result,
+    environment::credentials,
     objects::{Metadata, Workload},
     report::printable,
     scenario::{Survival, Variable},

@@ -13,7 +13,8 @@ use super::{
     journal::{Entry, Undo},
 };
 use crate::{
-    Error, Result, host,
+    Error, Result,
+    environment::host,
     job::{Job, Progress},
     plan::Targets,
     record::{FaultRecord, Lapse, Reason},

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
-use trellis_lab_core::devices::{self, RESOURCE};
+use trellis_lab_core::node::devices::{self, RESOURCE};
 use trellis_model::{
     devices::{held_by, plugins},
     k8s_openapi::api::core::v1::{Node, Pod},

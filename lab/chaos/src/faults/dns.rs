@@ -12,17 +12,12 @@ use crate::{
     Error, Result,
     helper::{Helper, Request},
     objects::{self, Metadata, Objects},
+    observer::is_dns_service,
     record::{Lapse, Reason},
 };
 
-/// Distributions give it different names.
-pub(crate) fn is_service(service: &Service) -> bool {
-    let serves = objects::items(&objects::service_spec(service).ports).any(|port| port.port == 53);
-    matches!(service.namespace(), "kube-system" | "openshift-dns") && (serves || service.name() == "kube-dns")
-}
-
 pub(crate) fn server(objects: &Objects) -> Result<Ipv4Addr> {
-    let mut services = Vec::from_iter(objects.of::<Service>().filter(|service| is_service(service)));
+    let mut services = Vec::from_iter(objects.of::<Service>().filter(|service| is_dns_service(service)));
     services.sort_by_key(|one| (one.name() != "kube-dns", one.label("k8s-app") != Some("kube-dns"), one.name()));
     let missing = || Error::format("the cluster's DNS", "no Service in kube-system has port 53");
     services.iter().find_map(|service| objects::cluster_ip(service).parse().ok()).ok_or_else(missing)

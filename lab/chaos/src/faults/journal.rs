@@ -13,7 +13,10 @@ use serde_json::json;
 use trellis_proto::patience::stretched;
 
 use super::rollout::ContainerImage;
-use crate::{Error, Result, backend::ChaosBackend, cluster::Api, flood::Account, host, job, reversal::Reversal, wait};
+use crate::{
+    Error, Result, backend::ChaosBackend, cluster::Api, environment::host, flood::Account, job, reversal::Reversal,
+    wait,
+};
 
 const DIRECTORY: &str = "chaos-undo";
 const LIMIT: Duration = Duration::from_secs(60);

@@ -26,6 +26,7 @@ mod pressure;
 
 mod restart;
 
+pub(crate) mod on_context;
 mod rollout;
 mod site;
 pub(crate) mod trigger;
@@ -35,7 +36,7 @@ use std::collections::BTreeMap;
 use self::node::{Outage, Stop};
 pub(crate) use self::{
     calls::{Callers, targets::Calls},
-    dns::{is_service as is_dns_service, server as dns_server},
+    dns::server as dns_server,
     intercept::Tracers,
     ports::service_backends,
     rollout::rolls_out,
@@ -232,7 +233,7 @@ impl Context<'_> {
 
 /// Fails, without disturbing the lab, if it cannot inject this fault.
 pub(crate) fn check_support(lab: &dyn ChaosBackend, fault: &Fault) -> Result<()> {
-    lab.remote().map_or(Ok(()), |context| crate::remote::guard::check_support(context, fault))?;
+    lab.remote().map_or(Ok(()), |context| on_context::check_support(context, fault))?;
     injector(fault, Targets::default()).check_support(lab)
 }
 

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     Error, Result,
     cluster::up::daemons_of,
-    host,
+    environment::host,
     job::{self, Job, Progress},
     objects::{self, CLIENT_LABEL, Metadata, Objects, PodState, Workload},
     plan::PodTarget,

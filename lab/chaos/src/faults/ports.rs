@@ -18,6 +18,7 @@ use super::{
 };
 use crate::{
     Error, Result,
+    environment::mesh,
     fault::{
         kernel::Feature,
         ports::{Effect, PodPorts},
@@ -25,7 +26,6 @@ use crate::{
         state::WHOLE,
     },
     helper::{self, Helper, Request},
-    mesh,
     objects::{self, Metadata, Objects, Workload, items, text},
     plan::PodTarget,
     record::{CallEffect, Contact, DependencyRecord, FaultRecord, Lapse, Proof, Reason},

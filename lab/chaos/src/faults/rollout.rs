@@ -18,7 +18,7 @@ use crate::{
     backend::ChaosBackend,
     checks::convergence,
     cluster::{Client, Kubectl},
-    host,
+    environment::host,
     job::{self, Progress},
     objects::{self, Metadata, Objects, PodState, Replicas, Workload, text},
     plan::PodTarget,

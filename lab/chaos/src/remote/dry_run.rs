@@ -6,9 +6,11 @@ use std::{
     net::Ipv4Addr,
 };
 
-use super::{adapt, guard, manifests::Manifests, permissions::Permissions, review};
+use super::permissions::Permissions;
 use crate::{
     Error, Result,
+    admission::{adapt, guard, review},
+    application::manifests::Manifests,
     backend::{
         Backend, KubeContext,
         context::{NAMESPACE, helpers},

@@ -1,15 +1,11 @@
-//! What is different on the user's own cluster: the guards, the default limits, the dry run and the cleanup.
+//! What is different on the user's own cluster: the dry run and the cleanup.
 
 mod dry_run;
-pub(crate) mod guard;
-mod limits;
-pub(crate) mod manifests;
 mod permissions;
 #[cfg(test)]
 mod tests;
 
 use std::{
-    collections::BTreeSet,
     io, thread,
     time::{Duration, Instant},
 };
@@ -18,82 +14,24 @@ use trellis_model::{AnyObject, Resource, k8s_openapi::api::core::v1::Pod};
 use trellis_proto::patience::stretched;
 
 pub use self::dry_run::{dry_run, dry_run_derived};
-pub(crate) use self::limits::adapt;
-use self::manifests::Manifests;
 use crate::{
     Error, Result,
-    application::Application,
-    backend::{Backend, ChaosBackend, KubeContext, context::guard::Allowed},
+    admission::review,
+    application::{Application, manifests},
+    backend::{Backend, ChaosBackend, KubeContext},
     cluster::Client,
     data,
     derive::Subject,
     faults,
     objects::{self, Metadata},
-    reversal,
-    scenario::{Action, Scenario, Target},
-    series::say,
-    wait,
+    output::console::say,
+    reversal, wait,
 };
 
 /// For requests that the killed test's `kubectl` processes were about to send.
 const WATCHDOG_DELAY: Duration = Duration::from_secs(2);
 const WATCHDOG_LIMIT: Duration = Duration::from_secs(3600);
 const REMOVAL_LIMIT: Duration = Duration::from_secs(60);
-
-/// The objects that a run works with. What it cannot see, it neither waits for nor disturbs.
-#[derive(Clone)]
-pub(crate) enum Visible {
-    All,
-    Namespaces(BTreeSet<String>),
-}
-
-impl Visible {
-    pub fn of(lab: &dyn ChaosBackend) -> Self {
-        lab.remote().map_or(Self::All, |context| Self::Namespaces(context.namespaces().clone()))
-    }
-
-    /// Also the Service whose address the checks need for DNS.
-    pub fn includes(&self, object: &AnyObject) -> bool {
-        let Self::Namespaces(names) = self else { return true };
-        let is_dns = object.downcast_ref().is_some_and(faults::is_dns_service);
-        is_dns || object.namespace().is_empty() || names.contains(object.namespace())
-    }
-}
-
-/// Refuses a scenario that may not run, and otherwise makes the cluster ready for it. A lab always is.
-pub(crate) fn admit(lab: &dyn ChaosBackend, scenario: &Scenario) -> Result<()> {
-    let Some(context) = lab.remote() else { return Ok(()) };
-    let (allowed, _) = review(context, scenario)?;
-    *context.namespaces() = allowed.namespaces;
-    context.begin(&|| {
-        say(&format!("starting the helpers in context {}", context.topology().name));
-        if !scenario.images.is_empty() {
-            say("`images` are not imported with --context; the nodes must have them, or pull them");
-        }
-        faults::heal_all(context).and(reversal::finish_abandoned(context))
-    })
-}
-
-/// Changes nothing. The Namespaces that the manifests will create count as allowed.
-fn review(context: &KubeContext, scenario: &Scenario) -> Result<(Allowed, Manifests)> {
-    for fault in &scenario.faults {
-        guard::check_support(context, fault).map_err(guard::at(&fault.origin))?;
-    }
-    let mut allowed = Allowed::read(context.api())?;
-    let manifests = Manifests::read(context.api(), &scenario.manifests)?;
-    manifests.admit(&mut allowed)?;
-    manifests.refuse_adoptions(context.api())?;
-    guard::check_scenario(scenario, &allowed, context.settings())?;
-    for fault in scenario.faults.iter().filter(|fault| matches!(fault.action, Action::Drain | Action::RestartNodes)) {
-        let named = fault.targets().filter_map(|target| match target {
-            Target::Node(name) => Some(name.clone()),
-            _ => None,
-        });
-        guard::check_evictions(&context.api().list("", "")?, &Vec::from_iter(named), &allowed)
-            .map_err(guard::at(&fault.origin))?;
-    }
-    Ok((allowed, manifests))
-}
 
 /// Refuses a Namespace without the label, and derives no check that writes unless that is allowed.
 pub fn restrict(context: &KubeContext, subject: &mut Subject) -> Result<()> {

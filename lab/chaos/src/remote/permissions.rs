@@ -8,9 +8,10 @@ use std::{
 use serde_json::json;
 use trellis_proto::patience::stretched;
 
-use super::{guard, manifests::Object};
 use crate::{
     Error, Result,
+    admission::guard,
+    application::manifests::Object,
     backend::context::NAMESPACE,
     cluster::Kubectl,
     objects::KINDS,

@@ -1,15 +1,20 @@
 #![allow(clippy::unwrap_used)]
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
 use serde_json::{Value, json};
 
 use super::{permissions::Permissions, *};
 use crate::{
-    backend::context::Settings,
+    admission::{guard, limits},
+    application::manifests::Manifests,
+    backend::context::{Settings, guard::Allowed},
     cluster::decode,
+    faults::on_context::obstacle,
     objects::{Objects, fixtures},
+    observer::Visible,
     plan::Targets,
+    scenario::Scenario,
     topology::Topology,
 };
 
@@ -44,7 +49,7 @@ fn a_power_command_adds_only_the_faults_that_cut_power() {
         ("kind = 'delay'; node = 'n1'; delay = '1s'", [false, false]),
         ("kind = 'rollout'; workload = 'deployment/a'; image = 'a:2'; rollback = false", [false, false]),
     ] {
-        let is_supported = |settings| guard::obstacle(&scenario(fault).faults[0], settings).is_none();
+        let is_supported = |settings| obstacle(&scenario(fault).faults[0], settings).is_none();
         assert_eq!([&Settings::default(), &powered].map(is_supported), expected, "{fault}");
     }
 }

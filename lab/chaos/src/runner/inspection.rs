@@ -7,18 +7,17 @@ use trellis_proto::patience::stretched;
 
 use super::{Options, Runner};
 use crate::{
-    Error, Result,
+    Error, Result, admission,
     application::Application,
     backend::{ChaosBackend, chaos_lock},
     call_graph::CallGraph,
-    client::{Fetched, Finished},
+    client::{Answer, Fetched, Finished},
     cluster::Client,
-    credentials,
     dependencies::Graph,
-    derive::Trial,
+    environment::credentials,
     faults, helper,
     objects::{self, Metadata, Objects, Workload},
-    remote::{self, Visible},
+    observer::Visible,
     scenario::{Request, Scenario},
     traffic::Traffic,
 };
@@ -45,7 +44,7 @@ pub(crate) fn with_application<I, T>(
     test: impl FnOnce(I) -> Result<T>,
 ) -> Result<T> {
     credentials::load(scenario)?;
-    remote::admit(lab, scenario)?;
+    admission::admit(lab, scenario)?;
     let lock = chaos_lock(lab)?;
     let mut application = Application::new(lab, scenario);
     let inspected =
@@ -55,7 +54,7 @@ pub(crate) fn with_application<I, T>(
     if options.keep {
         application.keep();
     } else if let Err(error) = application.remove() {
-        crate::series::say(&format!("cannot remove the test's objects: {error}"));
+        crate::output::console::say(&format!("cannot remove the test's objects: {error}"));
     }
     result
 }
@@ -151,4 +150,12 @@ pub(crate) fn list_objects(lab: &dyn ChaosBackend, api: &Client) -> Result<Objec
     let visible = Visible::of(lab);
     objects.0.retain(|_, object| visible.includes(object));
     Ok(objects)
+}
+
+/// One request that succeeded.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Trial {
+    /// `None` unless it is an HTTP request.
+    pub answer: Option<Answer>,
+    pub latency: Duration,
 }

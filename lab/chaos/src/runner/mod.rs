@@ -22,8 +22,9 @@ use std::{
 };
 
 use tokio::runtime::Runtime;
-use trellis_lab_core::concurrency::threaded_runtime;
+use trellis_lab_core::base::concurrency::threaded_runtime;
 
+pub(crate) use self::inspection::Trial;
 pub(crate) use self::{
     inspection::{Inspector, list_objects, with_application},
     scope::Deployed,
@@ -32,26 +33,27 @@ use super::{
     application::Application,
     checks::{api_clients::ApiClients, convergence},
     clock::{Clock, Shared},
-    console::Console,
-    credentials,
     data::{DataChecks, Surroundings},
     diagnostics::logs::PodLogs,
+    environment::{
+        credentials,
+        members::{self, Member},
+    },
     faults, interrupt,
-    members::{self, Member},
-    observer::{self, Observed},
+    observer::{self, Observed, Visible},
     outages::recovery::Unrecovered,
-    remote::{self, Visible},
+    output::console::Console,
     report::{Report, printable},
     scenario::Scenario,
     traffic::Traffic,
 };
 use crate::{
-    Error, Result,
+    Error, Result, admission,
     backend::{ChaosBackend, chaos_lock},
     cluster::Client,
+    environment::timing,
+    output::report_directory::{Logs, ReportDirectory},
     record::{FaultRecord, Timing},
-    report_directory::{Logs, ReportDirectory},
-    timing,
 };
 
 const POLL_PERIOD: Duration = Duration::from_millis(50);
@@ -119,11 +121,11 @@ pub(crate) fn run_planned(
 ) -> Result<Report> {
     let planned = OnceCell::new();
     // No earlier verdict may remain after a refusal.
-    let admitted = credentials::load(scenario).and_then(|()| remote::admit(lab, scenario));
+    let admitted = credentials::load(scenario).and_then(|()| admission::admit(lab, scenario));
     admitted.inspect_err(|_| drop(ReportDirectory::create(&options.report)))?;
     let _lock = chaos_lock(lab)?;
     let adapt = |scenario: &Scenario| match lab.remote() {
-        Some(context) => remote::adapt(context, scenario),
+        Some(context) => admission::adapt(context, scenario),
         None => Ok(timing::lengthen(options.timing, scenario)),
     };
     let scenario = &adapt(scenario)?;

@@ -12,12 +12,14 @@ use trellis_model::{
 
 use super::Runner;
 use crate::{
-    Result, data,
+    Result,
+    admission::guard,
+    data,
     dependencies::{self, Dependencies, Graph},
-    faults, host_paths, ingress,
+    environment::{host_paths, ingress},
+    faults,
     objects::{Metadata, Objects, Workload},
     record::OffDiskPath,
-    remote::guard,
     scenario::{Fault, Probe, Survival, document, manifest},
     survival::{Rules, Volumes},
 };

@@ -8,16 +8,19 @@ use trellis_model::{Resource, k8s_openapi::api::core::v1::Namespace};
 use super::Runner;
 use crate::{
     Error, Result,
-    canary::{self, NAMESPACE},
-    checks::{api_clients::ApiClients, convergence},
+    checks::{
+        api_clients::ApiClients,
+        canary::{self, NAMESPACE},
+        convergence,
+    },
     cluster::{decode, up},
     data,
     diagnostics::logs::PodLogs,
-    faults, host,
+    environment::{host, timing},
+    faults,
     objects::Objects,
     report::printable,
     scenario::{Action, When},
-    timing,
 };
 
 impl Runner<'_> {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::Runner;
-use crate::{checks::convergence, host, job::Job, objects::Workload, report::printable};
+use crate::{checks::convergence, environment::host, job::Job, objects::Workload, report::printable};
 
 /// A shorter wait prints nothing.
 const FIRST_AFTER: Duration = Duration::from_secs(5);

@@ -14,9 +14,3 @@ pub use self::{
     shrink::{Shrink, Shrunk},
     venue::{FreshLab, Venue},
 };
-
-/// Writes a line of progress. A closed stderr is no reason to stop.
-pub(crate) fn say(line: &str) {
-    use std::io::Write;
-    let _ = writeln!(std::io::stderr(), "{}", super::report::printable(line));
-}

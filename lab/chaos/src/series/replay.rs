@@ -10,8 +10,10 @@ use serde::Deserialize;
 
 use crate::{
     Error, Options, Result, Timing, Verdict,
-    recording::{self, Recording, Targeting},
-    report_directory::JSON,
+    output::{
+        recording::{self, Recording, Targeting},
+        report_directory::JSON,
+    },
     scenario::Scenario,
     topology::Topology,
 };

@@ -5,8 +5,8 @@ use std::io::Write;
 use super::Venue;
 use crate::{
     Options, Result, Verdict, interrupt,
+    output::report_directory::ReportDirectory,
     report::{SeedResult, printable},
-    report_directory::ReportDirectory,
     scenario::Scenario,
 };
 

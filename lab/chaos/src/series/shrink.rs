@@ -5,15 +5,17 @@ use std::{fmt::Write, path::PathBuf};
 use super::{
     EarlierRun, Venue,
     minimize::{Minimum, Trial, minimize},
-    say,
 };
 use crate::{
     Error, Options, Report, Result, Verdict,
     checks::Status,
     interrupt,
-    recording::{self, Failure, Targeting},
+    output::{
+        console::say,
+        recording::{self, Failure, Targeting},
+        report_directory::write_file,
+    },
     report::printable,
-    report_directory::write_file,
     scenario::document::Document,
 };
 

@@ -14,8 +14,8 @@ use crate::{
     interrupt,
     layout::Layout,
     lifecycle::snapshot::{self, Snapshot},
+    output::report_directory::ReportDirectory,
     progress::Progress,
-    report_directory::ReportDirectory,
     scenario::Scenario,
     topology::{self, Topology},
 };
@@ -71,7 +71,7 @@ fn run_restored<T>(
     ReportDirectory::create(&options.report)?;
     let progress = Progress::quiet();
     let lab = snapshot::restore(lab, name, &progress)?;
-    super::say(&format!("restored snapshot {name} in {:.1} s", progress.elapsed().as_secs_f64()));
+    crate::output::console::say(&format!("restored snapshot {name} in {:.1} s", progress.elapsed().as_secs_f64()));
     test(lab.as_ref(), options)
 }
 
@@ -140,7 +140,7 @@ struct Removal<'a>(&'a FreshLab);
 impl Drop for Removal<'_> {
     fn drop(&mut self) {
         if let Err(error) = self.0.lab_command(&["down".into()]) {
-            super::say(&format!("cannot remove the lab: {error}"));
+            crate::output::console::say(&format!("cannot remove the lab: {error}"));
         }
     }
 }

@@ -9,7 +9,8 @@ use trellis_diagnose::net::mesh::Proxy;
 use trellis_model::k8s_openapi::api::core::v1::{Pod, Service};
 
 use crate::{
-    Error, Result, canary,
+    Error, Result,
+    checks::canary,
     fault::{calls::Rule, shaper::Protocol},
     faults::{dns, ports::service_backends},
     objects::{self, Metadata, Objects, PodState, Workload},

@@ -8,8 +8,9 @@ use super::{Batch, Runner};
 use crate::{
     Result,
     client::Fetched,
+    environment::host,
     faults::Calls,
-    helper, host,
+    helper,
     job::Job,
     objects::{self, Metadata, Workload, items, text},
     record::Contact,

@@ -16,7 +16,7 @@ use trellis_proto::patience::stretched;
 use self::triggers::Armed;
 use super::{POLL_PERIOD, Runner};
 use crate::{
-    Error, Result,
+    Error, Result, admission,
     clock::Seconds,
     faults::{self, Context, Injector, Observation, Overlap},
     impact, interrupt,
@@ -25,7 +25,6 @@ use crate::{
     outages::senders::Senders,
     plan::{self, Selector, Step, Targets},
     record::{FaultRecord, Proof},
-    remote,
     report::printable,
     scenario::{Action, Fault},
 };
@@ -173,7 +172,7 @@ impl<'a> Runner<'a> {
         let cx = self.context(batch, self.faults.len());
         if let Some(context) = self.lab.remote() {
             context.renew_lease()?;
-            remote::guard::check_fault(&cx, fault, targets).map_err(|error| failure(fault, error.to_string()))?;
+            admission::guard::check_fault(&cx, fault, targets).map_err(|error| failure(fault, error.to_string()))?;
         }
         self.callers.lock().prepare_for(&cx, Some(&fault.action));
         let prepared = injector.prepare(&cx);
@@ -432,7 +431,9 @@ impl<'a> Runner<'a> {
         let is_stated =
             self.scenario.document.0.get("expect").is_some_and(|expect| expect.get("converge_within").is_some());
         let progresses = |fault: &FaultRecord| {
-            let Some(workload) = remote::guard::workload_of(&self.scenario.faults[fault.entry]) else { return false };
+            let Some(workload) = admission::guard::workload_of(&self.scenario.faults[fault.entry]) else {
+                return false;
+            };
             let due = self.observed.lock().history.next_step_due(workload, fault);
             self.clock.now() < due + self.scenario.converge_within.as_secs_f64()
         };

@@ -6,12 +6,12 @@ use trellis_proto::patience::stretched;
 
 use super::{Batch, Phase, Runner, failure};
 use crate::{
-    Error, Result,
+    Error, Result, admission,
     clock::Seconds,
-    faults, host, job,
+    environment::host,
+    faults, job,
     observer::leader_of,
     plan::{Answers, Selector, Step, Targets, View},
-    remote,
     scenario::{Fault, Target},
 };
 
@@ -68,7 +68,7 @@ impl<'a> Runner<'a> {
             let (targets, _) = self.select(&step, &batch, &mut Selector::default(), limit)?;
             let cx = self.context(&batch, 0);
             let watcher = fault.trigger.as_ref().map(|on| faults::trigger::watcher(&on.event, targets.watched.clone()));
-            let found = remote::guard::check_fault(&cx, fault, &targets);
+            let found = admission::guard::check_fault(&cx, fault, &targets);
             let found = found.and_then(|()| faults::injector(fault, targets).check_target(&cx));
             let found = found.and_then(|()| watcher.map_or(Ok(()), |watcher| watcher.check(&cx)));
             found.map_err(|error| failure(fault, error.to_string()))?;

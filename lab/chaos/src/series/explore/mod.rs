@@ -24,14 +24,17 @@ use self::{
     planner::{Planner, Schedule},
     survey::Component,
 };
-use super::{EarlierRun, Shrink, Venue, say, shrink};
+use super::{EarlierRun, Shrink, Venue, shrink};
 use crate::{
     Options, Report, Result, Verdict, interrupt,
+    output::{
+        console::say,
+        report_directory::{ReportDirectory, write_file},
+    },
     report::{
         exploration::{Exploration, ExploredRun},
         printable,
     },
-    report_directory::{ReportDirectory, write_file},
     runner::{self, Deployed},
     scenario::Scenario,
 };

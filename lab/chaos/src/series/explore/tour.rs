@@ -24,11 +24,12 @@ use crate::{
     call_graph::{CallGraph, Disturbance, Reach},
     checks::Status,
     cluster::Client,
-    credentials,
     dependencies::Graph,
     derive::{Derived, Subject},
+    environment::credentials,
     faults, interrupt,
     objects::{Metadata, Workload},
+    output::console::say,
     record::Contact,
     report::{
         exploration::{Exploration, ExploredRun, Omission},
@@ -37,7 +38,7 @@ use crate::{
     resilience::{self, Attempts, Weakness},
     runner::{self, Inspector},
     scenario::{Scenario, document::Document},
-    series::{Venue, say},
+    series::Venue,
 };
 
 const NODE_FAULTS: &str = "the loss of a node, partitions and disk faults";
@@ -377,7 +378,7 @@ impl Tour<'_> {
         say(&format!("replacing the Pods of {workload}, {why}"));
         let api = Client::open(self.lab)?;
         for pod in api.list::<Pod>(&workload.namespace, "")?.iter().filter(|pod| Workload::of(pod) == *workload) {
-            crate::remote::guard::check_pod(self.lab, pod)?;
+            crate::admission::guard::check_pod(self.lab, pod)?;
             api.delete::<Pod>(&workload.namespace, pod.name(), None)?;
         }
         Ok(())

@@ -12,9 +12,9 @@ use trellis_model::{
 use crate::{
     Result,
     backend::KubeContext,
+    environment::timing::Reaction,
     objects::{self, Metadata, items, text},
     scenario::Scenario,
-    timing::Reaction,
 };
 
 const GRACE_FLAG: &str = "--node-monitor-grace-period=";
@@ -54,14 +54,14 @@ fn parse(text: &str) -> Option<Duration> {
 }
 
 /// The flag is visible where kube-controller-manager is a Pod.
-pub(super) fn grace_period(pods: &[Pod]) -> Duration {
+pub(crate) fn grace_period(pods: &[Pod]) -> Duration {
     let system = pods.iter().filter(|pod| pod.namespace() == "kube-system");
     let containers = system.flat_map(|pod| &objects::pod_spec(pod).containers);
     let mut words = containers.flat_map(|container| items(&container.command).chain(items(&container.args)));
     words.find_map(|word| parse(word.strip_prefix(GRACE_FLAG)?)).unwrap_or(Reaction::KUBERNETES.grace_period)
 }
 
-pub(super) fn toleration<'a>(pods: impl Iterator<Item = &'a Pod>) -> Duration {
+pub(crate) fn toleration<'a>(pods: impl Iterator<Item = &'a Pod>) -> Duration {
     let all = pods.flat_map(|pod| items(&objects::pod_spec(pod).tolerations));
     let of_lost_nodes = all.filter(|toleration| text(&toleration.key) == "node.kubernetes.io/unreachable");
     let longest = of_lost_nodes.filter_map(|toleration| u64::try_from(toleration.toleration_seconds?).ok()).max();

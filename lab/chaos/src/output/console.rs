@@ -26,3 +26,9 @@ impl Console {
         self.progress.finish();
     }
 }
+
+/// Writes a line of progress. A closed stderr is no reason to stop.
+pub(crate) fn say(line: &str) {
+    use std::io::Write;
+    let _ = writeln!(std::io::stderr(), "{}", crate::report::printable(line));
+}

@@ -9,8 +9,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::clock::Seconds;
-use crate::record::CommandRun;
+use crate::{clock::Seconds, record::CommandRun};
 
 /// The end of each stream is kept.
 const MAX_OUTPUT_BYTES: usize = 4096;

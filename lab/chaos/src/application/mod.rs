@@ -1,5 +1,7 @@
 //! Deploys a scenario's images and manifests with `trellis` or `kubectl`, and removes them afterwards.
 
+pub(crate) mod manifests;
+
 use std::{
     collections::BTreeSet,
     ffi::OsStr,
@@ -18,9 +20,9 @@ use trellis_model::{
     },
 };
 
+use self::manifests::Record;
 use super::{
     objects::{Metadata, items, text},
-    remote::manifests::Record,
     scenario::Scenario,
 };
 use crate::{

@@ -18,7 +18,6 @@ use trellis_model::{
 };
 use trellis_proto::{file, patience::stretched};
 
-use super::guard::at;
 use crate::{
     Error, Result,
     backend::{
@@ -27,19 +26,19 @@ use crate::{
     },
     cluster::Kubectl,
     objects::{items, text},
+    output::console::say,
     scenario::manifest,
-    series::say,
 };
 
 /// Tells the test's object from a later one of the same name.
-pub(super) const CREATED_BY: &str = "trellis.dev/chaos-test";
+pub(crate) const CREATED_BY: &str = "trellis.dev/chaos-test";
 const CALL_LIMIT: Duration = Duration::from_secs(120);
 const RECORD_VERSION: u32 = 1;
 
 /// An object of any kind, also a custom one.
 #[derive(Clone, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Object {
+pub(crate) struct Object {
     pub api_version: String,
     pub kind: String,
     pub metadata: Meta,
@@ -48,7 +47,7 @@ pub(super) struct Object {
 }
 
 #[derive(Clone, Default, Deserialize, Serialize)]
-pub(super) struct Meta {
+pub(crate) struct Meta {
     name: String,
     /// Empty for a cluster-scoped kind, once `kubectl` has read the object.
     #[serde(default)]
@@ -106,7 +105,7 @@ impl fmt::Display for Object {
 }
 
 /// Adds the object, or the items of a list.
-pub(super) fn flatten(mut document: Value, objects: &mut Vec<Object>) -> serde_json::Result<()> {
+pub(crate) fn flatten(mut document: Value, objects: &mut Vec<Object>) -> serde_json::Result<()> {
     if let Some(Value::Array(items)) = document.get_mut("items") {
         return items.drain(..).try_for_each(|item| flatten(item, objects));
     }
@@ -132,7 +131,7 @@ fn call(kubectl: &Kubectl, args: &[&str], objects: &[Object]) -> Result<Vec<Obje
 }
 
 #[derive(Default)]
-pub(super) struct Manifests {
+pub(crate) struct Manifests {
     pub new: Vec<Object>,
     pub existing: Vec<Object>,
 }
@@ -252,4 +251,9 @@ impl Record {
 
 fn unusable(error: &file::FileError) -> Error {
     Error::Format { what: "the record of the test's objects".to_owned(), why: error.to_string() }
+}
+
+/// For `map_err`: adds where the error comes from.
+pub(crate) fn at(origin: &str) -> impl FnOnce(Error) -> Error {
+    move |error| Error::Format { what: origin.to_owned(), why: error.to_string() }
 }

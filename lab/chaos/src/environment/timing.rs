@@ -19,13 +19,13 @@ use trellis_model::{
 };
 use trellis_proto::{file, patience::stretched};
 
-use super::scenario::Scenario;
 use crate::{
     Error, Result, Timing,
     backend::ChaosBackend,
     cluster::Client,
     error::ignore_missing,
     objects::{Metadata, items},
+    scenario::Scenario,
     wait,
 };
 

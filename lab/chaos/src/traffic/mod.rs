@@ -1,5 +1,7 @@
 //! Runs the application checks: a client on every node for requests, and commands on this machine.
 
+pub(crate) mod command_check;
+
 use std::{
     collections::BTreeMap,
     net::Ipv4Addr,
@@ -17,17 +19,16 @@ use tokio::{
 };
 use trellis_proto::patience::stretched;
 
+use self::command_check::Outputs;
 use super::{
-    canary::Reports,
+    checks::canary::Reports,
     client::{Config, Event, Finished, REPORT_PORT, Stream, Transit},
     clock::{Clock, Seconds, Shared},
-    command_check::{self, Outputs},
-    host,
-    members::RETRY_DELAY,
+    environment::{host, members::RETRY_DELAY},
     outages::recovery::Latest,
     scenario::{Check, Origin, Probe, Scenario, When},
 };
-use crate::{Error, Result, backend::ChaosBackend, credentials, record::Sample};
+use crate::{Error, Result, backend::ChaosBackend, environment::credentials, record::Sample};
 
 /// A client exits when its stdin closes. The ssh process of a dead VM does not, and is killed after this.
 const EXIT_LIMIT: Duration = Duration::from_secs(5);

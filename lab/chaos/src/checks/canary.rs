@@ -19,16 +19,14 @@ use trellis_model::{
 };
 use trellis_proto::patience::{factor, stretched};
 
-use super::{
-    checks::{activity::Activity, identity, policy},
-    client::REPORT_PORT,
-    clock::Seconds,
-    objects,
-};
+use super::{activity::Activity, identity, policy};
 pub(crate) use crate::objects::CANARY_NAMESPACE as NAMESPACE;
 use crate::{
     Result,
+    client::REPORT_PORT,
+    clock::Seconds,
     cluster::{Client, decode},
+    objects,
     workload::web,
 };
 

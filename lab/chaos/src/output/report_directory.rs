@@ -12,7 +12,7 @@ use crate::{
     Error, Result, Timing,
     backend::ChaosBackend,
     cluster::up::daemons_of,
-    credentials,
+    environment::credentials,
     report::{
         Report, SeedResult, Verdict,
         exploration::Exploration,

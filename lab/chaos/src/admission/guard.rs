@@ -6,8 +6,9 @@ use trellis_model::k8s_openapi::api::core::v1::{Node, Pod, Service};
 
 use crate::{
     Error, Result,
+    application::manifests::at,
     backend::{
-        Backend, ChaosBackend, KubeContext, Power,
+        Backend, ChaosBackend,
         context::{
             Settings,
             guard::{Allowed, SELECTOR},
@@ -22,64 +23,8 @@ use crate::{
 /// Marks a static Pod, which a drain leaves alone.
 const MIRROR: &str = "kubernetes.io/config.mirror";
 
-/// For `map_err`: adds where the error comes from.
-pub(super) fn at(origin: &str) -> impl FnOnce(Error) -> Error {
-    move |error| Error::Format { what: origin.to_owned(), why: error.to_string() }
-}
-
-/// Why the fault cannot be injected.
-pub(super) fn obstacle(fault: &Fault, settings: &Settings) -> Option<&'static str> {
-    if fault.targets().any(|target| matches!(target, Target::Leader | Target::Follower)) {
-        return Some("only a lab shows its leader; name a node or a Pod");
-    }
-    match &fault.action {
-        Action::Kill | Action::RestartNodes => settings.power_command.is_none().then_some("it needs --power-command"),
-        Action::Partition { .. } => Some("it would cut off the node's helper; use partition-pod, or loss with `from`"),
-        Action::Loss(_) | Action::Delay(_) => Some("it would affect the node's helper; aim it at a `service`"),
-        Action::DnsFailure => Some("only a lab has DNS servers that may fail; name the callers with `from`"),
-        Action::ClockJump { .. } => Some("it would affect every process of the node; aim it at a `pod`"),
-        Action::Corrupt { .. } => Some("the damage would outlast the test"),
-        Action::Rollout(change) => (!change.rollback).then_some("without `rollback` it would outlast the test"),
-        Action::Pause
-        | Action::Shutdown
-        | Action::Wipe
-        | Action::Crash { .. }
-        | Action::DiskFull
-        | Action::DeviceFailure
-        | Action::Overload => Some("it needs a lab"),
-        Action::KillPod
-        | Action::RestartPod
-        | Action::KillContainer { .. }
-        | Action::FreezePod
-        | Action::PartitionPod
-        | Action::Ports { .. }
-        | Action::Http { .. }
-        | Action::Dns(_)
-        | Action::Pressure(_)
-        | Action::Intercept { .. }
-        | Action::Drain
-        | Action::RestartWorkload(_)
-        | Action::Command(_) => None,
-    }
-}
-
-/// Needs no helper.
-pub(crate) fn check_support(context: &KubeContext, fault: &Fault) -> Result<()> {
-    if let Some(why) = obstacle(fault, context.settings()) {
-        let what = format!("this {} fault is not available with --context", fault.action.kind());
-        return Err(Error::Lacking { what, how: why.to_owned() });
-    }
-    for node in context.topology().nodes.iter().filter(|_| fault.action.cuts_power()) {
-        if context.power(&node.name)? != Power::On {
-            let how = "switch it on; after a killed test, `chaos clean` does";
-            return Err(Error::lacking(format!("the power command reports that node {} is off", node.name), how));
-        }
-    }
-    Ok(())
-}
-
 /// Checks what the scenario itself names.
-pub(super) fn check_scenario(scenario: &Scenario, allowed: &Allowed, settings: &Settings) -> Result<()> {
+pub(crate) fn check_scenario(scenario: &Scenario, allowed: &Allowed, settings: &Settings) -> Result<()> {
     for fault in &scenario.faults {
         namespaces_of(fault).iter().try_for_each(|name| allowed.require_namespace(name)).map_err(at(&fault.origin))?;
     }
@@ -137,7 +82,7 @@ pub(crate) fn check_pod(lab: &dyn ChaosBackend, pod: &Pod) -> Result<()> {
     lab.kubectl().map_or(Ok(()), |kubectl| require_pod(&PodTarget::of(pod), &Allowed::read(kubectl)?))
 }
 
-pub(super) fn check_targets(fault: &Fault, targets: &Targets, all: &Objects, allowed: &Allowed) -> Result<()> {
+pub(crate) fn check_targets(fault: &Fault, targets: &Targets, all: &Objects, allowed: &Allowed) -> Result<()> {
     namespaces_of(fault).iter().try_for_each(|name| allowed.require_namespace(name))?;
     targets.nodes().iter().try_for_each(|name| allowed.require_node(name))?;
     let (mut pods, calls) = ([&targets.pods[..], &targets.watched].concat(), Calls::of(fault));
@@ -155,7 +100,7 @@ pub(super) fn check_targets(fault: &Fault, targets: &Targets, all: &Objects, all
 }
 
 /// For a dry run: checks every Pod that a fault could choose, and the Pods of the `explored` workloads.
-pub(super) fn check_placement(
+pub(crate) fn check_placement(
     scenario: &Scenario,
     explored: &BTreeSet<Workload>,
     all: &Objects,
@@ -223,7 +168,7 @@ fn require_pod(pod: &PodTarget, allowed: &Allowed) -> Result<()> {
     allowed.require_namespace(&pod.namespace).and(node).map_err(at(&format!("Pod {pod}")))
 }
 
-pub(super) fn check_evictions(pods: &[Pod], nodes: &[String], allowed: &Allowed) -> Result<()> {
+pub(crate) fn check_evictions(pods: &[Pod], nodes: &[String], allowed: &Allowed) -> Result<()> {
     for pod in pods.iter().filter(|pod| nodes.iter().any(|node| node == objects::node_of(pod))) {
         if Workload::of(pod).kind != "DaemonSet" && pod.annotation(MIRROR).is_none() {
             let what = format!("draining {} would evict Pod {}", objects::node_of(pod), PodTarget::of(pod));

@@ -1,0 +1,5 @@
+//! What a test prints and saves.
+
+pub(crate) mod console;
+pub(crate) mod recording;
+pub(crate) mod report_directory;
