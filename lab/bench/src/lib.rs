@@ -5,45 +5,20 @@
 //! A missed target only shows in the table; a measurement that fails also fails the command.
 #![forbid(unsafe_code)]
 
-mod backup;
-mod beside;
-mod check;
-mod churn;
-mod clients;
-mod data_checker;
-mod data_clients;
-mod disk_failover;
-mod dns;
-mod etcd;
+mod api;
 mod failover;
-mod flows;
 mod idle;
 mod images;
 pub mod in_use;
-mod job;
-mod kubelet;
 mod load;
 mod memory;
-mod netpath;
 mod network;
-mod nomad;
-mod output;
-mod podman;
-mod podns;
-mod pods;
-mod provenance;
-mod releases;
+mod recovery;
 mod report;
-mod rest;
 pub mod scale;
-mod services;
-mod snapshot;
-mod starts;
-mod traffic;
-mod virtual_ip;
-mod volume_move;
-mod webhook;
-mod writes;
+mod storage;
+mod tools;
+mod workloads;
 
 use std::{
     env,
@@ -56,8 +31,14 @@ use std::{
 
 use trellis_lab_chaos::interrupt;
 use trellis_lab_core::{
-    Error, Result, backend, cgroup, cluster, fault, http, layout, lifecycle, netlink, netns, node, outside, peer,
-    programs, progress, topology, wait, workload,
+    Error, Result,
+    backend::{
+        self,
+        namespaces::{outside, peer},
+    },
+    base::{cgroup, http, layout, netlink, netns, programs, progress, topology, wait},
+    cluster::{self, workload},
+    faults as fault, lifecycle, node,
 };
 
 use crate::{
@@ -66,7 +47,7 @@ use crate::{
     layout::Layout,
     programs::Programs,
     progress::Progress,
-    provenance::Provenance,
+    report::{output, provenance::Provenance},
     topology::{Options, Topology},
 };
 
@@ -133,41 +114,41 @@ const GROUPS: &[Group] = &[
     ("memory", memory::idle),
     ("idle", idle::run),
     // Before the loads, whose objects stay.
-    ("memory-with-pods", memory::with_pods),
-    ("data-checker", data_checker::run),
-    ("manifest-check", check::run),
+    ("memory-with-pods", workloads::memory::with_pods),
+    ("data-checker", tools::data_checker::run),
+    ("manifest-check", tools::check::run),
     ("single-node", memory::single_node),
-    ("kubelet", kubelet::run),
+    ("kubelet", workloads::kubelet::run),
     ("in-use", in_use::run),
-    ("churn", churn::run),
-    ("leader-memory", rest::leader_memory),
-    ("earlier-release", releases::run),
-    ("rest-api", rest::run),
-    ("webhook", webhook::run),
-    ("pod-creates", pods::creates),
-    ("unary-writes", writes::unary),
-    ("api-writes", writes::run),
-    ("pod-start", starts::run),
-    ("pod-start-beside-podman", beside::run),
-    ("job-beside-podman", job::run),
+    ("churn", workloads::churn::run),
+    ("leader-memory", api::rest::leader_memory),
+    ("earlier-release", api::releases::run),
+    ("rest-api", api::rest::run),
+    ("webhook", api::webhook::run),
+    ("pod-creates", api::pods::creates),
+    ("unary-writes", api::writes::unary),
+    ("api-writes", api::writes::run),
+    ("pod-start", workloads::starts::run),
+    ("pod-start-beside-podman", workloads::beside::run),
+    ("job-beside-podman", workloads::job::run),
     ("pod-network", network::run),
     ("vxlan-throughput", network::vxlan),
-    ("service-throughput", services::throughput),
-    ("dns", dns::run),
-    ("service-scale", services::scale),
-    ("flow-recording", flows::run),
-    ("data-clients", data_clients::run),
-    ("volume-move", volume_move::run),
-    ("backup", backup::run),
+    ("service-throughput", network::services::throughput),
+    ("dns", network::dns::run),
+    ("service-scale", network::services::scale),
+    ("flow-recording", network::flows::run),
+    ("data-clients", tools::data_clients::run),
+    ("volume-move", storage::volume_move::run),
+    ("backup", storage::backup::run),
     ("image-pull", images::pull::run),
-    ("snapshot", snapshot::run),
+    ("snapshot", storage::snapshot::run),
     ("leader-failover", failover::leader),
     ("node-failover", failover::node),
-    ("client-failover", clients::run),
+    ("client-failover", recovery::clients::run),
     ("image-failover", images::failover::run),
-    ("disk-failover", disk_failover::run),
-    ("nomad", nomad::run),
-    ("virtual-ip-failover", virtual_ip::run),
+    ("disk-failover", recovery::disk_failover::run),
+    ("nomad", recovery::nomad::run),
+    ("virtual-ip-failover", recovery::virtual_ip::run),
 ];
 
 /// Makes a lab of its own, measures, prints, writes the JSON, takes the lab down.

@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures::{StreamExt, TryStreamExt, stream};
-use trellis_lab_core::concurrency::threaded_runtime;
+use trellis_lab_core::base::concurrency::threaded_runtime;
 
 use super::report::percentile;
 use crate::{Error, Result};

@@ -2,11 +2,10 @@
 
 use std::{collections::BTreeMap, fs, io, os::unix::fs::PermissionsExt as _, path::Path, thread, time::Duration};
 
-use serde_json::json;
 use trellis_sandbox::mountinfo::MountTable;
 
 use super::{
-    Bench, pods,
+    Bench,
     report::{Aim, Figure},
 };
 use crate::{
@@ -17,7 +16,6 @@ use crate::{
     programs::Programs,
     progress::Progress,
     topology::Topology,
-    wait, workload,
 };
 
 /// The kernel's name of a member's process.
@@ -25,28 +23,12 @@ pub(super) const MEMBER: &str = "trellis-control";
 pub(super) const AGENT: &str = "trellis-node-ag";
 pub(super) const NETD: &str = "trellis-netd";
 const SHIM: &str = "trellis-shim";
-const PODS: usize = 100;
-const LIMIT: Duration = Duration::from_secs(120);
 /// How long a new cluster idles before it is measured.
 pub(super) const SETTLE: Duration = Duration::from_secs(15);
 
 pub(super) fn idle(bench: &mut Bench<'_>) -> Result<()> {
     measure(bench, "idle");
     Ok(())
-}
-
-pub(super) fn with_pods(bench: &mut Bench<'_>) -> Result<()> {
-    workload::provide(bench.lab.layout(), bench.lab.bin_dir())?;
-    for i in 0..PODS {
-        bench.api.apply(&pods::pod(&format!("mem{i}"), &json!({})))?;
-    }
-    wait::until("100 Pods run", LIMIT, || {
-        let pods = bench.api.list("Pod", "default", "app=bench").map_err(|e| e.to_string())?;
-        let running = pods.iter().filter(|p| p["status"]["phase"] == "Running").count();
-        if running == PODS { Ok(()) } else { Err(format!("{running} of {PODS}")) }
-    })?;
-    measure(bench, "100 Pods");
-    pods::remove_all(bench.api)
 }
 
 pub(super) fn single_node(bench: &mut Bench<'_>) -> Result<()> {
@@ -99,7 +81,7 @@ fn copy_programs(programs: &Programs, directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn measure(bench: &mut Bench<'_>, when: &str) {
+pub(super) fn measure(bench: &mut Bench<'_>, when: &str) {
     let all = pss_megabytes(bench.lab);
     let mut add = |name: &str, values: Vec<f64>, aim| {
         bench.report.add(Figure::limit(format!("PSS of {name}, {when}"), "MB", values, Aim::AtMost(aim)));

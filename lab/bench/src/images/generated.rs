@@ -7,7 +7,7 @@ use std::{
 };
 
 use serde::Deserialize;
-use trellis_lab_core::text_file::read_json;
+use trellis_lab_core::base::text_file::read_json;
 
 use super::registry::ADDRESS;
 use crate::{

@@ -9,7 +9,7 @@ use std::{fs, path::Path, time::Duration};
 
 use self::generated::LargeImage;
 pub(crate) use self::registry::ADDRESS as REGISTRY;
-use crate::{Bench, Error, Result, cluster::Api, starts::name_of};
+use crate::{Bench, Error, Result, cluster::Api, workloads::starts::name_of};
 
 const LIMIT: Duration = Duration::from_secs(300);
 

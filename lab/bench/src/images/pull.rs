@@ -10,13 +10,15 @@ use serde_json::{Value, json};
 use super::{LIMIT, generated::LargeImage, holders, registry::Registry, sync};
 use crate::{
     Bench, Error, Result,
+    api::pods,
     backend::Backend,
-    kubelet::{self, Kubelet},
-    memory, pods,
+    memory,
     report::{Aim, Figure},
-    run_command,
-    starts::Client,
-    wait,
+    run_command, wait,
+    workloads::{
+        kubelet::{self, Kubelet},
+        starts::Client,
+    },
 };
 
 const ROUNDS: usize = 3;

@@ -9,7 +9,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use trellis_model::yaml::Reader;
 
-use crate::{Error, Result, backend::Namespaces, cluster, rest, starts::LIMIT, wait};
+use crate::{Error, Result, api::rest, backend::Namespaces, cluster, wait, workloads::starts::LIMIT};
 
 /// The replicas in the manifest.
 const SERVERS: usize = 30;

@@ -8,7 +8,7 @@ use std::{
 };
 
 pub use self::load::Load;
-use crate::{Aim, Bench, Figure, Result, backend::Namespaces, idle, kubelet::Kubelet, memory, workload};
+use crate::{Aim, Bench, Figure, Result, backend::Namespaces, idle, memory, workload, workloads::kubelet::Kubelet};
 
 const PEER: &str = "Kubernetes";
 

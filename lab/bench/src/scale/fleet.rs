@@ -8,7 +8,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab_core::concurrency::lock;
+use trellis_lab_core::base::concurrency::lock;
 
 /// The reason and message of each Event of a container's start.
 pub(super) const START_EVENTS: [(&str, &str); 3] = [

@@ -19,7 +19,7 @@ use tokio::{
 use trellis_proto::client::ClusterContext;
 
 use super::fleet::{self, Fleet};
-use crate::{cluster::api::condition, rest::client::Client, starts::name_of};
+use crate::{api::rest::client::Client, cluster::api::condition, workloads::starts::name_of};
 
 /// Of the Lease's renewal, of the comparison of the Node's status, and the timeout of their requests.
 const HEARTBEAT_PERIOD: Duration = Duration::from_secs(10);

@@ -24,9 +24,9 @@ use trellis_proto::client::ClusterContext;
 use self::{fleet::Fleet, workload::Workload};
 pub use self::{node::simulate_node, workload::Variant};
 use super::{
-    load, memory, output,
-    report::{Aim, Figure, Report, percentile},
-    rest::{self, client::Client, kubernetes::Kubernetes},
+    api::rest::{self, client::Client, kubernetes::Kubernetes},
+    load, memory,
+    report::{Aim, Figure, Report, output, percentile},
     with_members,
 };
 use crate::{
@@ -35,7 +35,7 @@ use crate::{
     cluster::{Api, contexts, up},
     programs::Programs,
     progress::Progress,
-    provenance::Provenance,
+    report::provenance::Provenance,
 };
 
 const PEER: &str = "Kubernetes, 3 API servers";

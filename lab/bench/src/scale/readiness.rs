@@ -5,7 +5,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 use serde_json::Value;
 
 use super::fleet::Fleet;
-use crate::{cluster::api::condition, rest::client::Client};
+use crate::{api::rest::client::Client, cluster::api::condition};
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 

@@ -1,0 +1,5 @@
+//! Backups, volume moves and the lab's snapshots.
+
+pub(crate) mod backup;
+pub(crate) mod snapshot;
+pub(crate) mod volume_move;

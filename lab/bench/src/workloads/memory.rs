@@ -1,0 +1,24 @@
+//! Memory of the daemons while the nodes run Pods.
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::{Bench, Result, api::pods, memory::measure, wait, workload};
+
+const PODS: usize = 100;
+const LIMIT: Duration = Duration::from_secs(120);
+
+pub(crate) fn with_pods(bench: &mut Bench<'_>) -> Result<()> {
+    workload::provide(bench.lab.layout(), bench.lab.bin_dir())?;
+    for i in 0..PODS {
+        bench.api.apply(&pods::pod(&format!("mem{i}"), &json!({})))?;
+    }
+    wait::until("100 Pods run", LIMIT, || {
+        let pods = bench.api.list("Pod", "default", "app=bench").map_err(|e| e.to_string())?;
+        let running = pods.iter().filter(|p| p["status"]["phase"] == "Running").count();
+        if running == PODS { Ok(()) } else { Err(format!("{running} of {PODS}")) }
+    })?;
+    measure(bench, "100 Pods");
+    pods::remove_all(bench.api)
+}
