@@ -22,7 +22,7 @@ use super::{
     objects::{self, KINDS, Metadata, Objects},
 };
 use crate::{
-    backend::ChaosBackend,
+    backend::ChaosTarget,
     cluster::{Change, Client, Kubectl, api::key},
 };
 
@@ -196,7 +196,7 @@ pub(crate) enum Visible {
 }
 
 impl Visible {
-    pub fn of(lab: &dyn ChaosBackend) -> Self {
+    pub fn of(lab: &dyn ChaosTarget) -> Self {
         lab.remote().map_or(Self::All, |context| Self::Namespaces(context.namespaces().clone()))
     }
 

@@ -6,7 +6,7 @@ use clap::{Args, builder::NonEmptyStringValueParser};
 
 use crate::{
     Error, Result,
-    backend::{ChaosBackend, KubeContext, Lifecycle, context::Settings},
+    backend::{ChaosTarget, KubeContext, Lifecycle, context::Settings},
     chaos::{Timing, Verdict, derive::Subject, remote, scenario::Scenario},
 };
 
@@ -71,10 +71,10 @@ pub(super) enum Place<'a> {
 }
 
 impl<'a> Place<'a> {
-    pub fn backend(self) -> Result<&'a dyn ChaosBackend> {
+    pub fn backend(self) -> Result<&'a dyn ChaosTarget> {
         match self {
             Self::FreshLabs => Err(Error::lacking("no lab", "run `trellis-lab up`")),
-            Self::Lab(lab) => Ok(lab),
+            Self::Lab(lab) => Ok(lab.as_target()),
             Self::Context(context) | Self::DryRun(context) => Ok(context),
         }
     }

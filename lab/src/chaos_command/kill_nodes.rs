@@ -7,7 +7,7 @@ use clap::{ArgGroup, Args, builder::NonEmptyStringValueParser, value_parser};
 use super::{Common, Fresh, Place, derive::Application, run_once};
 use crate::{
     Error, Result,
-    backend::ChaosBackend,
+    backend::ChaosTarget,
     chaos::{
         Options, Verdict,
         derive::{Subject, WriteCommands, is_manifest},
@@ -109,7 +109,7 @@ impl KillNodes {
 
     fn test(
         &self,
-        lab: &dyn ChaosBackend,
+        lab: &dyn ChaosTarget,
         options: &Options,
         subject: &Subject,
         mut test: scenario::KillNodes,

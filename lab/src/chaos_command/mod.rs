@@ -161,7 +161,7 @@ impl Fresh {
             }),
             Place::Lab(lab) => match &self.from_snapshot {
                 Some(name) => Ok(Venue::Restored(lab, Box::new(Snapshot::open(lab.lab_layout(), name)?))),
-                None => Ok(Venue::Existing(lab)),
+                None => Ok(Venue::Existing(lab.as_target())),
             },
             Place::FreshLabs => {
                 let exe = std::env::current_exe().map_err(Error::io("find this program"))?;

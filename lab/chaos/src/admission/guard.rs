@@ -8,7 +8,7 @@ use crate::{
     Error, Result,
     application::manifests::at,
     backend::{
-        Backend, ChaosBackend,
+        ChaosTarget,
         context::{
             Settings,
             guard::{Allowed, SELECTOR},
@@ -78,7 +78,7 @@ pub(crate) fn check_fault(cx: &Context<'_>, fault: &Fault, targets: &Targets) ->
 }
 
 /// For Pods that the test deletes other than by a fault.
-pub(crate) fn check_pod(lab: &dyn ChaosBackend, pod: &Pod) -> Result<()> {
+pub(crate) fn check_pod(lab: &dyn ChaosTarget, pod: &Pod) -> Result<()> {
     lab.kubectl().map_or(Ok(()), |kubectl| require_pod(&PodTarget::of(pod), &Allowed::read(kubectl)?))
 }
 

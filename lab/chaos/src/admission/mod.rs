@@ -7,7 +7,7 @@ pub(crate) use self::limits::adapt;
 use crate::{
     Result,
     application::manifests::{Manifests, at},
-    backend::{Backend, ChaosBackend, KubeContext, context::guard::Allowed},
+    backend::{ChaosTarget, KubeContext, context::guard::Allowed},
     faults,
     output::console::say,
     reversal,
@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Refuses a scenario that may not run, and otherwise makes the cluster ready for it. A lab always is.
-pub(crate) fn admit(lab: &dyn ChaosBackend, scenario: &Scenario) -> Result<()> {
+pub(crate) fn admit(lab: &dyn ChaosTarget, scenario: &Scenario) -> Result<()> {
     let Some(context) = lab.remote() else { return Ok(()) };
     let (allowed, _) = review(context, scenario)?;
     *context.namespaces() = allowed.namespaces;

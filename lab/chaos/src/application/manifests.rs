@@ -21,7 +21,7 @@ use trellis_proto::{file, patience::stretched};
 use crate::{
     Error, Result,
     backend::{
-        ChaosBackend, KubeContext,
+        ChaosTarget, KubeContext,
         context::guard::{self, Allowed},
     },
     cluster::Kubectl,

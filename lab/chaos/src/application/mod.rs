@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     Error, Result,
-    backend::{ChaosBackend, KubeContext},
+    backend::{ChaosTarget, KubeContext},
     cluster::Client,
     error::{indented, require_success},
     wait,
@@ -40,7 +40,7 @@ const KUBECTL_MARGIN: Duration = Duration::from_secs(60);
 const REMOVAL_LIMIT: Duration = Duration::from_secs(300);
 
 pub(crate) struct Application<'a> {
-    lab: &'a dyn ChaosBackend,
+    lab: &'a dyn ChaosTarget,
     manifests: &'a [PathBuf],
     has_own_pods: bool,
     /// Of each wait.
@@ -53,7 +53,7 @@ pub(crate) struct Application<'a> {
 }
 
 impl<'a> Application<'a> {
-    pub fn new(lab: &'a dyn ChaosBackend, scenario: &'a Scenario) -> Self {
+    pub fn new(lab: &'a dyn ChaosTarget, scenario: &'a Scenario) -> Self {
         Self {
             lab,
             manifests: &scenario.manifests,

@@ -61,7 +61,7 @@ use super::{
 };
 use crate::{
     Error, Result,
-    backend::{ChaosBackend, context::guard::Allowed},
+    backend::{ChaosTarget, context::guard::Allowed},
     cluster::Client,
     driver::Driver,
     record::FaultRecord,
@@ -77,7 +77,7 @@ struct Running {
 
 /// The data checks of one test.
 pub(crate) struct DataChecks<'a> {
-    lab: &'a dyn ChaosBackend,
+    lab: &'a dyn ChaosTarget,
     runtime: Handle,
     test: Surroundings,
     /// One for each node that runs Pods.
@@ -90,7 +90,7 @@ pub(crate) struct DataChecks<'a> {
 }
 
 impl<'a> DataChecks<'a> {
-    pub fn new(lab: &'a dyn ChaosBackend, runtime: Handle, test: Surroundings) -> Self {
+    pub fn new(lab: &'a dyn ChaosTarget, runtime: Handle, test: Surroundings) -> Self {
         let workers = lab.topology().nodes.iter().filter(|node| node.roles.contains(&Role::Worker));
         let links = workers.map(|node| Link::new(&node.name)).collect();
         let (running, relays, relay_tasks) = Default::default();

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     Options, Result,
-    backend::ChaosBackend,
+    backend::ChaosTarget,
     dependencies::Graph,
     environment::credentials,
     objects::Workload,
@@ -36,7 +36,7 @@ impl Subject {
     /// Without a Namespace or manifests, the checks are only the subject's requests.
     pub fn with_checks<T>(
         &self,
-        lab: &dyn ChaosBackend,
+        lab: &dyn ChaosTarget,
         options: &Options,
         mut test: KillNodes,
         run: impl FnOnce(KillNodes) -> Result<T>,
@@ -59,7 +59,7 @@ impl Subject {
     }
 
     /// Adds the derived checks of an application that is deployed to `test`.
-    pub fn add_checks(&self, lab: &dyn ChaosBackend, options: &Options, test: &mut KillNodes) -> Result<()> {
+    pub fn add_checks(&self, lab: &dyn ChaosTarget, options: &Options, test: &mut KillNodes) -> Result<()> {
         *test = self.with_checks(lab, options, test.clone(), Ok)?;
         Ok(())
     }
@@ -69,7 +69,7 @@ impl Subject {
         test: &mut KillNodes,
         deployment: &Scenario,
         inspector: &Inspector<'_>,
-        lab: &dyn ChaosBackend,
+        lab: &dyn ChaosTarget,
     ) -> Result<()> {
         let mut prober = Live::new(inspector, lab.topology()).with_timeout(test.timeout);
         let graph = Graph(inspector.objects.clone());

@@ -31,7 +31,7 @@ use self::{
 };
 use crate::{
     Error, Result,
-    backend::ChaosBackend,
+    backend::ChaosTarget,
     call_graph::Reach,
     dependencies::{Graph, belongs_to_test},
     interrupt,
@@ -178,7 +178,7 @@ impl Subject {
         &self,
         deployment: &Scenario,
         inspector: &Inspector<'_>,
-        lab: &dyn ChaosBackend,
+        lab: &dyn ChaosTarget,
     ) -> Result<Derived> {
         let mut derived = self.examine(deployment, &Live::new(inspector, lab.topology()), lab)?;
         let graph = Graph(inspector.objects.clone());
@@ -192,7 +192,7 @@ impl Subject {
     }
 
     /// The result's scenario has no checks yet.
-    fn examine(&self, deployment: &Scenario, prober: &Live<'_>, lab: &dyn ChaosBackend) -> Result<Derived> {
+    fn examine(&self, deployment: &Scenario, prober: &Live<'_>, lab: &dyn ChaosTarget) -> Result<Derived> {
         let Inspector { objects, older, .. } = prober.inspector;
         let workloads = self.workloads(deployment, objects, older)?;
         let graph = Graph(objects.clone());
@@ -240,7 +240,7 @@ impl Subject {
 
     fn permission(
         &self,
-        lab: &dyn ChaosBackend,
+        lab: &dyn ChaosTarget,
         workloads: &BTreeSet<Workload>,
         graph: &Graph,
         older: &Objects,

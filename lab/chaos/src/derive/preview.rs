@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     Result,
-    backend::ChaosBackend,
+    backend::ChaosTarget,
     client::Fetched,
     cluster::Client,
     dependencies::Graph,
@@ -36,7 +36,7 @@ impl Prober for Assumed {
 
 impl Subject {
     /// One line for each request that the test may send.
-    pub fn preview(&self, lab: &dyn ChaosBackend) -> Result<Vec<String>> {
+    pub fn preview(&self, lab: &dyn ChaosTarget) -> Result<Vec<String>> {
         let deployment = self.deployment(lab.topology())?;
         let older = runner::list_objects(lab, &Client::open(lab)?)?;
         let graph = Graph(with_manifests(&older, &deployment)?);

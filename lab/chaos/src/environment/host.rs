@@ -9,12 +9,12 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::{Error, Result, backend::ChaosBackend, cluster::Kubectl, error::require_success};
+use crate::{Error, Result, backend::ChaosTarget, cluster::Kubectl, error::require_success};
 
 const KUBECONFIG: &str = "chaos.kubeconfig";
 
 /// `argv` must not be empty. The command has no input, and its own process group keeps Ctrl-C from it.
-pub(crate) fn command(lab: &dyn ChaosBackend, argv: &[String], directory: &Path) -> Command {
+pub(crate) fn command(lab: &dyn ChaosTarget, argv: &[String], directory: &Path) -> Command {
     let cli = lab.cli();
     let programs = cli.parent().filter(|parent| parent.is_absolute()).map(PathBuf::from);
     let inherited = std::env::var_os("PATH").unwrap_or_default();
@@ -43,7 +43,7 @@ fn before_own_kubeconfigs(first: PathBuf, own: Vec<PathBuf>) -> OsString {
 }
 
 /// Writes the kubeconfig that [`command`] names.
-pub(crate) fn write_kubeconfig(lab: &dyn ChaosBackend) -> Result<()> {
+pub(crate) fn write_kubeconfig(lab: &dyn ChaosTarget) -> Result<()> {
     let content = match lab.kubectl() {
         Some(kubectl) => write_cli(&lab.cli()).and_then(|()| context_kubeconfig(kubectl))?,
         None => lab_kubeconfig(lab)?,
@@ -76,7 +76,7 @@ fn context_kubeconfig(kubectl: &Kubectl) -> Result<Vec<u8>> {
     Ok(config.to_string().into_bytes())
 }
 
-fn lab_kubeconfig(lab: &dyn ChaosBackend) -> Result<Vec<u8>> {
+fn lab_kubeconfig(lab: &dyn ChaosTarget) -> Result<Vec<u8>> {
     let what = "trellis config kubeconfig";
     let argv = [lab.cli().display().to_string(), "config".to_owned(), "kubeconfig".to_owned()];
     let output = command(lab, &argv, Path::new(".")).output().map_err(Error::io(what))?;
@@ -88,7 +88,7 @@ fn absolute(path: PathBuf) -> PathBuf {
 }
 
 /// `trellis` for a lab, and `kubectl` for a context.
-pub(crate) fn cli(lab: &dyn ChaosBackend, args: &[&str]) -> Command {
+pub(crate) fn cli(lab: &dyn ChaosTarget, args: &[&str]) -> Command {
     let mut command = match lab.kubectl() {
         Some(kubectl) => kubectl.command(),
         None => command(lab, &[lab.cli().display().to_string()], Path::new(".")),

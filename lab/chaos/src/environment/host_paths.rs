@@ -8,13 +8,13 @@ use std::{
 use trellis_model::k8s_openapi::api::core::v1::{HostPathVolumeSource, PersistentVolume, Pod, Volume};
 
 use crate::{
-    backend::{ChaosBackend, Durability},
+    backend::{ChaosTarget, Durability},
     objects::{self, Workload},
     record::OffDiskPath,
 };
 
 pub(crate) fn find<'a>(
-    lab: &dyn ChaosBackend,
+    lab: &dyn ChaosTarget,
     pods: impl Iterator<Item = &'a Pod>,
     volumes: &[PersistentVolume],
 ) -> BTreeSet<OffDiskPath> {
@@ -37,7 +37,8 @@ pub(crate) fn find<'a>(
 }
 
 /// Follows the node's symbolic links, such as `/var/run`, if the node answers.
-fn resolve(lab: &dyn ChaosBackend, node: &str, path: &Path) -> PathBuf {
+fn resolve(lab: &dyn ChaosTarget, node: &str, path: &Path) -> PathBuf {
+    let Some(lab) = lab.as_lab() else { return path.to_owned() };
     match lab.run(node, &["realpath", "-m", "--", &path.to_string_lossy()], &BTreeMap::new()) {
         Ok(output) if output.code == 0 => output.stdout.trim_end_matches('\n').into(),
         _ => path.to_owned(),

@@ -10,7 +10,7 @@ use trellis_proto::{
     patience::stretched,
 };
 
-use crate::{Error, Result, backend::ChaosBackend, cluster::contexts};
+use crate::{Error, Result, backend::ChaosTarget, cluster::contexts};
 
 const CALL_LIMIT: Duration = Duration::from_secs(3);
 /// A watch has a bookmark at least every 5 s.
@@ -24,10 +24,8 @@ pub(crate) struct Member {
 }
 
 /// A cluster that is reached through `kubectl` has none.
-pub(crate) fn connect(lab: &dyn ChaosBackend) -> Result<Vec<Member>> {
-    if lab.kubectl().is_some() {
-        return Ok(Vec::new());
-    }
+pub(crate) fn connect(lab: &dyn ChaosTarget) -> Result<Vec<Member>> {
+    let Some(lab) = lab.as_lab() else { return Ok(Vec::new()) };
     let path = lab.lab_layout().contexts();
     let context = contexts::read(&path)?;
     let connect = |name: &String| {

@@ -21,7 +21,7 @@ use trellis_proto::{file, patience::stretched};
 
 use crate::{
     Error, Result, Timing,
-    backend::ChaosBackend,
+    backend::ChaosTarget,
     cluster::Client,
     error::ignore_missing,
     objects::{Metadata, items},
@@ -100,7 +100,7 @@ pub(crate) fn lengthen(timing: Timing, scenario: &Scenario) -> Scenario {
 }
 
 /// Configures the lab, before the application is deployed.
-pub(crate) fn apply(timing: Timing, lab: &dyn ChaosBackend) -> Result<()> {
+pub(crate) fn apply(timing: Timing, lab: &dyn ChaosTarget) -> Result<()> {
     restore(lab)?;
     if timing == Timing::Trellis || lab.remote().is_some() {
         return Ok(());
@@ -116,7 +116,7 @@ pub(crate) fn apply(timing: Timing, lab: &dyn ChaosBackend) -> Result<()> {
 }
 
 /// Gives the lab its own timing back, also after a failed [`apply`] or a test that was killed.
-pub(crate) fn restore(lab: &dyn ChaosBackend) -> Result<()> {
+pub(crate) fn restore(lab: &dyn ChaosTarget) -> Result<()> {
     let path = saved_path(lab);
     let Some(saved) = file::read::<Saved>(&path, SAVED_VERSION).map_err(|error| unusable(lab, &error))? else {
         return Ok(());
@@ -126,11 +126,11 @@ pub(crate) fn restore(lab: &dyn ChaosBackend) -> Result<()> {
     fs::remove_file(&path).or_else(ignore_missing).map_err(Error::io(path.display().to_string()))
 }
 
-fn saved_path(lab: &dyn ChaosBackend) -> PathBuf {
+fn saved_path(lab: &dyn ChaosTarget) -> PathBuf {
     lab.lab_layout().root.join(crate::backend::CHAOS_TIMING_FILE)
 }
 
-fn unusable(lab: &dyn ChaosBackend, error: &file::FileError) -> Error {
+fn unusable(lab: &dyn ChaosTarget, error: &file::FileError) -> Error {
     Error::format(format!("the saved settings of lab {}", lab.topology().name), error)
 }
 

@@ -3,7 +3,7 @@
 use super::{Context, Injector, Observation, shares_kernel};
 use crate::{
     Error, Result,
-    backend::ChaosBackend,
+    backend::ChaosTarget,
     clock::Seconds,
     helper::{self, Helper, Request},
     record::FaultRecord,
@@ -46,7 +46,7 @@ pub(super) fn observe_shift(node: &str, shift: Seconds, expected: Seconds, offse
 }
 
 impl Injector for ClockJump {
-    fn check_support(&self, lab: &dyn ChaosBackend) -> Result<()> {
+    fn check_support(&self, lab: &dyn ChaosTarget) -> Result<()> {
         if !shares_kernel(lab, &lab.topology().nodes[0].name)? {
             return Ok(());
         }

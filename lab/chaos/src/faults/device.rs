@@ -9,7 +9,7 @@ use trellis_model::{
 };
 
 use super::{Context, Injector, Observation};
-use crate::{Error, Result, backend::ChaosBackend, error::ignore_missing, objects, record::FaultRecord};
+use crate::{Error, Result, backend::ChaosTarget, error::ignore_missing, objects, record::FaultRecord};
 
 pub(super) struct DeviceFailure {
     /// The device of each node.
@@ -50,19 +50,19 @@ fn held_device(pods: &[Pod], node: &str) -> Option<String> {
 }
 
 /// On this machine, so that it can be changed while the node is off.
-fn markers(lab: &dyn ChaosBackend, node: &str) -> PathBuf {
+fn markers(lab: &dyn ChaosTarget, node: &str) -> PathBuf {
     devices::unhealthy_dir(&lab.lab_layout().node(node))
 }
 
 /// Makes all of the node's test devices healthy.
-pub(super) fn heal(lab: &dyn ChaosBackend, node: &str) -> Result<()> {
+pub(super) fn heal(lab: &dyn ChaosTarget, node: &str) -> Result<()> {
     fs::remove_dir_all(markers(lab, node))
         .or_else(ignore_missing)
         .map_err(Error::io(format!("heal the devices of {node}")))
 }
 
 impl Injector for DeviceFailure {
-    fn check_support(&self, lab: &dyn ChaosBackend) -> Result<()> {
+    fn check_support(&self, lab: &dyn ChaosTarget) -> Result<()> {
         if lab.topology().nodes.iter().any(|node| node.devices > 0) {
             return Ok(());
         }

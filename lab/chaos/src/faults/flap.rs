@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::{Context, Injector, Observation};
 use crate::{
     Result,
-    backend::ChaosBackend,
+    backend::ChaosTarget,
     record::{FaultRecord, Lapse, Reason},
 };
 
@@ -34,7 +34,7 @@ impl Flapping {
 }
 
 impl Injector for Flapping {
-    fn check_support(&self, lab: &dyn ChaosBackend) -> Result<()> {
+    fn check_support(&self, lab: &dyn ChaosTarget) -> Result<()> {
         self.inner.check_support(lab)
     }
 

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     Result,
-    backend::ChaosBackend,
+    backend::ChaosTarget,
     fault::{
         intercept::{HeldSync, Interception, Kind, MAX_PROBE_DELAY, Operations},
         state::WHOLE,
@@ -37,7 +37,7 @@ use crate::{
 pub(crate) struct Tracers(RefCell<BTreeMap<String, Weak<RefCell<Helper>>>>);
 
 impl Tracers {
-    fn get(&self, lab: &dyn ChaosBackend, pod: &PodTarget) -> Result<Rc<RefCell<Helper>>> {
+    fn get(&self, lab: &dyn ChaosTarget, pod: &PodTarget) -> Result<Rc<RefCell<Helper>>> {
         let (mut helpers, key) = (self.0.borrow_mut(), format!("{}/{pod}", pod.node));
         helpers.retain(|_, helper| helper.strong_count() > 0);
         if let Some(helper) = helpers.get(&key).and_then(Weak::upgrade) {
@@ -156,7 +156,7 @@ impl Intercept {
 }
 
 impl Injector for Intercept {
-    fn check_support(&self, lab: &dyn ChaosBackend) -> Result<()> {
+    fn check_support(&self, lab: &dyn ChaosTarget) -> Result<()> {
         helper::ask(lab, &lab.topology().nodes[0].name, &Request::CheckTracing)
     }
 

@@ -14,8 +14,7 @@ use trellis_proto::patience::stretched;
 
 use super::rollout::ContainerImage;
 use crate::{
-    Error, Result, backend::ChaosBackend, cluster::Api, environment::host, flood::Account, job, reversal::Reversal,
-    wait,
+    Error, Result, backend::ChaosTarget, cluster::Api, environment::host, flood::Account, job, reversal::Reversal, wait,
 };
 
 const DIRECTORY: &str = "chaos-undo";
@@ -32,7 +31,7 @@ pub(super) enum Undo {
 }
 
 impl Undo {
-    fn run(&self, lab: &dyn ChaosBackend) -> Result<()> {
+    fn run(&self, lab: &dyn ChaosTarget) -> Result<()> {
         let limit = stretched(LIMIT);
         match self {
             // The control plane may be electing a leader.
@@ -66,7 +65,7 @@ pub(super) struct Entry {
 
 impl Entry {
     /// Call it before the change.
-    pub fn record(lab: &dyn ChaosBackend, undo: Undo) -> Result<Self> {
+    pub fn record(lab: &dyn ChaosTarget, undo: Undo) -> Result<Self> {
         let directory = lab.lab_layout().root.join(DIRECTORY);
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let file = directory.join(format!("{:020}.json", now.as_nanos()));
@@ -82,7 +81,7 @@ impl Entry {
     }
 
     /// After a failure, [`heal`] tries once more.
-    pub fn run(&self, lab: &dyn ChaosBackend) -> Result<()> {
+    pub fn run(&self, lab: &dyn ChaosTarget) -> Result<()> {
         if let (Undo::Reverse(reversal), Some(kubectl)) = (&self.undo, lab.kubectl()) {
             reversal.require_in_effect(kubectl)?;
         }
@@ -91,7 +90,7 @@ impl Entry {
     }
 
     /// Forgets the step without running it.
-    pub fn withdraw(&self, lab: &dyn ChaosBackend) -> Result<()> {
+    pub fn withdraw(&self, lab: &dyn ChaosTarget) -> Result<()> {
         if let (Undo::Reverse(reversal), Some(kubectl)) = (&self.undo, lab.kubectl()) {
             reversal.withdraw(kubectl)?;
         }
@@ -101,7 +100,7 @@ impl Entry {
 
 /// Runs the pending steps, the latest first. One that fails is reported and forgotten, or it would block every test.
 /// While a context cannot be reached, the steps are kept.
-pub(super) fn heal(lab: &dyn ChaosBackend) -> Result<()> {
+pub(super) fn heal(lab: &dyn ChaosTarget) -> Result<()> {
     let entries = fs::read_dir(lab.lab_layout().root.join(DIRECTORY)).into_iter().flatten().flatten();
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     files.sort();

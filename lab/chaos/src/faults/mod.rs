@@ -50,7 +50,7 @@ use super::{
 };
 use crate::{
     Result,
-    backend::{ChaosBackend, Power},
+    backend::{ChaosTarget, Power},
     cluster::{Client, up},
     helper,
     job::Progress,
@@ -60,7 +60,7 @@ use crate::{
 /// One occurrence of a fault. The runner calls the methods in the order in which they are declared.
 pub(crate) trait Injector {
     /// Fails, without disturbing the lab, if the lab cannot have this fault. Called before the test, without targets.
-    fn check_support(&self, _lab: &dyn ChaosBackend) -> Result<()> {
+    fn check_support(&self, _lab: &dyn ChaosTarget) -> Result<()> {
         Ok(())
     }
 
@@ -192,7 +192,7 @@ impl Observation {
 }
 
 pub(crate) struct Context<'a> {
-    pub lab: &'a dyn ChaosBackend,
+    pub lab: &'a dyn ChaosTarget,
     pub api: &'a Client,
     pub observed: &'a Shared<Observed>,
     pub tracers: &'a Tracers,
@@ -232,24 +232,22 @@ impl Context<'_> {
 }
 
 /// Fails, without disturbing the lab, if it cannot inject this fault.
-pub(crate) fn check_support(lab: &dyn ChaosBackend, fault: &Fault) -> Result<()> {
+pub(crate) fn check_support(lab: &dyn ChaosTarget, fault: &Fault) -> Result<()> {
     lab.remote().map_or(Ok(()), |context| on_context::check_support(context, fault))?;
     injector(fault, Targets::default()).check_support(lab)
 }
 
 /// Undoes every fault, whoever injected it. One failure does not keep the other nodes from being healed.
-pub(crate) fn heal_all(lab: &dyn ChaosBackend) -> Result<()> {
+pub(crate) fn heal_all(lab: &dyn ChaosTarget) -> Result<()> {
     let mut healed = lab.heal();
     // There, the helpers undo their own faults, and a node may be off on purpose.
-    if lab.remote().is_some() {
-        return healed.and(journal::heal(lab));
-    }
+    let Some(machines) = lab.as_lab() else { return healed.and(journal::heal(lab)) };
     let heal = |node: &str| {
         match lab.power(node)? {
-            Power::Paused => lab.resume(node)?,
-            Power::On if lab.daemons_start_themselves() => {}
+            Power::Paused => machines.resume(node)?,
+            Power::On if machines.daemons_start_themselves() => {}
             // For a running node this starts the daemons that are missing.
-            Power::On | Power::Off => up::restart(lab, lab.lab_layout(), node)?,
+            Power::On | Power::Off => lab.restart(node)?,
         }
         device::heal(lab, node)?;
         node::heal(lab, node)?;
@@ -264,14 +262,14 @@ pub(crate) fn heal_all(lab: &dyn ChaosBackend) -> Result<()> {
 }
 
 /// Whether the node runs on this machine's kernel, and so shares its clock, processors and memory.
-fn shares_kernel(lab: &dyn ChaosBackend, node: &str) -> Result<bool> {
+fn shares_kernel(lab: &dyn ChaosTarget, node: &str) -> Result<bool> {
     let boot: String = helper::ask(lab, node, &helper::Request::Boot)?;
     Ok(boot.starts_with(&helper::kernel_boot_id()?))
 }
 
 /// Runs a script on a node and returns its output.
-pub(crate) fn shell(lab: &dyn ChaosBackend, node: &str, script: &str) -> Result<String> {
-    let output = lab.run(node, &["sh", "-ec", script], &BTreeMap::new())?;
+pub(crate) fn shell(lab: &dyn ChaosTarget, node: &str, script: &str) -> Result<String> {
+    let output = lab.require_lab("a command on a node")?.run(node, &["sh", "-ec", script], &BTreeMap::new())?;
     up::succeeded(&format!("a command on {node}"), &output).map(|()| output.stdout)
 }
 

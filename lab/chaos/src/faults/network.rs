@@ -7,7 +7,7 @@ use trellis_proto::patience::stretched;
 use super::{Context, Injector, Observation, Overlap};
 use crate::{
     Result,
-    backend::ChaosBackend,
+    backend::ChaosTarget,
     fault::state::WHOLE,
     helper::{self, Request, echo::Echoes},
     record::FaultRecord,
@@ -62,7 +62,7 @@ impl<'a> Path<'a> {
         paths.filter(|path| !path.blocked).min_by_key(|path| (path.lossy, path.delay))
     }
 
-    pub fn probe(&self, lab: &dyn ChaosBackend, count: u32, own_delay: Duration) -> Result<Echoes> {
+    pub fn probe(&self, lab: &dyn ChaosTarget, count: u32, own_delay: Duration) -> Result<Echoes> {
         let wait = stretched(ANSWER_TIME) + self.delay + own_delay.min(MAX_WAIT);
         helper::ask(lab, self.from, &Request::Echo { to: lab.topology().node(self.to)?.address, count, wait })
     }
@@ -118,8 +118,12 @@ impl Partition {
 }
 
 impl Injector for Partition {
-    fn check_support(&self, lab: &dyn ChaosBackend) -> Result<()> {
-        if self.one_way { lab.cut_one_way(&[], &[]) } else { lab.partition(&[]) }
+    fn check_support(&self, lab: &dyn ChaosTarget) -> Result<()> {
+        if self.one_way {
+            lab.require_lab("a partition")?.cut_one_way(&[], &[])
+        } else {
+            lab.require_lab("a partition")?.partition(&[])
+        }
     }
 
     fn describe(&self, cx: &Context<'_>, targets: &str, record: &mut FaultRecord) {
@@ -132,9 +136,9 @@ impl Injector for Partition {
     fn inject(&mut self, cx: &Context<'_>) -> Result<()> {
         if self.one_way {
             let senders = &self.groups[0];
-            return cx.lab.cut_one_way(senders, &self.beyond(senders, cx.lab.topology()));
+            return cx.lab.require_lab("a partition")?.cut_one_way(senders, &self.beyond(senders, cx.lab.topology()));
         }
-        cx.lab.partition(&self.groups)
+        cx.lab.require_lab("a partition")?.partition(&self.groups)
     }
 
     fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation> {
@@ -143,7 +147,7 @@ impl Injector for Partition {
 
     /// Unlike `heal`, this keeps loss and delay.
     fn undo(&mut self, cx: &Context<'_>) -> Result<()> {
-        cx.lab.partition(&[])
+        cx.lab.require_lab("a partition")?.partition(&[])
     }
 
     fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {
@@ -187,8 +191,8 @@ impl Loss {
 }
 
 impl Injector for Loss {
-    fn check_support(&self, lab: &dyn ChaosBackend) -> Result<()> {
-        lab.lose(&lab.topology().nodes[0].name, 0)
+    fn check_support(&self, lab: &dyn ChaosTarget) -> Result<()> {
+        lab.require_lab("packet loss on a node")?.lose(&lab.topology().nodes[0].name, 0)
     }
 
     fn describe(&self, _: &Context<'_>, targets: &str, record: &mut FaultRecord) {
@@ -198,7 +202,7 @@ impl Injector for Loss {
     }
 
     fn inject(&mut self, cx: &Context<'_>) -> Result<()> {
-        self.nodes.iter().try_for_each(|node| cx.lab.lose(node, self.share))
+        self.nodes.iter().try_for_each(|node| cx.lab.require_lab("packet loss on a node")?.lose(node, self.share))
     }
 
     fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation> {
@@ -206,7 +210,7 @@ impl Injector for Loss {
     }
 
     fn undo(&mut self, cx: &Context<'_>) -> Result<()> {
-        self.nodes.iter().try_for_each(|node| cx.lab.lose(node, 0))
+        self.nodes.iter().try_for_each(|node| cx.lab.require_lab("packet loss on a node")?.lose(node, 0))
     }
 
     fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {
@@ -232,10 +236,10 @@ fn describe_round_trip(path: &Path<'_>, time: Duration) -> String {
 }
 
 impl Injector for Delay {
-    fn check_support(&self, lab: &dyn ChaosBackend) -> Result<()> {
+    fn check_support(&self, lab: &dyn ChaosTarget) -> Result<()> {
         let node = &lab.topology().nodes[0].name;
-        lab.delay(node, Duration::from_millis(1))?;
-        lab.delay(node, Duration::ZERO)
+        lab.require_lab("a delay on a node")?.delay(node, Duration::from_millis(1))?;
+        lab.require_lab("a delay on a node")?.delay(node, Duration::ZERO)
     }
 
     fn describe(&self, _: &Context<'_>, targets: &str, record: &mut FaultRecord) {
@@ -245,7 +249,7 @@ impl Injector for Delay {
     }
 
     fn inject(&mut self, cx: &Context<'_>) -> Result<()> {
-        self.nodes.iter().try_for_each(|node| cx.lab.delay(node, self.by))
+        self.nodes.iter().try_for_each(|node| cx.lab.require_lab("a delay on a node")?.delay(node, self.by))
     }
 
     fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation> {
@@ -263,7 +267,7 @@ impl Injector for Delay {
     }
 
     fn undo(&mut self, cx: &Context<'_>) -> Result<()> {
-        self.nodes.iter().try_for_each(|node| cx.lab.delay(node, Duration::ZERO))
+        self.nodes.iter().try_for_each(|node| cx.lab.require_lab("a delay on a node")?.delay(node, Duration::ZERO))
     }
 
     fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {

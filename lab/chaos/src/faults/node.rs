@@ -8,7 +8,7 @@ use trellis_proto::patience::stretched;
 use super::{Context, Injector, Observation, shell};
 use crate::{
     Error, Result,
-    backend::{ChaosBackend, Power},
+    backend::{ChaosTarget, Power},
     cluster::up,
     helper::{self, Helper, Request},
     record::FaultRecord,
@@ -34,7 +34,7 @@ const DAEMON_LIMIT: Duration = Duration::from_secs(30);
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(30);
 
 /// Removes the files that these faults leave on a node.
-pub(super) fn heal(lab: &dyn ChaosBackend, node: &str) -> Result<()> {
+pub(super) fn heal(lab: &dyn ChaosTarget, node: &str) -> Result<()> {
     shell(lab, node, &format!("{FREE_DISK} {WIPE_MARKER}")).map(drop)
 }
 
@@ -46,13 +46,13 @@ struct Witness {
 }
 
 impl Witness {
-    fn start(lab: &dyn ChaosBackend, node: &str) -> Result<Self> {
+    fn start(lab: &dyn ChaosTarget, node: &str) -> Result<Self> {
         let mut helper = Helper::start(lab, node)?;
         let boot = helper.call(&Request::Boot)?;
         Ok(Self { node: node.to_owned(), helper, boot })
     }
 
-    fn observe_stopped(&mut self, lab: &dyn ChaosBackend, expected: Power) -> Result<Observation> {
+    fn observe_stopped(&mut self, lab: &dyn ChaosTarget, expected: Power) -> Result<Observation> {
         let node = &self.node;
         if self.helper.call_within::<String>(&Request::Boot, stretched(SILENCE)).is_ok() {
             return Ok(Observation::NotYet(format!("a process on {node} still answers")));
@@ -69,8 +69,8 @@ impl Witness {
 }
 
 /// Whether the node runs all of its daemons.
-fn observe_daemons(lab: &dyn ChaosBackend, node: &str, evidence: String) -> Result<Observation> {
-    let daemons = lab.daemons(node)?;
+fn observe_daemons(lab: &dyn ChaosTarget, node: &str, evidence: String) -> Result<Observation> {
+    let daemons = lab.require_lab("listing daemons")?.daemons(node)?;
     for expected in up::daemons_of(lab.topology().node(node)?) {
         if !daemons.iter().any(|daemon| daemon.name == expected.name && daemon.pid.is_some()) {
             return Ok(Observation::NotYet(format!("{} is not running on {node}", expected.name)));
@@ -121,9 +121,9 @@ impl Injector for Outage {
     fn inject(&mut self, cx: &Context<'_>) -> Result<()> {
         match self.how {
             Stop::PowerCut => cx.lab.kill_all(&self.nodes),
-            Stop::Shutdown => cx.lab.shut_down_all(&self.nodes, SHUTDOWN_GRACE),
-            Stop::Wipe => cx.lab.wipe_all(&self.nodes),
-            Stop::Pause => cx.lab.pause_all(&self.nodes),
+            Stop::Shutdown => cx.lab.require_lab("a shutdown")?.shut_down_all(&self.nodes, SHUTDOWN_GRACE),
+            Stop::Wipe => cx.lab.require_lab("wiping a node")?.wipe_all(&self.nodes),
+            Stop::Pause => cx.lab.require_lab("pausing a node")?.pause_all(&self.nodes),
         }
     }
 
@@ -134,8 +134,8 @@ impl Injector for Outage {
 
     fn undo(&mut self, cx: &Context<'_>) -> Result<()> {
         self.nodes.iter().try_for_each(|node| match self.how {
-            Stop::PowerCut | Stop::Shutdown | Stop::Wipe => up::restart(cx.lab, cx.lab.lab_layout(), node),
-            Stop::Pause => cx.lab.resume(node),
+            Stop::PowerCut | Stop::Shutdown | Stop::Wipe => cx.lab.restart(node),
+            Stop::Pause => cx.lab.require_lab("resuming a node")?.resume(node),
         })
     }
 
@@ -150,7 +150,7 @@ impl Injector for Outage {
     }
 }
 
-fn observe_reboot(lab: &dyn ChaosBackend, node: &str, earlier_boot: &str) -> Result<Observation> {
+fn observe_reboot(lab: &dyn ChaosTarget, node: &str, earlier_boot: &str) -> Result<Observation> {
     if helper::ask::<String>(lab, node, &Request::Boot)? == earlier_boot {
         return Ok(Observation::NotYet(format!("{node} has not rebooted")));
     }
@@ -160,7 +160,7 @@ fn observe_reboot(lab: &dyn ChaosBackend, node: &str, earlier_boot: &str) -> Res
     observe_daemons(lab, node, format!("{node} booted again and runs its daemons"))
 }
 
-fn observe_wipe(lab: &dyn ChaosBackend, node: &str) -> Result<Observation> {
+fn observe_wipe(lab: &dyn ChaosTarget, node: &str) -> Result<Observation> {
     if !shell(lab, node, &format!("test ! -e {WIPE_MARKER} || echo kept"))?.is_empty() {
         return Ok(Observation::NotYet(format!("{node} still has a file from before the wipe")));
     }
@@ -179,8 +179,9 @@ impl Crash {
         Self { nodes, daemon: daemon.to_owned(), victims: BTreeMap::new() }
     }
 
-    fn process(&self, lab: &dyn ChaosBackend, node: &str) -> Result<Option<(i32, u32)>> {
-        let state = lab.daemons(node)?.into_iter().find(|state| state.name == self.daemon);
+    fn process(&self, lab: &dyn ChaosTarget, node: &str) -> Result<Option<(i32, u32)>> {
+        let state =
+            lab.require_lab("listing daemons")?.daemons(node)?.into_iter().find(|state| state.name == self.daemon);
         Ok(state.and_then(|state| Some((state.pid?, state.restarts))))
     }
 }
@@ -202,7 +203,9 @@ impl Injector for Crash {
     }
 
     fn inject(&mut self, cx: &Context<'_>) -> Result<()> {
-        self.nodes.iter().try_for_each(|node| cx.lab.signal_daemon(node, &self.daemon, Signal::SIGKILL as i32))
+        self.nodes.iter().try_for_each(|node| {
+            cx.lab.require_lab("killing a daemon")?.signal_daemon(node, &self.daemon, Signal::SIGKILL as i32)
+        })
     }
 
     fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation> {
@@ -238,14 +241,14 @@ impl DiskFull {
     }
 }
 
-fn free_bytes(lab: &dyn ChaosBackend, node: &str, script: &str) -> Result<u64> {
+fn free_bytes(lab: &dyn ChaosTarget, node: &str, script: &str) -> Result<u64> {
     let printed = shell(lab, node, script)?;
     let invalid = |_| Error::Format { what: format!("the free space on {node}"), why: format!("got {printed:?}") };
     printed.trim().parse().map_err(invalid)
 }
 
-fn require_own_disk(lab: &dyn ChaosBackend, node: &str) -> Result<()> {
-    if lab.has_own_disk(node) {
+fn require_own_disk(lab: &dyn ChaosTarget, node: &str) -> Result<()> {
+    if lab.as_lab().is_some_and(|lab| lab.has_own_disk(node)) {
         return Ok(());
     }
     Err(Error::format(format!("cannot fill the disk of {node}"), "its data directory is on this machine's own disk"))

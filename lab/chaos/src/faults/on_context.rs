@@ -2,7 +2,7 @@
 
 use crate::{
     Error, Result,
-    backend::{Backend, KubeContext, Power, context::Settings},
+    backend::{ChaosTarget, KubeContext, Power, context::Settings},
     scenario::{Action, Fault, Target},
 };
 

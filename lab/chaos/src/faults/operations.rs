@@ -189,7 +189,7 @@ impl Injector for RestartNode {
         }
         for node in self.nodes.iter().filter(|_| cx.lab.remote().is_none()) {
             for daemon in daemons_of(cx.lab.topology().node(node)?).iter().rev() {
-                cx.lab.stop_daemon(node, &daemon.name)?;
+                cx.lab.require_lab("stopping a daemon")?.stop_daemon(node, &daemon.name)?;
             }
             shell(cx.lab, node, "sync -f /var/lib/trellis")?;
         }

@@ -56,7 +56,8 @@ impl Injector for Overload {
 
     fn inject(&mut self, cx: &Context<'_>) -> Result<()> {
         let context = contexts::read(&cx.lab.lab_layout().contexts())?;
-        let endpoints = self.members.iter().map(|member| (member.clone(), cx.lab.api_endpoint(member))).collect();
+        let lab = cx.lab.require_lab("an overload")?;
+        let endpoints = self.members.iter().map(|member| (member.clone(), lab.api_endpoint(member))).collect();
         self.flood = self.account.as_ref().map(|account| Flood::start(&context, account, endpoints)).transpose()?;
         Ok(())
     }
@@ -75,7 +76,12 @@ impl Injector for Overload {
         let address = (Ipv4Addr::LOCALHOST, ports::CONTROL_PLANE_METRICS).into();
         Observation::of_each(&self.members, |member| {
             cx.observe_on(member, || {
-                let metrics = cx.lab.http_get(member, address, "/metrics", stretched(SCRAPE_LIMIT))?;
+                let metrics = cx.lab.require_lab("a request without the helper")?.http_get(
+                    member,
+                    address,
+                    "/metrics",
+                    stretched(SCRAPE_LIMIT),
+                )?;
                 Ok(observe_queue(member, &metrics.body))
             })
         })

@@ -6,7 +6,7 @@ use super::{
     Context, Injector, Observation,
     network::{FEW_PROBES, Path, no_path},
 };
-use crate::{Result, backend::ChaosBackend, record::FaultRecord, scenario::PartitionShape};
+use crate::{Result, backend::ChaosTarget, record::FaultRecord, scenario::PartitionShape};
 
 pub(super) struct PartialPartition {
     pub shape: PartitionShape,
@@ -42,8 +42,8 @@ impl PartialPartition {
 }
 
 impl Injector for PartialPartition {
-    fn check_support(&self, lab: &dyn ChaosBackend) -> Result<()> {
-        lab.cut_links(&[])
+    fn check_support(&self, lab: &dyn ChaosTarget) -> Result<()> {
+        lab.require_lab("a partition")?.cut_links(&[])
     }
 
     /// No node counts as impaired: each still reaches some of the others, so all requests count.
@@ -58,7 +58,7 @@ impl Injector for PartialPartition {
                 links.extend(self.groups[b].iter().map(|other| [one.clone(), other.clone()]));
             }
         }
-        cx.lab.cut_links(&links)
+        cx.lab.require_lab("a partition")?.cut_links(&links)
     }
 
     fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation> {
@@ -66,7 +66,7 @@ impl Injector for PartialPartition {
     }
 
     fn undo(&mut self, cx: &Context<'_>) -> Result<()> {
-        cx.lab.partition(&[])
+        cx.lab.require_lab("a partition")?.partition(&[])
     }
 
     fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {

@@ -274,7 +274,7 @@ impl PortFault {
 }
 
 impl Injector for PortFault {
-    fn check_support(&self, lab: &dyn crate::backend::ChaosBackend) -> Result<()> {
+    fn check_support(&self, lab: &dyn crate::backend::ChaosTarget) -> Result<()> {
         helper::require_kernel(lab, if self.effect == Effect::Reset { Feature::Reject } else { Feature::Shaping })
     }
 

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     Error, Result,
-    backend::ChaosBackend,
+    backend::ChaosTarget,
     helper::{
         self, Request,
         load::{self, Usage},
@@ -79,7 +79,7 @@ fn observe_usage(load: Load, name: &str, usage: Option<Usage>) -> Observation {
 }
 
 impl Injector for Pressure {
-    fn check_support(&self, lab: &dyn ChaosBackend) -> Result<()> {
+    fn check_support(&self, lab: &dyn ChaosTarget) -> Result<()> {
         if shares_kernel(lab, &lab.topology().nodes[0].name)? { self.require_host_memory() } else { Ok(()) }
     }
 

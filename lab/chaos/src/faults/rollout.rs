@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     Error, Result,
-    backend::ChaosBackend,
+    backend::ChaosTarget,
     checks::convergence,
     cluster::{Client, Kubectl},
     environment::host,
@@ -55,14 +55,14 @@ impl ContainerImage {
         ["set".to_owned(), "image".to_owned(), resource, change, format!("--namespace={namespace}")]
     }
 
-    fn set(&self, lab: &dyn ChaosBackend) -> Result<()> {
+    fn set(&self, lab: &dyn ChaosTarget) -> Result<()> {
         let command = host::cli(lab, &self.set_arguments().each_ref().map(String::as_str));
         job::run(command, stretched(REQUEST_LIMIT)).map(drop)
     }
 
     /// Sets the image, unless the workload is gone, and deletes the Pods that cannot run with the `replaced` one.
     /// A StatefulSet would wait for those for ever.
-    pub fn roll_back(&self, lab: &dyn ChaosBackend, replaced: &str) -> Result<()> {
+    pub fn roll_back(&self, lab: &dyn ChaosTarget, replaced: &str) -> Result<()> {
         let api = Client::open(lab)?;
         if api.get_any(self.resource()?, &self.namespace, &self.name)?.is_none() {
             return Ok(());

@@ -10,7 +10,7 @@ use std::{
 
 use crate::{
     Error, Result, Timing,
-    backend::ChaosBackend,
+    backend::ChaosTarget,
     cluster::up::daemons_of,
     environment::credentials,
     report::{
@@ -37,9 +37,10 @@ const POD_LOGS: &str = "logs/pods";
 pub(crate) struct Logs(Vec<(String, String, u64)>);
 
 impl Logs {
-    pub fn mark(lab: &dyn ChaosBackend) -> Self {
+    pub fn mark(lab: &dyn ChaosTarget) -> Self {
+        let Some(lab) = lab.as_lab() else { return Self(Vec::new()) };
         let mut positions = Vec::new();
-        for node in lab.topology().nodes.iter().filter(|_| lab.remote().is_none()) {
+        for node in &lab.topology().nodes {
             for daemon in daemons_of(node) {
                 let position = lab.log_position(&node.name, &daemon.name);
                 positions.push((node.name.clone(), daemon.name, position));
@@ -93,7 +94,7 @@ impl ReportDirectory {
         stream_file(&self.0.join("logs/writes.csv"), |file| writes(report, file))
     }
 
-    pub fn write(&self, report: &Report, logs: &Logs, lab: &dyn ChaosBackend) -> Result<()> {
+    pub fn write(&self, report: &Report, logs: &Logs, lab: &dyn ChaosTarget) -> Result<()> {
         self.write_results(report)?;
         stream_file(&self.0.join("logs/run.json"), |file| Ok(serde_json::to_writer(file, &report.input)?))?;
         self.file("logs/requests.csv", requests(report))?;
@@ -108,7 +109,7 @@ impl ReportDirectory {
             stream_file(&self.0.join(path), |file| Ok(serde_json::to_writer(file, history.as_ref())?))?;
         }
         for (node, daemon, position) in &logs.0 {
-            let log = lab.log_since(node, daemon, *position);
+            let log = lab.require_lab("a daemon's log")?.log_since(node, daemon, *position);
             let log = log.unwrap_or_else(|error| format!("cannot read the log: {error}\n").into_bytes());
             self.file(&format!("logs/{node}-{daemon}.log"), log)?;
         }

@@ -12,7 +12,7 @@ use crate::{
     admission::{adapt, guard, review},
     application::manifests::Manifests,
     backend::{
-        Backend, KubeContext,
+        ChaosTarget, KubeContext,
         context::{NAMESPACE, helpers},
     },
     cluster::Client,

@@ -18,7 +18,7 @@ use crate::{
     Error, Result,
     admission::review,
     application::{Application, manifests},
-    backend::{Backend, ChaosBackend, KubeContext},
+    backend::{ChaosTarget, KubeContext},
     cluster::Client,
     data,
     derive::Subject,

@@ -9,7 +9,7 @@ use super::{Options, Runner};
 use crate::{
     Error, Result, admission,
     application::Application,
-    backend::{ChaosBackend, chaos_lock},
+    backend::{ChaosTarget, chaos_lock},
     call_graph::CallGraph,
     client::{Answer, Fetched, Finished},
     cluster::Client,
@@ -36,7 +36,7 @@ pub(crate) struct Inspector<'a> {
 /// Deploys the scenario's manifests, calls `inspect` and then `test`, and removes what it deployed.
 /// Only `inspect` holds the lab's lock, so that `test` can start runs.
 pub(crate) fn with_application<I, T>(
-    lab: &dyn ChaosBackend,
+    lab: &dyn ChaosTarget,
     scenario: &Scenario,
     namespace: Option<&str>,
     options: &Options,
@@ -61,7 +61,7 @@ pub(crate) fn with_application<I, T>(
 
 impl<'a> Inspector<'a> {
     fn deploy(
-        lab: &'a dyn ChaosBackend,
+        lab: &'a dyn ChaosTarget,
         scenario: &'a Scenario,
         namespace: Option<&str>,
         options: &'a Options,
@@ -142,7 +142,7 @@ impl<'a> Inspector<'a> {
 }
 
 /// What checks are derived from.
-pub(crate) fn list_objects(lab: &dyn ChaosBackend, api: &Client) -> Result<Objects> {
+pub(crate) fn list_objects(lab: &dyn ChaosTarget, api: &Client) -> Result<Objects> {
     let mut objects = Objects::default();
     for kind in objects::KINDS.into_iter().chain([Resource::ConfigMap, Resource::Ingress]) {
         objects.extend(api.list_any(kind, "", "")?);

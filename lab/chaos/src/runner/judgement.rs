@@ -166,7 +166,7 @@ impl Runner<'_> {
         let killed: BTreeSet<&String> = killed.collect();
         killed
             .into_iter()
-            .filter(|node| self.lab.remote().is_none() && !self.lab.loses_unsynced_writes(node))
+            .filter(|node| self.lab.as_lab().is_some_and(|lab| !lab.loses_unsynced_writes(node)))
             .cloned()
             .collect()
     }

@@ -49,7 +49,7 @@ use super::{
 };
 use crate::{
     Error, Result, admission,
-    backend::{ChaosBackend, chaos_lock},
+    backend::{ChaosTarget, chaos_lock},
     cluster::Client,
     environment::timing,
     output::report_directory::{Logs, ReportDirectory},
@@ -72,7 +72,7 @@ pub struct Options {
 }
 
 struct Runner<'a> {
-    lab: &'a dyn ChaosBackend,
+    lab: &'a dyn ChaosTarget,
     scenario: &'a Scenario,
     seed: u64,
     timing: Timing,
@@ -108,13 +108,13 @@ struct Runner<'a> {
 /// Runs the test and writes its report. The lab is healed afterwards, also after an error or a signal.
 ///
 /// An error means that no fault was injected, or that the report could not be written.
-pub fn run(lab: &dyn ChaosBackend, scenario: &Scenario, options: &Options) -> Result<Report> {
+pub fn run(lab: &dyn ChaosTarget, scenario: &Scenario, options: &Options) -> Result<Report> {
     run_planned(lab, scenario, options, |_| Ok(None))
 }
 
 /// Like [`run`]. After the set-up, `plan` may return the same scenario with other faults and limits.
 pub(crate) fn run_planned(
-    lab: &dyn ChaosBackend,
+    lab: &dyn ChaosTarget,
     scenario: &Scenario,
     options: &Options,
     plan: impl FnOnce(Deployed<'_>) -> Result<Option<Scenario>>,
@@ -166,7 +166,7 @@ pub(crate) fn run_planned(
 }
 
 /// Gives the lab its own timing back after a test that was killed. A test that is running keeps its timing.
-pub fn restore_timing(lab: &dyn ChaosBackend) -> Result<()> {
+pub fn restore_timing(lab: &dyn ChaosTarget) -> Result<()> {
     match chaos_lock(lab) {
         Ok(_lock) => timing::restore(lab),
         Err(Error::Lacking { .. }) => Ok(()),
@@ -175,7 +175,7 @@ pub fn restore_timing(lab: &dyn ChaosBackend) -> Result<()> {
 }
 
 impl<'a> Runner<'a> {
-    fn new(lab: &'a dyn ChaosBackend, scenario: &'a Scenario, options: &Options) -> Result<Self> {
+    fn new(lab: &'a dyn ChaosTarget, scenario: &'a Scenario, options: &Options) -> Result<Self> {
         let runtime = threaded_runtime(2)?;
         interrupt::watch()?;
         let (clock, members) = (Clock::default(), members::connect(lab)?);

@@ -92,7 +92,7 @@ impl Runner<'_> {
     }
 
     fn add_disks(&self) -> Result<()> {
-        let lab = self.lab;
+        let lab = self.lab.require_lab("adding a disk")?;
         for node in lab.topology().nodes.iter().filter(|node| !lab.has_own_disk(&node.name)) {
             self.progress.done(&format!("restarting {} with a disk of its own, which can be filled", node.name));
             lab.kill(&node.name)?;

@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     Error, Options, Report, Result,
-    backend::{ChaosBackend, Lifecycle, Namespaces},
+    backend::{ChaosTarget, Lifecycle, Namespaces},
     error::{indented, require_success},
     interrupt,
     layout::Layout,
@@ -23,7 +23,7 @@ use crate::{
 /// Where tests run.
 pub enum Venue<'a> {
     /// A lab that exists, and stays.
-    Existing(&'a dyn ChaosBackend),
+    Existing(&'a dyn ChaosTarget),
     /// A new lab for each run.
     Fresh(Box<FreshLab>),
     /// A lab that returns to a snapshot before each run.
@@ -50,7 +50,7 @@ impl Venue<'_> {
     pub fn with_lab<T>(
         &self,
         options: &Options,
-        test: impl FnOnce(&dyn ChaosBackend, &Options) -> Result<T>,
+        test: impl FnOnce(&dyn ChaosTarget, &Options) -> Result<T>,
     ) -> Result<T> {
         match self {
             Self::Existing(lab) => test(*lab, options),
@@ -64,7 +64,7 @@ fn run_restored<T>(
     lab: &dyn Lifecycle,
     name: &str,
     options: &Options,
-    test: impl FnOnce(&dyn ChaosBackend, &Options) -> Result<T>,
+    test: impl FnOnce(&dyn ChaosTarget, &Options) -> Result<T>,
 ) -> Result<T> {
     interrupt::check()?;
     // If the restore fails, no earlier verdict may remain.
@@ -72,7 +72,7 @@ fn run_restored<T>(
     let progress = Progress::quiet();
     let lab = snapshot::restore(lab, name, &progress)?;
     crate::output::console::say(&format!("restored snapshot {name} in {:.1} s", progress.elapsed().as_secs_f64()));
-    test(lab.as_ref(), options)
+    test(lab.as_target(), options)
 }
 
 /// The plan of a namespace lab that lives for one run.
@@ -102,7 +102,7 @@ impl FreshLab {
         Ok(Self { exe, topology, up_arguments })
     }
 
-    fn run<T>(&self, options: &Options, test: impl FnOnce(&dyn ChaosBackend, &Options) -> Result<T>) -> Result<T> {
+    fn run<T>(&self, options: &Options, test: impl FnOnce(&dyn ChaosTarget, &Options) -> Result<T>) -> Result<T> {
         let name = &self.topology.name;
         interrupt::watch()?;
         interrupt::check()?;

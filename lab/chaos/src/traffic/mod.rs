@@ -28,7 +28,7 @@ use super::{
     outages::recovery::Latest,
     scenario::{Check, Origin, Probe, Scenario, When},
 };
-use crate::{Error, Result, backend::ChaosBackend, environment::credentials, record::Sample};
+use crate::{Error, Result, backend::ChaosTarget, environment::credentials, record::Sample};
 
 /// A client exits when its stdin closes. The ssh process of a dead VM does not, and is killed after this.
 const EXIT_LIMIT: Duration = Duration::from_secs(5);
@@ -84,7 +84,7 @@ impl Recorded {
 }
 
 pub(crate) struct Traffic<'a> {
-    lab: &'a dyn ChaosBackend,
+    lab: &'a dyn ChaosTarget,
     scenario: &'a Scenario,
     runtime: Handle,
     clock: Clock,
@@ -101,7 +101,7 @@ pub(crate) struct Traffic<'a> {
 }
 
 impl<'a> Traffic<'a> {
-    pub fn new(lab: &'a dyn ChaosBackend, scenario: &'a Scenario, runtime: Handle, clock: Clock) -> Self {
+    pub fn new(lab: &'a dyn ChaosTarget, scenario: &'a Scenario, runtime: Handle, clock: Clock) -> Self {
         let (dns, addresses, clients, commands, tasks, recorded) = Default::default();
         Self { lab, scenario, runtime, clock, dns, addresses, clients, commands, tasks, recorded }
     }

@@ -11,7 +11,7 @@ use nix::{
     fcntl::{Flock, FlockArg},
 };
 
-use super::{Backend, Durability, KubeContext};
+use super::{AsChaosTarget, Backend, ChaosTarget, Durability, KubeContext};
 use crate::{
     Error, Result,
     base::layout::Layout,
@@ -31,7 +31,7 @@ const VOLATILE: [&str; 3] = ["/run", "/tmp", "/dev/shm"];
 /// Two tests on one lab would heal each other's faults.
 ///
 /// `Flock` unlocks when it is dropped. Closing is not enough: a child process shares the lock until it calls `exec`.
-pub fn chaos_lock(lab: &dyn ChaosBackend) -> Result<Flock<File>> {
+pub fn chaos_lock(lab: &dyn ChaosTarget) -> Result<Flock<File>> {
     let path = lab.lab_layout().root.join("chaos.lock");
     let file = File::create(&path).map_err(Error::io(path.display().to_string()))?;
     match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
@@ -45,9 +45,9 @@ pub(super) fn test_is_running(place: &str) -> Error {
     Error::lacking(format!("another chaos test is running on {place}"), "wait for it to finish")
 }
 
-/// A backend that chaos tests can run on.
-pub trait ChaosBackend: Backend {
-    /// Set for the user's own cluster, which is not a lab.
+/// A lab that chaos tests can run on, with all faults.
+pub trait ChaosBackend: Backend + AsChaosTarget {
+    /// Never set for a lab. See [`ChaosTarget::remote`].
     fn remote(&self) -> Option<&KubeContext> {
         None
     }
@@ -68,9 +68,7 @@ pub trait ChaosBackend: Backend {
 
     /// The same on a machine of the nodes' network that is not a node. For VMs, that is this machine.
     fn outside_client_command(&self) -> Result<Command> {
-        let mut command = Command::new("/proc/self/exe");
-        command.arg(CLIENT_SUBCOMMAND);
-        Ok(command)
+        Ok(local_client_command())
     }
 
     /// Fails if the nodes' kernel is known to lack the feature. That of a VM is found out when the fault is injected.
@@ -104,7 +102,7 @@ pub trait ChaosBackend: Backend {
 
 impl Client {
     /// Sends no request yet.
-    pub fn open(lab: &dyn ChaosBackend) -> Result<Self> {
+    pub fn open(lab: &dyn ChaosTarget) -> Result<Self> {
         Ok(match lab.kubectl() {
             Some(kubectl) => Self::Context(kubectl.clone()),
             None => Self::Lab(Box::new(Api::open(&lab.lab_layout().contexts())?)),
@@ -114,4 +112,10 @@ impl Client {
 
 pub(super) fn on_any_machine(path: &Path) -> Durability {
     if VOLATILE.iter().any(|directory| path.starts_with(directory)) { Durability::Erased } else { Durability::Disk }
+}
+
+pub(super) fn local_client_command() -> Command {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg(CLIENT_SUBCOMMAND);
+    command
 }

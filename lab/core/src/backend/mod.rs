@@ -6,12 +6,14 @@ pub mod context;
 mod lifecycle;
 pub mod namespaces;
 pub(crate) mod snapshot;
+mod target;
 mod vagrant;
 
 pub use chaos::{CHAOS_TIMING_FILE, ChaosBackend, chaos_lock};
 pub use context::KubeContext;
 pub use lifecycle::Lifecycle;
 pub use namespaces::Namespaces;
+pub use target::{AsChaosTarget, ChaosTarget};
 pub use trellis_lab_model::Durability;
 pub use vagrant::Vagrant;
 

@@ -57,7 +57,7 @@ impl Exclusive {
                 lock.lock().map_err(io())?;
             }
         }
-        let chaos_lock = chaos_lock(lab).map_err(|error| match error {
+        let chaos_lock = chaos_lock(lab.as_target()).map_err(|error| match error {
             Error::Lacking { how, .. } => {
                 Error::lacking(format!("a chaos test is running on lab {}", layout.name), how)
             }

@@ -86,7 +86,13 @@ impl Sql {
 
     async fn prepare_mysql(&mut self) -> Result<(), Failure> {
         // Warnings of the client program precede the row.
-        if !matches!(self.query("SELECT @@read_only").await?.last().map(String::as_str), Some("0" | "OFF")) {
+        if !matches!(
+            self.query("SELECT crate::backend::ChaosBackend::require_kernelread_only")
+                .await?
+                .last()
+                .map(String::as_str),
+            Some("0" | "OFF")
+        ) {
             return Err(Failure::Refused("the server is read-only".to_owned()));
         }
         if self.model == Model::ListAppend {

@@ -40,7 +40,7 @@ pub use self::server::serve;
 use super::job::Capture;
 use crate::{
     Error, Result,
-    backend::{ChaosBackend, context::helpers::node::HelperPod},
+    backend::{ChaosTarget, context::helpers::node::HelperPod},
     clock::Shared,
     fault::{
         calls::CallerSpec,
@@ -209,7 +209,7 @@ pub struct Helper {
 
 impl Helper {
     /// Returns when the helper answers.
-    pub fn start(lab: &dyn ChaosBackend, node: &str) -> Result<Self> {
+    pub fn start(lab: &dyn ChaosTarget, node: &str) -> Result<Self> {
         let mut helper = Self::spawn(lab.client_command(node)?, node)?;
         helper.call::<String>(&Request::Boot)?;
         Ok(helper)
@@ -292,17 +292,17 @@ fn pods_directory() -> PathBuf {
     HelperPod::current().map_or_else(|| AGENT_PODS_DIRECTORY.into(), |pod| pod.pods_directory)
 }
 
-/// Like [`ChaosBackend::require_kernel`], but the nodes of a user's cluster are asked, once for each feature.
-pub fn require_kernel(lab: &dyn ChaosBackend, feature: Feature) -> Result<()> {
+/// Like [`crate::backend::ChaosBackend::require_kernel`], but the nodes of a user's cluster are asked, once for each feature.
+pub fn require_kernel(lab: &dyn ChaosTarget, feature: Feature) -> Result<()> {
     static PRESENT: LazyLock<Shared<BTreeSet<Feature>>> = LazyLock::new(Shared::default);
     if lab.remote().is_some() && !PRESENT.lock().contains(&feature) {
         lab.topology().nodes.iter().try_for_each(|node| ask::<()>(lab, &node.name, &Request::CheckKernel(feature)))?;
         PRESENT.lock().insert(feature);
     }
-    lab.require_kernel(feature)
+    lab.as_lab().map_or(Ok(()), |lab| lab.require_kernel(feature))
 }
 
 /// Sends one request to a helper of its own.
-pub fn ask<T: DeserializeOwned>(lab: &dyn ChaosBackend, node: &str, request: &Request) -> Result<T> {
+pub fn ask<T: DeserializeOwned>(lab: &dyn ChaosTarget, node: &str, request: &Request) -> Result<T> {
     Helper::spawn(lab.client_command(node)?, node)?.call(request)
 }

@@ -9,7 +9,7 @@ pub(super) use self::{callers::Tally, targets::Calls};
 use super::{Context, Injector, Observation, ports::service_backends};
 use crate::{
     Result,
-    backend::ChaosBackend,
+    backend::ChaosTarget,
     fault::{
         calls::{Counts, Rule},
         kernel::Feature,
@@ -52,7 +52,7 @@ impl CallFault {
 }
 
 impl Injector for CallFault {
-    fn check_support(&self, lab: &dyn ChaosBackend) -> Result<()> {
+    fn check_support(&self, lab: &dyn ChaosTarget) -> Result<()> {
         crate::helper::require_kernel(lab, if self.is_dns() { Feature::Shaping } else { Feature::Nat })
     }
 

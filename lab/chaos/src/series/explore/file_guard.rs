@@ -12,7 +12,7 @@ use trellis_model::{conditions, k8s_openapi::api::core::v1::Pod};
 
 use crate::{
     Error, Result,
-    backend::ChaosBackend,
+    backend::ChaosTarget,
     helper::{Helper, Request},
     objects::{self, Metadata},
 };
@@ -27,7 +27,7 @@ pub(super) struct FileGuard<'a> {
 
 impl<'a> FileGuard<'a> {
     /// Fails if the Pod already has a file to lose.
-    pub fn start(lab: &dyn ChaosBackend, pod: &'a Pod) -> Result<Self> {
+    pub fn start(lab: &dyn ChaosTarget, pod: &'a Pod) -> Result<Self> {
         let mut helper = Helper::start(lab, objects::node_of(pod))?;
         let request = Request::WatchFiles { pod_uid: pod.uid().to_owned(), since: end_of_startup(pod) };
         let Some(file) = helper.call::<Option<String>>(&request)? else { return Ok(Self { pod, helper }) };

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     Error, Options, Report, Result, Verdict,
-    backend::ChaosBackend,
+    backend::ChaosTarget,
     call_graph::{CallGraph, Disturbance, Reach},
     checks::Status,
     cluster::Client,
@@ -58,7 +58,7 @@ impl Explore {
     }
 
     /// What [`Explore::run_derived`] would run, as a commented scenario file.
-    pub fn describe(&self, lab: &dyn ChaosBackend, subject: &Subject, options: &Options) -> Result<String> {
+    pub fn describe(&self, lab: &dyn ChaosTarget, subject: &Subject, options: &Options) -> Result<String> {
         let base = subject.deployment(lab.topology())?;
         let plan = |inspector: &Inspector<'_>| self.plan(lab, inspector, &base, Some(subject), 0);
         runner::with_application(lab, &base, subject.namespace.as_deref(), options, plan, |(derived, list)| {
@@ -107,7 +107,7 @@ impl Explore {
 
     fn plan(
         &self,
-        lab: &dyn ChaosBackend,
+        lab: &dyn ChaosTarget,
         inspector: &Inspector<'_>,
         base: &Scenario,
         subject: Option<&Subject>,
@@ -144,7 +144,7 @@ impl Explore {
 
 struct Tour<'a> {
     settings: &'a Explore,
-    lab: &'a dyn ChaosBackend,
+    lab: &'a dyn ChaosTarget,
     options: &'a Options,
     derived: &'a Derived,
     /// Whether the test chooses the intervals of the checks, and not the user.

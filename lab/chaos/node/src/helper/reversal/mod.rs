@@ -24,7 +24,7 @@ use super::Request;
 use crate::{
     Error, Result,
     backend::{
-        ChaosBackend, KubeContext,
+        ChaosTarget, KubeContext,
         context::{NAMESPACE, guard::Allowed, helpers::grant},
     },
     cluster::{Kubectl, decode},
@@ -220,7 +220,7 @@ pub fn finish_abandoned(context: &KubeContext) -> Result<()> {
 }
 
 /// On a user's cluster, fails unless a helper can reach the API.
-pub fn check_support(lab: &dyn ChaosBackend) -> Result<()> {
+pub fn check_support(lab: &dyn ChaosTarget) -> Result<()> {
     let mut reached = Ok(());
     for node in lab.topology().nodes.iter().filter(|_| lab.remote().is_some()) {
         reached = helper::ask::<()>(lab, &node.name, &Request::CheckApi);
