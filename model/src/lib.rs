@@ -8,6 +8,7 @@
 //! The rules followed are those of Kubernetes 1.37 for the kinds that [`Resource`] lists.
 #![forbid(unsafe_code)]
 
+pub mod accessors;
 pub mod admission;
 mod alike;
 pub mod apply;

@@ -1,10 +1,13 @@
 //! The cluster's current objects, and what the test reads from them.
 
-use std::{collections::BTreeMap, fmt, sync::LazyLock};
+use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
+pub use trellis_model::accessors::{Named as Metadata, items, text};
 use trellis_model::{
-    AnyObject, Resource, Typed, conditions,
+    AnyObject, Resource, Typed,
+    accessors::Parts,
+    conditions,
     k8s_openapi::{
         api::{
             core::v1::{Container, ContainerStatus, Node, Pod, PodSpec, PodStatus, Service, ServiceSpec, Volume},
@@ -73,57 +76,16 @@ impl Objects {
     }
 }
 
-/// A missing name, namespace or UID is empty.
-pub trait Metadata: Typed {
-    fn name(&self) -> &str {
-        text(&self.meta().name)
-    }
-
-    fn namespace(&self) -> &str {
-        text(&self.meta().namespace)
-    }
-
-    fn uid(&self) -> &str {
-        text(&self.meta().uid)
-    }
-
-    fn label(&self, key: &str) -> Option<&str> {
-        self.meta().labels.as_ref()?.get(key).map(String::as_str)
-    }
-
-    fn annotation(&self, key: &str) -> Option<&str> {
-        self.meta().annotations.as_ref()?.get(key).map(String::as_str)
-    }
-
-    /// Whether the object has all of the labels. No labels select nothing.
-    fn has_labels(&self, labels: &BTreeMap<String, String>) -> bool {
-        !labels.is_empty() && labels.iter().all(|(key, value)| self.label(key) == Some(value.as_str()))
-    }
-}
-
-impl<T: Typed> Metadata for T {}
-
-pub fn text(field: &Option<String>) -> &str {
-    field.as_deref().unwrap_or_default()
-}
-
-pub fn items<T>(field: &Option<Vec<T>>) -> std::slice::Iter<'_, T> {
-    field.as_deref().unwrap_or_default().iter()
-}
-
 pub fn pod_spec(pod: &Pod) -> &PodSpec {
-    static EMPTY: LazyLock<PodSpec> = LazyLock::new(PodSpec::default);
-    pod.spec.as_ref().unwrap_or(&EMPTY)
+    pod.spec()
 }
 
 pub fn pod_status(pod: &Pod) -> &PodStatus {
-    static EMPTY: LazyLock<PodStatus> = LazyLock::new(PodStatus::default);
-    pod.status.as_ref().unwrap_or(&EMPTY)
+    pod.status()
 }
 
 pub fn service_spec(service: &Service) -> &ServiceSpec {
-    static EMPTY: LazyLock<ServiceSpec> = LazyLock::new(ServiceSpec::default);
-    service.spec.as_ref().unwrap_or(&EMPTY)
+    service.spec()
 }
 
 pub fn node_of(pod: &Pod) -> &str {

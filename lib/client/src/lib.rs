@@ -7,11 +7,10 @@
 
 mod api;
 mod error;
-pub mod object;
 pub mod watcher;
 
 pub use api::{Api, Deleted, Deletion, List, Write, Written, key_of};
 pub use error::{Error, Failure, describe};
-pub use trellis_model::{Typed, k8s_openapi};
+pub use trellis_model::{Typed, accessors as object, k8s_openapi};
 pub use trellis_proto::client::{Connection, Contexts};
 pub use watcher::{Change, Detail, Event, Retry};

@@ -4,15 +4,16 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use trellis_model::k8s_openapi::api::apps::v1 as apps;
-use trellis_model::k8s_openapi::api::autoscaling::v2 as autoscaling;
-use trellis_model::k8s_openapi::api::batch::v1 as batch;
-use trellis_model::k8s_openapi::api::core::v1::{self as core, Container, PodSpec, PodTemplateSpec};
-use trellis_model::k8s_openapi::api::networking::v1 as networking;
-use trellis_model::k8s_openapi::api::policy::v1 as policy;
-use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use trellis_model::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use trellis_model::{AnyObject, Typed};
+use k8s_openapi::api::apps::v1 as apps;
+use k8s_openapi::api::autoscaling::v2 as autoscaling;
+use k8s_openapi::api::batch::v1 as batch;
+use k8s_openapi::api::core::v1::{self as core, Container, PodSpec, PodTemplateSpec};
+use k8s_openapi::api::networking::v1 as networking;
+use k8s_openapi::api::policy::v1 as policy;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+
+use crate::{AnyObject, Typed};
 
 pub type Labels = BTreeMap<String, String>;
 
@@ -79,6 +80,15 @@ pub trait Named: Typed {
 
     fn labels(&self) -> &Labels {
         map(&self.meta().labels)
+    }
+
+    fn label(&self, key: &str) -> Option<&str> {
+        self.labels().get(key).map(String::as_str)
+    }
+
+    /// Whether the object has all of the labels. No labels select nothing.
+    fn has_labels(&self, labels: &Labels) -> bool {
+        selects(labels, self.labels())
     }
 
     fn annotation(&self, key: &str) -> Option<&str> {
