@@ -7,6 +7,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use trellis_model::Resource;
 
 use super::{
     Bench,
@@ -82,7 +83,7 @@ pub(super) fn replacement_seconds(bench: &Bench<'_>, victim: &str) -> Result<f64
     })?;
     let seconds = begin.elapsed().as_secs_f64();
     revive(bench, victim)?;
-    bench.api.delete("Deployment", "default", NAME, Some(0))?;
+    bench.api.remove(Resource::Deployment, "default", NAME, Some(0))?;
     gone(bench.api)?;
     Ok(seconds)
 }
@@ -132,7 +133,8 @@ fn deployment() -> Value {
 
 /// The nodes of the Deployment's Pods that run and are not on their way out, a name a Pod.
 fn running_nodes(api: &Api) -> std::result::Result<Vec<String>, String> {
-    let pods = api.list("Pod", "default", &format!("app={NAME}")).map_err(|e| e.to_string())?;
+    let selected = api.objects(Resource::Pod, "default").labels(&format!("app={NAME}"));
+    let pods = api.wait(selected.list()).map_err(|e| e.to_string())?.items;
     let live =
         pods.iter().filter(|p| p["status"]["phase"] == "Running" && p["metadata"]["deletionTimestamp"].is_null());
     Ok(live.filter_map(|p| p["spec"]["nodeName"].as_str().map(str::to_owned)).collect())
@@ -140,7 +142,8 @@ fn running_nodes(api: &Api) -> std::result::Result<Vec<String>, String> {
 
 fn gone(api: &Api) -> Result<()> {
     wait::until("the Deployment's Pods are gone", LIMIT, || {
-        let pods = api.list("Pod", "default", &format!("app={NAME}")).map_err(|e| e.to_string())?;
+        let selected = api.objects(Resource::Pod, "default").labels(&format!("app={NAME}"));
+        let pods = api.wait(selected.list()).map_err(|e| e.to_string())?.items;
         if pods.is_empty() { Ok(()) } else { Err(format!("{} are left", pods.len())) }
     })
 }

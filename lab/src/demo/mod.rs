@@ -14,6 +14,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use trellis_model::Resource;
 use trellis_proto::{node_config::Role, patience::stretched};
 
 use self::{timeline::Timeline, watchers::Watchers};
@@ -125,7 +126,8 @@ impl Stage<'_> {
     }
 
     fn pods(&self) -> Result<Vec<Pod>> {
-        let pods = self.api.list("Pod", "default", &format!("app={NAME}"))?;
+        let selected = self.api.objects(Resource::Pod, "default").labels(&format!("app={NAME}"));
+        let pods = self.api.wait(selected.list())?.items;
         Ok(pods.iter().filter(|p| is_serving(p)).filter_map(Pod::of).collect())
     }
 
@@ -133,7 +135,8 @@ impl Stage<'_> {
         let begin = Instant::now();
         let pods = wait::until("three Ready Pods on running nodes", stretched(LIMIT), || {
             // After an earlier run, the returning node's Pod and its replacement overlap for a moment.
-            let all = self.api.list("Pod", "default", &format!("app={NAME}")).map_err(|e| e.to_string())?;
+            let selected = self.api.objects(Resource::Pod, "default").labels(&format!("app={NAME}"));
+            let all = self.api.wait(selected.list()).map_err(|e| e.to_string())?.items;
             let settled = all.iter().filter(|p| p["metadata"]["deletionTimestamp"].is_null()).count() == REPLICAS;
             let pods = self.pods().map_err(|e| e.to_string())?;
             if settled && pods.len() == REPLICAS {
@@ -174,7 +177,7 @@ impl Stage<'_> {
     }
 
     fn service_address(&self) -> Result<SocketAddr> {
-        let service = self.api.get("Service", "default", NAME)?.unwrap_or_default();
+        let service = self.api.wait(self.api.objects(Resource::Service, "default").get_opt(NAME))?.unwrap_or_default();
         let ip = service["spec"]["clusterIP"].as_str().and_then(|ip| ip.parse().ok());
         let ip = ip.ok_or_else(|| Error::Format { what: format!("Service {NAME}"), why: "no ClusterIP".to_owned() })?;
         Ok(SocketAddr::new(ip, web::SERVICE_PORT))

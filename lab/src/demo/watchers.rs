@@ -10,6 +10,8 @@ use futures::TryStreamExt;
 use serde_json::Value;
 use tokio::{net::UnixStream, runtime::Runtime, sync::mpsc, task::JoinSet};
 use tonic::transport::{Endpoint, Uri};
+use trellis_client::key_of;
+use trellis_model::Resource;
 use trellis_proto::{
     api::{EventType, WatchRequest, resources_client::ResourcesClient},
     client::Connection,
@@ -22,10 +24,7 @@ use super::{
 };
 use crate::{
     Error, Result,
-    cluster::{
-        Api,
-        api::{condition, key},
-    },
+    cluster::{Api, api::condition},
 };
 
 /// A failover has a few observations for each node and Pod.
@@ -57,9 +56,9 @@ impl<'a> Watchers<'a> {
         for (observer, socket) in sockets.into_iter().enumerate() {
             tasks.spawn(watch_gossip(socket, observer, victim.to_owned(), reporter.clone()));
         }
-        let node = WatchRequest { key: Some(key("Node", "", victim)), ..WatchRequest::default() };
+        let node = WatchRequest { key: Some(key_of(Resource::Node, "", victim)), ..WatchRequest::default() };
         let pods = WatchRequest {
-            key: Some(key("Pod", "default", "")),
+            key: Some(key_of(Resource::Pod, "default", "")),
             label_selector: format!("app={app}"),
             ..WatchRequest::default()
         };

@@ -11,14 +11,15 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_client::{Connection, Deletion};
+use trellis_client::{Connection, Deletion, key_of};
+use trellis_model::Resource;
 use trellis_proto::api::CreateRequest;
 
 use super::writes::{CONNECTIONS, connections, create_numbered, create_request};
 use crate::{
     Bench, Error, Result,
     backend::Namespaces,
-    cluster::{Api, api::key},
+    cluster::Api,
     load, memory,
     report::{Aim, Figure},
     wait, workload,
@@ -53,12 +54,12 @@ pub(crate) fn idle_pod(serial: u64) -> CreateRequest {
     let name = format!("idle{serial}");
     // A selector that no node has: stored, judged unschedulable, not run.
     let pod = pod(&name, &json!({ "bench.trellis/none": "x" }));
-    create_request(key("Pod", "default", &name), pod.to_string())
+    create_request(key_of(Resource::Pod, "default", &name), pod.to_string())
 }
 
 async fn delete(connection: Connection, name: String) -> std::result::Result<(), String> {
     let how = Deletion { grace_period_seconds: Some(0), ..Deletion::default() };
-    match trellis_client::Api::raw(&connection, key("Pod", "default", "")).delete(&name, &how).await {
+    match trellis_client::Api::raw(&connection, key_of(Resource::Pod, "default", "")).delete(&name, &how).await {
         Ok(_) | Err(trellis_client::Error::NotFound(_)) => Ok(()),
         Err(error) => Err(error.to_string()),
     }
@@ -93,7 +94,7 @@ pub(crate) fn stop_all(lab: &Namespaces, api: &Api) -> Result<()> {
 pub(crate) fn remove_all(api: &Api) -> Result<()> {
     let end = Instant::now() + Duration::from_secs(300);
     loop {
-        let pods = api.list("Pod", "default", "app=bench")?;
+        let pods = api.wait(api.objects(Resource::Pod, "default").labels("app=bench").list())?.items;
         if pods.is_empty() {
             return Ok(());
         }
@@ -103,7 +104,7 @@ pub(crate) fn remove_all(api: &Api) -> Result<()> {
         }
         for pod in &pods {
             if pod["metadata"]["deletionTimestamp"].is_null() {
-                api.delete("Pod", "default", pod["metadata"]["name"].as_str().unwrap_or_default(), Some(0))?;
+                api.remove(Resource::Pod, "default", pod["metadata"]["name"].as_str().unwrap_or_default(), Some(0))?;
             }
         }
         thread::sleep(wait::PERIOD);

@@ -10,6 +10,8 @@ use std::{
     time::Duration,
 };
 
+use trellis_client::key_of;
+use trellis_model::Resource;
 use trellis_proto::{
     api::{CreateRequest, ObjectKey},
     client::{Connection, request_id},
@@ -19,7 +21,7 @@ use super::etcd::{self, Etcd};
 use crate::{
     Bench, Error, Result,
     backend::{Backend, Namespaces},
-    cluster::{api::key, contexts},
+    cluster::contexts,
     load::{self, Load},
     report::{Aim, Figure},
 };
@@ -152,7 +154,7 @@ fn request(name: &str) -> CreateRequest {
         r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{name}","namespace":"default"}},"data":{{"v":"{}"}}}}"#,
         "x".repeat(VALUE_BYTES)
     );
-    create_request(key("ConfigMap", "default", name), json)
+    create_request(key_of(Resource::ConfigMap, "default", name), json)
 }
 
 pub(crate) fn create_request(key: ObjectKey, json: String) -> CreateRequest {

@@ -6,6 +6,7 @@ use std::{
 };
 
 use serde_json::json;
+use trellis_model::Resource;
 
 use super::{
     LIMIT,
@@ -40,7 +41,7 @@ enum Outage {
 
 pub(crate) fn run(bench: &mut Bench<'_>) -> Result<()> {
     let measured = super::with_directory(bench, measure);
-    measured.and(bench.api.delete("Deployment", "default", NAME, Some(0)))
+    measured.and(bench.api.remove(Resource::Deployment, "default", NAME, Some(0)))
 }
 
 fn measure(bench: &mut Bench<'_>, directory: &Path) -> Result<()> {
@@ -80,7 +81,10 @@ fn fail_over(bench: &mut Bench<'_>, victim: &str, outage: Outage) -> Result<(Str
     failover::revive(bench, victim)?;
     let replaced = replaced?;
     wait::until_true("the replaced Pod to be removed", LIMIT, || {
-        bench.api.list("Pod", "default", &format!("app={NAME}")).is_ok_and(|pods| pods.len() == 1)
+        bench
+            .api
+            .wait(bench.api.objects(Resource::Pod, "default").labels(&format!("app={NAME}")).list())
+            .is_ok_and(|pods| pods.items.len() == 1)
     })?;
     Ok(replaced)
 }
@@ -102,7 +106,8 @@ fn deploy(bench: &Bench<'_>, image: &LargeImage) -> Result<String> {
 /// Waits for a Ready Pod on any node but `dead`, and returns that node.
 fn ready_on(api: &Api, dead: Option<&str>) -> Result<String> {
     wait::until("a Ready Pod", LIMIT, || {
-        let pods = api.list("Pod", "default", &format!("app={NAME}")).map_err(|error| error.to_string())?;
+        let selected = api.objects(Resource::Pod, "default").labels(&format!("app={NAME}"));
+        let pods = api.wait(selected.list()).map_err(|error| error.to_string())?.items;
         let ready = pods.iter().filter(|pod| condition(pod, "Ready") == Some("True"));
         let node = ready.filter_map(|pod| pod["spec"]["nodeName"].as_str()).find(|node| Some(*node) != dead);
         node.map(str::to_owned).ok_or_else(|| {

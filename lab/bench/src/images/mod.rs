@@ -7,6 +7,8 @@ mod registry;
 
 use std::{fs, path::Path, time::Duration};
 
+use trellis_model::Resource;
+
 use self::generated::LargeImage;
 pub(crate) use self::registry::ADDRESS as REGISTRY;
 use crate::{Bench, Error, Result, cluster::Api, workloads::starts::name_of};
@@ -24,7 +26,7 @@ fn with_directory(bench: &mut Bench<'_>, measure: fn(&mut Bench<'_>, &Path) -> R
 /// The nodes that report the image, so that others can copy it from them.
 fn holders(api: &Api, image: &LargeImage) -> Result<Vec<String>> {
     let mut holders = Vec::new();
-    for node in api.list("Node", "", "")? {
+    for node in api.wait(api.objects(Resource::Node, "").list())?.items {
         let images = node["status"]["images"].as_array().into_iter().flatten();
         if images.filter_map(|entry| entry["names"].as_array()).flatten().any(|name| *name == *image.name) {
             holders.push(name_of(&node).to_owned());

@@ -9,6 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use trellis_model::Resource;
+
 use super::{
     LENGTH, in_turn,
     services::{self, NAMESPACE},
@@ -102,7 +104,7 @@ fn connect(pod: i32, server: SocketAddrV4, cases: &[Case]) -> Result<UdpSocket> 
 
 fn start_dnsmasq(bench: &Bench<'_>, node: &str, address: SocketAddrV4) -> Result<()> {
     let mut hosts = String::new();
-    for service in bench.api.list("Service", NAMESPACE, "")? {
+    for service in bench.api.wait(bench.api.objects(Resource::Service, NAMESPACE).list())?.items {
         let name = service["metadata"]["name"].as_str().unwrap_or_default();
         hosts += &format!("{} {name}.{NAMESPACE}.svc.cluster.local\n", services::cluster_ip(&service)?);
     }
@@ -130,7 +132,8 @@ pub(crate) fn run(bench: &mut Bench<'_>) -> Result<()> {
         services::create_many(bench.api, SERVICES, dnsmasq)?;
         start_dnsmasq(bench, &node, dnsmasq)?;
         let cases = cases();
-        let kube_dns = services::cluster_ip(&bench.api.get("Service", "kube-system", "kube-dns")?.unwrap_or_default())?;
+        let all_services = bench.api.objects(Resource::Service, "kube-system");
+        let kube_dns = services::cluster_ip(&bench.api.wait(all_services.get_opt("kube-dns"))?.unwrap_or_default())?;
         let theirs = connect(pod, services::create(bench.api, "dnsmasq", "UDP", dnsmasq)?, &cases)?;
         let ours = connect(pod, SocketAddrV4::new(kube_dns, 53), &cases)?;
         let measure = |socket| rate(socket, &cases, LENGTH).map_err(Error::io("DNS queries"));

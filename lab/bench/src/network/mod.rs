@@ -12,6 +12,7 @@ pub(crate) mod traffic;
 use std::{net::IpAddr, time::Duration};
 
 use serde_json::{Value, json};
+use trellis_model::Resource;
 
 use self::{
     netpath::{Path, Reference},
@@ -81,7 +82,7 @@ pub(super) fn vxlan(bench: &mut Bench<'_>) -> Result<()> {
 
 fn await_devices(bench: &Bench<'_>, present: bool) -> Result<()> {
     wait::until("the change of every node's tunnel", LIMIT, || {
-        let nodes = bench.api.list("Node", "", "").map_err(|e| e.to_string())?;
+        let nodes = bench.api.wait(bench.api.objects(Resource::Node, "").list()).map_err(|e| e.to_string())?.items;
         let has = |node: &Value| node["metadata"]["annotations"]["trellis.dev/tunnel"].to_string().contains("vxlan");
         nodes.iter().find(|node| has(node) != present).map_or(Ok(()), |node| Err(node["metadata"]["name"].to_string()))
     })
@@ -127,7 +128,8 @@ pub(super) fn start(bench: &Bench<'_>, name: &str, node: &str) -> Result<(i32, I
     pod["spec"]["nodeName"] = json!(node);
     bench.api.apply(&pod)?;
     let address = wait::until(&format!("Pod {name} runs"), LIMIT, || {
-        let pod = bench.api.get("Pod", "default", name).map_err(|e| e.to_string())?.unwrap_or_default();
+        let pods = bench.api.objects(Resource::Pod, "default");
+        let pod = bench.api.wait(pods.get_opt(name)).map_err(|e| e.to_string())?.unwrap_or_default();
         let running = pod["status"]["phase"] == "Running";
         let ip = pod["status"]["podIP"].as_str().and_then(|ip| ip.parse().ok());
         ip.filter(|_| running).ok_or_else(|| format!("phase {}", pod["status"]["phase"]))

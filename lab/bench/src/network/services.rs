@@ -7,6 +7,8 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use trellis_client::key_of;
+use trellis_model::Resource;
 
 use super::{
     LENGTH, in_turn,
@@ -17,7 +19,7 @@ use crate::{
     Bench, Error, Result,
     api::{pods, writes::create_request},
     backend::Backend,
-    cluster::{Api, api::key},
+    cluster::Api,
     load, netns, network,
     report::{Aim, Figure},
     wait,
@@ -77,9 +79,9 @@ pub(crate) fn in_namespace(bench: &mut Bench<'_>, work: impl FnOnce(&mut Bench<'
     bench.api.apply(&json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}))?;
     let measured = work(bench);
     bench.progress.now("removing the Services");
-    bench.api.delete("Namespace", "", NAMESPACE, None)?;
+    bench.api.remove(Resource::Namespace, "", NAMESPACE, None)?;
     pods::remove_all(bench.api)?;
-    let is_gone = || matches!(bench.api.get("Namespace", "", NAMESPACE), Ok(None));
+    let is_gone = || matches!(bench.api.wait(bench.api.objects(Resource::Namespace, "").get_opt(NAMESPACE)), Ok(None));
     measured.and(wait::until_true("the removal of the Services", LIMIT, is_gone))
 }
 
@@ -99,15 +101,18 @@ fn slice(name: &str, protocol: &str, endpoint: SocketAddrV4) -> Value {
 pub(crate) fn create(api: &Api, name: &str, protocol: &str, endpoint: SocketAddrV4) -> Result<SocketAddrV4> {
     api.apply(&service(name, protocol, endpoint.port()))?;
     api.apply(&slice(name, protocol, endpoint))?;
-    Ok(SocketAddrV4::new(cluster_ip(&api.get("Service", NAMESPACE, name)?.unwrap_or_default())?, endpoint.port()))
+    Ok(SocketAddrV4::new(
+        cluster_ip(&api.wait(api.objects(Resource::Service, NAMESPACE).get_opt(name))?.unwrap_or_default())?,
+        endpoint.port(),
+    ))
 }
 
 /// Creates the Services `s0`, `s1`, … with one endpoint each.
 pub(crate) fn create_many(api: &Api, count: usize, endpoint: SocketAddrV4) -> Result<()> {
     let objects = (0..count).map(|n| format!("s{n}")).flat_map(|name| {
         [
-            (key("Service", NAMESPACE, &name), service(&name, "TCP", endpoint.port())),
-            (key("EndpointSlice", NAMESPACE, &name), slice(&name, "TCP", endpoint)),
+            (key_of(Resource::Service, NAMESPACE, &name), service(&name, "TCP", endpoint.port())),
+            (key_of(Resource::EndpointSlice, NAMESPACE, &name), slice(&name, "TCP", endpoint)),
         ]
     });
     api.runtime().block_on(load::each(objects, CREATED_AT_ONCE, |(key, object)| async move {

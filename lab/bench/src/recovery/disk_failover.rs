@@ -10,6 +10,7 @@ use std::{
 
 use serde_json::{Value, json};
 use trellis_lab_core::backend::namespaces::network_disks;
+use trellis_model::Resource;
 
 use super::clients;
 use crate::{
@@ -77,7 +78,7 @@ fn bring_up(bench: &Bench<'_>, lab: &Namespaces) -> Result<Api> {
     workload::provide(lab.layout(), lab.bin_dir())?;
     let api = Api::open(&lab.layout().contexts())?;
     for member in lab.topology().control_planes() {
-        api.patch("Node", "", &member.name, &json!({"spec": {"unschedulable": true}}))?;
+        api.wait(api.objects(Resource::Node, "").patch(&member.name, &json!({"spec": {"unschedulable": true}})))?;
     }
     Ok(api)
 }
@@ -87,7 +88,8 @@ fn measure(bench: &mut Bench<'_>, programs: &Path) -> Result<()> {
     bench.api.apply(&json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": NAME},
         "spec": {"selector": {"app": NAME}, "ports": [{"port": PORT}]}}))?;
     bench.api.apply(&stateful_set(programs))?;
-    let service = services::cluster_ip(&bench.api.get("Service", "default", NAME)?.unwrap_or_default())?;
+    let all_services = bench.api.objects(Resource::Service, "default");
+    let service = services::cluster_ip(&bench.api.wait(all_services.get_opt(NAME))?.unwrap_or_default())?;
     let client = Client { psql: programs.join("psql"), node_pid: bench.lab.init_of(CLIENT_NODE)?.pid, service };
     client.commit("create table if not exists ledger (id int primary key)")?;
 
@@ -114,7 +116,8 @@ fn measure(bench: &mut Bench<'_>, programs: &Path) -> Result<()> {
 
 fn ready_node(api: &Api) -> Result<String> {
     wait::until("the database to be Ready", LIMIT, || {
-        let pod = api.get("Pod", "default", &format!("{NAME}-0")).map_err(|error| error.to_string())?;
+        let pods = api.objects(Resource::Pod, "default");
+        let pod = api.wait(pods.get_opt(&format!("{NAME}-0"))).map_err(|error| error.to_string())?;
         let pod = pod.unwrap_or_default();
         match (condition(&pod, "Ready"), pod["spec"]["nodeName"].as_str()) {
             (Some("True"), Some(node)) => Ok(node.to_owned()),

@@ -6,6 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use trellis_model::Resource;
+
 use crate::{
     Bench, Result,
     backend::Backend,
@@ -50,8 +52,8 @@ pub(crate) fn run(bench: &mut Bench<'_>) -> Result<()> {
     }
     add(bench, "virtual IP's holder killed to first answer", &first, 2.0);
     add(bench, "virtual IP's holder killed to last failure", &steady, 2.0);
-    bench.api.delete("Service", "default", NAME, None)?;
-    bench.api.delete("DaemonSet", "default", NAME, None)?;
+    bench.api.remove(Resource::Service, "default", NAME, None)?;
+    bench.api.remove(Resource::DaemonSet, "default", NAME, None)?;
     bench.api.set_setting("load-balancer-pool", None)
 }
 
@@ -69,7 +71,9 @@ fn deploy(bench: &Bench<'_>) -> Result<()> {
 
 fn holder(bench: &Bench<'_>) -> Result<String> {
     wait::until("a holder", LIMIT, || {
-        let service = bench.api.get("Service", "default", NAME).map_err(|error| error.to_string())?.unwrap_or_default();
+        let all_services = bench.api.objects(Resource::Service, "default");
+        let service =
+            bench.api.wait(all_services.get_opt(NAME)).map_err(|error| error.to_string())?.unwrap_or_default();
         let mut conditions = service["status"]["conditions"].as_array().into_iter().flatten();
         let held = conditions.find(|condition| condition["type"] == "trellis.dev/VirtualIPHeld");
         held.and_then(|held| held["message"].as_str()).map(str::to_owned).ok_or_else(|| service["status"].to_string())

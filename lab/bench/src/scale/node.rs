@@ -12,10 +12,13 @@ use tokio::{runtime::Handle, sync::Semaphore};
 use tonic::{Request, Status};
 use trellis_api_client::pod::{request_token, write_status};
 use trellis_api_client::{Note, events::Recorder, get, update};
-use trellis_client::{Api, Event, Retry, Write, watcher::watcher};
-use trellis_model::capabilities::{Capabilities, Capability};
-use trellis_model::service_account::tokens_of;
-use trellis_model::{Typed as _, k8s_openapi::api::core::v1::Pod};
+use trellis_client::{Api, Event, Retry, Write, key_of, watcher::watcher};
+use trellis_model::{
+    Resource, Typed as _,
+    capabilities::{Capabilities, Capability},
+    k8s_openapi::api::core::v1::Pod,
+    service_account::tokens_of,
+};
 use trellis_proto::{
     POLICY_PEERS_METADATA,
     api::{
@@ -69,7 +72,7 @@ pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) 
     let [agent, netd] = join(&cluster.admin, &cluster.context, number).await?;
     let (heartbeat, beating) = Heartbeat::new(agent.clone(), name.clone());
 
-    let (mut node, own) = (fleet::node(number), key("Node", "", &name));
+    let (mut node, own) = (fleet::node(number), key_of(Resource::Node, "", &name));
     node["status"]["declaredFeatures"] = json!(Capabilities::supported().without(Capability::ImageSharing).names());
     let nodes = Api::raw(&agent, own.clone()).timeout(CALL_LIMIT);
     nodes.write_json(Write::Create, &name, node.to_string().into()).await.map_err(|error| error.to_string())?;
@@ -83,8 +86,8 @@ pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) 
         projection: projection.into(),
         ..WatchRequest::default()
     };
-    follow(&agent, key("Node", "", ""), format!("metadata.name={name}"), drop::<IgnoredAny>);
-    follow(&agent, key("Service", "", ""), String::new(), drop::<IgnoredAny>);
+    follow(&agent, key_of(Resource::Node, "", ""), format!("metadata.name={name}"), drop::<IgnoredAny>);
+    follow(&agent, key_of(Resource::Service, "", ""), String::new(), drop::<IgnoredAny>);
     let optional = Request::new(of_kinds(&["Service", "EndpointSlice"], Projection::Full));
     tokio::spawn(watcher(&netd, optional, Retry::Forever).count());
     let applied = Arc::new(AtomicU64::new(0));
@@ -103,7 +106,7 @@ pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) 
     };
     let pods = Arc::new(Pods { agent: agent.clone(), recorder, sends_whole_pods });
     let (fleet, mut started) = (Arc::clone(fleet), 0);
-    follow(&agent, key("Pod", "", ""), format!("spec.nodeName={name}"), move |pod: Pod| {
+    follow(&agent, key_of(Resource::Pod, "", ""), format!("spec.nodeName={name}"), move |pod: Pod| {
         if !fleet.note_bound(pod.metadata.uid.as_deref().unwrap_or_default()) {
             return;
         }
@@ -131,7 +134,7 @@ impl Pods {
             self.recorder
                 .note(&pod, Note { warning: false, reason, message: message.into(), container: Some("c".into()) });
         }
-        let key = key("Pod", "default", pod.metadata.name.as_deref().unwrap_or_default());
+        let key = key_of(Resource::Pod, "default", pod.metadata.name.as_deref().unwrap_or_default());
         pod.status = Pod::from_manifest(&json!({"status": status})).map_err(|error| error.to_string())?.status;
         loop {
             let written = match self.sends_whole_pods {

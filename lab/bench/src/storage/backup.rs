@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use trellis_model::Resource;
 
 use self::restic::Restic;
 use super::volume_move::{VOLUMES, claim_for_pod, shell, volume_of, wait_for};
@@ -113,9 +114,9 @@ pub(crate) fn run(bench: &mut Bench<'_>) -> Result<()> {
     }
     with_restic.into_iter().flatten().for_each(|figure| bench.report.add(figure));
     changing::run(bench, &in_volume, &file)?;
-    bench.api.delete("StatefulSet", "default", NAME, None)?;
+    bench.api.remove(Resource::StatefulSet, "default", NAME, None)?;
     pods::remove_all(bench.api)?;
-    bench.api.delete("PersistentVolumeClaim", "default", NAME, None)
+    bench.api.remove(Resource::PersistentVolumeClaim, "default", NAME, None)
 }
 
 /// Returns the name of the volume.
@@ -131,7 +132,7 @@ fn deploy(bench: &Bench<'_>, node: &str) -> Result<String> {
 }
 
 fn wait_for_pod(bench: &Bench<'_>) -> Result<()> {
-    wait_for(bench, ("Pod", "default", POD), |pod| pod["status"]["containerStatuses"][0]["ready"] == true)
+    wait_for(bench, (Resource::Pod, "default", POD), |pod| pod["status"]["containerStatuses"][0]["ready"] == true)
 }
 
 fn trellis(bench: &Bench<'_>, args: &[&str], file: &Path) -> Command {

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use trellis_model::Resource;
+
 use crate::{
     Bench, Error, Result,
     backend::{Backend, DEFAULT_DISK_BYTES, Namespaces},
@@ -40,7 +42,8 @@ fn deploy(bench: &Bench<'_>, lab: &Namespaces) -> Result<()> {
     api.apply(&web::service(NAME))?;
     api.apply(&web::deployment(NAME, 3))?;
     wait::until("three Ready replicas", LIMIT, || {
-        let deployment = api.get("Deployment", "default", NAME).map_err(|error| error.to_string())?;
+        let deployments = api.objects(Resource::Deployment, "default");
+        let deployment = api.wait(deployments.get_opt(NAME)).map_err(|error| error.to_string())?;
         let status = &deployment.unwrap_or_default()["status"];
         if status["readyReplicas"] == 3 { Ok(()) } else { Err(status.to_string()) }
     })
@@ -69,7 +72,8 @@ fn measure(bench: &mut Bench<'_>, lab: &Namespaces) -> Result<()> {
 }
 
 fn wait_for_service(lab: &Namespaces) -> Result<()> {
-    let service = Api::open(&lab.layout().contexts())?.get("Service", "default", NAME)?.unwrap_or_default();
+    let api = Api::open(&lab.layout().contexts())?;
+    let service = api.wait(api.objects(Resource::Service, "default").get_opt(NAME))?.unwrap_or_default();
     let ip = service["spec"]["clusterIP"].as_str().and_then(|ip| ip.parse::<std::net::IpAddr>().ok());
     let ip = ip.ok_or_else(|| Error::Format { what: format!("Service {NAME}"), why: "no ClusterIP".to_owned() })?;
     wait::until("the Service to answer", LIMIT, || {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use trellis_model::Resource;
 use trellis_proto::api::MoveVolumeRequest;
 use trellis_proto::api::volumes_client::VolumesClient;
 
@@ -51,13 +52,13 @@ pub(crate) fn run(bench: &mut Bench<'_>) -> Result<()> {
     bench.report.add(figure.paired());
     let extra = vec![peak - before];
     bench.report.add(Figure::limit("extra PSS of all members and agents in a move", "MB", extra, Aim::AtMost(50.0)));
-    bench.api.delete("PersistentVolumeClaim", "default", CLAIM, None)
+    bench.api.remove(Resource::PersistentVolumeClaim, "default", CLAIM, None)
 }
 
 /// Returns the name of a volume on `node` that no Pod uses any more.
 fn provision(bench: &Bench<'_>, node: &str) -> Result<String> {
     bench.api.apply(&claim_for_pod(bench, CLAIM, "2Gi", node)?)?;
-    wait_for(bench, ("Pod", "default", CLAIM), |pod| pod["status"]["phase"] == "Running")?;
+    wait_for(bench, (Resource::Pod, "default", CLAIM), |pod| pod["status"]["phase"] == "Running")?;
     pods::remove_all(bench.api)?;
     volume_of(bench, CLAIM)
 }
@@ -76,7 +77,8 @@ pub(crate) fn claim_for_pod(bench: &Bench<'_>, name: &str, size: &str, node: &st
 }
 
 pub(crate) fn volume_of(bench: &Bench<'_>, claim: &str) -> Result<String> {
-    let claim = bench.api.get("PersistentVolumeClaim", "default", claim)?.unwrap_or_default();
+    let claims = bench.api.objects(Resource::PersistentVolumeClaim, "default");
+    let claim = bench.api.wait(claims.get_opt(claim))?.unwrap_or_default();
     Ok(claim["spec"]["volumeName"].as_str().unwrap_or_default().to_owned())
 }
 
@@ -87,7 +89,7 @@ fn move_to(bench: &Bench<'_>, volume: &str, node: &str, mut sample: impl FnMut()
     let call = async { VolumesClient::new(bench.api.connection().for_bulk().chan()).r#move(request).await };
     let started = bench.api.runtime().block_on(call);
     started.map_err(|error| Error::Format { what: "starting a move".to_owned(), why: error.message().to_owned() })?;
-    let key = ("PersistentVolume", "", volume);
+    let key = (Resource::PersistentVolume, "", volume);
     wait_for(bench, key, |volume| {
         sample();
         volume["metadata"]["annotations"][SELECTED_NODE] == node
@@ -128,11 +130,12 @@ pub(crate) fn shell(lab: &Namespaces, node: &str, script: &str) -> Result<()> {
 
 pub(crate) fn wait_for(
     bench: &Bench<'_>,
-    (kind, namespace, name): (&str, &str, &str),
+    (kind, namespace, name): (Resource, &str, &str),
     mut holds: impl FnMut(&Value) -> bool,
 ) -> Result<()> {
     wait::until(&format!("{kind} {name}"), LIMIT, || {
-        let object = bench.api.get(kind, namespace, name).map_err(|e| e.to_string())?.unwrap_or_default();
+        let objects = bench.api.objects(kind, namespace);
+        let object = bench.api.wait(objects.get_opt(name)).map_err(|e| e.to_string())?.unwrap_or_default();
         if holds(&object) { Ok(()) } else { Err(object["metadata"]["annotations"].to_string()) }
     })
 }

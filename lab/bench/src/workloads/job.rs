@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use trellis_model::Resource;
 
 use super::podman::Podman;
 use crate::{
@@ -44,10 +45,11 @@ fn job(bench: &Bench<'_>, name: &str) -> Result<f64> {
         "spec": { "completions": COMPLETIONS, "parallelism": PARALLELISM, "template": template },
     }))?;
     let completed = wait::until(&format!("Job {name} to complete"), LIMIT, || {
-        let job = bench.api.get("Job", "default", name).map_err(|e| e.to_string())?.unwrap_or_default();
+        let jobs = bench.api.objects(Resource::Job, "default");
+        let job = bench.api.wait(jobs.get_opt(name)).map_err(|e| e.to_string())?.unwrap_or_default();
         if job["status"]["completionTime"].is_string() { Ok(start.elapsed()) } else { Err(job["status"].to_string()) }
     });
-    bench.api.delete("Job", "default", name, None)?;
+    bench.api.remove(Resource::Job, "default", name, None)?;
     pods::remove_all(bench.api)?;
     Ok(completed?.as_secs_f64())
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
+use trellis_model::Resource;
 
 use crate::{Bench, Result, api::pods, memory::measure, wait, workload};
 
@@ -15,7 +16,8 @@ pub(crate) fn with_pods(bench: &mut Bench<'_>) -> Result<()> {
         bench.api.apply(&pods::pod(&format!("mem{i}"), &json!({})))?;
     }
     wait::until("100 Pods run", LIMIT, || {
-        let pods = bench.api.list("Pod", "default", "app=bench").map_err(|e| e.to_string())?;
+        let selected = bench.api.objects(Resource::Pod, "default").labels("app=bench");
+        let pods = bench.api.wait(selected.list()).map_err(|e| e.to_string())?.items;
         let running = pods.iter().filter(|p| p["status"]["phase"] == "Running").count();
         if running == PODS { Ok(()) } else { Err(format!("{running} of {PODS}")) }
     })?;

@@ -14,7 +14,8 @@ use std::{
 use futures::{TryStreamExt, future::try_join_all};
 use serde_json::{Value, json};
 use tokio::{runtime::Runtime, sync::mpsc};
-use trellis_client::{Api, Connection, Event, Retry};
+use trellis_client::{Api, Connection, Event, Retry, key_of};
+use trellis_model::Resource;
 
 use crate::{
     Bench, Error, Result,
@@ -23,7 +24,6 @@ use crate::{
         writes::{connections, create_request},
     },
     backend::{Backend, Namespaces},
-    cluster::api::key,
     load,
     report::{Aim, Figure, percentile},
     workload,
@@ -181,14 +181,14 @@ fn late(why: &str) -> Error {
 
 async fn create(connection: &Connection, pod: &Value) -> Result<()> {
     let name = name_of(pod);
-    let request = create_request(key("Pod", "default", name), pod.to_string());
+    let request = create_request(key_of(Resource::Pod, "default", name), pod.to_string());
     let created = connection.resources().create(request).await;
     created.map(drop).map_err(Error::api(format!("create Pod {name}")))
 }
 
 /// Returns with the initial list's end; goes on telling changes beside.
 async fn watch(connection: Connection, tx: mpsc::Sender<Sight>) -> Result<()> {
-    let pods = Api::dynamic(&connection, key("Pod", "default", "")).labels("app=bench");
+    let pods = Api::dynamic(&connection, key_of(Resource::Pod, "default", "")).labels("app=bench");
     let mut events = pods.watch(Retry::Briefly);
     let failed = |error: trellis_client::Error| Error::api("watch Pods")(error.into());
     while !matches!(events.try_next().await.map_err(failed)?, Some(Event::Synced) | None) {}

@@ -4,7 +4,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use serde_json::json;
 use tonic::Status;
-use trellis_model::{Typed, k8s_openapi::api::core::v1::ConfigMap};
+use trellis_client::key_of;
+use trellis_model::{Resource, Typed, k8s_openapi::api::core::v1::ConfigMap};
 use trellis_proto::{
     api::{ApplyRequest, Consistency, ObjectReply, PatchRequest},
     client::{Connection, request_id},
@@ -15,7 +16,6 @@ use super::{Outcome, Violation};
 use crate::{
     checks::canary::NAMESPACE,
     clock::{Clock, Seconds, Shared},
-    cluster::api::key,
     environment::members,
 };
 
@@ -48,7 +48,7 @@ pub(crate) async fn write(connection: Connection, clock: Clock, log: Shared<Vec<
 }
 
 async fn add_key(connection: &Connection, name: &str, number: u64, create: bool) -> Result<ObjectReply, Status> {
-    let key = Some(key("ConfigMap", NAMESPACE, name));
+    let key = Some(key_of(Resource::ConfigMap, NAMESPACE, name));
     if create {
         let json = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}}).to_string().into();
         let request = ApplyRequest { key: key.clone(), json, request_id: request_id(), dry_run: false };
@@ -62,7 +62,7 @@ async fn add_key(connection: &Connection, name: &str, number: u64, create: bool)
 
 /// The numbers of the writes that the cluster has now.
 pub(crate) async fn read_back(connection: &Connection) -> Result<BTreeSet<u64>, Status> {
-    let list = members::list(connection, key("ConfigMap", NAMESPACE, ""), Consistency::Linearizable).await?;
+    let list = members::list(connection, key_of(Resource::ConfigMap, NAMESPACE, ""), Consistency::Linearizable).await?;
     let mut present = BTreeSet::new();
     for object in list.items.iter().filter_map(|object| ConfigMap::from_json(&object.json).ok()) {
         let keys = object.data.iter().flat_map(|data| data.keys());

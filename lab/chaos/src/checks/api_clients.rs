@@ -6,6 +6,8 @@ use std::{
 };
 
 use tokio::{runtime::Handle, task::JoinHandle};
+use trellis_client::key_of;
+use trellis_model::Resource;
 use trellis_proto::{api::Consistency, client::Connection};
 
 use super::{
@@ -19,7 +21,6 @@ use crate::{
     Error, Result,
     checks::canary::NAMESPACE,
     clock::{Clock, Shared},
-    cluster::api::key,
     environment::members::{self, Member},
     wait,
 };
@@ -37,7 +38,7 @@ pub(crate) struct ApiClients {
 impl ApiClients {
     /// `connection` fails over between the members.
     pub fn start(runtime: &Handle, connection: &Connection, members: &[Member], clock: &Clock) -> Result<Self> {
-        let list = members::list(connection, key("ConfigMap", NAMESPACE, ""), Consistency::Linearizable);
+        let list = members::list(connection, key_of(Resource::ConfigMap, NAMESPACE, ""), Consistency::Linearizable);
         let revision = runtime.block_on(list).map_err(Error::api("list ConfigMaps"))?.revision;
         let (writes, operations) = (Shared::default(), Shared::default());
         let writer = acknowledged_writes::write(connection.clone(), clock.clone(), Shared::clone(&writes));

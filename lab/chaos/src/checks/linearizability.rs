@@ -15,7 +15,8 @@ use todc_utils::{
     specifications::Specification,
 };
 use tonic::{Code, Status};
-use trellis_model::{Typed, k8s_openapi::api::core::v1::ConfigMap};
+use trellis_client::key_of;
+use trellis_model::{Resource, Typed, k8s_openapi::api::core::v1::ConfigMap};
 use trellis_proto::{
     api::{CreateRequest, GetRequest, ObjectReply, UpdateRequest},
     client::request_id,
@@ -27,7 +28,6 @@ use super::{Outcome, Violation};
 use crate::{
     checks::canary::NAMESPACE,
     clock::{Clock, Seconds, Shared},
-    cluster::api::key,
     environment::members::{Member, once},
     record::{Entry, Operation},
 };
@@ -138,7 +138,7 @@ fn has_reason(status: &Status, reason: &str) -> bool {
 }
 
 fn register_key(register: usize) -> Option<trellis_proto::api::ObjectKey> {
-    Some(key("ConfigMap", NAMESPACE, &format!("register-{register}")))
+    Some(key_of(Resource::ConfigMap, NAMESPACE, &format!("register-{register}")))
 }
 
 fn manifest(register: usize, value: u64, revision: Option<u64>) -> Value {

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use tokio::time::timeout;
 use tonic::Status;
+use trellis_client::key_of;
+use trellis_model::Resource;
 use trellis_proto::{
     api::{Consistency, EventType, WatchRequest},
     patience::stretched,
@@ -13,7 +15,6 @@ use super::{Outcome, Violation};
 use crate::{
     checks::canary::NAMESPACE,
     clock::{Clock, Seconds, Shared},
-    cluster::api::key,
     environment::members::{self, Member, RETRY_DELAY, WATCH_SILENCE},
 };
 
@@ -59,7 +60,7 @@ pub(crate) async fn watch(member: Member, clock: Clock, watched: Shared<Watched>
     loop {
         if follow(&member, &clock, &watched).await.is_err_and(|status| members::is_expired(&status))
             && let Ok(list) =
-                members::list(&member.connection, key("ConfigMap", NAMESPACE, ""), Consistency::Stale).await
+                members::list(&member.connection, key_of(Resource::ConfigMap, NAMESPACE, ""), Consistency::Stale).await
         {
             watched.lock().relisted(list.revision);
         }
@@ -68,7 +69,7 @@ pub(crate) async fn watch(member: Member, clock: Clock, watched: Shared<Watched>
 }
 
 async fn follow(member: &Member, clock: &Clock, watched: &Shared<Watched>) -> Result<(), Status> {
-    let (key, from_revision) = (Some(key("ConfigMap", NAMESPACE, "")), watched.lock().position);
+    let (key, from_revision) = (Some(key_of(Resource::ConfigMap, NAMESPACE, "")), watched.lock().position);
     let request = WatchRequest { key, from_revision, ..WatchRequest::default() };
     let mut stream = members::once(member.connection.resources().watch(request)).await?;
     while let Some(event) = timeout(stretched(WATCH_SILENCE), stream.message()).await.unwrap_or(Ok(None))? {

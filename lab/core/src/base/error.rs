@@ -172,6 +172,13 @@ impl Error {
         move |source| Self::Netlink { what, source }
     }
 
+    /// A failed call about objects.
+    pub(crate) fn client(error: trellis_client::Error) -> Self {
+        let text = error.to_string();
+        let code = tonic::Status::from(error).code();
+        Self::Api { what: "API call".to_owned(), message: format!("{text} ({code:?})") }
+    }
+
     /// For `map_err`: a refused API call.
     pub fn api(what: impl Into<String>) -> impl FnOnce(tonic::Status) -> Self {
         let what = what.into();

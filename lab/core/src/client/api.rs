@@ -1,4 +1,6 @@
-//! The cluster's API for a caller that is not async: what the lab itself asks of it.
+//! The administrator's connection to a lab, for callers that are not async.
+//!
+//! Objects are read and written with [`trellis_client`]. The other calls here are about members, settings and tokens.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -73,55 +75,40 @@ impl Api {
         self.runtime.block_on(reply).map(tonic::Response::into_inner)
     }
 
-    fn wait<T>(&self, what: String, call: impl Future<Output = Result<T, trellis_client::Error>>) -> Result<T> {
-        self.runtime.block_on(call).map_err(|error| Error::api(what)(error.into()))
+    /// Waits for a call of [`trellis_client`].
+    pub fn wait<T>(&self, call: impl Future<Output = Result<T, trellis_client::Error>>) -> Result<T> {
+        self.runtime.block_on(call).map_err(Error::client)
     }
 
-    fn objects(&self, kind: &str, namespace: &str) -> trellis_client::Api<Value> {
-        trellis_client::Api::dynamic(&self.connection, key(kind, namespace, "")).timeout(LIMIT)
+    /// The client of a kind's objects, as JSON. An empty namespace stands for all.
+    pub fn objects(&self, kind: Resource, namespace: &str) -> trellis_client::Api<Value> {
+        self.dynamic(key_of(kind, namespace, ""))
     }
 
-    /// The objects that match a label selector. An empty namespace or selector stands for all.
-    pub fn list(&self, kind: &str, namespace: &str, selector: &str) -> Result<Vec<Value>> {
-        Ok(self.wait(format!("list {kind}s"), self.objects(kind, namespace).labels(selector).list())?.items)
+    pub(crate) fn dynamic(&self, key: ObjectKey) -> trellis_client::Api<Value> {
+        trellis_client::Api::dynamic(&self.connection, key).timeout(LIMIT)
     }
 
-    pub(crate) fn list_any(&self, kind: Resource, namespace: &str, selector: &str) -> Result<Vec<AnyObject>> {
-        let objects = trellis_client::Api::any(&self.connection, kind, namespace).timeout(LIMIT);
-        Ok(self.wait(format!("list {kind}s"), objects.labels(selector).list())?.items)
+    pub(crate) fn any(&self, kind: Resource, namespace: &str) -> trellis_client::Api<AnyObject> {
+        trellis_client::Api::any(&self.connection, kind, namespace).timeout(LIMIT)
     }
 
     /// All objects of a kind, in all Namespaces.
     pub(crate) fn list_typed<T: Typed>(&self) -> Result<Vec<T>> {
-        Ok(self.list_any(T::RESOURCE, "", "")?.into_iter().filter_map(T::from_owned).collect())
-    }
-
-    /// One object; none when there is none of that name.
-    pub fn get(&self, kind: &str, namespace: &str, name: &str) -> Result<Option<Value>> {
-        self.wait(format!("get {kind} {name}"), self.objects(kind, namespace).get_opt(name))
+        Ok(self.wait(self.any(T::RESOURCE, "").list())?.items.into_iter().filter_map(T::from_owned).collect())
     }
 
     /// Applies a manifest in namespace "default" unless it names another.
     pub fn apply(&self, manifest: &Value) -> Result<()> {
         let kind = manifest["kind"].as_str().unwrap_or_default();
         let name = manifest["metadata"]["name"].as_str().unwrap_or_default();
-        let objects = self.objects(kind, manifest["metadata"]["namespace"].as_str().unwrap_or("default"));
-        self.wait(format!("apply {kind} {name}"), objects.write_json(Write::Apply, name, manifest.to_string().into()))
-            .map(drop)
+        let objects = self.dynamic(key(kind, manifest["metadata"]["namespace"].as_str().unwrap_or("default"), ""));
+        self.wait(objects.write_json(Write::Apply, name, manifest.to_string().into())).map(drop)
     }
 
-    /// Applies a JSON merge patch.
-    pub fn patch(&self, kind: &str, namespace: &str, name: &str, patch: &Value) -> Result<()> {
-        self.wait(format!("patch {kind} {name}"), self.objects(kind, namespace).patch(name, patch)).map(drop)
-    }
-
-    /// Deletes an object; none of that name is fine.
-    pub fn delete(&self, kind: &str, namespace: &str, name: &str, grace_seconds: Option<i64>) -> Result<()> {
-        let how = Deletion { grace_period_seconds: grace_seconds, ..Deletion::default() };
-        match self.runtime.block_on(self.objects(kind, namespace).delete(name, &how)) {
-            Ok(_) | Err(trellis_client::Error::NotFound(_)) => Ok(()),
-            Err(error) => Err(Error::api(format!("delete {kind} {name}"))(error.into())),
-        }
+    /// Starts the deletion of the object, if it exists.
+    pub fn remove(&self, kind: Resource, namespace: &str, name: &str, grace_seconds: Option<i64>) -> Result<()> {
+        self.wait(delete_if_exists(&self.objects(kind, namespace), name, grace_seconds))
     }
 
     /// The control plane's members and who leads.
@@ -196,9 +183,20 @@ impl Api {
 
     /// Names of the Nodes that are Ready.
     pub fn ready_nodes(&self) -> Result<Vec<String>> {
-        let nodes = self.list("Node", "", "")?;
+        let nodes = self.wait(self.objects(Resource::Node, "").list())?.items;
         let ready = nodes.iter().filter(|n| condition(n, "Ready") == Some("True"));
         Ok(ready.filter_map(|n| n["metadata"]["name"].as_str().map(str::to_owned)).collect())
+    }
+}
+
+pub(crate) async fn delete_if_exists(
+    objects: &trellis_client::Api<Value>,
+    name: &str,
+    grace_period_seconds: Option<i64>,
+) -> Result<(), trellis_client::Error> {
+    match objects.delete(name, &Deletion { grace_period_seconds, ..Deletion::default() }).await {
+        Ok(_) | Err(trellis_client::Error::NotFound(_)) => Ok(()),
+        Err(error) => Err(error),
     }
 }
 

@@ -46,10 +46,7 @@ impl Client {
     /// Like [`Client::get`], for a kind that is known only at run time.
     pub fn get_any(&self, kind: Resource, namespace: &str, name: &str) -> Result<Option<AnyObject>> {
         match self {
-            Self::Lab(api) => {
-                let object = api.get(kind.name(), namespace, name)?;
-                object.map(|object| decode_json(kind, object.to_string().as_bytes())).transpose()
-            }
+            Self::Lab(api) => api.wait(api.any(kind, namespace).get_opt(name)),
             Self::Context(kubectl) => kubectl.get_any(kind, namespace, name),
         }
     }
@@ -62,7 +59,7 @@ impl Client {
     /// Like [`Client::list`], for a kind that is known only at run time.
     pub fn list_any(&self, kind: Resource, namespace: &str, selector: &str) -> Result<Vec<AnyObject>> {
         match self {
-            Self::Lab(api) => api.list_any(kind, namespace, selector),
+            Self::Lab(api) => Ok(api.wait(api.any(kind, namespace).labels(selector).list())?.items),
             Self::Context(kubectl) => kubectl.list_any(kind, namespace, selector),
         }
     }
@@ -78,7 +75,7 @@ impl Client {
     /// Applies a JSON merge patch.
     pub fn patch<T: Typed>(&self, namespace: &str, name: &str, patch: &Value) -> Result<()> {
         match self {
-            Self::Lab(api) => api.patch(T::RESOURCE.name(), namespace, name, patch),
+            Self::Lab(api) => api.wait(api.objects(T::RESOURCE, namespace).patch(name, patch)).map(drop),
             Self::Context(kubectl) => kubectl.patch::<T>(namespace, name, patch),
         }
     }
@@ -86,7 +83,7 @@ impl Client {
     /// Starts the deletion of the object, if it exists.
     pub fn delete<T: Typed>(&self, namespace: &str, name: &str, grace_seconds: Option<i64>) -> Result<()> {
         match self {
-            Self::Lab(api) => api.delete(T::RESOURCE.name(), namespace, name, grace_seconds),
+            Self::Lab(api) => api.remove(T::RESOURCE, namespace, name, grace_seconds),
             Self::Context(kubectl) => kubectl.delete::<T>(namespace, name, grace_seconds),
         }
     }

@@ -15,6 +15,7 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 use serde_json::Value;
+use trellis_model::Resource;
 use trellis_proto::{client::request_id, node_config::Role};
 
 use super::up::common;
@@ -103,9 +104,9 @@ impl Staged {
         let workers = topology.nodes.iter().filter(|node| node.roles.contains(&Role::Worker));
         let workers: Vec<&str> = workers.map(|node| node.name.as_str()).collect();
         // The restore would wait for an agent that these never get.
-        for node in api.list("Node", "", "")? {
+        for node in api.wait(api.objects(Resource::Node, "").list())?.items {
             if let Some(name) = node["metadata"]["name"].as_str().filter(|name| !workers.contains(name)) {
-                api.delete("Node", "", name, None)?;
+                api.remove(Resource::Node, "", name, None)?;
             }
         }
         let mut command = layout.cli_command(&self.trellis);
@@ -168,7 +169,7 @@ fn tee(mut input: impl Read, mut trellis: impl Write) -> io::Result<File> {
 }
 
 fn warn_about_volumes(api: &Api) -> Result<()> {
-    for volume in api.list("PersistentVolume", "", "")? {
+    for volume in api.wait(api.objects(Resource::PersistentVolume, "").list())?.items {
         let text = |value: &Value| value.as_str().unwrap_or("-").escape_debug().to_string();
         let (name, claim) = (text(&volume["metadata"]["name"]), &volume["spec"]["claimRef"]);
         let claim = format!("{}/{}", text(&claim["namespace"]), text(&claim["name"]));

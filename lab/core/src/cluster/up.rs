@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use trellis_model::Resource;
 use trellis_proto::{client::ClusterContext, node_config::Role, patience::stretched};
 
 use super::restore::Staged;
@@ -178,7 +179,7 @@ pub fn restart(backend: &dyn Backend, layout: &Layout, node: &str) -> Result<()>
     let listed = api.status()?.members.iter().any(|m| m.name == node);
     api.remove_member(node).or_else(|why| if listed { Err(why) } else { Ok(()) })?;
     // The machine that had this name is lost; what joins is another one.
-    api.delete("Node", "", node, None)?;
+    api.remove(Resource::Node, "", node, None)?;
     join(backend, &api, spec)
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use trellis_model::Resource;
 use trellis_proto::patience::stretched;
 
 use super::{Exclusive, images, open_cluster, update_contexts};
@@ -46,7 +47,7 @@ pub fn add_node(lab: &Namespaces, new: &NewNode, progress: &Progress) -> Result<
 
 fn refuse_name_in_use(api: &Api, name: &str) -> Result<()> {
     let is_member = api.status()?.members.iter().any(|member| member.name == name);
-    if !is_member && api.get("Node", "", name)?.is_none() {
+    if !is_member && api.wait(api.objects(Resource::Node, "").get_opt(name))?.is_none() {
         return Ok(());
     }
     let how = "choose another name";

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use jiff::Timestamp;
 use serde_json::Value;
+use trellis_model::Resource;
 use trellis_proto::{api::StatusReply, patience::stretched};
 
 use crate::{
@@ -93,7 +94,7 @@ pub(super) fn wait_for_cluster(lab: &dyn Lifecycle, boot: &Boot, progress: &Prog
 }
 
 fn awaited_pod(api: &Api, boot: &Boot) -> Result<(), String> {
-    let pods = api.list("Pod", "", "").map_err(|error| error.to_string())?;
+    let pods = api.wait(api.objects(Resource::Pod, "").list()).map_err(|error| error.to_string())?.items;
     let Some(pod) = pods.iter().find(|pod| boot.is_awaited(pod)) else { return Ok(()) };
     let field = |name: &str| pod["metadata"][name].as_str().unwrap_or_default();
     Err(format!("Pod {}/{} has not restarted yet", field("namespace"), field("name")))

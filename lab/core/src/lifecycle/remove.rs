@@ -3,6 +3,7 @@
 use std::{process::Stdio, time::Duration};
 
 use serde_json::json;
+use trellis_model::Resource;
 use trellis_proto::{api::Member, patience::stretched};
 
 use super::{Exclusive, open_cluster, readiness, update_contexts, volumes};
@@ -90,7 +91,7 @@ impl Remover<'_> {
     fn evacuate(&self) -> Result<Vec<String>> {
         let name = &self.node.name;
         self.check_quorum()?;
-        let object = self.api.get("Node", "", name)?;
+        let object = self.api.wait(self.api.objects(Resource::Node, "").get_opt(name))?;
         let Some(object) = object.filter(|_| self.has_running_agent()) else { return self.check_volumes() };
         if !self.removal.move_volumes {
             self.check_volumes()?;
@@ -99,7 +100,10 @@ impl Remover<'_> {
         let evacuated = self.drain().and_then(|()| self.check_quorum()).and_then(|()| self.check_volumes());
         if evacuated.is_err()
             && object["spec"]["unschedulable"] != true
-            && self.api.patch("Node", "", name, &json!({"spec": {"unschedulable": null}})).is_ok()
+            && self
+                .api
+                .wait(self.api.objects(Resource::Node, "").patch(name, &json!({"spec": {"unschedulable": null}})))
+                .is_ok()
         {
             self.progress.done(&format!("{name} is schedulable again"));
         }
@@ -178,7 +182,7 @@ impl Remover<'_> {
         }
         self.lab.power_off(name)?;
         readiness::wait_for_leader(self.api, readiness::ELECTION_TIMEOUT)?;
-        self.api.delete("Node", "", name, None)?;
+        self.api.remove(Resource::Node, "", name, None)?;
         // Frees the name of a node that joined but never registered. For any other it fails.
         let _ = self.api.remove_member(name);
         Ok(())

@@ -3,6 +3,7 @@
 use std::fs;
 
 use trellis_model::{
+    Resource,
     k8s_openapi::api::core::v1::{Node, PersistentVolume},
     node_affinity::selector_matches,
     storage,
@@ -60,7 +61,7 @@ fn claim_of(volume: &PersistentVolume) -> Option<(&str, &str)> {
 fn is_ephemeral(api: &Api, volume: &PersistentVolume) -> Result<bool> {
     let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     let Some((namespace, name)) = claim_of(volume).filter(|_| policy == Some("Delete")) else { return Ok(false) };
-    let Some(claim) = api.get("PersistentVolumeClaim", namespace, name)? else {
+    let Some(claim) = api.wait(api.objects(Resource::PersistentVolumeClaim, namespace).get_opt(name))? else {
         // The claim has just gone with its Pod, and the volume is about to be released.
         return Ok(storage::volume_phase(volume) == "Bound");
     };

@@ -3,6 +3,7 @@
 use std::{net::Ipv4Addr, path::Path};
 
 use serde_json::{Value, json};
+use trellis_model::Resource;
 
 use super::{LIMIT, PYTHON, REDIS};
 use crate::{
@@ -27,7 +28,7 @@ pub(super) fn create_service(api: &Api) -> Result<Ipv4Addr> {
     let ports = [HTTP_PORT, GRPC_PORT, REDIS_PORT].map(|port| json!({"name": format!("tcp-{port}"), "port": port}));
     api.apply(&json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": NAME, "namespace": NAMESPACE},
         "spec": {"selector": {"app": NAME}, "ports": ports}}))?;
-    services::cluster_ip(&api.get("Service", NAMESPACE, NAME)?.unwrap_or_default())
+    services::cluster_ip(&api.wait(api.objects(Resource::Service, NAMESPACE).get_opt(NAME))?.unwrap_or_default())
 }
 
 /// Where the replicas run.
@@ -55,7 +56,8 @@ pub(super) fn deploy(api: &Api, victim: &str, placement: Placement<'_>) -> Resul
 
 pub(super) fn wait_for_replica(api: &Api, victim: &str, replicas: usize) -> Result<Ipv4Addr> {
     wait::until(&format!("{replicas} Ready servers, one of them on {victim}"), LIMIT, || {
-        let pods = api.list("Pod", NAMESPACE, SELECTOR).map_err(|error| error.to_string())?;
+        let selected = api.objects(Resource::Pod, NAMESPACE).labels(SELECTOR);
+        let pods = api.wait(selected.list()).map_err(|error| error.to_string())?.items;
         let ready = pods.iter().filter(|pod| condition(pod, "Ready") == Some("True")).count();
         if (ready, pods.len()) != (replicas, replicas) {
             return Err(format!("{ready} of {} are Ready", pods.len()));
@@ -67,8 +69,10 @@ pub(super) fn wait_for_replica(api: &Api, victim: &str, replicas: usize) -> Resu
 }
 
 pub(super) fn remove(api: &Api) -> Result<()> {
-    api.delete("Deployment", NAMESPACE, NAME, None)?;
-    let are_gone = || api.list("Pod", NAMESPACE, SELECTOR).is_ok_and(|pods| pods.is_empty());
+    api.remove(Resource::Deployment, NAMESPACE, NAME, None)?;
+    let are_gone = || {
+        api.wait(api.objects(Resource::Pod, NAMESPACE).labels(SELECTOR).list()).is_ok_and(|pods| pods.items.is_empty())
+    };
     wait::until_true("the removal of the servers", LIMIT, are_gone)
 }
 

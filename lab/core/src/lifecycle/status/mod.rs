@@ -5,6 +5,7 @@ pub mod active;
 use std::{sync::mpsc, thread, time::Duration};
 
 use serde::Serialize;
+use trellis_model::Resource;
 use trellis_proto::patience::stretched;
 
 use self::active::ActiveFault;
@@ -69,7 +70,8 @@ pub fn collect(backend: &dyn Backend, layout: &Layout) -> Result<LabStatus> {
     thread::spawn(move || {
         let Some(api) = Api::open(&contexts).ok().filter(|_| has_member) else { return };
         let Ok(status) = api.status() else { return };
-        let _ = sender.send((Some(status), api.list("Node", "", "").unwrap_or_default()));
+        let nodes = api.objects(Resource::Node, "");
+        let _ = sender.send((Some(status), api.wait(nodes.list()).map(|list| list.items).unwrap_or_default()));
     });
     let (status, cluster_nodes) = receiver.recv_timeout(stretched(API_LIMIT)).unwrap_or_default();
     let mut nodes = Vec::with_capacity(topology.nodes.len());

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use trellis_client::object::Named;
 use trellis_model::{
+    Resource,
     k8s_openapi::api::storage::v1::StorageClass,
     storage::{IS_DEFAULT_CLASS, LOCAL_PROVISIONER, detach::DETACH_FENCES, is_local_provisioner},
 };
@@ -73,7 +74,10 @@ pub(super) fn apply(api: &Api, topology: &Topology) -> Result<Vec<String>> {
     let storage = topology.storage;
     let plan = plan(&existing, storage, &topology.storage_classes);
     let annotate = |name: &str, annotations: Value| {
-        api.patch("StorageClass", "", name, &json!({"metadata": {"annotations": annotations}}))
+        api.wait(
+            api.objects(Resource::StorageClass, "").patch(name, &json!({"metadata": {"annotations": annotations}})),
+        )
+        .map(drop)
     };
     let mut lines = Vec::new();
     for name in &plan.classes {
@@ -81,7 +85,7 @@ pub(super) fn apply(api: &Api, topology: &Topology) -> Result<Vec<String>> {
             Some(class) if serves(class, storage) => {}
             Some(class) => {
                 // A provisioner cannot be changed.
-                api.delete("StorageClass", "", name, None)?;
+                api.remove(Resource::StorageClass, "", name, None)?;
                 api.apply(&new_class(name, storage, class.reclaim_policy.as_deref()))?;
                 lines.push(format!("replaced StorageClass {name}, which had the provisioner {}", class.provisioner));
             }

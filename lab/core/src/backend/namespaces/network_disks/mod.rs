@@ -20,7 +20,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::Serialize;
 use trellis_client::object::Named;
-use trellis_model::k8s_openapi::api::storage::v1::CSINode;
+use trellis_model::{Resource, k8s_openapi::api::storage::v1::CSINode};
 use trellis_proto::patience::stretched;
 
 pub use crate::base::topology::NETWORK_DISK_CLASS as CLASS;
@@ -96,9 +96,13 @@ pub(crate) fn check(lab: &Namespaces) -> Result<()> {
 /// Gives a new lab the storage of its topology. Returns lines for the user.
 pub fn set_up(lab: &Namespaces, backup: Option<&Staged>, progress: &Progress) -> Result<Vec<String>> {
     // A backup of another lab can have the driver's objects, and its class as the default.
-    let has_driver = backup.is_some() && Api::open(&lab.layout().contexts())?.get("CSIDriver", "", DRIVER)?.is_some();
-    if has_driver {
-        start_driver(lab, &Api::open(&lab.layout().contexts())?)?;
+    let mut has_driver = false;
+    if backup.is_some() {
+        let api = Api::open(&lab.layout().contexts())?;
+        has_driver = api.wait(api.objects(Resource::CSIDriver, "").get_opt(DRIVER))?.is_some();
+        if has_driver {
+            start_driver(lab, &api)?;
+        }
     }
     if has_driver || lab.topology().has_custom_storage() { apply(lab, progress) } else { Ok(Vec::new()) }
 }

@@ -16,6 +16,8 @@ use tokio::{
     net::{TcpListener, TcpStream, UnixStream},
     sync::{Mutex, Semaphore},
 };
+use trellis_client::key_of;
+use trellis_model::Resource;
 use trellis_proto::{api::GetRequest, client::ClusterContext, patience::stretched};
 
 use super::Helper;
@@ -23,7 +25,7 @@ use crate::{
     Error, Result,
     backend::{Backend, Namespaces},
     base::netns,
-    client::{api::key, contexts},
+    client::contexts,
 };
 
 const NAME: &str = "api-port";
@@ -142,7 +144,7 @@ impl Balancer {
         let context = &contexts::read(&self.lab.layout().contexts()).ok()?;
         let read = |member: String| async move {
             let context = ClusterContext { endpoints: vec![self.lab.api_endpoint(&member)], ..context.clone() };
-            let request = GetRequest { key: Some(key("Namespace", "", "default")), ..GetRequest::default() };
+            let request = GetRequest { key: Some(key_of(Resource::Namespace, "", "default")), ..GetRequest::default() };
             context.connect("lab").ok()?.resources().get(request).await.ok().map(|_| member)
         };
         let mut reads: FuturesUnordered<_> = members(lab).into_iter().map(read).collect();

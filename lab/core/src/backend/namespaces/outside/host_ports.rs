@@ -12,7 +12,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use trellis_model::apply::LAST_APPLIED;
+use trellis_model::{Resource, apply::LAST_APPLIED};
 
 use super::{
     Helper,
@@ -33,7 +33,7 @@ const NODE_PORTS: Range<u16> = 61_000..62_000;
 /// Holds the node port that was assigned last. They are used in turn, so that a Service that a snapshot brings back
 /// does not lead to another server until it is deleted.
 const LAST_NODE_PORT_FILE: &str = "host-port.last";
-const KINDS: [&str; 2] = ["Service", "EndpointSlice"];
+const KINDS: [Resource; 2] = [Resource::Service, Resource::EndpointSlice];
 const MAX_HOST_PORTS: usize = 32;
 /// Marks the objects that this module owns. Its value is their name, so that it does not mark a copy.
 const LABEL: &str = "trellis.dev/lab-host-port";
@@ -200,11 +200,11 @@ fn is_own(object: &Value) -> bool {
 fn delete_stale_services(api: &Api, all: &[HostPort]) -> Result<()> {
     // A slice outlives a Service that the user has deleted.
     for kind in KINDS {
-        for object in api.list(kind, "", LABEL)?.into_iter().filter(is_own) {
+        for object in api.wait(api.objects(kind, "").labels(LABEL).list())?.items.into_iter().filter(is_own) {
             let [namespace, name] =
                 ["namespace", "name"].map(|key| object["metadata"][key].as_str().unwrap_or_default());
             if !all.iter().any(|port| port.is_of(namespace, name)) {
-                api.delete(kind, namespace, name, None)?;
+                api.remove(kind, namespace, name, None)?;
             }
         }
     }
@@ -213,7 +213,7 @@ fn delete_stale_services(api: &Api, all: &[HostPort]) -> Result<()> {
 
 fn apply_service(lab: &Namespaces, api: &Api, all: &[HostPort], namespace: &str, name: &str) -> Result<()> {
     for kind in KINDS {
-        if api.get(kind, namespace, name)?.is_some_and(|existing| !is_own(&existing)) {
+        if api.wait(api.objects(kind, namespace).get_opt(name))?.is_some_and(|existing| !is_own(&existing)) {
             let how = "delete it, or expose the host's port under another name";
             return Err(Error::lacking(format!("{kind} {name:?} already exists in namespace {namespace:?}"), how));
         }
@@ -224,12 +224,12 @@ fn apply_service(lab: &Namespaces, api: &Api, all: &[HostPort], namespace: &str,
         .collect();
     for (kind, mut object) in KINDS.into_iter().zip(forward::service_objects(lab.topology(), namespace, name, &ports)) {
         object["metadata"]["labels"][LABEL] = json!(name);
-        if api.get(kind, namespace, name)?.is_none() {
+        if api.wait(api.objects(kind, namespace).get_opt(name))?.is_none() {
             api.apply(&object)?;
         }
         // `apply --prune` would take an object with this annotation for one of the user's.
         object["metadata"]["annotations"][LAST_APPLIED] = Value::Null;
-        api.patch(kind, namespace, name, &object)?;
+        api.wait(api.objects(kind, namespace).patch(name, &object))?;
     }
     Ok(())
 }

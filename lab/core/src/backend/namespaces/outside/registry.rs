@@ -14,6 +14,7 @@ use std::{
 };
 
 use serde_json::json;
+use trellis_model::Resource;
 
 use super::{
     Helper, find_program,
@@ -98,8 +99,10 @@ pub fn stop(lab: &Namespaces) -> Result<bool> {
     // First, so that the command can be repeated if the API does not answer.
     if lab.layout().contexts().exists() {
         let api = Api::open(&lab.layout().contexts())?;
-        for (kind, name) in [("ConfigMap", HOSTING_NAME), ("Service", SERVICE), ("EndpointSlice", SERVICE)] {
-            api.delete(kind, HOSTING_NAMESPACE, name, None)?;
+        for (kind, name) in
+            [(Resource::ConfigMap, HOSTING_NAME), (Resource::Service, SERVICE), (Resource::EndpointSlice, SERVICE)]
+        {
+            api.remove(kind, HOSTING_NAMESPACE, name, None)?;
         }
     }
     forward::stop(lab)?;

@@ -21,6 +21,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
     sync::{Semaphore, watch},
 };
+use trellis_model::Resource;
 use trellis_proto::patience::stretched;
 
 use super::{Exposed, cluster_ip, load, ready_file};
@@ -65,7 +66,7 @@ pub fn main(lab: Namespaces, initial_ip: Ipv4Addr) -> Result<()> {
     thread::spawn(move || {
         loop {
             thread::sleep(SERVICE_POLL_PERIOD);
-            if let Ok(service) = api.get("Service", &namespace, &name) {
+            if let Ok(service) = api.wait(api.objects(Resource::Service, &namespace).get_opt(&name)) {
                 publish.send_replace(service.as_ref().and_then(cluster_ip));
             }
         }

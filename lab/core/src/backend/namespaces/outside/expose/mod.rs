@@ -14,6 +14,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use trellis_model::Resource;
 
 use super::Helper;
 use crate::{Error, Result, backend::Namespaces, base::text_file::read_json, client::Api};
@@ -142,7 +143,8 @@ pub fn start_on(
     local_address: IpAddr,
     ports: &Ports,
 ) -> Result<Exposed> {
-    let service = Api::open(&lab.layout().contexts())?.get("Service", namespace, name)?;
+    let api = Api::open(&lab.layout().contexts())?;
+    let service = api.wait(api.objects(Resource::Service, namespace).get_opt(name))?;
     let how = "`trellis get services -A` lists the Services; --namespace selects another namespace";
     let missing = || Error::lacking(format!("service {name:?} not found in namespace {namespace:?}"), how);
     let refused = |how| Error::lacking(format!("cannot expose service/{name}"), how);
