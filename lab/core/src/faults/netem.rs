@@ -4,26 +4,20 @@
 
 use std::time::Duration;
 
+use netlink_bindings::tc::{Request, TcNetemQopt, Tcmsg};
 use nix::{
     libc::{EINVAL, ENOENT, EOPNOTSUPP},
     sys::socket::SockProtocol,
 };
 
-use super::wire::{ACK, Attributes, Batch, CREATE, REPLACE};
+use super::wire::{ACK, Batch};
 use crate::{
     Error, Result,
     base::netlink::{connect, index_of},
 };
 
-/// linux/rtnetlink.h
-const NEW_QDISC: u16 = 36;
-const DELETE_QDISC: u16 = 37;
-const KIND: u16 = 1;
-const OPTIONS: u16 = 2;
 /// linux/pkt_sched.h: TC_H_ROOT.
 const ROOT: u32 = 0xffff_ffff;
-/// linux/pkt_sched.h: TCA_NETEM_LATENCY64, nanoseconds.
-const LATENCY: u16 = 10;
 /// Packets that may be on their way at once; netem(8)'s own 1000 is less than a second of traffic.
 const LIMIT: u32 = 100_000;
 
@@ -45,22 +39,16 @@ pub(super) async fn apply(interface: &str, by: Duration) -> Result<()> {
 }
 
 fn message(index: u32, by: Duration) -> Batch {
-    // struct tcmsg: family and padding, interface, handle, parent, info.
-    let mut fixed = vec![0; 4];
-    for field in [index, 0, ROOT, 0] {
-        fixed.extend_from_slice(&field.to_ne_bytes());
-    }
+    let header = Tcmsg { ifindex: index.cast_signed(), parent: ROOT, ..Tcmsg::default() };
     let mut batch = Batch::default();
     if by.is_zero() {
-        batch.push(DELETE_QDISC, ACK, &fixed, Attributes::default());
+        batch.push(&Request::new().op_delqdisc_do(&header), ACK);
         return batch;
     }
-    // struct tc_netem_qopt: latency (in ticks; the attribute below overrules it), limit, loss,
-    // gap, duplicate, jitter; attributes follow it directly.
-    let mut options: Vec<u8> = [0, LIMIT, 0, 0, 0, 0].iter().flat_map(|field: &u32| field.to_ne_bytes()).collect();
+    let options = TcNetemQopt { limit: LIMIT, ..TcNetemQopt::default() };
     let nanos = i64::try_from(by.as_nanos()).unwrap_or(i64::MAX);
-    options.extend_from_slice(Attributes::default().put(LATENCY, &nanos.to_ne_bytes()).bytes());
-    let attributes = Attributes::default().text(KIND, "netem").put(OPTIONS, &options);
-    batch.push(NEW_QDISC, ACK | CREATE | REPLACE, &fixed, attributes);
+    let mut request = Request::new().set_create().set_replace().op_newqdisc_do(&header);
+    request.encode().nested_options_netem(&options).push_latency64(nanos);
+    batch.push(&request, ACK);
     batch
 }

@@ -1,33 +1,35 @@
 //! Encodes the few nftables tables that faults need. The numbers are from linux/netfilter/nf_tables.h.
 
 use std::{
+    ffi::CStr,
     io,
     net::{Ipv4Addr, SocketAddrV4},
     os::fd::OwnedFd,
 };
 
+use netlink_bindings::{
+    nftables::{
+        CmpOps, CtKeys, MetaKeys, Nfgenmsg, NumgenTypes, PayloadBase, PushExprAttrs, PushExprListAttrs, Registers,
+        RejectTypes, Request, TableFlags, VerdictCode,
+    },
+    traits::Pusher,
+    utils::{finalize_nested_header, push_header, push_nested_header},
+};
 use nix::sys::socket::SockProtocol;
 
-use super::wire::{ACK, APPEND, Attributes, Batch, CREATE};
+use super::wire::{ACK, Batch};
 
 const SUBSYSTEM: u16 = 10;
-const BATCH_BEGIN: u16 = 0x10;
-const BATCH_END: u16 = 0x11;
-const NEW_TABLE: u16 = 0;
-const GET_TABLE: u16 = 1;
-const DELETE_TABLE: u16 = 2;
-const NEW_CHAIN: u16 = 3;
-const NEW_RULE: u16 = 6;
-const TABLE_OWNED: u32 = 2;
 /// A register of 16 bytes, as wide as an interface's name.
-const REGISTER: u32 = 1;
-const PORT_REGISTER: u32 = 2;
-const VERDICT_REGISTER: u32 = 0;
-const NETWORK_HEADER: u32 = 1;
+const REGISTER: u32 = Registers::Reg1 as u32;
+const PORT_REGISTER: u32 = Registers::Reg2 as u32;
 /// Ahead of netd's and a service mesh's translations, which have -100.
 const NAT_PRIORITY: i32 = -150;
-const CT_STATE: u32 = 0;
 const CT_STATE_NEW: u32 = 8;
+const NAT_DESTINATION: u32 = 1;
+const ICMP_PORT_UNREACHABLE: u8 = 3;
+const BYTEORDER_TO_NETWORK: u32 = 1;
+const EXPRESSION_DATA: u16 = 2;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Family {
@@ -54,26 +56,27 @@ pub(crate) enum Hook<'a> {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Meta {
-    EtherType = 1,
-    Mark = 3,
-    InputInterface = 6,
-    OutputInterface = 7,
+    EtherType = MetaKeys::Protocol as isize,
+    Mark = MetaKeys::Mark as isize,
+    InputInterface = MetaKeys::Iifname as isize,
+    OutputInterface = MetaKeys::Oifname as isize,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Compare {
-    Equal = 0,
-    NotEqual = 1,
-    Less = 2,
+    Equal = CmpOps::Eq as isize,
+    NotEqual = CmpOps::Neq as isize,
+    Less = CmpOps::Lt as isize,
 }
 
 /// The expressions of one rule.
 #[derive(Debug, Default)]
-pub(crate) struct Rule(Attributes);
+pub(crate) struct Rule(Vec<u8>);
 
 impl Rule {
-    pub fn meta(self, key: Meta, how: Compare, value: &[u8]) -> Self {
-        self.push("meta", Attributes::default().number(1, REGISTER).number(2, key as u32)).compare(how, value)
+    pub fn meta(mut self, key: Meta, how: Compare, value: &[u8]) -> Self {
+        self.expression().nested_data_meta().push_dreg(REGISTER).push_key(key as u32);
+        self.compare(how, value)
     }
 
     pub fn input_interface(self, name: &str) -> Self {
@@ -97,70 +100,104 @@ impl Rule {
         self.header(16, &address.octets())
     }
 
-    pub fn compare_header(self, offset: u32, how: Compare, value: &[u8]) -> Self {
+    pub fn compare_header(mut self, offset: u32, how: Compare, value: &[u8]) -> Self {
         let length = u32::try_from(value.len()).unwrap_or(u32::MAX);
-        let load = Attributes::default().number(1, REGISTER).number(2, NETWORK_HEADER);
-        self.push("payload", load.number(3, offset).number(4, length)).compare(how, value)
+        self.expression()
+            .nested_data_payload()
+            .push_dreg(REGISTER)
+            .push_base(PayloadBase::NetworkHeader as u32)
+            .push_offset(offset)
+            .push_len(length);
+        self.compare(how, value)
     }
 
     /// `ct state new`
-    pub fn new_connection(self) -> Self {
-        let state = Attributes::default().number(1, REGISTER).number(2, CT_STATE);
-        self.push("ct", state).compare(Compare::Equal, &CT_STATE_NEW.to_ne_bytes())
+    pub fn new_connection(mut self) -> Self {
+        self.expression().nested_data_ct().push_dreg(REGISTER).push_key(CtKeys::State as u32);
+        self.compare(Compare::Equal, &CT_STATE_NEW.to_ne_bytes())
     }
 
     /// Matches `share` of every `whole` packets, at random.
-    pub fn by_chance(self, share: u32, whole: u32) -> Self {
-        let draw = Attributes::default().number(1, REGISTER).number(2, whole).number(3, 1).number(4, 0);
-        // The comparison is bytewise, so the number must be big-endian.
-        let swap = Attributes::default().number(1, REGISTER).number(2, REGISTER).number(3, 1).number(4, 4).number(5, 4);
-        self.push("numgen", draw).push("byteorder", swap).compare(Compare::Less, &share.to_be_bytes())
+    pub fn by_chance(mut self, share: u32, whole: u32) -> Self {
+        // Register, modulus, type and offset. The bindings write this register in the wrong byte order.
+        self.push_unlisted(c"numgen", &[REGISTER, whole, NumgenTypes::Random as u32, 0]);
+        // The comparison is bytewise, so the number must be big-endian. From, to, operation, length and element size.
+        self.push_unlisted(c"byteorder", &[REGISTER, REGISTER, BYTEORDER_TO_NETWORK, 4, 4]);
+        self.compare(Compare::Less, &share.to_be_bytes())
     }
 
-    pub fn set_mark(self, mark: u32) -> Self {
-        let store = Attributes::default().number(2, Meta::Mark as u32).number(3, REGISTER);
-        self.load(&mark.to_ne_bytes()).push("meta", store)
+    pub fn set_mark(mut self, mark: u32) -> Self {
+        self.load(REGISTER, &mark.to_ne_bytes());
+        self.expression().nested_data_meta().push_key(Meta::Mark as u32).push_sreg(REGISTER);
+        self
     }
 
-    pub fn forward_to(self, interface_index: u32) -> Self {
-        self.load(&interface_index.to_ne_bytes()).push("fwd", Attributes::default().number(1, REGISTER))
+    pub fn forward_to(mut self, interface_index: u32) -> Self {
+        self.load(REGISTER, &interface_index.to_ne_bytes());
+        self.push_unlisted(c"fwd", &[REGISTER]);
+        self
     }
 
     /// `dnat to ADDRESS:PORT`
-    pub fn translate_to(self, target: SocketAddrV4) -> Self {
-        let dnat = Attributes::default().number(1, 1).number(2, Family::Ipv4 as u32).number(3, REGISTER);
-        let loaded = self.load(&target.ip().octets()).load_into(PORT_REGISTER, &target.port().to_be_bytes());
-        loaded.push("nat", dnat.number(5, PORT_REGISTER))
+    pub fn translate_to(mut self, target: SocketAddrV4) -> Self {
+        self.load(REGISTER, &target.ip().octets());
+        self.load(PORT_REGISTER, &target.port().to_be_bytes());
+        self.expression()
+            .nested_data_nat()
+            .push_type(NAT_DESTINATION)
+            .push_family(Family::Ipv4 as u32)
+            .push_reg_addr_min(REGISTER)
+            .push_reg_proto_min(PORT_REGISTER);
+        self
     }
 
-    pub fn drop_packet(self) -> Self {
-        let verdict = Attributes::default().nest(2, Attributes::default().number(1, 0));
-        self.push("immediate", Attributes::default().number(1, VERDICT_REGISTER).nest(2, verdict))
+    pub fn drop_packet(mut self) -> Self {
+        self.expression()
+            .nested_data_immediate()
+            .push_dreg(Registers::RegVerdict as u32)
+            .nested_data()
+            .nested_verdict()
+            .push_code(VerdictCode::Drop as u32);
+        self
     }
 
-    pub fn reject_with_reset(self) -> Self {
-        self.push("reject", Attributes::default().number(1, 1))
+    pub fn reject_with_reset(mut self) -> Self {
+        self.expression().nested_data_reject().push_type(RejectTypes::TcpRst as u32);
+        self
     }
 
-    pub fn reject_port_unreachable(self) -> Self {
-        self.push("reject", Attributes::default().number(1, 0).put(2, &[3]))
+    pub fn reject_port_unreachable(mut self) -> Self {
+        self.expression()
+            .nested_data_reject()
+            .push_type(RejectTypes::IcmpUnreach as u32)
+            .push_icmp_code(ICMP_PORT_UNREACHABLE);
+        self
     }
 
-    fn load(self, value: &[u8]) -> Self {
-        self.load_into(REGISTER, value)
+    fn load(&mut self, register: u32, value: &[u8]) {
+        self.expression().nested_data_immediate().push_dreg(register).nested_data().push_value(value);
     }
 
-    fn load_into(self, register: u32, value: &[u8]) -> Self {
-        self.push("immediate", Attributes::default().number(1, register).nest(2, Attributes::default().put(1, value)))
+    fn compare(mut self, how: Compare, with: &[u8]) -> Self {
+        self.expression().nested_data_cmp().push_sreg(REGISTER).push_op(how as u32).nested_data().push_value(with);
+        self
     }
 
-    fn compare(self, how: Compare, with: &[u8]) -> Self {
-        let data = Attributes::default().put(1, with);
-        self.push("cmp", Attributes::default().number(1, REGISTER).number(2, how as u32).nest(3, data))
+    /// Begins the next expression. It ends when the result is dropped.
+    fn expression(&mut self) -> PushExprAttrs<PushExprListAttrs<&mut Vec<u8>>> {
+        PushExprListAttrs::new(&mut self.0).nested_elem()
     }
 
-    fn push(self, name: &str, data: Attributes) -> Self {
-        Self(self.0.nest(1, Attributes::default().text(1, name).nest(2, data)))
+    /// For an expression that the bindings lack. `numbers` are its attributes, from type 1 on.
+    fn push_unlisted(&mut self, name: &CStr, numbers: &[u32]) {
+        let mut expression = self.expression().push_name(name);
+        let bytes = expression.as_vec_mut();
+        let data = push_nested_header(bytes, EXPRESSION_DATA);
+        for (kind, number) in (1..).zip(numbers) {
+            push_header(bytes, kind, 4);
+            bytes.extend(number.to_be_bytes());
+        }
+        finalize_nested_header(bytes, data);
     }
 }
 
@@ -194,68 +231,116 @@ pub(crate) struct OwnedTable {
 impl Table<'_> {
     /// Replaces the table in one transaction. One without chains is removed.
     pub fn replace(self) -> io::Result<()> {
+        let mut batch = begin();
         // Created first, so that the deletion cannot fail.
-        let mut messages = vec![(NEW_TABLE, CREATE, self.named()), (DELETE_TABLE, 0, self.named())];
-        let family = self.family;
+        self.push_table(&mut batch, 0);
+        let mut deletion = Request::new().op_deltable_do(&header(self.family));
+        deletion.encode().push_name_bytes(self.name.as_bytes());
+        batch.push(&deletion, 0);
         if !self.chains.is_empty() {
-            messages.extend(self.creation(0));
+            self.push_creation(&mut batch, 0);
         }
-        commit(family, messages).map(drop)
+        commit(batch).map(drop)
     }
 
     pub fn create(self) -> io::Result<()> {
-        commit(self.family, self.creation(0)).map(drop)
+        let mut batch = begin();
+        self.push_creation(&mut batch, 0);
+        commit(batch).map(drop)
     }
 
     pub fn create_owned(self) -> io::Result<OwnedTable> {
-        commit(self.family, self.creation(TABLE_OWNED)).map(|socket| OwnedTable { _socket: socket })
+        let mut batch = begin();
+        self.push_creation(&mut batch, TableFlags::Owner as u32);
+        commit(batch).map(|socket| OwnedTable { _socket: socket })
     }
 
     pub fn exists(family: Family, name: &str) -> bool {
-        let mut request = Batch::default();
-        request.push(SUBSYSTEM << 8 | GET_TABLE, ACK, &[family as u8, 0, 0, 0], Attributes::default().text(1, name));
-        request.send(SockProtocol::NetlinkNetFilter, 1).is_ok()
+        let mut request = Request::new().op_gettable_do(&header(family));
+        request.encode().push_name_bytes(name.as_bytes());
+        let mut batch = Batch::default();
+        batch.push(&request, ACK);
+        batch.send(SockProtocol::NetlinkNetFilter, 1).is_ok()
     }
 
-    fn named(&self) -> Attributes {
-        Attributes::default().text(1, self.name)
+    fn push_table(&self, batch: &mut Batch, flags: u32) {
+        let mut request = Request::new().set_create().op_newtable_do(&header(self.family));
+        request.encode().push_name_bytes(self.name.as_bytes()).push_flags(flags);
+        batch.push(&request, 0);
     }
 
-    fn creation(mut self, table_flags: u32) -> Vec<Message> {
-        let mut messages = vec![(NEW_TABLE, CREATE, self.named().number(2, table_flags))];
-        for chain in std::mem::take(&mut self.chains) {
-            let (kind, priority) =
-                if matches!(chain.hook, Hook::OutputNat) { ("nat", NAT_PRIORITY) } else { ("filter", 0) };
-            let hook = |number| Attributes::default().number(1, number).number(2, priority.cast_unsigned());
-            let hook = match chain.hook {
-                Hook::Input => hook(1),
-                Hook::Output | Hook::OutputNat => hook(3),
-                Hook::Forward => hook(2),
-                Hook::Ingress(interface) => hook(0).text(3, interface),
-                Hook::Egress(interface) => hook(1).text(3, interface),
-            };
-            messages.push((NEW_CHAIN, CREATE, self.named().text(3, chain.name).nest(4, hook).text(7, kind)));
-            for rule in chain.rules {
-                messages.push((NEW_RULE, CREATE | APPEND, self.named().text(2, chain.name).nest(4, rule.0)));
+    fn push_creation(&self, batch: &mut Batch, table_flags: u32) {
+        self.push_table(batch, table_flags);
+        for chain in &self.chains {
+            self.push_chain(batch, chain);
+            for rule in &chain.rules {
+                let mut request = Request::new().set_create().set_append().op_newrule_do(&header(self.family));
+                request
+                    .encode()
+                    .push_table_bytes(self.name.as_bytes())
+                    .push_chain_bytes(chain.name.as_bytes())
+                    .nested_expressions()
+                    .as_vec_mut()
+                    .extend_from_slice(&rule.0);
+                batch.push(&request, 0);
             }
         }
-        messages
+    }
+
+    fn push_chain(&self, batch: &mut Batch, chain: &Chain<'_>) {
+        let (kind, priority) =
+            if matches!(chain.hook, Hook::OutputNat) { (c"nat", NAT_PRIORITY) } else { (c"filter", 0) };
+        let (number, interface) = match chain.hook {
+            Hook::Input => (1, None),
+            Hook::Output | Hook::OutputNat => (3, None),
+            Hook::Forward => (2, None),
+            Hook::Ingress(interface) => (0, Some(interface)),
+            Hook::Egress(interface) => (1, Some(interface)),
+        };
+        let mut request = Request::new().set_create().op_newchain_do(&header(self.family));
+        let named = request.encode().push_table_bytes(self.name.as_bytes()).push_name_bytes(chain.name.as_bytes());
+        let mut hook = named.nested_hook().push_num(number).push_priority(priority);
+        if let Some(interface) = interface {
+            hook = hook.push_dev_bytes(interface.as_bytes());
+        }
+        hook.end_nested().push_type(kind);
+        batch.push(&request, 0);
     }
 }
 
-/// Type, flags and attributes.
-type Message = (u16, u16, Attributes);
+fn header(family: Family) -> Nfgenmsg {
+    Nfgenmsg { nfgen_family: family as u8, ..Nfgenmsg::default() }
+}
 
-fn commit(family: Family, messages: Vec<Message>) -> io::Result<OwnedFd> {
-    let [high, low] = SUBSYSTEM.to_be_bytes();
+fn batch_header() -> Nfgenmsg {
+    let mut header = Nfgenmsg::default();
+    header.set_res_id(SUBSYSTEM);
+    header
+}
+
+fn begin() -> Batch {
     let mut batch = Batch::default();
-    batch.push(BATCH_BEGIN, 0, &[0, 0, high, low], Attributes::default());
-    let count = messages.len();
-    for (index, (kind, flags, attributes)) in messages.into_iter().enumerate() {
-        let acknowledge = if index + 1 == count { ACK } else { 0 };
-        batch.push(SUBSYSTEM << 8 | kind, flags | acknowledge, &[family as u8, 0, 0, 0], attributes);
-    }
-    let last = batch.len();
-    batch.push(BATCH_END, 0, &[0, 0, high, low], Attributes::default());
+    batch.push(&Request::new().op_batch_begin_do(&batch_header()), 0);
+    batch
+}
+
+fn commit(mut batch: Batch) -> io::Result<OwnedFd> {
+    let last = batch.acknowledge_last();
+    batch.push(&Request::new().op_batch_end_do(&batch_header()), 0);
     batch.send(SockProtocol::NetlinkNetFilter, last)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[cfg(target_endian = "little")]
+    fn an_expression_that_the_bindings_lack_is_padded_and_nested() {
+        let mut rule = Rule::default();
+        rule.push_unlisted(c"ab", &[7]);
+        let name = [7, 0, 1, 0, b'a', b'b', 0, 0];
+        let data = [12, 0, 2, 0x80, 8, 0, 1, 0, 0, 0, 0, 7];
+        assert_eq!(rule.0, [&[24, 0, 1, 0x80][..], &name, &data].concat());
+    }
 }

@@ -1,11 +1,15 @@
-//! Netlink messages that no crate in use here can write: nfnetlink batches and queueing
-//! disciplines. A message is a header, fixed fields, and attributes that may hold attributes.
+//! Sends the messages of `netlink-bindings`, which has no socket, and reads the answers.
 
 use std::{
     io,
     os::fd::{AsRawFd, OwnedFd},
 };
 
+use netlink_bindings::{
+    builtin::Nlmsghdr,
+    consts::{NLM_F_ACK, NLM_F_REQUEST},
+    traits::{NetlinkRequest, Protocol},
+};
 use nix::sys::{
     socket::{
         AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, send, setsockopt, socket,
@@ -14,76 +18,42 @@ use nix::sys::{
     time::TimeVal,
 };
 
-pub(super) const REQUEST: u16 = 0x01;
-pub(super) const ACK: u16 = 0x04;
-pub(super) const REPLACE: u16 = 0x100;
-pub(super) const DUMP: u16 = 0x300;
-pub(super) const CREATE: u16 = 0x400;
-pub(super) const APPEND: u16 = 0x800;
+pub(super) const ACK: u16 = NLM_F_ACK as u16;
 /// linux/netlink.h: NLMSG_ERROR; an acknowledgement is an error 0.
 const ERROR: u16 = 2;
 const DONE: u16 = 3;
-const HEADER_BYTES: usize = 16;
-/// linux/netlink.h: NLA_F_NESTED
-const NESTED: u16 = 1 << 15;
+const HEADER_BYTES: usize = Nlmsghdr::len();
 /// The kernel answers at once.
 const ANSWER_SECONDS: i64 = 5;
 const DATAGRAM_BYTES: usize = 64 << 10;
-
-/// Attributes, one behind the other.
-#[derive(Debug, Default)]
-pub(super) struct Attributes(Vec<u8>);
-
-impl Attributes {
-    pub(super) fn put(mut self, kind: u16, value: &[u8]) -> Self {
-        let length = u16::try_from(value.len() + 4).unwrap_or(u16::MAX);
-        self.0.extend_from_slice(&length.to_ne_bytes());
-        self.0.extend_from_slice(&kind.to_ne_bytes());
-        self.0.extend_from_slice(value);
-        self.0.resize(self.0.len().next_multiple_of(4), 0);
-        self
-    }
-
-    /// netfilter's numbers are big-endian.
-    pub(super) fn number(self, kind: u16, value: u32) -> Self {
-        self.put(kind, &value.to_be_bytes())
-    }
-
-    /// Ended by a zero byte.
-    pub(super) fn text(self, kind: u16, value: &str) -> Self {
-        let mut bytes = value.as_bytes().to_vec();
-        bytes.push(0);
-        self.put(kind, &bytes)
-    }
-
-    pub(super) fn bytes(&self) -> &[u8] {
-        &self.0
-    }
-
-    pub(super) fn nest(self, kind: u16, inner: Attributes) -> Self {
-        self.put(kind | NESTED, &inner.0)
-    }
-}
 
 /// Messages that are sent together.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
     bytes: Vec<u8>,
     messages: u32,
+    /// Where the latest message begins.
+    last_offset: usize,
 }
 
 impl Batch {
-    /// Messages are numbered from 1 on.
-    pub(super) fn push(&mut self, kind: u16, flags: u16, fixed: &[u8], attributes: Attributes) {
+    /// Adds `flags` to those of the request. Messages are numbered from 1 on.
+    pub(super) fn push(&mut self, request: &impl NetlinkRequest, flags: u16) {
+        let Protocol::Raw { request_type, .. } = request.protocol() else {
+            unreachable!("the lab uses no generic netlink family");
+        };
+        self.push_raw(request_type, request.flags() | flags, request.payload());
+    }
+
+    /// For a type of message that the bindings lack.
+    pub(super) fn push_raw(&mut self, kind: u16, flags: u16, payload: &[u8]) {
         self.messages += 1;
-        let length = u32::try_from(HEADER_BYTES + fixed.len() + attributes.0.len()).unwrap_or(u32::MAX);
-        self.bytes.extend_from_slice(&length.to_ne_bytes());
-        self.bytes.extend_from_slice(&kind.to_ne_bytes());
-        self.bytes.extend_from_slice(&(flags | REQUEST).to_ne_bytes());
-        self.bytes.extend_from_slice(&self.messages.to_ne_bytes());
-        self.bytes.extend_from_slice(&[0; 4]);
-        self.bytes.extend_from_slice(fixed);
-        self.bytes.extend_from_slice(&attributes.0);
+        self.last_offset = self.bytes.len();
+        let len = u32::try_from(HEADER_BYTES + payload.len()).unwrap_or(u32::MAX);
+        let header = Nlmsghdr { len, r#type: kind, flags: flags | NLM_F_REQUEST as u16, seq: self.messages, pid: 0 };
+        self.bytes.extend_from_slice(header.as_slice());
+        self.bytes.extend_from_slice(payload);
+        netlink_bindings::utils::align(&mut self.bytes);
     }
 
     /// Sends all in the calling thread's network namespace and waits for the answer to message
@@ -104,7 +74,7 @@ impl Batch {
         }
     }
 
-    /// Sends a [`DUMP`] request, and passes on the payload of each answer.
+    /// Sends a dump request, and passes on the payload of each answer.
     pub(super) fn dump(&self, protocol: SockProtocol, mut each: impl FnMut(&[u8])) -> io::Result<()> {
         let fd = self.transmit(protocol)?;
         let mut buffer = vec![0; DATAGRAM_BYTES];
@@ -131,8 +101,12 @@ impl Batch {
         Ok(fd)
     }
 
-    /// How many messages there are.
-    pub(super) fn len(&self) -> u32 {
+    /// Has the latest message ask for an answer, and returns its number.
+    pub(super) fn acknowledge_last(&mut self) -> u32 {
+        let bytes = &mut self.bytes[self.last_offset..][..HEADER_BYTES];
+        let mut header = Nlmsghdr::new_from_zeroed(bytes);
+        header.flags |= ACK;
+        bytes.copy_from_slice(header.as_slice());
         self.messages
     }
 }
@@ -144,20 +118,8 @@ fn answers(bytes: &[u8]) -> Vec<(u32, i32)> {
 }
 
 /// In the machine's byte order, or 0 beyond the end.
-pub(super) fn word(bytes: &[u8], at: usize) -> u32 {
+fn word(bytes: &[u8], at: usize) -> u32 {
     bytes.get(at..at + 4).and_then(|b| b.try_into().ok()).map_or(0, u32::from_ne_bytes)
-}
-
-pub(super) fn attribute(mut attributes: &[u8], kind: u16) -> Option<&[u8]> {
-    loop {
-        let header = attributes.first_chunk::<4>()?;
-        let length = usize::from(u16::from_ne_bytes([header[0], header[1]]));
-        let value = attributes.get(4..length)?;
-        if header[2..] == kind.to_ne_bytes() {
-            return Some(value);
-        }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
-    }
 }
 
 /// The type of each message in a datagram, and the message with its header.
@@ -177,18 +139,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attributes_are_padded_and_nested() {
-        let bytes = Attributes::default().text(1, "ab").nest(2, Attributes::default().number(3, 7)).0;
-        let le = cfg!(target_endian = "little");
-        assert!(le, "the bytes below are a little-endian machine's");
-        assert_eq!(bytes, [7, 0, 1, 0, b'a', b'b', 0, 0, 12, 0, 2, 0x80, 8, 0, 3, 0, 0, 0, 0, 7]);
-    }
-
-    #[test]
     fn an_acknowledgement_and_a_refusal_are_told_apart() {
         let mut batch = Batch::default();
-        batch.push(ERROR, 0, &0_i32.to_ne_bytes(), Attributes::default());
-        batch.push(ERROR, 0, &(-2_i32).to_ne_bytes(), Attributes::default());
+        batch.push_raw(ERROR, 0, &0_i32.to_ne_bytes());
+        batch.push_raw(ERROR, 0, &(-2_i32).to_ne_bytes());
         assert_eq!(answers(&batch.bytes), [(1, 0), (2, 2)]);
     }
 }

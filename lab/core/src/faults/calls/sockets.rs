@@ -8,6 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use netlink_bindings::{
+    inet_diag::{OpTcpDiagDump, ReqV2, Request, Sockid},
+    traits::NetlinkRequest,
+};
 use nix::{
     libc::{AF_INET, AF_INET6, ENOENT, ESTALE, IPPROTO_TCP},
     sys::socket::SockProtocol,
@@ -15,21 +19,15 @@ use nix::{
 
 use crate::{
     base::wait,
-    faults::wire::{self, ACK, Attributes, Batch, DUMP},
+    faults::wire::{ACK, Batch},
 };
 
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
 /// ESTABLISHED and SYN_SENT.
 const CONNECTED: u32 = (1 << 1) | (1 << 2);
 const LISTENING: u32 = 1 << 10;
-const MESSAGE_BYTES: usize = 72;
-const WRITE_QUEUE_OFFSET: usize = 60;
-const INFO: u16 = 2;
-const MARK: u16 = 15;
-/// In `tcp_info`: the milliseconds since data was last sent and received.
-const LAST_SENT_OFFSET: usize = 44;
-const LAST_RECEIVED_OFFSET: usize = 52;
+/// Asks for `tcp_info`.
+const WITH_INFO: u8 = 1 << 1;
 const IDLE_MILLIS: u32 = 20;
 /// A connection that is still busy after this time is reset anyway.
 const IDLE_LIMIT: Duration = Duration::from_millis(500);
@@ -69,7 +67,8 @@ pub(super) fn reset_when_idle(sockets: Vec<Socket>) -> io::Result<usize> {
                 pending.insert(socket.id);
                 continue;
             }
-            let destroy = request(SOCK_DESTROY, ACK, socket.family, CONNECTED, &socket.id);
+            let mut destroy = Batch::default();
+            destroy.push_raw(SOCK_DESTROY, ACK, selector(socket.family, CONNECTED, socket.id).as_slice());
             match destroy.send(SockProtocol::NetlinkSockDiag, 1) {
                 Ok(_) => count += 1,
                 Err(error) if matches!(error.raw_os_error(), Some(ENOENT | ESTALE)) => {}
@@ -84,39 +83,35 @@ fn list(states: u32) -> io::Result<Vec<Socket>> {
     let mut sockets = Vec::new();
     // Java, for one, reaches IPv4 addresses through IPv6 sockets.
     for family in [AF_INET, AF_INET6] {
-        let dump = request(SOCK_DIAG_BY_FAMILY, DUMP, family as u8, states, &[0; 48]);
+        let mut dump = Batch::default();
+        dump.push(&Request::new().op_tcp_diag_dump(&selector(family as u8, states, [0; 48])), 0);
         dump.dump(SockProtocol::NetlinkSockDiag, |message| sockets.extend(parse(message)))?;
     }
     Ok(sockets)
 }
 
-fn request(kind: u16, flags: u16, family: u8, states: u32, id: &Id) -> Batch {
-    let header = [[family, IPPROTO_TCP as u8, 1 << (INFO - 1), 0], states.to_ne_bytes()];
-    let mut batch = Batch::default();
-    batch.push(kind, flags, &[header.as_flattened(), id.as_slice()].concat(), Attributes::default());
-    batch
+fn selector(family: u8, states: u32, id: Id) -> ReqV2 {
+    ReqV2 { family, protocol: IPPROTO_TCP as u8, ext: WITH_INFO, pad: 0, states, sockid: Sockid::new_from_array(id) }
 }
 
 fn parse(message: &[u8]) -> Option<Socket> {
-    let (fixed, attributes) = message.split_at_checked(MESSAGE_BYTES)?;
-    let (family, id): (u8, Id) = (fixed[0], *fixed[4..].first_chunk()?);
-    let end = |port: usize, address: usize| {
-        let address = match i32::from(family) {
-            AF_INET => Ipv4Addr::from(*id[address..].first_chunk::<4>()?),
-            _ => Ipv6Addr::from(*id[address..].first_chunk::<16>()?).to_ipv4()?,
+    let (header, attributes) = <OpTcpDiagDump<'_> as NetlinkRequest>::decode_reply(message);
+    let end = |address: [u8; 16], port: u16| {
+        let address = match i32::from(header.family) {
+            AF_INET => Ipv4Addr::from(*address.first_chunk::<4>()?),
+            _ => Ipv6Addr::from(address).to_ipv4()?,
         };
-        Some(SocketAddrV4::new(address, u16::from_be_bytes([id[port], id[port + 1]])))
+        Some(SocketAddrV4::new(address, port))
     };
-    let number = |kind, offset| wire::word(wire::attribute(attributes, kind).unwrap_or_default(), offset);
-    let is_idle = (IDLE_MILLIS..=number(INFO, LAST_SENT_OFFSET)).contains(&number(INFO, LAST_RECEIVED_OFFSET));
-    let unacknowledged_bytes = wire::word(fixed, WRITE_QUEUE_OFFSET);
+    let id = &header.sockid;
+    let info = attributes.get_tcp_info().unwrap_or_default();
     Some(Socket {
-        local: end(0, 4)?,
-        peer: end(2, 20)?,
-        mark: number(MARK, 0),
-        unacknowledged_bytes,
-        family,
-        id,
-        is_idle,
+        local: end(id.src, id.sport())?,
+        peer: end(id.dst, id.dport())?,
+        mark: attributes.get_mark().unwrap_or(0),
+        unacknowledged_bytes: header.wqueue,
+        family: header.family,
+        id: *id.as_array(),
+        is_idle: (IDLE_MILLIS..=info.last_data_sent).contains(&info.last_data_recv),
     })
 }
