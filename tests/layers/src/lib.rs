@@ -42,6 +42,24 @@ const RULES: &[(&str, Rule)] = &[
         ]),
     ),
     ("node-agent/**", Rule::MaxLines(26_000)),
+    ("lab/**", Rule::NoCycle),
+    ("lab/**", Rule::MaxModules(16)),
+    (
+        "lab/core",
+        Rule::Layers(&[
+            &["released"],
+            &["lifecycle"],
+            &["backend"],
+            &["cluster"],
+            &["machines"],
+            &["client"],
+            &["faults"],
+            &["node"],
+            &["disk"],
+            &["base"],
+        ]),
+    ),
+    ("lab/core", Rule::NoCycleIn("base")),
 ];
 
 #[test]
