@@ -133,11 +133,11 @@ class Readme(unittest.TestCase):
         bench = report("nomad", tables.BENCH_OPTIONS)
         row = {**bench["results"][0], "name": "worker killed", "unit": "s"}
         bench["results"] = [{**row, "value": 3, "peer": "defaults", "peer_value": 30}]
-        with self.assertRaisesRegex(tables.Refused, "no figure.*short heartbeats"):
+        with self.assertRaisesRegex(tables.Refused, "no figure.*tuned"):
             tables.with_headlines(self.readme, tables.rewrite(self.page, bench))
         bench["results"].append({**row, "value": 4, "peer": "a | tuned", "peer_value": 5})
         readme = tables.with_headlines(self.readme, tables.rewrite(self.page, bench))
-        self.assertIn("| 3 s | 30 s (defaults) |", readme)
+        self.assertIn("| worker killed | 3 s | 30 s (defaults) |", readme)
         self.assertIn(r"| 4 s | 5 s (a \| tuned) |", readme)
 
     def test_ratios_are_written_as_people_say_them(self) -> None:

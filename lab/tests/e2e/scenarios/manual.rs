@@ -73,12 +73,14 @@ fn serve_counter_images() -> Result<Internet, String> {
 }
 
 /// Runs every command of a page's code blocks, and checks its exit code and the verdict that is shown below it.
+/// A verdict that stands before all commands is that of the last one.
 fn run_page(internet: &Internet, path: &str) {
     let page = fs::read_to_string(repository().join(path)).unwrap();
     assert!(page.contains("```text\n"), "{path} shows no verdict");
     let mut output = String::new();
-    for block in page.split("```").skip(1).step_by(2) {
-        let (language, text) = block.split_once('\n').unwrap();
+    let mut blocks = page.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap()).peekable();
+    let opening = blocks.next_if(|(language, _)| *language == "text");
+    for (language, text) in blocks.chain(opening) {
         if language == "text" {
             eprint!("{output}");
             assert_verdict(text, &output);
