@@ -112,7 +112,10 @@ fn the_settings_page_is_current() -> Result<(), Box<dyn Error>> {
             setting.help().replace('|', "\\|")
         )?;
     }
-    body.push_str("\n`trellis cluster init` sets `allow-unsafe-sysctls` to `false`. A `backup-directory` in S3 needs the level of `backup-s3-endpoint`.\n");
+    body.push_str(
+        "\n`trellis cluster init` sets `allow-unsafe-sysctls` to `false`. A `backup-directory` in S3 needs the level of `backup-s3-endpoint`,\n\
+        and one that starts with `restic:` needs level 8. `backup-retention=off` needs level 9.\n",
+    );
     check("settings.md", "Cluster settings", &body)
 }
 
