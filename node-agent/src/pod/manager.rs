@@ -7,7 +7,7 @@
 //! and what belongs to no Pod (shims, folders, netd's attachments) is cleaned up.
 //!
 //! A StatefulSet Pod is never started from disk: it may have been replaced while this node was off.
-use super::{backoff::Backoff, event::Event, identity::Identities, steps::sandbox, worker::Worker};
+use super::{backoff::Backoff, claims::Claims, event::Event, identity::Identities, steps::sandbox, worker::Worker};
 use crate::{
     api::{self, watch::Item},
     context::Context,
@@ -16,6 +16,7 @@ use crate::{
     state::{
         mailbox::{Mailbox, Message},
         persist::{self, Kept, PodDir},
+        registry::Registry,
         reserve,
     },
     volume,
@@ -54,6 +55,7 @@ pub async fn run(ctx: Arc<Context>, network: watch::Sender<Result<(), String>>) 
         workers: HashMap::new(),
         gone: HashMap::new(),
         identities: Identities::default(),
+        claims: Claims::default(),
         over: over_tx,
         seen: BTreeSet::new(),
         synced: false,
@@ -116,6 +118,7 @@ struct Manager {
     /// The workers that are removing a Pod that was gone, each with the object if a restore has brought it back.
     gone: HashMap<String, Option<Arc<Pod>>>,
     identities: Identities,
+    claims: Claims,
     over: mpsc::Sender<String>,
     seen: BTreeSet<String>,
     synced: bool,
@@ -160,8 +163,23 @@ impl Manager {
             tracing::info!(uid, "StatefulSet Pod waits for its predecessor to stop");
             return;
         }
+        self.claims.acquire(&pod);
         let mailbox = Worker::start(self.ctx.clone(), pod, self.over.clone());
         self.workers.insert(uid, mailbox);
+    }
+
+    fn start_or_wait(&mut self, pod: Arc<Pod>) {
+        if self.claims.must_wait(&pod, blocks_its_claims(&self.seen, &self.gone, &self.ctx.registry)) {
+            tracing::info!(uid = pod.metadata.uid, "Pod waits for a removed Pod with the same claim to stop");
+        } else {
+            self.start(pod);
+        }
+    }
+
+    fn start_unblocked(&mut self) {
+        for pod in self.claims.take_unblocked(blocks_its_claims(&self.seen, &self.gone, &self.ctx.registry)) {
+            self.start(pod);
+        }
     }
 
     async fn run(
@@ -196,19 +214,25 @@ impl Manager {
                 Some(uid) = over.recv() => {
                     heap.schedule();
                     self.workers.remove(&uid);
+                    self.claims.release(&uid);
                     if let Some(successor) = self.identities.release(&uid) {
                         self.start(successor);
                     }
                     if let Some(returned) = self.gone.remove(&uid).flatten() {
                         self.start(returned);
                     }
+                    self.start_unblocked();
                 }
                 Some((uid, event)) = evicted.recv() => {
                     if let Some(mailbox) = self.workers.get(&uid) {
                         drop(mailbox.send(Message::Event(event)).await);
                     }
                 }
-                Some(held) = netd.recv() => self.on_netd(held, &network),
+                Some(held) = netd.recv() => {
+                    self.on_netd(held, &network);
+                    // A worker that cannot unmount a volume outlives its containers.
+                    self.start_unblocked();
+                }
                 () = &mut stale, if !self.stale.is_empty() => {
                     tracing::warn!(pods = self.stale.len(), "the control plane is unreachable; starting Pods \
                         from the disk cache");
@@ -222,7 +246,11 @@ impl Manager {
 
     async fn on_item(&mut self, item: Item<Pod>) {
         match item {
-            Item::Relist => self.seen.clear(),
+            Item::Relist => {
+                self.seen.clear();
+                // Those that still exist are listed again.
+                self.claims.retain_waiting(|_| false);
+            }
             Item::Present(pod) => {
                 let uid = pod.metadata.uid.clone().unwrap_or_default();
                 if !self.synced {
@@ -238,13 +266,14 @@ impl Manager {
                     // A worker that has just ended takes no more mail: the object is as good as gone,
                     // or it comes again with the next event.
                     Some(mailbox) => drop(mailbox.send(Message::Pod(pod)).await),
-                    None => self.start(pod),
+                    None => self.start_or_wait(pod),
                 }
             }
             Item::Gone(pod) => {
                 let uid = pod.metadata.uid.unwrap_or_default();
                 self.seen.remove(&uid);
                 self.identities.retain_waiting(|waiting| waiting != uid);
+                self.claims.retain_waiting(|waiting| waiting != uid);
                 if let Some(mailbox) = self.workers.get(&uid) {
                     drop(mailbox.send(Message::Gone).await);
                     self.gone.insert(uid, None);
@@ -265,12 +294,14 @@ impl Manager {
             };
             drop(mailbox.send(message).await);
         }
+        self.start_unblocked();
         if std::mem::replace(&mut self.synced, true) {
             self.ctx.csi.report_again();
             return;
         }
         self.stale.clear();
-        let keep: BTreeSet<String> = self.workers.keys().cloned().collect();
+        // A listed Pod that waits has no worker yet, but may have state from the last run.
+        let keep: BTreeSet<String> = self.workers.keys().chain(&self.seen).cloned().collect();
         tokio::spawn(remove_orphans(self.ctx.clone(), keep));
     }
 
@@ -301,6 +332,21 @@ impl Manager {
         if !orphans.is_empty() {
             self.detaching = Some(tokio::spawn(detach_orphans(self.ctx.clone(), orphans)));
         }
+    }
+}
+
+/// Whether the Pod with a UID may have left the API, and may still write. During a list, any Pod that has not been
+/// listed yet may have left.
+fn blocks_its_claims<'a>(
+    seen: &'a BTreeSet<String>,
+    gone: &'a HashMap<String, Option<Arc<Pod>>>,
+    registry: &'a Registry,
+) -> impl Fn(&str) -> bool + 'a {
+    move |uid| {
+        let is_idle =
+            || registry.get(uid).is_some_and(|view| view.containers.iter().all(|c| !c.running && !c.starting));
+        let has_stopped = gone.contains_key(uid) && is_idle();
+        !seen.contains(uid) && !has_stopped
     }
 }
 

@@ -1,6 +1,7 @@
 //! The life of a Pod: a pure machine ([`machine::Machine`]) that is told what happened and
 //! answers what to do, the words of its status ([`status`]), and the drivers that do it
 //! ([`worker`] for one Pod, [`manager`] for the set of them).
+mod claims;
 pub(crate) mod devices;
 mod handback;
 mod heap;

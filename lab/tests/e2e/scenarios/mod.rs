@@ -248,6 +248,7 @@ const GENERAL: &[Scenario] = &[
     Scenario::new("a_partitioned_node_is_replaced_and_returns_without_doubles", faults::partitioned),
     Scenario::new("a_paused_node_keeps_its_pods_and_their_data", node_loss::pause_keeps_pods).long().faults(),
     Scenario::new("a_waiting_connection_to_a_lost_pod_ends", node_loss::connections_end).long().faults(),
+    Scenario::new("a_new_pod_waits_for_a_removed_one_with_its_claim", node_loss::reapplied_deployment_waits),
     Scenario::new("a_fenced_pod_stops_before_it_is_replaced", node_loss::fence_after),
     Scenario::new("cluster_settings_are_validated_and_applied", node_loss::settings),
     Scenario::new("prometheus_scrapes_every_daemon_and_sees_a_lost_quorum", monitoring::scraped),

@@ -70,6 +70,43 @@ pub fn pause_keeps_pods(cluster: &mut Cluster) -> Outcome {
     Outcome::Passed
 }
 
+/// The deleted Pod leaves the API at once, while its process is frozen with the node.
+pub fn reapplied_deployment_waits(cluster: &mut Cluster) -> Outcome {
+    cluster.wait_all_nodes_ready();
+    cluster.import_web_image();
+    let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "log"},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "32Mi"}}}});
+    cluster.apply("claim.json", &claim.to_string());
+    let mut manifest = String::new();
+    let old = deploy(cluster, "writer", |workload| {
+        workload["spec"]["strategy"] = json!({"type": "Recreate"});
+        let spec = &mut workload["spec"]["template"]["spec"];
+        let script = "trap '' TERM; while :; do echo $HOSTNAME >>/data/log; sleep 0.05; done";
+        spec["containers"] = json!([{"name": "c", "image": web::IMAGE, "command": ["sh", "-c", script],
+            "volumeMounts": [{"name": "data", "mountPath": "/data"}]}]);
+        spec["volumes"] = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "log"}}]);
+        spec["terminationGracePeriodSeconds"] = json!(3);
+        manifest = workload.to_string();
+    });
+
+    cluster.lab.pause(NODE).unwrap();
+    eventually("the Pod's loss", || cluster.trellis(&["get", "pod", &old.name]).stdout.contains(" NodeLost "));
+    cluster.trellis(&["delete", "deployment", "writer"]).ok();
+    eventually("its removal", || cluster.trellis(&["get", "pod", &old.name]).stderr.contains("not found"));
+    cluster.apply("workload.json", &manifest);
+    cluster.lab.resume(NODE).unwrap();
+
+    let new = cluster.wait_settled("app=writer", 1).remove(0);
+    let log = || cluster.trellis(&["exec", &new.name, "--", "cat", "/data/log"]).stdout;
+    eventually("twenty lines of the new Pod", || log().matches(&new.name).count() >= 20);
+    let log = log();
+    let mut writers: Vec<&str> = log.lines().collect();
+    writers.dedup();
+    assert_eq!(writers, [&old.name, &new.name]);
+    cluster.wait_all_nodes_ready();
+    Outcome::Passed
+}
+
 /// netd's own tests cover every path. This one shows that the control plane's decision reaches it.
 pub fn connections_end(cluster: &mut Cluster) -> Outcome {
     cluster.wait_all_nodes_ready();
