@@ -133,6 +133,7 @@ fn bundle(cluster: &mut Cluster) -> Outcome {
     });
     let missing = check(cluster, &credentials, false);
     assert_eq!(missing.matches("the member at ").count(), 2, "{missing}");
+    assert!(missing.contains("members/n2: ") && missing.contains("members/n3: "), "{missing}");
     assert!(missing.contains("nodes/n3/control-plane.readyz: cannot connect"), "{missing}");
 
     for member in ["n2", "n3"] {

@@ -119,7 +119,12 @@ pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     let nodes = newest.list(Kind::NODE).await?;
     let names = chosen_nodes(&nodes, &args.nodes)?;
     add_members(&mut bundle, &members);
-    let mut silent = silent_members(&newest.status, &members);
+    let mut silent = Vec::new();
+    for name in silent_members(&newest.status, &members) {
+        let why = "it did not answer at any endpoint that this context can reach";
+        bundle.add_missing(&format!("members/{}", bundle::file_name(name)), why);
+        silent.push(format!("member {name} did not answer"));
+    }
     silent.extend(add_nodes(&mut bundle, &members, names, Duration::from_secs(args.timeout)).await);
     add_cluster(&mut bundle, newest, nodes, silent).await;
 
@@ -162,10 +167,9 @@ fn chosen_nodes(nodes: &[Value], wanted: &[String]) -> Result<BTreeSet<String>, 
     Ok(if wanted.is_empty() { all } else { wanted.iter().cloned().collect() })
 }
 
-fn silent_members(status: &StatusReply, answered: &[Member]) -> Vec<String> {
+fn silent_members<'a>(status: &'a StatusReply, answered: &[Member]) -> Vec<&'a str> {
     let names = status.members.iter().map(|member| member.name.as_str());
-    let silent = names.filter(|name| answered.iter().all(|member| member.name().is_some_and(|known| known != *name)));
-    silent.map(|name| format!("member {name} did not answer")).collect()
+    names.filter(|name| answered.iter().all(|member| member.name().is_some_and(|known| known != *name))).collect()
 }
 
 /// `silent` has the failures that the cluster's own state may not show yet.
