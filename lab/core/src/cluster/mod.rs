@@ -4,6 +4,7 @@
 mod labels;
 pub mod restore;
 pub mod up;
+pub(crate) mod voters;
 pub mod workload;
 
 pub use crate::client::{Api, Change, Client, Kubectl, LogReader, api, contexts, decode, kubeconfig};

@@ -9,7 +9,7 @@ use std::{
 use trellis_model::Resource;
 use trellis_proto::{client::ClusterContext, node_config::Role, patience::stretched};
 
-use super::restore::Staged;
+use super::{restore::Staged, voters::wait_for_voters};
 pub use crate::base::process::succeeded;
 use crate::{
     Error, Result,
@@ -105,6 +105,8 @@ pub fn bring_up_from(
         wait_for_agents(&api, topology)?;
     }
     wait_ready(&api, topology, progress)?;
+    progress.now("waiting for the members to vote");
+    wait_for_voters(&api, &topology.control_planes().map(|node| node.name.as_str()).collect::<Vec<_>>())?;
     let Some(staged) = backup else { return Ok(()) };
     // The CLI needs the terminal for its passphrase and its progress bar.
     progress.finish();

@@ -1,9 +1,6 @@
 //! `trellis-lab add`.
 
-use std::time::Duration;
-
 use trellis_model::Resource;
-use trellis_proto::patience::stretched;
 
 use super::{Exclusive, images, open_cluster, update_contexts};
 use crate::{
@@ -12,14 +9,10 @@ use crate::{
     base::{
         progress::Progress,
         topology::{NewNode, Node, Topology},
-        wait,
     },
     client::Api,
-    cluster::up,
+    cluster::{up, voters::wait_for_voters},
 };
-
-/// A new member copies the whole store first.
-const PROMOTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Creates a node, joins it to the cluster, and waits until it is Ready and, as a member, votes.
 pub fn add_node(lab: &Namespaces, new: &NewNode, progress: &Progress) -> Result<Node> {
@@ -62,12 +55,7 @@ fn join(lab: &Namespaces, api: &Api, node: &Node, progress: &Progress) -> Result
     up::join(lab, api, node)?;
     progress.done(&format!("{} joined", node.name));
     if node.is_control_plane() {
-        wait::until(&format!("{} to become a voter", node.name), stretched(PROMOTION_TIMEOUT), || {
-            let status = api.status().map_err(|error| error.to_string())?;
-            let member = status.members.into_iter().find(|member| member.name == node.name);
-            let role = member.map_or_else(|| "not a member".to_owned(), |member| member.role);
-            if ["leader", "follower"].contains(&role.as_str()) { Ok(()) } else { Err(role) }
-        })?;
+        wait_for_voters(api, &[&node.name])?;
         progress.done(&format!("{} is a voting member", node.name));
     }
     // Other nodes may be off.

@@ -18,6 +18,7 @@ use crate::{
 
 pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("lifecycle_members_and_workers_are_added_and_removed", add_and_remove).long().no_faults(),
+    Scenario::new("lifecycle_a_new_lab_survives_its_first_node_at_once", killed_at_once).no_faults(),
     Scenario::new("lifecycle_a_node_has_its_limits_and_stays_reset", limits_and_reset).no_faults(),
     Scenario::new("lifecycle_a_stopped_lab_starts_again_with_its_database", stop_and_start).long(),
     Scenario::new("lifecycle_faults_and_published_ports_follow_changes_of_nodes", faults_and_ports).long(),
@@ -44,6 +45,17 @@ fn wait_for_page(address: SocketAddr) {
         Ok(page) if page.body.starts_with("pod web-") => Ok(()),
         other => Err(format!("{other:?}")),
     });
+}
+
+fn killed_at_once(_: &mut Cluster) -> Outcome {
+    // Only n1 has a Node to wait for, and it is Ready before the others have joined.
+    let member = |name: &str| format!("[[nodes]]\nname = '{name}'\nroles = ['control-plane']\n");
+    let first = "[[nodes]]\nname = 'n1'\nroles = ['control-plane', 'worker']\n";
+    let lab = OwnLab::up("new", &format!("{first}{}{}", member("n2"), member("n3")));
+    lab.lab.kill("n1").unwrap();
+    let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "after"}});
+    until("a write without n1", || lab.api.apply(&map).map_err(|error| error.to_string()));
+    Outcome::Passed
 }
 
 fn stop_and_start(_: &mut Cluster) -> Outcome {
