@@ -179,7 +179,10 @@ fn command_target_and_claims(cluster: &mut Cluster) -> Outcome {
     let faults = proven(cluster, &format!("manifests = ['sets.yaml']\n{}", scenario.concat()));
     assert_eq!([&faults[0]["pods"], &faults[1]["pods"]], [&json!(["default/kv-1"]), &json!(["default/db-0"])]);
 
-    let claims = cluster.api.list("PersistentVolumeClaim", "default", "").unwrap();
+    let mut claims = cluster.api.list("PersistentVolumeClaim", "default", "").unwrap();
+    // An earlier scenario in this lab may have left others.
+    claims
+        .retain(|claim| ["data-kv-0", "data-kv-1", "data-db-0"].iter().any(|name| claim["metadata"]["name"] == *name));
     let [claim] = &claims[..] else { panic!("{claims:?}") };
     assert!(claim["metadata"]["name"] == "data-kv-0" && claim["metadata"]["deletionTimestamp"].is_null(), "{claim}");
     let volumes = cluster.api.list("PersistentVolume", "", "").unwrap();

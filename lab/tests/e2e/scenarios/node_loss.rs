@@ -103,6 +103,7 @@ pub fn reapplied_deployment_waits(cluster: &mut Cluster) -> Outcome {
     let mut writers: Vec<&str> = log.lines().collect();
     writers.dedup();
     assert_eq!(writers, [&old.name, &new.name]);
+    cluster.api.delete("PersistentVolumeClaim", "default", "log", None).unwrap();
     cluster.wait_all_nodes_ready();
     Outcome::Passed
 }
