@@ -76,7 +76,6 @@ impl Routes {
         let (desired, pathless) = desired(inputs, tunnel, host.underlay.map(|_| inputs.config.advertise));
         let interfaces = host.links.iter().map(|link| (link.name.clone(), link.index)).collect();
         let actual = ActualRoutes { routes: rtnl.routes()?, interfaces, underlay: host.underlay };
-        self.report_unrouted(inputs, host.underlay_network(), pathless);
         let steps = super::plan(&desired, &actual);
         let mut complete = true;
         for step in &steps {
@@ -91,6 +90,8 @@ impl Routes {
                 failed(route.destination, error);
             }
         }
+        // After the changes, so that a reader of the report finds them in the kernel.
+        self.report_unrouted(inputs, host.underlay_network(), pathless);
         let repairs = if complete && self.applied.as_ref() == Some(&desired) { steps.len() as u64 } else { 0 };
         self.applied = complete.then_some(desired);
         self.dirty = false;
