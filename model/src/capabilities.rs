@@ -96,6 +96,8 @@ pub enum Capability {
     StopWithdrawal,
     /// Obeys [`crate::node_loss::START_ALLOWED`]. No Pod requires it.
     StartAllowed,
+    /// Both its agent and its netd can give Pods IPv6 addresses. No Pod requires it, but the node's IPv6 range does.
+    Ipv6,
 }
 
 impl Capability {
@@ -128,6 +130,7 @@ impl Capability {
         Self::PodLevelResize,
         Self::StopWithdrawal,
         Self::StartAllowed,
+        Self::Ipv6,
     ];
 
     /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
@@ -159,6 +162,7 @@ impl Capability {
             Self::ImageSharing => "ImageSharing",
             Self::StopWithdrawal => "StopWithdrawal",
             Self::StartAllowed => "StartAllowed",
+            Self::Ipv6 => "IPv6",
             Self::NodeMonitorGracePeriod => "NodeMonitorGracePeriod",
         }
     }
@@ -168,7 +172,7 @@ impl Capability {
         match self {
             Self::Resize | Self::Fencing | Self::VolumeTransfer | Self::NodeMonitorGracePeriod => false,
             Self::VolumePaths | Self::SizeLimitedVolumes | Self::NodePathVolumes | Self::VolumeTrash => false,
-            Self::ImageSharing | Self::PodLevelResize | Self::StopWithdrawal | Self::StartAllowed => false,
+            Self::ImageSharing | Self::PodLevelResize | Self::StopWithdrawal | Self::StartAllowed | Self::Ipv6 => false,
             Self::PersistentVolumes => {
                 spec.volumes.iter().flatten().any(|v| v.persistent_volume_claim.is_some() || v.ephemeral.is_some())
             }

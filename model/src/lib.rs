@@ -23,6 +23,7 @@ pub mod conditions;
 pub mod defaults;
 pub mod devices;
 pub mod disk_io;
+pub mod dual_stack;
 pub mod duration;
 pub mod ephemeral;
 pub mod evacuation;

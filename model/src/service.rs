@@ -1,12 +1,14 @@
 //! What a Service's type implies, for validation, allocation and the data plane.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::{IpNetwork, Ipv4Network};
 use k8s_openapi::api::core::v1::ServiceSpec;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use crate::dual_stack::IpFamily;
 
 /// The ports that NodePort and LoadBalancer Services get on every node.
 pub const NODE_PORTS: RangeInclusive<u16> = 30000..=32767;
@@ -51,9 +53,52 @@ pub fn is_headless(spec: &ServiceSpec) -> bool {
     spec.cluster_ip.as_deref() == Some(HEADLESS)
 }
 
-/// The virtual IP, if the Service has one.
+/// `spec.ipFamilyPolicy`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum FamilyPolicy {
+    /// One family.
+    SingleStack,
+    /// Both, if the cluster has both when the Service is created.
+    PreferDualStack,
+    /// Both, or the Service is refused.
+    RequireDualStack,
+}
+
+impl FamilyPolicy {
+    /// The policy of a Service. An absent or invalid one counts as `SingleStack`.
+    pub fn of(spec: &ServiceSpec) -> Self {
+        match spec.ip_family_policy.as_deref() {
+            Some("PreferDualStack") => Self::PreferDualStack,
+            Some("RequireDualStack") => Self::RequireDualStack,
+            _ => Self::SingleStack,
+        }
+    }
+}
+
+/// Whether the Service may name families that the cluster lacks: it has neither a cluster IP nor Pods.
+pub fn has_any_family(spec: &ServiceSpec) -> bool {
+    is_headless(spec) && spec.selector.is_none()
+}
+
+/// The Service's families, its primary one first. A Service that names none has IPv4.
+pub fn families(spec: &ServiceSpec) -> Vec<IpFamily> {
+    let named: Vec<IpFamily> = spec.ip_families.iter().flatten().filter_map(|name| IpFamily::from_name(name)).collect();
+    if named.is_empty() { vec![IpFamily::V4] } else { named }
+}
+
+/// The cluster IPs, the primary one first. A headless Service has none.
+pub fn cluster_ips(spec: &ServiceSpec) -> impl Iterator<Item = IpAddr> {
+    let secondary = spec.cluster_ips.iter().flatten().skip(1);
+    spec.cluster_ip.iter().chain(secondary).filter_map(|text| text.parse().ok())
+}
+
+/// The IPv4 cluster IP, whether it is the primary or the secondary one.
 pub fn cluster_ip(spec: &ServiceSpec) -> Option<Ipv4Addr> {
-    spec.cluster_ip.as_deref()?.parse().ok()
+    cluster_ips(spec).find_map(|address| match address {
+        IpAddr::V4(address) => Some(address),
+        IpAddr::V6(_) => None,
+    })
 }
 
 /// The label, with its value, of the IPAddresses that record the cluster IPs of Services.
@@ -67,6 +112,12 @@ pub fn is_allocator_record(address: &ObjectMeta) -> bool {
 /// The IPv4 range of a ServiceCIDR.
 pub fn ipv4_range(object: &ServiceCIDR) -> Option<Ipv4Network> {
     object.spec.as_ref()?.cidrs.as_ref()?.iter().find_map(|text| text.parse().ok())
+}
+
+/// The ranges of a ServiceCIDR: at most one in each family.
+pub fn ranges(object: &ServiceCIDR) -> impl Iterator<Item = IpNetwork> {
+    let cidrs = object.spec.iter().flat_map(|spec| spec.cidrs.iter().flatten());
+    cidrs.filter_map(|text| text.parse().ok())
 }
 
 /// Whether clients outside the cluster can reach it, so that `externalTrafficPolicy` applies.

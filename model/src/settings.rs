@@ -15,6 +15,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
 use crate::batch::Schedule;
+use crate::dual_stack::{RangeError, Ranges, Requested};
 use crate::duration::Syntax;
 use crate::names;
 use crate::s3::{self, InvalidAddress};
@@ -37,6 +38,7 @@ pub const ALL: &[&dyn Definition] = &[
     &FENCE_MARGIN,
     &RESET_LOST_CONNECTIONS,
     &POD_NETWORK,
+    &IPV6,
     &ADJUST_HOST_NETWORK,
     &PATH_PROBES,
     &BUILTIN_LOAD_BALANCER,
@@ -160,6 +162,14 @@ pub const POD_NETWORK: Setting<Mode> = Setting {
     default: "auto",
     help: "Pod traffic between nodes: auto (direct where possible, else VXLAN), vxlan or wireguard",
     parse: |text| text.parse().map_err(|why: UnknownMode| why.to_string()),
+};
+
+/// The IPv6 ranges of Pods and Services. Read them with [`Settings::ipv6`].
+pub const IPV6: Setting<Requested> = Setting {
+    name: "ipv6",
+    default: "off",
+    help: "IPv6 for Pods and Services: auto (private ranges), or POD_RANGE,SERVICE_RANGE; cannot be changed once it is on",
+    parse: |text| text.parse().map_err(|why: RangeError| why.to_string()),
 };
 
 /// Whether LoadBalancer Services without a class get the nodes' addresses.
@@ -462,6 +472,11 @@ impl Settings {
     pub fn get<T: Default>(&self, setting: &Setting<T>) -> T {
         let set = self.text(setting.name).and_then(|text| (setting.parse)(text).ok());
         set.or_else(|| (setting.parse)(setting.default).ok()).unwrap_or_default()
+    }
+
+    /// The cluster's IPv6 ranges; `None` if it has only IPv4.
+    pub fn ipv6(&self) -> Option<Ranges> {
+        self.text(IPV6.name)?.parse().ok()
     }
 
     /// The text that a setting was set to.

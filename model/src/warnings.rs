@@ -263,6 +263,15 @@ pub fn for_manifest(kind: Resource, manifest: &Value) -> Vec<String> {
     findings(kind, manifest).iter().map(ToString::to_string).collect()
 }
 
+/// [`for_manifest`], but without the warnings about missing IPv6 if the cluster has it.
+pub fn for_cluster(kind: Resource, manifest: &Value, has_ipv6: bool) -> Vec<String> {
+    let mut findings = findings(kind, manifest);
+    if has_ipv6 {
+        findings.retain(|finding| !finding.rule.is_about_missing_ipv6());
+    }
+    findings.iter().map(ToString::to_string).collect()
+}
+
 /// The warnings of [`for_manifest`], each with its rule.
 pub fn findings(kind: Resource, manifest: &Value) -> Vec<Finding> {
     let pod_spec = pod_spec_in(kind, manifest);

@@ -14,6 +14,7 @@ pub(crate) mod ephemeral;
 pub(crate) mod meta;
 mod os;
 pub(crate) mod pod;
+pub(crate) mod pod_status;
 pub(crate) mod pod_update;
 mod probe;
 pub(crate) mod resize;

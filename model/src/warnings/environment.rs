@@ -31,6 +31,7 @@ const MASTER: &str = "node-role.kubernetes.io/master";
 const CNI_GROUPS: [&str; 4] = ["cilium.io", "projectcalico.org", "crd.projectcalico.org", "crd.antrea.io"];
 /// Fields of other plugins' policies that select by DNS name or application protocol.
 const POLICY_FEATURES: [&str; 6] = ["toFQDNs", "fqdn", "domains", "domainNames", "http", "kafka"];
+const NO_IPV6: &str = "the cluster has no IPv6";
 const REPLACES_NETD: &str = "another Pod network or Service proxy conflicts with netd";
 
 /// Images by the end of their repository.
@@ -109,7 +110,7 @@ pub(super) fn pod_spec(spec: &Value, path: &str, out: &mut Vec<Finding>) {
             }
             for (j, port) in items(&container["ports"]) {
                 if is_ipv6(&port["hostIP"]) {
-                    out.push(rules::IPV6.at(format!("{}.ports[{j}].hostIP", path()), "host ports are IPv4 only"));
+                    out.push(rules::IPV6.at(format!("{}.ports[{j}].hostIP", path()), NO_IPV6));
                 }
             }
         }
@@ -185,7 +186,7 @@ pub(super) fn object(kind: Resource, manifest: &Value, out: &mut Vec<Finding>) {
 }
 
 fn service(spec: &Value, out: &mut Vec<Finding>) {
-    let why = "Trellis has no IPv6 Services";
+    let why = NO_IPV6;
     // Kubernetes gives a headless Service without a selector both families.
     let has_any_family = spec["clusterIP"] == "None" && spec["selector"].is_null();
     if !has_any_family {

@@ -33,6 +33,11 @@ impl Rule {
         Self { name, impact, fix }
     }
 
+    /// Whether its findings apply only to a cluster without IPv6.
+    pub fn is_about_missing_ipv6(self) -> bool {
+        self == IPV6 || self == IPV6_IGNORED
+    }
+
     /// A finding of this rule. `field` is empty for the whole object.
     pub fn at(self, field: impl Into<String>, message: impl Into<String>) -> Finding {
         Finding { rule: self, field: field.into(), message: message.into() }
@@ -73,7 +78,7 @@ rules! {
     RUNTIME_SOCKET = "runtime-socket", Blocker, "leave it out, or configure it to use the Kubernetes API or /var/log/pods";
     POD_NETWORK = "pod-network", Blocker, "leave it out; netd provides the Pod network, Services and NetworkPolicy";
     CNI_POLICY_FEATURE = "cni-policy-feature", Blocker, "allow addresses and ports with a NetworkPolicy, or use a proxy";
-    IPV6 = "ipv6", Blocker, "use IPv4";
+    IPV6 = "ipv6", Step, "run `trellis cluster settings set ipv6=auto`, or use IPv4";
     SCTP = "sctp", Blocker, "";
     BLOCK_VOLUME = "block-volume", Blocker, "if the application can use volumeMode: Filesystem, copy its data to a new volume of that mode; a driver may format the old one";
     VOLUME_TYPE = "volume-type", Blocker, "use a CSI driver, or a supported type of volume; copy any data that must last to a claim";

@@ -92,6 +92,15 @@ impl Strategy for Node {
     }
 
     fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
+        let addresses = |node: &Node| node.status.as_ref().and_then(|status| status.addresses.clone());
+        if let Some(new) = addresses(self).filter(|new| Some(new) != addresses(old).as_ref()) {
+            let mut seen = BTreeSet::new();
+            for (i, address) in new.iter().enumerate() {
+                if !seen.insert((&address.type_, &address.address)) {
+                    out.push(FieldError::duplicate(&Path::new("status.addresses").index(i), shown(address)));
+                }
+            }
+        }
         let cidrs = |n: &Node| n.spec.as_ref().and_then(|s| s.pod_cidrs.clone()).unwrap_or_default();
         let (old, new) = (cidrs(old), cidrs(self));
         if !old.is_empty() && old != new {

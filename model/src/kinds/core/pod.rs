@@ -70,6 +70,9 @@ impl Strategy for Pod {
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         validate::pod::pod(self, out);
+        if let Some(status) = &self.status {
+            validate::pod_status::addresses(status, out);
+        }
     }
 
     fn validate_create(&self, out: &mut Vec<FieldError>) {

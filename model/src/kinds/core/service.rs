@@ -1,6 +1,7 @@
 //! Service. Admission allocates its cluster IP and node ports.
 
 mod defaults;
+mod families;
 #[cfg(test)]
 mod tests;
 mod validation;

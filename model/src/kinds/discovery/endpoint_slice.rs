@@ -72,11 +72,12 @@ impl Strategy for EndpointSlice {
     }
 
     fn warnings(manifest: &Value, out: &mut Vec<String>) {
-        if let Some(other @ ("IPv6" | "FQDN")) = manifest["addressType"].as_str() {
-            out.push(format!(
-                "addressType: {other} endpoints receive no traffic; Trellis routes only to IPv4 endpoints"
-            ));
-        }
+        let why = match manifest["addressType"].as_str() {
+            Some("IPv6") => "IPv6 endpoints receive no traffic, because the cluster has no IPv6",
+            Some("FQDN") => "FQDN endpoints receive no traffic; Trellis routes only to IP addresses",
+            _ => return,
+        };
+        out.push(format!("addressType: {why}"));
     }
 
     fn row(&self, now: Timestamp) -> Vec<String> {

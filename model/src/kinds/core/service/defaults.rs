@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::ServiceSpec;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use crate::service::{ServiceType, is_externally_accessible, is_headless, needs_health_check};
+use super::families;
+use crate::service::{ServiceType, is_externally_accessible, needs_health_check};
 
 /// Three hours.
 const AFFINITY_SECONDS: i32 = 10_800;
@@ -67,18 +68,7 @@ pub(super) fn set(spec: &mut ServiceSpec) {
         ServiceType::ClusterIp | ServiceType::NodePort => {}
     }
     spec.internal_traffic_policy.get_or_insert_with(|| "Cluster".to_owned());
-    if spec.cluster_ips.is_none() {
-        spec.cluster_ips = spec.cluster_ip.clone().map(|ip| vec![ip]);
-    }
-    // A headless Service without a selector is not tied to the cluster's address families.
-    let any_family = is_headless(spec) && spec.selector.is_none();
-    let policy = spec
-        .ip_family_policy
-        .get_or_insert_with(|| if any_family { "RequireDualStack" } else { "SingleStack" }.to_owned());
-    let families = spec.ip_families.get_or_insert_with(|| vec!["IPv4".to_owned()]);
-    if any_family && policy != "SingleStack" && families.len() == 1 {
-        families.push(if families[0] == "IPv4" { "IPv6" } else { "IPv4" }.to_owned());
-    }
+    families::set_defaults(spec);
 }
 
 /// Keeps allocated values that the update leaves out, and drops unchanged ones that its new type has no use for.
@@ -92,11 +82,8 @@ pub(super) fn carry_over(new: &mut ServiceSpec, old: &ServiceSpec) {
         }
         new.ip_families.take_if(|families| Some(&*families) == old.ip_families.as_ref());
         new.ip_family_policy.take_if(|policy| Some(&*policy) == old.ip_family_policy.as_ref());
-    } else if new.cluster_ip.is_none() {
-        new.cluster_ip.clone_from(&old.cluster_ip);
-    } else if new.cluster_ip != old.cluster_ip && new.cluster_ips == old.cluster_ips {
-        // The client changed only `clusterIP`; validation reports that, not a mismatch of the two fields.
-        new.cluster_ips = None;
+    } else {
+        families::carry_over(new, old);
     }
     carry_over_node_ports(new, old);
     if needs_health_check(new) {

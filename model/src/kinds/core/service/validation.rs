@@ -6,9 +6,10 @@ use ipnetwork::IpNetwork;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use super::families;
 use crate::field::{FieldError, Path};
 use crate::names;
-use crate::service::{HEADLESS, MAX_PORTS, ServiceType, is_externally_accessible, is_headless, needs_health_check};
+use crate::service::{MAX_PORTS, ServiceType, is_externally_accessible, is_headless, needs_health_check};
 use crate::validate::common::{forbid, required_name, valid_name, within};
 use crate::validate::{IMMUTABLE, complain, endpoints, meta, one_of, port_number, shown};
 
@@ -28,8 +29,7 @@ pub(super) fn service(service: &Service, out: &mut Vec<FieldError>) {
     if ServiceType::of(spec) == ServiceType::ExternalName {
         external_name(spec, &path, out);
     } else {
-        cluster_ips(spec, &path, out);
-        ip_families(spec, &path, out);
+        families::validate(spec, &path, out);
     }
     ports(spec, &path.child("ports"), out);
     meta::labels(spec.selector.as_ref(), &path.child("selector"), out);
@@ -66,46 +66,6 @@ fn external_name(spec: &ServiceSpec, path: &Path, out: &mut Vec<FieldError>) {
     let name = spec.external_name.as_deref().unwrap_or_default();
     let name = name.strip_suffix('.').unwrap_or(name);
     required_name(out, &path.child("externalName"), name, names::check_dns1123_subdomain);
-}
-
-fn cluster_ips(spec: &ServiceSpec, path: &Path, out: &mut Vec<FieldError>) {
-    let Some(ips) = &spec.cluster_ips else { return };
-    let list = path.child("clusterIPs");
-    match &spec.cluster_ip {
-        None => out.push(FieldError::invalid(&list, shown(ips), "must be empty when `clusterIP` is not specified")),
-        Some(ip) if ips.first() != Some(ip) => {
-            out.push(FieldError::invalid(&list, shown(ips), "first value must match `clusterIP`"));
-        }
-        Some(ip) if ip != HEADLESS => drop(endpoints::ip(ip, &list.index(0), out)),
-        Some(_) if ServiceType::of(spec).has_node_ports() => {
-            let why = format!("may not be set to 'None' for {} services", spec.type_.as_deref().unwrap_or_default());
-            out.push(FieldError::invalid(&list.index(0), HEADLESS, &why));
-        }
-        Some(_) => {}
-    }
-    if ips.len() > 1 {
-        out.push(FieldError::invalid(&list, shown(ips), "this cluster is not configured for dual-stack services"));
-    }
-}
-
-fn ip_families(spec: &ServiceSpec, path: &Path, out: &mut Vec<FieldError>) {
-    let policy = spec.ip_family_policy.as_deref();
-    one_of(out, &path.child("ipFamilyPolicy"), policy, &["PreferDualStack", "RequireDualStack", "SingleStack"]);
-    let any_family = is_headless(spec) && spec.selector.is_none();
-    if let Some(policy) = policy.filter(|policy| *policy == "RequireDualStack" && !any_family) {
-        let why = "this cluster is not configured for dual-stack services";
-        out.push(FieldError::invalid(&path.child("ipFamilyPolicy"), policy, why));
-    }
-    let mut seen = BTreeSet::new();
-    for (i, family) in bounded(spec.ip_families.as_deref(), 2, &path.child("ipFamilies"), out) {
-        let path = path.child("ipFamilies").index(i);
-        one_of(out, &path, Some(family), &["IPv4", "IPv6"]);
-        if !seen.insert(family) {
-            out.push(FieldError::duplicate(&path, family.as_str()));
-        } else if family == "IPv6" && !any_family {
-            out.push(FieldError::invalid(&path, "IPv6", "not configured on this cluster"));
-        }
-    }
 }
 
 fn ports(spec: &ServiceSpec, list: &Path, out: &mut Vec<FieldError>) {
@@ -194,12 +154,8 @@ fn traffic_policies(spec: &ServiceSpec, path: &Path, out: &mut Vec<FieldError>) 
 pub(super) fn update(old: &ServiceSpec, new: &ServiceSpec, out: &mut Vec<FieldError>) {
     let path = Path::new("spec");
     let types = [ServiceType::of(old), ServiceType::of(new)];
-    if !types.contains(&ServiceType::ExternalName) && old.cluster_ip != new.cluster_ip {
-        out.push(FieldError::invalid(
-            &path.child("clusterIPs").index(0),
-            shown(&new.cluster_ips),
-            "may not change once set",
-        ));
+    if !types.contains(&ServiceType::ExternalName) {
+        families::validate_update(old, new, &path, out);
     }
     if needs_health_check(old) && needs_health_check(new) && old.health_check_node_port != new.health_check_node_port {
         out.push(FieldError::forbidden(&path.child("healthCheckNodePort"), IMMUTABLE));
