@@ -18,6 +18,7 @@ const FOR_CLIENTS: &[(&str, &str)] = &[
     ("Cluster", "Membership and joining"),
     ("ClusterSettings", "[Cluster settings](settings.md)"),
     ("Discovery", "The [served kinds](kinds.md), their schemas, and table rows"),
+    ("DualStackFlows", "[Recent connections](../network/flows.md) over IPv4 and IPv6"),
     ("Evictions", "Deleting a Pod within its [disruption budget](../workloads/scheduling.md)"),
     ("Flows", "[Recent connections and failed DNS names](../network/flows.md)"),
     ("ImageCatalog", "[Images that nodes copy from each other](../workloads/images.md#images-between-nodes)"),
