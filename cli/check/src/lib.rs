@@ -111,6 +111,9 @@ fn findings_of(object: &Object, inventory: &Inventory<'_>) -> Vec<Finding> {
     let mut scan = Scan::new(inventory);
     object.patches.iter().for_each(|patch| scan.walk(patch, "patch"));
     findings.extend(scan.findings);
+    if inventory.settings.ipv6().is_some() {
+        findings.retain(|finding| !finding.rule.is_about_missing_ipv6());
+    }
     if object.gap == Some(Gap::Values) {
         // A missing value leaves a required field empty.
         findings.retain(|finding| finding.rule != rules::INVALID);

@@ -29,7 +29,7 @@ const ALL: &str = "--config --context --namespace";
 const CONNECTION: &str = "--config --context";
 
 const CLUSTER_WIDE: &str =
-    "cluster token create, cluster members, cluster add, cluster remove, cluster transfer-leader,
+    "cluster token create, cluster members, cluster add, cluster remove, cluster transfer-leader, cluster ipv6,
     cluster status, cluster settings, cluster settings get, cluster backups, cluster backup-status, cluster support-bundle,
     cluster restore-status, cluster replace, cluster rotate, cluster upgrade run, cluster upgrade hold,
     cluster upgrade status, cluster upgrade finalize, cluster admin list, cluster admin create, cluster admin revoke,

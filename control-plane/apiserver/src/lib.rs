@@ -13,6 +13,7 @@ mod conversion;
 pub mod counters;
 pub mod crd;
 pub mod disruption;
+pub mod dual_stack;
 pub mod encode;
 mod error;
 pub mod front_proxy;

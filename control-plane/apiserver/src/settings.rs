@@ -25,6 +25,11 @@ pub(crate) fn text(store: &Store, name: &str) -> Option<String> {
     String::from_utf8(store.sys_get(&format!("{PREFIX}{name}"))?.value.to_vec()).ok()
 }
 
+/// The operation that sets a setting, and fails if it has been set before.
+pub(crate) fn set_once(name: &str, text: String) -> Op {
+    Op::SysPut { key: format!("{PREFIX}{name}"), when: SysWhen::Absent, value: text.into() }
+}
+
 /// The operations that set each named setting, or reset it for `None`.
 ///
 /// # Errors

@@ -30,6 +30,7 @@ use trellis_proto::api::certificates_server::CertificatesServer;
 use trellis_proto::api::cluster_server::ClusterServer;
 use trellis_proto::api::cluster_settings_server::ClusterSettingsServer;
 use trellis_proto::api::discovery_server::DiscoveryServer;
+use trellis_proto::api::dual_stack_flows_server::DualStackFlowsServer;
 use trellis_proto::api::evictions_server::EvictionsServer;
 use trellis_proto::api::flows_server::FlowsServer;
 use trellis_proto::api::image_catalog_server::ImageCatalogServer;
@@ -393,6 +394,7 @@ fn api_routes(
         .add_service(InterceptedService::new(cluster_settings, require_identity))
         .add_service(InterceptedService::new(pods, require_identity))
         .add_service(InterceptedService::new(FlowsServer::new(network.clone()), require_identity))
+        .add_service(InterceptedService::new(DualStackFlowsServer::new(network.clone()), require_identity))
         .add_service(InterceptedService::new(PathsServer::new(network.clone()), require_identity))
         .add_service(InterceptedService::new(PathReportsServer::new(network.clone()), require_identity))
         .add_service(InterceptedService::new(ProbesServer::new(network.clone()), require_identity))

@@ -71,6 +71,11 @@ pub fn args(dir: &Path) -> Args {
 impl Bed {
     /// What `cluster init` writes, and the member started from it.
     pub async fn start() -> Self {
+        Self::with_ipv6(None).await
+    }
+
+    /// Like [`Self::start`], with the IPv6 ranges of `cluster init`.
+    pub async fn with_ipv6(ranges: Option<&str>) -> Self {
         install_crypto();
         let dir = tempfile::tempdir().unwrap();
         let etc = dir.path().join("etc");
@@ -85,7 +90,7 @@ impl Bed {
         };
         let issued = ca.issue(&Identity::Member("n1".into())).unwrap();
         let bootstrap = json!({"version": 1, "cluster_name": "test", "pod_cidr": "10.244.0.0/16",
-            "node_prefix": 24, "service_cidr": "10.96.0.0/16",
+            "node_prefix": 24, "service_cidr": "10.96.0.0/16", "ipv6": ranges,
             "ca_key_sealed": pki::base64(&ca.seal_key(&kek))});
         let mut node = node_config("n1", vec![member.clone()]);
         node.api_unix_socket = Some(dir.path().join("api.sock"));

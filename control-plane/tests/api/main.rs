@@ -4,6 +4,7 @@
 mod access;
 mod bed;
 mod custom_resources;
+mod dual_stack;
 mod expired;
 mod extension;
 mod fixtures;

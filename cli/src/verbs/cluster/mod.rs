@@ -6,6 +6,7 @@ mod backup_status;
 mod backups;
 mod check;
 mod destination;
+pub(super) mod ipv6;
 pub(super) mod left_out;
 mod location;
 pub(super) mod members;
@@ -42,6 +43,8 @@ pub const EXAMPLES: &str = "Examples:
   trellis cluster settings get
   trellis cluster settings set node-lost-timeout=10m
   trellis cluster settings reset node-lost-timeout
+  trellis cluster settings set ipv6=auto
+  trellis cluster ipv6                 # what still lacks IPv6
   trellis cluster members -o json
   trellis cluster remove n3            # then stop its control plane and delete its data
   trellis cluster add n3               # a machine that was unreachable when it joined
@@ -98,6 +101,8 @@ pub enum Action {
     SupportBundle(support_bundle::Args),
     /// Show or change the cluster settings
     Settings(settings::Args),
+    /// Show the IPv6 ranges, and the nodes, Pods and Services that lack IPv6
+    Ipv6(ipv6::Args),
     /// Recreate a lost or expired administrator context (as root on a member)
     Context(context::Args),
     /// Write an encrypted backup of all objects, the cluster's keys, and optionally the volumes
@@ -188,6 +193,7 @@ pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
         Action::Status(a) => members::status(global, &a).await,
         Action::SupportBundle(a) => support_bundle::run(global, &a).await,
         Action::Settings(a) => settings::run(session(), a).await,
+        Action::Ipv6(a) => ipv6::run(session(), &a).await,
         Action::Context(a) => context::run(global, &a).await,
         Action::Backup(a) => backup::run(session(), &a).await,
         Action::Backups(a) => backups::list(session(), &a).await,

@@ -1,6 +1,7 @@
 //! `cluster settings`. The names, defaults and rules come from the server.
 
 use serde_json::{Value, json};
+use trellis_model::settings::IPV6;
 use trellis_proto::api::cluster_settings_client::ClusterSettingsClient;
 use trellis_proto::api::{ClusterSetting, ListSettingsRequest, SettingChange, UpdateSettingsRequest};
 
@@ -58,6 +59,13 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
     if let Some(address) = api_address.and_then(|change| change.value.as_ref()?.trim().parse().ok()) {
         crate::api_address::warn_if_unheld(&session, address).await;
     }
+    let turns_ipv6_on = |change: &SettingChange| {
+        change.name == IPV6.name && change.value.as_deref().is_some_and(|value| value != IPV6.default)
+    };
+    if changes.iter().any(turns_ipv6_on) {
+        super::ipv6::warn_about_exposure();
+        eprintln!("Running Pods get IPv6 when they are recreated; `trellis cluster ipv6` lists them.");
+    }
     if let Some(name) = &wanted {
         settings.retain(|setting| setting.name == *name);
         if settings.is_empty() {
@@ -81,7 +89,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
 }
 
 /// Makes the changes, if there are any, and returns all settings.
-async fn call(session: &Session, changes: &[SettingChange]) -> Result<Vec<ClusterSetting>, CliError> {
+pub(super) async fn call(session: &Session, changes: &[SettingChange]) -> Result<Vec<ClusterSetting>, CliError> {
     let reply = session.conn()?.call(|channel| {
         let (mut client, changes) = (ClusterSettingsClient::new(channel), changes.to_vec());
         async move {

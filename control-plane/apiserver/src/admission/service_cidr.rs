@@ -1,6 +1,7 @@
 //! Keeps ServiceCIDRs apart from the Pod network and the virtual IPs, and IPAddresses apart from the cluster IPs in use.
 
 use ipnetwork::{IpNetwork, Ipv4Network};
+use trellis_model::dual_stack::Ranges;
 use trellis_model::field::Path;
 use trellis_model::k8s_openapi::api::networking::v1::ServiceCIDR;
 use trellis_model::service::is_allocator_record;
@@ -10,7 +11,7 @@ use super::service_allocation::holder_of_ip;
 use super::{Plugin, Request};
 use crate::cluster_config::ClusterConfig;
 use crate::error::ApiError;
-use crate::{settings, virtual_ips};
+use crate::{dual_stack, settings, virtual_ips};
 
 pub(super) struct ServiceCidrs;
 
@@ -22,9 +23,18 @@ impl Plugin for ServiceCidrs {
                 let pod_ranges = ClusterConfig::read(request.store).map(|config| config.pod_cidrs).unwrap_or_default();
                 for (i, text) in cidrs(new).iter().enumerate().skip(known) {
                     let path = Path::new("spec.cidrs").index(i);
-                    let Ok(IpNetwork::V4(range)) = text.parse() else {
-                        warnings.push(format!("{path}: Trellis allocates only IPv4 addresses"));
-                        continue;
+                    let range = match (text.parse(), dual_stack::ranges(request.store)) {
+                        (Ok(IpNetwork::V4(range)), _) => range,
+                        (Ok(IpNetwork::V6(range)), Some(own)) => {
+                            let problem = Ranges::new(own.pods(), range).err();
+                            let cause = problem.map(|why| FieldError::invalid(&path, &**text, &why.to_string()));
+                            ApiError::refuse_invalid(object.kind(), object.name(), Vec::from_iter(cause))?;
+                            continue;
+                        }
+                        _ => {
+                            warnings.push(format!("{path}: no address is allocated, because the cluster has no IPv6"));
+                            continue;
+                        }
                     };
                     let overlaps = |pods: &&String| pods.parse::<Ipv4Network>().is_ok_and(|pods| pods.overlaps(range));
                     let pods = pod_ranges.iter().find(overlaps).map(|pods| format!("the Pod range {pods}"));

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use ipnetwork::IpNetwork;
 pub use seed::seed;
 use serde::{Deserialize, Serialize};
+use trellis_model::dual_stack::Ranges;
 use trellis_proto::file::{self, FileError};
 use trellis_proto::pki;
 use trellis_store::Store;
@@ -32,6 +33,9 @@ pub struct Bootstrap {
     pub node_prefix: u8,
     /// "10.96.0.0/16"
     pub service_cidr: String,
+    /// The first value of the setting `ipv6`; left out: the cluster has only IPv4.
+    #[serde(default)]
+    pub ipv6: Option<Ranges>,
     /// The CA's key, sealed with the key-encryption key; base64.
     pub ca_key_sealed: String,
     /// How long certificates live; left out: a year.

@@ -101,7 +101,7 @@ impl Ops {
         json: &[u8],
         options: &WriteOptions,
     ) -> Result<Answer, ApiError> {
-        let (mut wanted, _) = admit::read_text(target, json)?;
+        let (mut wanted, _) = admit::read_text(target, json, self.linter())?;
         place(&mut wanted, target)?;
         let AnyObject::Namespace(wanted) = wanted else {
             return Err(ApiError::BadRequest("only Namespaces can be finalized".into()));

@@ -4,7 +4,7 @@ use serde_json::Value;
 pub use trellis_model::Subresource as Part;
 use trellis_model::canonical::canonicalize;
 use trellis_model::{AnyObject, FieldError, ObjectError, Resource, Subresource, warnings};
-use trellis_store::{LimitExceeded, MAX_OBJECT_BYTES};
+use trellis_store::{LimitExceeded, MAX_OBJECT_BYTES, Store};
 
 use super::{ApiError, Target};
 use crate::auth::Caller;
@@ -21,12 +21,28 @@ pub fn subresource(kind: Resource, name: &str) -> Result<Subresource, ApiError> 
     writable.chain([Subresource::Main]).find(|s| s.name() == name).ok_or_else(missing)
 }
 
+/// Finds the warnings about a manifest, some of which depend on the cluster.
+#[derive(Clone, Copy, Debug)]
+pub struct Linter {
+    has_ipv6: bool,
+}
+
+impl Linter {
+    pub(super) fn of(store: &Store) -> Self {
+        Self { has_ipv6: crate::dual_stack::ranges(store).is_some() }
+    }
+
+    pub(super) fn warnings(self, kind: Resource, manifest: &Value) -> Vec<String> {
+        warnings::for_cluster(kind, manifest, self.has_ipv6)
+    }
+}
+
 /// Reads an object that a client sent as JSON text, see [`read`].
 ///
 /// # Errors
 /// Those of [`parse_json`] and [`read`].
-pub fn read_text(target: &Target, json: &[u8]) -> Result<(AnyObject, Vec<String>), ApiError> {
-    read(target.kind, parse_json(target, json)?)
+pub fn read_text(target: &Target, json: &[u8], linter: Linter) -> Result<(AnyObject, Vec<String>), ApiError> {
+    read(target.kind, parse_json(target, json)?, linter)
 }
 
 /// Whether a node writes a status. That is stored as sent: an agent writes again while the stored one differs from its own.
@@ -40,8 +56,8 @@ pub(crate) fn is_status_report(caller: &Caller, part: Part) -> bool {
 /// # Errors
 /// [`ApiError::BadRequest`] when it is no such object, [`ApiError::Invalid`] naming the field
 /// of a wrong type.
-pub fn read(kind: Resource, mut value: Value) -> Result<(AnyObject, Vec<String>), ApiError> {
-    let warnings = warnings::for_manifest(kind, &value);
+pub fn read(kind: Resource, mut value: Value, linter: Linter) -> Result<(AnyObject, Vec<String>), ApiError> {
+    let warnings = linter.warnings(kind, &value);
     let (object, unknown) = typed(kind, &mut value)?;
     Ok((object, with_unknown(unknown, warnings)))
 }
@@ -51,9 +67,14 @@ pub fn read(kind: Resource, mut value: Value) -> Result<(AnyObject, Vec<String>)
 ///
 /// # Errors
 /// Those of [`read`].
-pub fn read_patched(kind: Resource, mut value: Value, patch: &Value) -> Result<(AnyObject, Vec<String>), ApiError> {
+pub fn read_patched(
+    kind: Resource,
+    mut value: Value,
+    patch: &Value,
+    linter: Linter,
+) -> Result<(AnyObject, Vec<String>), ApiError> {
     let (object, unknown) = typed(kind, &mut value)?;
-    Ok((object, with_unknown(unknown, warnings::for_manifest(kind, patch))))
+    Ok((object, with_unknown(unknown, linter.warnings(kind, patch))))
 }
 
 fn with_unknown(unknown: Vec<String>, warnings: Vec<String>) -> Vec<String> {

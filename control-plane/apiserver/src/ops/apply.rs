@@ -5,7 +5,7 @@
 use serde_json::Value;
 use trellis_model::apply::{last_applied, new_object, remove_server_fields, updated_object, without_nulls};
 use trellis_model::patch::Manager;
-use trellis_model::{AnyObject, Resource, warnings};
+use trellis_model::{AnyObject, Resource};
 
 use super::admit::{self, Part};
 use super::create::{Source, place};
@@ -47,12 +47,17 @@ impl Edit for Applied {
 }
 
 /// The object that a manifest describes, and the warnings about it. A field that is null is never unknown.
-fn decode(kind: Resource, manifest: &Value, validation: FieldValidation) -> Result<(AnyObject, Vec<String>), ApiError> {
+fn decode(
+    kind: Resource,
+    manifest: &Value,
+    validation: FieldValidation,
+    linter: admit::Linter,
+) -> Result<(AnyObject, Vec<String>), ApiError> {
     let (object, unknown) = admit::typed(kind, &mut without_nulls(manifest))?;
     let problems = unknown.iter().map(|field| format!("unknown field {field:?}")).collect();
     let mut warnings =
         validation.judge(problems).map_err(|why| ApiError::BadRequest(format!("{kind} {:?}: {why}", object.name())))?;
-    warnings.extend(warnings::for_manifest(kind, manifest));
+    warnings.extend(linter.warnings(kind, manifest));
     Ok((object, warnings))
 }
 
@@ -111,7 +116,7 @@ impl Ops {
         let mut manifest = admit::parse_json(target, json)?;
         let revision = revision_of(manifest["metadata"]["resourceVersion"].as_str())?;
         remove_server_fields(&mut manifest);
-        let (mut object, warnings) = decode(target.kind, &manifest, validation)?;
+        let (mut object, warnings) = decode(target.kind, &manifest, validation, self.linter())?;
         let target = &place(&mut object, target)?;
         if target.name.is_empty() {
             let message = "apply needs metadata.name: with generateName use create";

@@ -70,7 +70,7 @@ impl Ops {
         json: &[u8],
         options: &WriteOptions,
     ) -> Result<Answer, ApiError> {
-        let (object, warnings) = admit::read_text(target, json)?;
+        let (object, warnings) = admit::read_text(target, json, self.linter())?;
         let mut answer = self.create_object(caller, target, object, options).await?;
         answer.warnings.splice(..0, warnings);
         Ok(answer)

@@ -76,13 +76,14 @@ impl Edit for Replacement {
 struct MergePatch {
     patch: Value,
     revision: Option<u64>,
+    linter: admit::Linter,
 }
 
 impl Edit for MergePatch {
     fn edit(&self, old: &AnyObject) -> Result<(AnyObject, Vec<String>), ApiError> {
         let mut value = old.to_value();
         merge::rfc7386(&mut value, &self.patch);
-        admit::read_patched(old.kind(), value, &self.patch)
+        admit::read_patched(old.kind(), value, &self.patch, self.linter)
     }
 
     fn reads_spec(&self) -> bool {
@@ -95,6 +96,10 @@ impl Edit for MergePatch {
 }
 
 impl Ops {
+    pub(super) fn linter(&self) -> admit::Linter {
+        admit::Linter::of(self.store())
+    }
+
     /// Replaces an object, or its status. A metadata.resourceVersion inside must match.
     ///
     /// # Errors
@@ -111,7 +116,7 @@ impl Ops {
         let (mut object, warnings) = if admit::is_status_report(caller, part) {
             (admit::typed_as_written(target.kind, &admit::parse_json(target, json)?)?.0, Vec::new())
         } else {
-            admit::read_text(target, json)?
+            admit::read_text(target, json, self.linter())?
         };
         let target = &place(&mut object, target)?;
         let revision = revision_of(object.meta().resource_version.as_deref())?;
@@ -137,7 +142,7 @@ impl Ops {
             return Err(ApiError::BadRequest("a merge patch must be a JSON object".into()));
         }
         let revision = revision_of(patch["metadata"]["resourceVersion"].as_str())?;
-        let edit = MergePatch { patch, revision };
+        let edit = MergePatch { patch, revision, linter: self.linter() };
         self.modify(&Call { caller, target, options }, part, &edit).await
     }
 

@@ -1,10 +1,11 @@
-//! Copies the settings `pod-network` and `node-monitor-grace-period` to the annotations that netd watches.
+//! Copies the settings `pod-network`, `ipv6` and `node-monitor-grace-period` to the annotations that netd watches.
 
 use std::any::Any;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Namespace;
 use trellis_model::Resource;
+use trellis_model::dual_stack::{self, Ranges};
 use trellis_model::forwarding::{FEATURE_LEVEL, FEATURES_ANNOTATION, Features};
 use trellis_model::node_loss::MONITOR_GRACE_PERIOD;
 use trellis_model::settings::{
@@ -25,6 +26,7 @@ pub struct PodNetworkController {
     mode: Option<Mode>,
     grace_period: Duration,
     features: Features,
+    ipv6: Option<Ranges>,
     settings_read: bool,
     /// The value of [`POD_CIDRS_ANNOTATION`]; `None` until the ranges are read.
     pod_cidrs: Option<String>,
@@ -67,6 +69,10 @@ impl Controller for PodNetworkController {
             }
         }
         let Some(settings) = input.downcast_ref::<Settings>() else { return };
+        if self.ipv6 != settings.ipv6() {
+            self.ipv6 = settings.ipv6();
+            cx.enqueue(key());
+        }
         let mode = settings.text(POD_NETWORK.name).map(|_| settings.get(&POD_NETWORK));
         let grace_period = settings.get(&NODE_MONITOR_GRACE_PERIOD);
         let mut features = Features::default();
@@ -100,6 +106,10 @@ impl Controller for PodNetworkController {
         } else if let Some(pod_cidrs) = &self.pod_cidrs {
             annotations.insert(POD_CIDRS_ANNOTATION.into(), pod_cidrs.clone());
         }
+        match self.ipv6 {
+            None => annotations.remove(dual_stack::ANNOTATION),
+            Some(ranges) => annotations.insert(dual_stack::ANNOTATION.into(), ranges.to_string()),
+        };
         match self.grace_period.as_secs() {
             0 => annotations.remove(MONITOR_GRACE_PERIOD),
             seconds => annotations.insert(MONITOR_GRACE_PERIOD.into(), format!("{seconds}s")),

@@ -1,5 +1,6 @@
 //! From a Service's port to the places where it can be reached.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use trellis_apiserver::admission::stored;
@@ -67,6 +68,12 @@ pub fn backends(store: &Store, namespace: &str, name: &str, wanted: &str) -> Res
             .map_err(|error| ApiError::Internal(format!("cannot decode {}: {error}", slice.key)))?;
         ready.extend(in_slice(slice, port_name));
     }
+    // A Pod is reached by its name, and has an endpoint in each family of its Service.
+    let mut seen = BTreeSet::new();
+    ready.retain(|backend| match backend {
+        Backend::Pod { name, port, .. } => seen.insert((name.clone(), *port)),
+        Backend::Host { .. } => true,
+    });
     // Endpoints that have not been mirrored.
     if slices.is_empty()
         && let Some(endpoints) = stored::<Endpoints>(store, namespace, name)?

@@ -1,6 +1,7 @@
 //! The form in which Pods are cached. A decoded Pod takes 10 kB or more, most of it for fields that are not set.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::str::FromStr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -70,6 +71,8 @@ pub struct PodSummary {
     /// The address of an unfinished Pod; a finished Pod's may already belong to another. One that endpoint validation
     /// refuses counts as none, so that one Pod's status cannot block its whole Service.
     pub ip: Option<Ipv4Addr>,
+    /// Like `ip`.
+    pub ipv6: Option<Ipv6Addr>,
     /// Of any one container, except init containers.
     pub max_restarts: i32,
     /// Of all containers together.
@@ -180,6 +183,7 @@ impl PodSummary {
             awaits_detach,
             awaits_stop: workload::awaits_stop(&pod) || leaves_failed_disk || awaits_detach,
             ip: routable_ip(&pod),
+            ipv6: routable_ip(&pod),
             max_restarts: containers.iter().map(|c| c.restart_count).max().unwrap_or(0),
             restarts: restarts(&pod),
             json,
@@ -255,11 +259,16 @@ fn restarts(pod: &Pod) -> i64 {
 }
 
 /// Whether an endpoint may have this address.
-pub fn is_routable(ip: Ipv4Addr) -> bool {
-    !(ip.is_unspecified() || ip.is_loopback() || ip.is_link_local() || ip.is_multicast())
+pub fn is_routable(ip: impl Into<IpAddr>) -> bool {
+    let ip = ip.into();
+    let is_special = match ip {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some(),
+    };
+    !(ip.is_unspecified() || ip.is_loopback() || is_special || ip.is_multicast())
 }
 
-fn routable_ip(pod: &Pod) -> Option<Ipv4Addr> {
+fn routable_ip<A: FromStr + Into<IpAddr> + Copy>(pod: &Pod) -> Option<A> {
     let status = pod.status.as_ref().filter(|_| !is_finished(pod))?;
     let ips = status.pod_ip.iter().chain(status.pod_ips.iter().flatten().map(|ip| &ip.ip));
     ips.filter_map(|ip| ip.parse().ok()).find(|ip| is_routable(*ip))

@@ -25,6 +25,7 @@ const SELF_AUTHORIZING: &[&str] = &[
     "Probes/",
     "Paths/",
     "Flows/",
+    "DualStackFlows/",
     "Metrics/",
     "Volumes/",
     "VolumeTrash/",

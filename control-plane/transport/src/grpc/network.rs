@@ -1,4 +1,4 @@
-//! The Tunnels, VirtualIps, Probes and Flows services.
+//! The Tunnels, VirtualIps, Probes, Flows and DualStackFlows services.
 
 use serde_json::json;
 use tonic::{Request, Response, Status};
@@ -8,6 +8,7 @@ use trellis_apiserver::virtual_ips::{HolderReport, record_holder};
 use trellis_management::agents::flows;
 use trellis_model::Resource;
 use trellis_model::tunnel::{MAX_NODE_ANNOTATION_BYTES, NODE_ANNOTATION, NodeTunnel};
+use trellis_proto::api::dual_stack_flows_server::DualStackFlows;
 use trellis_proto::api::flows_server::Flows;
 use trellis_proto::api::probes_client::ProbesClient;
 use trellis_proto::api::probes_server::Probes;
@@ -60,10 +61,27 @@ impl Tunnels for NetworkService {
 impl Flows for NetworkService {
     async fn list(&self, request: Request<api::ListFlowsRequest>) -> Result<Response<api::ListFlowsReply>, Status> {
         let (caller, _permit) = self.limits.call(&request)?;
-        refuse_nodes(&caller, "reading flows")?;
         let request = request.into_inner();
-        authorized(self.agents.ops(), &caller, "list", &Target::new(Resource::Pod, &request.namespace, ""), "").await?;
+        self.authorize_flows(&caller, &request.namespace).await?;
         Ok(Response::new(flows::list(&self.agents, &caller, request).await.map_err(status)?))
+    }
+}
+
+#[trellis_grpc_service::implement]
+impl DualStackFlows for NetworkService {
+    async fn list(&self, request: Request<api::ListFlowsRequest>) -> Result<Response<api::DualStackFlowList>, Status> {
+        let (caller, _permit) = self.limits.call(&request)?;
+        let request = request.into_inner();
+        self.authorize_flows(&caller, &request.namespace).await?;
+        Ok(Response::new(flows::list_dual_stack(&self.agents, &caller, request).await.map_err(status)?))
+    }
+}
+
+impl NetworkService {
+    async fn authorize_flows(&self, caller: &Caller, namespace: &str) -> Result<(), Status> {
+        refuse_nodes(caller, "reading flows")?;
+        authorized(self.agents.ops(), caller, "list", &Target::new(Resource::Pod, namespace, ""), "").await?;
+        Ok(())
     }
 }
 

@@ -3,12 +3,12 @@
 use tonic::{Request, Response, Status};
 use trellis_apiserver::auth::{self, Caller};
 use trellis_apiserver::ops::{ApiError, Backend, now_millis};
-use trellis_apiserver::{settings, virtual_ips};
+use trellis_apiserver::{dual_stack, settings, virtual_ips};
 use trellis_management::backup;
 use trellis_model::s3;
 use trellis_model::settings::{
     API_ADDRESS, BACKUP_DESTINATION, BACKUP_S3_COPY, BACKUP_S3_ENDPOINT, BACKUP_S3_REGION, BACKUP_S3_SECRET,
-    BUILTIN_LOAD_BALANCER, BackupDestination, LOAD_BALANCER_POOL, NODE_MONITOR_GRACE_PERIOD, Settings, oidc,
+    BUILTIN_LOAD_BALANCER, BackupDestination, IPV6, LOAD_BALANCER_POOL, NODE_MONITOR_GRACE_PERIOD, Settings, oidc,
 };
 use trellis_proto::api;
 use trellis_proto::api::cluster_settings_server::ClusterSettings;
@@ -41,6 +41,7 @@ const LATER_SETTINGS: &[(&str, u32)] = &[
     (trellis_model::settings::IMAGE_SHARING.name, trellis_management::images::FEATURE_LEVEL),
     (trellis_model::settings::SPARE_IMAGES.name, trellis_management::images::FEATURE_LEVEL),
     (trellis_model::settings::RESET_LOST_CONNECTIONS.name, trellis_model::lost_pods::FEATURE_LEVEL),
+    (IPV6.name, trellis_model::dual_stack::FEATURE_LEVEL),
 ];
 
 /// The level that a change needs beyond [`FEATURE_LEVEL`], if any.
@@ -180,6 +181,11 @@ impl ClusterSettings for SettingsService {
         if changes.iter().any(|change| change.name.starts_with(oidc::NAME_PREFIX)) {
             self.check_oidc_changes(&caller, &changes)?;
         }
+        // `ops` has one operation for each change so far. This setting is stored as resolved, and only once.
+        if let Some(i) = changes.iter().position(|change| change.name == IPV6.name) {
+            ops.remove(i);
+            ops.extend(dual_stack::change(self.consensus.store(), changes[i].value.as_deref()).map_err(status)?);
+        }
         // Deleting a key that does not exist would fail the transaction.
         ops.retain(|op| !matches!(op, Op::SysDelete { key, .. } if self.consensus.store().sys_get(key).is_none()));
         if !ops.is_empty() {
@@ -219,6 +225,7 @@ mod tests {
             ("backup-retention", Some("off"), Some(9)),
             ("backup-retention", Some("3"), None),
             ("api-address", Some("192.0.2.9"), Some(4)),
+            ("ipv6", Some("auto"), Some(9)),
             ("oidc-client-id", Some("trellis"), Some(4)),
         ] {
             assert_eq!(required_level(&api::SettingChange { name: name.into(), value: value.map(Into::into) }), level);

@@ -6,17 +6,20 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 use serde_json::json;
+use trellis_model::dual_stack::Ranges;
 use trellis_proto::identity::Identity;
 use trellis_proto::node_config::NodeConfig;
 use trellis_proto::pki::{self, CertificateAuthority, Key, base64};
 
 use super::preflight::Preflight;
+use super::ranges::{self, Cidrs};
 use super::{Machine, Place, member_at, ports_free, roles, start, write};
 use crate::duration;
 use crate::error::CliError;
 use crate::global::Global;
 use crate::machine::{owners, subnet};
 use crate::output;
+use crate::verbs::cluster::ipv6::warn_about_exposure;
 
 /// Arguments of `cluster init`.
 #[derive(clap::Args, Debug, Clone)]
@@ -28,15 +31,15 @@ pub struct Args {
     machine: Machine,
     #[command(flatten)]
     preflight: Preflight,
-    /// CIDR range of Pod IPs
+    /// CIDR range of Pod IPs; for dual stack IPV4,IPV6, where Pods use the first /96 of the IPv6 range
     #[arg(long, default_value = "10.244.0.0/16")]
-    pod_cidr: IpNetwork,
-    /// Prefix length of each node's Pod CIDR
+    pod_cidr: Cidrs,
+    /// Prefix length of each node's IPv4 Pod CIDR
     #[arg(long, default_value = "24")]
     node_prefix: u8,
-    /// CIDR range of Service cluster IPs
+    /// CIDR range of Service cluster IPs; for dual stack IPV4,IPV6
     #[arg(long, default_value = "10.96.0.0/16")]
-    service_cidr: IpNetwork,
+    service_cidr: Cidrs,
     /// Certificate lifetime (at least a week for administrators); renewal starts after two thirds of it
     #[arg(long, value_parser = duration::seconds, default_value = "365d", value_name = "DURATION")]
     certificate_lifetime: u64,
@@ -56,6 +59,7 @@ impl Args {
 
 /// A handshake or two must fit into the shortest; the CA ends after the longest.
 const LIFETIME_SECONDS: std::ops::RangeInclusive<u64> = 10..=10 * 365 * 86_400;
+const MAX_NODE_PREFIX: u8 = 30;
 
 /// Makes the cluster, once.
 pub fn run(global: &Global, args: &Args) -> Result<(), CliError> {
@@ -77,24 +81,31 @@ pub fn run(global: &Global, args: &Args) -> Result<(), CliError> {
         )));
     }
     check(args)?;
+    let ipv6 = ranges::ipv6(args.pod_cidr, args.service_cidr)?;
     let worker = args.role.is_empty() || args.role.iter().any(|r| r == "worker");
     let ip = m.address(&[])?;
     m.warn_if_address_is_unassigned();
     check_subnet(args, subnet::of(ip))?;
+    if let Some(ipv6) = ipv6 {
+        ranges::check_ipv6_subnets(ipv6)?;
+    }
     let mut config = m.config(&args.name, &node, ip, roles(true, worker))?;
     config.members.push(member_at(1, &node, ip));
     ports_free(&m.config_dir, &config.roles)?;
     args.preflight.check_machine(&m.config_dir, &config.roles)?;
     let ca = CertificateAuthority::create(&args.name).map_err(CliError::local)?;
-    secrets(args, &ca, &node, worker)?;
+    secrets(args, &ca, &node, worker, ipv6)?;
     let lifetime = pki::lifetime_of(&Identity::admin(), Duration::from_secs(args.certificate_lifetime));
     let admin = ca.issue_for(&Identity::admin(), lifetime).map_err(CliError::local)?;
     let (name, path) = args.place.keep(global, &config, ca.certificate_pem(), admin)?;
     config.store(&m.config_dir).map_err(CliError::local)?;
     owners::settle(&m.config_dir)?;
     output::print(&format!("cluster {:?} initialised on node {node:?}\n", args.name))?;
-    let pods = if let IpNetwork::V4(pods) = args.pod_cidr { Some(pods) } else { None };
-    let firewall = args.preflight.check_firewall(&m.config_dir, pods);
+    if let Some(ipv6) = ipv6 {
+        eprintln!("For IPv6, Pods use {}, and Services {}.", ipv6.pods(), ipv6.services());
+        warn_about_exposure();
+    }
+    let firewall = args.preflight.check_firewall(&m.config_dir, Some(args.pod_cidr.ipv4));
     let daemons = if worker {
         "trellis-netd, trellis-control-plane and trellis-node-agent"
     } else {
@@ -129,16 +140,15 @@ fn check(args: &Args) -> Result<(), CliError> {
             LIFETIME_SECONDS.start()
         )));
     }
-    let (pods, services) = (args.pod_cidr, args.service_cidr);
-    let most = if pods.is_ipv4() { 30 } else { 126 };
-    if args.node_prefix < pods.prefix() || args.node_prefix > most {
+    let (pods, services) = (args.pod_cidr.ipv4, args.service_cidr.ipv4);
+    if args.node_prefix < pods.prefix() || args.node_prefix > MAX_NODE_PREFIX {
         return Err(CliError::Usage(format!(
-            "--node-prefix={}: must be between {} (the Pod CIDR's) and {most}",
+            "--node-prefix={}: must be between {} (the Pod CIDR's) and {MAX_NODE_PREFIX}",
             args.node_prefix,
             pods.prefix()
         )));
     }
-    if overlap(pods, services) {
+    if pods.overlaps(services) {
         return Err(CliError::Usage(format!("--pod-cidr {pods} and --service-cidr {services} overlap")));
     }
     Ok(())
@@ -149,8 +159,8 @@ fn overlap(one: IpNetwork, other: IpNetwork) -> bool {
 }
 
 fn check_subnet(args: &Args, subnet: IpNetwork) -> Result<(), CliError> {
-    for (flag, range) in [("--pod-cidr", args.pod_cidr), ("--service-cidr", args.service_cidr)] {
-        if overlap(subnet, range) {
+    for (flag, range) in [("--pod-cidr", args.pod_cidr.ipv4), ("--service-cidr", args.service_cidr.ipv4)] {
+        if overlap(subnet, range.into()) {
             return Err(CliError::Usage(format!(
                 "this machine's subnet {subnet} overlaps {flag} {range}; choose a range that your network does not use"
             )));
@@ -159,7 +169,13 @@ fn check_subnet(args: &Args, subnet: IpNetwork) -> Result<(), CliError> {
     Ok(())
 }
 
-fn secrets(args: &Args, ca: &CertificateAuthority, node: &str, worker: bool) -> Result<(), CliError> {
+fn secrets(
+    args: &Args,
+    ca: &CertificateAuthority,
+    node: &str,
+    worker: bool,
+    ipv6: Option<Ranges>,
+) -> Result<(), CliError> {
     let dir = &args.machine.config_dir;
     let kek = Key::generate();
     write(dir, "pki/ca.crt", ca.certificate_pem().as_bytes())?;
@@ -174,14 +190,17 @@ fn secrets(args: &Args, ca: &CertificateAuthority, node: &str, worker: bool) -> 
     }
     write(dir, "keys/kek", kek.to_hex().as_bytes())?;
     write(dir, "keys/gossip", Key::generate().to_hex().as_bytes())?;
-    let bootstrap = json!({
+    let mut bootstrap = json!({
         "version": 1,
         "cluster_name": args.name,
-        "pod_cidr": args.pod_cidr.to_string(),
+        "pod_cidr": args.pod_cidr.ipv4.to_string(),
         "node_prefix": args.node_prefix,
-        "service_cidr": args.service_cidr.to_string(),
+        "service_cidr": args.service_cidr.ipv4.to_string(),
         "certificate_lifetime_seconds": args.certificate_lifetime,
         "ca_key_sealed": base64(&ca.seal_key(&kek)),
     });
+    if let Some(ipv6) = ipv6 {
+        bootstrap["ipv6"] = ipv6.to_string().into();
+    }
     write(dir, "bootstrap.json", format!("{bootstrap:#}\n").as_bytes())
 }

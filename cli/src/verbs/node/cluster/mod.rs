@@ -4,6 +4,7 @@ pub mod context;
 pub mod init;
 pub mod join;
 mod preflight;
+mod ranges;
 pub mod rebuild;
 pub mod recover;
 pub mod restore;

@@ -1,18 +1,19 @@
 //! Cluster IPs, node ports and virtual IPs for the Services of a Namespace that is restored into a running cluster.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
+use trellis_model::dual_stack::IpFamily;
 use trellis_model::k8s_openapi::api::core::v1::{Service, ServiceSpec, ServiceStatus};
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_model::k8s_openapi::jiff::Timestamp;
-use trellis_model::service::cluster_ip;
+use trellis_model::service::{self, FamilyPolicy, is_headless};
 use trellis_model::virtual_ip::{self, sharing};
 use trellis_store::{Op, Store};
 
+use super::cluster_ips::{self, ServiceName};
 use super::virtual_ip_users::Users;
-use super::{
-    Claim, ServiceAllocation, allocate_ip, allocate_ports, claims, ip_problem, load_balancer_ports, port_problem,
-};
+use super::{Claim, ServiceAllocation, allocate_ports, claims, families, load_balancer_ports, name_of, port_problem};
 use crate::admission::{Admission, Plugin as _, stored};
 use crate::error::ApiError;
 use crate::virtual_ips;
@@ -43,17 +44,24 @@ fn reallocate_one(store: &Store, service: &mut Service, wanted: &[Claim]) -> Res
     let is_held_locally = |claim: Claim| claim.holder(store).is_some_and(|holder| is_local(&holder));
     let mut warnings = Vec::new();
 
-    if let Some(ip) = cluster_ip(spec).filter(|ip| !is_held_locally(Claim::Ip(*ip)))
-        && let Some(why) = ip_problem(store, &saved, &ip.to_string())?
-    {
-        let substitute = match cluster_ip(&current).filter(|ip| !wanted.contains(&Claim::Ip(*ip))) {
+    let id = name_of(saved.meta());
+    warnings.extend(drop_unavailable_ipv6(store, id, spec));
+    let mut addresses = Vec::new();
+    for family in addressed_families(spec) {
+        if let Some(ip) = address_in(spec, family) {
+            let problem = if is_held_locally(Claim::Ip(ip)) { None } else { cluster_ips::problem(store, id, ip)? };
+            let Some(why) = problem else {
+                addresses.push(ip);
+                continue;
+            };
+            warnings.push(format!("Service {name} cannot keep cluster IP {ip} and gets another: {why}"));
+        }
+        addresses.push(match address_in(&current, family).filter(|ip| !wanted.contains(&Claim::Ip(*ip))) {
             Some(ip) => ip,
-            None => allocate_ip(store, namespace, name)?,
-        };
-        spec.cluster_ip = Some(substitute.to_string());
-        spec.cluster_ips = Some(vec![substitute.to_string()]);
-        warnings.push(format!("Service {name} cannot keep cluster IP {ip} and gets another: {why}"));
+            None => cluster_ips::allocate(store, id, family)?,
+        });
     }
+    set_addresses(spec, &addresses);
 
     let mut balanced = load_balancer_ports(store, saved.meta());
     balanced.retain(|_, holder| !is_local(holder));
@@ -69,6 +77,35 @@ fn reallocate_one(store: &Store, service: &mut Service, wanted: &[Claim]) -> Res
     }
     allocate_ports(store, saved.meta(), spec)?;
     Ok(warnings)
+}
+
+/// Makes a Service IPv4 only if it cannot have IPv6 here, and returns a warning. The caller sets its addresses.
+fn drop_unavailable_ipv6(store: &Store, id: ServiceName<'_>, spec: &mut ServiceSpec) -> Option<String> {
+    let why = families::check_ipv6(store, id).err()?;
+    if !families::is_limited(spec) || !service::families(spec).contains(&IpFamily::V6) {
+        return None;
+    }
+    spec.ip_families = Some(vec![IpFamily::V4.name().to_owned()]);
+    if FamilyPolicy::of(spec) == FamilyPolicy::RequireDualStack {
+        spec.ip_family_policy = Some("PreferDualStack".to_owned());
+    }
+    Some(format!("Service {} cannot keep IPv6 and gets only IPv4: {why}", id.name))
+}
+
+/// The families in which the Service needs a cluster IP.
+fn addressed_families(spec: &ServiceSpec) -> Vec<IpFamily> {
+    if spec.cluster_ip.is_none() || is_headless(spec) { Vec::new() } else { service::families(spec) }
+}
+
+fn address_in(spec: &ServiceSpec, family: IpFamily) -> Option<IpAddr> {
+    service::cluster_ips(spec).find(|ip| IpFamily::of(*ip) == family)
+}
+
+fn set_addresses(spec: &mut ServiceSpec, addresses: &[IpAddr]) {
+    if !service::cluster_ips(spec).eq(addresses.iter().copied()) {
+        spec.cluster_ip = addresses.first().map(IpAddr::to_string);
+        spec.cluster_ips = Some(addresses.iter().map(IpAddr::to_string).collect());
+    }
 }
 
 /// Clears a virtual IP that is no longer available, so that the load balancer controller assigns another. Of the
@@ -105,27 +142,28 @@ fn keep_virtual_ip(store: &Store, service: &mut Service, earlier: &[&Service]) -
 }
 
 /// Replaces every cluster IP and node port of Services that are copied to another Namespace. None gets a value of the
-/// originals, even if that is free. A Service that exists keeps its current values.
+/// originals, even if that is free. A Service that exists keeps its current values. Returns a warning for each
+/// Service that loses IPv6.
 ///
 /// # Errors
 /// A range is full.
-pub fn allocate_copies(store: &Store, services: &mut [&mut Service]) -> Result<(), ApiError> {
+pub fn allocate_copies(store: &Store, services: &mut [&mut Service]) -> Result<Vec<String>, ApiError> {
+    let mut warnings = Vec::new();
     let mut taken: BTreeSet<Claim> = services.iter().flat_map(|service| claims(service.spec.as_ref())).collect();
     for Service { metadata, spec, .. } in services.iter_mut().map(|service| &mut **service) {
         let Some(spec) = spec else { continue };
-        let namespace = metadata.namespace.as_deref().unwrap_or_default();
-        let name = metadata.name.as_deref().unwrap_or_default();
-        let current: ServiceSpec = stored::<Service>(store, namespace, name)?.and_then(|s| s.spec).unwrap_or_default();
-        if cluster_ip(spec).is_some() {
-            let ip = match cluster_ip(&current) {
+        let id = name_of(metadata);
+        let current = stored::<Service>(store, id.namespace, id.name)?.and_then(|s| s.spec).unwrap_or_default();
+        warnings.extend(drop_unavailable_ipv6(store, id, spec));
+        let mut addresses = Vec::new();
+        for family in addressed_families(spec) {
+            let allocate = || cluster_ips::allocate(store, id, family);
+            addresses.push(match address_in(&current, family) {
                 Some(ip) => ip,
-                None => {
-                    draw(&mut taken, || allocate_ip(store, namespace, name), |ip| BTreeSet::from([Claim::Ip(*ip)]))?
-                }
-            };
-            spec.cluster_ip = Some(ip.to_string());
-            spec.cluster_ips = Some(vec![ip.to_string()]);
+                None => draw(&mut taken, allocate, |ip| BTreeSet::from([Claim::Ip(*ip)]))?,
+            });
         }
+        set_addresses(spec, &addresses);
         for port in spec.ports.iter_mut().flatten().filter(|port| port.node_port.is_some()) {
             let same =
                 current.ports.iter().flatten().find(|old| (old.port, &old.protocol) == (port.port, &port.protocol));
@@ -138,7 +176,7 @@ pub fn allocate_copies(store: &Store, services: &mut [&mut Service]) -> Result<(
         };
         *spec = draw(&mut taken, with_ports, |candidate| &claims(Some(candidate)) - &kept)?;
     }
-    Ok(())
+    Ok(warnings)
 }
 
 /// Repeats a random allocation until it has nothing that is `taken`, which the store does not know yet.

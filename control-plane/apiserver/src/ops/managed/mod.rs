@@ -12,7 +12,7 @@ use server_side_apply::Configuration;
 use trellis_model::field::Path;
 use trellis_model::patch::{PatchError, json_patch, strategic_merge};
 use trellis_model::schema::Schema;
-use trellis_model::{AnyObject, FieldError, Resource, merge, warnings};
+use trellis_model::{AnyObject, FieldError, Resource, merge};
 use trellis_store::LimitExceeded;
 
 use super::create::Source;
@@ -39,10 +39,18 @@ struct Write {
     validation: FieldValidation,
     /// Whether the body must name a revision, if its kind needs one in an update.
     is_conditional: bool,
+    linter: admit::Linter,
 }
 
 impl Write {
-    fn new(kind: Resource, part: Part, form: Form, body: &[u8], fields: &FieldOptions) -> Result<Self, ApiError> {
+    fn new(
+        kind: Resource,
+        part: Part,
+        form: Form,
+        body: &[u8],
+        fields: &FieldOptions,
+        linter: admit::Linter,
+    ) -> Result<Self, ApiError> {
         let manager = fields.manager()?;
         if fields.force.is_some() && form != Form::Whole {
             return Err(ApiError::Unprocessable("force may be specified only for server-side apply".into()));
@@ -57,7 +65,16 @@ impl Write {
                 }
             }
         }
-        Ok(Self { kind, part, form, body, manager, validation: fields.validation, is_conditional: form == Form::Whole })
+        Ok(Self {
+            kind,
+            part,
+            form,
+            body,
+            manager,
+            validation: fields.validation,
+            is_conditional: form == Form::Whole,
+            linter,
+        })
     }
 
     /// Kubernetes answers a bad body with 400, but a patch with a bad result with 422.
@@ -78,7 +95,7 @@ impl Write {
     fn warnings(&self) -> Vec<String> {
         // A strategic patch's directives are not fields. Applied to an empty object, it leaves what it sets.
         let set = (self.form == Form::StrategicPatch).then(|| self.applied_to(serde_json::Map::new().into()).ok());
-        warnings::for_manifest(self.kind, set.flatten().as_ref().unwrap_or(&self.body.value))
+        self.linter.warnings(self.kind, set.flatten().as_ref().unwrap_or(&self.body.value))
     }
 
     fn mistyped(&self, error: ApiError) -> ApiError {
@@ -103,9 +120,9 @@ impl Write {
 
     /// A JSON patch is not a manifest, so its warnings are those that it adds to the object's.
     fn decode_json_patch(&self, old: Value) -> Result<(AnyObject, Vec<String>), ApiError> {
-        let known = std::collections::BTreeSet::from_iter(warnings::for_manifest(self.kind, &old));
+        let known = std::collections::BTreeSet::from_iter(self.linter.warnings(self.kind, &old));
         let patched = self.applied_to(old)?;
-        let all = warnings::for_manifest(self.kind, &patched);
+        let all = self.linter.warnings(self.kind, &patched);
         let (object, mut warnings) = self.decode(patched)?;
         warnings.extend(all.into_iter().filter(|warning| !known.contains(warning)));
         Ok((object, warnings))
@@ -171,7 +188,7 @@ impl Ops {
         options: &WriteOptions,
         fields: &FieldOptions,
     ) -> Result<Answer, ApiError> {
-        let decode = || Write::new(target.kind, Part::Main, Form::Whole, body, fields)?.decode_body();
+        let decode = || Write::new(target.kind, Part::Main, Form::Whole, body, fields, self.linter())?.decode_body();
         let ((object, warnings), manager) = (decode()?, fields.manager()?);
         let source = Source::Body { manager: &manager, decode: &|| Ok(decode()?.0) };
         let mut answer = self.create_with_owners(caller, target, object, Some(source), options).await?;
@@ -193,7 +210,7 @@ impl Ops {
         options: &WriteOptions,
         fields: &FieldOptions,
     ) -> Result<Answer, ApiError> {
-        let write = Write::new(target.kind, part, Form::Whole, body, fields)?;
+        let write = Write::new(target.kind, part, Form::Whole, body, fields, self.linter())?;
         self.update_or_create(&Call { caller, target, options }, write, body, fields).await
     }
 
@@ -210,7 +227,8 @@ impl Ops {
         options: &WriteOptions,
         fields: &FieldOptions,
     ) -> Result<Answer, ApiError> {
-        let write = Write { is_conditional: false, ..Write::new(target.kind, part, Form::Whole, body, fields)? };
+        let write =
+            Write { is_conditional: false, ..Write::new(target.kind, part, Form::Whole, body, fields, self.linter())? };
         self.update_or_create(&Call { caller, target, options }, write, body, fields).await
     }
 
@@ -253,7 +271,7 @@ impl Ops {
         let call = Call { caller, target, options };
         let form = match patch_type {
             PatchType::Apply => {
-                let config = Configuration::new(target.kind, part, body, fields)?;
+                let config = Configuration::new(target.kind, part, body, fields, self.linter())?;
                 return Box::pin(self.server_side_apply(&call, config)).await;
             }
             PatchType::Json => Form::JsonPatch,
@@ -264,7 +282,7 @@ impl Ops {
             }
             PatchType::Strategic => Form::StrategicPatch,
         };
-        self.modify_part(&call, part, &Write::new(target.kind, part, form, body, fields)?).await
+        self.modify_part(&call, part, &Write::new(target.kind, part, form, body, fields, self.linter())?).await
     }
 
     /// [`Ops::modify`], with the answer that the subresource gives.

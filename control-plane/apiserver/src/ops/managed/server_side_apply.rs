@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use trellis_model::patch::{Apply, ApplyError, Manager, Ownership};
-use trellis_model::{AnyObject, Resource, warnings};
+use trellis_model::{AnyObject, Resource};
 
 use super::body::{Body, MAX_REPORTED_FIELDS};
 use super::{FieldOptions, check_revision, type_errors, type_of};
@@ -27,7 +27,13 @@ pub(super) struct Configuration {
 }
 
 impl Configuration {
-    pub(super) fn new(kind: Resource, part: Part, body: &[u8], fields: &FieldOptions) -> Result<Self, ApiError> {
+    pub(super) fn new(
+        kind: Resource,
+        part: Part,
+        body: &[u8],
+        fields: &FieldOptions,
+        linter: admit::Linter,
+    ) -> Result<Self, ApiError> {
         if fields.manager.is_empty() {
             return Err(ApiError::Unprocessable("fieldManager is required for server-side apply".into()));
         }
@@ -52,7 +58,7 @@ impl Configuration {
                 ApiError::Invalid { causes, .. } => invalid(&type_errors(&causes)),
                 other => other,
             })?;
-            warnings.extend(warnings::for_manifest(kind, &body.value));
+            warnings.extend(linter.warnings(kind, &body.value));
             (writable(kind, part, body.value), unknown)
         };
         // Nobody can own a field that does not exist, so Kubernetes refuses it at every level of validation.
@@ -174,7 +180,7 @@ impl Ops {
         options: &WriteOptions,
         fields: &FieldOptions,
     ) -> Result<Answer, ApiError> {
-        let mut config = Configuration::new(target.kind, part, body, fields)?;
+        let mut config = Configuration::new(target.kind, part, body, fields, self.linter())?;
         config.migrates = part == Part::Main;
         self.server_side_apply(&Call { caller, target, options }, config).await
     }

@@ -5,6 +5,7 @@ mod access;
 mod admission_policies;
 mod canonical;
 mod csi;
+mod dual_stack;
 mod fast_paths;
 mod level_6;
 mod policies;

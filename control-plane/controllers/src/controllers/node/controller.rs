@@ -18,6 +18,7 @@ use trellis_store::Store;
 
 use super::absences::{self, Absences};
 use super::cidr::{CidrAllocator, NEXT, PodRange};
+use super::dual_stack::{self, Wait};
 use super::flapping::Flapping;
 use super::situation::loss_taint;
 use super::{COMPONENT, FAILOVER_LEVEL, Input, Timing, evict, lost_pods, prior_health, reach};
@@ -309,8 +310,14 @@ impl NodeController {
     fn plan_node(&mut self, name: &Arc<str>, node: &Item<Node>, cx: &mut Context<'_>) -> Plan {
         let (cache, now) = (cx.cache, cx.now);
         // A terminating Node gets no CIDR, but its taints and conditions are kept current.
-        let needs_cidr = !has_cidrs(&node.object) && !node.deleting();
-        let cidrs = if needs_cidr { self.cidrs.allocate(name, now.mono) } else { Vec::new() };
+        let lacks_cidr = !has_cidrs(&node.object) && !node.deleting();
+        let ipv6 = self.settings.ipv6();
+        let wait = if lacks_cidr && ipv6.is_some() { dual_stack::wait(&node.object, now) } else { None };
+        let needs_cidr = lacks_cidr && wait.is_none();
+        let mut cidrs = if needs_cidr { self.cidrs.allocate(name, now.mono) } else { Vec::new() };
+        if let Some(ranges) = ipv6 {
+            cidrs = dual_stack::cidrs(&node.object, &cidrs, ranges).unwrap_or(cidrs);
+        }
         let health = self.health(name);
         let reach = reach::find(name, &self.reach, || {
             let created = |n: &Node| n.metadata.creation_timestamp.as_ref().map_or(i64::MAX, |t| t.0.as_second());
@@ -331,6 +338,9 @@ impl NodeController {
             pause: pause.and_then(absences::explain).filter(|_| cache.feature_level() >= FAILOVER_LEVEL),
         };
         let mut plan = super::plan_with(&input, timing, now);
+        if let Some(Wait::Until(at)) = wait {
+            plan.requeue(at);
+        }
         if let Some(above) = self.cidrs.given(name).filter(|_| needs_cidr) {
             // Enough for all waiting Nodes, so that their transactions do not compete for the counter.
             let waiting = self.without_cidr.len();

@@ -23,6 +23,7 @@ pub mod cidr;
 mod controller;
 pub(crate) mod decision;
 mod disks;
+mod dual_stack;
 mod evacuation;
 pub mod evict;
 #[cfg(test)]
@@ -81,7 +82,7 @@ pub struct Input<'a> {
     pub not_ready_for: Option<Duration>,
     /// Nothing is to be evicted now.
     pub suspended: bool,
-    /// Pod CIDRs to give it, if it has none.
+    /// The Pod CIDRs that it should have; if empty, it keeps its own.
     pub pod_cidrs: &'a [String],
     /// Whether routes lead from it to all others.
     pub reach: &'a reach::Finding,
@@ -160,8 +161,7 @@ fn publish_pause(node: &mut Node, input: &Input<'_>, timing: Timing) {
 
 fn assign_cidrs(node: &mut Node, cidrs: &[String]) {
     let spec = node.spec.get_or_insert_default();
-    let has = spec.pod_cidrs.as_ref().is_some_and(|c| !c.is_empty());
-    if !has && let Some(first) = cidrs.first() {
+    if let Some(first) = cidrs.first() {
         spec.pod_cidr = Some(first.clone());
         spec.pod_cidrs = Some(cidrs.to_vec());
     }

@@ -3,8 +3,9 @@
 //! Admission allocates the addresses; these controllers follow.
 
 use std::any::Any;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
+use ipnetwork::Ipv6Network;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::networking::v1::{IPAddress, IPAddressSpec, ParentReference, ServiceCIDR, ServiceCIDRSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
@@ -12,7 +13,9 @@ use k8s_openapi::jiff::Timestamp;
 use trellis_apiserver::cluster_config::ClusterConfig;
 use trellis_model::Resource;
 use trellis_model::defaults::add_finalizer;
-use trellis_model::service::{ALLOCATOR_LABEL, cluster_ip, ipv4_range, is_allocator_record};
+use trellis_model::dual_stack::{IpFamily, Ranges};
+use trellis_model::service::{ALLOCATOR_LABEL, cluster_ips, is_allocator_record, ranges};
+use trellis_model::settings::Settings;
 use trellis_store::Store;
 
 use crate::reconcile::{Cache, Context, Controller, Index, Item, ObjectKey, Plan, Watch, Write};
@@ -21,11 +24,10 @@ const DEFAULT_NAME: &str = "kubernetes";
 /// Holds a deleted ServiceCIDR while a Service has an address that no other range covers.
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 
-const BY_IP: Index<Service> =
-    Index::new("cluster-ip", |service| Vec::from_iter(ip_of(service).map(|ip| ip.to_string())));
+const BY_IP: Index<Service> = Index::new("cluster-ip", |service| ips_of(service).map(|ip| ip.to_string()).collect());
 
-fn ip_of(service: &Item<Service>) -> Option<Ipv4Addr> {
-    cluster_ip(service.object.spec.as_ref()?)
+fn ips_of(service: &Item<Service>) -> impl Iterator<Item = IpAddr> {
+    service.object.spec.iter().flat_map(cluster_ips)
 }
 
 /// Keeps one IPAddress for each cluster IP.
@@ -39,7 +41,7 @@ impl Controller for IpAddressController {
 
     fn watches(&self) -> Vec<Watch> {
         let of_service = |service: &Item<Service>, _: &Cache| {
-            Vec::from_iter(ip_of(service).map(|ip| ObjectKey::new(Resource::IPAddress, "", ip.to_string())))
+            ips_of(service).map(|ip| ObjectKey::new(Resource::IPAddress, "", ip.to_string())).collect()
         };
         vec![Watch::primary::<IPAddress>(), Watch::indexed(&BY_IP), Watch::mapped::<Service>(of_service)]
     }
@@ -56,7 +58,8 @@ impl Controller for IpAddressController {
 }
 
 fn record(ip: &str, service: &Item<Service>) -> IPAddress {
-    let labels = [ALLOCATOR_LABEL, ("ipaddress.kubernetes.io/ip-family", "IPv4")];
+    let family = ip.parse().map_or(IpFamily::V4, IpFamily::of);
+    let labels = [ALLOCATOR_LABEL, ("ipaddress.kubernetes.io/ip-family", family.name())];
     let labels = Some(labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
     let parent_ref = ParentReference {
         group: None,
@@ -83,7 +86,10 @@ impl InitialRange {
 
 /// Creates the ServiceCIDR `kubernetes`, and keeps the finalizer and the Ready condition of every ServiceCIDR.
 #[derive(Debug, Default)]
-pub struct ServiceCidrController(InitialRange);
+pub struct ServiceCidrController {
+    initial: InitialRange,
+    ipv6: Option<Ipv6Network>,
+}
 
 /// The deleted ServiceCIDRs, which a change to a Service or to another range may release.
 fn terminating<T>(_: &Item<T>, cache: &Cache) -> Vec<ObjectKey> {
@@ -105,9 +111,15 @@ impl Controller for ServiceCidrController {
     }
 
     fn input(&mut self, input: &dyn Any, cx: &mut Context<'_>) {
-        if let Some(range) = input.downcast_ref::<InitialRange>().filter(|range| **range != self.0) {
-            self.0 = range.clone();
+        if let Some(range) = input.downcast_ref::<InitialRange>().filter(|range| **range != self.initial) {
+            self.initial = range.clone();
             self.start(cx);
+        }
+        if let Some(settings) = input.downcast_ref::<Settings>() {
+            let ipv6 = settings.ipv6().map(Ranges::services);
+            if std::mem::replace(&mut self.ipv6, ipv6) != ipv6 {
+                self.start(cx);
+            }
         }
     }
 
@@ -117,12 +129,16 @@ impl Controller for ServiceCidrController {
 
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
         let Some(item) = cx.cache.by_key::<ServiceCIDR>(key) else {
-            let range = self.0.0.clone().filter(|_| *key.name == *DEFAULT_NAME);
+            let range = self.initial.0.clone().filter(|_| *key.name == *DEFAULT_NAME);
             return Plan::new(range.map(|range| Write::Create(default_object(&range).into())));
         };
         let mut object = item.object.clone();
         if !item.deleting() {
             add_finalizer(&mut object.metadata, FINALIZER);
+            if *key.name == *DEFAULT_NAME && !ranges(&object).any(|range| range.is_ipv6()) {
+                let cidrs = object.spec.get_or_insert_default().cidrs.get_or_insert_default();
+                cidrs.extend(self.ipv6.map(|range| range.to_string()));
+            }
         } else if !is_needed(&object, cx.cache) {
             object.metadata.finalizers.iter_mut().for_each(|all| all.retain(|name| name != FINALIZER));
         }
@@ -143,11 +159,11 @@ fn default_object(range: &str) -> ServiceCIDR {
 }
 
 fn is_needed(deleted: &ServiceCIDR, cache: &Cache) -> bool {
-    let Some(range) = ipv4_range(deleted) else { return false };
+    let own: Vec<_> = ranges(deleted).collect();
     let active = cache.all::<ServiceCIDR>().filter(|item| !item.deleting());
-    let others: Vec<_> = active.filter_map(|item| ipv4_range(&item.object)).collect();
-    let mut addresses = cache.all::<Service>().filter_map(|service| ip_of(service));
-    addresses.any(|ip| range.contains(ip) && !others.iter().any(|other| other.contains(ip)))
+    let others: Vec<_> = active.flat_map(|item| ranges(&item.object)).collect();
+    let mut addresses = cache.all::<Service>().flat_map(|service| ips_of(service));
+    addresses.any(|ip| own.iter().any(|range| range.contains(ip)) && !others.iter().any(|other| other.contains(ip)))
 }
 
 fn set_ready(object: &mut ServiceCIDR, ready: bool, now: Timestamp) {

@@ -1,10 +1,12 @@
 //! From a Service's Pods to endpoints, grouped by their resolved ports.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Service, ServicePort};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use trellis_model::dual_stack::{IpFamily, node_pod_range};
 use trellis_model::service::is_headless;
 
 use super::selection;
@@ -14,33 +16,33 @@ use crate::controllers::pods::lasting_containers;
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Cache, Item, PodSummary};
 
-pub(super) const IPV4: &str = "IPv4";
 pub(super) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 
 /// Endpoints that can share a slice or a subset.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Group {
-    pub address_type: &'static str,
+    pub address_type: IpFamily,
     pub ports: Vec<EndpointPort>,
     pub endpoints: Vec<Endpoint>,
 }
 
 /// Adds an endpoint to its group.
-pub(super) fn add(groups: &mut Vec<Group>, address_type: &'static str, ports: Vec<EndpointPort>, endpoint: Endpoint) {
+pub(super) fn add(groups: &mut Vec<Group>, address_type: IpFamily, ports: Vec<EndpointPort>, endpoint: Endpoint) {
     match groups.iter_mut().find(|group| group.address_type == address_type && group.ports == ports) {
         Some(group) => group.endpoints.push(endpoint),
         None => groups.push(Group { address_type, ports, endpoints: vec![endpoint] }),
     }
 }
 
-/// The endpoints of a Service with a selector. Pods on a dead node are left out, even with
+/// The endpoints, in one family, of a Service with a selector. Pods on a dead node are left out, even with
 /// `publishNotReadyAddresses`. Those on another troubled node are terminating, unless they are the last resort.
-pub(super) fn of_service(service: &Item<Service>, cache: &Cache) -> Vec<Group> {
+pub(super) fn of_service(service: &Item<Service>, family: IpFamily, cache: &Cache) -> Vec<Group> {
     let Some(spec) = &service.object.spec else {
         return Vec::new();
     };
     let placed = selection::pods_of(service, cache).into_iter().filter_map(|pod| {
-        let (ip, host) = (pod.object.ip?, cache.get::<Node>("", node_of(pod)?)?);
+        let host = cache.get::<Node>("", node_of(pod)?)?;
+        let ip = address(&pod.object, &host.object, family)?;
         let traffic = Subject { pod, cache }.untimed_decision(&host.object).map(|decision| decision.traffic);
         // After a reboot, the address of a Pod that has not been reported again may be another's.
         let is_unknown = !pod.object.serving && (pod.object.lost || !pod.object.reported);
@@ -84,9 +86,17 @@ pub(super) fn of_service(service: &Item<Service>, cache: &Cache) -> Vec<Group> {
             ..Endpoint::default()
         };
         let ports = spec.ports.iter().flatten().filter_map(|port| resolve(port, &pod.object)).collect();
-        add(&mut groups, IPV4, ports, endpoint);
+        add(&mut groups, family, ports, endpoint);
     }
     groups
+}
+
+/// No route leads to the IPv6 address of a Pod whose node has lost its IPv6 range.
+fn address(pod: &PodSummary, host: &Node, family: IpFamily) -> Option<IpAddr> {
+    match family {
+        IpFamily::V4 => pod.ip.map(IpAddr::V4),
+        IpFamily::V6 => node_pod_range(host).and(pod.ipv6).map(IpAddr::V6),
+    }
 }
 
 /// The labels that a Service passes on to its EndpointSlices and Endpoints.

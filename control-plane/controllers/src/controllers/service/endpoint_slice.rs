@@ -1,8 +1,9 @@
 //! The EndpointSlices of Services that have a selector.
 
 use k8s_openapi::api::core::v1::Service;
+use trellis_model::service::families;
 
-use super::backends::{self, Group, IPV4};
+use super::backends::{self, Group};
 use super::selection;
 use super::slices::{self, Desired};
 use crate::reconcile::{Change, Context, Controller, ObjectKey, Plan, Priority, Watch, Write, controller_ref};
@@ -41,10 +42,14 @@ impl Controller for EndpointSliceController {
         let Some(service) = cache.by_key::<Service>(key).filter(|s| selection::selector(&s.object).is_some()) else {
             return slices::delete_all(&existing);
         };
-        let mut groups = backends::of_service(service, cache);
-        if groups.is_empty() {
-            // Kubernetes' placeholder, which tells "no endpoints" from "not reconciled yet".
-            groups.push(Group { address_type: IPV4, ports: Vec::new(), endpoints: Vec::new() });
+        let mut groups = Vec::new();
+        for family in service.object.spec.iter().flat_map(families) {
+            let found = backends::of_service(service, family, cache);
+            if found.is_empty() {
+                // Kubernetes' placeholder, which tells "no endpoints" from "not reconciled yet".
+                groups.push(Group { address_type: family, ports: Vec::new(), endpoints: Vec::new() });
+            }
+            groups.extend(found);
         }
         let owner = controller_ref(key.kind, &service.object.metadata);
         let desired = Desired {

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::Endpoint;
-use trellis_model::service::ServiceType;
+use trellis_model::service::{ServiceType, families};
 
 use super::backends::{self, Group};
 use super::{selection, service_key};
@@ -74,7 +74,9 @@ fn desired(service: &Item<Service>, current: Option<&Endpoints>, cache: &Cache) 
     metadata.labels.insert(backends::labels(&service.object)).insert(MANAGED_BY.into(), COMPONENT.into());
 
     let has_ports = service.object.spec.as_ref().and_then(|s| s.ports.as_ref()).is_some_and(|ports| !ports.is_empty());
-    let mut groups = backends::of_service(service, cache);
+    // As in Kubernetes, only EndpointSlices have the second family.
+    let primary = service.object.spec.iter().flat_map(families).next();
+    let mut groups = primary.map(|family| backends::of_service(service, family, cache)).unwrap_or_default();
     groups.retain(|group| !has_ports || !group.ports.is_empty());
     let (subsets, truncated) = subsets(&groups);
 

@@ -5,9 +5,10 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::{Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use trellis_model::Resource;
+use trellis_model::dual_stack::IpFamily;
 use trellis_model::service::ServiceType;
 
-use super::backends::{self, Group, IPV4};
+use super::backends::{self, Group};
 use super::slices::{self, Desired};
 use super::{selection, service_key};
 use crate::controllers::api_service;
@@ -100,7 +101,7 @@ fn groups_of(source: &Endpoints) -> (Vec<Group>, usize) {
                 target_ref: address.target_ref.clone(),
                 ..Endpoint::default()
             };
-            backends::add(&mut groups, if ip.is_ipv4() { IPV4 } else { "IPv6" }, ports.clone(), endpoint);
+            backends::add(&mut groups, IpFamily::of(ip), ports.clone(), endpoint);
         }
         skipped += all.count();
     }

@@ -12,6 +12,8 @@ mod addresses;
 mod backends;
 mod dns;
 mod dns_endpoints;
+#[cfg(test)]
+mod dual_stack_tests;
 mod endpoint_slice;
 mod endpoints;
 mod load_balancer;

@@ -5,6 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Service};
+use trellis_model::dual_stack::node_pod_range;
 use trellis_model::service::ServiceType;
 
 use super::backends::zone;
@@ -73,10 +74,12 @@ pub(super) fn watches() -> Vec<Watch> {
     ]
 }
 
-/// Enqueues the Services with endpoints on a node that is lost, is evacuated, has returned or has another zone.
+/// Enqueues the Services with endpoints on a node that is lost, is evacuated, has returned, or has another zone or
+/// IPv6 range.
 pub(super) fn observe_node(change: &Change, cx: &mut Context<'_>) {
     let versions = [change.before::<Node>(), change.after::<Node>()];
-    let [before, after] = versions.map(|node| node.map(|node| (zone(node), situation::cause(&node.object))));
+    let [before, after] = versions
+        .map(|node| node.map(|node| (zone(node), situation::cause(&node.object), node_pod_range(&node.object))));
     if change.flips_node_lost() || before != after {
         let cache = cx.cache;
         cache.pods_on(&change.key.name).flat_map(|pod| services_of(pod, cache)).for_each(|key| cx.enqueue(key));

@@ -81,7 +81,7 @@ pub(super) fn plan(desired: Desired<'_>, existing: &[&Slice], random: &mut dyn F
     let (mut unclaimed, foreign): (Vec<&Slice>, Vec<&Slice>) = existing.iter().copied().partition(is_owned);
     let build = |metadata: &ObjectMeta, group: &Group, endpoints| EndpointSlice {
         metadata: ObjectMeta { labels: Some(labels.clone()), ..metadata.clone() },
-        address_type: group.address_type.into(),
+        address_type: group.address_type.name().into(),
         ports: (!group.ports.is_empty()).then(|| group.ports.clone()),
         endpoints,
     };
@@ -89,7 +89,8 @@ pub(super) fn plan(desired: Desired<'_>, existing: &[&Slice], random: &mut dyn F
     let (mut writes, mut new) = (Vec::new(), Vec::new());
     for group in &groups {
         let fits = |s: &mut &Slice| {
-            s.object.address_type == group.address_type && s.object.ports.as_deref().unwrap_or_default() == group.ports
+            s.object.address_type == group.address_type.name()
+                && s.object.ports.as_deref().unwrap_or_default() == group.ports
         };
         let (drafts, left) = distribute(group, unclaimed.extract_if(.., fits).collect(), &labels);
         for (i, Draft { slice, endpoints, changed }) in drafts.into_iter().enumerate() {
@@ -114,7 +115,7 @@ pub(super) fn plan(desired: Desired<'_>, existing: &[&Slice], random: &mut dyn F
     };
     for (group, endpoints) in new {
         // One update instead of a deletion and a creation. The address type is immutable.
-        if let Some(i) = unclaimed.iter().position(|slice| slice.object.address_type == group.address_type) {
+        if let Some(i) = unclaimed.iter().position(|slice| slice.object.address_type == group.address_type.name()) {
             let slice = unclaimed.swap_remove(i);
             writes.push(slice.update(build(&slice.object.metadata, group, endpoints)));
             continue;

@@ -7,9 +7,10 @@ use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlice};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
+use trellis_model::dual_stack::IpFamily;
 use trellis_model::{AnyObject, Resource};
 
-use super::backends::{Group, IPV4};
+use super::backends::Group;
 use super::slices::{MANAGED_BY, SERVICE_NAME};
 use super::{endpoints, selection};
 use crate::controllers::pods;
@@ -280,7 +281,7 @@ fn endpoints_are_truncated_with_ready_addresses_first() {
         conditions: Some(EndpointConditions { ready: Some(i >= 300), ..Default::default() }),
         ..Endpoint::default()
     };
-    let group = Group { address_type: IPV4, ports: Vec::new(), endpoints: (0..1200).map(endpoint).collect() };
+    let group = Group { address_type: IpFamily::V4, ports: Vec::new(), endpoints: (0..1200).map(endpoint).collect() };
     let (subsets, truncated) = endpoints::subsets(&[group]);
     let sizes = [&subsets[0].addresses, &subsets[0].not_ready_addresses].map(|list| list.as_ref().unwrap().len());
     assert_eq!((sizes, truncated), ([900, 100], true));

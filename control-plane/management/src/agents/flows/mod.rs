@@ -12,8 +12,9 @@ use futures::{StreamExt as _, stream};
 use tokio::sync::Semaphore;
 use trellis_apiserver::auth::{Access, Caller, ResourceAccess};
 use trellis_apiserver::ops::{ApiError, Ops};
+use trellis_proto::api::node_dual_stack_flows_client::NodeDualStackFlowsClient;
 use trellis_proto::api::node_flows_client::NodeFlowsClient;
-use trellis_proto::api::{FlowReport, FlowReportRequest, ListFlowsReply, ListFlowsRequest};
+use trellis_proto::api::{DualStackFlowList, DualStackFlowReport, FlowReportRequest, ListFlowsReply, ListFlowsRequest};
 use trellis_proto::patience::stretched;
 
 use self::merge::NodeReport;
@@ -28,11 +29,23 @@ const MAX_REPORT_BYTES: usize = 8 << 20;
 /// Bounds the memory of concurrent requests.
 static COLLECTIONS: Semaphore = Semaphore::const_new(4);
 
+/// As [`list_dual_stack`], with the IPv6 flows counted as omitted.
+///
+/// # Errors
+/// Only internal ones.
+pub async fn list(agents: &Agents, caller: &Caller, request: ListFlowsRequest) -> Result<ListFlowsReply, ApiError> {
+    list_dual_stack(agents, caller, request).await.map(merge::without_ipv6)
+}
+
 /// The caller must be authorized for the request's Namespace. What it may not list beyond that is left out.
 ///
 /// # Errors
 /// Only internal ones. A node that does not answer is named in the reply.
-pub async fn list(agents: &Agents, caller: &Caller, request: ListFlowsRequest) -> Result<ListFlowsReply, ApiError> {
+pub async fn list_dual_stack(
+    agents: &Agents,
+    caller: &Caller,
+    request: ListFlowsRequest,
+) -> Result<DualStackFlowList, ApiError> {
     let permit = COLLECTIONS.acquire().await;
     let nodes = objects::nodes(agents.ops());
     let wanted = FlowReportRequest {
@@ -47,11 +60,12 @@ pub async fn list(agents: &Agents, caller: &Caller, request: ListFlowsRequest) -
     let ops = agents.ops().clone();
     let merging = tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        let mut reply = merge::merge(nodes, objects::stored_leases(&ops), &request);
-        objects::name_workloads(&ops, &mut reply.pods);
-        reply
+        let mut merged = merge::merge(nodes, objects::stored_leases(&ops), &request);
+        objects::name_workloads(&ops, &mut merged.list.get_or_insert_default().pods);
+        merged
     });
-    let mut reply = merging.await.map_err(|error| ApiError::Internal(error.to_string()))?;
+    let mut merged = merging.await.map_err(|error| ApiError::Internal(error.to_string()))?;
+    let reply = merged.list.get_or_insert_default();
 
     let mut readable = BTreeSet::new();
     let namespaces: BTreeSet<String> = reply.pods.iter().map(|pod| pod.namespace.clone()).collect();
@@ -60,11 +74,12 @@ pub async fn list(agents: &Agents, caller: &Caller, request: ListFlowsRequest) -
             readable.insert(namespace);
         }
     }
-    hide_pods(&mut reply, &readable);
+    hide_pods(reply, &readable);
     if !may_list(agents.ops(), caller, "nodes", "").await {
         reply.nodes.iter_mut().for_each(|node| (node.address, node.gateway) = (0, 0));
+        merged.ipv6_nodes.clear();
     }
-    Ok(reply)
+    Ok(merged)
 }
 
 async fn may_list(ops: &Ops, caller: &Caller, resource: &str, namespace: &str) -> bool {
@@ -76,9 +91,12 @@ async fn with_report(agents: Agents, mut node: NodeReport, request: FlowReportRe
     if !node.error.is_empty() {
         return node;
     }
-    let answer = tokio::time::timeout(stretched(AGENT_TIMEOUT), report(&agents, &node.name, request)).await;
+    let answer = tokio::time::timeout(stretched(AGENT_TIMEOUT), report(&agents, &node, request)).await;
     match answer {
-        Ok(Ok(report)) => node.report = report,
+        Ok(Ok(DualStackFlowReport { report, ipv6_flows })) => {
+            node.report = report.unwrap_or_default();
+            node.ipv6_flows = ipv6_flows;
+        }
         Ok(Err(error)) => node.error = error.to_string(),
         Err(_) => node.error = "its agent did not answer in time".to_owned(),
     }
@@ -86,10 +104,21 @@ async fn with_report(agents: Agents, mut node: NodeReport, request: FlowReportRe
     node
 }
 
-async fn report(agents: &Agents, node: &str, request: FlowReportRequest) -> Result<FlowReport, AgentError> {
-    let mut client = NodeFlowsClient::new(agents.channel(node)?).max_decoding_message_size(MAX_REPORT_BYTES);
-    let reply = client.report(request).await.map_err(|status| AgentError::of_newer_call(node, status))?;
-    Ok(reply.into_inner())
+/// A node without IPv6 may run a release that has only `NodeFlows`.
+async fn report(
+    agents: &Agents,
+    node: &NodeReport,
+    request: FlowReportRequest,
+) -> Result<DualStackFlowReport, AgentError> {
+    let channel = agents.channel(&node.name)?;
+    let failed = |status| AgentError::of_newer_call(&node.name, status);
+    if node.ipv6_pod_cidr.is_some() {
+        let mut client = NodeDualStackFlowsClient::new(channel).max_decoding_message_size(MAX_REPORT_BYTES);
+        return Ok(client.report(request).await.map_err(failed)?.into_inner());
+    }
+    let mut client = NodeFlowsClient::new(channel).max_decoding_message_size(MAX_REPORT_BYTES);
+    let report = client.report(request).await.map_err(failed)?.into_inner();
+    Ok(DualStackFlowReport { report: Some(report), ..DualStackFlowReport::default() })
 }
 
 /// Leaves only the address of each Pod in another Namespace.

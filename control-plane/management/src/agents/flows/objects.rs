@@ -31,12 +31,15 @@ pub(super) fn nodes(ops: &Ops) -> Vec<NodeReport> {
             Err(error) => return NodeReport { name, error: error.to_string(), ..NodeReport::default() },
         };
         let status = node.status.unwrap_or_default();
-        let mut internal = status.addresses.iter().flatten().filter(|address| address.type_ == "InternalIP");
+        let internal = status.addresses.iter().flatten().filter(|address| address.type_ == "InternalIP");
         let is_down = status.conditions.iter().flatten().any(|is| is.type_ == "Ready" && is.status == "Unknown");
+        let spec = node.spec.unwrap_or_default();
         NodeReport {
             name,
-            address: internal.find_map(|address| address.address.parse().ok()),
-            pod_cidr: node.spec.and_then(|spec| spec.pod_cidr?.parse().ok()),
+            address: internal.clone().find_map(|address| address.address.parse().ok()),
+            pod_cidr: spec.pod_cidr.and_then(|cidr| cidr.parse().ok()),
+            ipv6_address: internal.clone().find_map(|address| address.address.parse().ok()),
+            ipv6_pod_cidr: spec.pod_cidrs.iter().flatten().find_map(|cidr| cidr.parse().ok()),
             error: if is_down { "the node is unreachable".to_owned() } else { String::new() },
             ..NodeReport::default()
         }

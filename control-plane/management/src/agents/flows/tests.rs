@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
-use trellis_proto::api::{AddressLease, FlowEnd, FlowPod, RecordedFlow};
+use trellis_proto::api::{AddressLease, FlowEnd, FlowEndKind, FlowPod, FlowReport, Ipv6FlowAddresses, RecordedFlow};
 
 use super::*;
 
@@ -17,7 +17,7 @@ fn flow(port: u32) -> RecordedFlow {
 }
 
 /// The flows are those of web's node, of db's, and of a third that claims web's address.
-fn merged(namespace: &str, flows: [Vec<RecordedFlow>; 3]) -> ListFlowsReply {
+fn nodes(flows: [Vec<RecordedFlow>; 3]) -> Vec<NodeReport> {
     let leases = [
         vec![lease(WEB, "shop", "old", [900, 500]), lease(WEB, "shop", "web", [400, 0])],
         vec![lease(DB, "data", "db", [2000, 0])],
@@ -26,10 +26,16 @@ fn merged(namespace: &str, flows: [Vec<RecordedFlow>; 3]) -> ListFlowsReply {
     let nodes = flows.into_iter().zip(leases).zip(1..).map(|((flows, leases), n)| NodeReport {
         name: format!("n{n}"),
         pod_cidr: format!("10.244.{n}.0/24").parse().ok(),
+        ipv6_pod_cidr: format!("fd00::af4:{n}00/120").parse().ok(),
         report: FlowReport { flows, leases, ..FlowReport::default() },
         ..NodeReport::default()
     });
-    merge::merge(nodes.collect(), |_| None, &ListFlowsRequest { namespace: namespace.into(), ..Default::default() })
+    nodes.collect()
+}
+
+fn merged(namespace: &str, flows: [Vec<RecordedFlow>; 3]) -> ListFlowsReply {
+    let request = ListFlowsRequest { namespace: namespace.into(), ..Default::default() };
+    merge::without_ipv6(merge::merge(nodes(flows), |_| None, &request))
 }
 
 fn lines(reply: &ListFlowsReply) -> Vec<String> {
@@ -73,4 +79,29 @@ fn other_namespaces_are_left_out() {
     hide_pods(&mut reply, &["data".to_owned()].into());
     assert_eq!(lines(&reply), ["? db:1 Allowed 3"]);
     assert!(!format!("{reply:?}").contains("shop"));
+}
+
+#[test]
+fn ipv6_flows_name_the_same_pods_and_are_omitted_for_older_clients() {
+    let ipv6 = |port| RecordedFlow { source: 0, destination: 0, ..flow(port) };
+    let to_db = |source: &str| Ipv6FlowAddresses { source: source.into(), destination: "fd00::af4:202".into() };
+    let denied = RecordedFlow { denied: true, ..ipv6(2) };
+    let mut nodes = nodes([vec![ipv6(2), flow(2)], vec![ipv6(4), ipv6(3), denied, flow(1)], vec![]]);
+    nodes[0].ipv6_flows = [(0, to_db("fd00::af4:102"))].into();
+    // The first is an outside host whose address ends as web's does.
+    nodes[1].ipv6_flows = (0..).zip(["2001:db8::af4:102", "fd00::af4:101", "fd00::af4:102"].map(to_db)).collect();
+    let merged = merge::merge(nodes, |_| None, &ListFlowsRequest::default());
+    let reply = merged.list.as_ref().unwrap();
+    assert_eq!(
+        lines(reply),
+        ["web db:1 Allowed 3", "web db:2 Unconfirmed 3", "web db:2 Denied 3", "? db:3 Allowed 3", "? db:4 Allowed 3"]
+    );
+    let kinds = [2, 3, 4].map(|index| reply.flows[index].source.as_ref().unwrap().kind());
+    assert_eq!(kinds, [FlowEndKind::Pod, FlowEndKind::Node, FlowEndKind::External]);
+    assert_eq!(merged.ipv6_flows[&2], to_db("fd00::af4:102"));
+    assert_eq!(merged.ipv6_nodes["n1"].gateway, "fd00::af4:101");
+
+    let older = merge::without_ipv6(merged);
+    assert_eq!(lines(&older), ["web db:1 Allowed 3", "web db:2 Unconfirmed 3"]);
+    assert_eq!(older.omitted, 3);
 }

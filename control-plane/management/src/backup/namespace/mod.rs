@@ -298,7 +298,7 @@ fn plan_stage(
             });
             let mut services: Vec<_> = services.collect();
             if input.saved.copy_of.is_some() {
-                restored_services::allocate_copies(store, &mut services)?;
+                report.warnings.extend(restored_services::allocate_copies(store, &mut services)?);
             } else {
                 report.warnings.extend(restored_services::reallocate(store, &mut services)?);
             }

@@ -1,7 +1,8 @@
 //! Publishes the addresses of LoadBalancer Services; netd serves them there.
 //!
 //! With a pool, each Service gets a virtual IP, which those with the same sharing key can have in common. Without
-//! one, they all share the nodes' addresses, so each port is assigned to only one.
+//! one, they all share the nodes' addresses, so each port is assigned to only one. Virtual IPs are IPv4 only, so a
+//! Service without that family always gets the nodes' addresses.
 //! A Service that needs a port of another, or one of Trellis's own, is pending and gets an Event.
 //! A Service that has an address from another controller is left to that one.
 
@@ -13,10 +14,12 @@ mod ports;
 mod tests;
 
 use std::any::Any;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Service, ServiceStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use trellis_model::dual_stack::IpFamily;
+use trellis_model::service::families;
 use trellis_model::settings::{BUILTIN_LOAD_BALANCER, LOAD_BALANCER_POOL, Settings};
 use trellis_model::virtual_ip::{self, sharing};
 
@@ -154,7 +157,8 @@ impl Controller for LoadBalancerController {
         let mut status = service.object.status.clone().unwrap_or_default();
         // The virtual IP of the API's Service is not from the pool.
         let is_api = *key == api_service::key();
-        let source = if is_ours && !is_api && !self.allocator.pool.addresses().is_empty() {
+        let has_ipv4 = service.object.spec.iter().flat_map(families).any(|family| family == IpFamily::V4);
+        let source = if is_ours && !is_api && has_ipv4 && !self.allocator.pool.addresses().is_empty() {
             self.assign_virtual_ip(service, &mut status, cx)
         } else {
             if !is_api {
@@ -164,16 +168,16 @@ impl Controller for LoadBalancerController {
         };
         let (ips, ports) = match source {
             Addresses::None => (Vec::new(), Vec::new()),
-            Addresses::Virtual(ip) => (vec![ip], Vec::new()),
+            Addresses::Virtual(ip) => (vec![ip.into()], Vec::new()),
             Addresses::OfNodes => match ports::assign(service, cache) {
-                Assignment { ports, conflict: None } => (Vec::from_iter(nodes::addresses(service, cache)), ports),
+                Assignment { ports, conflict: None } => (nodes::addresses(service, cache), ports),
                 Assignment { ports, conflict: Some(message) } => {
                     warn(service, "SyncLoadBalancerFailed", message, cx);
                     (Vec::new(), ports)
                 }
             },
         };
-        let entry = |ip: Ipv4Addr| LoadBalancerIngress {
+        let entry = |ip: IpAddr| LoadBalancerIngress {
             ip: Some(ip.to_string()),
             ip_mode: Some("VIP".into()),
             ..Default::default()
