@@ -11,7 +11,7 @@ use trellis_proto::identity::Identity;
 use trellis_proto::node_config::NodeConfig;
 use trellis_proto::pki::{self, CertificateAuthority, Key, base64};
 
-use super::preflight::Preflight;
+use super::preflight::{Networks, Preflight};
 use super::ranges::{self, Cidrs};
 use super::{Machine, Place, member_at, ports_free, roles, start, write};
 use crate::duration;
@@ -105,7 +105,7 @@ pub fn run(global: &Global, args: &Args) -> Result<(), CliError> {
         eprintln!("For IPv6, Pods use {}, and Services {}.", ipv6.pods(), ipv6.services());
         warn_about_exposure();
     }
-    let firewall = args.preflight.check_firewall(&m.config_dir, Some(args.pod_cidr.ipv4));
+    let firewall = args.preflight.check_firewall(&m.config_dir, Some(Networks { pods: args.pod_cidr.ipv4, ipv6 }));
     let daemons = if worker {
         "trellis-netd, trellis-control-plane and trellis-node-agent"
     } else {

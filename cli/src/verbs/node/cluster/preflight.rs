@@ -6,11 +6,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use ipnetwork::Ipv4Network;
+use trellis_model::dual_stack::Ranges;
 use trellis_proto::node_config::{NodeConfig, Role};
 
 use crate::error::CliError;
 use crate::machine::facts::{Facts, Grade, Line, judge};
-use crate::machine::firewall::{Firewall, published_pod_range};
+use crate::machine::firewall::{Firewall, published_ranges};
 use crate::machine::{services, trials};
 
 const DATA_DIR: &str = "/var/lib/trellis";
@@ -24,6 +25,20 @@ pub(super) struct Preflight {
     /// Do not check this machine
     #[arg(long, env = "TRELLIS_SKIP_CHECKS", value_parser = clap::builder::FalseyValueParser::new())]
     skip_checks: bool,
+}
+
+/// The ranges that the firewall must let through.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Networks {
+    pub pods: Ipv4Network,
+    pub ipv6: Option<Ranges>,
+}
+
+impl Networks {
+    fn published(config_dir: &Path) -> Option<Self> {
+        let published = published_ranges(config_dir, API_TIMEOUT);
+        Some(Self { pods: published.pods?, ipv6: published.ipv6 })
+    }
 }
 
 impl Preflight {
@@ -54,15 +69,15 @@ impl Preflight {
         )))
     }
 
-    /// Call it once the node has its configuration. Without `pods`, the cluster is asked for its range.
-    pub(super) fn check_firewall(&self, config_dir: &Path, pods: Option<Ipv4Network>) -> Result<(), CliError> {
+    /// Call it once the node has its configuration. Without `networks`, the cluster is asked for them.
+    pub(super) fn check_firewall(&self, config_dir: &Path, networks: Option<Networks>) -> Result<(), CliError> {
         if !self.applies(config_dir) && !self.open_firewall {
             return Ok(());
         }
         let node = NodeConfig::load(config_dir).map_err(CliError::local)?;
-        let lines = match pods.or_else(|| published_pod_range(config_dir, API_TIMEOUT)) {
-            Some(pods) => {
-                let firewall = Firewall::new(&node.roles, pods, Some(node.advertise_address));
+        let lines = match networks.or_else(|| Networks::published(config_dir)) {
+            Some(Networks { pods, ipv6 }) => {
+                let firewall = Firewall::new(&node.roles, pods, Some(node.advertise_address)).with_ipv6(ipv6);
                 if self.open_firewall {
                     firewall.open()?;
                 }
