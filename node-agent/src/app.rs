@@ -113,6 +113,8 @@ pub async fn run_monitored(
         plugin_resources: Vec::new(),
         network,
         disk: disk_health::start(ctx.clone(), ClientTls::to_member(&credentials)?)?,
+        ipv6: ctx.host_ipv6.clone(),
+        netd_ipv6: ctx.netd_ipv6.subscribe(),
         pki_dir: settings.config_dir.join("pki"),
     };
     tokio::spawn(reporter.run());
@@ -259,6 +261,8 @@ async fn context(
         projected: api::keys::channel(credentials),
         node_name: config.node_name.clone(),
         host_ip: config.advertise_address.to_string(),
+        host_ipv6: watch::Sender::default(),
+        netd_ipv6: watch::Sender::default(),
         machine: Machine::measure(&settings.data_dir),
         data_dir: settings.data_dir.clone(),
         run_dir: settings.run_dir.clone(),

@@ -3,12 +3,24 @@ pub(crate) mod transfers;
 
 use crate::{
     admission::Admission,
-    api::{events::Recorder, node::Machine, refs::RefCache, services::ServiceCache},
+    api::{
+        events::Recorder,
+        node::{Machine, NodeIpv6},
+        refs::RefCache,
+        services::ServiceCache,
+    },
     pressure::Pressure,
-    runtime::{cluster_dns::LastDnsAddress, netd::Netd, program::ShimProgram, spec::env::Facts, warmth::Warmth},
+    runtime::{
+        cluster_dns::LastDnsAddress,
+        netd::{Netd, NetdIpv6},
+        program::ShimProgram,
+        spec::env::Facts,
+        warmth::Warmth,
+    },
     state::{clock::Clock, registry::Registry},
     volume,
 };
+use k8s_openapi::api::core::v1::Pod;
 use std::{
     path::PathBuf,
     sync::Arc,
@@ -16,7 +28,7 @@ use std::{
 };
 use tokio::sync::{Notify, Semaphore};
 use trellis_image::ImageStore;
-use trellis_pod_machine::event::Now;
+use trellis_pod_machine::{event::Now, status};
 use trellis_proto::client::Connection;
 
 /// Sandboxes and containers made at once: beyond this they only take CPU from each other.
@@ -55,6 +67,8 @@ pub struct Context {
     pub node_name: String,
     /// The node's address.
     pub host_ip: String,
+    pub(crate) host_ipv6: tokio::sync::watch::Sender<NodeIpv6>,
+    pub(crate) netd_ipv6: tokio::sync::watch::Sender<NetdIpv6>,
     /// Which new Pods may run here.
     pub admission: Admission,
     pub(crate) user_namespaces: crate::runtime::userns::Mode,
@@ -102,11 +116,23 @@ impl Context {
         self.clock.instant(at)
     }
 
+    /// The Pod's `status.hostIPs`. It keeps the IPv6 address that it has once it has finished, and until the agent has
+    /// read its Node.
+    pub(crate) fn host_ips(&self, pod: &Pod) -> Vec<String> {
+        let known = *self.host_ipv6.borrow();
+        let ipv6 = if known == NodeIpv6::Unknown || status::is_terminal(pod) {
+            status::host_ipv6(pod)
+        } else {
+            known.address().map(|address| address.to_string())
+        };
+        [self.host_ip.clone()].into_iter().chain(ipv6).collect()
+    }
+
     /// What env and volumes may ask about node and Pod.
-    pub fn facts(&self, pod_ips: &[String]) -> Facts {
+    pub fn facts(&self, pod: &Pod, pod_ips: &[String]) -> Facts {
         Facts {
             node_name: self.node_name.clone(),
-            host_ip: self.host_ip.clone(),
+            host_ips: self.host_ips(pod),
             pod_ips: pod_ips.to_vec(),
             service_variables: Vec::new(),
             allocatable_cpu_milli: self.machine.cpus * 1000,

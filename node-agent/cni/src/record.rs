@@ -1,7 +1,7 @@
 //! The record of a Pod's attachment. It holds every parameter of `ADD`, because `DEL` must repeat them.
 
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Pod;
@@ -32,6 +32,8 @@ pub(crate) struct Link {
     pub(crate) pod_uid: String,
     pub(crate) address: Ipv4Addr,
     pub(crate) gateway: Ipv4Addr,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) ipv6: Option<Ipv6Addr>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -116,10 +118,20 @@ impl Record {
 
     /// netd's work as the result of `ADD`.
     pub(crate) fn built_in_result(&self, cni_version: &str) -> Value {
-        let Link { pod_uid, address, gateway } = &self.link;
-        let mut ip = json!({"address": format!("{address}/32"), "gateway": gateway, "interface": 1});
+        let Link { pod_uid, address, gateway, ipv6 } = &self.link;
+        let mut ips = vec![json!({"address": format!("{address}/32"), "gateway": gateway, "interface": 1})];
+        let mut routes = vec![json!({"dst": "0.0.0.0/0", "gw": gateway})];
+        if let Some(ipv6) = ipv6 {
+            // Both addresses are the cluster's /96 followed by the IPv4 one.
+            let prefix = ipv6.to_bits() & !u128::from(u32::MAX);
+            let gateway = Ipv6Addr::from_bits(prefix | u128::from(gateway.to_bits()));
+            ips.push(json!({"address": format!("{ipv6}/128"), "gateway": gateway, "interface": 1}));
+            routes.push(json!({"dst": "::/0", "gw": gateway}));
+        }
         if cni_version.starts_with("0.") {
-            ip["version"] = "4".into();
+            for (ip, version) in ips.iter_mut().zip(["4", "6"]) {
+                ip["version"] = version.into();
+            }
         }
         json!({
             "cniVersion": cni_version,
@@ -127,8 +139,8 @@ impl Record {
                 {"name": pod_link::host_interface(pod_uid), "mac": format_mac(HOST_MAC)},
                 {"name": POD_INTERFACE, "mac": format_mac(pod_link::pod_mac(*address)), "sandbox": self.netns},
             ],
-            "ips": [ip],
-            "routes": [{"dst": "0.0.0.0/0", "gw": gateway}],
+            "ips": ips,
+            "routes": routes,
             "dns": {},
         })
     }

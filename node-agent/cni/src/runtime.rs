@@ -269,6 +269,7 @@ fn link(sandbox: &Sandbox<'_>) -> Result<Link, Error> {
         pod_uid: sandbox.pod.metadata.uid.clone().unwrap_or_default(),
         address: address.ok_or(Error::NoAddress)?,
         gateway: sandbox.reply.gateway.parse().map_err(|_| Error::NoAddress)?,
+        ipv6: sandbox.reply.addresses.iter().find_map(|address| address.parse().ok()),
     })
 }
 

@@ -59,7 +59,8 @@ impl Node {
     }
 
     async fn record(&self) -> Record {
-        let link = Link { pod_uid: "u".into(), address: [10, 244, 1, 7].into(), gateway: [10, 244, 1, 1].into() };
+        let link =
+            Link { pod_uid: "u".into(), address: [10, 244, 1, 7].into(), gateway: [10, 244, 1, 1].into(), ipv6: None };
         let pod = annotated("kubernetes.io/ingress-bandwidth", "1M");
         let record = Record::new(&pod, link, self.list(), self.root.path()).unwrap();
         record.save(&self.path("pod")).await.unwrap();
@@ -104,6 +105,17 @@ async fn results_are_chained_and_del_runs_in_reverse_with_the_recorded_list() {
     assert_eq!(node.read("log"), "ADD a\nADD b\nDEL b\nDEL a\n");
     assert_eq!(node.request("a")["prevResult"]["from"], "b");
     assert!(!node.has_record());
+}
+
+#[tokio::test]
+async fn the_first_plugin_sees_both_families_of_a_dual_stack_pod() {
+    let mut record = Node::new(&[("a", "echo {}")]).record().await;
+    assert!(!serde_json::to_string(&record.link).unwrap().contains("ipv6"));
+    record.link.ipv6 = "fd42::af4:107".parse().ok();
+    let result = record.built_in_result("0.4.0");
+    let ipv6 = json!({"version": "6", "address": "fd42::af4:107/128", "gateway": "fd42::af4:101", "interface": 1});
+    assert_eq!((&result["ips"][0]["version"], &result["ips"][1]), (&json!("4"), &ipv6));
+    assert_eq!(result["routes"][1], json!({"dst": "::/0", "gw": "fd42::af4:101"}));
 }
 
 #[tokio::test]

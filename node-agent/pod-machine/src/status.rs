@@ -20,8 +20,9 @@ const MESSAGES_MAX_BYTES: usize = 12 * 1024;
 const CONDITIONS: [&str; 6] =
     ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", ALL_RESTARTING, DISRUPTION_TARGET];
 
-/// The status of `pod` as `machine` sees it. Conditions of others are kept.
-pub fn build(machine: &Machine, pod: &Pod, host_ip: &str) -> PodStatus {
+/// The status of `pod` as `machine` sees it. Conditions of others are kept. `host_ips` has the IPv4 address first.
+pub fn build(machine: &Machine, pod: &Pod, host_ips: &[impl AsRef<str>]) -> PodStatus {
+    let host_ips: Vec<String> = host_ips.iter().map(|ip| ip.as_ref().to_owned()).collect();
     let old = pod.status.clone().unwrap_or_default();
     // Everybody takes the end to mean that the Pod holds nothing any more, neither address nor room: it is
     // told when nothing runs, as the kubelet does it. One that was told already stays.
@@ -33,7 +34,7 @@ pub fn build(machine: &Machine, pod: &Pod, host_ip: &str) -> PodStatus {
         phase => phase,
     };
     let addresses: Vec<String> = if machine.plan.host_network {
-        vec![host_ip.to_owned()]
+        host_ips.clone()
     } else if machine.addresses.is_empty() && !machine.released.is_empty() {
         machine.released.clone()
     } else if machine.addresses.is_empty() && machine.is_kept() {
@@ -73,8 +74,8 @@ pub fn build(machine: &Machine, pod: &Pod, host_ip: &str) -> PodStatus {
         conditions: Some(conditions(machine, &old, pod)),
         reason,
         message,
-        host_ip: Some(host_ip.to_owned()),
-        host_ips: Some(vec![HostIP { ip: host_ip.to_owned() }]),
+        host_ip: host_ips.first().cloned(),
+        host_ips: Some(host_ips.into_iter().map(|ip| HostIP { ip }).collect()),
         pod_ip: addresses.first().cloned(),
         pod_ips: (!addresses.is_empty()).then(|| addresses.iter().map(|ip| PodIP { ip: ip.clone() }).collect()),
         start_time: Some(old.start_time.clone().unwrap_or_else(|| time(machine.start_time))),
@@ -91,6 +92,11 @@ pub fn build(machine: &Machine, pod: &Pod, host_ip: &str) -> PodStatus {
     // The node has not taken the Pod, so it has no containers, conditions or addresses here.
     let PodStatus { phase, reason, message, start_time, qos_class, observed_generation, .. } = status;
     PodStatus { phase, reason, message, start_time, qos_class, observed_generation, ..PodStatus::default() }
+}
+
+/// The IPv6 address of the node, as the Pod's status has it.
+pub fn host_ipv6(pod: &Pod) -> Option<String> {
+    Some(pod.status.as_ref()?.host_ips.as_ref()?.get(1)?.ip.clone())
 }
 
 fn conditions(machine: &Machine, old: &PodStatus, pod: &Pod) -> Vec<PodCondition> {

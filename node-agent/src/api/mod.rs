@@ -6,6 +6,7 @@ pub mod keys;
 pub mod lease;
 pub mod members;
 pub mod node;
+mod node_ipv6;
 pub mod refs;
 pub mod renew;
 pub mod services;

@@ -1,9 +1,10 @@
 //! This machine's Node object: made if it is not there, its labels and taints from the node's
 //! configuration, its status kept true: written when it changes and every 5 minutes.
-use super::{ApiError, create, get, key, renew::validity_annotation, update};
+use super::{ApiError, create, get, key, node_ipv6, renew::validity_annotation, update};
 use crate::evidence::node_architecture;
 use crate::pressure::Pressure;
 use crate::pressure::thresholds::{Condition, Conditions};
+use crate::runtime::netd::NetdIpv6;
 use crate::runtime::userns;
 use k8s_openapi::{
     api::core::v1::{
@@ -12,11 +13,16 @@ use k8s_openapi::{
     },
     apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::ObjectMeta},
 };
-use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fs, net::Ipv6Addr, path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use trellis_client::Api;
 use trellis_devices::NodeReport;
-use trellis_model::{capabilities::Capabilities, conditions, devices, evacuation::Evacuation, node_labels};
+use trellis_model::{
+    capabilities::{Capabilities, Capability},
+    conditions, devices,
+    evacuation::Evacuation,
+    node_labels,
+};
 use trellis_pod_machine::status::time;
 use trellis_proto::{
     api::{Consistency, ObjectKey},
@@ -34,6 +40,9 @@ const MEASURE_EVERY: Duration = Duration::from_secs(10);
 const RETRY_EVERY: Duration = Duration::from_secs(1);
 /// A report is read, changed and written: others come in between once or twice.
 const CONFLICTS_EXPECTED: u32 = 5;
+const INTERNAL_IP: &str = "InternalIP";
+/// Present, and true, only while netd cannot give new Pods an IPv6 address.
+const IPV6_UNAVAILABLE: &str = "IPv6Unavailable";
 const READY_REASON: &str = "NodeAgentReady";
 const NOT_READY_REASON: &str = "NetworkNotReady";
 /// The control plane's reason for a node whose agent it does not hear.
@@ -57,6 +66,39 @@ pub type NetworkReady = watch::Receiver<Result<(), String>>;
 
 /// The message of the Node's Ready condition, if the disk has failed.
 pub(crate) type DiskHealth = watch::Receiver<Result<(), String>>;
+
+/// The node's IPv6 address, as its Node publishes it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum NodeIpv6 {
+    /// The agent has not read its Node yet.
+    #[default]
+    Unknown,
+    /// The Node has no IPv6 Pod range.
+    Off,
+    /// The machine has no usable address. Its Pods have IPv6 all the same.
+    NoAddress,
+    Address(Ipv6Addr),
+}
+
+impl NodeIpv6 {
+    pub(crate) fn address(self) -> Option<Ipv6Addr> {
+        if let Self::Address(address) = self { Some(address) } else { None }
+    }
+
+    fn is_on(self) -> bool {
+        matches!(self, Self::NoAddress | Self::Address(_))
+    }
+
+    fn of(node: &Node) -> Self {
+        let ranges = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
+        if ranges.count() < 2 {
+            return Self::Off;
+        }
+        let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+        let mut internal = addresses.filter(|address| address.type_ == INTERNAL_IP);
+        internal.find_map(|address| address.address.parse().ok()).map_or(Self::NoAddress, Self::Address)
+    }
+}
 
 impl Machine {
     /// Asks the kernel; `data` is where Pods write.
@@ -113,6 +155,8 @@ pub struct NodeReporter {
     /// netd's word.
     pub network: NetworkReady,
     pub(crate) disk: DiskHealth,
+    pub(crate) ipv6: watch::Sender<NodeIpv6>,
+    pub(crate) netd_ipv6: watch::Receiver<NetdIpv6>,
     /// Holds the certificates whose validity is published.
     pub pki_dir: PathBuf,
 }
@@ -160,6 +204,7 @@ impl NodeReporter {
                 _ = pressure.changed() => {}
                 _ = device_changes.changed() => {}
                 Ok(()) = self.disk.changed() => {}
+                Ok(()) = self.netd_ipv6.changed() => {}
                 changed = self.network.changed() => if changed.is_err() { return },
             }
         }
@@ -173,6 +218,9 @@ impl NodeReporter {
     ) -> Result<Option<NodeStatus>, ApiError> {
         let network = self.network.borrow_and_update().clone();
         let key = key("Node", "", &self.config.node_name);
+        // Before any call, because Pods start without the control plane too.
+        let last = *self.ipv6.borrow();
+        self.refresh_ipv6(last);
         if let Some(old) = written.filter(|_| !force)
             && same(old, &self.status(Some(old), &network, devices))
             && !self.has_lost(&key, old, devices).await
@@ -194,6 +242,10 @@ impl NodeReporter {
             }
             Err(error) => return Err(error),
         };
+        let published = NodeIpv6::of(&node);
+        if last == NodeIpv6::Unknown || published.is_on() != last.is_on() {
+            self.refresh_ipv6(published);
+        }
         let node = self.labelled(&key, node, devices).await?;
         self.plugin_resources = devices::plugins(&node.metadata).into_keys().collect();
         let mut node = self.with_role(&key, node).await?;
@@ -205,6 +257,21 @@ impl NodeReporter {
         Ok(stored.status)
     }
 
+    /// Looks for the machine's address if `last` says that the node is dual stack.
+    fn refresh_ipv6(&self, last: NodeIpv6) {
+        let mut now = last;
+        if last.is_on() {
+            match node_ipv6::find(self.config.advertise_address, last.address()) {
+                Ok(found) => now = found.map_or(NodeIpv6::NoAddress, NodeIpv6::Address),
+                Err(error) => tracing::warn!(%error, "cannot list the machine's IPv6 addresses; will retry"),
+            }
+        }
+        if now != last {
+            tracing::info!(address = now.address().map(tracing::field::display), "the node's IPv6 address changed");
+        }
+        self.ipv6.send_if_modified(|known| std::mem::replace(known, now) != now);
+    }
+
     /// Whether the Node was deleted, or has lost the last report, as in a restore. Any member's answer will do: the Node
     /// is read again before anything is written.
     async fn has_lost(&self, key: &ObjectKey, written: &NodeStatus, devices: &NodeReport) -> bool {
@@ -213,7 +280,7 @@ impl NodeReporter {
             Ok(node) => node,
             Err(error) => return matches!(error, ApiError::NotFound(_)),
         };
-        if devices.annotate(&mut node) {
+        if devices.annotate(&mut node) || NodeIpv6::of(&node).is_on() != self.ipv6.borrow().is_on() {
             return true;
         }
         let certificates = node.metadata.annotations.unwrap_or_default().remove(VALIDITY_ANNOTATION);
@@ -314,25 +381,36 @@ impl NodeReporter {
 
     fn status(&self, old: Option<&NodeStatus>, network: &Result<(), String>, devices: &NodeReport) -> NodeStatus {
         let address = |kind: &str, text: String| NodeAddress { type_: kind.into(), address: text };
+        let mut addresses = vec![address(INTERNAL_IP, self.config.advertise_address.to_string())];
+        addresses.extend(self.ipv6.borrow().address().map(|ipv6| address(INTERNAL_IP, ipv6.to_string())));
+        addresses.push(address("Hostname", self.config.node_name.clone()));
         let pressure = self.pressure.status();
         let mut status = NodeStatus {
             capacity: Some(with_extended(self.machine.resources(pressure.memory.capacity_bytes), old)),
             allocatable: Some(with_extended(self.machine.resources(pressure.memory.allocatable_bytes), old)),
-            addresses: Some(vec![
-                address("InternalIP", self.config.advertise_address.to_string()),
-                address("Hostname", self.config.node_name.clone()),
-            ]),
+            addresses: Some(addresses),
             daemon_endpoints: Some(NodeDaemonEndpoints {
                 kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(ports::AGENT) }),
             }),
             node_info: Some(node_info()),
-            declared_features: Some(self.capabilities.names()),
+            declared_features: Some(self.declared_capabilities(old).names()),
             runtime_handlers: Some(vec![userns::runtime_handler(self.user_namespaces, self.capabilities)]),
             conditions: Some(self.conditions(old, network, &pressure.conditions)),
             ..old.cloned().unwrap_or_default()
         };
         devices.count(&self.plugin_resources, &mut status);
         status
+    }
+
+    /// Without the capability the node loses its IPv6 range, so only netd's own answer withdraws it.
+    fn declared_capabilities(&self, old: Option<&NodeStatus>) -> Capabilities {
+        let mut before = old.into_iter().flat_map(|status| status.declared_features.iter().flatten());
+        let has_ipv6 = match *self.netd_ipv6.borrow() {
+            NetdIpv6::Unknown => before.any(|name| name == Capability::Ipv6.name()),
+            NetdIpv6::Unsupported => false,
+            NetdIpv6::Off | NetdIpv6::On | NetdIpv6::Problem(_) => true,
+        };
+        if has_ipv6 { self.capabilities } else { self.capabilities.without(Capability::Ipv6) }
     }
 
     fn conditions(
@@ -367,8 +445,14 @@ impl NodeReporter {
             (Ok(()), Ok(())) => condition("Ready", true, READY_REASON, "the node agent can run Pods"),
             (Ok(()), Err(why)) => condition("Ready", false, NOT_READY_REASON, why),
         });
+        match &*self.netd_ipv6.borrow() {
+            NetdIpv6::Problem(why) => all.push(condition(IPV6_UNAVAILABLE, true, "NodeCannotCarryIPv6", why)),
+            NetdIpv6::Unknown => all.extend(before.iter().find(|c| c.type_ == IPV6_UNAVAILABLE).cloned()),
+            NetdIpv6::Unsupported | NetdIpv6::Off | NetdIpv6::On => {}
+        }
         // Conditions of others (the control plane's NetworkUnavailable) are kept as they are.
-        let own: Vec<String> = all.iter().map(|c| c.type_.clone()).collect();
+        let mut own: Vec<String> = all.iter().map(|c| c.type_.clone()).collect();
+        own.push(IPV6_UNAVAILABLE.to_owned());
         all.extend(before.iter().filter(|c| !own.contains(&c.type_)).cloned());
         all
     }
@@ -419,6 +503,7 @@ fn shows(stored: &NodeStatus, written: &NodeStatus) -> bool {
         && stored.node_info == written.node_info
         && stored.declared_features == written.declared_features
         && Condition::ALL.into_iter().all(|kind| agrees(kind.name()))
+        && agrees(IPV6_UNAVAILABLE)
         && (is_overruled || (agrees("Ready") && cause(stored) == cause(written)))
 }
 

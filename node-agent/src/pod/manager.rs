@@ -25,7 +25,7 @@ use k8s_openapi::api::core::v1::Pod;
 use std::{
     collections::{BTreeSet, HashMap},
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -42,6 +42,7 @@ const STALE_START_AFTER: Duration = Duration::from_secs(5);
 const QUEUE: usize = 64;
 /// netd is asked this often what it holds.
 const NETD_POLL: Duration = Duration::from_secs(1);
+const NETD_IPV6_POLL: Duration = Duration::from_secs(5);
 /// A Pod whose watch is refused is of no use; the refusal may be a control plane of another age.
 const REFUSED_PAUSE: Duration = Duration::from_secs(10);
 const RESERVE_PERIOD: Duration = Duration::from_secs(30);
@@ -85,9 +86,28 @@ async fn keep_reserve(ctx: Arc<Context>) {
 /// Looks at what netd holds, on a task of its own: one that is stopped answers after seconds, if at
 /// all, and Pods come and go meanwhile.
 async fn follow_netd(ctx: Arc<Context>, tx: mpsc::Sender<Result<StatusReply, NetdError>>) {
-    while tx.send(ctx.netd.status().await).await.is_ok() {
+    let mut ipv6_asked = None;
+    while tx.send(ask_netd(&ctx, &mut ipv6_asked).await).await.is_ok() {
         trellis_proto::thread::tick(NETD_POLL).await;
     }
+}
+
+/// Publishes the answer about IPv6 first, so that the Node is never Ready before it has that capability.
+async fn ask_netd(ctx: &Context, ipv6_asked: &mut Option<Instant>) -> Result<StatusReply, NetdError> {
+    // After a failure, another release of netd may answer.
+    let last = ipv6_asked.take();
+    let status = ctx.netd.status().await?;
+    if last.is_some_and(|at| at.elapsed() < NETD_IPV6_POLL) {
+        *ipv6_asked = last;
+        return Ok(status);
+    }
+    let ipv6 = ctx.netd.ipv6().await?;
+    ctx.netd_ipv6.send_if_modified(|known| std::mem::replace(known, ipv6.clone()) != ipv6);
+    // A new node's range is about to arrive.
+    if !status.pod_cidr.is_empty() {
+        *ipv6_asked = Some(Instant::now());
+    }
+    Ok(status)
 }
 
 /// Takes back what netd holds of Pods that are no more.
@@ -195,11 +215,19 @@ impl Manager {
         let mut watchdog = Watchdog::from_env();
         let ctx = Arc::clone(&self.ctx);
         let heap = super::heap::HeapTrimmer::start();
+        let mut host_ipv6 = ctx.host_ipv6.subscribe();
+        // The adopted Pods may have reported before the address was known.
+        host_ipv6.mark_changed();
         loop {
             tokio::select! {
                 () = ctx.imported.notified() => {
                     for mailbox in self.workers.values() {
                         drop(mailbox.send(Message::Event(Event::ImagesImported)).await);
+                    }
+                }
+                Ok(()) = host_ipv6.changed() => {
+                    for mailbox in self.workers.values() {
+                        drop(mailbox.send(Message::NodeAddressChanged).await);
                     }
                 }
                 () = crate::monitoring::answer_liveness_check() => {}

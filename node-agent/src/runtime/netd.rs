@@ -16,11 +16,13 @@ use std::{
     time::Duration,
 };
 use tonic::transport::{Channel, Endpoint};
+use trellis_proto::api::{DualStackFlowReport, node_dual_stack_flows_client::NodeDualStackFlowsClient};
 use trellis_proto::api::{FlowReport, FlowReportRequest, node_flows_client::NodeFlowsClient};
 use trellis_proto::api::{TestPathsReply, TestPathsRequest, paths_client::PathsClient};
 use trellis_proto::netd::{
     AttachReply, AttachRequest, DetachRequest, StatusReply, StatusRequest, pod_network_client::PodNetworkClient,
 };
+use trellis_proto::netd::{DualStackRequest, dual_stack_client::DualStackClient};
 
 /// netd answers in milliseconds; when it does not, the lifecycle machine tries again.
 const CALL_TIMEOUT: Duration = trellis_proto::patience::ATTACH_LIMIT;
@@ -50,6 +52,21 @@ pub enum NetdError {
     /// A call failed.
     #[error("netd: {0}")]
     Call(String),
+}
+
+/// netd's last answer about IPv6. It stands while netd is down.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum NetdIpv6 {
+    /// netd has not answered since the agent started.
+    #[default]
+    Unknown,
+    /// netd is of a release without IPv6.
+    Unsupported,
+    /// The node has no IPv6 range.
+    Off,
+    On,
+    /// Why new Pods get no IPv6 address.
+    Problem(String),
 }
 
 /// Handle on netd.
@@ -104,6 +121,21 @@ impl Netd {
         Ok(client.status(StatusRequest {}).await.map_err(|e| self.failed(&e))?.into_inner())
     }
 
+    pub(crate) async fn ipv6(&self) -> Result<NetdIpv6, NetdError> {
+        let reply = match DualStackClient::new(self.channel.clone()).status(DualStackRequest {}).await {
+            Ok(reply) => reply.into_inner(),
+            Err(status) if status.code() == tonic::Code::Unimplemented => return Ok(NetdIpv6::Unsupported),
+            Err(status) => return Err(self.failed(&status)),
+        };
+        Ok(if !reply.problem.is_empty() {
+            NetdIpv6::Problem(reply.problem)
+        } else if reply.pod_cidr.is_empty() {
+            NetdIpv6::Off
+        } else {
+            NetdIpv6::On
+        })
+    }
+
     /// The flows that netd has recorded.
     pub(crate) async fn flows(&self, request: FlowReportRequest) -> Result<FlowReport, NetdError> {
         let mut client = NodeFlowsClient::new(self.channel.clone()).max_decoding_message_size(MAX_FLOW_REPORT_BYTES);
@@ -114,6 +146,12 @@ impl Netd {
             }
             Err(status) => Err(self.failed(&status)),
         }
+    }
+
+    pub(crate) async fn dual_stack_flows(&self, request: FlowReportRequest) -> Result<DualStackFlowReport, NetdError> {
+        let mut client =
+            NodeDualStackFlowsClient::new(self.channel.clone()).max_decoding_message_size(MAX_FLOW_REPORT_BYTES);
+        Ok(client.report(request).await.map_err(|status| self.failed(&status))?.into_inner())
     }
 
     pub(crate) async fn test_paths(&self, request: TestPathsRequest) -> Result<TestPathsReply, NetdError> {

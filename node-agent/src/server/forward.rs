@@ -56,7 +56,7 @@ async fn connect(service: &Service, view: &PodView, port: u16, loopback: bool) -
     let mut hosts = if loopback { localhost.to_vec() } else { Vec::new() };
     hosts.extend(view.addresses.iter().filter_map(|a| a.parse::<IpAddr>().ok()));
     if view.pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true)) {
-        hosts.extend(service.ctx.host_ip.parse::<IpAddr>().ok());
+        hosts.extend(service.ctx.host_ips(&view.pod).iter().filter_map(|a| a.parse::<IpAddr>().ok()));
     }
     let made = tokio::task::spawn_blocking(move || {
         trellis_sandbox::netns::inside(netns.as_fd(), || first_that_answers(&hosts, port))

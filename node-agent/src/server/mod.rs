@@ -30,6 +30,7 @@ use trellis_proto::{
         images_server::{Images, ImagesServer},
         metrics_server::MetricsServer,
         node_captures_server::NodeCapturesServer,
+        node_dual_stack_flows_server::NodeDualStackFlowsServer,
         node_flows_server::NodeFlowsServer,
         node_images_server::NodeImagesServer,
         node_moves_server::NodeMovesServer,
@@ -88,6 +89,7 @@ pub(crate) async fn start(monitor: Monitor, config: &NodeConfig, metrics_address
             .add_service(MetricsServer::with_interceptor(usage.clone(), members_only))
             .add_service(PathsServer::with_interceptor(service.clone(), members_only))
             .add_service(NodeFlowsServer::with_interceptor(service.clone(), members_only))
+            .add_service(NodeDualStackFlowsServer::with_interceptor(service.clone(), members_only))
             .add_service(ProbesServer::with_interceptor(service.clone(), members_only))
             .add_service(NodeVolumesServer::with_interceptor(transfers.clone(), members_only))
             .add_service(InspectionsServer::with_interceptor(service.clone(), members_only))

@@ -14,6 +14,8 @@ pub enum Message {
     Gone,
     /// The Pods were listed afresh. After a restore, the object has lost what was reported since the backup.
     Relisted,
+    /// The node got, changed or lost its IPv6 address.
+    NodeAddressChanged,
     /// netd lost its hold on the Pod's netns (it restarted).
     Reattach,
     /// Something for the machine.

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod common;
+mod dual_stack;
 mod events;
 mod inside;
 mod lifecycle;

@@ -36,8 +36,8 @@ pub struct Refs {
 pub struct Facts {
     /// The node's name.
     pub node_name: String,
-    /// The node's address.
-    pub host_ip: String,
+    /// The node's addresses, the IPv4 one first.
+    pub host_ips: Vec<String>,
     /// The Pod's addresses.
     pub pod_ips: Vec<String>,
     /// The variables of Services, which the container's own can refer to and override.
@@ -99,7 +99,8 @@ pub fn field(pod: &Pod, path: &str, facts: &Facts) -> Option<String> {
             let named = spec.and_then(|s| s.service_account_name.clone()).filter(|n| !n.is_empty());
             named.unwrap_or_else(|| "default".into())
         }
-        "status.hostIP" | "status.hostIPs" => facts.host_ip.clone(),
+        "status.hostIP" => facts.host_ips.first().cloned().unwrap_or_default(),
+        "status.hostIPs" => facts.host_ips.join(","),
         "status.podIP" => facts.pod_ips.first().cloned().unwrap_or_default(),
         "status.podIPs" => facts.pod_ips.join(","),
         _ => return None,

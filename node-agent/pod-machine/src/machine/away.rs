@@ -132,7 +132,7 @@ fn init_containers_run_in_a_new_sandbox_whenever_the_agent_was_killed() {
 #[test]
 fn a_finished_pod_is_cleaned_up_though_the_agent_was_killed_meanwhile() {
     let shown = |m: &Machine| {
-        let ip = status::build(m, &Pod::default(), "172.30.0.1").pod_ip;
+        let ip = status::build(m, &Pod::default(), &["172.30.0.1"]).pod_ip;
         (m.is_kept(), m.phase(), ip.as_deref() == Some("10.244.1.7"))
     };
     let mut m = running(RestartPolicy::Never);

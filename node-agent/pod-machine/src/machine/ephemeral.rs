@@ -61,7 +61,7 @@ mod tests {
         let mut m = debugged(RestartPolicy::Always);
         assert_eq!(acts(m.on_event(exited("debug", 0, 3, 2.0), at(2.0))), []);
         assert!(m.conditions["Ready"].status);
-        let reported = status::build(&m, &Pod::default(), "172.30.0.1");
+        let reported = status::build(&m, &Pod::default(), &["172.30.0.1"]);
         assert_eq!(reported.init_container_statuses, None);
         let pod = Pod { status: Some(reported), ..Pod::default() };
 
@@ -73,7 +73,7 @@ mod tests {
         assert_eq!(acts(fresh.on_event(attached(), at(3.0))), [image("a")]);
         let recovered = Machine::recover(m.plan.clone(), m.snapshot().unwrap(), None, at(3.0));
         for m in [fresh, recovered] {
-            let statuses = status::build(&m, &pod, "172.30.0.1").ephemeral_container_statuses.unwrap();
+            let statuses = status::build(&m, &pod, &["172.30.0.1"]).ephemeral_container_statuses.unwrap();
             assert_eq!(statuses[0].state.as_ref().unwrap().terminated.as_ref().unwrap().exit_code, 3);
         }
     }

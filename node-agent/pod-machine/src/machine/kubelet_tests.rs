@@ -25,7 +25,7 @@ fn delete(secs: u64) -> Event {
 }
 
 fn shown(m: &Machine) -> Value {
-    serde_json::to_value(status::build(m, &Pod::default(), "10.0.0.1")).unwrap()
+    serde_json::to_value(status::build(m, &Pod::default(), &["10.0.0.1"])).unwrap()
 }
 
 /// Each container's name and the reason of its state, the init containers first.
@@ -181,7 +181,7 @@ fn status_has_the_kubelets_order_and_fields() {
     let mounts = json!([{"name": "v", "mountPath": "/a"}, {"name": "v", "mountPath": "/b", "readOnly": true}]);
     let pod = json!({"spec": {"containers": [{"name": "a", "volumeMounts": mounts}]},
         "status": {"conditions": [{"type": "example.com/gate", "status": "True"}]}});
-    let status = serde_json::to_value(status::build(&m, &serde_json::from_value(pod).unwrap(), "10.0.0.1")).unwrap();
+    let status = serde_json::to_value(status::build(&m, &serde_json::from_value(pod).unwrap(), &["10.0.0.1"])).unwrap();
     let (a, b) = (&status["containerStatuses"][0], &status["containerStatuses"][1]);
     assert_eq!(a["volumeMounts"][0], mounts[0]);
     assert_eq!(a["volumeMounts"][1]["recursiveReadOnly"], "Disabled");

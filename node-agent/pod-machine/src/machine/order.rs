@@ -29,7 +29,7 @@ fn kill(container: &str) -> Effect {
 
 /// The phase that the API is told, and why.
 fn told(m: &Machine, pod: &Pod) -> (String, Option<String>) {
-    let status = status::build(m, pod, "172.30.0.1");
+    let status = status::build(m, pod, &["172.30.0.1"]);
     assert_eq!(status.reason.is_some(), status.message.is_some());
     (status.phase.unwrap(), status.reason)
 }

@@ -341,7 +341,7 @@ fn missing_configuration_waits_without_counting_a_restart() {
     assert_eq!(m.containers[0].restart_count(), 0);
     // While it is tried again, status goes on saying what is missing.
     let shown = |m: &Machine| {
-        let status = status::build(m, &Pod::default(), "172.30.0.1").container_statuses.unwrap().remove(0);
+        let status = status::build(m, &Pod::default(), &["172.30.0.1"]).container_statuses.unwrap().remove(0);
         status.state.unwrap().waiting.map(|w| (w.reason.unwrap(), w.message.unwrap_or_default()))
     };
     let missing = ("CreateContainerConfigError".to_owned(), "configmap \"c\" not found".to_owned());
@@ -378,7 +378,7 @@ fn a_long_pull_is_shown_until_it_is_over() {
     let (mut m, first) = up(plan(RestartPolicy::Always, &[("a", Role::Main)]));
     assert_eq!(first, [image("a")]);
     let shown = |m: &Machine| {
-        let status = status::build(m, &Pod::default(), "172.30.0.1").container_statuses.unwrap().remove(0);
+        let status = status::build(m, &Pod::default(), &["172.30.0.1"]).container_statuses.unwrap().remove(0);
         let waiting = status.state.unwrap().waiting.unwrap();
         (waiting.reason.unwrap(), waiting.message.unwrap_or_default())
     };
@@ -404,7 +404,7 @@ fn a_long_pull_is_shown_until_it_is_over() {
 fn a_finished_pod_goes_on_showing_its_address() {
     let mut m = running(RestartPolicy::Never);
     m.on_event(exited("a", 0, 0, 1.0), at(1.0));
-    let shown = |m: &Machine| status::build(m, &Pod::default(), "172.30.0.1").pod_ip;
+    let shown = |m: &Machine| status::build(m, &Pod::default(), &["172.30.0.1"]).pod_ip;
     assert_eq!(acts(m.on_event(Event::NetworkDetached, at(1.0))), [cleanup(true)]);
     assert_eq!(shown(&m).as_deref(), Some("10.244.1.7"), "netd has taken it back already");
     m.on_event(Event::CleanedUp, at(1.0));
@@ -657,7 +657,7 @@ fn a_rejected_pod_fails_without_starting() {
     m.on_event(Event::Rejected { reason: "NodePorts", message: "taken".into() }, at(0.0));
     assert!(m.has_stopped());
     let again = Machine::recover(m.plan.clone(), &m.snapshot().unwrap().clone(), None, at(1.0));
-    let status = crate::status::build(&again, &Default::default(), "10.0.0.1");
+    let status = crate::status::build(&again, &Default::default(), &["10.0.0.1"]);
     assert_eq!((status.phase.as_deref(), status.reason.as_deref()), (Some("Failed"), Some("NodePorts")));
 }
 
@@ -1102,7 +1102,7 @@ fn status_speaks_kubernetes_words() {
         "status": {"qosClass": "BestEffort", "conditions": [{"type": "PodScheduled", "status": "True"}]}
     }))
     .unwrap();
-    let json = serde_json::to_value(status::build(&m, &pod, "172.30.0.11")).unwrap();
+    let json = serde_json::to_value(status::build(&m, &pod, &["172.30.0.11"])).unwrap();
     assert_eq!(json["phase"], "Running");
     assert_eq!(json["hostIP"], "172.30.0.11");
     assert_eq!(json["podIPs"][0]["ip"], "10.244.1.7");
@@ -1122,7 +1122,8 @@ fn every_condition_has_the_pods_generation() {
     let scheduled = serde_json::json!({"type": "PodScheduled", "status": "True", "observedGeneration": 1});
     for before in [vec![], vec![scheduled]] {
         let pod = serde_json::json!({"metadata": {"generation": 2}, "status": {"conditions": before}});
-        let status = status::build(&running(RestartPolicy::Always), &serde_json::from_value(pod).unwrap(), "10.0.0.1");
+        let status =
+            status::build(&running(RestartPolicy::Always), &serde_json::from_value(pod).unwrap(), &["10.0.0.1"]);
         let generations: Vec<_> = status.conditions.unwrap().iter().map(|c| c.observed_generation).collect();
         assert_eq!(generations, [Some(2); 5]);
     }
@@ -1158,7 +1159,7 @@ fn an_exit_is_counted_once() {
 fn a_rejected_pod_has_a_reason_and_no_containers() {
     let mut m = Machine::new(plan(RestartPolicy::Always, &[("a", Role::Main)]), at(0.0));
     m.on_event(Event::Rejected { reason: "OutOfcpu", message: String::new() }, at(0.0));
-    let status = status::build(&m, &Pod::default(), "10.0.0.1");
+    let status = status::build(&m, &Pod::default(), &["10.0.0.1"]);
     assert_eq!((status.reason.as_deref(), status.container_statuses), (Some("OutOfcpu"), None));
     assert_eq!((status.conditions, status.host_ip), (None, None));
 }

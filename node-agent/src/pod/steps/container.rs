@@ -134,7 +134,7 @@ async fn prepare(
 ) -> Result<CreateContainer, Failure> {
     let mut held = step.ctx.refs.hold(step.namespace(), env::references(c));
     let refs = if held.is_empty() { env::Refs::default() } else { held.get().await? };
-    let mut facts = step.ctx.facts(&step.pod_ips());
+    let mut facts = step.ctx.facts(&step.pod, &step.pod_ips());
     let links = step.pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
     facts.service_variables = step.ctx.services.read(|known| known.variables(step.namespace(), links)).await?;
     let devices = step.ctx.devices.pre_start(step.uid(), &c.name).await.map_err(|e| e.to_string())?;

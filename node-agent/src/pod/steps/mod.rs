@@ -89,7 +89,7 @@ impl Step {
 
     /// The addresses its processes see: the node's on the node's network.
     pub fn pod_ips(&self) -> Vec<String> {
-        if self.host_network() { vec![self.ctx.host_ip.clone()] } else { self.addresses.clone() }
+        if self.host_network() { self.ctx.host_ips(&self.pod) } else { self.addresses.clone() }
     }
 
     pub(crate) fn record(&self, container: &str, change: impl FnOnce(&mut crate::evidence::ContainerHistory)) {

@@ -258,7 +258,7 @@ struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     fn new(step: &'a Step, refs: &'a Refs) -> Self {
-        Self { step, refs, facts: step.ctx.facts(&step.pod_ips()), places: places(step) }
+        Self { step, refs, facts: step.ctx.facts(&step.pod, &step.pod_ips()), places: places(step) }
     }
 
     /// Writes what a volume shows of objects; answers whether it is of that kind.

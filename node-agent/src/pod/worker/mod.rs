@@ -248,6 +248,7 @@ impl Worker {
         match message {
             Message::Pod(pod) => self.on_pod(pod),
             Message::Gone => self.feed(Event::Gone),
+            Message::NodeAddressChanged => self.report(),
             Message::Relisted => self.report_again(),
             // A Pod that ends has let go, or is about to.
             Message::Reattach if self.machine.is_ending() => {}
@@ -417,7 +418,7 @@ impl Worker {
             return;
         }
         self.sync_limits();
-        let mut status = status::build(&self.machine, &self.pod, &self.ctx.host_ip);
+        let mut status = status::build(&self.machine, &self.pod, &self.ctx.host_ips(&self.pod));
         self.describe_limits(&mut status);
         self.ctx.devices.describe(&self.machine.plan.uid, &mut status);
         let same = |wish: &api::status::Wish| wish.as_ref().is_some_and(|(_, s)| *s == status);
@@ -458,7 +459,7 @@ async fn rejection(ctx: &Context, pod: &Pod) -> Option<Event> {
     if let Some(message) = ctx.pressure.rejection(pod) {
         return Some(Event::Rejected { reason: "Evicted", message });
     }
-    let node = ctx.facts(&[]);
+    let node = ctx.facts(pod, &[]);
     let allocatable = Amounts {
         cpu_milli: node.allocatable_cpu_milli,
         memory_bytes: node.allocatable_memory_bytes,

@@ -96,6 +96,14 @@ mod tests {
     }
 
     #[test]
+    fn an_ipv6_cluster_ip_has_brackets_only_in_urls() {
+        let service = ServiceAddress { ip: "fd43::b".parse().unwrap(), ..redis() };
+        let all = std::collections::BTreeMap::from_iter(service.variables("db"));
+        assert_eq!(all["DB_SERVICE_HOST"], "fd43::b");
+        assert_eq!(all["DB_PORT"], "tcp://[fd43::b]:6379");
+    }
+
+    #[test]
     fn variables_are_those_of_kubernetes() {
         let all = variables([("redis-primary", &redis())].into_iter()).unwrap();
         let lines: Vec<String> = all

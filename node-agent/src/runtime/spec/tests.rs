@@ -24,7 +24,7 @@ fn image(config: Value) -> ImageConfiguration {
 pub(super) fn facts() -> Facts {
     Facts {
         node_name: "n1".into(),
-        host_ip: "172.30.0.11".into(),
+        host_ips: vec!["172.30.0.11".into()],
         pod_ips: vec!["10.244.1.7".into()],
         service_variables: Vec::new(),
         allocatable_cpu_milli: 2000,

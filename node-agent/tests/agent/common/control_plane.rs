@@ -83,6 +83,14 @@ impl FakeControlPlane {
         self.news.send_replace(state.revision);
     }
 
+    /// Edits an object, without losing a concurrent write of the agent.
+    pub fn change(&self, key: &ObjectKey, edit: impl FnOnce(&mut Value)) {
+        let _changing = self.changing.lock().unwrap();
+        let mut value = self.get(key).unwrap();
+        edit(&mut value);
+        self.put(key, value);
+    }
+
     pub fn remove(&self, key: &ObjectKey) -> Option<Value> {
         let mut state = self.state.lock().unwrap();
         let at = state.objects.iter().position(|(k, _)| k == key)?;

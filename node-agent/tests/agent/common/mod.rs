@@ -121,6 +121,14 @@ impl Node {
         self.agent = Some(child);
     }
 
+    /// Adds an address to the link of the agent's advertise address, in the agent's own network namespace.
+    pub fn add_address(&self, cidr: &str) {
+        let ns = namespace(self.agent.as_ref().unwrap(), "net").unwrap();
+        let mut ip = std::process::Command::new(busybox().unwrap());
+        ip.args(["ip", "address", "add", cidr, "dev", "lo"]);
+        assert!(netns::inside(ns.as_fd(), || ip.status()).unwrap().unwrap().success());
+    }
+
     pub fn kill_agent(&mut self) {
         if let Some(child) = self.agent.take() {
             kill_and_wait(&child).unwrap();

@@ -5,7 +5,10 @@ use std::{
     io::IoSliceMut,
     mem::MaybeUninit,
     path::Path,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status};
@@ -17,6 +20,10 @@ pub struct FakeNetd {
     pub pods: Arc<Mutex<BTreeMap<String, (bool, bool)>>>,
     /// `None`: a netd without a DNS server.
     pub cluster_dns: Arc<Mutex<Option<String>>>,
+    /// `None`: a netd without IPv6.
+    pub ipv6: Arc<Mutex<Option<DualStackReply>>>,
+    /// It answers no question about its status, as while it restarts.
+    pub is_down: Arc<AtomicBool>,
 }
 
 impl FakeNetd {
@@ -29,6 +36,7 @@ impl FakeNetd {
         tokio::spawn(
             tonic::transport::Server::builder()
                 .add_service(service)
+                .add_service(dual_stack_server::DualStackServer::new(this.clone()))
                 .serve_with_incoming(UnixListenerStream::new(listener)),
         );
         let socket =
@@ -65,16 +73,29 @@ impl FakeNetd {
 }
 
 #[tonic::async_trait]
+impl dual_stack_server::DualStack for FakeNetd {
+    async fn status(&self, _: Request<DualStackRequest>) -> Result<Response<DualStackReply>, Status> {
+        self.ipv6.lock().unwrap().clone().map(Response::new).ok_or_else(|| Status::unimplemented(""))
+    }
+}
+
+/// Only a Pod named `dual` has IPv6.
+fn addresses(uid: &str) -> Vec<String> {
+    let ipv6 = uid.ends_with("-dual").then_some("fd00::af4:107");
+    ["10.244.1.7"].into_iter().chain(ipv6).map(str::to_owned).collect()
+}
+
+#[tonic::async_trait]
 impl pod_network_server::PodNetwork for FakeNetd {
     async fn attach(&self, r: Request<AttachRequest>) -> Result<Response<AttachReply>, Status> {
         let uid = r.into_inner().pod_uid;
+        let addresses = addresses(&uid);
         let mut pods = self.pods.lock().unwrap();
         let pod = pods.entry(uid).or_default();
         if !pod.0 {
             return Err(Status::failed_precondition("no namespace was handed over"));
         }
         pod.1 = true;
-        let addresses = vec!["10.244.1.7".to_owned()];
         Ok(Response::new(AttachReply { addresses, gateway: "169.254.1.1".into(), mtu: 1450, policy_revision: 1 }))
     }
 
@@ -84,10 +105,13 @@ impl pod_network_server::PodNetwork for FakeNetd {
     }
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusReply>, Status> {
+        if self.is_down.load(Ordering::Relaxed) {
+            return Err(Status::unavailable("restarting"));
+        }
         let pods = self.pods.lock().unwrap();
         let attached = pods.iter().filter(|(_, p)| p.1).map(|(uid, p)| Attached {
             pod_uid: uid.clone(),
-            addresses: vec!["10.244.1.7".into()],
+            addresses: addresses(uid),
             interface: "t1".into(),
             netns_held: p.0,
         });
