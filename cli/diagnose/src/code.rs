@@ -62,6 +62,7 @@ pub(crate) enum Code {
     ProbeScheme,
     ProbeTimeout,
     LoopbackOnly,
+    Ipv4Only,
     ConnectsToLocalhost,
     MalformedHost,
     WrongScheme,

@@ -55,6 +55,7 @@ pub(crate) enum Reason {
     WrongPort,
     BrokenAlias,
     NoLocalEndpoint,
+    MissingAddressFamily,
     NoClusterDns,
     IneffectivePolicy,
     NotHeadless,

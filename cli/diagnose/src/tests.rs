@@ -6,6 +6,7 @@ mod dependencies;
 mod devices;
 mod edits;
 mod failover;
+mod families;
 mod gateway;
 mod inbound;
 mod intent;

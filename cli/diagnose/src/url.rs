@@ -1,6 +1,7 @@
 //! The URL of a request. Its host is matched against objects, and never resolved or dialed.
 
 use std::fmt;
+use std::net::Ipv6Addr;
 use std::str::FromStr;
 
 const MAX_BYTES: usize = 2048;
@@ -9,6 +10,7 @@ const MAX_BYTES: usize = 2048;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Url {
     pub(crate) is_https: bool,
+    /// An IPv6 address is in its canonical form, without brackets.
     pub(crate) host: String,
     /// `None` for the scheme's default.
     pub(crate) port: Option<u16>,
@@ -45,7 +47,10 @@ impl FromStr for Url {
         if authority.as_str().contains('@') {
             return Err(UrlError::Credentials);
         }
-        let host = authority.host().trim_end_matches('.').to_ascii_lowercase();
+        let host = match authority.host().strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+            Some(literal) => literal.parse::<Ipv6Addr>().map_err(|_| UrlError::Malformed)?.to_string(),
+            None => authority.host().trim_end_matches('.').to_ascii_lowercase(),
+        };
         let port = authority.port_u16().filter(|port| *port != 0);
         if host.is_empty() || (port.is_none() && authority.as_str() != authority.host()) {
             return Err(UrlError::Malformed);
@@ -65,7 +70,8 @@ impl Url {
     }
 
     pub(crate) fn authority(&self) -> String {
-        self.port.map_or(self.host.clone(), |port| format!("{}:{port}", self.host))
+        let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
+        self.port.map_or(host.clone(), |port| format!("{host}:{port}"))
     }
 
     pub(crate) fn with_other_scheme(&self) -> Self {
@@ -96,7 +102,10 @@ mod tests {
         let read = |text: &str| text.parse::<Url>().map(|url| url.to_string());
         assert_eq!(read("https://Shop.Test.:443?token=1").as_deref(), Ok("https://shop.test/"));
         assert_eq!(read("http://web:8080/a#b").as_deref(), Ok("http://web:8080/a"));
-        for text in ["ftp://a", "http://", "http://a:0", "http://a:70000", "http://a/b c", "http://a/\r\nX: y"] {
+        assert_eq!(read("http://[FD43:0::5]:8080").as_deref(), Ok("http://[fd43::5]:8080/"));
+        for text in
+            ["http://[web]", "ftp://a", "http://", "http://a:0", "http://a:70000", "http://a/b c", "http://a/\r\nX: y"]
+        {
             assert_eq!(read(text), Err(UrlError::Malformed), "{text}");
         }
         assert_eq!(read("http://ann:secret@a"), Err(UrlError::Credentials));

@@ -2,6 +2,8 @@
 //!
 //! A real packet decides whether the machine forwards. netd, which can read nftables, then names the chain, and evaluates
 //! the rules for what other nodes send. Only the cluster's own traffic is required; `clients` decides about the rest.
+//!
+//! Each family is examined by itself. IPv6 needs only forwarding, because the nodes' own ports, tunnels and DNS use IPv4.
 
 mod clients;
 
@@ -11,8 +13,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::{IpNetwork, Ipv4Network};
 use serde::Deserialize;
+use trellis_model::dual_stack::{self, IpFamily, Ranges};
 use trellis_model::tunnel::{Device, MODE_NAMESPACE};
 use trellis_proto::client::Connection;
 use trellis_proto::netd::MemberState;
@@ -21,8 +24,10 @@ use trellis_proto::patience::stretched;
 use trellis_proto::ports::{AGENT, PEER};
 use trellis_proto::tls::{ClientTls, Credentials};
 
+use self::clients::Admitted;
 use super::facts::{Grade, Line};
-use super::forwarding::{self, Forwarded, OUTSIDE, POD_INTERFACE, ProbeError};
+use super::forwarding::{self, Forwarded, POD_INTERFACE, ProbeError, outside};
+use super::networks::{Network, anyone};
 use super::ufw::{self, DNS_PORT, Ufw};
 use super::{firewalld, ports, services};
 use crate::error::CliError;
@@ -32,10 +37,6 @@ use crate::session::Session;
 
 /// firewall-cmd's exit code for a policy that exists already.
 const NAME_CONFLICT: i32 = 26;
-pub(super) const ANYONE: Ipv4Network = match Ipv4Network::new_checked(Ipv4Addr::UNSPECIFIED, 0) {
-    Some(network) => network,
-    None => panic!("invalid prefix length"),
-};
 
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 #[serde(rename_all = "lowercase")]
@@ -54,7 +55,7 @@ enum Owner {
 struct Dropped {
     #[serde(flatten)]
     blocker: Blocker,
-    source: Ipv4Addr,
+    source: IpAddr,
     is_certain: bool,
     #[serde(default)]
     has_rules_outside_ufw: bool,
@@ -84,24 +85,49 @@ enum Traffic {
     ToNode,
 }
 
+/// What is wrong in one family or in both, and the commands that fix it.
+struct Examination {
+    lines: Vec<Line>,
+    commands: Vec<String>,
+}
+
 /// The traffic that a node's firewall must admit.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Firewall<'a> {
     roles: &'a [Role],
-    pods: Ipv4Network,
+    /// In the family that is being examined.
+    pods: IpNetwork,
+    ipv4_pods: Ipv4Network,
+    ipv6: Option<Ranges>,
     /// Without `peers`, it also stands for the other nodes, which are usually in its subnet.
-    address: Ipv4Addr,
+    address: IpAddr,
     has_netd: bool,
     peers: &'a [MemberState],
-    clients: &'a [Ipv4Network],
+    /// Of both families.
+    clients: Vec<IpNetwork>,
 }
 
 impl<'a> Firewall<'a> {
     /// `pods` is the cluster's Pod range, and `address` the node's own, if it is known.
     pub fn new(roles: &'a [Role], pods: Ipv4Network, address: Option<IpAddr>) -> Self {
         let pods = Ipv4Network::new(pods.network(), pods.prefix()).unwrap_or(pods);
-        let address = if let Some(IpAddr::V4(address)) = address { address } else { OUTSIDE };
-        Self { roles, pods, address, has_netd: false, peers: &[], clients: &[] }
+        let address = address.filter(IpAddr::is_ipv4).unwrap_or(outside(IpFamily::V4));
+        Self {
+            roles,
+            pods: pods.into(),
+            ipv4_pods: pods,
+            ipv6: None,
+            address,
+            has_netd: false,
+            peers: &[],
+            clients: Vec::new(),
+        }
+    }
+
+    /// With ranges, the rules for IPv6 are checked too.
+    #[must_use]
+    pub fn with_ipv6(self, ipv6: Option<Ranges>) -> Self {
+        Self { ipv6, ..self }
     }
 
     /// With a running netd, Docker's drop policy counts as a failure, and so does a rule against one of `peers`.
@@ -113,7 +139,29 @@ impl<'a> Firewall<'a> {
     /// Also requires that `clients` reach node ports, load balancers and host ports.
     #[must_use]
     pub fn with_clients(self, clients: &'a [Ipv4Network]) -> Self {
-        Self { clients, ..self }
+        self.publishing_to(&Vec::from_iter(clients.iter().copied().map(IpNetwork::V4)))
+    }
+
+    /// Like [`Self::with_clients`], for both families.
+    #[must_use]
+    pub fn publishing_to(self, clients: &[IpNetwork]) -> Self {
+        Self { clients: clients.to_vec(), ..self }
+    }
+
+    fn family(&self) -> IpFamily {
+        self.pods.family()
+    }
+
+    fn over_ipv6(&self) -> Option<Self> {
+        Some(Self { pods: self.ipv6?.pods().into(), ..self.clone() })
+    }
+
+    /// The address, in the family that is being examined, of the Pod with this IPv4 address.
+    fn pod_address(&self, ipv4: Ipv4Addr) -> IpAddr {
+        match self.ipv6 {
+            Some(ranges) if self.pods.is_ipv6() => ranges.pod_address(ipv4).into(),
+            _ => ipv4.into(),
+        }
     }
 
     /// Tests forwarding and the node's ports. The last problem lists the commands for all.
@@ -121,7 +169,7 @@ impl<'a> Firewall<'a> {
         if !rustix::process::geteuid().is_root() {
             return vec![Line::new(Grade::Warn, "forwarding and the firewall were not tested: that needs root")];
         }
-        let (mut lines, commands) = self.examine();
+        let Examination { mut lines, commands } = self.examine();
         if let Some(last) = lines.iter_mut().rfind(|line| line.grade != Grade::Ok).filter(|_| !commands.is_empty()) {
             last.text += "\n      Run these commands, or let `sudo trellis node check --open-firewall` run them:";
             last.text.extend(commands.iter().map(|command| format!("\n        sudo {command}")));
@@ -134,7 +182,7 @@ impl<'a> Firewall<'a> {
         if !rustix::process::geteuid().is_root() {
             return Err(CliError::Usage("--open-firewall needs root; use sudo".into()));
         }
-        let (_, commands) = self.examine();
+        let commands = self.examine().commands;
         for command in &commands {
             eprintln!("Running: {command}");
             let script = format!("PATH=$PATH:/usr/sbin:/sbin; {command}");
@@ -145,16 +193,48 @@ impl<'a> Firewall<'a> {
                 return Err(CliError::Local(format!("`{command}` failed ({}): {cause}", ran.status)));
             }
         }
-        if commands.iter().any(|command| command.starts_with("nft") || command.starts_with("iptables")) {
+        if commands.iter().any(|command| ["nft", "iptables", "ip6tables"].iter().any(|tool| command.starts_with(tool)))
+        {
             eprintln!("Warning: add these rules to your firewall's configuration, or a reload or reboot removes them");
         }
         if !commands.is_empty() {
-            eprintln!("Note: {}", self.describe_clients(self.probe().ok()));
+            eprintln!("Note: {}", self.admitted(self.probe().ok()).text);
+            if let Some(ipv6) = self.over_ipv6() {
+                eprintln!("Note: IPv6: {}", ipv6.admitted(ipv6.probe().ok()).text);
+            }
         }
         Ok(())
     }
 
-    fn examine(&self) -> (Vec<Line>, Vec<String>) {
+    fn examine(&self) -> Examination {
+        let (mut all, ipv4_clients) = self.examine_family();
+        all.lines.push(Line::new(Grade::Ok, ipv4_clients.text));
+        if let Some(ipv6) = self.over_ipv6() {
+            let (Examination { mut lines, commands }, clients) = ipv6.examine_family();
+            if Ufw::of_this_machine().is_some() && Ufw::of_family(IpFamily::V6).is_none() {
+                let text = "ufw drops all of it: set IPV6=yes in /etc/default/ufw, and run `sudo ufw reload`";
+                lines = vec![Line::new(Grade::Fail, text)];
+            } else {
+                all.commands.extend(commands);
+                let is_intended = self.clients.contains(&anyone(IpFamily::V6));
+                lines.push(if clients.is_anyone && !ipv4_clients.is_anyone && !is_intended {
+                    let remedy = format!("limit what the firewall forwards to {}", ipv6.pods);
+                    Line::new(Grade::Warn, format!("{}, although IPv4 is limited; {remedy}", clients.text))
+                } else {
+                    Line::new(Grade::Ok, clients.text)
+                });
+            }
+            all.lines.extend(lines.into_iter().map(|line| Line::new(line.grade, format!("IPv6: {}", line.text))));
+        }
+        if all.commands.iter().any(|command| command.starts_with("firewall-cmd")) {
+            all.commands.push("firewall-cmd --reload".to_owned());
+        }
+        let mut seen = BTreeSet::new();
+        all.commands.retain(|command| seen.insert(command.clone()));
+        all
+    }
+
+    fn examine_family(&self) -> (Examination, Admitted) {
         let probed = self.probe();
         let (forwarding, mut blockers) = self.forwarding(probed.as_ref());
         let probed = probed.ok();
@@ -163,7 +243,7 @@ impl<'a> Firewall<'a> {
         for (blocker, line) in self.inbound().into_iter().chain(self.dropped_clients(probed)) {
             lines.extend(blockers.insert(blocker).then_some(line));
         }
-        let mut commands = firewalld::missing_bans().unwrap_or_default();
+        let mut commands = firewalld::missing_bans(self.family()).unwrap_or_default();
         if !commands.is_empty() {
             lines.push(Line::new(Grade::Warn, "sources that firewalld bans can reach Pods and node ports"));
         }
@@ -180,17 +260,11 @@ impl<'a> Firewall<'a> {
             text.extend(own_commands.iter().map(|command| format!("\n        sudo {command}")));
             lines.push(Line::new(Grade::Warn, text));
         }
-        if commands.iter().any(|command| command.starts_with("firewall-cmd")) {
-            commands.push("firewall-cmd --reload".to_owned());
-        }
-        if let Some(ufw) = Ufw::of_this_machine() {
+        if let Some(ufw) = Ufw::of_family(self.family()) {
             let has_blocker = blockers.iter().any(|blocker| blocker.owner == Owner::Ufw);
             commands.extend(self.examine_ufw(ufw, has_blocker, &mut lines));
         }
-        lines.push(Line::new(Grade::Ok, self.describe_clients(probed)));
-        let mut seen = BTreeSet::new();
-        commands.retain(|command| seen.insert(command.clone()));
-        (lines, commands)
+        (Examination { lines, commands }, self.admitted(probed))
     }
 
     /// Returns the commands.
@@ -204,25 +278,27 @@ impl<'a> Firewall<'a> {
             [] if has_blocker => {
                 lines.push(Line::new(Grade::Warn, "correct the rule for that source: `sudo ufw status numbered`"));
             }
+            [] if self.pods.is_ipv6() => lines.push(Line::new(Grade::Ok, "ufw allows Pods")),
             [] => lines.push(Line::new(Grade::Ok, "ufw allows Pods, DNS, and some source on each port")),
             missing => {
                 for ufw::Missing { traffic, command } in missing {
                     lines.push(Line::new(Grade::Warn, format!("ufw has no rule for {traffic}: run `{command}`")));
                 }
-                let tunnels =
-                    Device::ALL.map(|tunnel| ports::Needed { port: tunnel.port(), udp: true, what: "a tunnel" });
-                let needed = [&ports::needed(self.roles)[..], &tunnels].concat();
-                commands.extend(ufw.additions(&needed, self.pods, &sources));
+                commands.extend(ufw.additions(&self.needed_with(Device::ALL, "a tunnel"), self.pods, &sources));
             }
         }
         commands
     }
 
     /// No Pod gets the first or the last address of a node's /24. The last two nodes are the least likely to exist.
-    fn unused_addresses(&self) -> [Ipv4Addr; 2] {
-        let last = self.pods.broadcast();
+    fn unused_addresses(&self) -> [IpAddr; 2] {
+        let last = self.ipv4_pods.broadcast();
         let other = Ipv4Addr::from_bits(last.to_bits().saturating_sub(256));
-        [last, other.max(self.pods.network())]
+        [last, other.max(self.ipv4_pods.network())].map(|address| self.pod_address(address))
+    }
+
+    fn unused_address(&self) -> IpAddr {
+        self.unused_addresses()[0]
     }
 
     fn probe(&self) -> Result<Forwarded, ProbeError> {
@@ -253,7 +329,7 @@ impl<'a> Firewall<'a> {
                     format!("Docker drops forwarded packets; netd will add rules that admit {pods}"),
                 );
             }
-            blockers.extend(Blocker::legacy(Traffic::BetweenPods));
+            blockers.extend(Blocker::legacy(self.family(), Traffic::BetweenPods));
         }
         let names = blockers.iter().map(Blocker::name).collect::<Vec<_>>().join(" and ");
         let (grade, text) = match (untested, names.is_empty()) {
@@ -279,14 +355,21 @@ impl<'a> Firewall<'a> {
     }
 
     fn needed(&self) -> Vec<ports::Needed> {
-        let tunnel = active_tunnel().map(|tunnel| ports::Needed { port: tunnel.port(), udp: true, what: "the tunnel" });
-        ports::needed(self.roles).into_iter().chain(tunnel).collect()
+        self.needed_with(active_tunnel(), "the tunnel")
+    }
+
+    fn needed_with(&self, tunnels: impl IntoIterator<Item = Device>, what: &'static str) -> Vec<ports::Needed> {
+        if self.pods.is_ipv6() {
+            return Vec::new();
+        }
+        let tunnels = tunnels.into_iter().map(|tunnel| ports::Needed { port: tunnel.port(), udp: true, what });
+        ports::needed(self.roles).into_iter().chain(tunnels).collect()
     }
 
     /// Evaluates the rules for connections that others open. Only a certain drop of a known peer's packet is a failure.
     fn inbound(&self) -> BTreeMap<Blocker, Line> {
-        let (pod, mut lines) = (self.pods.broadcast(), BTreeMap::new());
-        let mut evaluate = |peers: Vec<Ipv4Addr>, stand_in, traffic: Traffic, flags: &str, what: &str| {
+        let (pod, mut lines) = (self.unused_address(), BTreeMap::new());
+        let mut evaluate = |peers: Vec<IpAddr>, stand_in, traffic: Traffic, flags: &str, what: &str| {
             let to = if traffic == Traffic::ToNode { self.address } else { pod };
             let sources = if peers.is_empty() { &[stand_in] } else { &peers[..] };
             for Dropped { blocker, source, is_certain, .. } in ask_netd(sources, to, flags) {
@@ -304,6 +387,12 @@ impl<'a> Firewall<'a> {
                 }
             }
         };
+        let remote_pods = self.peers.iter().filter_map(|peer| peer.pod_cidr.parse::<Ipv4Network>().ok());
+        let remote_pods: Vec<IpAddr> = remote_pods.map(|range| self.pod_address(range.ip())).collect();
+        if self.pods.is_ipv6() {
+            evaluate(remote_pods, pod, Traffic::BetweenPods, "--tcp", "Pods");
+            return lines;
+        }
         let nodes = |only_members: bool| {
             let peers = self.peers.iter().filter(|peer| !only_members || !peer.api_addresses.is_empty());
             peers.filter_map(|peer| address(&peer.address)).collect::<Vec<_>>()
@@ -322,7 +411,6 @@ impl<'a> Firewall<'a> {
             &format!("--input-port={DNS_PORT} --input=trl-probe"),
             "cluster DNS",
         );
-        let remote_pods = self.peers.iter().filter_map(|peer| address(&peer.pod_cidr)).collect();
         evaluate(remote_pods, pod, Traffic::BetweenPods, "--tcp", "Pods");
         // Node ports send with the node's address. In a tunnel, its route does not tell the interface.
         if active_tunnel().is_none() {
@@ -332,10 +420,9 @@ impl<'a> Firewall<'a> {
     }
 
     fn ports(&self) -> impl Iterator<Item = (u16, &'static str)> {
-        let own =
-            ports::needed(self.roles).into_iter().map(|needed| (needed.port, if needed.udp { "udp" } else { "tcp" }));
         // A cluster setting can turn a tunnel on at any time.
-        own.chain(Device::ALL.map(|tunnel| (tunnel.port(), "udp")))
+        let all = self.needed_with(Device::ALL, "a tunnel");
+        all.into_iter().map(|needed| (needed.port, if needed.udp { "udp" } else { "tcp" }))
     }
 
     fn commands(&self, blocker: &Blocker) -> Vec<String> {
@@ -347,16 +434,18 @@ impl<'a> Firewall<'a> {
                 let ports: String =
                     self.ports().map(|(port, protocol)| format!(" --add-port={port}/{protocol}")).collect();
                 let policy = "firewall-cmd --permanent --policy=trellis";
-                let mut commands = vec![
-                    format!("firewall-cmd --permanent{ports}"),
+                let mut commands =
+                    Vec::from_iter((!ports.is_empty()).then(|| format!("firewall-cmd --permanent{ports}")));
+                commands.extend([
                     format!("firewall-cmd --permanent --zone=trusted --add-source={pods}"),
                     "firewall-cmd --permanent --new-policy=trellis".to_owned(),
                     format!("{policy} --add-ingress-zone=ANY"),
                     format!("{policy} --add-egress-zone=ANY"),
-                ];
+                ]);
+                let family = firewalld::family_name(self.family());
                 for source in self.sources_for_firewalld() {
-                    let from = if source == ANYONE { String::new() } else { format!(" source address={source}") };
-                    let rule = format!("rule family=ipv4{from} destination address={pods} accept");
+                    let from = if source.is_anyone() { String::new() } else { format!(" source address={source}") };
+                    let rule = format!("rule family={family}{from} destination address={pods} accept");
                     commands.push(format!("{policy} --add-rich-rule='{rule}'"));
                 }
                 commands
@@ -366,7 +455,7 @@ impl<'a> Firewall<'a> {
                     |(port, protocol)| (format!("{protocol} dport {port}"), format!("-p {protocol} --dport {port}"));
                 let mut sources = self.peer_addresses();
                 if sources.is_empty() || blocker.treats_sources_alike {
-                    sources = vec![ANYONE];
+                    sources = vec![anyone(self.family())];
                 }
                 let own = sources.iter().flat_map(|source| self.ports().map(move |own| (*source, port(own))));
                 let dns = ["udp", "tcp"].map(|protocol| (pods, port((DNS_PORT, protocol))));
@@ -375,12 +464,13 @@ impl<'a> Firewall<'a> {
                     .collect()
             }
             _ => {
+                let ip = nft_protocol(self.family());
                 let mut commands = Vec::new();
                 if blocker.traffic == Traffic::BetweenPods {
-                    commands.extend(blocker.accept(&format!("ip saddr {pods}"), &format!("-s {pods}")));
+                    commands.extend(blocker.accept(&format!("{ip} saddr {pods}"), &format!("-s {pods}")));
                 }
                 for source in self.sources(blocker.treats_sources_alike, Vec::new()) {
-                    commands.extend(blocker.accept_from(source, &format!("ip daddr {pods}"), &format!("-d {pods}")));
+                    commands.extend(blocker.accept_from(source, &format!("{ip} daddr {pods}"), &format!("-d {pods}")));
                 }
                 commands
             }
@@ -390,22 +480,24 @@ impl<'a> Firewall<'a> {
 
 impl Blocker {
     /// The suspect when netd, which cannot read the rules of `iptables-legacy`, names no chain.
-    fn legacy(traffic: Traffic) -> Option<Self> {
-        let tables = std::fs::read_to_string("/proc/net/ip_tables_names").ok()?;
+    fn legacy(family: IpFamily, traffic: Traffic) -> Option<Self> {
+        let ip = nft_protocol(family);
+        let tables = std::fs::read_to_string(format!("/proc/net/{ip}_tables_names")).ok()?;
         tables.lines().any(|table| table == "filter").then(|| Self {
-            chain: "ip filter FORWARD".to_owned(),
-            owner: if Ufw::of_this_machine().is_some() { Owner::Ufw } else { Owner::Legacy },
+            chain: format!("{ip} filter FORWARD"),
+            owner: if Ufw::of_family(family).is_some() { Owner::Ufw } else { Owner::Legacy },
             rule_in: None,
             treats_sources_alike: false,
             traffic,
         })
     }
 
-    fn accept_from(&self, source: Ipv4Network, nft: &str, iptables: &str) -> Option<String> {
-        if source == ANYONE {
+    fn accept_from(&self, source: IpNetwork, nft: &str, iptables: &str) -> Option<String> {
+        if source.is_anyone() {
             return self.accept(nft, iptables);
         }
-        self.accept(&format!("ip saddr {source} {nft}"), &format!("-s {source} {iptables}"))
+        let ip = nft_protocol(source.family());
+        self.accept(&format!("{ip} saddr {source} {nft}"), &format!("-s {source} {iptables}"))
     }
 
     fn name(&self) -> String {
@@ -425,13 +517,13 @@ impl Blocker {
         if !self.chain.chars().all(|c| c.is_ascii_alphanumeric() || " _-./".contains(c)) {
             return None;
         }
-        let program = if self.owner == Owner::Legacy { "iptables-legacy" } else { "iptables" };
+        let suffix = if self.owner == Owner::Legacy { "-legacy" } else { "" };
         // After the administrator's rules, so that those still apply, unless one of them is the obstacle.
         let (flag, verb) = if self.rule_in.is_some() { ("-I", "insert") } else { ("-A", "add") };
         match self.chain.split(' ').collect::<Vec<_>>()[..] {
             // iptables refuses a table with rules that it cannot parse.
-            ["ip", table @ ("filter" | "mangle" | "security"), chain @ ("FORWARD" | "INPUT")] => {
-                Some(format!("{program} -t {table} {flag} {chain} {iptables} -j ACCEPT"))
+            [ip @ ("ip" | "ip6"), table @ ("filter" | "mangle" | "security"), chain @ ("FORWARD" | "INPUT")] => {
+                Some(format!("{ip}tables{suffix} -t {table} {flag} {chain} {iptables} -j ACCEPT"))
             }
             [_, _, _] => Some(format!("nft {verb} rule {} {nft} accept", self.chain)),
             _ => None,
@@ -439,9 +531,17 @@ impl Blocker {
     }
 }
 
-/// The address in `ADDRESS:PORT` or in a CIDR.
-fn address(text: &str) -> Option<Ipv4Addr> {
-    text.split([':', '/']).next()?.parse().ok()
+/// The name of a family in nft's syntax, and the start of `iptables` or `ip6tables`.
+fn nft_protocol(family: IpFamily) -> &'static str {
+    match family {
+        IpFamily::V4 => "ip",
+        IpFamily::V6 => "ip6",
+    }
+}
+
+/// The IPv4 address in `ADDRESS:PORT`.
+fn address(text: &str) -> Option<IpAddr> {
+    text.split(':').next()?.parse::<Ipv4Addr>().ok().map(IpAddr::V4)
 }
 
 fn active_tunnel() -> Option<Device> {
@@ -449,10 +549,10 @@ fn active_tunnel() -> Option<Device> {
 }
 
 /// The chains that drop a new connection. Empty if netd's program is not installed.
-fn ask_netd(sources: &[Ipv4Addr], destination: Ipv4Addr, flags: &str) -> Vec<Dropped> {
+fn ask_netd(sources: &[IpAddr], destination: IpAddr, flags: &str) -> Vec<Dropped> {
     let ask = || {
         let mut command = Command::new(services::program("trellis-netd")?);
-        command.arg("firewall").args([destination].iter().chain(sources).map(Ipv4Addr::to_string));
+        command.arg("firewall").args([destination].iter().chain(sources).map(IpAddr::to_string));
         command.args(flags.split_whitespace());
         serde_json::from_slice(&command.output().ok()?.stdout).ok()
     };
@@ -466,21 +566,72 @@ fn ask_netd(sources: &[Ipv4Addr], destination: Ipv4Addr, flags: &str) -> Vec<Dro
 
 /// Asks the cluster of this node for its Pod range, with netd's certificate.
 pub fn published_pod_range(config_dir: &Path, timeout: Duration) -> Option<Ipv4Network> {
+    published_ranges(config_dir, timeout).pods
+}
+
+/// The ranges that a cluster publishes.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Published {
+    /// `None` if the cluster did not answer.
+    pub pods: Option<Ipv4Network>,
+    /// Also `None` if the cluster has no IPv6.
+    pub ipv6: Option<Ranges>,
+}
+
+/// Like [`published_pod_range`], for both families.
+pub fn published_ranges(config_dir: &Path, timeout: Duration) -> Published {
+    let namespace = mode_namespace(config_dir, timeout).unwrap_or_default();
+    let annotation = |name: &str| namespace["metadata"]["annotations"][name].as_str().unwrap_or_default();
+    Published {
+        pods: annotation("trellis.dev/pod-cidrs").split(',').find_map(|range| range.parse().ok()),
+        ipv6: annotation(dual_stack::ANNOTATION).parse().ok(),
+    }
+}
+
+fn mode_namespace(config_dir: &Path, timeout: Duration) -> Option<serde_json::Value> {
     let endpoints = NodeConfig::load(config_dir).ok()?.api_endpoints();
     let tls = ClientTls::to_member(&Credentials::load(&config_dir.join("pki"), "netd").ok()?).ok()?;
     let ask = async || {
         let session = Session::with_connection(Connection::new(endpoints, tls));
         let get = session.get(Kind::NAMESPACE, "", MODE_NAMESPACE);
-        let namespace = tokio::time::timeout(stretched(timeout), get).await.ok()?.ok()?;
-        let ranges = namespace["metadata"]["annotations"]["trellis.dev/pod-cidrs"].as_str()?;
-        ranges.split(',').find_map(|range| range.parse().ok())
+        tokio::time::timeout(stretched(timeout), get).await.ok()?.ok()
     };
     super::block_on(ask).ok()?
 }
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn ipv6_is_opened_only_to_pods_and_to_the_named_clients() {
+        let commands = |chain: &str, clients: &[&str]| {
+            let clients: Vec<IpNetwork> = clients.iter().map(|range| range.parse().unwrap()).collect();
+            let firewall = Firewall::new(&[Role::Worker], "10.244.0.0/16".parse().unwrap(), None);
+            let firewall = firewall.with_ipv6("fd42::/96,fd43::/112".parse().ok()).publishing_to(&clients);
+            let blocker = Blocker {
+                chain: chain.to_owned(),
+                owner: if chain.contains("firewalld") { Owner::Firewalld } else { Owner::Other },
+                rule_in: None,
+                treats_sources_alike: true,
+                traffic: Traffic::BetweenPods,
+            };
+            firewall.over_ipv6().unwrap().commands(&blocker)
+        };
+        assert_eq!(commands("ip6 filter FORWARD", &[]), ["ip6tables -t filter -A FORWARD -s fd42::/96 -j ACCEPT"]);
+        assert_eq!(
+            commands("inet t c", &["192.0.2.0/24", "2001:db8::/48"]),
+            [
+                "nft add rule inet t c ip6 saddr fd42::/96 accept",
+                "nft add rule inet t c ip6 saddr 2001:db8::/48 ip6 daddr fd42::/96 accept"
+            ]
+        );
+        let firewalld = |clients| commands("inet firewalld filter_FORWARD", clients).join("\n");
+        assert!(!firewalld(&[]).contains("--add-port") && !firewalld(&[]).contains("rich-rule"), "{}", firewalld(&[]));
+        assert!(firewalld(&["::/0"]).ends_with("'rule family=ipv6 destination address=fd42::/96 accept'"));
+    }
 
     #[test]
     fn a_chain_name_never_becomes_code() {

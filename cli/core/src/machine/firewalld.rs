@@ -5,17 +5,20 @@
 
 use std::{fs, process::Command};
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::IpNetwork;
+use trellis_model::dual_stack::{IpFamily, POD_PREFIX};
+
+use super::networks::{Network, anyone};
 
 /// netd's `BAN_MARK`.
 const MARK: &str = "mark set=0x20001000";
 
 /// The commands for the bans that no rule marks yet, without the reload.
-pub(super) fn missing_bans() -> Option<Vec<String>> {
+pub(super) fn missing_bans(family: IpFamily) -> Option<Vec<String>> {
     let settings =
         fs::metadata("/run/firewalld").and_then(|_| fs::read_to_string("/etc/firewalld/firewalld.conf")).ok()?;
     let default = settings.lines().find_map(|line| line.strip_prefix("DefaultZone=")).unwrap_or("public");
-    Some(commands(&list_zones()?, default))
+    Some(commands(&list_zones()?, default, family))
 }
 
 pub(super) fn list_zones() -> Option<String> {
@@ -24,7 +27,7 @@ pub(super) fn list_zones() -> Option<String> {
 }
 
 /// The sources of the zones that admit anything. `None` if neither a zone nor a rich rule admits by source.
-pub(super) fn allow_list(zones: &str, pods: Ipv4Network) -> Option<Vec<Ipv4Network>> {
+pub(super) fn allow_list(zones: &str, pods: IpNetwork) -> Option<Vec<IpNetwork>> {
     let (mut sources, mut has_rule) = (Vec::<&str>::new(), false);
     for (_, text) in sections(zones).filter(|(zone, _)| !matches!(*zone, "drop" | "block")) {
         for line in text.lines().map(str::trim) {
@@ -32,20 +35,29 @@ pub(super) fn allow_list(zones: &str, pods: Ipv4Network) -> Option<Vec<Ipv4Netwo
             has_rule |= line.starts_with("rule ") && line.contains(" source ") && line.contains(" accept");
         }
     }
-    sources.retain(|source| source.parse::<Ipv4Network>().ok() != Some(pods));
-    let networks = sources.iter().filter_map(|source| source.parse::<Ipv4Network>().ok());
+    // `--open-firewall` has trusted the Pods of both families.
+    let is_pods = |range: IpNetwork| range == pods || (range.is_ipv6() && range.prefix() == POD_PREFIX);
+    sources.retain(|source| !source.parse().is_ok_and(is_pods));
+    let networks = sources.iter().filter_map(|source| source.parse::<IpNetwork>().ok());
+    let networks = networks.filter(|network| network.family() == pods.family());
     (has_rule || !sources.is_empty()).then(|| networks.collect())
 }
 
-fn commands(zones: &str, default_zone: &str) -> Vec<String> {
+/// A rich rule's `family`.
+pub(super) fn family_name(family: IpFamily) -> String {
+    family.name().to_ascii_lowercase()
+}
+
+/// `family` limits only the zones that refuse everyone. A single source's ban is marked in its own family.
+fn commands(zones: &str, default_zone: &str, family: IpFamily) -> Vec<String> {
+    let any_source = format!(r#"rule family="{}" source address="{}""#, family_name(family), anyone(family));
     let mut commands = Vec::new();
     for (zone, text) in sections(zones) {
         let lines: Vec<_> = text.lines().map(str::trim).collect();
         let admits_nothing = lines.contains(&"services:") && lines.contains(&"ports:") && !text.contains(" accept");
         let drops = lines.iter().any(|line| matches!(*line, "target: DROP" | "target: REJECT" | "target: %%REJECT%%"));
         // The node's ports are opened in the default zone.
-        let everyone = (drops && admits_nothing && zone != default_zone)
-            .then_some(r#"rule family="ipv4" source address="0.0.0.0/0""#);
+        let everyone = (drops && admits_nothing && zone != default_zone).then_some(&*any_source);
         let rules = lines.into_iter().filter_map(ban).chain(everyone).map(|matches| format!("{matches} {MARK}"));
         for rule in rules.filter(|rule| !text.contains(rule)) {
             let quoted = rule.replace('\'', r"'\''");
@@ -95,6 +107,8 @@ public (default)
         let pods = "10.244.0.0/16".parse()?;
         let default = "drop\n  sources: 192.0.2.9\n\ntrusted\n  sources: 10.244.0.0/16\n\npublic\n  sources:";
         assert_eq!(allow_list(default, pods), None);
+        assert_eq!(allow_list(&format!("{default} fd42::/96"), pods), None);
+        assert_eq!(allow_list(&format!("{default} 2001:db8::/32"), pods), Some(Vec::new()));
         assert_eq!(allow_list(&format!("{default} 192.0.2.0/28 ipset:x"), pods), Some(vec!["192.0.2.0/28".parse()?]));
         assert_eq!(allow_list(ZONES, pods), Some(Vec::new()));
         Ok(())
@@ -103,7 +117,7 @@ public (default)
     #[test]
     fn only_bans_are_marked_and_only_once() {
         let rules = |more: &str, default| {
-            let all = commands(&format!("{ZONES}{more}"), default);
+            let all = commands(&format!("{ZONES}{more}"), default, IpFamily::V4);
             Vec::from_iter(all.iter().filter_map(|command| Some(command.split('\'').nth(1)?.to_owned())))
         };
         let marks =
@@ -111,5 +125,7 @@ public (default)
         assert_eq!(rules("", "public"), marks);
         assert_eq!(rules("", "drop"), marks[1..]);
         assert_eq!(rules(&marks[1], "public"), marks[..1]);
+        let for_ipv6 = commands(ZONES, "public", IpFamily::V6);
+        assert!(for_ipv6[0].contains(&format!(r#"rule family="ipv6" source address="::/0" {MARK}"#)), "{for_ipv6:?}");
     }
 }

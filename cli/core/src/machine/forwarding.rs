@@ -2,21 +2,25 @@
 //!
 //! The machine gets three veth pairs with a host route each. They vanish with the namespaces, even after SIGKILL.
 
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use futures::TryStreamExt as _;
+use ipnetwork::IpNetwork;
 use nix::sched::{CloneFlags, unshare};
+use rtnetlink::packet_route::address::AddressHeaderFlags;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth};
-use rtnetlink::packet_route::route::{RouteAttribute, RouteScope};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteScope};
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use trellis_model::dual_stack::IpFamily;
 use trellis_proto::patience::stretched;
 use trellis_sandbox::{SandboxError, netns};
 
-/// Stands for another machine. It is reserved for documentation (RFC 5737).
-pub(super) const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 254);
+use super::ipv6;
+use super::networks::anyone;
+
 /// It has the prefix of Pods' interfaces, which firewalls may match.
 pub(super) const POD_INTERFACE: &str = "trl-check0";
 /// A link without ARP sends to its own address, so both ends have the same.
@@ -33,7 +37,9 @@ pub(super) enum ProbeError {
     #[error("another check is running")]
     Busy,
     #[error("another route or a routing rule, such as a VPN's, takes the packets for {0}")]
-    Diverted(Ipv4Addr),
+    Diverted(IpAddr),
+    #[error("net.ipv6.conf.all.forwarding is 0")]
+    Ipv6ForwardingOff,
     #[error(transparent)]
     Netlink(#[from] rtnetlink::Error),
     #[error(transparent)]
@@ -50,18 +56,34 @@ pub(super) struct Forwarded {
     pub from_outside: bool,
 }
 
+/// Stands for another machine. The addresses are reserved for documentation (RFC 5737, RFC 3849).
+pub(super) fn outside(family: IpFamily) -> IpAddr {
+    match family {
+        IpFamily::V4 => Ipv4Addr::new(192, 0, 2, 254).into(),
+        IpFamily::V6 => Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0xffff, 0, 0, 0, 0xfe).into(),
+    }
+}
+
 /// `pods` are two addresses of the Pod range that nothing uses.
-pub(super) fn probe(pods: [Ipv4Addr; 2]) -> Result<Forwarded, ProbeError> {
+pub(super) fn probe(pods: [IpAddr; 2]) -> Result<Forwarded, ProbeError> {
+    let family = IpFamily::of(pods[0]);
+    // IPv6 has one switch for the whole machine, which a check must not touch.
+    if family == IpFamily::V6 && !ipv6::is_forwarding() {
+        return Err(ProbeError::Ipv6ForwardingOff);
+    }
     super::block_on(async || {
         let (connection, host, _) = rtnetlink::new_connection()?;
         tokio::spawn(connection);
-        let (pod, other_pod, outside) = (Peer::new(pods[0])?, Peer::new(pods[1])?, Peer::new(OUTSIDE)?);
+        let (pod, other_pod, outside) = (Peer::new(pods[0])?, Peer::new(pods[1])?, Peer::new(outside(family))?);
         let mut links = Vec::new();
         let result = async {
             for (peer, name) in [(&pod, POD_INTERFACE), (&other_pod, "trl-check1"), (&outside, "tcheck0")] {
                 let index = peer.add_veth(&host, name).await?;
                 links.push(index);
-                fs::write(format!("/proc/sys/net/ipv4/conf/{name}/forwarding"), "1")?;
+                match family {
+                    IpFamily::V4 => fs::write(format!("/proc/sys/net/ipv4/conf/{name}/forwarding"), "1")?,
+                    IpFamily::V6 => enable_ipv6(name)?,
+                }
                 peer.add_routes(&host, index).await?;
             }
             Ok(Forwarded {
@@ -80,13 +102,13 @@ pub(super) fn probe(pods: [Ipv4Addr; 2]) -> Result<Forwarded, ProbeError> {
 }
 
 struct Peer {
-    address: Ipv4Addr,
+    address: IpAddr,
     namespace: OwnedFd,
     netlink: Handle,
 }
 
 impl Peer {
-    fn new(address: Ipv4Addr) -> Result<Self, ProbeError> {
+    fn new(address: IpAddr) -> Result<Self, ProbeError> {
         let runtime = tokio::runtime::Handle::current();
         netns::inside(netns::current()?.as_fd(), || {
             unshare(CloneFlags::CLONE_NEWNET).map_err(io::Error::from)?;
@@ -115,16 +137,20 @@ impl Peer {
     }
 
     async fn add_routes(&self, host: &Handle, host_index: u32) -> Result<(), ProbeError> {
-        let through = |index| RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index).scope(RouteScope::Link);
+        let own = IpNetwork::from(self.address);
         let index = set_up(&self.netlink, "eth0").await?;
-        self.netlink.address().add(index, self.address.into(), 32).execute().await?;
-        self.netlink.route().add(through(index).build()).execute().await?;
+        let mut add_address = self.netlink.address().add(index, self.address, own.prefix());
+        if own.is_ipv6() {
+            netns::inside(self.namespace.as_fd(), || enable_ipv6("eth0"))??;
+            add_address.message_mut().header.flags |= AddressHeaderFlags::Nodad;
+        }
+        add_address.execute().await?;
+        let default_route = route(anyone(IpFamily::of(self.address)), Some(index))?;
+        self.netlink.route().add(default_route).execute().await?;
 
-        let route = through(host_index).destination_prefix(self.address, 32).build();
-        let is_added = host.route().add(route).execute().await.is_ok();
+        let is_added = host.route().add(route(own, Some(host_index))?).execute().await.is_ok();
         // No packet may leave the machine.
-        let query = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(self.address, 32).build();
-        match host.route().get(query).execute().try_next().await {
+        match host.route().get(route(own, None)?).execute().try_next().await {
             Ok(Some(chosen)) if is_added && chosen.attributes.contains(&RouteAttribute::Oif(host_index)) => Ok(()),
             _ => Err(ProbeError::Diverted(self.address)),
         }
@@ -143,6 +169,21 @@ impl Peer {
         }
         Ok(false)
     }
+}
+
+/// A new link may inherit `disable_ipv6`.
+fn enable_ipv6(link: &str) -> io::Result<()> {
+    fs::write(format!("/proc/sys/net/ipv6/conf/{link}/disable_ipv6"), "0")
+}
+
+/// Without a link, it is a query.
+fn route(destination: IpNetwork, link: Option<u32>) -> io::Result<RouteMessage> {
+    let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(destination.ip(), destination.prefix());
+    let route = route.map_err(io::Error::other)?;
+    Ok(match link {
+        Some(index) => route.output_interface(index).scope(RouteScope::Link).build(),
+        None => route.build(),
+    })
 }
 
 async fn set_up(netlink: &Handle, name: &str) -> Result<u32, ProbeError> {

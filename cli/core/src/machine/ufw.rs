@@ -3,25 +3,25 @@
 mod sources;
 
 use std::fs;
-use std::net::Ipv4Addr;
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::{IpNetwork, Ipv4Network};
+use trellis_model::dual_stack::IpFamily;
 
-use super::firewall::ANYONE;
+use super::networks::{Network, anyone};
 use super::ports::Needed;
 
 /// netd's DNS server, to which the cluster's DNS address is redirected.
 pub const DNS_PORT: u16 = trellis_proto::ports::DNS_SERVER;
 
-/// One of the user's IPv4 rules.
+/// One of the user's rules.
 #[derive(Debug)]
 struct Rule {
     allows: bool,
     routed: bool,
     protocol: String,
     ports: String,
-    destination: Ipv4Network,
-    source: Ipv4Network,
+    destination: IpNetwork,
+    source: IpNetwork,
     has_interface: bool,
 }
 
@@ -30,12 +30,12 @@ struct Rule {
 struct Flow {
     routed: bool,
     port: Option<(u16, &'static str)>,
-    destination: Option<Ipv4Network>,
-    source: Option<Ipv4Network>,
+    destination: Option<IpNetwork>,
+    source: Option<IpNetwork>,
 }
 
 impl Flow {
-    fn forwarded(source: Ipv4Network, pods: Ipv4Network) -> Self {
+    fn forwarded(source: IpNetwork, pods: IpNetwork) -> Self {
         Self { routed: true, port: None, destination: Some(pods), source: Some(source) }
     }
 }
@@ -49,7 +49,7 @@ pub struct Missing {
     pub command: String,
 }
 
-/// The default policies and rules of an active ufw.
+/// The default policies and rules of an active ufw, for one family.
 #[derive(Debug)]
 pub struct Ufw {
     accepts_incoming: bool,
@@ -60,16 +60,23 @@ pub struct Ufw {
 impl Ufw {
     /// `None` if ufw is off, or its rules cannot be read.
     pub fn of_this_machine() -> Option<Self> {
+        Self::of_family(IpFamily::V4)
+    }
+
+    /// Also `None` for IPv6 with `IPV6=no`. ufw then drops all of it, and accepts no rule for it.
+    pub(super) fn of_family(family: IpFamily) -> Option<Self> {
         let read = |path| fs::read_to_string(path).ok();
         let settings = read("/etc/ufw/ufw.conf")? + "\n" + &read("/etc/default/ufw")?;
-        Self::parse(&settings, &read("/etc/ufw/user.rules")?)
+        let rules = match family {
+            IpFamily::V4 => read("/etc/ufw/user.rules")?,
+            IpFamily::V6 if has_setting(&settings, "IPV6", "yes") => read("/etc/ufw/user6.rules")?,
+            IpFamily::V6 => return None,
+        };
+        Self::parse(&settings, &rules)
     }
 
     fn parse(settings: &str, rules: &str) -> Option<Self> {
-        let is = |name: &str, wanted: &str| {
-            let mut pairs = settings.lines().filter_map(|line| line.split_once('='));
-            pairs.any(|(key, value)| key == name && value.trim().trim_matches('"').eq_ignore_ascii_case(wanted))
-        };
+        let is = |name, wanted| has_setting(settings, name, wanted);
         is("ENABLED", "yes").then(|| Self {
             accepts_incoming: is("DEFAULT_INPUT_POLICY", "ACCEPT"),
             accepts_routed: is("DEFAULT_FORWARD_POLICY", "ACCEPT"),
@@ -79,11 +86,11 @@ impl Ufw {
 
     /// `pods` is the Pod CIDR.
     pub fn missing(&self, ports: &[Needed], pods: Ipv4Network) -> Vec<Missing> {
-        self.missing_for(ports, pods, &[ANYONE])
+        self.missing_for(ports, pods.into(), &[anyone(IpFamily::V4)])
     }
 
     /// `sources` must reach the Pods.
-    pub(super) fn missing_for(&self, ports: &[Needed], pods: Ipv4Network, sources: &[Ipv4Network]) -> Vec<Missing> {
+    pub(super) fn missing_for(&self, ports: &[Needed], pods: IpNetwork, sources: &[IpNetwork]) -> Vec<Missing> {
         let mut missing = Vec::new();
         let mut require = |flows: &[Flow], traffic, rule: String| {
             if !flows.iter().all(|flow| self.passes(flow)) {
@@ -99,21 +106,24 @@ impl Ufw {
             );
         }
         let from_pods = Flow { source: Some(pods), ..Flow::default() };
-        let dns = ["udp", "tcp"].map(|protocol| Flow { port: Some((DNS_PORT, protocol)), ..from_pods });
-        require(&dns, "cluster DNS", dns_rule(pods));
+        // The DNS server has no IPv6 address.
+        if let IpNetwork::V4(pods) = pods {
+            let dns = ["udp", "tcp"].map(|protocol| Flow { port: Some((DNS_PORT, protocol)), ..from_pods });
+            require(&dns, "cluster DNS", dns_rule(pods));
+        }
         // A rule for Pods that names a destination limits their egress on purpose.
         let has_rule = self.rules.iter().any(|rule| rule.routed && rule.allows && rule.source == pods);
         let egress = Flow { routed: true, destination: has_rule.then_some(pods), ..from_pods };
         require(&[egress], "traffic from Pods", format!("route allow from {pods}"));
         for &source in sources {
-            let from = if source == ANYONE { String::new() } else { format!(" from {source}") };
+            let from = if source.is_anyone() { String::new() } else { format!(" from {source}") };
             require(&[Flow::forwarded(source, pods)], "traffic to Pods", format!("route allow{from} to {pods}"));
         }
         missing
     }
 
     /// The commands, without sudo, for what only a default policy drops. ufw would turn an equal `deny` rule into `allow`.
-    pub(super) fn additions(self, ports: &[Needed], pods: Ipv4Network, sources: &[Ipv4Network]) -> Vec<String> {
+    pub(super) fn additions(self, ports: &[Needed], pods: IpNetwork, sources: &[IpNetwork]) -> Vec<String> {
         let mut missing = self.missing_for(ports, pods, sources);
         let denied = Self { accepts_incoming: true, accepts_routed: true, ..self }.missing_for(ports, pods, sources);
         missing.retain(|rule| !denied.contains(rule));
@@ -125,6 +135,11 @@ impl Ufw {
         let default = if flow.routed { self.accepts_routed } else { self.accepts_incoming };
         self.rules.iter().find(|rule| rule.matches(flow)).map_or(default, |rule| rule.allows)
     }
+}
+
+fn has_setting(settings: &str, name: &str, wanted: &str) -> bool {
+    let mut pairs = settings.lines().filter_map(|line| line.split_once('='));
+    pairs.any(|(key, value)| key == name && value.trim().trim_matches('"').eq_ignore_ascii_case(wanted))
 }
 
 /// The arguments of `ufw` that let Pods reach the DNS server.
@@ -151,9 +166,9 @@ impl Rule {
     }
 
     fn matches(&self, flow: &Flow) -> bool {
-        let covers = |range: Ipv4Network, addresses: Option<Ipv4Network>| match addresses {
+        let covers = |range: IpNetwork, addresses: Option<IpNetwork>| match addresses {
             Some(addresses) => addresses.is_subnet_of(range),
-            None if range.network() == Ipv4Addr::UNSPECIFIED => true,
+            None if range.network().is_unspecified() => true,
             // The other end of routed traffic is anywhere. That of incoming traffic is a node, whose address a rule
             // that allows it may well name.
             None => self.allows && !flow.routed,
@@ -214,6 +229,17 @@ mod tests {
             rules.remove(index);
             assert_eq!(missing("", &rules), [format!("sudo ufw {command}")]);
         }
+    }
+
+    #[test]
+    fn ipv6_needs_only_forwarding_and_only_for_the_named_sources() {
+        let [pods, client] = ["fd42::/96", "2001:db8:5::/48"].map(|range| range.parse().unwrap());
+        let additions =
+            |rules: &str, sources: &[_]| Ufw::parse("ENABLED=yes", rules).unwrap().additions(&[], pods, sources);
+        assert_eq!(additions("", &[]), ["ufw route allow from fd42::/96"]);
+        let from_pods = "### tuple ### route:allow any any ::/0 any fd42::/96 in";
+        assert_eq!(additions(from_pods, &[]), [""; 0]);
+        assert_eq!(additions(from_pods, &[client]), ["ufw route allow from 2001:db8:5::/48 to fd42::/96"]);
     }
 
     #[test]

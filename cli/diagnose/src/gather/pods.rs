@@ -144,11 +144,12 @@ pub(crate) struct Failures {
 }
 
 impl Question for Failures {
-    type Answer = flows::Observed;
+    type Answer = flows::dual_stack::Observed;
     const TOPIC: &'static str = "denied connections and failed lookups";
 
     async fn fetch(&self, conn: &Connection) -> Result<Self::Answer, Status> {
         let (namespace, since_seconds) = (self.namespace.clone(), FAILURES_WITHIN_SECONDS);
-        flows::fetch(conn, ListFlowsRequest { namespace, denied_only: true, since_seconds, ..Default::default() }).await
+        let request = ListFlowsRequest { namespace, denied_only: true, since_seconds, ..Default::default() };
+        Ok(flows::dual_stack::fetch(conn, request).await?.observed)
     }
 }

@@ -1,6 +1,6 @@
 //! Reads the addresses of failed connections from a log. They are only claims until a Pod or Service confirms them.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::hosts;
 use crate::text::mentions;
@@ -37,7 +37,7 @@ pub(super) const MYSQL_PORT: u16 = 3306;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Address {
-    /// A name, or an IPv4 address.
+    /// A name, or an IP address.
     pub host: String,
     pub port: Option<u16>,
 }
@@ -102,9 +102,11 @@ pub(super) fn addresses(text: &str) -> Vec<Address> {
     let spelled_port = port_word.and_then(|index| number(index + 1));
     let mut found = Vec::new();
     for (index, word) in words.iter().enumerate() {
-        let Some(mut address) = parse(word) else { continue };
+        let ipv6 = parse_ipv6(word, &text);
+        let is_ipv6 = ipv6.is_some();
+        let Some(mut address) = ipv6.or_else(|| parse(word)) else { continue };
         let before = words[..index].last().copied().unwrap_or_default();
-        let is_literal = address.is_local() || address.host.parse::<Ipv4Addr>().is_ok();
+        let is_literal = is_ipv6 || address.is_local() || address.host.parse::<Ipv4Addr>().is_ok();
         if address.port.is_none() && (is_literal || port_word == Some(index + 1)) {
             // Python prints an address as a tuple.
             let in_tuple = number(index + 1).filter(|port| text.contains(&format!("{word}', {port})")));
@@ -122,6 +124,19 @@ pub(super) fn addresses(text: &str) -> Vec<Address> {
         }
     }
     found
+}
+
+/// The brackets of `[ADDRESS]:PORT` end a word, so the port is looked up in `text`.
+fn parse_ipv6(word: &str, text: &str) -> Option<Address> {
+    let address: Ipv6Addr = word.parse().ok()?;
+    // A name such as `db::add` parses too.
+    let is_global = address.segments()[0] >> 13 == 1;
+    if !is_global && !address.is_unique_local() {
+        return None;
+    }
+    let after = text.split_once(&format!("[{word}]:")).map_or("", |(_, rest)| rest);
+    let port = after.split(|c: char| !c.is_ascii_digit()).next().and_then(|digits| digits.parse().ok());
+    Some(Address { host: address.to_string(), port })
 }
 
 fn parse(word: &str) -> Option<Address> {
@@ -154,6 +169,8 @@ mod tests {
         for (log, address) in [
             ("dial tcp 10.96.1.2:8080: i/o timeout", "10.96.1.2:8080"),
             ("dial tcp [::1]:5432: connect: connection refused", "127.0.0.1:5432"),
+            ("dial tcp [fd43:0::5]:8080: i/o timeout", "fd43::5:8080"),
+            ("connection to server at \"db\" (fd43::5), port 5433 failed: timeout expired", "fd43::5:5433"),
             ("Error: connect ECONNREFUSED ::1:6379", "127.0.0.1:6379"),
             ("Error 111 connecting to redis:6380. Connection refused.", "redis:6380"),
             ("HTTPConnectionPool(host='api', port=80): Failed to establish a new connection", "api:80"),
@@ -184,6 +201,7 @@ mod tests {
             "listening on localhost:8080, timeout 30s",
             "connection from 10.244.0.7 port 4711 timed out",
             "dial tcp: lookup db on 10.96.0.10:53: i/o timeout",
+            "connection refused in db::add",
             "refused é :// @ port",
         ] {
             assert_eq!(first(log), None, "{log}");

@@ -1,19 +1,24 @@
 //! Causes outside a Pod: DNS, and the Services that it connects to.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
+use trellis_model::dual_stack::IpFamily;
 use trellis_model::k8s_openapi::api::core::v1::{Pod, Service};
 use trellis_model::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trellis_model::policy::PodView;
 use trellis_model::resources::is_finished;
-use trellis_model::service::is_headless;
+use trellis_model::service::{cluster_ips, families as families_of, is_headless};
 
 use super::hosts::{Evidence, Host};
 use super::ports::ServicePort;
 use super::suspect::Suspect;
-use super::{connections, flows, hosts, localhost, logins, names, pod_info, policy, references, service, sockets};
+use super::{
+    connections, families, flows, hosts, localhost, logins, names, pod_info, policy, references, service, sockets,
+};
 use crate::context::Context;
+use crate::net::families::shared;
 use crate::net::mesh::{self, Proxy};
 use crate::net::policies::{Decision, Direction, Remote};
 use crate::object::{Named, Parts, items, map, selects, text};
@@ -135,18 +140,27 @@ impl<'a> Client<'_, 'a> {
             all.iter().filter(|container| !container.status.ready).map(|container| connections::in_log(container.log));
         let logged: Vec<String> = attempts.filter_map(|found| Some(found.into_iter().next()?.to.host)).collect();
         texts.extend(logged.iter().map(String::as_str));
-        let mut written = texts.iter().flat_map(|text| text.split(|c: char| !c.is_ascii_digit() && c != '.'));
-        let ranges: Vec<IpNetwork> =
-            [*self.view.addresses.first().filter(|_| !self.view.host_network)?, policy::dns_address(self.cx)]
-                .into_iter()
-                .filter_map(|known| IpNetwork::new(known, 16).ok())
-                .collect();
-        let is_internal =
-            |word: &str| word.parse().is_ok_and(|address| ranges.iter().any(|range| range.contains(address)));
-        let address = written.find(|word| is_internal(word) && !word.ends_with(".0") && !word.ends_with(".1"))?;
+        let ipv4 = texts.iter().flat_map(|text| text.split(|c: char| !c.is_ascii_digit() && c != '.'));
+        let ipv6 = texts.iter().flat_map(|text| text.split(|c: char| !c.is_ascii_hexdigit() && c != ':'));
+        let mut written = ipv4.chain(ipv6).filter_map(|word| word.parse::<IpAddr>().ok());
+        self.view.addresses.first().filter(|_| !self.view.host_network)?;
+        let known = self.view.addresses.iter().copied().chain([policy::dns_address(self.cx)]);
+        let range_around = |address: IpAddr| IpNetwork::new(address, if address.is_ipv4() { 16 } else { 112 }).ok();
+        let ranges: Vec<IpNetwork> = known.filter_map(range_around).collect();
+        let is_internal = |address| ranges.iter().any(|range| range.contains(address));
+        let last_byte = |address: &IpAddr| match address {
+            IpAddr::V4(address) => address.octets()[3],
+            IpAddr::V6(address) => address.octets()[15],
+        };
+        // A node's range begins with its network and gateway addresses.
+        let address = written.find(|address| is_internal(*address) && last_byte(address) > 1)?;
         let is_held =
-            self.cx.everywhere::<Pod>()?.iter().any(|pod| text(&pod.status().pod_ip) == address && !is_finished(pod))
-                || self.cx.everywhere::<Service>()?.iter().any(|service| text(&service.spec().cluster_ip) == address);
+            self.cx.everywhere::<Pod>()?.iter().any(|pod| pod_info::has_address(pod, address) && !is_finished(pod))
+                || self
+                    .cx
+                    .everywhere::<Service>()?
+                    .iter()
+                    .any(|service| cluster_ips(service.spec()).any(|own| own == address));
         let cause = format!("the Pod uses the address {address}, which no Pod or Service has");
         let fix = "use the name of a Service: addresses change when objects are recreated";
         (!is_held).then(|| Finding::new(Reason::MissingObject, cause, fix).likely().with([error.clone()]))
@@ -157,7 +171,9 @@ impl<'a> Client<'_, 'a> {
         let there = self.cx.for_dependency(service.namespace());
         let mut servers = service::pods_of(there, service).unwrap_or_default();
         servers.retain(|server| pod_info::is_ready(server));
-        if let Some(finding) = names::wrong_form(there, host, service) {
+        if let Some(finding) =
+            names::wrong_form(there, host, service).or_else(|| families::of_client(self.cx, self.pod, service))
+        {
             return vec![finding];
         }
         if service.namespace() == self.cx.namespace && selects(map(&spec.selector), self.pod.labels()) {
@@ -184,7 +200,7 @@ impl<'a> Client<'_, 'a> {
         let Some(&server) = servers.first() else { return Vec::new() };
         let finding = self
             .closed_port(host, service, server)
-            .or_else(|| self.denial(service, server, &ports))
+            .or_else(|| self.denial(host, service, server, &ports))
             .or_else(|| self.without_tls(host, service))
             .or_else(|| logins::examine(there, self.containers, server));
         Vec::from_iter(finding)
@@ -237,16 +253,21 @@ impl<'a> Client<'_, 'a> {
         (host.gates_readiness && !has_servers).then(|| Finding::new(Reason::NoMatchingPods, cause, fix).likely())
     }
 
-    fn denial(&self, service: &'a Service, server: &Pod, ports: &[ServicePort<'_>]) -> Option<Finding> {
+    fn denial(&self, host: &Host, service: &'a Service, server: &Pod, ports: &[ServicePort<'_>]) -> Option<Finding> {
         let (server_proxy, server) = (Proxy::of(server), &PodView::from_pod(server));
         // Policy depends on which nodes such Pods are on.
         if self.view.host_network || server.host_network {
             return None;
         }
         let policies = policy::load(self.cx, &[self.cx.namespace, service.namespace()]);
-        let destination = Remote { address: *server.addresses.first()?, pod: Some(server) };
-        let source = Remote { address: *self.view.addresses.first()?, pod: Some(&self.view) };
-        let deny = |port: &ServicePort<'_>| {
+        let usable = match host.name.parse() {
+            Ok(address) => vec![IpFamily::of(address)],
+            Err(_) => families_of(service.spec()),
+        };
+        let paths = shared(&self.view, server).filter(|(source, _)| usable.contains(&IpFamily::of(*source)));
+        let deny = |((source, destination), port): ((IpAddr, IpAddr), &ServicePort<'_>)| {
+            let destination = Remote { address: destination, pod: Some(server) };
+            let source = Remote { address: source, pod: Some(&self.view) };
             let target = (port.protocol, port.target_in(server)?);
             let tunnel = mesh::tunneled(self.proxy.as_ref(), server_proxy.as_ref(), port.number, target);
             let to = (port.protocol, tunnel.unwrap_or(target.1));
@@ -254,8 +275,9 @@ impl<'a> Client<'_, 'a> {
             let ingress = policies.decide(server, Direction::Ingress, source, to);
             Some((to.1, [egress, ingress].into_iter().find(|decision| !decision.allows())?))
         };
-        // The Pod may use any of the ports.
-        let denials: Vec<(u16, Decision)> = ports.iter().map(deny).collect::<Option<_>>()?;
+        // The Pod may use any of the ports, and fall back on the other family.
+        let attempts = paths.flat_map(|path| ports.iter().map(move |port| (path, port)));
+        let denials: Vec<(u16, Decision)> = attempts.map(deny).collect::<Option<_>>()?;
         let (target, Decision::Denied { policies, direction }) = denials.first()? else { return None };
         let (namespace, name) = (service.namespace(), service.name());
         let cause = format!("NetworkPolicy {} blocks the Pod's connections to Service {name}", some_of(policies));

@@ -221,7 +221,8 @@ fn service_link(container: &Suspect<'_>) -> Option<Finding> {
         .find(|line| mentions(line, &["invalid", "bad ", "error", "cannot", "n't", "not ", "exception", "illegal"]))?;
     container.cx.all::<Service>().into_iter().find_map(|service| {
         let variable = format!("{}_PORT", service.name().to_ascii_uppercase().replace('-', "_"));
-        let address = format!("//{}:", text(&service.spec().cluster_ip));
+        let ip = text(&service.spec().cluster_ip);
+        let address = if ip.contains(':') { format!("//[{ip}]:") } else { format!("//{ip}:") };
         if !line.contains(&address) || Variables::of(container, true).by_name.contains_key(&variable) {
             return None;
         }

@@ -26,6 +26,7 @@ mod environment;
 mod eviction;
 mod exhaustion;
 mod failover;
+mod families;
 mod flows;
 mod gateway;
 mod hosts;

@@ -1,10 +1,10 @@
 //! What a host name means in a Pod, and what one that does not resolve was meant to be.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use trellis_model::Resource;
 use trellis_model::k8s_openapi::api::core::v1::{Pod, Service};
-use trellis_model::service::is_headless;
+use trellis_model::service::{cluster_ips, is_headless};
 
 use super::environment::Variables;
 use super::hosts::{self, Evidence, Host, ServiceName};
@@ -31,8 +31,8 @@ where
 }
 
 pub(super) fn resolve<'a>(cx: Context<'a>, host: &str) -> Option<&'a Service> {
-    if host.parse::<Ipv4Addr>().is_ok() {
-        return with_address(cx, host);
+    if let Ok(address) = host.parse() {
+        return with_address(cx, address);
     }
     candidates(cx, host)
         .into_iter()
@@ -40,13 +40,13 @@ pub(super) fn resolve<'a>(cx: Context<'a>, host: &str) -> Option<&'a Service> {
 }
 
 /// The Service with this cluster IP, or else a headless one whose name resolves to this Pod address.
-fn with_address<'a>(cx: Context<'a>, address: &str) -> Option<&'a Service> {
-    let has_it = |service: &&Service| text(&service.spec().cluster_ip) == address;
+fn with_address<'a>(cx: Context<'a>, address: IpAddr) -> Option<&'a Service> {
+    let has_it = |service: &&Service| cluster_ips(service.spec()).any(|own| own == address);
     let local = cx.all::<Service>();
     if let Some(service) = local.iter().copied().find(has_it) {
         return Some(service);
     }
-    match cx.all::<Pod>().into_iter().find(|pod| text(&pod.status().pod_ip) == address && pod_info::is_ready(pod)) {
+    match cx.all::<Pod>().into_iter().find(|pod| pod_info::has_address(pod, address) && pod_info::is_ready(pod)) {
         Some(pod) => local
             .into_iter()
             .find(|service| is_headless(service.spec()) && selects(map(&service.spec().selector), pod.labels())),

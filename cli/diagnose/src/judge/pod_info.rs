@@ -1,7 +1,9 @@
 //! What many judges read from a Pod: its readiness, owner and container statuses.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
+use trellis_model::dual_stack::{IpFamily, pod_ip};
 use trellis_model::k8s_openapi::api::core::v1::{ContainerStatus, Pod, Volume};
 use trellis_model::resources::is_finished;
 use trellis_model::{conditions, storage};
@@ -14,6 +16,10 @@ pub(crate) fn is_ready(pod: &Pod) -> bool {
 }
 
 /// The Pod's own UID if it has no controller.
+pub(super) fn has_address(pod: &Pod, address: IpAddr) -> bool {
+    pod_ip(pod.status(), IpFamily::of(address)) == Some(address)
+}
+
 pub(super) fn controller_uid(pod: &Pod) -> &str {
     pod.controller().map_or(pod.uid(), |owner| &owner.uid)
 }

@@ -17,7 +17,7 @@ use trellis_model::{AnyObject, conditions};
 use trellis_proto::api::ProbeOutcome;
 use trellis_proto::ports::DNS_SERVER;
 
-use super::{node, paths, service};
+use super::{families, node, paths, service};
 use crate::context::Context;
 use crate::gather::pods::Connects;
 use crate::net::mesh::Proxy;
@@ -100,6 +100,7 @@ fn note_untested(cx: Context<'_>, nodes: &[&Node]) {
 }
 
 pub(super) fn of_node<'a>(cx: Context<'a>, own: &'a Node) -> Vec<Finding> {
+    families::warn_of_node(cx, own);
     let (nodes, mut findings) = (usable_nodes(cx), Vec::new());
     if nodes.iter().all(|node| node.name() != own.name()) {
         return findings;
@@ -137,6 +138,9 @@ pub(super) fn of_application<'a>(cx: Context<'a>, object: &'a AnyObject) -> Vec<
         _ => template(object).and_then(|template| cx.selected_by(template_labels(template))),
     };
     let (pods, mut findings) = (pods.unwrap_or_default(), Vec::new());
+    if !matches!(object, AnyObject::Service(_)) {
+        families::warn_of_pods(cx, &pods);
+    }
     let used: BTreeSet<&str> = pods
         .iter()
         .filter(|pod| pod.spec().host_network != Some(true))

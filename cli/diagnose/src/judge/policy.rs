@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use trellis_model::Resource;
+use trellis_model::dual_stack::IpFamily;
 use trellis_model::k8s_openapi::api::core::v1::{Namespace, Pod, Service};
 use trellis_model::k8s_openapi::api::networking::v1::NetworkPolicy;
 use trellis_model::policy::{Peer, PodView, Policy, Port, Protocol, Rule};
 use trellis_model::selector::LabelSelector;
-use trellis_model::service::cluster_ip;
+use trellis_model::service::{self, cluster_ip};
 
+use super::families;
 use super::ports::{Endpoint, ServicePort};
 use crate::context::Context;
 use crate::net::dns;
@@ -164,17 +166,29 @@ impl Ingress<'_> {
             return Some(Finding::new(Reason::BlockedByPolicy, cause, fix).with(self.near_miss(service, port, target)));
         }
         let peers: Vec<&Peer> = rules.iter().flat_map(|rule| &rule.peers).collect();
-        let admits_addresses = peers.iter().any(|peer| matches!(peer, Peer::Block { .. }));
-        if admits_addresses || rules.iter().any(|rule| rule.peers.is_empty()) {
+        if rules.iter().any(|rule| rule.peers.is_empty()) {
             return None;
         }
+        let blocks =
+            peers.iter().filter_map(|peer| if let Peer::Block { cidr, .. } = peer { Some(*cidr) } else { None });
+        let blocks: Vec<_> = blocks.collect();
+        let has_block = |family: &IpFamily| blocks.iter().any(|block| IpFamily::of(block.ip()) == *family);
+        let closed_family = service::families(service.spec()).into_iter().find(|family| !has_block(family))?;
         let mut details = Vec::new();
         let mut admits_a_pod = false;
-        for peer in peers {
+        for peer in peers.into_iter().filter(|peer| matches!(peer, Peer::Pods { .. })) {
             match unmatched(cx, self.policies, peer) {
                 Some(detail) => details.push(detail),
                 None => admits_a_pod = true,
             }
+        }
+        if let Some(block) = blocks.first() {
+            if admits_a_pod && !is_exposed {
+                return None;
+            }
+            let cause = format!("in NetworkPolicy {names}, the ipBlock {block} matches no {closed_family} address");
+            let fix = format!("add an ipBlock for the {closed_family} clients of port {target}");
+            return families::weigh(cx, service, closed_family, Finding::new(Reason::BlockedByPolicy, cause, fix));
         }
         if !admits_a_pod {
             let cause = format!("NetworkPolicy {names} admits no existing Pod to port {target}");

@@ -2,14 +2,16 @@
 
 use std::net::IpAddr;
 
+use trellis_model::dual_stack::{IpFamily, pod_ip};
 use trellis_model::k8s_openapi::api::core::v1::{Pod, Service};
 use trellis_model::policy::{Peer, PodView, Policy, Rule};
 use trellis_model::resources::is_finished;
+use trellis_model::service::cluster_ips;
 
 use super::{flows, pod_info, policy, ports};
 use crate::context::Context;
 use crate::net::policies::{Direction, Policies};
-use crate::object::{Named, Parts, map, selects, text};
+use crate::object::{Named, Parts, map, selects};
 use crate::report::{Finding, Reason, Report, distinct};
 
 const MAX_PODS: usize = 10;
@@ -91,14 +93,14 @@ fn is_cluster_dns(cx: Context<'_>, peer: &Peer, policies: &Policies) -> bool {
 
 fn service_in_block<'a>(cx: Context<'a>, peer: &Peer) -> Option<&'a Service> {
     let Peer::Block { cidr, .. } = peer else { return None };
-    let is_inside =
-        |address: &Option<String>| text(address).parse::<IpAddr>().is_ok_and(|address| cidr.contains(address));
-    if cx.all::<Pod>().iter().any(|pod| is_inside(&pod.status().pod_ip)) || cidr.prefix() == 0 {
+    let is_inside = |address: IpAddr| cidr.contains(address);
+    let family = IpFamily::of(cidr.ip());
+    if cx.all::<Pod>().iter().any(|pod| pod_ip(pod.status(), family).is_some_and(is_inside)) || cidr.prefix() == 0 {
         return None;
     }
     cx.all::<Service>()
         .into_iter()
-        .find(|service| service.spec().selector.is_some() && is_inside(&service.spec().cluster_ip))
+        .find(|service| service.spec().selector.is_some() && cluster_ips(service.spec()).any(is_inside))
 }
 
 fn blocked(cx: Context<'_>, policy: &Policy, pods: &[&Pod]) -> Vec<Finding> {

@@ -5,15 +5,17 @@
 
 use std::collections::BTreeSet;
 
+use trellis_model::dual_stack::IpFamily;
 use trellis_model::k8s_openapi::api::core::v1::{ContainerPort, Pod, Service};
 use trellis_model::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trellis_model::policy::{PodView, Protocol};
-use trellis_model::service::is_headless;
+use trellis_model::service::{self, is_headless};
 use trellis_proto::evidence::Listener;
 
-use super::{pod_info, program, sockets};
+use super::{families, pod_info, program, sockets};
 use crate::context::Context;
 use crate::gather::pods::Listens;
+use crate::net::families::address_in;
 use crate::net::mesh::Proxy;
 use crate::net::ports::protocol_name;
 use crate::object::{Named, Parts, containers, int_or_string, items, text};
@@ -64,6 +66,7 @@ impl<'a> ServicePort<'a> {
     }
 }
 
+#[derive(Clone)]
 pub(super) struct Endpoint<'a> {
     pub pod: &'a Pod,
     pub view: PodView,
@@ -90,6 +93,16 @@ enum State {
 }
 
 impl Endpoint<'_> {
+    /// With only its address in that family, if it has one.
+    fn in_family(&self, family: IpFamily) -> Self {
+        let addresses = Vec::from_iter(address_in(&self.view, family));
+        Self { view: PodView { addresses, ..self.view.clone() }, ..self.clone() }
+    }
+
+    fn is_ipv6(&self) -> bool {
+        self.view.addresses.first().is_some_and(std::net::IpAddr::is_ipv6)
+    }
+
     /// `None` if that cannot be found out.
     fn accepts(&self, cx: Context<'_>, protocol: Protocol, port: u16) -> Option<bool> {
         let (namespace, pod, address) =
@@ -114,11 +127,11 @@ impl Endpoint<'_> {
 
     /// Whether the port, which was refused a moment ago, is now open on all addresses.
     fn has_opened(&self, cx: Context<'_>, protocol: Protocol, port: u16) -> bool {
+        let any = if self.is_ipv6() { "::" } else { "0.0.0.0" };
         let is_open = |socket: &Listener| {
-            socket.port == u32::from(port) && socket.udp == (protocol == Protocol::Udp) && socket.address == "0.0.0.0"
+            socket.port == u32::from(port) && socket.udp == (protocol == Protocol::Udp) && socket.address == any
         };
-        let has_ipv4 = self.view.addresses.first().is_some_and(std::net::IpAddr::is_ipv4);
-        has_ipv4 && sockets::current(cx, self.pod).is_some_and(|listeners| listeners.sockets.iter().any(is_open))
+        sockets::current(cx, self.pod).is_some_and(|listeners| listeners.sockets.iter().any(is_open))
     }
 
     fn state(&self, cx: Context<'_>, port: ServicePort<'_>) -> State {
@@ -159,7 +172,14 @@ pub(super) fn examine(cx: Context<'_>, service: &Service, endpoints: &[Endpoint<
     if ports.len() > MAX_PORTS {
         cx.skipped(format!("the ports of a Service after its first {MAX_PORTS}"));
     }
-    ports.into_iter().take(MAX_PORTS).filter_map(|port| examine_port(cx, service, port, endpoints)).collect()
+    let examine_family = |port: ServicePort<'_>, family: IpFamily| {
+        let endpoints: Vec<_> = endpoints.iter().map(|endpoint| endpoint.in_family(family)).collect();
+        families::weigh(cx, service, family, examine_port(cx, service, port, &endpoints)?)
+    };
+    // A port that is wrong in the primary family would be reported twice.
+    let first_fault =
+        |port| service::families(service.spec()).into_iter().find_map(|family| examine_family(port, family));
+    ports.into_iter().take(MAX_PORTS).filter_map(first_fault).collect()
 }
 
 fn examine_port(
@@ -185,7 +205,8 @@ fn examine_port(
     }
     let Some((endpoint, State::Listening(target))) = listening.first().copied() else { return None };
     let (number, count, protocol) = (port.number, listening.len(), protocol_name(port.protocol));
-    cx.checked(format!("port {number}: {count} of {count} probed Pods listen on {protocol} port {target}"));
+    let family = if endpoint.is_ipv6() { " over IPv6" } else { "" };
+    cx.checked(format!("port {number}: {count} of {count} probed Pods listen on {protocol} port {target}{family}"));
     if is_headless(service.spec()) && target != number && endpoint.accepts(cx, port.protocol, number) == Some(false) {
         let cause = format!("a headless Service does not translate port {number} to its targetPort {target}");
         let fix = format!("connect to port {target} and set port to it, or recreate the Service with a cluster IP");
@@ -226,6 +247,11 @@ fn explain(cx: Context<'_>, port: ServicePort<'_>, endpoint: &Endpoint<'_>, stat
             format!("{cause} for {ours}: the program listens on {theirs}"),
             &format!("set the protocol of port {number} to {theirs}"),
         ),
+        (Some(socket), _) if endpoint.is_ipv6() => {
+            let cause = format!("{cause} over IPv6: the program listens only on {}", socket.address);
+            let code = if sockets::is_loopback(socket) { Code::LoopbackOnly } else { Code::Ipv4Only };
+            wrong(cause, "make the program listen on [::]").code(code)
+        }
         (Some(socket), _) => {
             let cause = format!("{cause} at the Pod's address: the program listens only on {}", socket.address);
             wrong(cause, "make the program listen on 0.0.0.0").code(Code::LoopbackOnly)

@@ -10,7 +10,7 @@ use trellis_model::resources::is_finished;
 use trellis_model::{Resource, virtual_ip};
 
 use super::hosts::ServiceName;
-use super::{flows, node, pod, pod_info, policy, ports, references, workload};
+use super::{families, flows, node, pod, pod_info, policy, ports, references, workload};
 use crate::context::{Context, Found};
 use crate::gather::objects::Key;
 use crate::object::{Labels, Named, Parts, items, map, selects, template, template_labels, text};
@@ -90,7 +90,8 @@ fn examine_endpoints<'a>(cx: Context<'a>, service: &'a Service) -> Report {
     if endpoints.len() < pods.len() {
         cx.skipped(format!("the ports of more than {} Pods of a Service", endpoints.len()));
     }
-    let mut findings = ports::examine(cx, service, &endpoints);
+    let mut findings = Vec::from_iter(families::of_service(cx, service, &pods));
+    findings.extend(ports::examine(cx, service, &endpoints));
     findings.extend(policy::examine_service(cx, service, &endpoints));
     // A survey reports a denied connection for its client.
     if findings.is_empty() && !cx.is_survey() && !cx.is_dependency {
@@ -151,7 +152,7 @@ fn without_selector(cx: Context<'_>, service: &Service) -> Report {
     let label = Key::Label("kubernetes.io/service-name".to_owned(), service.name().to_owned());
     let Some(slices) = cx.find::<EndpointSlice>(&label) else { return Report::new(service, "has no selector", []) };
     let endpoints: Vec<_> = slices.iter().flat_map(|slice| &slice.endpoints).collect();
-    let mut findings = Vec::new();
+    let mut findings = families::of_slices(cx, service, &slices);
     if endpoints.is_empty() {
         let cause = "the Service has no selector, and no EndpointSlice lists an address for it";
         let orphan = cx.all::<Endpoints>().into_iter().find(|other| cx.get::<Service>(other.name()).is_missing());

@@ -1,6 +1,7 @@
 //! What NetworkPolicies allow, evaluated with the compiler that netd uses.
 
 pub mod dns;
+pub mod families;
 pub mod flows;
 pub mod graph;
 pub mod mesh;

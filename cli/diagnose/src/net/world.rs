@@ -1,11 +1,13 @@
 //! The workloads and policies that decide connectivity.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::{IpNetwork, Ipv4Network};
+use trellis_model::dual_stack::IpFamily;
 use trellis_model::policy::{Peer, PodView};
 
+use super::families::address_in;
 use super::policies::Policies;
 
 /// The most Pods that differ in owner, labels, ports or address block. Every pair of them is evaluated.
@@ -31,7 +33,7 @@ pub struct Member {
     pub workload: Id,
     /// What policies see of it.
     pub pod: PodView,
-    /// Its real address, or an assumed one.
+    /// Its real IPv4 address, or an assumed one. `pod` has the IPv6 address too.
     pub address: IpAddr,
 }
 
@@ -61,17 +63,29 @@ pub enum WorldError {
 impl World {
     /// Every IPv4 network that an `ipBlock` names.
     pub fn blocks(&self) -> BTreeSet<Ipv4Network> {
+        let all = self.all_blocks().into_iter();
+        all.filter_map(|network| if let IpNetwork::V4(v4) = network { Some(v4) } else { None }).collect()
+    }
+
+    pub(super) fn all_blocks(&self) -> BTreeSet<IpNetwork> {
         let rules = self.policies.list.iter().flat_map(|policy| policy.ingress.iter().chain(&policy.egress).flatten());
         let networks = rules.flat_map(|rule| &rule.peers).flat_map(|peer| match peer {
             Peer::Block { cidr, except } => except.iter().chain([cidr]).copied().collect(),
             Peer::Pods { .. } => Vec::new(),
         });
-        networks.filter_map(|network| if let IpNetwork::V4(v4) = network { Some(v4) } else { None }).collect()
+        networks.collect()
     }
 
-    /// Call it after the policies are added. `pod_cidr` supplies addresses for the Pods that have none.
+    pub(super) fn has_ipv6(&self) -> bool {
+        self.members.iter().any(|member| address_in(&member.pod, IpFamily::V6).is_some())
+    }
+
+    /// Call it after the policies are added. `pod_cidr` supplies addresses for the Pods that have none. Those
+    /// get IPv6 too if another Pod has it.
     pub fn add_members(&mut self, pods: Vec<(Id, PodView)>, pod_cidr: Ipv4Network) -> Result<(), WorldError> {
-        let blocks = self.blocks();
+        let blocks = self.all_blocks();
+        let on_pod_network = pods.iter().filter(|(_, pod)| !pod.host_network);
+        let example = on_pod_network.filter_map(|(_, pod)| address_in(pod, IpFamily::V6)).next();
         let taken: BTreeSet<IpAddr> = pods.iter().flat_map(|(_, pod)| pod.addresses.iter().copied()).collect();
         // A node's range begins with its network and gateway addresses, which `net suggest` may name in an ipBlock.
         let of_pods = pod_cidr.iter().filter(|address| address.octets()[3] > 1);
@@ -86,8 +100,14 @@ impl World {
                     free.next().ok_or(WorldError::TooFewAddresses(pod_cidr))?
                 }
             };
-            pod.addresses = vec![address];
-            let inside: Vec<bool> = blocks.iter().map(|block| IpNetwork::V4(*block).contains(address)).collect();
+            let ipv6 = if pod.addresses.is_empty() && !pod.host_network {
+                example.and_then(|example| with_prefix_of(example, address))
+            } else {
+                address_in(&pod, IpFamily::V6)
+            };
+            pod.addresses = [address].into_iter().chain(ipv6).collect();
+            let is_inside = |block: &IpNetwork| pod.addresses.iter().any(|address| block.contains(*address));
+            let inside: Vec<bool> = blocks.iter().map(is_inside).chain([ipv6.is_some()]).collect();
             let ports: Vec<_> = pod.ports.iter().map(|port| (port.name.clone(), port.protocol, port.port)).collect();
             if seen.insert((workload.clone(), pod.labels.clone(), ports, inside, pod.host_network)) {
                 self.policies.namespace(&pod.namespace);
@@ -97,6 +117,10 @@ impl World {
                 return Err(WorldError::TooManyMembers);
             }
         }
+        if let Some(block) = blocks.iter().find(|block| block.is_ipv6()).filter(|_| !self.has_ipv6()) {
+            self.warnings.push(format!("no Pod has an IPv6 address, so the effect of ipBlock {block} is not shown"));
+        }
+        let blocks = self.blocks();
         let partial = blocks
             .iter()
             .filter(|block| assumed && block.prefix() > pod_cidr.prefix() && pod_cidr.contains(block.ip()));
@@ -107,4 +131,11 @@ impl World {
         }));
         Ok(())
     }
+}
+
+/// The IPv6 address of the Pod with the address `ipv4`, from that of any other Pod.
+fn with_prefix_of(example: IpAddr, ipv4: IpAddr) -> Option<IpAddr> {
+    let (IpAddr::V6(example), IpAddr::V4(ipv4)) = (example, ipv4) else { return None };
+    let prefix = example.to_bits() & !u128::from(u32::MAX);
+    Some(Ipv6Addr::from_bits(prefix | u128::from(ipv4.to_bits())).into())
 }

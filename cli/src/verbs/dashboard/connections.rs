@@ -110,7 +110,7 @@ fn relevant_fields(object: &AnyObject) -> Option<Value> {
                 "containers": Value::from_iter(pod.spec().containers.iter().map(ports)),
                 "initContainers": Value::from_iter(items(&pod.spec().init_containers).map(ports)),
             });
-            (spec, json!({"phase": pod.status().phase, "podIP": pod.status().pod_ip}))
+            (spec, json!({"phase": pod.status().phase, "podIP": pod.status().pod_ip, "podIPs": pod.status().pod_ips}))
         }
         _ => return None,
     };

@@ -43,7 +43,7 @@ async fn read(dashboard: &Dashboard) -> Result<Value, CliError> {
     let sees_all_pods = dashboard.store.borrow().get("source/Pod").is_some_and(|source| source["namespace"].is_null());
     let namespace = if sees_all_pods { String::new() } else { session.namespace.clone() };
     let request = ListFlowsRequest { namespace, denied_only: true, since_seconds: WINDOW_SECONDS, include_idle: false };
-    let observed = observed::fetch(session, request).await?;
+    let observed = observed::fetch(session, request).await?.observed;
     let policies = Visible::for_denied(session, &observed).await?;
 
     let (mut rows, mut warnings) = (Vec::<Row>::new(), observed.gaps(&[Verdict::Denied]));

@@ -1,16 +1,20 @@
 //! `net can-reach`: decides one connection, and names the policies and rules behind the answer.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use serde_json::Value;
 use trellis_client::object::{Named, Parts, items, map, text};
 use trellis_diagnose::net::dns;
+use trellis_diagnose::net::families::address_in;
 use trellis_diagnose::net::mesh::{self, Proxy};
-use trellis_model::k8s_openapi::api::core::v1::{Pod, Service};
+use trellis_model::dual_stack::{self, IpFamily};
+use trellis_model::k8s_openapi::api::core::v1::{Node, Pod, Service};
 use trellis_model::policy::{PodView, Protocol};
+use trellis_model::service;
 use trellis_proto::api::ProbeOutcome;
 
+use super::answer::{self, Answer};
 use super::endpoints::{self, Endpoint};
 use super::policies::{Direction, Remote, Visible, if_readable};
 use super::ports::protocol_name;
@@ -23,18 +27,22 @@ use crate::{duration, output, verbs};
 
 /// The most endpoints of a Service that are explained one by one.
 const MAX_SHOWN: usize = 5;
+const PROTOCOL_IGNORED: &str = "--protocol has no effect: without a port, every port and protocol is considered";
 
 #[derive(clap::Args, Debug)]
 pub struct Args {
     /// The Pod that connects; a workload stands for one of its Pods
     #[arg(value_name = "[NAMESPACE/][TYPE/]NAME")]
     source: String,
-    /// A Pod, workload, Service or IPv4 address; without a port, every port is considered
+    /// A Pod, workload, Service or IP address, as in [fd00::1]:80; without a port, every port is considered
     #[arg(value_name = "DESTINATION[:PORT]")]
     destination: String,
     /// Protocol [default: that of the Service's or the named port, or tcp]
     #[arg(long, value_parser = ["tcp", "udp", "sctp"], ignore_case = true)]
     protocol: Option<String>,
+    /// Consider only ipv4 or ipv6 [default: each family of the destination; yes if any works]
+    #[arg(long, value_parser = parse_family)]
+    family: Option<IpFamily>,
     /// Also send a real packet from the Pod, and fail unless something listens
     #[arg(long)]
     probe: bool,
@@ -47,6 +55,7 @@ pub struct Args {
 #[derive(Clone)]
 struct Running {
     view: PodView,
+    /// In the family that is being checked.
     address: IpAddr,
     node: String,
     /// What it asks Multus for.
@@ -62,6 +71,22 @@ impl Running {
         let networks = pod.annotation(trellis_model::cni::NETWORKS_ANNOTATION);
         let networks = networks.map(|text| text.split_whitespace().collect::<String>()).filter(|text| !text.is_empty());
         Ok(Self { view, address, node: text(&pod.spec().node_name).to_owned(), networks, proxy })
+    }
+
+    fn in_family(&self, family: IpFamily) -> Option<Self> {
+        Some(Self { address: address_in(&self.view, family)?, ..self.clone() })
+    }
+
+    /// Over IPv6, a node reaches Pods from its gateway address, which it has even without an address of its own.
+    async fn as_client(&self, session: &Session, family: IpFamily) -> Result<Option<Self>, CliError> {
+        if self.view.host_network
+            && family == IpFamily::V6
+            && let Some(node) = if_readable(session.get_typed::<Node>("", &self.node).await)?
+        {
+            let gateway = dual_stack::node_pod_range(&node).map(|range| range.network().to_bits() + 1);
+            return Ok(gateway.map(|bits| Self { address: Ipv6Addr::from_bits(bits).into(), ..self.clone() }));
+        }
+        Ok(self.in_family(family))
     }
 
     fn remote(&self) -> Remote<'_> {
@@ -90,10 +115,10 @@ impl Running {
     }
 }
 
-/// The evaluation so far.
+/// The evaluation so far, in the family of `from`.
 struct Check<'a> {
     session: &'a Session,
-    visible: Visible,
+    visible: &'a mut Visible,
     from: Running,
     protocol: Option<Protocol>,
     lines: Vec<String>,
@@ -109,51 +134,88 @@ struct Verdict {
     target: Option<(IpAddr, (Protocol, u16))>,
 }
 
+enum Destination {
+    Address(IpAddr),
+    Service(Box<Service>),
+    Pod(Box<Running>),
+}
+
+impl Destination {
+    /// The primary one first.
+    fn families(&self) -> Vec<IpFamily> {
+        match self {
+            Self::Address(address) => vec![IpFamily::of(*address)],
+            Self::Service(service) => service::families(service.spec()),
+            Self::Pod(pod) => pod.view.addresses.iter().copied().map(IpFamily::of).collect(),
+        }
+    }
+
+    fn name(&self) -> String {
+        match self {
+            Self::Address(address) => address.to_string(),
+            Self::Service(service) => format!("service {}/{}", service.namespace(), service.name()),
+            Self::Pod(pod) => pod.name(),
+        }
+    }
+}
+
 pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
-    let (name, port) = args.destination.split_once(':').map_or((&*args.destination, None), |(n, p)| (n, Some(p)));
+    let (name, port) = split_port(&args.destination)?;
     let (kind, source) = find(session, &args.source, false).await?;
     let from = pod_of(session, kind, source).await?;
-    let protocol = args.protocol.as_ref().and_then(|text| Protocol::parse(Some(&text.to_ascii_uppercase())));
-    let mut visible = Visible::of_cluster(session).await?;
-    visible.require(session, &from.view.namespace).await?;
-    let mut check = Check { session, visible, from, protocol, lines: Vec::new(), meshed: None, is_dns_hidden: false };
-    let mut notes = Vec::from_iter(check.from.second_interface_note());
-    let verdict = match name.parse::<Ipv4Addr>() {
-        Ok(address) => check.address(address.into(), port).await?,
+    let destination = match name.parse::<IpAddr>() {
+        Ok(address) => Destination::Address(address.to_canonical()),
         Err(_) => match find(session, name, true).await? {
-            (kind, service) if kind == Kind::SERVICE => check.service(&typed(&service)?, port).await?,
-            (kind, object) => {
-                let to = pod_of(session, kind, object).await?;
-                notes.extend(to.second_interface_note());
-                check.pod(&to, port).await?
-            }
+            (kind, service) if kind == Kind::SERVICE => Destination::Service(Box::new(typed(&service)?)),
+            (kind, object) => Destination::Pod(Box::new(pod_of(session, kind, object).await?)),
         },
     };
-    notes.dedup();
-    check.lines.extend(notes);
-    let mut reached = verdict.allowed;
-    if args.probe {
-        let (address, to) =
-            verdict.target.ok_or_else(|| CliError::Usage("--probe needs a port and an address".into()))?;
-        let (works, text) = match (probe::send(session, &check.from.view, address, to, args.timeout).await?, to.0) {
-            (ProbeOutcome::Answered, _) => check.behind_proxy(args.timeout).await?,
-            (ProbeOutcome::Refused, _) => (false, "refused; nothing listens on that port"),
-            (ProbeOutcome::TimedOut, Protocol::Udp) => (true, "no answer, which proves nothing for UDP"),
-            (ProbeOutcome::TimedOut, _) => (false, "timed out; the packet was dropped"),
-            (ProbeOutcome::Unreachable | ProbeOutcome::Unspecified, _) => (false, "unreachable; there is no route"),
-        };
-        reached &= works;
-        check.lines.push(format!("probe to {address}:{}: {text}", to.1));
+    let protocol = args.protocol.as_ref().and_then(|text| Protocol::parse(Some(&text.to_ascii_uppercase())));
+    if let (Destination::Pod(_), None, Some(_)) = (&destination, port, protocol) {
+        eprintln!("Warning: {PROTOCOL_IGNORED}");
     }
-    let (word, verb) = if reached { ("yes", "can") } else { ("no", "cannot") };
-    let is_tcp = verdict.target.is_none_or(|(_, (protocol, _))| protocol == Protocol::Tcp);
-    let proxies = if reached && is_tcp { check.proxies() } else { Vec::new() };
-    let condition = if proxies.is_empty() { "" } else { ", unless the mesh refuses it" };
-    let dns = if reached && check.is_dns_hidden { ", if its name resolves" } else { "" };
-    let details = [check.lines, proxies].concat().join("\n  ");
-    let text = format!("{word}: {} {verb} reach {}{dns}{condition}\n  {details}\n", check.from.name(), verdict.to);
-    output::print(&output::escaped(&text))?;
-    if reached { Ok(()) } else { Err(CliError::Exit(1)) }
+    let mut visible = Visible::of_cluster(session).await?;
+    visible.require(session, &from.view.namespace).await?;
+    let mut answers = Vec::new();
+    for family in args.family.map_or_else(|| destination.families(), |family| vec![family]) {
+        let lacking = |name: String| Answer::without_family(family, destination.name(), &name);
+        answers.push(match from.as_client(session, family).await? {
+            _ if !destination.families().contains(&family) => lacking(destination.name()),
+            None => lacking(from.name()),
+            Some(from) => {
+                let visible = &mut visible;
+                let check =
+                    Check { session, visible, from, protocol, lines: Vec::new(), meshed: None, is_dns_hidden: false };
+                check.answer(args, &destination, port).await?
+            }
+        });
+    }
+    output::print(&output::escaped(&answer::render(&from.name(), &answers)))?;
+    if answers.iter().any(|answer| answer.is_reached) { Ok(()) } else { Err(CliError::Exit(1)) }
+}
+
+/// Splits `DESTINATION[:PORT]`. An IPv6 address needs brackets before a port.
+fn split_port(text: &str) -> Result<(&str, Option<&str>), CliError> {
+    let is_ipv6 = |text: &str| text.parse::<Ipv6Addr>().is_ok();
+    let invalid = || CliError::Usage(format!("{text:?} is not of the form DESTINATION[:PORT] or [IPV6_ADDRESS]:PORT"));
+    if let Some(bracketed) = text.strip_prefix('[') {
+        return match bracketed.split_once(']') {
+            Some((address, "")) if is_ipv6(address) => Ok((address, None)),
+            Some((address, rest)) if is_ipv6(address) => {
+                Ok((address, Some(rest.strip_prefix(':').ok_or_else(invalid)?)))
+            }
+            _ => Err(invalid()),
+        };
+    }
+    match text.split_once(':') {
+        Some((name, port)) if !port.contains(':') => Ok((name, Some(port))),
+        Some(_) if !is_ipv6(text) => Err(invalid()),
+        _ => Ok((text, None)),
+    }
+}
+
+fn parse_family(text: &str) -> Result<IpFamily, &'static str> {
+    IpFamily::ALL.into_iter().find(|family| family.name().eq_ignore_ascii_case(text)).ok_or("expected ipv4 or ipv6")
 }
 
 /// Looks up `[NAMESPACE/][TYPE/]NAME`. Without a type it is a Pod, or else a Service if that is allowed.
@@ -200,6 +262,60 @@ fn tunnel_line(port: u16) -> String {
 }
 
 impl Check<'_> {
+    fn family(&self) -> IpFamily {
+        IpFamily::of(self.from.address)
+    }
+
+    fn cluster_ip(&self, service: &Service) -> Option<IpAddr> {
+        service::cluster_ips(service.spec()).find(|address| IpFamily::of(*address) == self.family())
+    }
+
+    async fn answer(mut self, args: &Args, destination: &Destination, port: Option<&str>) -> Result<Answer, CliError> {
+        let family = self.family();
+        let mut notes = Vec::from_iter(self.from.second_interface_note());
+        let verdict = match destination {
+            Destination::Address(address) => self.address(*address, port).await?,
+            Destination::Service(service) => self.service(service, port).await?,
+            Destination::Pod(pod) => {
+                let Some(pod) = pod.in_family(family) else {
+                    return Ok(Answer::without_family(family, pod.name(), &pod.name()));
+                };
+                notes.extend(pod.second_interface_note());
+                self.pod(&pod, port).await?
+            }
+        };
+        notes.dedup();
+        self.lines.extend(notes);
+        let mut is_reached = verdict.allowed;
+        if args.probe {
+            match verdict.target {
+                Some(target) => is_reached &= self.probe(target, args.timeout).await?,
+                // A headless Service may have endpoints only in its other family.
+                None if matches!(destination, Destination::Service(_)) && destination.families().len() > 1 => {}
+                None => return Err(CliError::Usage("--probe needs a port and an address".into())),
+            }
+        }
+        let is_tcp = verdict.target.is_none_or(|(_, (protocol, _))| protocol == Protocol::Tcp);
+        let proxies = if is_reached && is_tcp { self.proxies() } else { Vec::new() };
+        let mesh = if proxies.is_empty() { "" } else { ", unless the mesh refuses it" };
+        let dns = if is_reached && self.is_dns_hidden { ", if its name resolves" } else { "" };
+        let (conditions, details) = (format!("{dns}{mesh}"), [self.lines, proxies].concat());
+        Ok(Answer { family, is_reached, to: verdict.to, conditions, details })
+    }
+
+    /// Whether a real packet confirms the verdict.
+    async fn probe(&mut self, (address, to): (IpAddr, (Protocol, u16)), timeout: Duration) -> Result<bool, CliError> {
+        let (works, text) = match (probe::send(self.session, &self.from.view, address, to, timeout).await?, to.0) {
+            (ProbeOutcome::Answered, _) => self.behind_proxy(timeout).await?,
+            (ProbeOutcome::Refused, _) => (false, "refused; nothing listens on that port"),
+            (ProbeOutcome::TimedOut, Protocol::Udp) => (true, "no answer, which proves nothing for UDP"),
+            (ProbeOutcome::TimedOut, _) => (false, "timed out; the packet was dropped"),
+            (ProbeOutcome::Unreachable | ProbeOutcome::Unspecified, _) => (false, "unreachable; there is no route"),
+        };
+        self.lines.push(format!("probe to {}: {text}", SocketAddr::new(address, to.1)));
+        Ok(works)
+    }
+
     /// Whether one connection is allowed, and why.
     fn explain(&self, remote: Remote<'_>, pod: Option<&Running>, to: (Protocol, u16)) -> (bool, Vec<String>) {
         if let Some(why) = pod.and_then(|pod| self.from.exempt_with(pod)) {
@@ -259,9 +375,6 @@ impl Check<'_> {
     async fn pod(&mut self, pod: &Running, port: Option<&str>) -> Result<Verdict, CliError> {
         self.visible.require(self.session, &pod.view.namespace).await?;
         let Some(port) = port else {
-            if self.protocol.is_some() {
-                eprintln!("Warning: --protocol has no effect: without a port, every port and protocol is considered");
-            }
             if let Some(why) = self.from.exempt_with(pod) {
                 self.lines.push(format!("allowed, because {why}"));
                 return Ok(Verdict { allowed: true, to: pod.name(), target: None });
@@ -303,9 +416,12 @@ impl Check<'_> {
             None => (false, list(Query::in_namespace(&self.from.view.namespace)).await?),
         };
         if let Some(pod) = holder(pods.iter().filter(|pod| pod.spec().host_network != Some(true)), address) {
+            if port.is_none() && self.protocol.is_some() {
+                eprintln!("Warning: {PROTOCOL_IGNORED}");
+            }
             return self.pod(&pod, port).await;
         }
-        if let Some(service) = services.iter().find(|service| cluster_ip(service) == Some(address)) {
+        if let Some(service) = services.iter().find(|service| self.cluster_ip(service) == Some(address)) {
             return self.endpoints(service, port).await;
         }
         let protocol = self.protocol;
@@ -313,11 +429,15 @@ impl Check<'_> {
         if let Some(service) = virtual_ip::service_at(&services, &text, has_port) {
             return self.virtual_ip(&service, address, port).await;
         }
-        let port = port.ok_or_else(|| CliError::Usage(format!("give a port, as in {address}:443")))?;
+        let port =
+            port.ok_or_else(|| CliError::Usage(format!("give a port, as in {}", SocketAddr::new(address, 443))))?;
         let to = (self.protocol.unwrap_or_default(), number(port)?);
         let own = pods.iter().find(|pod| pod.uid() == self.from.view.uid);
+        let is_own_node = own.map(Parts::status).is_some_and(|status| {
+            status.host_ip.iter().chain(items(&status.host_ips).map(|host| &host.ip)).any(|host| *host == text)
+        });
         let allowed;
-        (allowed, self.lines) = match own.is_some_and(|pod| pod.status().host_ip.as_ref() == Some(&text)) {
+        (allowed, self.lines) = match is_own_node {
             true => (true, vec!["allowed, because traffic between a Pod and its own node is not filtered".to_owned()]),
             false if is_complete => self.explain(Remote { address, pod: None }, None, to),
             false => {
@@ -359,8 +479,11 @@ impl Check<'_> {
     async fn service(&mut self, service: &Service, port: Option<&str>) -> Result<Verdict, CliError> {
         let mut verdict = self.endpoints(service, port).await?;
         let (lines, protocol) = (std::mem::take(&mut self.lines), self.protocol.replace(Protocol::Udp));
+        // The DNS server has only an IPv4 address.
+        let resolver = self.from.in_family(IpFamily::V4).unwrap_or_else(|| self.from.clone());
+        let from = std::mem::replace(&mut self.from, resolver);
         let resolved = self.dns().await;
-        (self.lines, self.protocol) = (lines, protocol);
+        (self.lines, self.protocol, self.from) = (lines, protocol, from);
         match resolved {
             Ok(Some((resolves, line))) => {
                 self.lines.insert(0, format!("DNS: {line}"));
@@ -388,7 +511,7 @@ impl Check<'_> {
                 format!("service kube-system/kube-dns is {}", if resolves { "allowed" } else { &denial }),
             )));
         }
-        let Some(address) = cluster_ip(&dns) else { return Ok(None) };
+        let Some(address) = self.cluster_ip(&dns) else { return Ok(None) };
         let remote = Remote { address, pod: Some(&PodView::dns_server(address)) };
         let decision = self.visible.policies.decide(&self.from.view, Direction::Egress, remote, (Protocol::Udp, 53));
         let consequence = if decision.allows() { "" } else { ", so the Service's name does not resolve" };
@@ -412,13 +535,14 @@ impl Check<'_> {
         let (namespace, name) = (service.namespace(), service.name());
         let (port_name, to) = service_port(service, port, self.protocol)?;
         self.visible.require(self.session, namespace).await?;
-        let dns_address = cluster_ip(service).filter(|_| (namespace, name, to.1) == ("kube-system", "kube-dns", 53));
+        let dns_address =
+            self.cluster_ip(service).filter(|_| (namespace, name, to.1) == ("kube-system", "kube-dns", 53));
         if let Some(address) = dns_address.filter(|_| !has_selector(service)) {
             return Ok(self.builtin_dns(service, address, to));
         }
         let here = Query::in_namespace(namespace);
         let (slices, pods) = tokio::try_join!(verbs::slices_of(self.session, service), self.session.list_typed(&here))?;
-        let selection = endpoints::select(service, &slices, &port_name, &self.from.node);
+        let selection = endpoints::select(service, &slices, &port_name, &self.from.node, self.family());
         if let Some(address) = dns_address.filter(|_| selection.terminating) {
             self.lines.push("no Pod of the Service is ready, so netd answers".to_owned());
             return Ok(self.builtin_dns(service, address, to));
@@ -429,13 +553,17 @@ impl Check<'_> {
                 Some(pod) => self.explain_pod(pod, to.1, (to.0, port)),
                 None => self.explain(Remote { address, pod: None }, None, (to.0, port)),
             };
-            results.push((allowed, format!("endpoint {address}:{port}\n    {}", lines.join("\n    "))));
+            results
+                .push((allowed, format!("endpoint {}\n    {}", SocketAddr::new(address, port), lines.join("\n    "))));
         }
         results.sort();
         let open = results.iter().filter(|(allowed, _)| *allowed).count();
         let state = if selection.terminating { "terminating" } else { "ready" };
         let summary = match results.len() {
             0 if !selection.notes.is_empty() => "no endpoint is left for this client".to_owned(),
+            0 if self.family() == IpFamily::V6 => {
+                format!("the Service has no ready IPv6 endpoint; see `trellis why -n {namespace} service/{name}`")
+            }
             0 => format!("the Service has no ready endpoint; see `trellis why -n {namespace} service/{name}`"),
             all => format!("{open} of {all} {state} endpoints are allowed"),
         };
@@ -444,21 +572,19 @@ impl Check<'_> {
         let allowed = open > 0 && open == results.len();
         self.lines.extend(results.into_iter().take(MAX_SHOWN).map(|(_, text)| text));
         let first = selection.endpoints.first().map(|endpoint| (endpoint.address, (to.0, endpoint.port)));
-        let target = cluster_ip(service).map(|address| (address, to)).or(first);
+        let target = self.cluster_ip(service).map(|address| (address, to)).or(first);
         Ok(Verdict { allowed, to: with_port(&format!("service {namespace}/{name}"), to), target })
     }
 }
 
 fn holder<'a>(pods: impl Iterator<Item = &'a Pod>, address: IpAddr) -> Option<Running> {
-    pods.filter(|pod| text(&pod.status().pod_ip).parse() == Ok(address)).find_map(|pod| Running::of(pod).ok())
+    let family = IpFamily::of(address);
+    let mut holders = pods.filter(|pod| dual_stack::pod_ip(pod.status(), family) == Some(address));
+    holders.find_map(|pod| Running::of(pod).ok()?.in_family(family))
 }
 
 fn has_selector(service: &Service) -> bool {
     !map(&service.spec().selector).is_empty()
-}
-
-pub(super) fn cluster_ip(service: &Service) -> Option<IpAddr> {
-    text(&service.spec().cluster_ip).parse().ok()
 }
 
 /// The name, protocol and number of the Service's port that is meant.
@@ -484,6 +610,28 @@ fn service_port(
         _ => {
             let known: Vec<String> = all.iter().map(|(_, to)| format!("{}/{}", to.1, protocol_name(to.0))).collect();
             Err(CliError::Usage(format!("give one of the ports of service {name}: {}", known.join(", "))))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_ipv6_address_takes_a_port_only_after_brackets() {
+        for (text, expected) in [
+            ("db", Some(("db", None))),
+            ("shop/svc/db:sql", Some(("shop/svc/db", Some("sql")))),
+            ("fd43::5", Some(("fd43::5", None))),
+            ("[fd43::5]", Some(("fd43::5", None))),
+            ("[fd43::5]:80", Some(("fd43::5", Some("80")))),
+            ("[fd43::5]80", None),
+            ("[fd43::5", None),
+            ("[db]:80", None),
+            ("fd43::5:http", None),
+        ] {
+            assert_eq!(split_port(text).ok(), expected, "{text}");
         }
     }
 }

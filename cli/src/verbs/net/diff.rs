@@ -2,9 +2,9 @@
 
 use serde_json::json;
 
-use super::graph::{Graph, address_ranges};
+use super::graph::dual_stack_ranges;
 use super::world::{Objects, World};
-use super::{Inputs, render};
+use super::{Graph, Inputs, render};
 use crate::error::CliError;
 use crate::manifest::Source;
 use crate::output::{self, table};
@@ -32,7 +32,7 @@ enum Format {
 
 /// What is opened, and what is closed.
 pub fn changes(before: &World, after: &World) -> [Graph; 2] {
-    let ranges = address_ranges(&[before, after]);
+    let ranges = dual_stack_ranges(&[before, after]);
     let (before, after) = (Graph::of(before, &ranges), Graph::of(after, &ranges));
     [after.without(&before).merged(), before.without(&after).merged()]
 }

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use trellis_client::k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use trellis_client::object::{Named, Parts, items, text};
-
-use super::can_reach::cluster_ip;
+use trellis_model::dual_stack::IpFamily;
+use trellis_model::service::cluster_ips;
 
 const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
@@ -26,9 +26,9 @@ pub struct Selection {
 }
 
 /// `node` is the client's. A client of a headless Service connects to any ready address that it finds in DNS.
-pub fn select(service: &Service, slices: &[EndpointSlice], port_name: &str, node: &str) -> Selection {
+pub fn select(service: &Service, slices: &[EndpointSlice], port_name: &str, node: &str, family: IpFamily) -> Selection {
     let mut selection = Selection::default();
-    let is_proxied = cluster_ip(service).is_some();
+    let is_proxied = cluster_ips(service.spec()).next().is_some();
     if is_proxied && let Some(proxy) = service.labels().get(PROXY_NAME_LABEL) {
         selection.notes.push(format!("the label {PROXY_NAME_LABEL} leaves this Service to the proxy {proxy:?}"));
         return selection;
@@ -50,6 +50,9 @@ pub fn select(service: &Service, slices: &[EndpointSlice], port_name: &str, node
         let Some(port) = target.and_then(|port| u16::try_from(port.port?).ok()) else { continue };
         for endpoint in slice.endpoints.iter().filter(|endpoint| !is_local || text(&endpoint.node_name) == node) {
             let Some(address) = endpoint.addresses.first().and_then(|text| text.parse().ok()) else { continue };
+            if IpFamily::of(address) != family {
+                continue;
+            }
             let conditions = endpoint.conditions.clone().unwrap_or_default();
             if conditions.ready != Some(false) {
                 selection.endpoints.push(Endpoint { address, port });
@@ -77,11 +80,13 @@ mod tests {
         let leaving = json!({"ready": false, "serving": true, "terminating": true});
         let slice = json!({"ports": [{"port": 8080}], "endpoints": [
             {"addresses": ["10.244.1.2"], "nodeName": "n1"},
+            {"addresses": ["fd42::af4:102"], "nodeName": "n1"},
             {"addresses": ["10.244.2.2"], "nodeName": "n2"},
             {"addresses": ["10.244.3.2"], "nodeName": "n3", "conditions": leaving},
         ]});
         let selected = |service: &Value, slice: &Value, node: &str| {
-            let endpoints = select(&typed(service).unwrap(), &[typed(slice).unwrap()], "", node).endpoints;
+            let endpoints =
+                select(&typed(service).unwrap(), &[typed(slice).unwrap()], "", node, IpFamily::V4).endpoints;
             endpoints.iter().map(|endpoint| endpoint.address.to_string()).collect::<Vec<_>>().join(" ")
         };
         let service = |ip: &str, policy: &str| json!({"spec": {"clusterIP": ip, "internalTrafficPolicy": policy}});

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use trellis_diagnose::net::flows::{DnsFailure, End, Flow, Observed, Peer, Verdict};
+use trellis_diagnose::net::flows::dual_stack::{End, Flow, Observed};
+use trellis_diagnose::net::flows::{DnsFailure, Peer, Verdict};
 use trellis_proto::api::ListFlowsRequest;
 
 use super::observed::{self, Explanation, Selection, Visible, human};
@@ -148,7 +149,7 @@ async fn watch(
 }
 
 async fn poll(session: &Session, request: ListFlowsRequest) -> Result<(Observed, Visible), CliError> {
-    let observed = observed::fetch(session, request).await?;
+    let observed = observed::fetch(session, request).await?.observed;
     let policies = Visible::for_denied(session, &observed).await?;
     Ok((observed, policies))
 }

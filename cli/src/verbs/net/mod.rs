@@ -1,5 +1,6 @@
 //! `net`: explains what NetworkPolicies allow, and how nodes reach each other.
 
+mod answer;
 mod can_reach;
 mod diff;
 mod endpoints;
@@ -16,15 +17,19 @@ mod tunnels;
 mod virtual_ip;
 mod world;
 
+use std::net::IpAddr;
+
 use ipnetwork::Ipv4Network;
 pub(super) use trellis_diagnose::net::{graph, ports};
 
-use self::graph::Graph;
 use self::world::Objects;
 use crate::error::CliError;
 use crate::manifest::Source;
 use crate::output;
 use crate::session::Session;
+
+type Graph = graph::Graph<IpAddr>;
+type End = graph::End<IpAddr>;
 
 pub const EXAMPLES: &str = "Examples:
   trellis net can-reach web-1 db:5432                 # may the Pod web-1 connect to the Pod or Service db?
@@ -91,7 +96,7 @@ async fn connectivity(session: &Session, args: &Connectivity) -> Result<(), CliE
     };
     let world = objects.world(*pod_cidr)?;
     world.warnings.iter().for_each(|warning| eprintln!("Warning: {}", output::escaped(warning)));
-    let mut graph = Graph::of(&world, &graph::address_ranges(&[&world]));
+    let mut graph = Graph::of(&world, &graph::dual_stack_ranges(&[&world]));
     graph.narrow_to(session.namespace_given.then_some(&session.namespace));
     output::print(&render::graph(&graph.merged(), args.output))
 }

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tonic::Status;
-use trellis_diagnose::net::flows::{self, Denial, Flow, Observed, Peer, Verdict};
+use trellis_diagnose::net::flows::dual_stack::{self, Flow, Observed, Recorded};
+use trellis_diagnose::net::flows::{self, Denial, Peer, Verdict};
 use trellis_model::table::age;
 use trellis_proto::api::ListFlowsRequest;
 
@@ -41,14 +42,15 @@ impl Selection {
 }
 
 /// Fails if no node answers, so that an empty list is evidence.
-pub(crate) async fn fetch(session: &Session, request: ListFlowsRequest) -> Result<Observed, CliError> {
+pub(crate) async fn fetch(session: &Session, request: ListFlowsRequest) -> Result<Recorded, CliError> {
     let explain = |status| if_unimplemented(status, "flows need a newer release on the control plane");
-    let observed = flows::fetch(session.conn()?, request).await.map_err(explain)?;
+    let recorded = dual_stack::fetch(session.conn()?, request).await.map_err(explain)?;
+    let observed = &recorded.observed;
     if observed.window().is_none() {
         let why = observed.gaps(&[]).into_iter().next().unwrap_or_else(|| "the cluster has no nodes".to_owned());
         return Err(Status::unavailable(format!("no node reported flows; {why}")).into());
     }
-    Ok(observed)
+    Ok(recorded)
 }
 
 pub(crate) fn human(duration: Duration) -> String {

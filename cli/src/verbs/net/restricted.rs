@@ -1,14 +1,13 @@
 //! The connections that a policy decides, for the dashboard. All others are open, and would be n² edges.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
 
 use ipnetwork::Ipv4Network;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::graph::{self, End, Graph};
 use super::world::{Id, Objects};
+use super::{End, Graph, graph};
 use crate::error::CliError;
 
 const MAX_EDGES: usize = 10_000;
@@ -45,7 +44,7 @@ pub(crate) fn of(objects: Vec<Value>) -> Result<Restricted, CliError> {
     let is_decided = |from: Option<&Id>, to: Option<&Id>| {
         from.is_some_and(|from| egress.contains(from)) || to.is_some_and(|to| ingress.contains(to))
     };
-    let graph = Graph::of_pairs(&world, &compiled, &graph::address_ranges(&[&world]), is_decided, MAX_EDGES);
+    let graph = Graph::of_pairs(&world, &compiled, &graph::dual_stack_ranges(&[&world]), is_decided, MAX_EDGES);
     if graph.0.len() > MAX_EDGES {
         return Err(CliError::Local(format!(
             "policies allow more than {MAX_EDGES} connections, which is the limit; choose a namespace with -n"
@@ -66,7 +65,9 @@ fn workload_name(Id { kind, namespace, name }: &Id) -> String {
 fn end_name(end: &End) -> String {
     match end {
         End::Workload(id) => workload_name(id),
-        End::Addresses((0, u32::MAX)) => "Addresses//Any address".to_owned(),
-        End::Addresses((first, last)) => format!("Addresses//{} to {}", Ipv4Addr::from(*first), Ipv4Addr::from(*last)),
+        End::Addresses((first, last)) if first.is_unspecified() && graph::Bound::next(*last).is_none() => {
+            format!("Addresses//Any {}address", if first.is_ipv4() { "" } else { "IPv6 " })
+        }
+        End::Addresses((first, last)) => format!("Addresses//{first} to {last}"),
     }
 }

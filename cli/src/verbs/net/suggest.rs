@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 
 use ipnetwork::Ipv4Network;
 use trellis_client::object::Named;
-use trellis_diagnose::net::flows::{Scope, Verdict, suggest};
+use trellis_diagnose::net::flows::{Scope, Verdict};
 use trellis_model::k8s_openapi::api::core::v1::{Pod, Service};
 
 use super::observed::{self, Selection, Visible, human};
@@ -28,8 +28,9 @@ pub struct Args {
 
 pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
     let request = args.selection.request(session)?;
-    let mut observed = observed::fetch(session, request.clone()).await?;
-    let (visible, none) = (Visible::read(session, &observed).await?, Policies::default());
+    let mut recorded = observed::fetch(session, request.clone()).await?;
+    let observed = &mut recorded.observed;
+    let (visible, none) = (Visible::read(session, observed).await?, Policies::default());
     // Without the right to read it, the policies allow the built-in server.
     let dns = session.get_typed::<Service>("kube-system", "kube-dns").await.ok();
     // Without the labels of the Namespaces that a policy selects, an allowed flow can look forbidden.
@@ -49,7 +50,8 @@ pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
         observed.flows.retain(|flow| flow.verdict != Verdict::Unconfirmed);
         warnings.push("no rules for unconfirmed flows: they may have been denied".to_owned());
     }
-    let suggestion = suggest(&observed, scope);
+    let suggestion = recorded.suggest(scope);
+    let observed = &recorded.observed;
     warnings.extend(suggestion.notes);
     warnings.extend(observed.tunnel_note());
     if !suggestion.policies.is_empty() {

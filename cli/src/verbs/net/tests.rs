@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 use trellis_model::policy::{PortRange, Protocol};
 
-use super::graph::{Graph, address_ranges};
+use super::graph::dual_stack_ranges;
 use super::policies::{Direction, Remote};
 use super::ports::Ports;
 use super::world::{Objects, World};
-use super::{diff, render};
+use super::{Graph, diff, render};
 use crate::manifest::Input;
 
 const APPLICATION: &str = "
@@ -53,7 +53,7 @@ fn world(objects: &Objects) -> World {
 
 fn graph(texts: &[&str]) -> Graph {
     let world = world(&objects(texts).unwrap());
-    Graph::of(&world, &address_ranges(&[&world])).merged()
+    Graph::of(&world, &dual_stack_ranges(&[&world])).merged()
 }
 
 fn lines(graph: &Graph) -> Vec<String> {
@@ -194,4 +194,26 @@ fn manifests_are_read_as_apply_reads_them() {
             r#"skipping "db": networking.k8s.io/v1 has no kind "NetworkPolicie""#,
         ]
     );
+}
+
+#[test]
+fn a_change_of_an_ipv6_block_is_shown_once_a_pod_has_ipv6() {
+    let pod = "{apiVersion: v1, kind: Pod, metadata: {name: a}, spec: {containers: [{name: c}]},
+        status: {podIP: 10.244.1.2, podIPs: [{ip: 10.244.1.2}, {ip: 'fd42::af4:102'}]}}";
+    let policy = |rules: &str| {
+        format!(
+            "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: p, namespace: data}},
+            spec: {{ingress: [{rules}]}}}}"
+        )
+    };
+    let opened = |pod: &str, cidr: &str| {
+        let rule = format!("{{from: [{{ipBlock: {{cidr: '{cidr}'}}}}], ports: [{{port: 80}}]}}");
+        let [before, after] = ["", &rule].map(|rules| world(&objects(&[APPLICATION, pod, &policy(rules)]).unwrap()));
+        (lines(&diff::changes(&before, &after)[0]), after.warnings)
+    };
+    let (outside, _) = opened(pod, "2001:db8::/112");
+    assert_eq!(outside, ["2001:db8::-2001:db8::ffff data/db[StatefulSet] TCP 80"]);
+    assert!(opened(pod, "fd42::af4:102/128").0.contains(&"default/a[Pod] data/db[StatefulSet] TCP 80".to_owned()));
+    let (none, warnings) = opened("", "::/0");
+    assert!(none.is_empty() && warnings.concat().contains("no Pod has an IPv6 address"), "{none:?} {warnings:?}");
 }

@@ -4,14 +4,15 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::{IpNetwork, Ipv4Network};
+use trellis_model::dual_stack::{RangeError, Ranges};
 use trellis_proto::netd::StatusReply;
 use trellis_proto::node_config::{NodeConfig, Role};
 
 use crate::error::CliError;
 use crate::machine::facts::{Facts, Grade, Line, judge};
-use crate::machine::firewall::{Firewall, published_pod_range};
-use crate::machine::{peers, pod_dns, trials};
+use crate::machine::firewall::{Firewall, published_ranges};
+use crate::machine::{ipv6, peers, pod_dns, trials};
 use crate::output;
 
 const API_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,12 +43,15 @@ pub struct Args {
     /// CIDR range of Pod IPs [default: the cluster's, or 10.244.0.0/16]
     #[arg(long, value_name = "CIDR")]
     pod_cidr: Option<Ipv4Network>,
+    /// Also check IPv6, with these ranges of Pods and Services [default: the cluster's, if it has IPv6]
+    #[arg(long, value_name = "CIDR,CIDR", value_parser = parse_ranges)]
+    ipv6: Option<Ranges>,
     /// First run the firewall commands that the check would print
     #[arg(long)]
     open_firewall: bool,
-    /// Clients that must reach node ports, load balancers and host ports (repeatable; 0.0.0.0/0 is anyone)
+    /// Clients that must reach node ports, load balancers and host ports (repeatable; 0.0.0.0/0 or ::/0 is anyone)
     #[arg(long, value_name = "CIDR")]
-    publish_to: Vec<Ipv4Network>,
+    publish_to: Vec<IpNetwork>,
     /// For install.sh: a firewall or a full disk must not prevent an installation or an upgrade
     #[arg(long, hide = true, env = "TRELLIS_INSTALLING")]
     installing: bool,
@@ -70,12 +74,20 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
     let mut lines = judge(&facts);
     let status = pod_dns::netd_status(&args.run_dir).await;
     let roles = known.as_ref().map_or(&roles, |node| &node.roles);
-    let range = args.pod_cidr.or_else(|| published_pod_range(&args.config_dir, API_TIMEOUT));
+    let published = published_ranges(&args.config_dir, API_TIMEOUT);
+    let range = args.pod_cidr.or(published.pods);
+    let ipv6_ranges = args.ipv6.or(published.ipv6);
+    if let (None, Some(client)) = (ipv6_ranges, args.publish_to.iter().find(|client| client.is_ipv6())) {
+        let why = "the cluster has no IPv6 or does not answer; use sudo, or pass --ipv6";
+        return Err(CliError::Usage(format!("cannot publish to {client}: {why}")));
+    }
     let pods = range.unwrap_or_else(|| pod_range(status.as_ref()));
     let address = known.as_ref().map(|node| node.advertise_address);
     let peers = peers::list(&args.run_dir, known.as_ref().map(|node| node.node_name.as_str())).await;
-    let firewall =
-        Firewall::new(roles, pods, address).with_netd(status.is_some(), &peers).with_clients(&args.publish_to);
+    let firewall = Firewall::new(roles, pods, address)
+        .with_ipv6(ipv6_ranges)
+        .with_netd(status.is_some(), &peers)
+        .publishing_to(&args.publish_to);
     if args.open_firewall {
         if known.is_some() && range.is_none() {
             return Err(CliError::Usage("cannot read the cluster's Pod range; use sudo, or pass --pod-cidr".into()));
@@ -89,6 +101,9 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
         lines.extend(trials::containers(&args.data_dir));
     }
     lines.push(at_most(if is_worker { worst } else { Grade::Warn }, trials::disk(&args.data_dir)));
+    if ipv6_ranges.is_some() {
+        lines.push(at_most(worst, ipv6::check(&args.run_dir, address).await));
+    }
     lines.extend(firewall.check().into_iter().map(|line| at_most(worst, line)));
     if !peers.is_empty() && !args.installing {
         lines.push(peers::check_paths(&args.run_dir).await);
@@ -117,6 +132,14 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
         0 => Ok(()),
         n => Err(CliError::Local(format!("this machine is not ready to be a node: {n} of the checks above failed"))),
     }
+}
+
+/// The model's message for bad syntax offers `auto`, which only the setting accepts.
+fn parse_ranges(text: &str) -> Result<Ranges, String> {
+    text.parse().map_err(|error| match error {
+        RangeError::Syntax => "expected the ranges of Pods and of Services, such as fd42::/96,fd43::/112".to_owned(),
+        other => other.to_string(),
+    })
 }
 
 /// The range if the cluster does not answer. A node knows only its own part of a range that is not the default.

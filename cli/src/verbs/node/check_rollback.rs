@@ -1,8 +1,9 @@
 //! `node check-rollback`, which `install.sh --rollback` runs. It uses the node's certificate, since a worker has no context.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
+use trellis_model::dual_stack;
 use trellis_proto::api::RollbackVerdict::{self, Impossible, Possible, Unknown};
 use trellis_proto::client::Connection;
 use trellis_proto::file;
@@ -51,6 +52,9 @@ async fn judge(args: &Args) -> Result<(RollbackVerdict, String), CliError> {
     if let Some(level) = recorded_level.filter(|level| *level > args.to_level) {
         return Ok(too_high("this member", level, args.to_level));
     }
+    if let Some(why) = ipv6_obstacle(&args.data_dir, args.to_level) {
+        return Ok((Impossible, why));
+    }
     // The new control plane may be unable to start, and then cannot be queried.
     let is_only_member = config.members.iter().all(|member| member.name == config.node_name);
     let is_pinned = is_only_member && member_dir.join(HOLD_REQUEST_FILE).exists();
@@ -59,6 +63,16 @@ async fn judge(args: &Args) -> Result<(RollbackVerdict, String), CliError> {
     }
     let tls = ClientTls::to_member(&credentials).map_err(CliError::local)?;
     ask_cluster(Connection::new(config.api_endpoints(), tls), args.to_level).await
+}
+
+/// It reads netd's file, because neither netd nor the cluster may answer.
+fn ipv6_obstacle(data_dir: &Path, to_level: u32) -> Option<String> {
+    if to_level >= dual_stack::FEATURE_LEVEL {
+        return None;
+    }
+    let allocations = file::read::<Value>(&data_dir.join("netd/ipam.json"), u32::MAX).ok()??;
+    let count = allocations["dualStack"].as_array()?.len();
+    (count > 0).then(|| format!("{count} of this node's Pods have an IPv6 address, and that release has no IPv6"))
 }
 
 async fn ask_cluster(conn: Connection, to_level: u32) -> Result<(RollbackVerdict, String), CliError> {
@@ -102,6 +116,17 @@ mod tests {
     use trellis_proto::api::UpgradeStatus;
 
     use super::*;
+
+    #[test]
+    fn pods_with_ipv6_rule_out_only_a_release_without_it() -> std::io::Result<()> {
+        let data = tempfile::tempdir()?;
+        assert_eq!(ipv6_obstacle(data.path(), 8), None);
+        std::fs::create_dir(data.path().join("netd"))?;
+        std::fs::write(data.path().join("netd/ipam.json"), r#"{"version": 2, "dualStack": ["10.244.1.7"]}"#)?;
+        assert!(ipv6_obstacle(data.path(), 8).is_some_and(|why| why.starts_with("1 of this node's Pods")));
+        assert_eq!(ipv6_obstacle(data.path(), 9), None);
+        Ok(())
+    }
 
     #[test]
     fn a_members_verdict_counts_only_for_the_release_that_it_is_about() {

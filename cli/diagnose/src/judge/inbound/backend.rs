@@ -11,6 +11,7 @@ use super::server::Server;
 use crate::context::Context;
 use crate::judge::ports::{GENERATED_LABELS, ServicePort};
 use crate::judge::{pod_info, policy, service};
+use crate::net::families::address_in;
 use crate::net::flows::rule::{RulePeer, rule};
 use crate::net::mesh::{self, Proxy};
 use crate::net::policies::{Decision, Direction, Remote};
@@ -103,6 +104,7 @@ fn denials_of<'a>(cx: Context<'a>, controller: &Controller<'a>, backend: Backend
     let policies = policy::load(cx, &[client.namespace(), server.namespace()]);
     let tunnel = mesh::tunneled(Proxy::of(client).as_ref(), Proxy::of(server).as_ref(), port, (Protocol::Tcp, port));
     let port = tunnel.unwrap_or(port);
+    let family = *trellis_model::service::families(backend.service.spec()).first()?;
     let mut findings = Vec::new();
     for (direction, own, other) in [(Direction::Egress, client, server), (Direction::Ingress, server, client)] {
         cx.in_namespace(own.namespace()).objects(Resource::NetworkPolicy)?;
@@ -110,7 +112,7 @@ fn denials_of<'a>(cx: Context<'a>, controller: &Controller<'a>, backend: Backend
         if view.host_network {
             continue;
         }
-        let remote = Remote { address: *peer.addresses.first()?, pod: Some(&peer).filter(|peer| !peer.host_network) };
+        let remote = Remote { address: address_in(&peer, family)?, pod: Some(&peer).filter(|peer| !peer.host_network) };
         let Decision::Denied { policies: names, .. } = policies.decide(&view, direction, remote, (Protocol::Tcp, port))
         else {
             continue;

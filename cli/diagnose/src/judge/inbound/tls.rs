@@ -27,7 +27,10 @@ impl Certificate {
         let names =
             alternatives.iter().flat_map(|extension| &extension.value.general_names).filter_map(|name| match name {
                 GeneralName::DNSName(name) => Some((*name).to_owned()),
-                GeneralName::IPAddress(bytes) => Some(IpAddr::from(<[u8; 4]>::try_from(*bytes).ok()?).to_string()),
+                GeneralName::IPAddress(bytes) => {
+                    let ipv4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+                    Some(ipv4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok()?.to_string())
+                }
                 _ => None,
             });
         Some(Self {

@@ -6,7 +6,7 @@ use serde_json::Value;
 use trellis_model::policy::{PodView, Protocol};
 
 use super::rule::{DNS_PORTS, RulePeer, rule};
-use super::{End, Flow, Peer, transport};
+use super::{Address, End, Flow, Peer, transport};
 use crate::net::policies::{Decision, Direction, Policies, Remote};
 
 /// One end's policies have no rule for a flow.
@@ -29,12 +29,12 @@ impl fmt::Display for Denial {
 }
 
 /// Empty if `policies` allow the flow. Both ends are judged, although a packet is dropped only at the first.
-pub fn denials(flow: &Flow, policies: &Policies) -> Vec<Denial> {
+pub fn denials(flow: &Flow<impl Address>, policies: &Policies) -> Vec<Denial> {
     // Only a rule without ports admits a protocol that has none.
     let target = (transport(flow.protocol.into()).unwrap_or(Protocol::Sctp), flow.port);
-    let judge = |(direction, own, other): (Direction, &End, &End)| {
+    let judge = |(direction, own, other): (Direction, &End<_>, &End<_>)| {
         let (pod, peer) = (own.pod().and(view(own))?, view(other));
-        let remote = Remote { address: other.address.into(), pod: peer.as_ref() };
+        let remote = Remote { address: other.ip(), pod: peer.as_ref() };
         let Decision::Denied { policies, .. } = policies.decide(&pod, direction, remote, target) else { return None };
         Some(Denial { direction, policies, rule: admitting_rule(flow, direction, &pod.namespace, other) })
     };
@@ -42,20 +42,20 @@ pub fn denials(flow: &Flow, policies: &Policies) -> Vec<Denial> {
 }
 
 /// Each direction, with the end whose policies apply and the other end.
-pub(super) fn sides(flow: &Flow) -> [(Direction, &End, &End); 2] {
+pub(super) fn sides<A>(flow: &Flow<A>) -> [(Direction, &End<A>, &End<A>); 2] {
     [(Direction::Egress, &flow.source, &flow.destination), (Direction::Ingress, &flow.destination, &flow.source)]
 }
 
-fn view(end: &End) -> Option<PodView> {
+fn view(end: &End<impl Address>) -> Option<PodView> {
     match &end.peer {
-        Peer::Pod(pod) => Some(PodView { addresses: vec![end.address.into()], ..pod.view.clone() }),
-        Peer::ClusterDns => Some(PodView::dns_server(end.address.into())),
+        Peer::Pod(pod) => Some(PodView { addresses: vec![end.ip()], ..pod.view.clone() }),
+        Peer::ClusterDns => Some(PodView::dns_server(end.ip())),
         Peer::UnknownPod | Peer::Node(_) | Peer::External => None,
     }
 }
 
-fn admitting_rule(flow: &Flow, direction: Direction, home: &str, other: &End) -> Option<Value> {
-    let by_address = RulePeer::Address(other.address);
+fn admitting_rule<A: Address>(flow: &Flow<A>, direction: Direction, home: &str, other: &End<A>) -> Option<Value> {
+    let by_address = RulePeer::Address(other.ip());
     let peer = match &other.peer {
         Peer::Pod(pod) => RulePeer::pods(&pod.view.namespace, &pod.selector).unwrap_or(by_address),
         Peer::ClusterDns => RulePeer::cluster_dns(),

@@ -1,6 +1,7 @@
 //! The connections that the nodes recorded, why some were denied, and the policies that would allow the others.
 
 mod denial;
+pub mod dual_stack;
 pub(crate) mod rule;
 mod suggest;
 #[cfg(test)]
@@ -8,7 +9,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,7 @@ use super::world::Id;
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_REPLY_BYTES: usize = 64 << 20;
 const ICMP: u8 = 1;
+const ICMPV6: u8 = 58;
 /// Controllers set these, and they differ between the Pods or the revisions of a workload.
 const GENERATED_LABELS: [&str; 6] = [
     "pod-template-generation",
@@ -40,18 +42,28 @@ const GENERATED_LABELS: [&str; 6] = [
 const RELEASE_LABELS: [&str; 2] = ["app.kubernetes.io/version", "helm.sh/chart"];
 const JOB_LABELS: [&str; 2] = ["job-name", "batch.kubernetes.io/job-name"];
 
-/// Has a member ask every node.
+/// The type of a flow's addresses: [`Ipv4Addr`], or [`IpAddr`] as in [`dual_stack`].
+pub trait Address: Copy + fmt::Display + Into<IpAddr> {}
+
+impl Address for Ipv4Addr {}
+impl Address for IpAddr {}
+
+/// Has a member ask every node for its IPv4 flows. [`dual_stack::fetch`] gives both families.
 pub async fn fetch(connection: &Connection, request: ListFlowsRequest) -> Result<Observed, Status> {
+    Ok(list(connection, request).await?.into())
+}
+
+async fn list(connection: &Connection, request: ListFlowsRequest) -> Result<ListFlowsReply, Status> {
     let list =
         |chan| async { FlowsClient::new(chan).max_decoding_message_size(MAX_REPLY_BYTES).list(request.clone()).await };
-    Ok(connection.call_within(CALL_TIMEOUT, list).await?.into_inner().into())
+    Ok(connection.call_within(CALL_TIMEOUT, list).await?.into_inner())
 }
 
 /// What the nodes recorded, newest first.
-#[derive(Clone, Debug, Default)]
-pub struct Observed {
+#[derive(Clone, Debug)]
+pub struct Observed<A = Ipv4Addr> {
     /// Each is listed once, although two nodes may have seen it.
-    pub flows: Vec<Flow>,
+    pub flows: Vec<Flow<A>>,
     /// The names whose latest lookup failed.
     pub dns_failures: Vec<DnsFailure>,
     /// With `include_idle`, also those without flows.
@@ -60,6 +72,12 @@ pub struct Observed {
     pub nodes: Vec<FlowNode>,
     /// Flows that did not fit the reply.
     pub omitted: u64,
+}
+
+impl<A> Default for Observed<A> {
+    fn default() -> Self {
+        Self { flows: Vec::new(), dns_failures: Vec::new(), pods: Vec::new(), nodes: Vec::new(), omitted: 0 }
+    }
 }
 
 /// A Pod as its node last knew it.
@@ -92,21 +110,27 @@ pub enum Peer {
 
 /// One end of a flow.
 #[derive(Clone, Debug)]
-pub struct End {
+pub struct End<A = Ipv4Addr> {
     /// The address that policy saw.
-    pub address: Ipv4Addr,
+    pub address: A,
     /// Who had it then.
     pub peer: Peer,
 }
 
-impl End {
+impl<A> End<A> {
     /// The Pod, if it is a known one.
     pub fn pod(&self) -> Option<&SeenPod> {
         if let Peer::Pod(pod) = &self.peer { Some(pod) } else { None }
     }
 }
 
-impl fmt::Display for End {
+impl<A: Address> End<A> {
+    fn ip(&self) -> IpAddr {
+        self.address.into()
+    }
+}
+
+impl<A: Address> fmt::Display for End<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.peer {
             Peer::Pod(pod) => write!(f, "{}/{}", pod.view.namespace, pod.view.name),
@@ -138,11 +162,11 @@ impl fmt::Display for Verdict {
 
 /// The connections with the same ends, port and verdict.
 #[derive(Clone, Debug)]
-pub struct Flow {
+pub struct Flow<A = Ipv4Addr> {
     /// Who opened them.
-    pub source: End,
+    pub source: End<A>,
     /// After a Service has chosen the endpoint.
-    pub destination: End,
+    pub destination: End<A>,
     /// The IANA number.
     pub protocol: u8,
     /// 0 if the protocol has none, or for the sum of the ports that exceeded a limit.
@@ -157,23 +181,30 @@ pub struct Flow {
     pub node: String,
 }
 
-impl Flow {
-    /// `TCP`, `UDP`, `SCTP`, `ICMP` or `IP-NUMBER`.
+impl<A: Address> Flow<A> {
+    /// `TCP`, `UDP`, `SCTP`, `ICMP`, `ICMPv6` or `IP-NUMBER`.
     pub fn protocol_name(&self) -> String {
         match transport(self.protocol.into()) {
             Some(protocol) => super::ports::protocol_name(protocol).to_owned(),
             None if self.protocol == ICMP => "ICMP".to_owned(),
+            None if self.protocol == ICMPV6 && self.is_ipv6() => "ICMPv6".to_owned(),
             None => format!("IP-{}", self.protocol),
         }
     }
 
-    /// Such as `5432/TCP`, `other/TCP` or `ICMP`.
+    /// Such as `5432/TCP`, `5432/TCP/IPv6`, `other/TCP` or `ICMP`.
     pub fn port_text(&self) -> String {
+        let family = if self.is_ipv6() && self.protocol != ICMPV6 { "/IPv6" } else { "" };
+        let protocol = self.protocol_name() + family;
         match (transport(self.protocol.into()), self.port) {
-            (None, _) => self.protocol_name(),
-            (Some(_), 0) => format!("other/{}", self.protocol_name()),
-            (Some(_), port) => format!("{port}/{}", self.protocol_name()),
+            (None, _) => protocol,
+            (Some(_), 0) => format!("other/{protocol}"),
+            (Some(_), port) => format!("{port}/{protocol}"),
         }
+    }
+
+    fn is_ipv6(&self) -> bool {
+        self.source.ip().is_ipv6()
     }
 
     /// The port, if a rule can name it.
@@ -201,7 +232,7 @@ pub struct DnsFailure {
     pub age: Duration,
 }
 
-impl Observed {
+impl<A: Address> Observed<A> {
     /// The time that every answering node has covered. `None` if none answered.
     pub fn window(&self) -> Option<Duration> {
         let answering = self.nodes.iter().filter(|node| node.error.is_empty());
@@ -281,10 +312,16 @@ impl From<api::FlowPod> for SeenPod {
 
 impl From<ListFlowsReply> for Observed {
     fn from(reply: ListFlowsReply) -> Self {
+        Self::from_reply(reply, |address| address)
+    }
+}
+
+impl<A> Observed<A> {
+    fn from_reply(reply: ListFlowsReply, widen: fn(Ipv4Addr) -> A) -> Self {
         let pods: Vec<Arc<SeenPod>> = reply.pods.into_iter().map(|pod| Arc::new(pod.into())).collect();
         let pod = |index: u32| pods.get(index as usize).cloned();
         let end = |end: api::FlowEnd| End {
-            address: end.address.into(),
+            address: widen(end.address.into()),
             peer: match end.kind() {
                 FlowEndKind::Pod | FlowEndKind::Unspecified => {
                     end.pod.and_then(pod).map_or(Peer::UnknownPod, Peer::Pod)

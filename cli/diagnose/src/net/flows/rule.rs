@@ -1,9 +1,9 @@
 //! Writes the rules of a NetworkPolicy.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 use trellis_model::policy::{PodView, Protocol};
 
@@ -16,8 +16,8 @@ pub(super) const DNS_PORTS: [(Protocol, u16); 2] = [(Protocol::Udp, 53), (Protoc
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RulePeer {
     Pods { namespace: String, labels: BTreeMap<String, String> },
-    Address(Ipv4Addr),
-    AnyAddressExcept(Ipv4Network),
+    Address(IpAddr),
+    AnyAddressExcept(IpNetwork),
 }
 
 impl RulePeer {
@@ -38,8 +38,11 @@ impl RulePeer {
                 "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": namespace}},
                 "podSelector": {"matchLabels": labels},
             }),
-            Self::Address(address) => json!({"ipBlock": {"cidr": format!("{address}/32")}}),
-            Self::AnyAddressExcept(pods) => json!({"ipBlock": {"cidr": "0.0.0.0/0", "except": [pods.to_string()]}}),
+            Self::Address(address) => json!({"ipBlock": {"cidr": IpNetwork::from(*address).to_string()}}),
+            Self::AnyAddressExcept(pods) => {
+                let all = if pods.is_ipv4() { "0.0.0.0/0" } else { "::/0" };
+                json!({"ipBlock": {"cidr": all, "except": [pods.to_string()]}})
+            }
         }
     }
 }

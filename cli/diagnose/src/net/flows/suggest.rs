@@ -1,22 +1,24 @@
 //! Writes one NetworkPolicy for each workload, which allows its observed connections and no others. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::{IpNetwork, Ipv4Network};
 use serde_json::{Value, json};
+use trellis_model::dual_stack::{IpFamily, POD_PREFIX};
 use trellis_model::k8s_openapi::api::core::v1::Service;
 use trellis_model::policy::Protocol;
 
 use super::denial::{denials, sides};
 use super::rule::{DNS_PORTS, RulePeer, rule};
-use super::{End, Flow, Observed, Peer, SeenPod, Verdict};
+use super::{Address, End, Flow, Observed, Peer, SeenPod, Verdict};
 use crate::net::dns;
 use crate::net::policies::{Direction, Policies};
 use crate::net::world::Id;
 use crate::object::{Parts, map, selects};
 use crate::text::labels_text;
 
-/// A port with more outside addresses than this is opened to all of them.
+/// A port with more outside addresses of a family than this is opened to all of them.
 const MAX_ADDRESSES: usize = 16;
 const MAX_NAME_BYTES: usize = 253;
 /// The kinds whose next Pods are known to have the same selector labels.
@@ -49,9 +51,19 @@ pub struct Suggestion {
     pub notes: BTreeSet<String>,
 }
 
-/// The peers of one port in one direction.
-#[derive(Default)]
-struct Peers {
+/// Where a node's packets come from, in one family.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NodeAddresses {
+    pub own: Option<IpAddr>,
+    pub gateway: Option<IpAddr>,
+}
+
+/// The peers of one port in one direction, by the family of the connections.
+type Peers = BTreeMap<IpFamily, FamilyPeers>;
+
+struct FamilyPeers {
+    /// The range of all Pods.
+    pods: IpNetwork,
     inside: BTreeSet<RulePeer>,
     outside: BTreeSet<RulePeer>,
     /// The next connection may use another node, so all are admitted.
@@ -64,8 +76,9 @@ struct Traffic {
     egress: BTreeMap<Port, Peers>,
 }
 
-struct Builder<'a> {
-    observed: &'a Observed,
+struct Builder<'a, A> {
+    observed: &'a Observed<A>,
+    nodes: Vec<NodeAddresses>,
     scope: Scope<'a>,
     /// The stable labels that all of a workload's Pods share.
     selectors: BTreeMap<&'a Id, Labels>,
@@ -75,12 +88,24 @@ struct Builder<'a> {
 
 /// `observed` must have been fetched with `include_idle`, or long-lived connections are missed.
 pub fn suggest(observed: &Observed, scope: Scope<'_>) -> Suggestion {
+    suggest_with(observed, &[], scope)
+}
+
+pub(super) fn suggest_with<A: Address>(
+    observed: &Observed<A>,
+    ipv6_nodes: &[NodeAddresses],
+    scope: Scope<'_>,
+) -> Suggestion {
+    let known = |address: u32| (address != 0).then(|| Ipv4Addr::from(address).into());
+    let ipv4_nodes =
+        observed.nodes.iter().map(|node| NodeAddresses { own: known(node.address), gateway: known(node.gateway) });
+    let nodes = ipv4_nodes.chain(ipv6_nodes.iter().copied()).collect();
     let mut selectors: BTreeMap<&Id, Labels> = BTreeMap::new();
     for pod in &observed.pods {
         let shared = selectors.entry(&pod.workload).or_insert_with(|| pod.selector.clone());
         shared.retain(|key, value| pod.selector.get(key) == Some(value));
     }
-    let mut builder = Builder { observed, scope, selectors, traffic: BTreeMap::new(), notes: BTreeSet::new() };
+    let mut builder = Builder { observed, nodes, scope, selectors, traffic: BTreeMap::new(), notes: BTreeSet::new() };
     for flow in observed.flows.iter().filter(|flow| flow.verdict != Verdict::Denied) {
         builder.add(flow);
     }
@@ -94,12 +119,12 @@ fn title(Id { kind, namespace, name }: &Id) -> String {
     format!("{kind} {namespace}/{name}")
 }
 
-impl<'a> Builder<'a> {
+impl<'a, A: Address> Builder<'a, A> {
     fn is_in_scope(&self, workload: &Id) -> bool {
         self.scope.namespace.is_none_or(|namespace| namespace == workload.namespace)
     }
 
-    fn add(&mut self, flow: &'a Flow) {
+    fn add(&mut self, flow: &'a Flow<A>) {
         let is_forbidden = !denials(flow, self.scope.policies).is_empty();
         for (direction, own, other) in sides(flow) {
             let Some(pod) = own.pod().filter(|pod| self.is_in_scope(&pod.workload)) else { continue };
@@ -109,20 +134,30 @@ impl<'a> Builder<'a> {
                 (_, None) => "a rule for it would open every port",
                 _ if is_forbidden => "the current policies forbid it",
                 (Some(peer), Some(port)) => {
+                    let pods = self.pod_range(own.ip());
                     let traffic = self.traffic.entry(&pod.workload).or_default();
                     let ports =
                         if direction == Direction::Ingress { &mut traffic.ingress } else { &mut traffic.egress };
-                    ports.entry(port).or_default().add(peer, &other.peer, direction);
+                    in_family(ports.entry(port).or_default(), pods).add(peer, &other.peer, direction);
                     for selected in [Some(pod), other.pod()].into_iter().flatten() {
                         self.notes.extend(self.instability(&selected.workload));
                     }
                     continue;
                 }
             };
-            let name = |end: &End| end.pod().map_or_else(|| end.to_string(), |pod| title(&pod.workload));
+            let name = |end: &End<A>| end.pod().map_or_else(|| end.to_string(), |pod| title(&pod.workload));
             let (from, to) = (name(&flow.source), name(&flow.destination));
             self.notes.insert(format!("no rule for {} from {from} to {to}: {reason}", flow.port_text()));
         }
+    }
+
+    /// The range of all Pods, in the family of one Pod's address.
+    fn pod_range(&self, pod: IpAddr) -> IpNetwork {
+        if pod.is_ipv4() {
+            return self.scope.pod_cidr.into();
+        }
+        let range = IpNetwork::new(pod, POD_PREFIX).and_then(|range| IpNetwork::new(range.network(), POD_PREFIX));
+        range.unwrap_or_else(|_| pod.into())
     }
 
     /// A note if the workload's next Pods may lack the labels by which it is selected.
@@ -161,11 +196,11 @@ impl<'a> Builder<'a> {
         Some(rule)
     }
 
-    fn peer(&self, end: &End) -> Option<RulePeer> {
+    fn peer(&self, end: &End<A>) -> Option<RulePeer> {
         match &end.peer {
             Peer::Pod(pod) => RulePeer::pods(&pod.view.namespace, self.selectors.get(&pod.workload)?),
             Peer::ClusterDns => Some(RulePeer::cluster_dns()),
-            Peer::Node(_) | Peer::External => Some(RulePeer::Address(end.address)),
+            Peer::Node(_) | Peer::External => Some(RulePeer::Address(end.ip())),
             Peer::UnknownPod => None,
         }
     }
@@ -194,7 +229,9 @@ impl<'a> Builder<'a> {
         let custom_dns = self.custom_dns_rule(&workload.namespace);
         if !egress.is_empty() && custom_dns.is_none() {
             for port in DNS_PORTS {
-                egress.entry(port).or_default().inside.insert(RulePeer::cluster_dns());
+                in_family(egress.entry(port).or_default(), self.scope.pod_cidr.into())
+                    .inside
+                    .insert(RulePeer::cluster_dns());
             }
         }
         let mut spec = json!({"podSelector": {"matchLabels": selector}, "policyTypes": ["Ingress", "Egress"]});
@@ -219,40 +256,51 @@ impl<'a> Builder<'a> {
     /// Ports share a rule only if they have the same peers.
     fn rules(&mut self, workload: &Id, direction: Direction, ports: BTreeMap<Port, Peers>) -> Value {
         let mut by_peers: BTreeMap<Vec<RulePeer>, Vec<Port>> = BTreeMap::new();
-        for (port, Peers { inside: mut peers, outside, has_nodes }) in ports {
+        for (port, families) in ports {
             let subject = format!("{direction} of {} on port {}", title(workload), port.1);
-            if has_nodes {
-                // Across a tunnel, a node sends from its gateway address.
-                let nodes = self.observed.nodes.iter();
-                let gateways = nodes.clone().filter(|_| direction == Direction::Ingress).map(|node| node.gateway);
-                let addresses = nodes.map(|node| node.address).chain(gateways).filter(|address| *address != 0);
-                peers.extend(addresses.map(|address| RulePeer::Address(address.into())));
-                if direction == Direction::Ingress {
-                    self.notes.insert(format!(
-                        "{subject} allows node addresses, so any Pod or outside client can reach it through a node port"
-                    ));
-                }
-                if self.observed.nodes.iter().any(|node| node.address == 0) {
-                    self.notes.insert(format!(
-                        "{subject} may omit nodes, because not all could be listed; a failover to an omitted node \
-                         will break this traffic. Run this as a user who may list nodes, or add their addresses"
-                    ));
-                }
-            }
-            if outside.len() > MAX_ADDRESSES {
-                self.notes.insert(format!("{subject} had {} outside addresses, so all are allowed", outside.len()));
-                peers.insert(RulePeer::AnyAddressExcept(self.scope.pod_cidr));
-            } else if has_nodes || !outside.is_empty() {
-                self.notes.insert(format!("{subject} lists single addresses; widen them if others will be used"));
-                peers.extend(outside);
-            }
+            let peers = families.into_values().flat_map(|observed| self.admitted(&subject, direction, observed));
+            let peers: BTreeSet<RulePeer> = peers.collect();
             by_peers.entry(peers.into_iter().collect()).or_default().push(port);
         }
         by_peers.iter().map(|(peers, ports)| rule(direction, &workload.namespace, peers, ports)).collect()
     }
+
+    fn admitted(&mut self, subject: &str, direction: Direction, observed: FamilyPeers) -> BTreeSet<RulePeer> {
+        let FamilyPeers { pods, inside: mut peers, outside, has_nodes } = observed;
+        if has_nodes {
+            // Across a tunnel, a node sends from its gateway address.
+            let gateways = self.nodes.iter().filter(|_| direction == Direction::Ingress).map(|node| node.gateway);
+            let addresses = self.nodes.iter().map(|node| node.own).chain(gateways).flatten();
+            peers.extend(addresses.filter(|address| address.is_ipv4() == pods.is_ipv4()).map(RulePeer::Address));
+            if direction == Direction::Ingress {
+                self.notes.insert(format!(
+                    "{subject} allows node addresses, so any Pod or outside client can reach it through a node port"
+                ));
+            }
+            if self.observed.nodes.iter().any(|node| node.address == 0) {
+                self.notes.insert(format!(
+                    "{subject} may omit nodes, because not all could be listed; a failover to an omitted node \
+                         will break this traffic. Run this as a user who may list nodes, or add their addresses"
+                ));
+            }
+        }
+        if outside.len() > MAX_ADDRESSES {
+            self.notes.insert(format!("{subject} had {} outside addresses, so all are allowed", outside.len()));
+            peers.insert(RulePeer::AnyAddressExcept(pods));
+        } else if has_nodes || !outside.is_empty() {
+            self.notes.insert(format!("{subject} lists single addresses; widen them if others will be used"));
+            peers.extend(outside);
+        }
+        peers
+    }
 }
 
-impl Peers {
+fn in_family(peers: &mut Peers, pods: IpNetwork) -> &mut FamilyPeers {
+    let empty = || FamilyPeers { pods, inside: BTreeSet::new(), outside: BTreeSet::new(), has_nodes: false };
+    peers.entry(IpFamily::of(pods.ip())).or_insert_with(empty)
+}
+
+impl FamilyPeers {
     fn add(&mut self, peer: RulePeer, kind: &Peer, direction: Direction) {
         if matches!(kind, Peer::External) {
             // A client that another node forwards has that node's address.

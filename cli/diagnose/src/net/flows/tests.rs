@@ -190,3 +190,66 @@ fn a_users_dns_server_is_allowed_and_not_isolated() {
     let allowed = [1053, 8181].map(|port| denials(&flow(&web, &server, port), &policies).is_empty());
     assert_eq!(allowed, [true, false]);
 }
+
+/// Connections to port 80 of a Pod: one over IPv4 from a node, and one over IPv6 from each client.
+fn recorded(ipv6_clients: u32) -> dual_stack::Recorded {
+    let web = api::FlowPod {
+        namespace: "shop".into(),
+        labels: [("app".into(), "web".into())].into(),
+        owner_kind: "Deployment".into(),
+        owner_name: "web".into(),
+        running: true,
+        ..Default::default()
+    };
+    let end = |kind: FlowEndKind, address| api::FlowEnd { kind: kind.into(), address, pod: Some(0), node: "n1".into() };
+    let flow = |source, address| api::Flow {
+        source: Some(source),
+        destination: Some(end(FlowEndKind::Pod, address)),
+        protocol: 6,
+        port: 80,
+        verdict: FlowVerdict::Allowed.into(),
+        ..Default::default()
+    };
+    let node = Ipv4Addr::new(192, 0, 2, 1).into();
+    let mut flows = vec![flow(end(FlowEndKind::Node, node), Ipv4Addr::new(10, 244, 1, 2).into())];
+    let mut reply = api::DualStackFlowList::default();
+    for index in 1..=ipv6_clients {
+        flows.push(flow(end(FlowEndKind::External, 0), 0));
+        let (source, destination) = (format!("2001:db8:9::{index}"), "fd42::af4:102".to_owned());
+        reply.ipv6_flows.insert(index, api::Ipv6FlowAddresses { source, destination });
+    }
+    let addresses = api::Ipv6NodeAddresses { address: "2001:db8::1".into(), gateway: "fd42::af4:101".into() };
+    reply.ipv6_nodes.insert("n1".into(), addresses);
+    let nodes = vec![FlowNode { address: node, ..FlowNode::default() }];
+    reply.list = Some(ListFlowsReply { flows, pods: vec![web], nodes, ..Default::default() });
+    dual_stack::Recorded::read(reply).unwrap()
+}
+
+#[test]
+fn an_ipv6_flow_is_shown_and_judged_in_its_family() {
+    let flows = recorded(1).observed.flows;
+    assert_eq!([flows[0].port_text(), flows[1].port_text()], ["80/TCP", "80/TCP/IPv6"]);
+    let mut any_ipv4 = policy("shop", "ipv4");
+    any_ipv4["spec"]["ingress"] = json!([{"from": [{"ipBlock": {"cidr": "0.0.0.0/0"}}]}]);
+    let policies = compiled(&[any_ipv4]);
+    assert_eq!(denials(&flows[0], &policies), []);
+    let rule = denials(&flows[1], &policies).remove(0).rule.unwrap();
+    assert_eq!(rule["from"], json!([{"ipBlock": {"cidr": "2001:db8:9::1/128"}}]));
+}
+
+#[test]
+fn a_suggestion_opens_only_the_families_that_were_observed() {
+    let blocks = |ipv6_clients| {
+        let pod_cidr = "10.244.0.0/16".parse().unwrap();
+        let scope = Scope { namespace: None, policies: &compiled(&[]), pod_cidr, dns: None };
+        let policy = recorded(ipv6_clients).suggest(scope).policies.remove(0);
+        Vec::from_iter(
+            policy["spec"]["ingress"][0]["from"].as_array().unwrap().iter().map(|peer| peer["ipBlock"].clone()),
+        )
+    };
+    let [node, own, client, gateway] =
+        ["192.0.2.1/32", "2001:db8::1/128", "2001:db8:9::1/128", "fd42::af4:101/128"].map(|cidr| json!({"cidr": cidr}));
+    assert_eq!(blocks(0), std::slice::from_ref(&node));
+    assert_eq!(blocks(1), [node.clone(), own.clone(), client, gateway.clone()]);
+    assert_eq!(blocks(17), [node, own, gateway, json!({"cidr": "::/0", "except": ["fd42::/96"]})]);
+}

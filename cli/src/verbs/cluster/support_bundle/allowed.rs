@@ -1,5 +1,8 @@
 //! The files and fields that a bundle may contain. Whatever is not listed here is left out.
 
+use std::net::SocketAddr;
+
+use ipnetwork::IpNetwork;
 use serde_json::Value;
 use trellis_proto::api::ClusterSetting;
 
@@ -74,7 +77,12 @@ impl Fields {
 fn plain(value: &str) -> &str {
     let is_numeric = value.starts_with(|c: char| c.is_ascii_digit())
         && value.chars().all(|c| c.is_ascii_digit() || "hms.:/,-".contains(c));
-    if is_numeric || ["true", "false", "off"].contains(&value) { value } else { OMITTED }
+    let is_address = |entry: &str| entry.parse::<IpNetwork>().is_ok() || entry.parse::<SocketAddr>().is_ok();
+    if is_numeric || value.split(',').all(is_address) || ["true", "false", "off"].contains(&value) {
+        value
+    } else {
+        OMITTED
+    }
 }
 
 pub(super) fn setting(mut setting: ClusterSetting) -> Value {

@@ -143,6 +143,8 @@ fn settings_and_flags_keep_only_plain_values() {
         ("node-lost-timeout", "1m30s", "1m30s"),
         ("pod-network", "wireguard", "wireguard"),
         ("backup-s3-endpoint", "https://s3.example/key", "…"),
+        ("ipv6", "fd42::/96,fd43::/112", "fd42::/96,fd43::/112"),
+        ("ipv6", "fd42::/96,decade", "…"),
         ("oidc-client-id", "1234", "…"),
     ] {
         let setting = ClusterSetting { name: name.into(), value: value.into(), ..Default::default() };
