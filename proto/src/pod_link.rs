@@ -10,7 +10,8 @@ pub const POD_INTERFACE: &str = "eth0";
 pub const HIDDEN_POD_INTERFACE: &str = "trellis-hidden";
 /// Hardware address of every host side: they never meet on one link.
 pub const HOST_MAC: [u8; 6] = [0xee; 6];
-const HOST_PREFIX: &str = "trl";
+/// How the name of every host side begins.
+pub const HOST_PREFIX: &str = "trl";
 /// The digits that follow the prefix.
 const HOST_DIGITS: usize = 12;
 

@@ -5,7 +5,7 @@ pub mod withdraw;
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -310,6 +310,7 @@ async fn serve_node(
     ));
     tokio::spawn(outputs.flows.clone().run());
     tokio::spawn(services::serve_health_checks(outputs.health_checks.clone()));
+    tokio::spawn(services::serve_health_checks_of::<Ipv6Addr>(outputs.ipv6_health_checks.clone()));
     tokio::spawn(services::serve_loopback_ports(outputs.loopback_ports.clone()));
     let membership = tokio::spawn(serve::membership(membership, view.clone()));
 

@@ -4,13 +4,17 @@
 //!
 //! Left as it is: `net.ipv4.ip_forward`, which others may have come to rely on.
 
+use std::net::Ipv4Addr;
+
 use ipnetwork::Ipv4Network;
 
+use crate::engine;
 use crate::kernel::KernelError;
 use crate::kernel::rtnl::{LinkAddress, ROUTE_PROTOCOL, Rtnl};
-use crate::kernel::short;
+use crate::kernel::{short, sysctl};
 use crate::sources::gossip_port;
 use crate::state::interfaces::is_own_link;
+use crate::state::stack::Stack;
 use crate::state::store::Store;
 use crate::subsystems::{host, lost, masquerade, policy, services, tunnel, virtual_ips};
 
@@ -34,7 +38,7 @@ pub struct Withdrawn {
 pub fn withdraw(store: &Store) -> Result<Withdrawn, KernelError> {
     let mut done = Withdrawn::default();
     let mut rtnl = Rtnl::open()?;
-    host::withdraw(&mut rtnl)?;
+    host::withdraw::<Ipv4Addr>(&mut rtnl)?;
     for route in rtnl.routes()?.into_iter().filter(|route| route.protocol == ROUTE_PROTOCOL) {
         rtnl.delete_route(&route)?;
         done.routes += 1;
@@ -44,7 +48,11 @@ pub fn withdraw(store: &Store) -> Result<Withdrawn, KernelError> {
         done.links += 1;
     }
     // A file that cannot be read, or is of a newer release, names no address: the gateway's stays then.
-    let gateway = store.load_ipam().ok().flatten().map(|ipam| Ipv4Network::from(ipam.gateway()));
+    let ipam = store.load_ipam().ok().flatten();
+    if sysctl::has_ipv6() {
+        engine::withdraw_ipv6(&mut rtnl, ipam.as_ref().and_then(Stack::of).map(Stack::gateway))?;
+    }
+    let gateway = ipam.map(|ipam| Ipv4Network::from(ipam.gateway()));
     if let Some(LinkAddress { index, network }) = rtnl.addresses()?.into_iter().find(|a| Some(a.network) == gateway) {
         rtnl.delete_address(index, network)?;
         done.addresses += 1;
@@ -58,7 +66,7 @@ pub fn withdraw(store: &Store) -> Result<Withdrawn, KernelError> {
         masquerade::open_table,
         services::open_table,
         tunnel::open_table,
-        lost::open_table,
+        lost::open_twin,
         virtual_ips::open_table,
         gossip_port::open_table,
     ] {

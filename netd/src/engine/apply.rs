@@ -1,15 +1,19 @@
 //! Runs the subsystems in order after a batch of events.
 
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use super::Engine;
+use super::ipv6::{self, Ipv6};
 use crate::kernel::{KernelError, conntrack, sysctl};
 use crate::state::cluster::Kind;
 use crate::state::inputs::Inputs;
 use crate::state::interfaces::Host;
 use crate::state::ipam::Ipam;
+use crate::state::stack::Stack;
 use crate::subsystems::Change;
 use crate::subsystems::pods::{self, ReuseEvent};
+use crate::subsystems::services::HealthChecks;
 
 /// Borrows only the fields of [`Inputs`], so that a subsystem can be borrowed mutably at the same time.
 macro_rules! inputs {
@@ -30,6 +34,11 @@ impl Engine {
     pub(super) fn work(&mut self) {
         let synced = self.is_synced();
         self.pods.update_allocator(&mut self.cluster, synced);
+        if self.cluster.is_complete()
+            && let Err(error) = self.follow_ipv6_range()
+        {
+            tracing::error!(%error, "cannot apply the node's IPv6 range; trying again");
+        }
         let admitted = self.pods.admit(&self.cluster, self.min_applied);
         self.propagate_pod_changes();
         let mut pass = Ok(());
@@ -38,11 +47,17 @@ impl Engine {
             if self.lost.sync(inputs!(self), &mut self.conntrack) {
                 self.resync |= self.fast_path.forget().is_err();
             }
+            if let Some(ipv6) = &mut self.ipv6 {
+                ipv6.lost.sync(inputs!(self), &mut self.conntrack);
+            }
             if self.resync || !admitted.is_empty() || self.needs_pass() {
                 pass = self.kernel_pass().map_err(Arc::new);
             }
             self.sync_services();
             self.lost.probe(&mut self.conntrack);
+            if let Some(ipv6) = &mut self.ipv6 {
+                ipv6.lost.probe(&mut self.conntrack);
+            }
             match &pass {
                 Ok(()) => self.note_applied(),
                 Err(error) => tracing::error!(%error, "cannot apply all changes to the kernel; trying again"),
@@ -51,6 +66,29 @@ impl Engine {
         self.announcements.clear();
         let notify = |uid: &str| self.cluster.nodes_admitting(uid, &self.config.node_name, &self.view);
         self.pods.answer(admitted, &pass, *self.applied.borrow(), notify);
+    }
+
+    /// Starts or ends IPv6 when the node's range has changed, which it does only while no Pod has an address in it.
+    fn follow_ipv6_range(&mut self) -> Result<(), KernelError> {
+        let range = self.pods.ipv6_stack().map(Stack::cidr);
+        if let Some(old) = self.ipv6.as_ref().filter(|old| Some(old.cidr) != range) {
+            self.pods.set_ipv6_ready(false);
+            ipv6::withdraw(&mut self.rtnl, Some(old.gateway))?;
+            self.ipv6_health_checks.send_replace(HealthChecks::new());
+            self.ipv6 = None;
+            self.resync = true;
+        }
+        if let (None, Some(stack)) = (&self.ipv6, self.pods.ipv6_stack()) {
+            tracing::info!(cidr = %stack.cidr(), "the node has an IPv6 range");
+            self.flows.open_ipv6()?;
+            let events = self.paths.channels.events.clone();
+            self.ipv6 = Some(Box::new(Ipv6::open(stack, events, self.ipv6_health_checks.clone())?));
+            // Before the next Pod is admitted, because the pass finds out whether it can have IPv6.
+            self.resync = true;
+            self.propagate_pod_changes();
+            self.kernel_pass()?;
+        }
+        Ok(())
     }
 
     pub(super) fn on_reuse(&mut self, event: ReuseEvent) {
@@ -90,6 +128,7 @@ impl Engine {
             || self.routes.needs_sync(inputs, &self.tunnel)
             || self.masquerade.needs_sync(inputs, &self.tunnel)
             || self.policy.needs_sync(inputs)
+            || self.ipv6.as_mut().is_some_and(|ipv6| ipv6.needs_sync(inputs, &self.tunnel))
     }
 
     /// Updates policy, the tunnel, masquerading, links and routes, and invalidates the fast path's flow cache.
@@ -105,6 +144,9 @@ impl Engine {
             Err(error) => {
                 self.resync = true;
                 self.policy.invalidate();
+                if let Some(ipv6) = &mut self.ipv6 {
+                    ipv6.policy.invalidate();
+                }
                 Err(error)
             }
         }
@@ -113,6 +155,10 @@ impl Engine {
     /// A Pod's policy is committed before its link exists. Returns the number of repairs.
     fn sync_subsystems(&mut self, resync: bool) -> Result<u64, KernelError> {
         let mut host = Host::read(&mut self.rtnl, self.config.advertise)?;
+        if let Some(ipv6) = &mut self.ipv6 {
+            host.read_ipv6(&mut self.rtnl)?;
+            ipv6.services.set_host(&host);
+        }
         self.services.set_host(&host);
         self.virtual_ips.set_host(&host);
         sysctl::set("ipv4/ip_forward", "1")?;
@@ -121,8 +167,15 @@ impl Engine {
         repairs += self.policy.sync(inputs!(self), &host, &removed, &mut self.conntrack, resync)?;
         // The new policy must not wait for the steps below, which can take a second.
         self.fast_path.forget()?;
+        if let Some(ipv6) = &mut self.ipv6 {
+            if resync {
+                repairs += self.pods.close_ipv4_only_links(&host)?;
+            }
+            let removed = self.pods.removed_addresses();
+            repairs += ipv6.sync_policy(inputs!(self), &host, &removed, &mut self.conntrack, resync)?;
+        }
         if self.policy.is_recording() {
-            self.flows.sync(inputs!(self));
+            self.flows.sync(inputs!(self), self.ipv6.as_ref().is_some_and(|ipv6| ipv6.policy.is_recording()));
         }
         if resync {
             conntrack::tune();
@@ -135,12 +188,28 @@ impl Engine {
             self.adjuster.sync(inputs!(self), &host, &mut self.rtnl);
             self.virtual_ips.set_forwards_only_pods(self.adjuster.forwards_only_pods);
         }
-        let (ipam, failed) = (&self.pods.ipam, &mut self.pods.failed);
-        repairs += self.routes.sync(inputs!(self), &host, &self.tunnel, &mut self.rtnl, |destination, error| {
-            if let Some((uid, _)) = ipam.iter().flat_map(Ipam::in_use).find(|(_, ip)| destination == (*ip).into()) {
-                failed.insert(uid.to_owned(), Arc::new(error));
-            }
-        })?;
+        let mut failures = Vec::new();
+        repairs += self.routes.sync(inputs!(self), &host, &self.tunnel, &mut self.rtnl, &mut failures)?;
+        self.pods.blame_routes::<Ipv4Addr>(failures);
+        Ok(repairs + self.connect_ipv6(&host, resync)?)
+    }
+
+    /// The part of a pass that follows the IPv6 policy and the IPv4 links. Returns the number of repairs.
+    fn connect_ipv6(&mut self, host: &Host, resync: bool) -> Result<u64, KernelError> {
+        let Some(ipv6) = &mut self.ipv6 else { return Ok(0) };
+        let is_ready = ipv6.sync_uplink(host, &self.tunnel, &mut self.rtnl, resync);
+        self.pods.set_ipv6_ready(is_ready);
+        if !is_ready {
+            return Ok(0);
+        }
+        let mut repairs = ipv6.masquerade.sync(inputs!(self), &self.tunnel, &mut self.conntrack, resync);
+        repairs += self.pods.sync_ipv6(host)?;
+        if resync {
+            ipv6.adjuster.sync(inputs!(self), host, &mut self.rtnl);
+        }
+        let mut failures = Vec::new();
+        repairs += ipv6.routes.sync(inputs!(self), host, &self.tunnel, &mut self.rtnl, &mut failures)?;
+        self.pods.blame_routes::<Ipv6Addr>(failures);
         Ok(repairs)
     }
 
@@ -148,13 +217,21 @@ impl Engine {
     fn sync_services(&mut self) {
         if let Some(avoided) = self.paths.sync(inputs!(self), &self.tunnel) {
             self.services.set_avoided(avoided.cidrs.clone());
+            if let Some(ipv6) = &mut self.ipv6 {
+                ipv6.services.set_avoided(avoided.cidrs.clone());
+            }
             self.virtual_ips.set_avoided(avoided);
         }
         let changed = self.cluster.services.take_changed();
+        let changed_ipv6 = self.cluster.ipv6_services.take_changed();
         let listed = super::has_listed(&self.listed, &Kind::OPTIONAL);
-        let repairs = self.services.sync(inputs!(self), &changed, listed, &mut self.conntrack);
+        let mut repairs = self.services.sync(inputs!(self), &changed, listed, &mut self.conntrack);
+        if let Some(ipv6) = &mut self.ipv6 {
+            repairs += ipv6.services.sync(inputs!(self), &changed_ipv6, listed, &mut self.conntrack);
+        }
         // After the rules, so that a name never resolves to a ClusterIP that does not work yet.
-        self.zone.sync(&self.cluster.services, changed.iter().map(String::as_str));
+        let names = changed.union(&changed_ipv6).map(String::as_str);
+        self.zone.sync_both(&self.cluster.services, &self.cluster.ipv6_services, names);
         if !changed.is_empty() {
             self.notify(Change::Catalog);
         }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::{Ipv4Network, Ipv6Network};
 use tokio::sync::{oneshot, watch};
 use trellis_gossip::View;
 
@@ -19,6 +19,10 @@ pub struct Status {
     pub attached: Vec<AttachedPod>,
     /// The node's pod CIDR.
     pub pod_cidr: Option<Ipv4Network>,
+    /// Its IPv6 range, on a dual-stack node.
+    pub ipv6_cidr: Option<Ipv6Network>,
+    /// Why new Pods get no IPv6 address although the Node has a range.
+    pub ipv6_problem: Option<String>,
     /// Every change up to here is in the kernel.
     pub applied_revision: u64,
     /// Repairs of drift since start.
@@ -139,6 +143,8 @@ pub struct Outputs {
     pub virtual_ips: watch::Receiver<crate::subsystems::virtual_ips::Candidacies>,
     /// What each `healthCheckNodePort` answers.
     pub health_checks: watch::Receiver<crate::subsystems::services::HealthChecks>,
+    /// The same for IPv6 clients.
+    pub ipv6_health_checks: watch::Receiver<crate::subsystems::services::HealthChecks>,
     /// The host ports to relay from loopback addresses.
     pub loopback_ports: watch::Receiver<crate::subsystems::services::LoopbackPorts>,
     /// What the DNS server answers from.

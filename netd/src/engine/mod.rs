@@ -12,15 +12,19 @@
 //! this run or an earlier one. Until they have been listed in this run the engine is not synced: the
 //! saved state may be older than the kernel, so policy is only added.
 //!
+//! On a dual-stack node, `ipv6` has a second instance of each subsystem that handles addresses.
+//!
 //! This thread never waits for a write to the disk, except when it stops.
 
 mod apply;
 mod checkpoint;
 mod event;
+mod ipv6;
 #[cfg(test)]
 mod tests;
 
 pub use self::event::{Event, Outputs, Status};
+pub(crate) use self::ipv6::withdraw as withdraw_ipv6;
 pub use crate::state::inputs::Config;
 pub use crate::subsystems::pods::{AttachedPod, Attachment, EngineError};
 pub use crate::subsystems::routes::Unrouted;
@@ -36,6 +40,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use trellis_gossip::View;
 
 use self::checkpoint::CheckpointWriter;
+use self::ipv6::Ipv6;
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
 use crate::kernel::rtnl::Rtnl;
@@ -46,13 +51,14 @@ use crate::subsystems::dns::SharedZone;
 use crate::subsystems::fast_path::FastPath;
 use crate::subsystems::flows::Recorder;
 use crate::subsystems::host::Adjuster;
+use crate::subsystems::ipv6::Problem;
 use crate::subsystems::lost::Resetter;
 use crate::subsystems::masquerade::Masquerader;
 use crate::subsystems::paths::{self, Paths};
 use crate::subsystems::pods::{PendingAttach, Pods};
 use crate::subsystems::policy::Enforcer;
 use crate::subsystems::routes::Routes;
-use crate::subsystems::services::Proxy;
+use crate::subsystems::services::{HealthChecks, Proxy};
 use crate::subsystems::tunnel::Tunnel;
 use crate::subsystems::{Change, Subsystem, virtual_ips};
 
@@ -95,6 +101,8 @@ pub struct Engine {
     zone: SharedZone,
     flows: Recorder,
     fast_path: FastPath,
+    ipv6: Option<Box<Ipv6>>,
+    ipv6_health_checks: watch::Sender<HealthChecks>,
 
     /// The next pass compares everything with the kernel.
     resync: bool,
@@ -137,7 +145,7 @@ impl Engine {
         }
         // Before the DNS server starts, so that it never denies a name that it knew before the restart.
         let zone = SharedZone::default();
-        zone.sync(&cluster.services, cluster.services.keys());
+        zone.sync_both(&cluster.services, &cluster.ipv6_services, cluster.services.keys());
         let paths = Paths::default();
         let netns = std::fs::File::open("/proc/thread-self/ns/net").map_err(StartError::Netns)?;
         let engine = Self {
@@ -154,7 +162,7 @@ impl Engine {
             tunnel: Tunnel::open(store.clone())?,
             policy: Enforcer::open()?,
             masquerade: Masquerader::open()?,
-            services: Proxy::open()?,
+            services: Proxy::open(watch::Sender::default())?,
             lost: Resetter::open()?,
             adjuster: Adjuster::open(paths.channels.events.clone())?,
             paths,
@@ -162,6 +170,8 @@ impl Engine {
             zone,
             flows: Recorder::open()?,
             fast_path: FastPath::new(config.short_path),
+            ipv6: None,
+            ipv6_health_checks: watch::Sender::default(),
             checkpoint: CheckpointWriter::new(store),
             config,
             resync: true,
@@ -186,6 +196,7 @@ impl Engine {
             tunnel: engine.tunnel.watch_unpublished(),
             virtual_ips: engine.virtual_ips.watch(),
             health_checks: engine.services.watch_health_checks(),
+            ipv6_health_checks: engine.ipv6_health_checks.subscribe(),
             loopback_ports: engine.services.watch_loopback_ports(),
             zone: engine.zone.clone(),
             flows: engine.flows.clone(),
@@ -299,7 +310,7 @@ impl Engine {
             Event::KernelChanged => {
                 // While Pods are being attached, most events are netd's own, and a resync costs O(local Pods).
                 // It can wait for the tick unless the policy table was modified.
-                self.resync |= !(self.resync_at_tick && self.policy.is_intact());
+                self.resync |= !(self.resync_at_tick && self.is_policy_intact());
                 self.check_nftables();
             }
             Event::NftablesChanged => self.check_nftables(),
@@ -308,10 +319,14 @@ impl Engine {
         }
     }
 
+    fn is_policy_intact(&mut self) -> bool {
+        self.policy.is_intact() && self.ipv6.as_mut().is_none_or(|ipv6| ipv6.policy.is_intact())
+    }
+
     /// Schedules a resync if another program has changed nftables since the last call.
     fn check_nftables(&mut self) {
-        let own = self.subsystems().map(|subsystem| subsystem.commits());
-        let foreign = self.policy.nft.generation().ok().map(|all| own.into_iter().fold(all, u32::wrapping_sub));
+        let own = self.subsystems().map(|subsystem| subsystem.commits()).fold(0, u32::wrapping_add);
+        let foreign = self.policy.nft.generation().ok().map(|all| all.wrapping_sub(own));
         if std::mem::replace(&mut self.foreign_generation, foreign) != foreign || foreign.is_none() {
             self.resync = true;
             self.notify(Change::Nftables);
@@ -328,6 +343,7 @@ impl Engine {
         }
         self.resync |= std::mem::take(&mut self.resync_at_tick);
         self.resync |= self.pods.retry_failed() || self.routes.needs_retry() || self.fast_path.is_ready();
+        self.resync |= self.ipv6.as_ref().is_some_and(|ipv6| ipv6.needs_retry());
         if self.api_answered.take_if(|at| at.elapsed() >= API_FRESH).is_some() {
             self.notify(Change::Liveness);
         }
@@ -391,8 +407,8 @@ impl Engine {
         }
     }
 
-    fn subsystems(&mut self) -> [&mut dyn Subsystem; 9] {
-        [
+    fn subsystems(&mut self) -> impl Iterator<Item = &mut dyn Subsystem> {
+        let ipv4: [&mut dyn Subsystem; 9] = [
             &mut self.policy,
             &mut self.tunnel,
             &mut self.masquerade,
@@ -402,7 +418,8 @@ impl Engine {
             &mut self.services,
             &mut self.virtual_ips,
             &mut self.lost,
-        ]
+        ];
+        ipv4.into_iter().chain(self.ipv6.iter_mut().flat_map(|ipv6| ipv6.subsystems()))
     }
 
     fn notify(&mut self, change: Change) {
@@ -412,9 +429,17 @@ impl Engine {
     }
 
     fn status(&self) -> Status {
+        let ipv6_cidr = self.cluster.nodes.get(&self.config.node_name).and_then(|node| node.ipv6_cidr);
+        let ipv6_problem = match &self.ipv6 {
+            Some(ipv6) => ipv6.problem.as_ref(),
+            None if ipv6_cidr.is_some() && !self.pods.kernel_has_ipv6() => Some(&Problem::NoKernelSupport),
+            None => None,
+        };
         Status {
             attached: self.pods.attached(),
             pod_cidr: self.pods.ipam.as_ref().map(Ipam::cidr),
+            ipv6_cidr,
+            ipv6_problem: ipv6_problem.map(ToString::to_string),
             applied_revision: *self.applied.borrow(),
             repairs: self.repairs,
             cluster_dns: self.zone.read().server_address(),

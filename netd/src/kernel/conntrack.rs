@@ -1,6 +1,6 @@
 //! Connections that the kernel tracks: listing them, and forgetting single ones.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr};
 
 use netlink_bindings::conntrack::{IterableTupleAttrs, Nfgenmsg, OpGetDump, Request};
 use netlink_bindings::traits::NetlinkRequest;
@@ -8,10 +8,10 @@ use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
 use nix::sys::socket::SockProtocol;
 
 use super::attributes::Writer;
+use super::family::Address;
 use super::socket::{NetlinkSocket, frame};
 use super::{KernelError, sysctl};
 
-const NFPROTO_IPV4: u8 = 2;
 /// nfnetlink: subsystem 1 (ctnetlink), IPCTNL_MSG_CT_GET and IPCTNL_MSG_CT_DELETE.
 const CT_GET: u16 = (1 << 8) | 1;
 const CT_DELETE: u16 = (1 << 8) | 2;
@@ -52,11 +52,11 @@ pub fn tune_for_gaps() {
 
 /// A connection as conntrack has it: who opened it, to whom.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Connection {
+pub struct Connection<A: Address = Ipv4Addr> {
     /// Who opened it.
-    pub source: Ipv4Addr,
+    pub source: A,
     /// To whom.
-    pub destination: Ipv4Addr,
+    pub destination: A,
     /// IANA protocol number.
     pub protocol: u8,
     /// Destination port; 0 for protocols without.
@@ -65,36 +65,36 @@ pub struct Connection {
 
 /// One end of a TCP connection, with the addresses that its packets have when they reach this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct TcpEnd {
-    pub(crate) own: SocketAddrV4,
-    pub(crate) peer: SocketAddrV4,
+pub(crate) struct TcpEnd<A: Address = Ipv4Addr> {
+    pub(crate) own: A::Socket,
+    pub(crate) peer: A::Socket,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct TcpEnds {
-    pub(crate) client: TcpEnd,
-    pub(crate) server: TcpEnd,
+pub(crate) struct TcpEnds<A: Address = Ipv4Addr> {
+    pub(crate) client: TcpEnd<A>,
+    pub(crate) server: TcpEnd<A>,
 }
 
 /// One tracked connection.
 #[derive(Clone, Debug)]
-pub struct Tracked {
+pub struct Tracked<A: Address = Ipv4Addr> {
     /// Who opened it, to whom: the destination is the real one, behind any translation.
-    pub connection: Connection,
+    pub connection: Connection<A>,
     /// The destination before any translation.
-    pub original_destination: SocketAddrV4,
+    pub original_destination: A::Socket,
     /// Does the destination see another source?
     pub translated: bool,
     /// Whether a packet has come back.
     pub(crate) answered: bool,
     /// Of a TCP connection that was answered and has not been closed by both ends.
-    pub(crate) tcp: Option<TcpEnds>,
+    pub(crate) tcp: Option<TcpEnds<A>>,
     /// The original tuple as the kernel encodes it, to name the entry with.
     tuple: Vec<u8>,
     id: Option<u32>,
 }
 
-impl Tracked {
+impl<A: Address> Tracked<A> {
     /// Whether it is a TCP connection that both ends have closed. Its entry then admits no more data.
     pub(crate) fn is_closed(&self) -> bool {
         i32::from(self.connection.protocol) == nix::libc::IPPROTO_TCP && self.answered && self.tcp.is_none()
@@ -118,18 +118,23 @@ impl Conntrack {
         self.dump(&[])
     }
 
-    /// The IPv4 connections on which no packet has come back.
-    pub(crate) fn list_unanswered(&mut self) -> Result<Vec<Tracked>, KernelError> {
+    /// All connections of one family.
+    pub fn list_of<A: Address>(&mut self) -> Result<Vec<Tracked<A>>, KernelError> {
+        self.dump(&[])
+    }
+
+    /// The connections on which no packet has come back.
+    pub(crate) fn list_unanswered<A: Address>(&mut self) -> Result<Vec<Tracked<A>>, KernelError> {
         let mut filter = Writer(Vec::new());
         filter.numbers(&[(CTA_STATUS, 0), (CTA_STATUS_MASK, IPS_SEEN_REPLY)]);
-        let mut found = self.dump(&filter.0)?;
+        let mut found = self.dump::<A>(&filter.0)?;
         // Older kernels ignore the filter.
         found.retain(|tracked| !tracked.answered);
         Ok(found)
     }
 
-    fn dump(&mut self, filter: &[u8]) -> Result<Vec<Tracked>, KernelError> {
-        let header = Nfgenmsg { nfgen_family: NFPROTO_IPV4, ..Nfgenmsg::default() };
+    fn dump<A: Address>(&mut self, filter: &[u8]) -> Result<Vec<Tracked<A>>, KernelError> {
+        let header = Nfgenmsg { nfgen_family: A::FAMILY, ..Nfgenmsg::default() };
         let request = Request::new().op_get_dump(&header);
         let mut message = frame(CT_GET, NLM_F_REQUEST | NLM_F_DUMP, &[request.payload(), filter].concat());
         let replies =
@@ -138,8 +143,8 @@ impl Conntrack {
     }
 
     /// Forgets one; one that is gone already is fine.
-    pub fn delete(&mut self, tracked: &Tracked) -> Result<(), KernelError> {
-        let header = Nfgenmsg { nfgen_family: NFPROTO_IPV4, ..Nfgenmsg::default() };
+    pub fn delete<A: Address>(&mut self, tracked: &Tracked<A>) -> Result<(), KernelError> {
+        let header = Nfgenmsg { nfgen_family: A::FAMILY, ..Nfgenmsg::default() };
         let mut payload = Writer(header.as_slice().to_vec());
         payload.bytes(CTA_TUPLE_ORIG, &tracked.tuple);
         if let Some(id) = tracked.id {
@@ -157,13 +162,13 @@ impl Conntrack {
     }
 }
 
-fn tracked(payload: &[u8]) -> Option<Tracked> {
+fn tracked<A: Address>(payload: &[u8]) -> Option<Tracked<A>> {
     let (_, attributes) = OpGetDump::decode_reply(payload);
     let original = attributes.get_tuple_orig().ok()?;
     let reply = attributes.get_tuple_reply().ok()?;
-    let (source, dialed) = ends(&original)?;
+    let (source, dialed) = ends::<A>(&original)?;
     // What answers is whom it really goes to.
-    let (destination, shown) = ends(&reply)?;
+    let (destination, shown) = ends::<A>(&reply)?;
     let protocol = original.get_tuple_proto().ok()?;
     let connection = Connection {
         source,
@@ -177,7 +182,7 @@ fn tracked(payload: &[u8]) -> Option<Tracked> {
     let tcp = if is_open { Some(TcpEnds { client: tcp_end(&original)?, server: tcp_end(&reply)? }) } else { None };
     Some(Tracked {
         connection,
-        original_destination: SocketAddrV4::new(dialed, protocol.get_proto_dst_port().unwrap_or(0)),
+        original_destination: dialed.with_port(protocol.get_proto_dst_port().unwrap_or(0)),
         translated: shown != source,
         answered,
         tcp,
@@ -186,16 +191,21 @@ fn tracked(payload: &[u8]) -> Option<Tracked> {
     })
 }
 
-fn tcp_end(tuple: &IterableTupleAttrs<'_>) -> Option<TcpEnd> {
-    let (own, peer) = ends(tuple)?;
+fn tcp_end<A: Address>(tuple: &IterableTupleAttrs<'_>) -> Option<TcpEnd<A>> {
+    let (own, peer) = ends::<A>(tuple)?;
     let ports = tuple.get_tuple_proto().ok()?;
     Some(TcpEnd {
-        own: SocketAddrV4::new(own, ports.get_proto_src_port().ok()?),
-        peer: SocketAddrV4::new(peer, ports.get_proto_dst_port().ok()?),
+        own: own.with_port(ports.get_proto_src_port().ok()?),
+        peer: peer.with_port(ports.get_proto_dst_port().ok()?),
     })
 }
 
-fn ends(tuple: &IterableTupleAttrs<'_>) -> Option<(Ipv4Addr, Ipv4Addr)> {
+fn ends<A: Address>(tuple: &IterableTupleAttrs<'_>) -> Option<(A, A)> {
     let ip = tuple.get_tuple_ip().ok()?;
-    Some((ip.get_ip_v4_src().ok()?, ip.get_ip_v4_dst().ok()?))
+    let (source, destination): (IpAddr, IpAddr) = if A::IS_IPV6 {
+        (ip.get_ip_v6_src().ok()?.into(), ip.get_ip_v6_dst().ok()?.into())
+    } else {
+        (ip.get_ip_v4_src().ok()?.into(), ip.get_ip_v4_dst().ok()?.into())
+    };
+    A::from_ip(source).zip(A::from_ip(destination))
 }

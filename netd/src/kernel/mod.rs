@@ -7,6 +7,7 @@
 mod attributes;
 pub mod conntrack;
 pub mod events;
+pub mod family;
 pub(crate) mod packet;
 pub(crate) mod routing;
 pub mod rtnl;

@@ -1,26 +1,30 @@
 //! Links, addresses, neighbours and routes over rtnetlink.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 use ipnetwork::Ipv4Network;
 use netlink_packet_core::NetlinkSerializable;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST};
-use netlink_packet_route::address::{AddressAttribute, AddressMessage, AddressScope};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope};
 use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState};
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::sys::socket::SockProtocol;
 
 use super::KernelError;
+use super::family::{Address, Network};
 use super::socket::{NetlinkSocket, Reply, frame};
 
 /// Routes of ours carry this protocol number (unassigned in Linux' rtnetlink.h): only these are
 /// ever removed.
 pub const ROUTE_PROTOCOL: u8 = 84;
+
+/// IPv6 stores this metric for a route that is given none. It is 0 in a [`Route`], as for IPv4.
+pub(super) const DEFAULT_IPV6_METRIC: u32 = 1024;
 
 /// A hardware address.
 pub type Mac = [u8; 6];
@@ -50,33 +54,33 @@ pub struct Link {
 
 /// An address on an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LinkAddress {
+pub struct LinkAddress<A: Address = Ipv4Addr> {
     /// ifindex
     pub index: u32,
     /// Address and prefix length.
-    pub network: Ipv4Network,
+    pub network: A::Network,
 }
 
 /// A permanent neighbour entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Neighbour {
+pub struct Neighbour<A: Address = Ipv4Addr> {
     /// ifindex
     pub index: u32,
     /// Its address.
-    pub address: Ipv4Addr,
+    pub address: A,
     /// Where packets to it go.
     pub mac: Mac,
 }
 
 /// A route of the main table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Route {
+pub struct Route<A: Address = Ipv4Addr> {
     /// Where to.
-    pub destination: Ipv4Network,
+    pub destination: A::Network,
     /// How.
-    pub target: Target,
+    pub target: Target<A>,
     /// Source address of the node's own packets.
-    pub source: Option<Ipv4Addr>,
+    pub source: Option<A>,
     /// Lower wins; 0 is the default.
     pub metric: u32,
     /// Who made it.
@@ -85,13 +89,13 @@ pub struct Route {
 
 /// What a route does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Target {
+pub enum Target<A: Address = Ipv4Addr> {
     /// Out of an interface, to a neighbour there.
     Link(u32),
     /// To a gateway; the interface is found by the gateway's address unless given.
-    Gateway(Ipv4Addr, u32),
+    Gateway(A, u32),
     /// To a gateway on this interface, although no route says that it is there.
-    OnLink(Ipv4Addr, u32),
+    OnLink(A, u32),
     /// Nowhere, and senders are told.
     Unreachable,
     /// Something netd never makes.
@@ -170,6 +174,11 @@ impl Rtnl {
 
     /// Gives an interface an address; having it already is fine.
     pub fn add_address(&mut self, index: u32, network: Ipv4Network) -> Result<(), KernelError> {
+        self.add_address_of(index, network)
+    }
+
+    /// As [`Self::add_address`], in either family.
+    pub(crate) fn add_address_of(&mut self, index: u32, network: impl Network) -> Result<(), KernelError> {
         let request = RouteNetlinkMessage::NewAddress(address_message(index, network));
         let what = || format!("address {network} to interface {index}");
         self.change("add", what, request, NLM_F_CREATE | NLM_F_REPLACE)
@@ -177,33 +186,41 @@ impl Rtnl {
 
     /// Takes an address away; not having it is fine.
     pub fn delete_address(&mut self, index: u32, network: Ipv4Network) -> Result<(), KernelError> {
+        self.delete_address_of(index, network)
+    }
+
+    /// As [`Self::delete_address`], in either family.
+    pub(crate) fn delete_address_of(&mut self, index: u32, network: impl Network) -> Result<(), KernelError> {
         let request = RouteNetlinkMessage::DelAddress(address_message(index, network));
         let done = self.change("delete", || format!("address {network} of interface {index}"), request, 0);
         ignore(done, &[nix::errno::Errno::EADDRNOTAVAIL, nix::errno::Errno::ENODEV])
     }
 
     /// Makes a permanent neighbour entry, replacing what is there.
-    pub fn set_neighbour(&mut self, neighbour: Neighbour) -> Result<(), KernelError> {
-        let mut message = NeighbourMessage::default();
-        message.header.family = AddressFamily::Inet;
-        message.header.ifindex = neighbour.index;
-        message.header.state = NeighbourState::Permanent;
-        message.attributes = vec![
-            NeighbourAttribute::Destination(NeighbourAddress::Inet(neighbour.address)),
-            NeighbourAttribute::LinkLayerAddress(neighbour.mac.to_vec()),
-        ];
+    pub fn set_neighbour<A: Address>(&mut self, neighbour: Neighbour<A>) -> Result<(), KernelError> {
+        let message = neighbour_message(neighbour);
         let what = || format!("neighbour {} on interface {}", neighbour.address, neighbour.index);
         self.change("set", what, RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Makes a route, replacing the one to the same destination with the same metric.
     pub fn set_route(&mut self, route: &Route) -> Result<(), KernelError> {
+        self.set_route_of(route)
+    }
+
+    /// As [`Self::set_route`], in either family.
+    pub(crate) fn set_route_of(&mut self, route: &Route<impl Address>) -> Result<(), KernelError> {
         let request = RouteNetlinkMessage::NewRoute(route_message(route));
         self.change("set", || format!("route to {}", route.destination), request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Removes a route; one that is gone already is fine.
     pub fn delete_route(&mut self, route: &Route) -> Result<(), KernelError> {
+        self.delete_route_of(route)
+    }
+
+    /// As [`Self::delete_route`], in either family.
+    pub(crate) fn delete_route_of(&mut self, route: &Route<impl Address>) -> Result<(), KernelError> {
         let request = RouteNetlinkMessage::DelRoute(route_message(route));
         let done = self.change("delete", || format!("route to {}", route.destination), request, 0);
         ignore(done, &[nix::errno::Errno::ESRCH, nix::errno::Errno::ENODEV])
@@ -266,20 +283,45 @@ fn ignore(done: Result<(), KernelError>, errnos: &[nix::errno::Errno]) -> Result
     }
 }
 
-fn address_message(index: u32, network: Ipv4Network) -> AddressMessage {
+fn address_message<N: Network>(index: u32, network: N) -> AddressMessage {
     let mut message = AddressMessage::default();
-    message.header.family = AddressFamily::Inet;
+    message.header.family = N::Address::FAMILY.into();
     message.header.prefix_len = network.prefix();
     message.header.scope = AddressScope::Universe;
     message.header.index = index;
     message.attributes =
         vec![AddressAttribute::Local(network.ip().into()), AddressAttribute::Address(network.ip().into())];
+    if N::Address::IS_IPV6 {
+        // Usable at once, like an IPv4 address.
+        message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute));
+    }
     message
 }
 
-fn route_message(route: &Route) -> RouteMessage {
+fn neighbour_message<A: Address>(neighbour: Neighbour<A>) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = A::FAMILY.into();
+    message.header.ifindex = neighbour.index;
+    message.header.state = NeighbourState::Permanent;
+    let address = match neighbour.address.into() {
+        IpAddr::V4(address) => NeighbourAddress::Inet(address),
+        IpAddr::V6(address) => NeighbourAddress::Inet6(address),
+    };
+    message.attributes =
+        vec![NeighbourAttribute::Destination(address), NeighbourAttribute::LinkLayerAddress(neighbour.mac.to_vec())];
+    message
+}
+
+fn route_address(address: impl Address) -> RouteAddress {
+    match address.into() {
+        IpAddr::V4(address) => RouteAddress::Inet(address),
+        IpAddr::V6(address) => RouteAddress::Inet6(address),
+    }
+}
+
+fn route_message<A: Address>(route: &Route<A>) -> RouteMessage {
     let mut message = RouteMessage::default();
-    message.header.address_family = AddressFamily::Inet;
+    message.header.address_family = A::FAMILY.into();
     message.header.destination_prefix_length = route.destination.prefix();
     message.header.table = RouteHeader::RT_TABLE_MAIN;
     message.header.protocol = RouteProtocol::from(route.protocol);
@@ -287,7 +329,7 @@ fn route_message(route: &Route) -> RouteMessage {
     message.header.scope = RouteScope::Universe;
     let attributes = &mut message.attributes;
     if route.destination.prefix() > 0 {
-        attributes.push(RouteAttribute::Destination(RouteAddress::Inet(route.destination.network())));
+        attributes.push(RouteAttribute::Destination(route_address(route.destination.network())));
     }
     match route.target {
         Target::Link(index) => {
@@ -295,22 +337,25 @@ fn route_message(route: &Route) -> RouteMessage {
             attributes.push(RouteAttribute::Oif(index));
         }
         Target::Gateway(gateway, index) => {
-            attributes.push(RouteAttribute::Gateway(RouteAddress::Inet(gateway)));
+            attributes.push(RouteAttribute::Gateway(route_address(gateway)));
             if index != 0 {
                 attributes.push(RouteAttribute::Oif(index));
             }
         }
         Target::OnLink(gateway, index) => {
             message.header.flags = RouteFlags::Onlink;
-            attributes.extend([RouteAttribute::Gateway(RouteAddress::Inet(gateway)), RouteAttribute::Oif(index)]);
+            attributes.extend([RouteAttribute::Gateway(route_address(gateway)), RouteAttribute::Oif(index)]);
         }
         Target::Unreachable | Target::Other => message.header.kind = RouteType::Unreachable,
     }
     if let Some(source) = route.source {
-        attributes.push(RouteAttribute::PrefSource(RouteAddress::Inet(source)));
+        attributes.push(RouteAttribute::PrefSource(route_address(source)));
     }
     if route.metric != 0 {
         attributes.push(RouteAttribute::Priority(route.metric));
+    } else if A::IS_IPV6 {
+        // A deletion without a metric would match any.
+        attributes.push(RouteAttribute::Priority(DEFAULT_IPV6_METRIC));
     }
     message
 }

@@ -1,19 +1,17 @@
 //! What there is: dumps of links, addresses, neighbours and routes as our types.
 
 use netlink_packet_core::{DecodeError, Emitable, NlasIterator, Parseable, ParseableParametrized};
+use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkHeader, LinkMessage, State};
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState};
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteType};
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use std::net::{IpAddr, Ipv4Addr};
-
-use ipnetwork::Ipv4Network;
 use nix::libc::{IFLA_ADDRESS, IFLA_IFALIAS, IFLA_IFNAME, IFLA_MTU, IFLA_OPERSTATE, IFLA_STATS64};
 
 use super::KernelError;
-use super::rtnl::{Link, LinkAddress, Neighbour, Route, Rtnl, Target};
+use super::family::Address;
+use super::rtnl::{DEFAULT_IPV6_METRIC, Link, LinkAddress, Neighbour, Route, Rtnl, Target};
 
 impl Rtnl {
     /// All interfaces.
@@ -39,16 +37,26 @@ impl Rtnl {
 
     /// All IPv4 addresses.
     pub fn addresses(&mut self) -> Result<Vec<LinkAddress>, KernelError> {
+        self.addresses_of()
+    }
+
+    /// All addresses of one family.
+    pub fn addresses_of<A: Address>(&mut self) -> Result<Vec<LinkAddress<A>>, KernelError> {
         let mut request = AddressMessage::default();
-        request.header.family = AddressFamily::Inet;
+        request.header.family = A::FAMILY.into();
         let messages = self.list("list addresses", RouteNetlinkMessage::GetAddress(request), AddressMessage::parse)?;
         Ok(messages.iter().filter_map(address).collect())
     }
 
     /// All permanent IPv4 neighbour entries.
     pub fn neighbours(&mut self) -> Result<Vec<Neighbour>, KernelError> {
+        self.neighbours_of()
+    }
+
+    /// All permanent neighbour entries of one family.
+    pub fn neighbours_of<A: Address>(&mut self) -> Result<Vec<Neighbour<A>>, KernelError> {
         let mut request = NeighbourMessage::default();
-        request.header.family = AddressFamily::Inet;
+        request.header.family = A::FAMILY.into();
         let messages =
             self.list("list neighbours", RouteNetlinkMessage::GetNeighbour(request), NeighbourMessage::parse)?;
         Ok(messages.iter().filter_map(neighbour).collect())
@@ -56,9 +64,16 @@ impl Rtnl {
 
     /// All IPv4 routes of the main table.
     pub fn routes(&mut self) -> Result<Vec<Route>, KernelError> {
+        self.routes_of()
+    }
+
+    /// All routes of one family in the main table.
+    pub fn routes_of<A: Address>(&mut self) -> Result<Vec<Route<A>>, KernelError> {
         let mut request = RouteMessage::default();
-        request.header.address_family = AddressFamily::Inet;
-        let messages = self.list("list routes", RouteNetlinkMessage::GetRoute(request), RouteMessage::parse)?;
+        request.header.address_family = A::FAMILY.into();
+        let mut messages = self.list("list routes", RouteNetlinkMessage::GetRoute(request), RouteMessage::parse)?;
+        // A kernel that lacks the family answers with the routes of all others.
+        messages.retain(|found| found.header.address_family == A::FAMILY.into());
         let main = messages.iter().filter(|message| message.header.table == RouteHeader::RT_TABLE_MAIN);
         Ok(main.filter_map(route).collect())
     }
@@ -104,16 +119,18 @@ fn link(payload: &[u8]) -> Result<Link, DecodeError> {
     Ok(found)
 }
 
-fn address(message: &AddressMessage) -> Option<LinkAddress> {
+fn address<A: Address>(message: &AddressMessage) -> Option<LinkAddress<A>> {
+    // Only an IPv6 address with a peer has `Local`, and then it comes first.
     let local = message.attributes.iter().find_map(|attribute| match attribute {
-        AddressAttribute::Local(IpAddr::V4(ip)) => Some(*ip),
+        AddressAttribute::Local(ip) => A::from_ip(*ip),
+        AddressAttribute::Address(ip) if A::IS_IPV6 => A::from_ip(*ip),
         _ => None,
     });
-    let network = Ipv4Network::new(local?, message.header.prefix_len).ok()?;
+    let network = local?.with_prefix(message.header.prefix_len)?;
     Some(LinkAddress { index: message.header.index, network })
 }
 
-fn neighbour(message: &NeighbourMessage) -> Option<Neighbour> {
+fn neighbour<A: Address>(message: &NeighbourMessage) -> Option<Neighbour<A>> {
     if message.header.state != NeighbourState::Permanent {
         return None;
     }
@@ -121,7 +138,8 @@ fn neighbour(message: &NeighbourMessage) -> Option<Neighbour> {
     let mut mac = None;
     for attribute in &message.attributes {
         match attribute {
-            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => address = Some(*ip),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => address = A::from_ip((*ip).into()),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => address = A::from_ip((*ip).into()),
             NeighbourAttribute::LinkLayerAddress(bytes) => mac = bytes.as_slice().try_into().ok(),
             _ => {}
         }
@@ -129,15 +147,24 @@ fn neighbour(message: &NeighbourMessage) -> Option<Neighbour> {
     Some(Neighbour { index: message.header.ifindex, address: address?, mac: mac? })
 }
 
-fn route(message: &RouteMessage) -> Option<Route> {
-    let mut destination = Ipv4Addr::UNSPECIFIED;
+fn route_address<A: Address>(address: &RouteAddress) -> Option<A> {
+    match address {
+        RouteAddress::Inet(ip) => A::from_ip((*ip).into()),
+        RouteAddress::Inet6(ip) => A::from_ip((*ip).into()),
+        _ => None,
+    }
+}
+
+fn route<A: Address>(message: &RouteMessage) -> Option<Route<A>> {
+    let mut destination = A::UNSPECIFIED;
     let (mut gateway, mut index, mut source, mut metric) = (None, 0, None, 0);
     for attribute in &message.attributes {
         match attribute {
-            RouteAttribute::Destination(RouteAddress::Inet(ip)) => destination = *ip,
-            RouteAttribute::Gateway(RouteAddress::Inet(ip)) => gateway = Some(*ip),
+            RouteAttribute::Destination(ip) => destination = route_address(ip)?,
+            RouteAttribute::Gateway(ip) => gateway = route_address(ip),
             RouteAttribute::Oif(oif) => index = *oif,
-            RouteAttribute::PrefSource(RouteAddress::Inet(ip)) => source = Some(*ip),
+            RouteAttribute::PrefSource(ip) => source = route_address(ip),
+            RouteAttribute::Priority(DEFAULT_IPV6_METRIC) if A::IS_IPV6 => {}
             RouteAttribute::Priority(priority) => metric = *priority,
             _ => {}
         }
@@ -151,6 +178,6 @@ fn route(message: &RouteMessage) -> Option<Route> {
         (RouteType::Unreachable, _) => Target::Unreachable,
         _ => Target::Other,
     };
-    let destination = Ipv4Network::new(destination, message.header.destination_prefix_length).ok()?;
+    let destination = destination.with_prefix(message.header.destination_prefix_length)?;
     Some(Route { destination, target, source, metric, protocol: message.header.protocol.into() })
 }

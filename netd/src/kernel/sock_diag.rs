@@ -1,12 +1,13 @@
 //! Aborting TCP sockets of the node's own network namespace. Needs `CONFIG_INET_DIAG_DESTROY`.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
 
 use nix::libc::{AF_INET, AF_INET6, ENOENT, ESTALE, IPPROTO_TCP};
 use nix::sys::socket::SockProtocol;
 
 use super::KernelError;
+use super::family::Address;
 use super::socket::{NetlinkSocket, frame};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -20,7 +21,7 @@ const OPEN_STATES: u32 = (1 << 1) | (1 << 4) | (1 << 5) | (1 << 8);
 const ID: Range<usize> = 4..52;
 
 /// Aborts the connected TCP sockets with a `chosen` peer. Their programs get `ECONNABORTED`.
-pub(crate) fn abort(chosen: impl Fn(SocketAddrV4) -> bool) -> Result<(), KernelError> {
+pub(crate) fn abort<A: Address>(chosen: impl Fn(A::Socket) -> bool) -> Result<(), KernelError> {
     let failed = |verb, source| KernelError::Refused { verb, object: "the node's TCP sockets".into(), source };
     let mut netlink = NetlinkSocket::open(SockProtocol::NetlinkSockDiag, 0)?;
     for family in [AF_INET, AF_INET6] {
@@ -29,7 +30,7 @@ pub(crate) fn abort(chosen: impl Fn(SocketAddrV4) -> bool) -> Result<(), KernelE
         let sockets = netlink.request(&mut request(SOCK_DIAG_BY_FAMILY, DUMP, &[0; ID.end - ID.start]), true);
         let sockets = sockets.map_err(|source| failed("list", source))?;
         let ids = sockets.iter().filter_map(|socket| socket.payload.get(ID));
-        for id in ids.filter(|id| peer(family, id).is_some_and(&chosen)) {
+        for id in ids.filter(|id| peer::<A>(family, id).is_some_and(&chosen)) {
             if let Err(error) = netlink.request(&mut request(SOCK_DESTROY, ACKNOWLEDGED, id), false)
                 && !matches!(error.raw_os_error(), Some(ENOENT | ESTALE))
             {
@@ -40,12 +41,12 @@ pub(crate) fn abort(chosen: impl Fn(SocketAddrV4) -> bool) -> Result<(), KernelE
     Ok(())
 }
 
-fn peer(family: i32, id: &[u8]) -> Option<SocketAddrV4> {
+fn peer<A: Address>(family: i32, id: &[u8]) -> Option<A::Socket> {
     let port = u16::from_be_bytes(*id.get(2..)?.first_chunk()?);
     let address = id.get(20..)?;
     let address = match family {
-        AF_INET => Ipv4Addr::from(*address.first_chunk::<4>()?),
-        _ => Ipv6Addr::from(*address.first_chunk::<16>()?).to_ipv4_mapped()?,
+        AF_INET => IpAddr::V4(Ipv4Addr::from(*address.first_chunk::<4>()?)),
+        _ => Ipv6Addr::from(*address.first_chunk::<16>()?).to_canonical(),
     };
-    Some(SocketAddrV4::new(address, port))
+    Some(A::from_ip(address)?.with_port(port))
 }

@@ -4,7 +4,7 @@
 //! neighbor entry (address to MAC) and one forwarding entry (MAC to address).
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE};
 use nix::libc::{
@@ -14,6 +14,7 @@ use nix::libc::{
 
 use super::KernelError;
 use super::attributes::{Reader, Writer};
+use super::family::Address;
 use super::rtnl::{Mac, Rtnl};
 
 /// The VXLAN network identifier.
@@ -65,32 +66,45 @@ impl Rtnl {
 
     /// Makes the device's entries exactly those of these nodes.
     pub fn set_vxlan_peers(&mut self, index: u32, peers: &BTreeSet<Ipv4Addr>) -> Result<(), KernelError> {
-        let wanted: BTreeSet<(Ipv4Addr, Mac)> = peers.iter().map(|peer| (*peer, mac_of(*peer))).collect();
-        for family in [AF_BRIDGE as u8, AF_INET as u8] {
-            let found = self.entries(family, index)?;
-            let changes = found.difference(&wanted).map(|entry| (entry, RTM_DELNEIGH, 0));
-            let additions = wanted.difference(&found).map(|entry| (entry, RTM_NEWNEIGH, NLM_F_CREATE | NLM_F_REPLACE));
-            for ((address, mac), kind, flags) in changes.chain(additions) {
-                let mut message = Writer(header(family, index));
-                message.bytes(NDA_DST, &address.octets());
-                message.bytes(NDA_LLADDR, mac);
-                self.raw("update the VXLAN peer", &address.to_string(), kind, flags, &message.0)?;
-            }
+        self.set_entries::<Ipv4Addr>(AF_BRIDGE as u8, index, peers)?;
+        self.set_entries::<Ipv4Addr>(AF_INET as u8, index, peers)
+    }
+
+    /// The same for the neighbor entries of the nodes' IPv6 next hops.
+    pub(crate) fn set_vxlan_ipv6_peers(&mut self, index: u32, peers: &BTreeSet<Ipv4Addr>) -> Result<(), KernelError> {
+        self.set_entries::<Ipv6Addr>(Ipv6Addr::FAMILY, index, peers)
+    }
+
+    fn set_entries<A: Address>(
+        &mut self,
+        family: u8,
+        index: u32,
+        peers: &BTreeSet<Ipv4Addr>,
+    ) -> Result<(), KernelError> {
+        let wanted: BTreeSet<(A, Mac)> = peers.iter().map(|peer| (A::next_hop(*peer), mac_of(*peer))).collect();
+        let found = self.entries(family, index)?;
+        let changes = found.difference(&wanted).map(|entry| (entry, RTM_DELNEIGH, 0));
+        let additions = wanted.difference(&found).map(|entry| (entry, RTM_NEWNEIGH, NLM_F_CREATE | NLM_F_REPLACE));
+        for ((address, mac), kind, flags) in changes.chain(additions) {
+            let mut message = Writer(header(family, index));
+            message.bytes(NDA_DST, &address.bytes());
+            message.bytes(NDA_LLADDR, mac);
+            self.raw("update the VXLAN peer", &address.to_string(), kind, flags, &message.0)?;
         }
         Ok(())
     }
 
     /// The permanent entries of one interface.
-    fn entries(&mut self, family: u8, index: u32) -> Result<BTreeSet<(Ipv4Addr, Mac)>, KernelError> {
+    fn entries<A: Address>(&mut self, family: u8, index: u32) -> Result<BTreeSet<(A, Mac)>, KernelError> {
         let mut request = [0; NEIGHBOR_HEADER_BYTES];
         request[0] = family;
         let replies = self.raw("list", "VXLAN peers", RTM_GETNEIGH, NLM_F_DUMP, &request)?;
         let entry = |payload: &[u8]| {
             let (header, attributes) = payload.split_at_checked(NEIGHBOR_HEADER_BYTES)?;
             let permanent = u16::from_ne_bytes([header[8], header[9]]) & NUD_PERMANENT != 0;
-            let address: [u8; 4] = Reader(attributes).get(NDA_DST)?.try_into().ok()?;
+            let address = A::from_bytes(Reader(attributes).get(NDA_DST)?)?;
             let mac: Mac = Reader(attributes).get(NDA_LLADDR)?.try_into().ok()?;
-            (permanent && header[4..8] == index.to_ne_bytes()).then_some((address.into(), mac))
+            (permanent && header[4..8] == index.to_ne_bytes()).then_some((address, mac))
         };
         Ok(replies.iter().filter_map(|reply| entry(&reply.payload)).collect())
     }

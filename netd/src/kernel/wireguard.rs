@@ -1,11 +1,11 @@
 //! The WireGuard device, configured over generic netlink with the numbers in `linux/wireguard.h`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddrV4;
+use std::net::{IpAddr, SocketAddrV4};
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::IpNetwork;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
-use nix::libc::{AF_INET, CTRL_ATTR_FAMILY_ID, CTRL_ATTR_FAMILY_NAME, CTRL_CMD_GETFAMILY, GENL_ID_CTRL};
+use nix::libc::{AF_INET, AF_INET6, CTRL_ATTR_FAMILY_ID, CTRL_ATTR_FAMILY_NAME, CTRL_CMD_GETFAMILY, GENL_ID_CTRL};
 use nix::sys::socket::SockProtocol;
 
 use super::KernelError;
@@ -53,7 +53,7 @@ pub struct Peer {
     /// Where its packets are sent.
     pub endpoint: Option<SocketAddrV4>,
     /// The destinations that are sent to it, and the sources that it may use.
-    pub allowed: BTreeSet<Ipv4Network>,
+    pub allowed: BTreeSet<IpNetwork>,
 }
 
 /// What the kernel has.
@@ -131,7 +131,9 @@ impl WireGuard {
                 }
                 entry.allowed.extend(items(found, peer::ALLOWED_IPS).filter_map(|network| {
                     let [prefix] = array(network, allowed::PREFIX)?;
-                    Ipv4Network::new(array::<4>(network, allowed::ADDRESS)?.into(), prefix).ok()
+                    let ipv4 = array::<4>(network, allowed::ADDRESS).map(IpAddr::from);
+                    let ipv6 = array::<16>(network, allowed::ADDRESS).map(IpAddr::from);
+                    IpNetwork::new(ipv4.or(ipv6)?, prefix).ok()
                 }));
             }
         }
@@ -172,9 +174,13 @@ fn encode_peer(out: &mut Writer, wanted: &Peer) {
     }
     out.nested(peer::ALLOWED_IPS, |list| {
         for network in &wanted.allowed {
+            let (family, address) = match network.network() {
+                IpAddr::V4(address) => (AF_INET, address.octets().to_vec()),
+                IpAddr::V6(address) => (AF_INET6, address.octets().to_vec()),
+            };
             list.nested(0, |out| {
-                out.bytes(allowed::FAMILY, &family);
-                out.bytes(allowed::ADDRESS, &network.network().octets());
+                out.bytes(allowed::FAMILY, &(family as u16).to_ne_bytes());
+                out.bytes(allowed::ADDRESS, &address);
                 out.bytes(allowed::PREFIX, &[network.prefix()]);
             });
         }

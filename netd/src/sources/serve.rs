@@ -1,6 +1,7 @@
 //! gRPC on unix sockets: PodNetwork for the agent, Membership for control plane and agent.
 
 use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::pin::Pin;
@@ -13,14 +14,16 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 use trellis_atomic_file::ignore_missing;
 use trellis_gossip::View;
+use trellis_proto::api::node_dual_stack_flows_server::NodeDualStackFlowsServer;
 use trellis_proto::api::node_flows_server::NodeFlowsServer;
 use trellis_proto::api::paths_server::PathsServer;
+use trellis_proto::netd::dual_stack_server::{DualStack, DualStackServer};
 use trellis_proto::netd::heartbeat_relay_server::HeartbeatRelayServer;
 use trellis_proto::netd::membership_server::{Membership, MembershipServer};
 use trellis_proto::netd::pod_network_server::{PodNetwork, PodNetworkServer};
 use trellis_proto::netd::{
-    AttachReply, AttachRequest, Attached, DetachReply, DetachRequest, Liveness, MemberState, MembershipView,
-    StatusReply, StatusRequest, WatchRequest,
+    AttachReply, AttachRequest, Attached, DetachReply, DetachRequest, DualStackReply, DualStackRequest, Liveness,
+    MemberState, MembershipView, StatusReply, StatusRequest, WatchRequest,
 };
 
 use crate::engine::{EngineError, Event};
@@ -40,7 +43,7 @@ pub fn bind_pod_network(path: &Path) -> io::Result<UnixListener> {
     bind(path, 0o700, 0o600)
 }
 
-/// Serves PodNetwork, HeartbeatRelay and NodeFlows.
+/// Serves PodNetwork, DualStack, HeartbeatRelay, NodeFlows and NodeDualStackFlows.
 pub async fn pod_network(
     listener: UnixListener,
     events: mpsc::Sender<Event>,
@@ -60,12 +63,14 @@ pub(crate) async fn pod_network_with(
     flows: Recorder,
     prober: Option<Prober>,
 ) -> io::Result<()> {
-    let service = PodNetworkServer::new(PodNetworkService { events, announcer });
+    let service = Arc::new(PodNetworkService { events, announcer });
     tonic::transport::Server::builder()
         .add_optional_service(prober.map(PathsServer::new))
-        .add_service(service)
+        .add_service(PodNetworkServer::from_arc(Arc::clone(&service)))
+        .add_service(DualStackServer::from_arc(service))
         .add_service(HeartbeatRelayServer::new(relay))
-        .add_service(NodeFlowsServer::new(flows))
+        .add_service(NodeFlowsServer::new(flows.clone()))
+        .add_service(NodeDualStackFlowsServer::new(flows))
         .serve_with_incoming(UnixListenerStream::new(listener))
         .await
         .map_err(io::Error::other)
@@ -138,7 +143,7 @@ impl PodNetwork for PodNetworkService {
         let attachment = answer.map_err(|error| status(&error))?;
         self.announcer.announce(&uid, attachment.address, &attachment.notify).await;
         Ok(Response::new(AttachReply {
-            addresses: vec![attachment.address.to_string()],
+            addresses: addresses(attachment.address, attachment.ipv6),
             gateway: attachment.gateway.to_string(),
             mtu: attachment.mtu,
             policy_revision: attachment.revision,
@@ -155,7 +160,7 @@ impl PodNetwork for PodNetworkService {
         let status = self.ask(|reply| Event::Status { reply }).await?;
         let attached = status.attached.into_iter().map(|pod| Attached {
             pod_uid: pod.uid,
-            addresses: vec![pod.address.to_string()],
+            addresses: addresses(pod.address, pod.ipv6),
             interface: pod.interface,
             netns_held: pod.netns_held,
         });
@@ -167,6 +172,23 @@ impl PodNetwork for PodNetworkService {
             cluster_dns: Some(status.cluster_dns.map(|address| address.to_string()).unwrap_or_default()),
         }))
     }
+}
+
+#[tonic::async_trait]
+impl DualStack for PodNetworkService {
+    async fn status(&self, _: Request<DualStackRequest>) -> Result<Response<DualStackReply>, Status> {
+        let status = self.ask(|reply| Event::Status { reply }).await?;
+        Ok(Response::new(DualStackReply {
+            pod_cidr: status.ipv6_cidr.map(|cidr| cidr.to_string()).unwrap_or_default(),
+            problem: status.ipv6_problem.unwrap_or_default(),
+        }))
+    }
+}
+
+fn addresses(ipv4: Ipv4Addr, ipv6: Option<Ipv6Addr>) -> Vec<String> {
+    let mut addresses = vec![ipv4.to_string()];
+    addresses.extend(ipv6.map(|address| address.to_string()));
+    addresses
 }
 
 fn required(uid: String) -> Result<String, Status> {

@@ -4,8 +4,10 @@ use std::net::Ipv4Addr;
 
 use trellis_gossip::View;
 
+use crate::kernel::family::Address;
 use crate::state::cluster::Cluster;
 use crate::state::ipam::Ipam;
+use crate::state::stack::Stack;
 
 /// Who this node is.
 #[derive(Clone, Debug)]
@@ -31,4 +33,11 @@ pub(crate) struct Inputs<'a> {
     pub(crate) api_is_fresh: bool,
     /// All required kinds were listed since the start. Until then the kernel may be newer than `cluster`.
     pub(crate) synced: bool,
+}
+
+impl<'a> Inputs<'a> {
+    /// `None` if the node has no Pod range in this family.
+    pub(crate) fn stack<A: Address>(&self) -> Option<Stack<'a, A>> {
+        Stack::of(self.ipam?)
+    }
 }

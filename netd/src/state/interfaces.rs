@@ -1,12 +1,13 @@
 //! The node's interfaces and addresses.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::Ipv4Network;
 use trellis_model::tunnel::Device;
 use trellis_proto::pod_link::is_host_interface;
 
 use crate::kernel::KernelError;
+use crate::kernel::family::Address;
 use crate::kernel::rtnl::{Link, LinkAddress, Rtnl};
 
 /// It has the prefix of Pods' interfaces, which firewalls may match.
@@ -15,11 +16,14 @@ pub(crate) const PROBE_INTERFACE: &str = "trl-probe";
 pub(crate) const LOOPBACK_INDEX: u32 = 1;
 /// Used until the underlay interface is found.
 const FALLBACK_MTU: u32 = 1500;
+const LINK_LOCAL_PREFIX: u8 = 64;
 
 /// The node's interfaces and addresses, read once per kernel pass.
 pub(crate) struct Host {
     pub(crate) links: Vec<Link>,
     pub(crate) addresses: Vec<LinkAddress>,
+    /// Without link-local ones. Empty unless [`Host::read_ipv6`] was called.
+    pub(crate) ipv6_addresses: Vec<LinkAddress<Ipv6Addr>>,
     /// The index and network of the interface that has the advertise address.
     pub(crate) underlay: Option<(u32, Ipv4Network)>,
     pub(crate) mtu: u32,
@@ -31,7 +35,26 @@ impl Host {
         let underlay = addresses.iter().find(|a| a.network.ip() == advertise).map(|a| (a.index, a.network));
         let link = underlay.and_then(|(index, _)| links.iter().find(|link| link.index == index));
         let mtu = link.map_or(FALLBACK_MTU, |link| link.mtu);
-        Ok(Self { links, addresses, underlay, mtu })
+        Ok(Self { links, addresses, ipv6_addresses: Vec::new(), underlay, mtu })
+    }
+
+    pub(crate) fn read_ipv6(&mut self, rtnl: &mut Rtnl) -> Result<(), KernelError> {
+        self.ipv6_addresses = rtnl.addresses_of()?;
+        self.ipv6_addresses.retain(|address| !address.network.ip().is_unicast_link_local());
+        Ok(())
+    }
+
+    pub(crate) fn addresses_of<A: Address>(&self) -> impl Iterator<Item = A> {
+        let ipv4 = self.addresses.iter().map(|address| IpAddr::V4(address.network.ip()));
+        let ipv6 = self.ipv6_addresses.iter().map(|address| IpAddr::V6(address.network.ip()));
+        ipv4.chain(ipv6).filter_map(A::from_ip)
+    }
+
+    /// The underlay's index, and the network in which the [next hops](Address::next_hop) of its nodes are.
+    pub(crate) fn next_hop_network<A: Address>(&self) -> Option<(u32, A::Network)> {
+        let (index, network) = self.underlay?;
+        let prefix = if A::IS_IPV6 { LINK_LOCAL_PREFIX } else { network.prefix() };
+        Some((index, A::next_hop(network.ip()).with_prefix(prefix)?))
     }
 
     pub(crate) fn underlay_network(&self) -> Option<Ipv4Network> {

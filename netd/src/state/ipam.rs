@@ -14,7 +14,7 @@
 //! cooling address cools from the beginning.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use ipnetwork::Ipv4Network;
@@ -29,6 +29,10 @@ pub const COOLING: Duration = Duration::from_secs(60);
 pub const LONG_COOLING: Duration = Duration::from_secs(600);
 /// The shortest rest, even if every node confirms. The flow recorder reads the old Pod's last counters meanwhile.
 const MIN_COOLING: Duration = Duration::from_secs(6);
+
+/// The format while a Pod has IPv6. A release without IPv6 refuses it, and so cannot leave that Pod's IPv6 policy
+/// to go stale.
+pub(crate) const DUAL_STACK_VERSION: u32 = 2;
 
 /// Addresses whose Pods had all left the API, or finished, by one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,12 +86,18 @@ pub struct Ipam {
     entries: BTreeMap<Ipv4Addr, Entry>,
     /// Where to look first: the address after the last one given.
     next: u32,
+    /// The cluster's /96, on a dual-stack node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    ipv6_prefix: Option<Ipv6Addr>,
+    /// The addresses in use whose Pods also have IPv6.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    dual_stack: BTreeSet<Ipv4Addr>,
 }
 
 impl Ipam {
     /// An allocator in which nothing is given yet.
     pub fn new(cidr: Ipv4Network) -> Self {
-        Self { version: 1, cidr, entries: BTreeMap::new(), next: 0 }
+        Self { version: 1, cidr, entries: BTreeMap::new(), next: 0, ipv6_prefix: None, dual_stack: BTreeSet::new() }
     }
 
     /// The format version of a stored allocator.
@@ -110,6 +120,39 @@ impl Ipam {
     /// The gateway as Pods see it: the first address.
     pub fn gateway(&self) -> Ipv4Addr {
         Ipv4Addr::from(u32::from(self.cidr.network()).saturating_add(1))
+    }
+
+    pub(crate) fn ipv6_prefix(&self) -> Option<Ipv6Addr> {
+        self.ipv6_prefix
+    }
+
+    /// Returns whether it changed. It does not while a Pod has an address from the present prefix.
+    pub(crate) fn set_ipv6_prefix(&mut self, prefix: Option<Ipv6Addr>) -> bool {
+        let changes = self.dual_stack.is_empty() && self.ipv6_prefix != prefix;
+        if changes {
+            self.ipv6_prefix = prefix;
+        }
+        changes
+    }
+
+    pub(crate) fn remove_ipv6(&mut self) {
+        self.dual_stack.clear();
+        self.ipv6_prefix = None;
+        self.version = 1;
+    }
+
+    pub(crate) fn has_ipv6(&self, address: Ipv4Addr) -> bool {
+        self.dual_stack.contains(&address)
+    }
+
+    /// Says whether the Pod with this address also has IPv6. Without a prefix, none has.
+    pub(crate) fn set_ipv6(&mut self, address: Ipv4Addr, has_ipv6: bool) {
+        if has_ipv6 && self.ipv6_prefix.is_some() {
+            self.dual_stack.insert(address);
+        } else {
+            self.dual_stack.remove(&address);
+        }
+        self.version = if self.dual_stack.is_empty() { 1 } else { DUAL_STACK_VERSION };
     }
 
     /// The Pod's address, if it has one in use.
@@ -217,7 +260,9 @@ impl Ipam {
         let (ip, entry) =
             self.entries.iter_mut().find(|(_, entry)| entry.pod_uid == pod_uid && entry.released.is_none())?;
         entry.released = Some(Released { since: now, gone_revision: None });
-        Some(*ip)
+        let ip = *ip;
+        self.set_ipv6(ip, false);
+        Some(ip)
     }
 
     /// Notes of freed addresses that at `revision` the API does not show their Pods any more;

@@ -7,4 +7,5 @@ pub(crate) mod interfaces;
 pub mod ipam;
 pub(crate) mod node_events;
 pub(crate) mod signer;
+pub(crate) mod stack;
 pub mod store;

@@ -7,6 +7,7 @@ use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use trellis_gossip::Heard;
 use trellis_proto::file;
@@ -14,7 +15,7 @@ pub use trellis_proto::file::FileError as StoreError;
 
 use crate::kernel::wireguard::Key;
 use crate::state::cluster::{Cluster, PodRecord};
-use crate::state::ipam::Ipam;
+use crate::state::ipam::{DUAL_STACK_VERSION, Ipam};
 
 /// The format that this release writes.
 const VERSION: u32 = 1;
@@ -73,7 +74,7 @@ impl Store {
 
     /// The allocations; None on the first start, and when they cannot be understood.
     pub fn load_ipam(&self) -> Result<Option<Ipam>, StoreError> {
-        read_or_set_aside(&self.ipam_path())
+        read_version_or_set_aside(&self.ipam_path(), DUAL_STACK_VERSION)
     }
 
     /// Writes the allocations; when this returns they are on disk.
@@ -165,8 +166,12 @@ impl Store {
 /// counts as missing: a node without netd has no Pods. Most of it can be learned anew, from the API,
 /// the kernel and the other nodes. Lost for good is which addresses were freed lately whose Pods
 /// nobody shows any more: one of them may be given before it has rested. What a newer release wrote is refused: it is understood there.
-fn read_or_set_aside<T: serde::de::DeserializeOwned>(path: &Path) -> Result<Option<T>, StoreError> {
-    let error = match file::read(path, VERSION) {
+fn read_or_set_aside<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, StoreError> {
+    read_version_or_set_aside(path, VERSION)
+}
+
+fn read_version_or_set_aside<T: DeserializeOwned>(path: &Path, newest: u32) -> Result<Option<T>, StoreError> {
+    let error = match file::read(path, newest) {
         Err(error @ StoreError::Parse { .. }) => error,
         done => return done,
     };

@@ -8,6 +8,7 @@ pub mod dns;
 pub(crate) mod fast_path;
 pub mod flows;
 pub(crate) mod host;
+pub(crate) mod ipv6;
 pub(crate) mod lost;
 pub mod masquerade;
 pub(crate) mod paths;

@@ -128,7 +128,7 @@ fn pods_of_a_node_on_another_subnet_are_unreachable_at_once() {
     n1.change(Kind::Node, 4, node_object("n3", "192.168.9.13", "10.244.3.0/24"));
     n1.settled(4);
     let begin = std::time::Instant::now();
-    let refused = a.connect("10.244.3.2".parse().unwrap(), 80).unwrap_err();
+    let refused = a.connect([10, 244, 3, 2], 80).unwrap_err();
     use std::io::ErrorKind::{HostUnreachable, NetworkUnreachable};
     assert!(matches!(refused.kind(), HostUnreachable | NetworkUnreachable), "{refused:?}");
     assert!(begin.elapsed() < Duration::from_millis(500), "told, not left waiting");

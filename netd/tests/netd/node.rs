@@ -369,7 +369,7 @@ fn a_detached_pod_leaves_nothing_and_its_address_rests() {
     let routes = n1.netns.rtnl(|rtnl| rtnl.routes().unwrap());
     assert!(!routes.iter().any(|route| route.destination.ip() == a_ip && route.destination.prefix() == 32));
     let table = n1.netns.run(|| format!("{:?}", policy_table()));
-    assert!(!table.contains(&u32::from(a_ip).to_string()) && table.contains(&u32::from(b_ip).to_string()));
+    assert!(!table.contains(&a_ip.to_string()) && table.contains(&b_ip.to_string()));
     let (_c, c_ip) = n1.attach("c", json!({}));
     assert!(c_ip != a_ip && c_ip != b_ip);
     assert_eq!(n1.status().attached.len(), 2);

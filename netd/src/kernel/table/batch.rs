@@ -6,6 +6,7 @@ use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST};
 
 use super::{Chain, Contents, Element, Set, TableId, Type, Update, Value, tag, userdata};
 use crate::kernel::attributes::Writer;
+use crate::kernel::family::Address;
 use crate::kernel::socket::frame;
 
 pub(super) const POLICY_ACCEPT: u32 = 1;
@@ -58,12 +59,12 @@ impl Batch {
         self.messages.push(message(self.table, kind, flags, attributes));
     }
 
-    pub(super) fn update(&mut self, update: &Update) {
+    pub(super) fn update<A: Address>(&mut self, update: &Update<A>) {
         if update.reset {
             self.delete_table();
             self.push(Message::NewTable, NLM_F_CREATE, |_| {});
         }
-        update.add_sets.iter().zip(1..).for_each(|(set, id)| self.add_set(set, id));
+        update.add_sets.iter().zip(1..).for_each(|(set, id)| self.add_set::<A>(set, id));
         // Rules refer to other chains, so all chains come first.
         update.write_chains.iter().for_each(|chain| self.add_chain(chain));
         update.write_chains.iter().for_each(|chain| self.replace_rules(chain));
@@ -86,9 +87,11 @@ impl Batch {
 
     /// `NFTA_SET_*`: name 2, flags 3, key type and length 4 and 5, data type and length 6 and 7, description 9, ID 10,
     /// user data 13.
-    fn add_set(&mut self, set: &Set, id: u32) {
-        let describe =
-            |types: &[Type]| (types.iter().fold(0, |all, part| all << 6 | *part as u32), 4 * types.len() as u32);
+    fn add_set<A: Address>(&mut self, set: &Set, id: u32) {
+        let describe = |types: &[Type]| {
+            let parts = types.iter().map(|part| part.layout::<A>());
+            parts.fold((0, 0), |(all, total), (number, length)| (all << 6 | number, total + length))
+        };
         let data = match set.contents {
             Contents::Keys | Contents::Intervals | Contents::Counters(_) => None,
             Contents::Verdicts => Some((DATA_VERDICT, 0)),
@@ -103,20 +106,19 @@ impl Batch {
             if let Some((data_type, data_length)) = data {
                 out.numbers(&[(6, data_type), (7, data_length)]);
             }
-            match set.contents {
-                Contents::Dynamic(_, size) | Contents::Counters(size) => {
-                    out.nested(9, |description| description.numbers(&[(1, size)]))
-                }
-                Contents::Data(data) if set.key.contains(&Type::Number) => {
-                    out.bytes(13, &userdata::of_map(set.key, data));
-                }
-                _ => {}
+            if let Contents::Dynamic(_, size) | Contents::Counters(size) = set.contents {
+                out.nested(9, |description| description.numbers(&[(1, size)]));
+            }
+            if let Contents::Data(data) | Contents::Dynamic(data, _) = set.contents
+                && set.key.contains(&Type::Number)
+            {
+                out.bytes(13, &userdata::of_map::<A>(set.key, data));
             }
         });
     }
 
     /// `NFTA_CHAIN_*`: name 3, hook 4, policy 5, type 7.
-    fn add_chain(&mut self, chain: &Chain) {
+    fn add_chain(&mut self, chain: &Chain<impl Address>) {
         self.push(Message::NewChain, NLM_F_CREATE, |out| {
             out.string(3, &chain.name);
             if let Some(hook) = chain.hook {
@@ -132,7 +134,7 @@ impl Batch {
     }
 
     /// `NFTA_RULE_*`: chain 2, expressions 4, user data 7.
-    fn replace_rules(&mut self, chain: &Chain) {
+    fn replace_rules(&mut self, chain: &Chain<impl Address>) {
         self.flush_chain(&chain.name);
         for rule in &chain.rules {
             self.push(Message::NewRule, NLM_F_CREATE | NLM_F_APPEND, |out| {

@@ -2,10 +2,9 @@
 
 use std::net::Ipv4Addr;
 
-use ipnetwork::Ipv4Network;
-
 use super::Name;
 use crate::kernel::attributes::{Reader, Writer};
+use crate::kernel::family::{Address, Network};
 
 const VERDICT_REGISTER: u32 = 0;
 /// NFT_REG32_00. A concatenation fills consecutive registers.
@@ -17,15 +16,18 @@ const META_NFPROTO: u32 = 15;
 const META_L4PROTO: u32 = 16;
 const CT_STATE: u32 = 0;
 const CT_DIRECTION: u32 = 1;
+const CT_STATUS: u32 = 2;
 const CT_PROTO_SRC: u32 = 11;
 const CT_PROTO_DST: u32 = 12;
 const CT_SRC_IP: u32 = 19;
 const CT_DST_IP: u32 = 20;
+const CT_SRC_IP6: u32 = 21;
+const CT_DST_IP6: u32 = 22;
+const STATUS_DNAT: u32 = 1 << 5;
 const CT_ORIGINAL: u8 = 0;
 const CT_REPLY: u8 = 1;
 const NETWORK_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
-const NFPROTO_IPV4: u32 = 2;
 const SNAT: u32 = 0;
 const DNAT: u32 = 1;
 const NAT_FULLY_RANDOM: u32 = 1 << 4;
@@ -34,6 +36,10 @@ const DYNSET_UPDATE: u32 = 1;
 const REJECT_ICMP: u32 = 0;
 const REJECT_TCP_RESET: u32 = 1;
 const ICMP_PORT_UNREACHABLE: u8 = 3;
+const ICMPV6_PORT_UNREACHABLE: u8 = 4;
+const FIB_RESULT_OIF: u32 = 1;
+/// `NFTA_FIB_F_*`: SADDR, IIF and PRESENT.
+const FIB_REVERSE_PATH: u32 = 1 | 1 << 3 | 1 << 5;
 const LOOKUP_INVERTED: u32 = 1;
 const TCP_OPTIONS: u32 = 1;
 const TCP_OPTION_MSS: u8 = 2;
@@ -112,7 +118,7 @@ impl Verdict {
     }
 }
 
-/// Something about a packet that fits one register.
+/// Something about a packet. Addresses are of the table's family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Field {
     /// `ip saddr`
@@ -135,21 +141,42 @@ pub enum Field {
     ReplyPort,
     /// `numgen random mod N`
     Random(u32),
+    /// `jhash ip saddr mod 4294967295 seed N`
+    SourceHash(u32),
+}
+
+impl Field {
+    /// The number of 32-bit registers that it fills.
+    fn registers<A: Address>(self) -> u32 {
+        match self {
+            Self::Source | Self::Destination | Self::OriginalSource | Self::OriginalDestination | Self::ReplySource => {
+                A::BYTES as u32 / 4
+            }
+            Self::Protocol
+            | Self::Port
+            | Self::OriginalPort
+            | Self::ReplyPort
+            | Self::Random(_)
+            | Self::SourceHash(_) => 1,
+        }
+    }
 }
 
 /// A match, which ends the rule when it fails, or a statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Expr {
-    /// `meta nfproto ipv4`
+pub enum Expr<A: Address = Ipv4Addr> {
+    /// `meta nfproto ipv4`. It is left out of a table for IPv6, which sees no other family.
     Ipv4,
     /// The address is in the network.
-    In(Field, Ipv4Network),
+    In(Field, A::Network),
     /// The address is not in the network.
-    NotIn(Field, Ipv4Network),
+    NotIn(Field, A::Network),
     /// `meta l4proto N`
     ProtocolIs(u8),
     /// `th dport N`
     PortIs(u16),
+    /// `ct reply proto-src N`, after an [`Expr::ProtocolIs`].
+    ReplyPortIs(u16),
     /// `th dport FIRST-LAST`
     PortBetween(u16, u16),
     /// `tcp flags & MASK == VALUE`, after an [`Expr::ProtocolIs`].
@@ -165,6 +192,12 @@ pub enum Expr {
     SetUdpPort(u32, u16),
     /// `iifname NAME`
     InputIs(String),
+    /// `iifname "PREFIX*"`
+    InputStartsWith(&'static str),
+    /// `fib saddr . iif oif missing`: the route to the source does not use the input interface.
+    NoReversePath,
+    /// `ct status dnat`
+    Translated,
     /// `oifname NAME`
     OutputIs(String),
     /// `notrack`
@@ -196,12 +229,18 @@ pub enum Expr {
     /// `update @MAP { FIELDS timeout SECONDS : ct reply ip saddr . ct reply proto-src }`. With fields of the packet
     /// as the value, nft 1.0 would omit the protocol match that it needs to parse the key.
     RememberDestination(Vec<Field>, &'static str, u32),
+    /// `dnat to FIELDS map @MAP : PORT`, where the map holds only an address.
+    DnatToPort(Vec<Field>, &'static str, u16),
+    /// As [`Expr::RememberDestination`], without the port.
+    RememberAddress(Vec<Field>, &'static str, u32),
     /// `update @SET { FIELDS timeout SECONDS counter }`. A full set ends the rule, so no `drop` may follow in it.
     Count(Vec<Field>, &'static str, u32),
     /// `snat to ADDRESS`
-    Snat(Ipv4Addr),
+    Snat(A),
+    /// `snat to ADDRESS fully-random`
+    SnatRandom(A),
     /// `dup to ADDRESS`, in the `ip` family.
-    Duplicate(Ipv4Addr),
+    Duplicate(A),
     /// `masquerade`
     Masquerade,
     /// `masquerade fully-random`. Random ports keep concurrent connections from racing for one.
@@ -214,31 +253,36 @@ pub enum Expr {
     Verdict(Verdict),
 }
 
-impl Expr {
+impl<A: Address> Expr<A> {
     pub(super) fn encode(&self, list: &mut Writer) {
         match self {
+            Self::Ipv4 if A::IS_IPV6 => {}
             Self::Ipv4 => {
                 meta(list, META_NFPROTO);
-                compare(list, Comparison::Equal, &[NFPROTO_IPV4 as u8]);
+                compare(list, Comparison::Equal, &[A::FAMILY]);
             }
-            Self::In(field, network) => in_network(list, *field, Comparison::Equal, *network),
-            Self::NotIn(field, network) => in_network(list, *field, Comparison::NotEqual, *network),
+            Self::In(field, network) => in_network::<A>(list, *field, Comparison::Equal, *network),
+            Self::NotIn(field, network) => in_network::<A>(list, *field, Comparison::NotEqual, *network),
             Self::ProtocolIs(protocol) => {
                 meta(list, META_L4PROTO);
                 compare(list, Comparison::Equal, &[*protocol]);
             }
             Self::PortIs(port) => {
-                load(list, &[Field::Port], REGISTER);
+                load::<A>(list, &[Field::Port], REGISTER);
+                compare(list, Comparison::Equal, &port.to_be_bytes());
+            }
+            Self::ReplyPortIs(port) => {
+                load::<A>(list, &[Field::ReplyPort], REGISTER);
                 compare(list, Comparison::Equal, &port.to_be_bytes());
             }
             Self::PortBetween(first, last) => {
-                load(list, &[Field::Port], REGISTER);
+                load::<A>(list, &[Field::Port], REGISTER);
                 compare(list, Comparison::AtLeast, &first.to_be_bytes());
                 compare(list, Comparison::AtMost, &last.to_be_bytes());
             }
             Self::TcpFlags { mask, value } => {
                 simple(list, "payload", &[(1, REGISTER), (2, TRANSPORT_HEADER), (3, 13), (4, 1)]);
-                bitwise(list, [*mask], [0]);
+                bitwise(list, &[*mask], &[0]);
                 compare(list, Comparison::Equal, &[*value]);
             }
             Self::BytesAre(offset, bytes) => {
@@ -254,6 +298,19 @@ impl Expr {
                 });
             }
             Self::InputIs(name) => interface_is(list, META_IIFNAME, name),
+            Self::InputStartsWith(prefix) => {
+                meta(list, META_IIFNAME);
+                compare(list, Comparison::Equal, prefix.as_bytes());
+            }
+            Self::NoReversePath => {
+                // NFTA_FIB_*: register 1, result 2, flags 3.
+                simple(list, "fib", &[(1, REGISTER), (2, FIB_RESULT_OIF), (3, FIB_REVERSE_PATH)]);
+                compare(list, Comparison::Equal, &[0; 4]);
+            }
+            Self::Translated => {
+                simple(list, "ct", &[(1, REGISTER), (2, CT_STATUS)]);
+                compare_bits_to_zero(list, STATUS_DNAT, Comparison::NotEqual);
+            }
             Self::OutputIs(name) => interface_is(list, META_OIFNAME, name),
             Self::NoTrack => simple(list, "notrack", &[]),
             Self::State(bits) => {
@@ -272,8 +329,8 @@ impl Expr {
             }
             Self::SetMark(bits) => change_mark(list, *bits, *bits),
             Self::ClearMark(bits) => change_mark(list, *bits, 0),
-            Self::Member(key, set) => lookup(list, key, set, &[]),
-            Self::NotMember(key, set) => lookup(list, key, set, &[(5, LOOKUP_INVERTED)]),
+            Self::Member(key, set) => lookup::<A>(list, key, set, &[]),
+            Self::NotMember(key, set) => lookup::<A>(list, key, set, &[(5, LOOKUP_INVERTED)]),
             Self::ClampMss(bytes) => {
                 immediate(list, REGISTER, |data| data.bytes(1, &bytes.to_be_bytes()));
                 // NFTA_EXTHDR_*: option 2, offset 3, length 4, operation 6, source register 7.
@@ -282,26 +339,23 @@ impl Expr {
                     out.numbers(&[(3, 2), (4, 2), (6, TCP_OPTIONS), (7, REGISTER)]);
                 });
             }
-            Self::VerdictMap(key, map) => lookup(list, key, map, &[(3, VERDICT_REGISTER)]),
+            Self::VerdictMap(key, map) => lookup::<A>(list, key, map, &[(3, VERDICT_REGISTER)]),
             Self::Dnat(key, map) => {
-                lookup(list, key, map, &[(3, REGISTER)]);
-                // NFTA_NAT_*: type 1, family 2, address register 3, port register 5.
-                simple(list, "nat", &[(1, DNAT), (2, NFPROTO_IPV4), (3, REGISTER), (5, REGISTER + 1)]);
+                lookup::<A>(list, key, map, &[(3, REGISTER)]);
+                dnat::<A>(list);
+            }
+            Self::DnatToPort(key, map, port) => {
+                lookup::<A>(list, key, map, &[(3, REGISTER)]);
+                immediate(list, dnat_port_register::<A>(), |data| data.bytes(1, &port.to_be_bytes()));
+                dnat::<A>(list);
             }
             Self::RememberDestination(key, map, seconds) => {
-                let data = REGISTER + key.len() as u32;
-                load(list, key, REGISTER);
-                load(list, &[Field::ReplySource, Field::ReplyPort], data);
-                // NFTA_DYNSET_*: set 1, operation 3, key register 4, data register 5, timeout in milliseconds 6.
-                expression(list, "dynset", |out| {
-                    out.string(1, map);
-                    out.numbers(&[(3, DYNSET_UPDATE), (4, REGISTER), (5, data)]);
-                    out.bytes(6, &(u64::from(*seconds) * 1000).to_be_bytes());
-                });
+                remember::<A>(list, key, &[Field::ReplySource, Field::ReplyPort], map, *seconds);
             }
+            Self::RememberAddress(key, map, seconds) => remember::<A>(list, key, &[Field::ReplySource], map, *seconds),
             Self::Count(key, set, seconds) => {
-                load(list, key, REGISTER);
-                // As above, and the expression 7 that each element gets.
+                load::<A>(list, key, REGISTER);
+                // As in `remember`, and the expression 7 that each element gets.
                 expression(list, "dynset", |out| {
                     out.string(1, set);
                     out.numbers(&[(3, DYNSET_UPDATE), (4, REGISTER)]);
@@ -310,11 +364,15 @@ impl Expr {
                 });
             }
             Self::Snat(address) => {
-                immediate(list, REGISTER, |data| data.bytes(1, &address.octets()));
-                simple(list, "nat", &[(1, SNAT), (2, NFPROTO_IPV4), (3, REGISTER)]);
+                immediate(list, REGISTER, |data| data.bytes(1, &address.bytes()));
+                simple(list, "nat", &[(1, SNAT), (2, A::FAMILY.into()), (3, REGISTER)]);
+            }
+            Self::SnatRandom(address) => {
+                immediate(list, REGISTER, |data| data.bytes(1, &address.bytes()));
+                simple(list, "nat", &[(1, SNAT), (2, A::FAMILY.into()), (3, REGISTER), (7, NAT_FULLY_RANDOM)]);
             }
             Self::Duplicate(next_hop) => {
-                immediate(list, REGISTER, |data| data.bytes(1, &next_hop.octets()));
+                immediate(list, REGISTER, |data| data.bytes(1, &next_hop.bytes()));
                 simple(list, "dup", &[(1, REGISTER)]);
             }
             Self::Masquerade => simple(list, "masq", &[]),
@@ -322,7 +380,7 @@ impl Expr {
             Self::RejectTcp => simple(list, "reject", &[(1, REJECT_TCP_RESET)]),
             Self::RejectIcmp => expression(list, "reject", |out| {
                 out.numbers(&[(1, REJECT_ICMP)]);
-                out.bytes(2, &[ICMP_PORT_UNREACHABLE]);
+                out.bytes(2, &[if A::IS_IPV6 { ICMPV6_PORT_UNREACHABLE } else { ICMP_PORT_UNREACHABLE }]);
             }),
             Self::Verdict(verdict) => immediate(list, VERDICT_REGISTER, |data| verdict.encode(data)),
         }
@@ -342,23 +400,54 @@ fn simple(list: &mut Writer, name: &str, attributes: &[(u16, u32)]) {
     expression(list, name, |out| out.numbers(attributes));
 }
 
-/// Attribute 1 is the destination register in all of these expressions.
-fn load(list: &mut Writer, fields: &[Field], first_register: u32) {
-    for (field, register) in fields.iter().zip(first_register..) {
+/// Attribute 1 is the destination register in all of these expressions. Returns the next free register.
+fn load<A: Address>(list: &mut Writer, fields: &[Field], first_register: u32) -> u32 {
+    let (source_offset, ct_source, ct_destination) =
+        if A::IS_IPV6 { (8, CT_SRC_IP6, CT_DST_IP6) } else { (12, CT_SRC_IP, CT_DST_IP) };
+    let width = A::BYTES as u32;
+    let mut register = first_register;
+    for field in fields {
         let payload = |base: u32, offset: u32, length: u32| [(1, register), (2, base), (3, offset), (4, length)];
         match field {
-            Field::Source => simple(list, "payload", &payload(NETWORK_HEADER, 12, 4)),
-            Field::Destination => simple(list, "payload", &payload(NETWORK_HEADER, 16, 4)),
+            Field::Source => simple(list, "payload", &payload(NETWORK_HEADER, source_offset, width)),
+            Field::Destination => simple(list, "payload", &payload(NETWORK_HEADER, source_offset + width, width)),
             Field::Port => simple(list, "payload", &payload(TRANSPORT_HEADER, 2, 2)),
             Field::Protocol => simple(list, "meta", &[(1, register), (2, META_L4PROTO)]),
             Field::Random(modulus) => simple(list, "numgen", &[(1, register), (2, *modulus), (3, NUMGEN_RANDOM)]),
-            Field::OriginalSource => connection(list, register, CT_ORIGINAL, CT_SRC_IP),
-            Field::OriginalDestination => connection(list, register, CT_ORIGINAL, CT_DST_IP),
+            Field::SourceHash(seed) => {
+                load::<A>(list, &[Field::Source], register);
+                // NFTA_HASH_*: source register 1, destination register 2, length 3, modulus 4, seed 5.
+                simple(list, "hash", &[(1, register), (2, register), (3, width), (4, u32::MAX), (5, *seed)]);
+            }
+            Field::OriginalSource => connection(list, register, CT_ORIGINAL, ct_source),
+            Field::OriginalDestination => connection(list, register, CT_ORIGINAL, ct_destination),
             Field::OriginalPort => connection(list, register, CT_ORIGINAL, CT_PROTO_DST),
-            Field::ReplySource => connection(list, register, CT_REPLY, CT_SRC_IP),
+            Field::ReplySource => connection(list, register, CT_REPLY, ct_source),
             Field::ReplyPort => connection(list, register, CT_REPLY, CT_PROTO_SRC),
         }
+        register += field.registers::<A>();
     }
+    register
+}
+
+fn dnat_port_register<A: Address>() -> u32 {
+    REGISTER + Field::Destination.registers::<A>()
+}
+
+/// NFTA_NAT_*: type 1, family 2, address register 3, port register 5.
+fn dnat<A: Address>(list: &mut Writer) {
+    simple(list, "nat", &[(1, DNAT), (2, A::FAMILY.into()), (3, REGISTER), (5, dnat_port_register::<A>())]);
+}
+
+fn remember<A: Address>(list: &mut Writer, key: &[Field], value: &[Field], map: &str, seconds: u32) {
+    let data = load::<A>(list, key, REGISTER);
+    load::<A>(list, value, data);
+    // NFTA_DYNSET_*: set 1, operation 3, key register 4, data register 5, timeout in milliseconds 6.
+    expression(list, "dynset", |out| {
+        out.string(1, map);
+        out.numbers(&[(3, DYNSET_UPDATE), (4, REGISTER), (5, data)]);
+        out.bytes(6, &(u64::from(seconds) * 1000).to_be_bytes());
+    });
 }
 
 fn meta(list: &mut Writer, key: u32) {
@@ -377,11 +466,11 @@ fn direction_is(list: &mut Writer, direction: u8) {
     compare(list, Comparison::Equal, &[direction]);
 }
 
-fn bitwise<const N: usize>(list: &mut Writer, mask: [u8; N], xor: [u8; N]) {
+fn bitwise(list: &mut Writer, mask: &[u8], xor: &[u8]) {
     expression(list, "bitwise", |out| {
-        out.numbers(&[(1, REGISTER), (2, REGISTER), (3, N as u32)]);
-        out.value(4, &mask);
-        out.value(5, &xor);
+        out.numbers(&[(1, REGISTER), (2, REGISTER), (3, mask.len() as u32)]);
+        out.value(4, mask);
+        out.value(5, xor);
     });
 }
 
@@ -393,16 +482,16 @@ fn compare(list: &mut Writer, comparison: Comparison, value: &[u8]) {
 }
 
 fn compare_bits_to_zero(list: &mut Writer, bits: u32, comparison: Comparison) {
-    bitwise(list, bits.to_ne_bytes(), [0; 4]);
+    bitwise(list, &bits.to_ne_bytes(), &[0; 4]);
     compare(list, comparison, &[0; 4]);
 }
 
-fn in_network(list: &mut Writer, field: Field, comparison: Comparison, network: Ipv4Network) {
-    load(list, &[field], REGISTER);
-    if network.prefix() < 32 {
-        bitwise(list, network.mask().octets(), [0; 4]);
+fn in_network<A: Address>(list: &mut Writer, field: Field, comparison: Comparison, network: A::Network) {
+    load::<A>(list, &[field], REGISTER);
+    if network.prefix() < A::BITS {
+        bitwise(list, &network.mask().bytes(), &A::UNSPECIFIED.bytes());
     }
-    compare(list, comparison, &network.network().octets());
+    compare(list, comparison, &network.network().bytes());
 }
 
 fn interface_is(list: &mut Writer, key: u32, name: &str) {
@@ -414,13 +503,13 @@ fn interface_is(list: &mut Writer, key: u32, name: &str) {
 
 fn change_mark(list: &mut Writer, bits: u32, value: u32) {
     meta(list, META_MARK);
-    bitwise(list, (!bits).to_ne_bytes(), value.to_ne_bytes());
+    bitwise(list, &(!bits).to_ne_bytes(), &value.to_ne_bytes());
     simple(list, "meta", &[(2, META_MARK), (3, REGISTER)]);
 }
 
 /// `NFTA_LOOKUP_*`: set 1 and key register 2. `options` may have the result register 3 and the flags 5.
-fn lookup(list: &mut Writer, key: &[Field], set: &str, options: &[(u16, u32)]) {
-    load(list, key, REGISTER);
+fn lookup<A: Address>(list: &mut Writer, key: &[Field], set: &str, options: &[(u16, u32)]) {
+    load::<A>(list, key, REGISTER);
     expression(list, "lookup", |out| {
         out.string(1, set);
         out.numbers(&[(2, REGISTER)]);

@@ -1,18 +1,22 @@
 //! Other programs' chains: what they do with a packet, and netd's commented rules in iptables' `FORWARD`.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
-
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST};
 
 use super::batch::{Batch, Message, POLICY_ACCEPT};
 use super::{Expr, Family, Table, Verdict, ct_state, userdata};
 use crate::kernel::KernelError;
 use crate::kernel::attributes::{Reader, Writer};
+use crate::kernel::family::{Address, Socket};
 use crate::kernel::socket::frame;
 
 /// The most chains that one packet is followed through.
 const MAX_JUMPS: u32 = 256;
 const EPHEMERAL_PORT: u16 = 40_000;
+
+/// The offsets of the protocol and of the source address in an IP header. The destination follows the source.
+const fn offsets<A: Address>() -> (u32, u32) {
+    if A::IS_IPV6 { (6, 8) } else { (9, 12) }
+}
 
 #[derive(Clone, Debug)]
 pub(crate) struct ForeignChain {
@@ -25,9 +29,9 @@ pub(crate) struct ForeignChain {
 }
 
 /// The first packet of a connection.
-pub(crate) struct Packet<'a> {
-    pub source: Ipv4Addr,
-    pub destination: SocketAddrV4,
+pub(crate) struct Packet<'a, A: Address> {
+    pub source: A,
+    pub destination: A::Socket,
     pub protocol: u8,
     pub input: &'a str,
     /// Empty if the packet is for this machine.
@@ -78,11 +82,12 @@ impl ForeignRule {
     }
 
     /// Whether it matches by source address, or by an input interface other than loopback, as bans and allow-lists do.
-    pub(crate) fn matches_by_origin(&self) -> bool {
+    pub(crate) fn matches_by_origin<A: Address>(&self) -> bool {
         let names_loopback = self.compares_with(|value| value.starts_with(b"lo\0") || value == 1_u32.to_ne_bytes());
         self.expressions().any(|(name, data)| match (name, data.number(2), data.number(3)) {
             // The source address, or any part of the Ethernet header.
-            ("payload", Some(1), Some(12)) | ("payload", Some(0), _) => true,
+            ("payload", Some(1), Some(offset)) => offset == offsets::<A>().1,
+            ("payload", Some(0), _) => true,
             // iif or iifname
             ("meta", Some(4 | 6), None) => !names_loopback,
             ("match", ..) => matches!(data.string(1), Some("set" | "iprange" | "mac" | "recent")),
@@ -92,7 +97,7 @@ impl ForeignRule {
 
     /// `None` if the rule does not match, or has an expression that is not known here, such as a set. If such a rule
     /// could let the packet pass, `is_certain` is cleared.
-    fn verdict(&self, packet: &Packet<'_>, is_certain: &mut bool) -> Option<Verdict> {
+    fn verdict(&self, packet: &Packet<'_, impl Address>, is_certain: &mut bool) -> Option<Verdict> {
         let is_harmless = |(name, data): (&str, Reader<'_>)| match name {
             "immediate" => data.nested(2).and_then(Verdict::decode) == Some(Verdict::Drop),
             _ => matches!(name, "log" | "reject" | "target" | "counter"),
@@ -126,7 +131,7 @@ impl ForeignRule {
     }
 }
 
-impl Packet<'_> {
+impl<A: Address> Packet<'_, A> {
     /// Knows the iptables extensions of ufw and Docker. The offsets are those of the structs in `linux/netfilter/xt_*.h`.
     fn matches_extension(&self, data: Reader<'_>) -> Option<bool> {
         let (info, port) = (data.get(3)?, Some(self.destination.port()));
@@ -148,29 +153,32 @@ impl Packet<'_> {
     /// The numbers are named in [`super::expr`].
     fn load(&self, expression: &str, data: Reader<'_>) -> Option<Vec<u8>> {
         let padded = |name: &str| [name.as_bytes(), &[0; 16]].concat();
+        let (protocol, source) = offsets::<A>();
+        let destination = self.destination.ip().bytes();
         Some(match (expression, data.number(2)?, data.number(3)) {
-            ("payload", 1, Some(9)) | ("meta", 16, None) => vec![self.protocol],
-            ("payload", 1, Some(12)) => [self.source.octets(), self.destination.ip().octets()].concat(),
-            ("payload", 1, Some(16)) => self.destination.ip().octets().into(),
+            ("meta", 16, None) => vec![self.protocol],
+            ("payload", 1, Some(offset)) if offset == protocol => vec![self.protocol],
+            ("payload", 1, Some(offset)) if offset == source => [self.source.bytes(), destination].concat(),
+            ("payload", 1, Some(offset)) if offset == source + A::BYTES as u32 => destination,
             ("payload", 2, Some(0)) => [EPHEMERAL_PORT, self.destination.port()].map(u16::to_be_bytes).concat(),
             ("payload", 2, Some(2)) => self.destination.port().to_be_bytes().into(),
             ("meta", 4, None) => nix::net::if_::if_nametoindex(self.input).ok()?.to_ne_bytes().into(),
             ("meta", 5, None) => nix::net::if_::if_nametoindex(self.output).ok()?.to_ne_bytes().into(),
             ("meta", 6, None) => padded(self.input),
             ("meta", 7, None) => padded(self.output),
-            ("meta", 15, None) => vec![Family::Ip as u8],
+            ("meta", 15, None) => vec![A::FAMILY],
             ("ct", 0, None) => ct_state::NEW.to_ne_bytes().into(),
             _ => return None,
         })
     }
 }
 
-/// Reads every table, but can change only `ip filter`.
-pub(crate) struct Firewall(Table);
+/// Reads every table, but can change only `ip filter` or `ip6 filter`.
+pub(crate) struct Firewall<A: Address>(Table<A>);
 
-impl Firewall {
+impl<A: Address> Firewall<A> {
     pub(crate) fn open() -> Result<Self, KernelError> {
-        Table::open(Family::Ip, "filter").map(Self)
+        Table::open_twin(Family::Ip, "filter").map(Self)
     }
 
     fn dump(&mut self, kind: Message, family: Family, filter: &[&str]) -> Result<Vec<Vec<u8>>, KernelError> {
@@ -181,10 +189,10 @@ impl Firewall {
         Ok(replies.iter().filter_map(|reply| Some(reply.payload.get(4..)?.to_vec())).collect())
     }
 
-    /// Those that can see IPv4 packets.
+    /// Those that can see this family's packets.
     pub(crate) fn chains(&mut self) -> Result<Vec<ForeignChain>, KernelError> {
         let mut chains = Vec::new();
-        for family in [Family::Ip, Family::Inet] {
+        for family in [self.0.id.family, Family::Inet] {
             for reply in self.dump(Message::GetChain, family, &[])? {
                 let chain = Reader(&reply);
                 let [table, name] = [1, 3].map(|kind| chain.string(kind).unwrap_or_default().to_owned());
@@ -206,7 +214,7 @@ impl Firewall {
     pub(crate) fn follow(
         &mut self,
         base: &ForeignChain,
-        packet: &Packet<'_>,
+        packet: &Packet<'_, A>,
         is_certain: &mut bool,
     ) -> Result<Option<(bool, String)>, KernelError> {
         let (mut stack, mut jumps) = (vec![(base.name.clone(), self.rules(base)?.into_iter())], 0);
@@ -231,7 +239,7 @@ impl Firewall {
         &mut self,
         chain: &str,
         old: &[&ForeignRule],
-        new: &[(String, Expr)],
+        new: &[(String, Expr<A>)],
     ) -> Result<(), KernelError> {
         let mut batch = Batch::new(self.0.id);
         for handle in old.iter().filter_map(|rule| Reader(&rule.0).get(3)) {

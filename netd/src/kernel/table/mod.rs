@@ -14,6 +14,9 @@ mod tag_tests;
 mod userdata;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::marker::PhantomData;
+use std::net::Ipv4Addr;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_REQUEST};
 use nix::sys::socket::SockProtocol;
@@ -26,6 +29,7 @@ pub use set::{Contents, Element, Name, Set, SetFlags, Type, Value};
 
 use self::batch::Batch;
 use super::KernelError;
+use super::family::{Address, derive_default};
 use super::socket::{NetlinkSocket, frame};
 
 /// `nfgenmsg` of the messages that enclose a transaction; it names the nftables subsystem.
@@ -40,6 +44,18 @@ pub enum Family {
     Inet = 1,
     /// IPv4.
     Ip = 2,
+    /// IPv6.
+    Ip6 = 10,
+}
+
+impl fmt::Display for Family {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Inet => "inet",
+            Self::Ip => "ip",
+            Self::Ip6 => "ip6",
+        })
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -61,23 +77,23 @@ pub struct Hook {
 
 /// A chain and its rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Chain {
+pub struct Chain<A: Address = Ipv4Addr> {
     /// Its name in the table.
     pub name: String,
     /// `None` for a chain that is reached by jump or goto.
     pub hook: Option<Hook>,
     /// Each rule is a list of expressions.
-    pub rules: Vec<Vec<Expr>>,
+    pub rules: Vec<Vec<Expr<A>>>,
 }
 
-impl Chain {
+impl<A: Address> Chain<A> {
     /// The hash of each rule. The kernel stores it with the rule, so rules can be compared without decoding them.
     pub fn tags(&self) -> Vec<String> {
         self.rules.iter().map(|rule| tag(rule)).collect()
     }
 }
 
-pub(crate) fn tag(rule: &[Expr]) -> String {
+pub(crate) fn tag<A: Address>(rule: &[Expr<A>]) -> String {
     short_hash(&format!("{rule:?}"))
 }
 
@@ -114,7 +130,7 @@ impl Snapshot {
     }
 
     /// Whether the table is exactly what `update` makes of an empty one.
-    pub(crate) fn matches(&self, update: &Update) -> bool {
+    pub(crate) fn matches<A: Address>(&self, update: &Update<A>) -> bool {
         let chains = update.write_chains.iter().map(|chain| (chain.name.clone(), (chain.hook, chain.tags())));
         self.has_layout(&update.add_sets)
             && self.chains == chains.collect()
@@ -123,14 +139,14 @@ impl Snapshot {
 }
 
 /// One transaction. Its parts are applied in the order of the fields.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Update {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Update<A: Address = Ipv4Addr> {
     /// Start from an empty table.
     pub reset: bool,
     /// Sets and maps to create.
     pub add_sets: Vec<Set>,
     /// Chains to create, or whose rules to replace.
-    pub write_chains: Vec<Chain>,
+    pub write_chains: Vec<Chain<A>>,
     /// Elements to delete. The transaction fails if one is missing.
     pub remove: Vec<Element>,
     /// Elements to add.
@@ -141,7 +157,9 @@ pub struct Update {
     pub delete_sets: Vec<String>,
 }
 
-impl Update {
+derive_default!(Update { reset, add_sets, write_chains, remove, add, delete_chains, delete_sets });
+
+impl<A: Address> Update<A> {
     /// Whether it changes nothing.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -150,17 +168,26 @@ impl Update {
 
 /// A netlink handle for one table.
 #[derive(Debug)]
-pub struct Table {
+pub struct Table<A: Address = Ipv4Addr> {
     socket: NetlinkSocket,
     id: TableId,
     commits: u32,
+    addresses: PhantomData<A>,
 }
 
 impl Table {
     /// Opens a socket in the calling thread's network namespace. The table need not exist.
     pub fn open(family: Family, name: &'static str) -> Result<Self, KernelError> {
+        Self::open_twin(family, name)
+    }
+}
+
+impl<A: Address> Table<A> {
+    /// As [`Table::open`], where `family` is that of the table for IPv4. Its twin for IPv6 is in [`Family::Ip6`].
+    pub(crate) fn open_twin(family: Family, name: &'static str) -> Result<Self, KernelError> {
         let socket = NetlinkSocket::open(SockProtocol::NetlinkNetFilter, 0)?;
-        Ok(Self { socket, id: TableId { family, name }, commits: 0 })
+        let family = if A::IS_IPV6 { Family::Ip6 } else { family };
+        Ok(Self { socket, id: TableId { family, name }, commits: 0, addresses: PhantomData })
     }
 
     /// The number of successful transactions. Each advances the ruleset's generation by one.
@@ -169,7 +196,7 @@ impl Table {
     }
 
     /// Applies the whole update or none of it.
-    pub fn commit(&mut self, update: &Update) -> Result<(), KernelError> {
+    pub fn commit(&mut self, update: &Update<A>) -> Result<(), KernelError> {
         if update.is_empty() {
             return Ok(());
         }
@@ -205,10 +232,6 @@ impl Table {
     }
 
     fn refused(&self, verb: &'static str, source: std::io::Error) -> KernelError {
-        let family = match self.id.family {
-            Family::Inet => "inet",
-            Family::Ip => "ip",
-        };
-        KernelError::Refused { verb, object: format!("table {family} {}", self.id.name), source }
+        KernelError::Refused { verb, object: format!("table {} {}", self.id.family, self.id.name), source }
     }
 }

@@ -1,56 +1,46 @@
-//! Sets of IPv4 addresses as sorted, disjoint ranges: what nftables' interval sets take.
+//! Sets of addresses as sorted, disjoint ranges: what nftables' interval sets take.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
-use ipnetwork::{IpNetwork, Ipv4Network};
 use trellis_model::policy::Block;
 
 use super::{Contents, Element, Name, Set, Snapshot, Value};
+use crate::kernel::family::{Address, Network, derive_default};
 
 /// Sorted, disjoint, not adjacent, both ends inclusive.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AddressRanges {
-    ranges: Vec<(u32, u32)>,
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AddressRanges<A: Address = Ipv4Addr> {
+    ranges: Vec<(A, A)>,
     /// Single addresses only: a hash set serves, and an element can be one key.
     single: bool,
 }
 
-impl AddressRanges {
-    /// The union of addresses and blocks; IPv6 is left out (the pod network is IPv4).
+derive_default!(AddressRanges { ranges, single });
+
+impl<A: Address> AddressRanges<A> {
+    /// The union of those addresses and blocks that are of this family.
     pub fn new(addresses: &BTreeSet<IpAddr>, blocks: &[Block]) -> Self {
-        let singles = addresses.iter().filter_map(|ip| match ip {
-            IpAddr::V4(ip) => Some((u32::from(*ip), u32::from(*ip))),
-            IpAddr::V6(_) => None,
-        });
+        let mut ranges: Vec<(A, A)> = addresses.iter().filter_map(|ip| A::from_ip(*ip)).map(|ip| (ip, ip)).collect();
         if blocks.is_empty() {
-            return Self { ranges: singles.collect(), single: true };
+            return Self { ranges, single: true };
         }
-        let mut ranges: Vec<(u32, u32)> = singles.collect();
         for block in blocks {
-            let IpNetwork::V4(cidr) = block.cidr else { continue };
-            let mut holes: Vec<(u32, u32)> = block
-                .except
-                .iter()
-                .filter_map(|hole| match hole {
-                    IpNetwork::V4(hole) => Some(bounds(*hole)),
-                    IpNetwork::V6(_) => None,
-                })
-                .collect();
-            holes.sort_unstable();
-            subtract(bounds(cidr), &holes, &mut ranges);
+            let Some(cidr) = A::Network::from_network(block.cidr) else { continue };
+            let holes = block.except.iter().filter_map(|hole| A::Network::from_network(*hole));
+            subtract(bounds(cidr), &sorted(holes.map(bounds).collect()), &mut ranges);
         }
         Self { ranges: merge(ranges), single: false }
     }
 
     /// From what a set in the kernel holds.
-    pub fn from_ranges(ranges: Vec<(u32, u32)>, single: bool) -> Self {
+    pub fn from_ranges(ranges: Vec<(A, A)>, single: bool) -> Self {
         Self { ranges: if single { sorted(ranges) } else { merge(ranges) }, single }
     }
 
     /// All addresses of these networks.
-    pub fn of_networks(networks: impl IntoIterator<Item = Ipv4Network>) -> Self {
+    pub fn of_networks<N: Network<Address = A>>(networks: impl IntoIterator<Item = N>) -> Self {
         Self { ranges: merge(networks.into_iter().map(bounds).collect()), single: false }
     }
 
@@ -61,30 +51,30 @@ impl AddressRanges {
 
     /// What a set in the kernel holds; nothing if there is no such set.
     pub(crate) fn of_set(table: &Snapshot, set: &str) -> Self {
-        let keys = table.elements_of(set).filter_map(|element| Some((element.address()?.to_bits(), &element.value)));
+        let keys = table.elements_of(set).filter_map(|element| Some((element.address::<A>()?, &element.value)));
         if !table.sets.get(set).is_some_and(|flags| flags.has_intervals()) {
             return Self::from_ranges(keys.map(|(key, _)| (key, key)).collect(), true);
         }
         let (mut ranges, mut open) = (Vec::new(), None);
         for (key, value) in keys {
             match value {
-                Value::IntervalEnd => ranges.extend(open.take().map(|first| (first, key.saturating_sub(1)))),
+                Value::IntervalEnd => ranges.extend(open.take().map(|first| (first, key.predecessor().unwrap_or(key)))),
                 _ => open = Some(key),
             }
         }
-        ranges.extend(open.map(|first| (first, u32::MAX)));
+        ranges.extend(open.map(|first| (first, A::MAX)));
         Self::from_ranges(ranges, false)
     }
 
     /// The set that holds these addresses, and its elements.
     pub(crate) fn to_set(&self, name: impl Into<Name>) -> (Set, Vec<Element>) {
         let name = name.into();
-        let element = |key: u32, value| Element::of_address(name.clone(), key.into(), value);
+        let element = |key: A, value| Element::of_address(name.clone(), key, value);
         let mut elements = Vec::new();
         for (first, last) in &self.ranges {
             elements.push(element(*first, Value::None));
             if !self.single {
-                elements.extend(last.checked_add(1).map(|end| element(end, Value::IntervalEnd)));
+                elements.extend(last.successor().map(|end| element(end, Value::IntervalEnd)));
             }
         }
         let contents = if self.single { Contents::Keys } else { Contents::Intervals };
@@ -92,7 +82,7 @@ impl AddressRanges {
     }
 
     /// The ranges.
-    pub fn ranges(&self) -> &[(u32, u32)] {
+    pub fn ranges(&self) -> &[(A, A)] {
         &self.ranges
     }
 
@@ -102,48 +92,47 @@ impl AddressRanges {
     }
 }
 
-impl fmt::Display for AddressRanges {
+impl<A: Address> fmt::Display for AddressRanges<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.single { "addresses" } else { "ranges" })?;
         for (first, last) in &self.ranges {
-            write!(f, " {}-{}", Ipv4Addr::from(*first), Ipv4Addr::from(*last))?;
+            write!(f, " {first}-{last}")?;
         }
         Ok(())
     }
 }
 
-fn bounds(network: Ipv4Network) -> (u32, u32) {
-    (u32::from(network.network()), u32::from(network.broadcast()))
+fn bounds<N: Network>(network: N) -> (N::Address, N::Address) {
+    (network.network(), network.broadcast())
 }
 
-fn sorted(mut ranges: Vec<(u32, u32)>) -> Vec<(u32, u32)> {
+fn sorted<A: Address>(mut ranges: Vec<(A, A)>) -> Vec<(A, A)> {
     ranges.sort_unstable();
     ranges
 }
 
 /// Pushes what remains of `range` without the sorted `holes`.
-fn subtract(range: (u32, u32), holes: &[(u32, u32)], out: &mut Vec<(u32, u32)>) {
-    let (mut first, last) = (u64::from(range.0), u64::from(range.1));
-    for hole in holes {
-        let (begin, end) = (u64::from(hole.0), u64::from(hole.1));
+fn subtract<A: Address>((mut first, last): (A, A), holes: &[(A, A)], out: &mut Vec<(A, A)>) {
+    for &(begin, end) in holes {
         if end < first || begin > last {
             continue;
         }
         if begin > first {
-            out.push((first as u32, (begin - 1) as u32));
+            out.extend(begin.predecessor().map(|before| (first, before)));
         }
-        first = end + 1;
+        let Some(after) = end.successor() else { return };
+        first = after;
     }
     if first <= last {
-        out.push((first as u32, last as u32));
+        out.push((first, last));
     }
 }
 
-fn merge(ranges: Vec<(u32, u32)>) -> Vec<(u32, u32)> {
-    let mut merged: Vec<(u32, u32)> = Vec::with_capacity(ranges.len());
+fn merge<A: Address>(ranges: Vec<(A, A)>) -> Vec<(A, A)> {
+    let mut merged: Vec<(A, A)> = Vec::with_capacity(ranges.len());
     for (first, last) in sorted(ranges) {
         match merged.last_mut() {
-            Some(before) if u64::from(first) <= u64::from(before.1) + 1 => before.1 = before.1.max(last),
+            Some(before) if before.1.successor().is_none_or(|next| first <= next) => before.1 = before.1.max(last),
             _ => merged.push((first, last)),
         }
     }

@@ -9,12 +9,13 @@ use super::batch::{ELEMENT_INTERVAL_END, Message, POLICY_ACCEPT, message};
 use super::{Counter, Element, Hook, Name, SetFlags, Snapshot, Table, Value, Verdict, userdata};
 use crate::kernel::KernelError;
 use crate::kernel::attributes::{Reader, Writer};
+use crate::kernel::family::Address;
 use crate::kernel::socket::Reply;
 
 /// The size of `nfgenmsg`.
 const HEADER_BYTES: usize = 4;
 
-impl Table {
+impl<A: Address> Table<A> {
     /// Whether the table is in the kernel.
     pub fn exists(&mut self) -> Result<bool, KernelError> {
         Ok(self.flags()?.is_some())
@@ -114,7 +115,7 @@ impl Table {
     }
 
     /// The replies about this table. The kernel does not filter every dump by table.
-    fn own<'a>(&self, replies: &'a [Reply]) -> impl Iterator<Item = Reader<'a>> + use<'a> {
+    fn own<'a>(&self, replies: &'a [Reply]) -> impl Iterator<Item = Reader<'a>> + use<'a, A> {
         let name = self.id.name;
         replies.iter().filter_map(attributes).filter(move |reader| reader.string(1) == Some(name))
     }

@@ -1,10 +1,10 @@
 //! Sets, maps and their elements.
 
 use std::borrow::Cow;
-use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use super::Verdict;
+use crate::kernel::family::Address;
 
 /// Most names are constants; the policy table computes its own.
 pub type Name = Cow<'static, str>;
@@ -14,12 +14,21 @@ pub type Name = Cow<'static, str>;
 pub enum Type {
     /// The result of `numgen`, in host byte order.
     Number = 4,
-    /// `ipv4_addr`
+    /// `ipv4_addr`, or `ipv6_addr` in a table for IPv6.
     Address = 7,
     /// `inet_proto`
     Protocol = 12,
     /// `inet_service`
     Port = 13,
+}
+
+impl Type {
+    const IPV6_ADDRESS: u32 = 8;
+
+    /// nft's type number and the padded length, in a table for the family `A`.
+    pub(super) fn layout<A: Address>(self) -> (u32, u32) {
+        if self == Self::Address && A::IS_IPV6 { (Self::IPV6_ADDRESS, 16) } else { (self as u32, 4) }
+    }
 }
 
 /// What a set associates with its keys.
@@ -84,7 +93,7 @@ impl Set {
         Self { name: Cow::Borrowed(name), key, contents }
     }
 
-    /// A set or map whose key is one IPv4 address.
+    /// A set or map whose key is one address.
     pub(crate) fn of_addresses(name: impl Into<Name>, contents: Contents) -> Self {
         Self { name: name.into(), key: &[Type::Address], contents }
     }
@@ -128,12 +137,12 @@ pub struct Element {
 }
 
 impl Element {
-    pub(crate) fn of_address(set: impl Into<Name>, address: Ipv4Addr, value: Value) -> Self {
-        Self { set: set.into(), key: address.octets().to_vec(), value }
+    pub(crate) fn of_address(set: impl Into<Name>, address: impl Address, value: Value) -> Self {
+        Self { set: set.into(), key: address.bytes(), value }
     }
 
-    /// The key, if it is one IPv4 address.
-    pub(crate) fn address(&self) -> Option<Ipv4Addr> {
-        <[u8; 4]>::try_from(self.key.as_slice()).ok().map(Ipv4Addr::from)
+    /// The key, if it is one address of this family.
+    pub(crate) fn address<A: Address>(&self) -> Option<A> {
+        A::from_bytes(&self.key)
     }
 }

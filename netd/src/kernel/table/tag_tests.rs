@@ -8,7 +8,7 @@ const NETWORK: &str = "Ipv4Network { addr: 10.244.0.0, prefix: 16 }";
 
 #[test]
 fn the_tag_is_a_hash_of_the_debug_text() {
-    let rule = [Expr::State(6), Expr::Verdict(Verdict::Accept)];
+    let rule: [Expr; 2] = [Expr::State(6), Expr::Verdict(Verdict::Accept)];
     assert_eq!(tag(&rule), "7757ad2d8e951c9b");
 }
 
@@ -17,7 +17,7 @@ fn expressions_keep_their_released_text() {
     let network = "10.244.0.0/16".parse().unwrap();
     let address = "192.0.2.1".parse().unwrap();
     let port = || vec![Field::Port];
-    let released = [
+    let released: [(Expr, &str); _] = [
         (Expr::Ipv4, "Ipv4"),
         (Expr::In(Field::Source, network), &format!("In(Source, {NETWORK})")),
         (Expr::NotIn(Field::Source, network), &format!("NotIn(Source, {NETWORK})")),

@@ -1,6 +1,7 @@
 //! User data: records of type, length and value that the kernel stores for nft without reading them.
 
 use super::Type;
+use crate::kernel::family::Address;
 
 const RULE_COMMENT: u8 = 0;
 /// nft skips a record of a type that it does not know, so a saved ruleset has no tags.
@@ -39,20 +40,21 @@ pub(super) fn is_from_nft(data: &[u8]) -> bool {
 
 /// Makes nft list a map as `typeof EXPRESSIONS : EXPRESSIONS`. That is its only syntax for a key with a
 /// [`Type::Number`], so without this the listing could not be loaded.
-pub(super) fn of_map(key: &[Type], data: &[Type]) -> Vec<u8> {
+pub(super) fn of_map<A: Address>(key: &[Type], data: &[Type]) -> Vec<u8> {
     let unspecified = 0_u32.to_ne_bytes();
     let records = [
         record(SET_KEY_BYTE_ORDER, &unspecified),
         record(SET_DATA_BYTE_ORDER, &unspecified),
-        record(SET_KEY_TYPEOF, &concatenation(key)),
-        record(SET_DATA_TYPEOF, &concatenation(data)),
+        record(SET_KEY_TYPEOF, &concatenation::<A>(key)),
+        record(SET_DATA_TYPEOF, &concatenation::<A>(data)),
     ];
     records.concat()
 }
 
-fn concatenation(types: &[Type]) -> Vec<u8> {
+fn concatenation<A: Address>(types: &[Type]) -> Vec<u8> {
     let parts = types.iter().map(|part| match part {
-        // `ip daddr` and `th dport`: a header and one of its fields.
+        // `ip6 daddr`, `ip daddr` and `th dport`: a header and one of its fields.
+        Type::Address if A::IS_IPV6 => expression(PAYLOAD, &numbers(&[13, 9])),
         Type::Address => expression(PAYLOAD, &numbers(&[12, 12])),
         Type::Port => expression(PAYLOAD, &numbers(&[11, 2])),
         // `meta l4proto`
@@ -60,7 +62,7 @@ fn concatenation(types: &[Type]) -> Vec<u8> {
         // `numgen random mod 1`: mode, modulus and offset.
         Type::Number => expression(NUMGEN, &numbers(&[1, 1, 0])),
     });
-    expression(CONCATENATION, &list(parts))
+    if types.len() == 1 { parts.flatten().collect() } else { expression(CONCATENATION, &list(parts)) }
 }
 
 fn expression(kind: u32, arguments: &[u8]) -> Vec<u8> {

@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use ipnetwork::Ipv4Network;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -19,6 +18,7 @@ use trellis_model::virtual_ip;
 
 pub use self::custom_dns::CustomDns;
 pub(crate) use self::custom_dns::DnsServers;
+use crate::kernel::family::{Address, derive_default};
 
 /// The Service whose ClusterIP is the address of the DNS server on every node.
 pub const DNS_SERVICE: &str = "kube-system/kube-dns";
@@ -46,14 +46,14 @@ pub struct PortRecord {
     pub node_port: Option<u16>,
 }
 
-/// A Service. IPv6 addresses are left out.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ServiceRecord {
+/// A Service, with the addresses of one family.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, bound = "")]
+pub struct ServiceRecord<A: Address = Ipv4Addr> {
     /// Creation time in Unix seconds. The older Service wins when two claim the same address and port.
     pub created: i64,
-    /// `None` for headless and ExternalName Services.
-    pub cluster_ip: Option<Ipv4Addr>,
+    /// `None` for headless and ExternalName Services, and for those without this family.
+    pub cluster_ip: Option<A>,
     /// `clusterIP: None`
     pub headless: bool,
     /// Set for ExternalName Services only.
@@ -61,15 +61,15 @@ pub struct ServiceRecord {
     /// `spec.ports`
     pub ports: Vec<PortRecord>,
     /// `spec.externalIPs`
-    pub external_ips: Vec<Ipv4Addr>,
+    pub external_ips: Vec<A>,
     /// `status.loadBalancer.ingress`
-    pub load_balancer_ips: Vec<Ipv4Addr>,
+    pub load_balancer_ips: Vec<A>,
     /// The protocols and ports that the control plane has not assigned to it on those addresses. After an edit, the
     /// addresses are still listed for a moment although a new port may be another Service's.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unassigned_ports: Vec<(u8, u16)>,
     /// Clients that may use the load balancer addresses; `None` allows all.
-    pub source_ranges: Option<Vec<Ipv4Network>>,
+    pub source_ranges: Option<Vec<A::Network>>,
     /// The timeout of ClientIP session affinity, if that is enabled.
     pub affinity_seconds: Option<u32>,
     /// `internalTrafficPolicy: Local`
@@ -83,7 +83,7 @@ pub struct ServiceRecord {
     pub other_proxy: bool,
     /// The address for which one node answers ARP.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub virtual_ip: Option<Ipv4Addr>,
+    pub virtual_ip: Option<A>,
     /// That node, according to the status.
     #[serde(skip)]
     pub holder: Option<String>,
@@ -92,11 +92,32 @@ pub struct ServiceRecord {
     pub custom_dns: Option<Box<CustomDns>>,
 }
 
+derive_default!(ServiceRecord {
+    created,
+    cluster_ip,
+    headless,
+    external_name,
+    ports,
+    external_ips,
+    load_balancer_ips,
+    unassigned_ports,
+    source_ranges,
+    affinity_seconds,
+    internal_local,
+    external_local,
+    health_check_port,
+    other_proxy,
+    virtual_ip,
+    holder,
+    custom_dns,
+});
+
 /// One endpoint of a slice, with Kubernetes' defaults for absent conditions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EndpointRecord {
+#[serde(bound = "")]
+pub struct EndpointRecord<A: Address = Ipv4Addr> {
     /// The first address; Kubernetes gives the others no meaning.
-    pub address: Ipv4Addr,
+    pub address: A,
     /// The DNS label under a headless Service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
@@ -111,31 +132,35 @@ pub struct EndpointRecord {
     pub terminating: bool,
 }
 
-/// An IPv4 EndpointSlice.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SliceRecord {
+/// An EndpointSlice.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
+pub struct SliceRecord<A: Address = Ipv4Addr> {
     /// Target ports, the same for all endpoints.
     pub ports: Vec<PortRecord>,
     /// In the order of the slice.
-    pub endpoints: Vec<EndpointRecord>,
+    pub endpoints: Vec<EndpointRecord<A>>,
     /// It has the label `service.kubernetes.io/headless`, so its endpoints get DNS records but no traffic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub headless: bool,
 }
 
-/// All Services and their slices.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Catalog {
-    services: BTreeMap<String, Arc<ServiceRecord>>,
+derive_default!(SliceRecord { ports, endpoints, headless });
+
+/// The Services and their slices in one family. The catalog for IPv4 has every Service, and the one for IPv6 only those
+/// with a ClusterIP.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(default, bound = "")]
+pub struct Catalog<A: Address = Ipv4Addr> {
+    services: BTreeMap<String, Arc<ServiceRecord<A>>>,
     /// By Service key, then by slice key. A slice may arrive before its Service.
-    slices: BTreeMap<String, BTreeMap<String, Arc<SliceRecord>>>,
+    slices: BTreeMap<String, BTreeMap<String, Arc<SliceRecord<A>>>>,
     /// Slice key to Service key.
     #[serde(skip)]
     owners: BTreeMap<String, String>,
     /// How many Services have each ClusterIP. Two can while a list replaces older state.
     #[serde(skip)]
-    cluster_ips: BTreeMap<Ipv4Addr, u32>,
+    cluster_ips: BTreeMap<A, u32>,
     /// The keys of the Services that have a virtual IP.
     #[serde(skip)]
     with_virtual_ip: BTreeSet<String>,
@@ -143,7 +168,13 @@ pub struct Catalog {
     changed: BTreeSet<String>,
 }
 
-impl Catalog {
+derive_default!(Catalog { services, slices, owners, cluster_ips, with_virtual_ip, changed });
+
+impl<A: Address> Catalog<A> {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.services.is_empty() && self.slices.is_empty()
+    }
+
     /// Rebuilds the indexes after deserialization, and marks every Service as changed.
     pub fn restored(&mut self) {
         for (service, slices) in &self.slices {
@@ -163,22 +194,22 @@ impl Catalog {
     }
 
     /// The Service with this key.
-    pub fn service(&self, key: &str) -> Option<&ServiceRecord> {
+    pub fn service(&self, key: &str) -> Option<&ServiceRecord<A>> {
         self.services.get(key).map(Arc::as_ref)
     }
 
     /// The slices of the Service with this key. An endpoint may appear in more than one.
-    pub fn slices(&self, key: &str) -> impl Iterator<Item = &SliceRecord> {
+    pub fn slices(&self, key: &str) -> impl Iterator<Item = &SliceRecord<A>> {
         self.slices.get(key).into_iter().flat_map(BTreeMap::values).map(Arc::as_ref)
     }
 
     /// Those of [`Catalog::slices`] whose endpoints may get the Service's traffic.
-    pub(crate) fn proxied_slices(&self, key: &str) -> impl Iterator<Item = &SliceRecord> {
+    pub(crate) fn proxied_slices(&self, key: &str) -> impl Iterator<Item = &SliceRecord<A>> {
         self.slices(key).filter(|slice| !slice.headless)
     }
 
     /// Each virtual IP, with its Service's key and record.
-    pub(crate) fn virtual_ips(&self) -> impl Iterator<Item = (Ipv4Addr, &str, &ServiceRecord)> {
+    pub(crate) fn virtual_ips(&self) -> impl Iterator<Item = (A, &str, &ServiceRecord<A>)> {
         self.with_virtual_ip.iter().filter_map(|key| {
             let service = self.service(key)?;
             Some((service.virtual_ip?, key.as_str(), service))
@@ -186,7 +217,7 @@ impl Catalog {
     }
 
     /// The ClusterIP of [`DNS_SERVICE`].
-    pub fn dns_address(&self) -> Option<Ipv4Addr> {
+    pub fn dns_address(&self) -> Option<A> {
         self.service(DNS_SERVICE)?.cluster_ip
     }
 
@@ -195,17 +226,17 @@ impl Catalog {
         self.service(DNS_SERVICE).is_some_and(|service| service.custom_dns.is_some())
     }
 
-    /// For each /16 that has ClusterIPs, the smallest network that contains them. These networks lie
+    /// For each /16 or /112 that has ClusterIPs, the smallest network that contains them. These networks lie
     /// inside the Service CIDR whatever its size, so netd does not need to be configured with it.
-    pub fn cluster_ip_ranges(&self) -> Vec<Ipv4Network> {
+    pub fn cluster_ip_ranges(&self) -> Vec<A::Network> {
         let mut ranges = Vec::new();
         let mut next = self.cluster_ips.keys().next();
         while let Some(first) = next {
-            let end = Ipv4Addr::from(first.to_bits() | 0xffff);
+            let end = A::from_number(first.number() | 0xffff);
             let last = self.cluster_ips.range(..=end).next_back().map_or(first, |(last, _)| last);
-            let prefix = (first.to_bits() ^ last.to_bits()).leading_zeros();
-            let network = Ipv4Addr::from(first.to_bits() & (u32::MAX << (32 - prefix)));
-            ranges.extend(Ipv4Network::new(network, prefix as u8));
+            let host_bits = u128::BITS - (first.number() ^ last.number()).leading_zeros();
+            let network = A::from_number(first.number() & (u128::MAX << host_bits));
+            ranges.extend(network.with_prefix(A::BITS - host_bits as u8));
             next = self.cluster_ips.range(end..).map(|(address, _)| address).find(|address| **address > end);
         }
         ranges
@@ -218,7 +249,8 @@ impl Catalog {
 
     /// Stores a Service, or removes it. Returns whether anything changed.
     pub fn set_service(&mut self, key: &str, service: Option<&Service>) -> bool {
-        let record = service.map(|service| service_record(key, service));
+        let record = service.map(|service| service_record::<A>(key, service));
+        let record = record.filter(|record| !A::IS_IPV6 || record.cluster_ip.is_some());
         if self.service(key) == record.as_ref() {
             return false;
         }
@@ -250,7 +282,7 @@ impl Catalog {
 
     /// Stores an EndpointSlice, or removes it. Returns whether anything changed.
     pub fn set_slice(&mut self, key: &str, slice: Option<&EndpointSlice>) -> bool {
-        let new = slice.and_then(|slice| Some((owner_of(key, slice)?, slice_record(slice))));
+        let new = slice.and_then(|slice| Some((owner_of::<A>(key, slice)?, slice_record(slice))));
         let old = self.owners.get(key).and_then(|owner| Some((owner, self.slices.get(owner)?.get(key)?.as_ref())));
         if old == new.as_ref().map(|(owner, record)| (owner, record)) {
             return false;
@@ -290,10 +322,10 @@ impl Catalog {
 }
 
 /// The key of the slice's Service; `None` for a slice that netd has no use for.
-fn owner_of(key: &str, slice: &EndpointSlice) -> Option<String> {
+fn owner_of<A: Address>(key: &str, slice: &EndpointSlice) -> Option<String> {
     let (namespace, _) = key.split_once('/')?;
     let service = slice.metadata.labels.as_ref()?.get(SERVICE_NAME_LABEL)?;
-    (slice.address_type == "IPv4").then(|| format!("{namespace}/{service}"))
+    (slice.address_type == A::NAME).then(|| format!("{namespace}/{service}"))
 }
 
 pub(crate) fn port_number(port: Option<i32>) -> Option<u16> {
@@ -309,7 +341,7 @@ fn port_record(name: Option<&str>, protocol: Option<&str>, port: Option<i32>) ->
     })
 }
 
-fn service_record(key: &str, service: &Service) -> ServiceRecord {
+fn service_record<A: Address>(key: &str, service: &Service) -> ServiceRecord<A> {
     let Some(spec) = &service.spec else { return ServiceRecord::default() };
     let is = |field: &Option<String>, value: &str| field.as_deref() == Some(value);
     let ports = spec.ports.iter().flatten().filter_map(|port| {
@@ -325,20 +357,24 @@ fn service_record(key: &str, service: &Service) -> ServiceRecord {
     let is_external_name = is(&spec.type_, "ExternalName");
     ServiceRecord {
         created: service.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
-        cluster_ip: spec.cluster_ip.as_ref().filter(|_| !is_external_name).and_then(|ip| ip.parse().ok()),
+        cluster_ip: if is_external_name {
+            None
+        } else {
+            trellis_model::service::cluster_ips(spec).find_map(A::from_ip)
+        },
         headless: is(&spec.cluster_ip, "None"),
         external_name: spec.external_name.clone().filter(|_| is_external_name),
         ports: ports.collect(),
         external_ips: spec.external_ips.iter().flatten().filter_map(|ip| ip.parse().ok()).collect(),
         load_balancer_ips: ingress.filter_map(|ingress| ingress.ip.as_ref()?.parse().ok()).collect(),
         unassigned_ports: unassigned_ports(service).unwrap_or_default(),
-        source_ranges: source_ranges(service),
+        source_ranges: source_ranges::<A>(service),
         affinity_seconds: is(&spec.session_affinity, "ClientIP").then(|| timeout.unwrap_or(DEFAULT_AFFINITY_SECONDS)),
         internal_local: is(&spec.internal_traffic_policy, "Local"),
         external_local: is(&spec.external_traffic_policy, "Local"),
         health_check_port: port_number(spec.health_check_node_port),
         other_proxy: has_label(&service.metadata, PROXY_NAME_LABEL),
-        virtual_ip: virtual_ip::address(service),
+        virtual_ip: virtual_ip::address(service).and_then(|address| A::from_ip(address.into())),
         holder: virtual_ip::holder(service).map(str::to_owned),
         custom_dns: if key == DNS_SERVICE { CustomDns::of(spec).map(Box::new) } else { None },
     }
@@ -363,8 +399,8 @@ fn unassigned_ports(service: &Service) -> Option<Vec<(u8, u16)>> {
     Some(unassigned)
 }
 
-/// A list that has no IPv4 range admits no client.
-fn source_ranges(service: &Service) -> Option<Vec<Ipv4Network>> {
+/// A list that has no range of this family admits none of its clients.
+fn source_ranges<A: Address>(service: &Service) -> Option<Vec<A::Network>> {
     let field = service.spec.as_ref()?.load_balancer_source_ranges.as_ref().filter(|ranges| !ranges.is_empty());
     let ranges: Vec<&str> = match field {
         Some(ranges) => ranges.iter().map(String::as_str).collect(),
@@ -376,7 +412,7 @@ fn source_ranges(service: &Service) -> Option<Vec<Ipv4Network>> {
     Some(ranges.into_iter().filter_map(|range| range.trim().parse().ok()).collect())
 }
 
-fn slice_record(slice: &EndpointSlice) -> SliceRecord {
+fn slice_record<A: Address>(slice: &EndpointSlice) -> SliceRecord<A> {
     let ports = slice.ports.iter().flatten();
     let endpoints = slice.endpoints.iter().filter_map(|endpoint| {
         let conditions = endpoint.conditions.clone().unwrap_or_default();

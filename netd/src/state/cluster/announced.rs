@@ -7,6 +7,7 @@ use trellis_gossip::{Liveness, View};
 use trellis_model::policy::Policy;
 
 use super::{Cluster, PodRecord};
+use crate::kernel::family::Mapping;
 
 impl Cluster {
     /// The addresses of the other live nodes that run a Pod whose ingress policy may admit this one.
@@ -42,7 +43,9 @@ impl Cluster {
         }
         let old = pod.clone();
         pod.addresses.push(address.into());
-        self.announced.insert(uid.to_owned(), address);
+        // If the Pod has no IPv6, nobody else has that address either.
+        pod.addresses.extend(node.ipv6_cidr.map(|cidr| IpAddr::V6(Mapping::of(cidr.ip()).address(address))));
+        self.announced.insert(uid.to_owned(), pod.addresses.clone());
         self.note_pod(uid, Some(&old));
         true
     }
@@ -50,7 +53,7 @@ impl Cluster {
     /// Carries an announced address over to a newer record, until the API shows an address itself.
     pub(super) fn keep_announced(&mut self, uid: &str, record: &mut PodRecord) {
         if record.addresses.is_empty() && !record.finished {
-            record.addresses.extend(self.announced.get(uid).copied().map(IpAddr::V4));
+            record.addresses.extend(self.announced.get(uid).into_iter().flatten());
         } else {
             self.announced.remove(uid);
         }

@@ -6,15 +6,16 @@ mod hop;
 mod tunnels;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use trellis_gossip::{Liveness, View};
+use trellis_model::dual_stack;
 use trellis_model::forwarding::Forwarding;
 use trellis_model::lost_pods::LostPods;
 use trellis_model::policy::{NamedPort, NamespaceView, Namespaces, PodView, Policy, PolicyError, Protocol};
@@ -23,6 +24,7 @@ use trellis_proto::ports::GOSSIP;
 
 pub use self::hop::Hop;
 use super::catalog::{Catalog, DnsServers, port_number};
+use crate::kernel::family::{Address, Network};
 
 /// An object that cannot be understood; what was known of it before stays in force.
 #[derive(Debug, Error)]
@@ -115,13 +117,32 @@ pub struct NodeRecord {
     pub(crate) lost: Option<Box<LostPods>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) forwarding: Option<Forwarding>,
+    /// The control plane sets it only while the node's daemons support IPv6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) ipv6_cidr: Option<Ipv6Network>,
+    /// Its own IPv6 address, which a dual-stack node need not have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) ipv6_address: Option<Ipv6Addr>,
+}
+
+impl NodeRecord {
+    /// Its Pod ranges in one family.
+    pub(crate) fn cidrs<A: Address>(&self) -> impl Iterator<Item = A::Network> {
+        let all = self.pod_cidrs.iter().copied().map(IpNetwork::V4).chain(self.ipv6_cidr.map(IpNetwork::V6));
+        all.filter_map(A::Network::from_network)
+    }
+
+    pub(crate) fn address_of<A: Address>(&self) -> Option<A> {
+        A::from_ip(if A::IS_IPV6 { self.ipv6_address?.into() } else { self.address?.into() })
+    }
 }
 
 /// A container port that is published on the Pod's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HostPort {
+#[serde(bound = "")]
+pub struct HostPort<A: Address = Ipv4Addr> {
     /// `None` publishes it on all of the node's addresses.
-    pub host_ip: Option<Ipv4Addr>,
+    pub host_ip: Option<A>,
     /// IANA protocol number.
     pub protocol: u8,
     /// The port on the node.
@@ -147,6 +168,9 @@ pub struct PodRecord {
     node: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     host_ports: Vec<HostPort>,
+    /// Empty unless the Pod has an IPv6 address.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    ipv6_host_ports: Vec<HostPort<Ipv6Addr>>,
     /// The kind and name of its controller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) controller: Option<(String, String)>,
@@ -156,6 +180,7 @@ impl PodRecord {
     fn new(pod: &Pod) -> Self {
         let view = PodView::from_pod(pod);
         let controller = pod.metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true));
+        let has_ipv6 = view.addresses.iter().any(IpAddr::is_ipv6);
         Self {
             namespace: view.namespace,
             name: view.name,
@@ -166,6 +191,7 @@ impl PodRecord {
             finished: trellis_model::resources::is_finished(pod),
             node: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).unwrap_or_default(),
             host_ports: host_ports(pod),
+            ipv6_host_ports: if has_ipv6 { host_ports(pod) } else { Vec::new() },
             controller: controller.map(|owner| (owner.kind.clone(), owner.name.clone())),
         }
     }
@@ -175,8 +201,17 @@ impl PodRecord {
         if self.finished { &[] } else { &self.host_ports }
     }
 
+    pub(crate) fn ipv6_host_ports(&self) -> &[HostPort<Ipv6Addr>] {
+        if self.finished { &[] } else { &self.ipv6_host_ports }
+    }
+
     /// As the model takes it; `address` stands in for what the API says.
     pub fn view(&self, uid: &str, address: Option<Ipv4Addr>) -> PodView {
+        self.view_at(uid, address.map(IpAddr::V4))
+    }
+
+    /// As [`Self::view`], in either family.
+    pub(crate) fn view_at(&self, uid: &str, address: Option<IpAddr>) -> PodView {
         let protocol = |number: u8| Protocol::ALL.into_iter().find(|p| p.number() == number).unwrap_or_default();
         PodView {
             uid: uid.into(),
@@ -184,7 +219,7 @@ impl PodRecord {
             name: self.name.clone(),
             labels: self.labels.clone(),
             addresses: match address {
-                Some(ip) => vec![IpAddr::V4(ip)],
+                Some(ip) => vec![ip],
                 None => self.addresses.clone(),
             },
             ports: self
@@ -215,11 +250,14 @@ pub struct Cluster {
     /// Empty in state saved by a release without Services.
     #[serde(default)]
     pub services: Catalog,
+    /// The Services that have an IPv6 ClusterIP, and the IPv6 slices.
+    #[serde(default, skip_serializing_if = "Catalog::is_empty")]
+    pub(crate) ipv6_services: Catalog<Ipv6Addr>,
     #[serde(default)]
     tunnels: tunnels::Tunnels,
     /// Pod addresses that other nodes announced and that the API does not show yet, by uid.
     #[serde(skip)]
-    announced: BTreeMap<String, Ipv4Addr>,
+    announced: BTreeMap<String, Vec<IpAddr>>,
     /// The nodes that have had a Pod that binds the gossip port.
     #[serde(skip)]
     pub(crate) gossip_port_claims: BTreeSet<String>,
@@ -251,6 +289,7 @@ impl Cluster {
     /// To be called after reading from disk.
     pub fn restored(&mut self) -> Vec<ObjectError> {
         self.services.restored();
+        self.ipv6_services.restored();
         let mut errors = Vec::new();
         for (key, policy) in &self.policies {
             match Policy::from_k8s(policy) {
@@ -305,8 +344,16 @@ impl Cluster {
                 self.parsed.retain(|key, _| listed.contains(key));
             }
             Kind::Pod => self.pods.clear(),
-            Kind::Service => self.services.retain_services(&objects.iter().map(key_of).collect()),
-            Kind::EndpointSlice => self.services.retain_slices(&objects.iter().map(key_of).collect()),
+            Kind::Service => {
+                let listed = objects.iter().map(key_of).collect();
+                self.services.retain_services(&listed);
+                self.ipv6_services.retain_services(&listed);
+            }
+            Kind::EndpointSlice => {
+                let listed = objects.iter().map(key_of).collect();
+                self.services.retain_slices(&listed);
+                self.ipv6_services.retain_slices(&listed);
+            }
         }
         let errors = objects.iter().filter_map(|object| self.upsert(kind, object).err()).collect();
         self.announced.retain(|uid, _| self.pods.contains_key(uid));
@@ -395,10 +442,12 @@ impl Cluster {
 
     fn set_service(&mut self, key: &str, service: Option<&Service>) {
         self.change_services(|services| services.set_service(key, service));
+        self.changes += u64::from(self.ipv6_services.set_service(key, service));
     }
 
     fn set_slice(&mut self, key: &str, slice: Option<&EndpointSlice>) {
         self.change_services(|services| services.set_slice(key, slice));
+        self.changes += u64::from(self.ipv6_services.set_slice(key, slice));
     }
 
     fn change_services(&mut self, change: impl FnOnce(&mut Catalog) -> bool) {
@@ -481,6 +530,16 @@ impl Cluster {
     /// While the control plane answers (`api_is_fresh`), a Node whose lease is alive keeps its
     /// route although gossip holds it for dead: its netd may be restarting, its Pods are there.
     pub fn node_routes(&self, own: &str, view: &View, api_is_fresh: bool) -> BTreeMap<Ipv4Network, Hop> {
+        self.node_routes_of::<Ipv4Addr>(own, view, api_is_fresh)
+    }
+
+    /// As [`Self::node_routes`], in either family.
+    pub(crate) fn node_routes_of<A: Address>(
+        &self,
+        own: &str,
+        view: &View,
+        api_is_fresh: bool,
+    ) -> BTreeMap<A::Network, Hop> {
         let mut routes = BTreeMap::new();
         for (name, node) in self.nodes.iter().filter(|(name, _)| *name != own) {
             let member = view.member(name);
@@ -488,8 +547,8 @@ impl Cluster {
             let dead = reported_dead && !(api_is_fresh && node.heard);
             let gossiped = member.and_then(|m| v4(m.identity.address.ip()));
             let Some(address) = node.address.or(gossiped) else { continue };
-            for cidr in &node.pod_cidrs {
-                routes.insert(*cidr, if dead || node.quarantined { Hop::Nowhere } else { Hop::Node(address) });
+            for cidr in node.cidrs::<A>() {
+                routes.insert(cidr, if dead || node.quarantined { Hop::Nowhere } else { Hop::Node(address) });
             }
         }
         routes
@@ -512,14 +571,14 @@ fn decode<T: serde::de::DeserializeOwned>(kind: &'static str, key: &str, json: &
 }
 
 /// The host ports of containers and sidecars. A hostNetwork Pod binds its ports itself.
-fn host_ports(pod: &Pod) -> Vec<HostPort> {
+fn host_ports<A: Address>(pod: &Pod) -> Vec<HostPort<A>> {
     let Some(spec) = pod.spec.as_ref().filter(|spec| spec.host_network != Some(true)) else { return Vec::new() };
     let sidecars = spec.init_containers.iter().flatten().filter(|c| c.restart_policy.as_deref() == Some("Always"));
     let ports = spec.containers.iter().chain(sidecars).flat_map(|container| container.ports.iter().flatten());
     let published = ports.filter_map(|port| {
         let host_ip = match port.host_ip.as_deref() {
-            None | Some("" | "0.0.0.0") => None,
-            Some(address) => Some(address.parse().ok()?),
+            None | Some("") => None,
+            Some(address) => Some(address.parse::<A>().ok()?).filter(|address| *address != A::UNSPECIFIED),
         };
         Some(HostPort {
             host_ip,
@@ -554,8 +613,11 @@ fn node_record(node: &Node) -> NodeRecord {
     let status = node.status.as_ref();
     let addresses = status.and_then(|status| status.addresses.as_deref()).unwrap_or_default();
     let conditions = status.and_then(|status| status.conditions.as_deref()).unwrap_or_default();
+    let ipv6_cidr = dual_stack::node_pod_range(node);
     NodeRecord {
         pod_cidrs,
+        ipv6_cidr,
+        ipv6_address: ipv6_cidr.and_then(|_| dual_stack::node_address(node)),
         address: addresses.iter().filter(|a| a.type_ == "InternalIP").find_map(|a| a.address.parse().ok()),
         // An agent whose netd has stopped says False: its Pods are there all the same.
         heard: conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status != "Unknown"),

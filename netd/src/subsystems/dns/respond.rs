@@ -172,7 +172,7 @@ fn resolve(zone: &Zone, mut name: Name, record_type: RecordType, message: &mut M
             }
             Lookup::Found { answers, .. } if answers.is_empty() => message.authorities.push(zone.soa(&name)),
             Lookup::Found { mut answers, additionals } => {
-                if record_type == RecordType::A && answers.len() > 1 {
+                if matches!(record_type, RecordType::A | RecordType::AAAA) && answers.len() > 1 {
                     // Most clients use the first address only.
                     answers.shuffle(&mut rand::rng());
                 }

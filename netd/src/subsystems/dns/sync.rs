@@ -1,38 +1,64 @@
 //! Copies changed Services from netd's catalog into the zone.
 
+use std::net::{IpAddr, Ipv6Addr};
+
 use trellis_model::policy::Protocol;
 
 use super::SharedZone;
 use super::zone::{Endpoint, Port, Service, Slice, Target};
+use crate::kernel::family::Address;
 use crate::state::catalog::{Catalog, PortRecord};
 
 impl SharedZone {
     /// Updates the Services with these keys (`namespace/name`), and removes those that the catalog no longer has.
     pub fn sync<'k>(&self, catalog: &Catalog, keys: impl IntoIterator<Item = &'k str>) {
+        self.sync_both(catalog, &Catalog::default(), keys);
+    }
+
+    /// As [`Self::sync`], with the IPv6 records too.
+    pub(crate) fn sync_both<'k>(
+        &self,
+        ipv4: &Catalog,
+        ipv6: &Catalog<Ipv6Addr>,
+        keys: impl IntoIterator<Item = &'k str>,
+    ) {
         for key in keys {
             if let Some((namespace, name)) = key.split_once('/') {
-                self.set(namespace, name, service(catalog, key));
+                self.set(namespace, name, service(ipv4, ipv6, key));
             }
         }
     }
 }
 
-fn service(catalog: &Catalog, key: &str) -> Option<Service> {
-    let record = catalog.service(key)?;
+fn service(ipv4: &Catalog, ipv6: &Catalog<Ipv6Addr>, key: &str) -> Option<Service> {
+    let record = ipv4.service(key)?;
+    let cluster_ips: Box<[IpAddr]> = cluster_ip(ipv4, key).into_iter().chain(cluster_ip(ipv6, key)).collect();
     let target = match &record.external_name {
         Some(name) => Target::ExternalName(name.as_str().into()),
         None if record.headless => Target::Headless,
-        None => Target::ClusterIp(record.cluster_ip?),
+        None if cluster_ips.is_empty() => return None,
+        None => Target::ClusterIp(cluster_ips),
     };
-    let slices = catalog.slices(key).filter_map(|slice| {
+    Some(Service { target, ports: ports(&record.ports), slices: slices(ipv4, key).chain(slices(ipv6, key)).collect() })
+}
+
+fn cluster_ip(catalog: &Catalog<impl Address>, key: &str) -> Option<IpAddr> {
+    catalog.service(key)?.cluster_ip.map(Into::into)
+}
+
+fn slices<A: Address>(catalog: &Catalog<A>, key: &str) -> impl Iterator<Item = Slice> {
+    let own = cluster_ip(catalog, key);
+    catalog.slices(key).filter_map(move |slice| {
         // The endpoint of `kube-dns` is its own ClusterIP, which has a PTR record already.
-        let ready = slice.endpoints.iter().filter(|found| found.ready && Some(found.address) != record.cluster_ip);
+        let ready = slice.endpoints.iter().filter(|found| found.ready && Some(found.address.into()) != own);
         let endpoints: Vec<Endpoint> = ready
-            .map(|found| Endpoint { address: found.address, hostname: found.hostname.as_deref().map(Into::into) })
+            .map(|found| Endpoint {
+                address: found.address.into(),
+                hostname: found.hostname.as_deref().map(Into::into),
+            })
             .collect();
         (!endpoints.is_empty()).then(|| Slice { ports: ports(&slice.ports), endpoints })
-    });
-    Some(Service { target, ports: ports(&record.ports), slices: slices.collect() })
+    })
 }
 
 fn ports(records: &[PortRecord]) -> Vec<Port> {

@@ -19,9 +19,11 @@ fn port(name: &str, protocol: Protocol, number: u16) -> Port {
     Port { name: name.into(), protocol, number }
 }
 
-pub fn cluster_ip(address: &str) -> Option<Service> {
+/// A dual-stack Service's addresses are separated by a comma.
+pub fn cluster_ip(addresses: &str) -> Option<Service> {
+    let addresses = addresses.split(',').map(|address| address.parse().unwrap()).collect();
     let ports = vec![port("http", Protocol::Tcp, 80), port("stats", Protocol::Udp, 8125)];
-    Some(Service { target: Target::ClusterIp(address.parse().unwrap()), ports, slices: Vec::new() })
+    Some(Service { target: Target::ClusterIp(addresses), ports, slices: Vec::new() })
 }
 
 pub fn external(name: &str) -> Option<Service> {
@@ -41,7 +43,8 @@ fn slice(ports: Vec<Port>, endpoints: &[(&str, Option<&str>)]) -> Slice {
 }
 
 pub fn large(count: u32) -> Option<Service> {
-    let endpoints = (0..count).map(|n| Endpoint { address: Ipv4Addr::from_bits(0x0af4_0000 + n), hostname: None });
+    let endpoints =
+        (0..count).map(|n| Endpoint { address: Ipv4Addr::from_bits(0x0af4_0000 + n).into(), hostname: None });
     headless(vec![Slice { ports: vec![port("sql", Protocol::Tcp, 5432)], endpoints: endpoints.collect() }])
 }
 
@@ -157,6 +160,61 @@ fn the_zone_follows_the_specification() {
     }
     let srv = ask(&zone, &query("_sql._tcp.db.shop.svc.cluster.local", SRV));
     assert_eq!(srv.additionals.len(), 3);
+}
+
+fn reverse_name(address: &str) -> String {
+    let name = Name::from(address.parse::<std::net::IpAddr>().unwrap());
+    name.to_ascii().trim_end_matches('.').to_owned()
+}
+
+#[test]
+fn ipv6_addresses_have_the_same_records_and_an_absent_family_is_no_error() {
+    use RecordType::{A, AAAA, PTR, SRV};
+    let mut zone = zone();
+    zone.set("shop", "web", cluster_ip("10.96.1.2,fd00:1::12"));
+    zone.set("shop", "six", cluster_ip("fd00:1::6"));
+    let sql = || vec![port("sql", Protocol::Tcp, 5432)];
+    let ipv4 = slice(sql(), &[("10.244.1.7", Some("db-0")), ("10.244.3.9", Some("db-1"))]);
+    let ipv6 = slice(sql(), &[("fd00::af4:107", Some("db-0")), ("fd00::af4:208", None)]);
+    zone.set("shop", "db", headless(vec![ipv4, ipv6]));
+    zone.set("shop", "peers", headless(vec![slice(Vec::new(), &[("fd00:2::", None)])]));
+    for (name, record_type, expected) in [
+        ("web.shop~", A, "10.96.1.2"),
+        ("web.shop~", AAAA, "fd00:1::12"),
+        ("www.shop~", AAAA, "fd00:1::12, web.shop~"),
+        ("six.shop~", AAAA, "fd00:1::6"),
+        ("six.shop~", A, ""),
+        ("_http._tcp.web.shop~", SRV, "0 100 80 web.shop~"),
+        ("db.shop~", A, "10.244.1.7, 10.244.3.9"),
+        ("db.shop~", AAAA, "fd00::af4:107, fd00::af4:208"),
+        ("db-0.db.shop~", AAAA, "fd00::af4:107"),
+        ("db-1.db.shop~", AAAA, ""),
+        ("fd00--af4-208.db.shop~", AAAA, "fd00::af4:208"),
+        ("fd00--af4-208.db.shop~", A, ""),
+        ("fd00--af4-209.db.shop~", AAAA, "NXDomain"),
+        ("db.shop~", SRV, "0 33 5432 db-0.db.shop~, 0 33 5432 db-1.db.shop~, 0 33 5432 fd00--af4-208.db.shop~"),
+        ("peers.shop~", A, ""),
+        ("fd00-2--0.peers.shop~", AAAA, "fd00:2::"),
+        ("fd00--af4-909.shop.pod.cluster.local", AAAA, "fd00::af4:909"),
+        ("fd00--af4-909.shop.pod.cluster.local", A, ""),
+        ("fd00--af4--909.shop.pod.cluster.local", AAAA, "NXDomain"),
+        (&reverse_name("fd00:1::12"), PTR, "web.shop~"),
+        (&reverse_name("fd00:1::12").to_uppercase(), PTR, "web.shop~"),
+        (&reverse_name("fd00::af4:107"), PTR, "db-0.db.shop~"),
+        (&reverse_name("fd00:2::"), PTR, "fd00-2--0.peers.shop~"),
+    ] {
+        let response = ask(&zone, &query(&name.replace('~', ".svc.cluster.local"), record_type));
+        assert_eq!(summary(&response), expected, "{name} {record_type}");
+    }
+    let srv = ask(&zone, &query("_http._tcp.web.shop.svc.cluster.local", SRV));
+    assert_eq!(srv.additionals.iter().map(Record::record_type).collect::<Vec<_>>(), [A, AAAA]);
+
+    let known = reverse_name("fd00:1::12");
+    for name in [reverse_name("2001:db8::1"), known[2..].to_owned(), format!("0.{known}"), format!("0{known}")] {
+        assert!(forwarded(&zone, &name, PTR).is_some(), "{name}");
+    }
+    zone.set("shop", "web", cluster_ip("10.96.1.2"));
+    assert!(forwarded(&zone, &known, PTR).is_some());
 }
 
 #[test]

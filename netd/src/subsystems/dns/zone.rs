@@ -3,10 +3,10 @@
 //! Records are not stored: each answer is computed from the one Service that the name refers to.
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, LazyLock};
 
-use hickory_proto::rr::rdata::{A, CNAME, NS, PTR, SOA, SRV, TXT};
+use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use trellis_model::policy::Protocol;
 
@@ -37,9 +37,9 @@ pub struct Service {
 /// What a Service's name resolves to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// One A record.
-    ClusterIp(Ipv4Addr),
-    /// An A record for each ready endpoint.
+    /// An A record, an AAAA record, or one of each.
+    ClusterIp(Box<[IpAddr]>),
+    /// An A or AAAA record for each ready endpoint.
     Headless,
     /// A CNAME record.
     ExternalName(Box<str>),
@@ -69,14 +69,14 @@ pub struct Slice {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
     /// Its address.
-    pub address: Ipv4Addr,
-    /// Without one, the endpoint is named after its address: `10-244-1-7`.
+    pub address: IpAddr,
+    /// Without one, the endpoint is named after its address: `10-244-1-7` or `fd00--af4-107`.
     pub hostname: Option<Box<str>>,
 }
 
 impl Endpoint {
     fn label(&self) -> String {
-        self.hostname.as_deref().map_or_else(|| self.address.to_string().replace('.', "-"), str::to_owned)
+        self.hostname.as_deref().map_or_else(|| dashed_label(self.address), str::to_owned)
     }
 }
 
@@ -124,10 +124,10 @@ impl Question<'_> {
     }
 
     /// The answer for a name that exists only if it has an address.
-    fn addresses(self, addresses: impl Iterator<Item = Ipv4Addr>) -> Lookup {
+    fn addresses(self, addresses: impl Iterator<Item = IpAddr>) -> Lookup {
         // An endpoint that moves between slices is briefly in both.
-        let unique: BTreeSet<Ipv4Addr> = addresses.collect();
-        if unique.is_empty() { Lookup::NoSuchName } else { self.select(unique.into_iter().map(a)) }
+        let unique: BTreeSet<IpAddr> = addresses.collect();
+        if unique.is_empty() { Lookup::NoSuchName } else { self.select(unique.into_iter().map(address_data)) }
     }
 }
 
@@ -139,7 +139,7 @@ pub struct Zone {
     /// The number of Services in each namespace that has any.
     namespaces: HashMap<Box<str>, usize>,
     /// The addresses that have a PTR record, each with its key in `services`.
-    reverse: BTreeSet<(Ipv4Addr, Arc<str>)>,
+    reverse: BTreeSet<(IpAddr, Arc<str>)>,
     serial: u32,
 }
 
@@ -168,12 +168,13 @@ impl Zone {
         }
     }
 
-    /// The ClusterIP of `kube-system/kube-dns`, to which Pods send their queries.
+    /// The IPv4 ClusterIP of `kube-system/kube-dns`, to which Pods send their queries.
     pub fn server_address(&self) -> Option<Ipv4Addr> {
-        match self.services.get("kube-dns.kube-system")?.target {
-            Target::ClusterIp(address) => Some(address),
-            Target::Headless | Target::ExternalName(_) => None,
-        }
+        let service = self.services.get("kube-dns.kube-system")?;
+        service.cluster_ips().iter().find_map(|address| match address {
+            IpAddr::V4(address) => Some(*address),
+            IpAddr::V6(_) => None,
+        })
     }
 
     /// The record that accompanies a negative answer about `owner` and says how long it may be cached.
@@ -192,8 +193,8 @@ impl Zone {
         let text = lowercase(name);
         if let Some(relative) = below(&text, DOMAIN) {
             self.forward(relative, question)
-        } else if let Some(address) = below(&text, "in-addr.arpa").and_then(|octets| octets.parse::<Ipv4Addr>().ok()) {
-            self.pointers(Ipv4Addr::from_bits(address.to_bits().swap_bytes()), question)
+        } else if let Some(address) = reversed_address(&text) {
+            self.pointers(address, question)
         } else {
             Lookup::Outside
         }
@@ -204,7 +205,7 @@ impl Zone {
             ("", "") => question.select([self.soa_data(), RData::NS(NS(NAME_SERVER.clone()))]),
             ("", "svc" | "pod" | "dns") => Lookup::no_data(),
             ("", "dns-version") => question.select(TXT::try_from(SCHEMA_VERSION.to_owned()).map(RData::TXT)),
-            ("ns", "dns") => question.select(self.server_address().map(a)),
+            ("ns", "dns") => question.select(self.server_address().map(IpAddr::V4).map(address_data)),
             (rest, "svc") => self.service(rest, question),
             (rest, "pod") => match split_last(rest) {
                 ("", _namespace) => Lookup::no_data(),
@@ -225,13 +226,13 @@ impl Zone {
         self.services.get(key).map_or(Lookup::NoSuchName, |service| service.lookup(key, prefix, question))
     }
 
-    fn pointers(&self, address: Ipv4Addr, question: Question<'_>) -> Lookup {
+    fn pointers(&self, address: IpAddr, question: Question<'_>) -> Lookup {
         let owners = self.reverse.range((address, Arc::from(""))..).take_while(|(found, _)| *found == address);
         // glibc uses the first name and musl the last, so only those of the best rank are returned.
         let mut ranked = BTreeSet::new();
         let pointer = |name| RData::PTR(PTR(name));
         for (key, service) in owners.filter_map(|(_, key)| self.services.get_key_value(key)) {
-            if service.target == Target::ClusterIp(address) {
+            if service.cluster_ips().contains(&address) {
                 return question.select(name(&[key, "svc", DOMAIN]).map(pointer));
             }
             for endpoint in service.endpoints().filter(|endpoint| endpoint.address == address) {
@@ -249,10 +250,17 @@ impl Service {
         self.slices.iter().flat_map(|slice| &slice.endpoints)
     }
 
-    fn reverse_addresses(&self) -> Vec<Ipv4Addr> {
+    fn cluster_ips(&self) -> &[IpAddr] {
+        match &self.target {
+            Target::ClusterIp(addresses) => addresses,
+            Target::Headless | Target::ExternalName(_) => &[],
+        }
+    }
+
+    fn reverse_addresses(&self) -> Vec<IpAddr> {
         let endpoints = self.endpoints().map(|endpoint| endpoint.address);
-        match self.target {
-            Target::ClusterIp(address) => endpoints.chain([address]).collect(),
+        match &self.target {
+            Target::ClusterIp(addresses) => endpoints.chain(addresses.iter().copied()).collect(),
             Target::Headless => endpoints.collect(),
             Target::ExternalName(_) => Vec::new(),
         }
@@ -265,7 +273,7 @@ impl Service {
             (Target::ExternalName(_), _) => Lookup::NoSuchName,
             // Not in the specification, but StatefulSets commonly find their peers this way.
             (_, ("", "")) if question.record_type == RecordType::SRV => self.srv(key, question, |_| true),
-            (Target::ClusterIp(address), ("", "")) => question.select([a(*address)]),
+            (Target::ClusterIp(addresses), ("", "")) => question.addresses(addresses.iter().copied()),
             (Target::Headless, ("", "")) => question.addresses(self.endpoints().map(|endpoint| endpoint.address)),
             (_, (port, protocol)) if protocol.starts_with('_') => {
                 let has_protocol = |found: &Port| !found.name.is_empty() && protocol_label(found.protocol) == protocol;
@@ -297,9 +305,9 @@ impl Service {
         };
         // The labels before the Service's name, with a port or an address.
         let (mut targets, mut addresses) = (BTreeSet::new(), BTreeSet::new());
-        if let Target::ClusterIp(address) = self.target {
+        if let Target::ClusterIp(cluster_ips) = &self.target {
             targets.extend(numbers(&self.ports).into_iter().map(|number| (String::new(), number)));
-            addresses.insert((String::new(), address));
+            addresses.extend(cluster_ips.iter().map(|address| (String::new(), *address)));
         } else {
             let ports = self.slices.iter().map(|slice| (slice, numbers(&slice.ports)));
             for (slice, ports) in ports.filter(|(_, ports)| !ports.is_empty()) {
@@ -320,7 +328,8 @@ impl Service {
         let answers = targets.iter().take(MAX_RECORDS).filter_map(|(label, port)| {
             Some(record(question.name, RData::SRV(SRV::new(0, weight, *port, host(label)?))))
         });
-        let additionals = addresses.iter().filter_map(|(label, address)| Some(record(&host(label)?, a(*address))));
+        let additionals =
+            addresses.iter().filter_map(|(label, address)| Some(record(&host(label)?, address_data(*address))));
         Lookup::Found { answers: answers.collect(), additionals: additionals.collect() }
     }
 }
@@ -334,8 +343,11 @@ fn record(owner: &Name, data: RData) -> Record {
     Record::from_rdata(owner.clone(), TTL, data)
 }
 
-fn a(address: Ipv4Addr) -> RData {
-    RData::A(A(address))
+fn address_data(address: IpAddr) -> RData {
+    match address {
+        IpAddr::V4(address) => RData::A(A(address)),
+        IpAddr::V6(address) => RData::AAAA(AAAA(address)),
+    }
 }
 
 fn protocol_label(protocol: Protocol) -> &'static str {
@@ -375,7 +387,34 @@ fn split_last(name: &str) -> (&str, &str) {
     name.rsplit_once('.').unwrap_or(("", name))
 }
 
-/// Parses `10-244-1-7`.
-fn dashed_address(label: &str) -> Option<Ipv4Addr> {
-    if label.contains('.') { None } else { label.replace('-', ".").parse().ok() }
+fn dashed_label(address: IpAddr) -> String {
+    let mut label = address.to_string().replace(['.', ':'], "-");
+    // A host name cannot end with a dash.
+    if label.ends_with('-') {
+        label.push('0');
+    }
+    label
+}
+
+/// Parses `10-244-1-7` or `fd00--af4-107`.
+fn dashed_address(label: &str) -> Option<IpAddr> {
+    if label.contains(['.', ':']) {
+        return None;
+    }
+    [".", ":"].into_iter().find_map(|separator| label.replace('-', separator).parse().ok())
+}
+
+/// The address that a complete name in `in-addr.arpa` or `ip6.arpa` stands for.
+fn reversed_address(name: &str) -> Option<IpAddr> {
+    if let Some(octets) = below(name, "in-addr.arpa") {
+        let reversed: Ipv4Addr = octets.parse().ok()?;
+        return Some(Ipv4Addr::from_bits(reversed.to_bits().swap_bytes()).into());
+    }
+    let nibbles: Vec<&str> = below(name, "ip6.arpa")?.rsplit('.').collect();
+    let is_nibble = |label: &&str| matches!(label.as_bytes(), [digit] if digit.is_ascii_hexdigit());
+    if nibbles.len() != 32 || !nibbles.iter().all(is_nibble) {
+        return None;
+    }
+    let bits = u128::from_str_radix(&nibbles.concat(), 16).ok()?;
+    Some(Ipv6Addr::from_bits(bits).into())
 }

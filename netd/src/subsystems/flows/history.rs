@@ -2,14 +2,16 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use trellis_model::policy::Protocol;
-use trellis_proto::api::{FlowOverflow, RecordedFlow};
+use trellis_proto::api::{FlowOverflow, Ipv6FlowAddresses, RecordedFlow};
 
 use super::leases::LeaseId;
 use super::{RETENTION, age_millis};
 use crate::kernel::conntrack::Connection;
+use crate::kernel::family::{Address, derive_default};
 use crate::subsystems::policy::Outcome;
 
 const MAX_FLOWS: usize = 8192;
@@ -22,13 +24,13 @@ pub(super) fn has_ports(protocol: u8) -> bool {
 
 /// Keys that differ only in the port are adjacent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Key {
+pub(super) struct Key<A: Address = Ipv4Addr> {
     /// Of the source and the destination, where they are local.
     pub(super) leases: [Option<LeaseId>; 2],
-    pub(super) connection: Connection,
+    pub(super) connection: Connection<A>,
 }
 
-impl Key {
+impl<A: Address> Key<A> {
     fn with_port(self, port: u16) -> Self {
         Self { connection: Connection { port, ..self.connection }, ..self }
     }
@@ -51,16 +53,26 @@ impl Tally {
     }
 }
 
-#[derive(Debug, Default)]
-pub(super) struct History {
-    flows: BTreeMap<Key, Tally>,
+/// A line of a report.
+pub(super) struct Ranked {
+    /// The lowest ones stay when the report is shortened.
+    pub(super) rank: usize,
+    pub(super) flow: RecordedFlow,
+    pub(super) ipv6: Option<Ipv6FlowAddresses>,
+}
+
+#[derive(Debug)]
+pub(super) struct History<A: Address = Ipv4Addr> {
+    flows: BTreeMap<Key<A>, Tally>,
     overflowed: Tally,
     evicted: Tally,
 }
 
-impl History {
+derive_default!(History { flows, overflowed, evicted });
+
+impl<A: Address> History<A> {
     /// Call [`Self::trim`] after a batch.
-    pub(super) fn add(&mut self, mut key: Key, packets: u64, at: Instant) {
+    pub(super) fn add(&mut self, mut key: Key<A>, packets: u64, at: Instant) {
         let ports = key.with_port(1)..=key.with_port(u16::MAX);
         if !self.flows.contains_key(&key) && self.flows.range(ports).count() >= MAX_PORTS {
             key = key.with_port(0);
@@ -84,7 +96,7 @@ impl History {
         }
     }
 
-    fn evict(&mut self, keys: Vec<Key>) {
+    fn evict(&mut self, keys: Vec<Key<A>>) {
         for key in keys {
             if let Some(last) = self.flows.remove(&key).and_then(|tally| tally.last) {
                 self.evicted.add(1, last);
@@ -93,7 +105,7 @@ impl History {
     }
 
     /// Newest first, each with the number of newer flows that its Pod has in the same direction.
-    fn ranked(&self) -> Vec<(usize, Key, Tally)> {
+    fn ranked(&self) -> Vec<(usize, Key<A>, Tally)> {
         let mut flows: Vec<_> = self.flows.iter().map(|(key, tally)| (0, *key, *tally)).collect();
         flows.sort_by_key(|(_, _, tally)| Reverse(tally.last));
         let mut counts = BTreeMap::new();
@@ -105,19 +117,30 @@ impl History {
         flows
     }
 
-    /// With the ranks by which to shorten the list.
-    pub(super) fn report(&self, outcome: Outcome, now: Instant, window: Duration) -> Vec<(usize, RecordedFlow)> {
+    pub(super) fn report(&self, outcome: Outcome, now: Instant, window: Duration) -> Vec<Ranked> {
         let recent = self.ranked().into_iter().filter(|(_, _, tally)| tally.is_within(now, window));
-        let describe = |connection: Connection, tally: Tally| RecordedFlow {
-            source: connection.source.into(),
-            destination: connection.destination.into(),
-            protocol: connection.protocol.into(),
-            port: connection.port.into(),
-            denied: outcome == Outcome::Denied,
-            count: tally.count,
-            age_millis: age_millis(tally.last.unwrap_or(now), now),
+        let describe = |(rank, Key { connection, .. }, tally): (usize, Key<A>, Tally)| {
+            let mut flow = RecordedFlow {
+                protocol: connection.protocol.into(),
+                port: connection.port.into(),
+                denied: outcome == Outcome::Denied,
+                count: tally.count,
+                age_millis: age_millis(tally.last.unwrap_or(now), now),
+                ..RecordedFlow::default()
+            };
+            let mut ipv6 = None;
+            match (connection.source.into(), connection.destination.into()) {
+                (IpAddr::V4(source), IpAddr::V4(destination)) => {
+                    flow.source = source.into();
+                    flow.destination = destination.into();
+                }
+                (source, destination) => {
+                    ipv6 = Some(Ipv6FlowAddresses { source: source.to_string(), destination: destination.to_string() });
+                }
+            }
+            Ranked { rank, flow, ipv6 }
         };
-        recent.map(|(rank, key, tally)| (rank, describe(key.connection, tally))).collect()
+        recent.map(describe).collect()
     }
 
     pub(super) fn overflow(&self, now: Instant, window: Duration) -> FlowOverflow {

@@ -7,39 +7,41 @@
 mod counters;
 mod history;
 mod leases;
+mod poller;
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tonic::{Request, Response, Status};
+use trellis_proto::api::node_dual_stack_flows_server::NodeDualStackFlows;
 use trellis_proto::api::node_flows_server::NodeFlows;
-use trellis_proto::api::{FlowReport, FlowReportRequest, RecordedFlow};
+use trellis_proto::api::{DualStackFlowReport, FlowReport, FlowReportRequest};
 
-use self::counters::Counters;
-use self::history::{History, Key, has_ports};
+use self::history::Key;
 use self::leases::Leases;
+use self::poller::{Findings, Poller};
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::{Connection, Conntrack};
+use crate::kernel::family::{Address, Mapping};
 use crate::kernel::table::Table;
 use crate::state::inputs::Inputs;
 use crate::subsystems::dns::Lookups;
-use crate::subsystems::policy::recording::{self, Detail};
-use crate::subsystems::policy::{self, Outcome};
+use crate::subsystems::policy;
 use crate::subsystems::services::DNS_SERVER_PORT;
 
 /// A third of the time for which the kernel keeps an element.
 const POLL_PERIOD: Duration = Duration::from_secs(5);
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
-/// Listing connections is expensive, so the next list waits this many times as long as the last one took.
-const LIST_BACKOFF_FACTOR: u32 = 10;
 
 /// A shared handle.
 #[derive(Clone, Debug)]
 pub struct Recorder {
     /// All that the engine shares, so that it never waits for a poll. `None` until the table counts flows.
     node: Arc<Mutex<Option<Node>>>,
-    poller: Arc<tokio::sync::Mutex<Poller>>,
+    /// For the poller of IPv6, which is opened only when it is needed.
+    ipv6_table: Arc<Mutex<Option<Table<Ipv6Addr>>>>,
+    poller: Arc<tokio::sync::Mutex<Pollers>>,
     lookups: Lookups,
 }
 
@@ -49,43 +51,48 @@ struct Node {
     leases: Leases,
     gateway: Ipv4Addr,
     cluster_dns: Option<Ipv4Addr>,
+    /// While the table for IPv6 counts flows.
+    ipv6: Option<Mapping<Ipv6Addr>>,
 }
 
 impl Node {
     /// `None` if neither end is a local Pod.
-    fn key(&self, mut connection: Connection) -> Option<Key> {
-        if (connection.destination, connection.port) == (self.gateway, DNS_SERVER_PORT) {
-            (connection.destination, connection.port) = (self.cluster_dns?, 53);
+    fn key<A: Address>(&self, mut connection: Connection<A>) -> Option<Key<A>> {
+        if (connection.destination.into(), connection.port) == (self.gateway.into(), DNS_SERVER_PORT) {
+            (connection.destination, connection.port) = (A::from_ip(self.cluster_dns?.into())?, 53);
         }
-        let leases = [connection.source, connection.destination].map(|address| self.leases.latest(address));
+        let leases = [connection.source, connection.destination].map(|address| match address.into() {
+            IpAddr::V4(address) => self.leases.latest(address),
+            IpAddr::V6(address) => self.leases.latest(self.ipv6?.ipv4(address)?),
+        });
         let is_local = leases != [None, None] && connection.source != connection.destination;
         is_local.then_some(Key { leases, connection })
     }
 }
 
 #[derive(Debug)]
-struct Poller {
-    table: Table,
+struct Pollers {
     conntrack: Conntrack,
-    counters: Counters,
-    allowed: History,
-    denied: History,
-    /// The tracked connections, and when they may be listed again.
-    open: Option<(History, Instant)>,
+    ipv4: Poller<Ipv4Addr>,
+    ipv6: Option<Poller<Ipv6Addr>>,
 }
 
 impl Recorder {
     /// Opens sockets in the calling thread's network namespace.
     pub(crate) fn open() -> Result<Self, KernelError> {
-        let poller = Poller {
-            table: policy::open_table()?,
-            conntrack: Conntrack::open()?,
-            counters: Counters::default(),
-            allowed: History::default(),
-            denied: History::default(),
-            open: None,
-        };
-        Ok(Self { node: Arc::default(), poller: Arc::new(poller.into()), lookups: Lookups::default() })
+        let pollers = Pollers { conntrack: Conntrack::open()?, ipv4: Poller::new(policy::open_table()?), ipv6: None };
+        Ok(Self {
+            node: Arc::default(),
+            ipv6_table: Arc::default(),
+            poller: Arc::new(pollers.into()),
+            lookups: Lookups::default(),
+        })
+    }
+
+    /// Opens a socket for IPv6 in the calling thread's network namespace.
+    pub(crate) fn open_ipv6(&self) -> Result<(), KernelError> {
+        *self.ipv6_table.lock().unwrap_or_else(PoisonError::into_inner) = Some(policy::open_twin()?);
+        Ok(())
     }
 
     /// Where the DNS server records its answers.
@@ -98,7 +105,7 @@ impl Recorder {
     }
 
     /// Notes which Pods have addresses. The engine calls it before a new Pod can send anything.
-    pub(crate) fn sync(&self, inputs: &Inputs<'_>) {
+    pub(crate) fn sync(&self, inputs: &Inputs<'_>, records_ipv6: bool) {
         let Some(ipam) = inputs.ipam else { return };
         let now = Instant::now();
         let mut node = self.node();
@@ -108,7 +115,8 @@ impl Recorder {
             self.lookups.reset(address);
         }
         let cluster_dns = inputs.cluster.services.dns_address();
-        *node = Some(Node { started, leases, gateway: ipam.gateway(), cluster_dns });
+        let ipv6 = if records_ipv6 { inputs.stack().map(|stack| stack.mapping) } else { None };
+        *node = Some(Node { started, leases, gateway: ipam.gateway(), cluster_dns, ipv6 });
     }
 
     /// Reads the kernel's counters periodically. Never returns.
@@ -123,7 +131,7 @@ impl Recorder {
 
     async fn after_poll<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&mut Poller, &Node) -> Result<T, KernelError> + Send + 'static,
+        read: impl FnOnce(&mut Pollers, &Node) -> Result<T, KernelError> + Send + 'static,
     ) -> Result<T, Status> {
         if self.node().is_none() {
             return Err(not_recording());
@@ -144,48 +152,24 @@ fn not_recording() -> Status {
     )
 }
 
-impl Poller {
+impl Pollers {
     fn poll(&mut self, recorder: &Recorder) -> Result<Option<Node>, KernelError> {
-        let mut sets = Vec::new();
-        for outcome in Outcome::BOTH {
-            for detail in Detail::ALL {
-                sets.push((outcome, detail, Instant::now(), self.table.counters(detail.set(outcome))?));
-            }
+        if let Some(table) = recorder.ipv6_table.lock().unwrap_or_else(PoisonError::into_inner).take() {
+            self.ipv6 = Some(Poller::new(table));
         }
+        let records_ipv6 = recorder.node().as_ref().is_some_and(|node| node.ipv6.is_some());
+        let ipv4 = self.ipv4.read()?;
+        let ipv6 = match &mut self.ipv6 {
+            Some(poller) if records_ipv6 => poller.read()?,
+            _ => Vec::new(),
+        };
         // After the counters, so that it has every Pod that they mention.
         let Some(node) = recorder.node().clone() else { return Ok(None) };
-        for (outcome, detail, read_at, counters) in sets {
-            let history = if outcome == Outcome::Allowed { &mut self.allowed } else { &mut self.denied };
-            for counter in counters {
-                let connection = recording::connection(&counter.key);
-                let Some((packets, at)) = self.counters.increment(detail.set(outcome), counter, read_at) else {
-                    continue;
-                };
-                if detail != Detail::Port && connection.is_none_or(|connection| has_ports(connection.protocol)) {
-                    history.count_overflow(packets, at);
-                }
-                if let Some(key) = connection.and_then(|connection| node.key(connection)) {
-                    history.add(key, packets, at);
-                }
-            }
-        }
-        let now = Instant::now();
-        self.counters.expire(now);
-        self.open.take_if(|(_, until)| *until <= now);
-        for history in [&mut self.allowed, &mut self.denied] {
-            history.trim(now, |lease| node.leases.contains(lease));
+        self.ipv4.record(ipv4, &node);
+        if let Some(poller) = &mut self.ipv6 {
+            poller.record(ipv6, &node);
         }
         Ok(Some(node))
-    }
-
-    fn list_open(&mut self, node: &Node) -> Result<(), KernelError> {
-        let (mut open, began) = (History::default(), Instant::now());
-        for key in self.conntrack.list()?.into_iter().filter_map(|tracked| node.key(tracked.connection)) {
-            open.add(key, 0, began);
-        }
-        open.trim(began, |_| true);
-        self.open = Some((open, began + began.elapsed() * LIST_BACKOFF_FACTOR));
-        Ok(())
     }
 
     fn report(
@@ -193,44 +177,59 @@ impl Poller {
         node: &Node,
         lookups: &Lookups,
         request: FlowReportRequest,
-    ) -> Result<FlowReport, KernelError> {
-        let wants_open = request.include_open && !request.denied_only;
-        if wants_open && self.open.is_none() {
-            self.list_open(node)?;
-        }
-        let now = Instant::now();
+        with_ipv6: bool,
+    ) -> Result<DualStackFlowReport, KernelError> {
         let window = match request.since_seconds {
             0 => RETENTION,
             seconds => Duration::from_secs(seconds).min(RETENTION),
         };
-        let open = self.open.as_ref().filter(|_| wants_open).map(|(open, _)| open);
-        let allowed = (!request.denied_only).then_some(&self.allowed);
-        let mut ranked: Vec<(usize, RecordedFlow)> = self.denied.report(Outcome::Denied, now, window);
-        let mut allowed_overflow = self.allowed.overflow(now, window);
-        allowed_overflow.evicted += open.map_or(0, |open| open.overflow(now, RETENTION).evicted);
-        ranked.extend(allowed.into_iter().flat_map(|allowed| allowed.report(Outcome::Allowed, now, window)));
-        ranked.extend(open.into_iter().flat_map(|open| open.report(Outcome::Allowed, now, RETENTION)));
-        ranked.sort_by_key(|(rank, flow)| (*rank, flow.age_millis));
+        let mut found = Findings::default();
+        self.ipv4.report(node, &mut self.conntrack, request, window, &mut found)?;
+        if with_ipv6 && let Some(poller) = &mut self.ipv6 {
+            poller.report(node, &mut self.conntrack, request, window, &mut found)?;
+        }
+        found.flows.sort_by_key(|ranked| (ranked.rank, ranked.flow.age_millis));
+        let now = Instant::now();
         let limit = request.limit as usize;
         let (leases, dns_failures) = node.leases.report(lookups, now, window);
-        Ok(FlowReport {
-            omitted: ranked.len().saturating_sub(limit) as u64,
-            flows: ranked.into_iter().take(limit).map(|(_, flow)| flow).collect(),
+        let mut report = FlowReport {
+            omitted: found.flows.len().saturating_sub(limit) as u64,
+            flows: Vec::new(),
             leases,
             dns_failures,
             observed_seconds: (now - node.started).min(window).as_secs(),
-            allowed_overflow: Some(allowed_overflow),
-            denied_overflow: Some(self.denied.overflow(now, window)),
+            allowed_overflow: Some(found.allowed_overflow),
+            denied_overflow: Some(found.denied_overflow),
             cluster_dns: node.cluster_dns.map_or(0, u32::from),
-        })
+        };
+        let mut both = DualStackFlowReport::default();
+        for (ranked, index) in found.flows.into_iter().take(limit).zip(0..) {
+            report.flows.push(ranked.flow);
+            both.ipv6_flows.extend(ranked.ipv6.map(|addresses| (index, addresses)));
+        }
+        Ok(DualStackFlowReport { report: Some(report), ..both })
+    }
+}
+
+impl Recorder {
+    async fn report_of(&self, request: FlowReportRequest, with_ipv6: bool) -> Result<DualStackFlowReport, Status> {
+        let lookups = self.lookups();
+        self.after_poll(move |pollers, node| pollers.report(node, &lookups, request, with_ipv6)).await
     }
 }
 
 #[tonic::async_trait]
 impl NodeFlows for Recorder {
     async fn report(&self, request: Request<FlowReportRequest>) -> Result<Response<FlowReport>, Status> {
-        let (request, lookups) = (request.into_inner(), self.lookups());
-        self.after_poll(move |poller, node| poller.report(node, &lookups, request)).await.map(Response::new)
+        let both = self.report_of(request.into_inner(), false).await?;
+        Ok(Response::new(both.report.unwrap_or_default()))
+    }
+}
+
+#[tonic::async_trait]
+impl NodeDualStackFlows for Recorder {
+    async fn report(&self, request: Request<FlowReportRequest>) -> Result<Response<DualStackFlowReport>, Status> {
+        self.report_of(request.into_inner(), true).await.map(Response::new)
     }
 }
 

@@ -3,8 +3,9 @@
 
 pub(crate) mod obstacles;
 
-use ipnetwork::Ipv4Network;
+use std::net::Ipv4Addr;
 
+use crate::kernel::family::{Address, Network};
 use crate::kernel::routing::RULE_PRIORITY;
 use crate::kernel::rtnl::Rtnl;
 use crate::kernel::table::foreign::{Firewall, ForeignChain};
@@ -19,24 +20,24 @@ const COMMENT_PREFIX: &str = "trellis-netd: ";
 const TAILSCALE_TABLE: u32 = 52;
 
 /// The state of this subsystem.
-pub(crate) struct Adjuster {
+pub(crate) struct Adjuster<A: Address = Ipv4Addr> {
     /// Another program may have changed nftables.
     verify: bool,
     /// Docker's policy drops the forwarded packets that have no Pod address.
     pub(crate) forwards_only_pods: bool,
-    firewall: Firewall,
+    firewall: Firewall<A>,
     /// The ranges of the last successful pass over the firewall.
-    exempted: Vec<Ipv4Network>,
+    exempted: Vec<A::Network>,
     events: NodeEvents,
 }
 
-impl Subsystem for Adjuster {
+impl<A: Address> Subsystem for Adjuster<A> {
     fn on_change(&mut self, change: Change) {
         self.verify |= change == Change::Nftables;
     }
 }
 
-impl Adjuster {
+impl<A: Address> Adjuster<A> {
     pub(crate) fn open(events: NodeEvents) -> Result<Self, KernelError> {
         Ok(Self { verify: true, forwards_only_pods: false, firewall: Firewall::open()?, exempted: Vec::new(), events })
     }
@@ -44,9 +45,13 @@ impl Adjuster {
     /// Must run after the policy table is written. A failure is reported, and tried again at the next resync.
     pub(crate) fn sync(&mut self, inputs: &Inputs<'_>, host: &Host, rtnl: &mut Rtnl) {
         let Some(features) = inputs.cluster.features().filter(|_| inputs.ipam.is_some()) else { return };
-        let ranges = if features.adjust_host_network { inputs.cluster.pod_network() } else { &[] };
-        let underlay = host.underlay.map(|(index, _)| index).filter(|_| features.adjust_host_network);
-        let mut changes = vec![sync_routing_rules(rtnl, ranges), repair_forwarding(rtnl, host, underlay)];
+        let ranges = if features.adjust_host_network { &pod_network::<A>(inputs)[..] } else { &[] };
+        let mut changes = vec![sync_routing_rules::<A>(rtnl, ranges)];
+        // IPv6 has no setting for each interface.
+        if !A::IS_IPV6 {
+            let underlay = host.underlay.map(|(index, _)| index).filter(|_| features.adjust_host_network);
+            changes.push(repair_forwarding(rtnl, host, underlay));
+        }
         if self.verify || self.exempted != ranges {
             let change = self.firewall.chains().and_then(|chains| {
                 self.forwards_only_pods = chains.iter().any(|chain| has_dockers_policy(chain, &chains));
@@ -64,9 +69,15 @@ impl Adjuster {
     }
 }
 
-pub(crate) fn withdraw(rtnl: &mut Rtnl) -> Result<(), KernelError> {
-    sync_routing_rules(rtnl, &[])?;
-    let mut firewall = Firewall::open()?;
+/// The ranges of all Pods in the cluster.
+fn pod_network<A: Address>(inputs: &Inputs<'_>) -> Vec<A::Network> {
+    let ipv4 = inputs.cluster.pod_network().iter().filter_map(|range| A::Network::from_network((*range).into()));
+    ipv4.chain(inputs.stack::<A>().and_then(|stack| stack.mapping.all_pods())).collect()
+}
+
+pub(crate) fn withdraw<A: Address>(rtnl: &mut Rtnl) -> Result<(), KernelError> {
+    sync_routing_rules::<A>(rtnl, &[])?;
+    let mut firewall = Firewall::<A>::open()?;
     let chains = firewall.chains()?;
     sync_firewall(&mut firewall, &chains, &[]).map(drop)
 }
@@ -74,12 +85,12 @@ pub(crate) fn withdraw(rtnl: &mut Rtnl) -> Result<(), KernelError> {
 /// Describes what was changed, if anything.
 type Adjustment = Result<Option<String>, KernelError>;
 
-fn listed(ranges: &[Ipv4Network]) -> String {
+fn listed(ranges: &[impl Network]) -> String {
     ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 fn is_iptables(chain: &ForeignChain) -> bool {
-    chain.family == Family::Ip && chain.table == "filter"
+    chain.family != Family::Inet && chain.table == "filter"
 }
 
 fn has_iptables_chain(chains: &[ForeignChain], prefix: &str) -> bool {
@@ -89,7 +100,8 @@ fn has_iptables_chain(chains: &[ForeignChain], prefix: &str) -> bool {
 /// `ufw disable` deletes the chains of the user's rules, and leaves the top-level ones behind.
 fn has_ufw(chains: &[ForeignChain]) -> bool {
     let has = |prefix| has_iptables_chain(chains, prefix);
-    has("ufw-user-") || (has("ufw") && !has("ufw-track-forward"))
+    let is_disabled = has("ufw-track-forward") || has("ufw6-track-forward");
+    has("ufw-user-") || has("ufw6-user-") || (has("ufw") && !is_disabled)
 }
 
 fn has_dockers_policy(chain: &ForeignChain, all: &[ForeignChain]) -> bool {
@@ -98,7 +110,7 @@ fn has_dockers_policy(chain: &ForeignChain, all: &[ForeignChain]) -> bool {
 }
 
 /// The rules stay last, so that explicit ones win. They match only addresses: what iptables cannot parse breaks Docker.
-fn sync_firewall(firewall: &mut Firewall, chains: &[ForeignChain], ranges: &[Ipv4Network]) -> Adjustment {
+fn sync_firewall<A: Address>(firewall: &mut Firewall<A>, chains: &[ForeignChain], ranges: &[A::Network]) -> Adjustment {
     let Some(forward) = chains.iter().find(|chain| is_iptables(chain) && chain.name == "FORWARD") else {
         return Ok(None);
     };
@@ -116,19 +128,20 @@ fn sync_firewall(firewall: &mut Firewall, chains: &[ForeignChain], ranges: &[Ipv
         return Ok(None);
     }
     firewall.replace(&forward.name, &ours, &wanted)?;
+    let program = if A::IS_IPV6 { "ip6tables" } else { "iptables" };
     Ok(Some(if wanted.is_empty() {
-        "Removed the rules for Pod traffic from the iptables chain FORWARD".into()
+        format!("Removed the rules for Pod traffic from the {program} chain FORWARD")
     } else {
         format!(
-            "Docker's policy drops Pod traffic: appended rules to the iptables chain FORWARD that accept {}",
+            "Docker's policy drops Pod traffic: appended rules to the {program} chain FORWARD that accept {}",
             listed(ranges)
         )
     }))
 }
 
 /// A rule that matched the source would let Pods bypass the VPN.
-fn sync_routing_rules(rtnl: &mut Rtnl, ranges: &[Ipv4Network]) -> Adjustment {
-    let rules = rtnl.rules()?;
+fn sync_routing_rules<A: Address>(rtnl: &mut Rtnl, ranges: &[A::Network]) -> Adjustment {
+    let rules = rtnl.rules::<A>()?;
     let wanted = if rules.iter().any(|rule| rule.table == TAILSCALE_TABLE) { ranges } else { &[] };
     let ours: Vec<_> = rules.iter().filter(|rule| rule.is_ours).filter_map(|rule| rule.destination).collect();
     if ours == wanted {

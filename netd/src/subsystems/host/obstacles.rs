@@ -1,7 +1,7 @@
 //! Names the chains and routes that are in a packet's way. This explains a lost probe, and never replaces one.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 
 use nix::libc::{NF_INET_FORWARD, NF_INET_LOCAL_IN, NF_INET_LOCAL_OUT, NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING};
 use serde::Serialize;
@@ -11,8 +11,8 @@ use trellis_proto::ports::PATH_PROBES;
 
 use super::{COMMENT_PREFIX, has_dockers_policy, has_ufw, is_iptables};
 use crate::kernel::KernelError;
+use crate::kernel::family::Address;
 use crate::kernel::rtnl::Rtnl;
-use crate::kernel::table::Family;
 use crate::kernel::table::foreign::{Firewall, ForeignChain, ForeignRule, Packet};
 use crate::state::interfaces::PROBE_INTERFACE;
 
@@ -27,7 +27,7 @@ pub(crate) struct DroppingChain {
     /// The chain of the rule; `None` if the policy drops.
     rule_in: Option<String>,
     owner: &'static str,
-    source: Ipv4Addr,
+    source: IpAddr,
     /// No earlier rule that cannot be evaluated could accept the packet.
     is_certain: bool,
     /// No rule of any firewall is a ban or part of an allow-list, so opening this chain to all sources voids none.
@@ -39,8 +39,9 @@ pub(crate) struct DroppingChain {
 /// The arguments of `trellis-netd firewall`.
 #[derive(clap::Args)]
 pub(crate) struct Query {
-    destination: Ipv4Addr,
-    sources: Vec<Ipv4Addr>,
+    destination: IpAddr,
+    /// Those of the other family are ignored
+    sources: Vec<IpAddr>,
     /// The input interface [default: that of the route to the source]
     #[arg(long)]
     input: Option<String>,
@@ -54,11 +55,18 @@ pub(crate) struct Query {
 
 impl Query {
     pub(crate) fn run(&self) -> Result<Vec<DroppingChain>, KernelError> {
-        let destination = SocketAddrV4::new(self.destination, self.input_port.unwrap_or(PATH_PROBES));
+        match self.destination {
+            IpAddr::V4(destination) => self.run_for(destination),
+            IpAddr::V6(destination) => self.run_for(destination),
+        }
+    }
+
+    fn run_for<A: Address>(&self, destination: A) -> Result<Vec<DroppingChain>, KernelError> {
+        let destination = destination.with_port(self.input_port.unwrap_or(PATH_PROBES));
         let protocol = if self.tcp { Protocol::Tcp } else { Protocol::Udp }.number();
         let (hooks, output) = if self.input_port.is_some() { (RECEIVED, "") } else { (FORWARDED, PROBE_INTERFACE) };
         let (mut rtnl, mut firewall, mut found) = (Rtnl::open()?, Firewall::open()?, Vec::new());
-        for &source in &self.sources {
+        for source in self.sources.iter().filter_map(|source| A::from_ip(*source)) {
             let input = &self.input.clone().or_else(|| interface_to(&mut rtnl, source)).unwrap_or_default();
             found.extend(dropping(&mut firewall, hooks, &Packet { source, destination, protocol, input, output })?);
         }
@@ -66,15 +74,19 @@ impl Query {
     }
 }
 
-fn interface_to(rtnl: &mut Rtnl, address: Ipv4Addr) -> Option<String> {
+fn interface_to(rtnl: &mut Rtnl, address: impl Address) -> Option<String> {
     let name = nix::net::if_::if_indextoname(rtnl.route_of(address, None)?.interface?).ok()?;
     name.into_string().ok().filter(|name| name != "lo")
 }
 
-fn dropping(firewall: &mut Firewall, hooks: &[i32], packet: &Packet<'_>) -> Result<Vec<DroppingChain>, KernelError> {
+fn dropping<A: Address>(
+    firewall: &mut Firewall<A>,
+    hooks: &[i32],
+    packet: &Packet<'_, A>,
+) -> Result<Vec<DroppingChain>, KernelError> {
     let (chains, mut found) = (firewall.chains()?, Vec::new());
     for base in chains.iter().filter(|chain| chain.hook.is_some_and(|hook| hooks.contains(&hook.cast_signed()))) {
-        let (source, mut is_certain) = (packet.source, true);
+        let (source, mut is_certain) = (packet.source.into(), true);
         let rule_in = match firewall.follow(base, packet, &mut is_certain)? {
             Some((false, chain)) => Some(chain),
             None if base.drops_by_default => None,
@@ -86,8 +98,7 @@ fn dropping(firewall: &mut Firewall, hooks: &[i32], packet: &Packet<'_>) -> Resu
             _ if is_iptables(base) && has_ufw(&chains) => "ufw",
             _ => "other",
         };
-        let family = if base.family == Family::Ip { "ip" } else { "inet" };
-        let chain = format!("{family} {} {}", base.table, base.name);
+        let chain = format!("{} {} {}", base.family, base.table, base.name);
         let treats_sources_alike = !has_restriction(firewall, &chains, |_, _| true)?;
         let has_rules_outside_ufw = has_restriction(firewall, &chains, is_outside_ufw)?;
         found.push(DroppingChain {
@@ -106,18 +117,19 @@ fn dropping(firewall: &mut Firewall, hooks: &[i32], packet: &Packet<'_>) -> Resu
 /// The rules of Docker, and netd's that exempt the Pods from its policy, ban nobody from the machine.
 fn is_outside_ufw(chain: &ForeignChain, rule: &ForeignRule) -> bool {
     let is_ours = rule.comment().is_some_and(|text| text.starts_with(COMMENT_PREFIX));
-    !chain.name.starts_with("ufw-user-") && !rule.names_docker_bridge() && !is_ours
+    let is_ufws = chain.name.starts_with("ufw-user-") || chain.name.starts_with("ufw6-user-");
+    !is_ufws && !rule.names_docker_bridge() && !is_ours
 }
 
 /// Whether one of the rules that count is a ban or part of an allow-list.
-fn has_restriction(
-    firewall: &mut Firewall,
+fn has_restriction<A: Address>(
+    firewall: &mut Firewall<A>,
     chains: &[ForeignChain],
     counts: fn(&ForeignChain, &ForeignRule) -> bool,
 ) -> Result<bool, KernelError> {
     for chain in chains {
         let rules = firewall.rules(chain)?;
-        if rules.iter().any(|rule| counts(chain, rule) && (rule.matches_by_origin() || rule.bans_port())) {
+        if rules.iter().any(|rule| counts(chain, rule) && (rule.matches_by_origin::<A>() || rule.bans_port())) {
             return Ok(true);
         }
     }
@@ -145,7 +157,7 @@ pub(crate) fn describe(own: Ipv4Addr, peer: Ipv4Addr, peer_node: Option<Ipv4Addr
     }
     let udp = |source, to, port, [input, output]: [_; 2]| {
         let destination = SocketAddrV4::new(to, port);
-        Packet { source, destination, protocol: Protocol::Udp.number(), input, output }
+        Packet::<Ipv4Addr> { source, destination, protocol: Protocol::Udp.number(), input, output }
     };
     let underlay = &*peer_node.and_then(|node| interface_to(&mut rtnl, node)).unwrap_or_default();
     let mut packets = vec![(FORWARDED, udp(own, peer, PATH_PROBES, [PROBE_INTERFACE, uplink]))];

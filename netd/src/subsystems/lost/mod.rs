@@ -12,12 +12,14 @@ mod table;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-pub(crate) use table::open_table;
+pub(crate) use table::open_twin;
 
 use self::outage::{Loss, Outages};
 use crate::kernel::conntrack::Conntrack;
+use crate::kernel::family::Address;
 use crate::kernel::table::Table;
 use crate::kernel::tcp_probe::ProbeSocket;
 use crate::kernel::{KernelError, sock_diag};
@@ -28,19 +30,19 @@ use crate::subsystems::{Change, Subsystem};
 const BACKOFF: Duration = Duration::from_secs(2);
 
 /// The state of this subsystem. Errors are only logged: Pods work without it.
-pub(crate) struct Resetter {
+pub(crate) struct Resetter<A: Address = Ipv4Addr> {
     dirty: bool,
     /// The kernel's table may differ from `written`.
     verify: bool,
-    table: Table,
-    written: Vec<Loss>,
+    table: Table<A>,
+    written: Vec<Loss<A>>,
     retry_at: Option<Instant>,
-    outages: Outages,
+    outages: Outages<A>,
     /// The last gossip epoch of each node.
     epochs: BTreeMap<String, u64>,
 }
 
-impl Subsystem for Resetter {
+impl<A: Address> Subsystem for Resetter<A> {
     fn on_change(&mut self, change: Change) {
         self.dirty |= matches!(change, Change::Nodes | Change::Liveness);
         self.verify |= change == Change::Nftables;
@@ -51,9 +53,9 @@ impl Subsystem for Resetter {
     }
 }
 
-impl Resetter {
+impl<A: Address> Resetter<A> {
     pub(crate) fn open() -> Result<Self, KernelError> {
-        let (table, outages) = (open_table()?, Outages::default());
+        let (table, outages) = (open_twin()?, Outages::default());
         Ok(Self {
             dirty: true,
             verify: true,
@@ -112,13 +114,13 @@ impl Resetter {
 
     /// A client that missed its probe may send after the rule is gone. Without a conntrack entry, its segment belongs to no
     /// connection, and is reset for that reason.
-    fn forget_released(&self, wanted: &[Loss], conntrack: &mut Conntrack) -> Result<(), KernelError> {
-        let is_released = |old: &&Loss| wanted.iter().all(|new| new.cidrs != old.cidrs);
-        let released: Vec<&Loss> = self.written.iter().filter(is_released).collect();
+    fn forget_released(&self, wanted: &[Loss<A>], conntrack: &mut Conntrack) -> Result<(), KernelError> {
+        let is_released = |old: &&Loss<A>| wanted.iter().all(|new| new.cidrs != old.cidrs);
+        let released: Vec<&Loss<A>> = self.written.iter().filter(is_released).collect();
         if released.is_empty() {
             return Ok(());
         }
-        for tracked in conntrack.list()? {
+        for tracked in conntrack.list_of::<A>()? {
             let Some(ends) = tracked.tcp else { continue };
             if released.iter().any(|loss| loss.is_given_up(ends.client.own) || loss.is_given_up(ends.server.own)) {
                 conntrack.delete(&tracked)?;
@@ -135,7 +137,7 @@ impl Resetter {
         }
         let warn = |error: KernelError| tracing::warn!(%error, "some idle connections to lost Pods may stay open");
         let tracked = if self.outages.needs_connections() {
-            conntrack.list().map_err(warn).unwrap_or_default()
+            conntrack.list_of::<A>().map_err(warn).unwrap_or_default()
         } else {
             Vec::new()
         };
@@ -144,12 +146,12 @@ impl Resetter {
         if probes.is_empty() {
             return;
         }
-        if let Ok(socket) = ProbeSocket::open().map_err(warn) {
+        if let Ok(socket) = ProbeSocket::<A>::open().map_err(warn) {
             let unsent = probes.iter().filter(|probe| socket.send(probe).is_err()).count();
             tracing::debug!(probes = probes.len(), unsent, "probed the connections to lost Pods");
         }
         if !self.written.is_empty() {
-            sock_diag::abort(|peer| self.written.iter().any(|loss| loss.is_given_up(peer))).unwrap_or_else(warn);
+            sock_diag::abort::<A>(|peer| self.written.iter().any(|loss| loss.is_given_up(peer))).unwrap_or_else(warn);
         }
     }
 }

@@ -10,13 +10,13 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use ipnetwork::Ipv4Network;
 use trellis_gossip::Liveness;
 
 use crate::kernel::conntrack::{TcpEnd, TcpEnds};
+use crate::kernel::family::{Address, Mapping, Network, Socket, derive_default};
 use crate::kernel::tcp_probe::{Probe, Segment};
 use crate::state::cluster::NodeRecord;
 use crate::state::inputs::Inputs;
@@ -29,31 +29,35 @@ const DELETED_FOR: Duration = Duration::from_secs(30);
 const MAX_CONNECTIONS: usize = 65_536;
 
 /// Where the Pods of one lost node were reached.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Loss {
-    pub(super) cidrs: Vec<Ipv4Network>,
-    pub(super) awaited: BTreeSet<Ipv4Addr>,
-    pub(super) host_ports: BTreeSet<SocketAddrV4>,
-    pub(super) awaited_host_ports: BTreeSet<SocketAddrV4>,
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Loss<A: Address> {
+    pub(super) cidrs: Vec<A::Network>,
+    pub(super) awaited: BTreeSet<A>,
+    pub(super) host_ports: BTreeSet<A::Socket>,
+    pub(super) awaited_host_ports: BTreeSet<A::Socket>,
 }
 
-impl Loss {
+derive_default!(Loss { cidrs, awaited, host_ports, awaited_host_ports });
+
+impl<A: Address> Loss<A> {
     fn of(node: &NodeRecord) -> Option<Self> {
         let lost = node.lost.as_ref()?;
-        let on_node = |port: &u16| Some(SocketAddrV4::new(node.address?, *port));
+        let on_node = |port: &u16| Some(node.address_of::<A>()?.with_port(*port));
+        let cidrs: Vec<A::Network> = node.cidrs::<A>().collect();
+        let mapping = Mapping::of(cidrs.first().map_or(A::UNSPECIFIED, Network::ip));
         Some(Self {
-            cidrs: node.pod_cidrs.clone(),
-            awaited: lost.awaited.clone(),
+            cidrs,
+            awaited: lost.awaited.iter().map(|address| mapping.address(*address)).collect(),
             host_ports: lost.host_ports.iter().filter_map(on_node).collect(),
             awaited_host_ports: lost.awaited_host_ports.iter().filter_map(on_node).collect(),
         })
     }
 
-    fn contains(&self, end: SocketAddrV4) -> bool {
+    fn contains(&self, end: A::Socket) -> bool {
         self.host_ports.contains(&end) || self.cidrs.iter().any(|cidr| cidr.contains(*end.ip()))
     }
 
-    pub(super) fn is_given_up(&self, end: SocketAddrV4) -> bool {
+    pub(super) fn is_given_up(&self, end: A::Socket) -> bool {
         if self.host_ports.contains(&end) {
             !self.awaited_host_ports.contains(&end)
         } else {
@@ -73,23 +77,23 @@ enum Phase {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Connection {
-    lost: TcpEnd,
-    survivor: TcpEnd,
+struct Connection<A: Address> {
+    lost: TcpEnd<A>,
+    survivor: TcpEnd<A>,
 }
 
 #[derive(Debug)]
-struct Outage {
-    loss: Loss,
+struct Outage<A: Address> {
+    loss: Loss<A>,
     phase: Phase,
     since: Instant,
     /// The index into [`ROUNDS`] of the next probes.
     round: usize,
     /// Whether each has been reset. conntrack forgets a connection after its reset, and when a policy loses its Pod.
-    connections: BTreeMap<Connection, bool>,
+    connections: BTreeMap<Connection<A>, bool>,
 }
 
-impl Outage {
+impl<A: Address> Outage<A> {
     fn enter(&mut self, phase: Phase, now: Instant) {
         (self.phase, self.since, self.round) = (phase, now, 0);
     }
@@ -107,7 +111,7 @@ impl Outage {
         self.phase != Phase::Unconfirmed && next.is_some_and(|at| at <= now)
     }
 
-    fn remember(&mut self, tracked: &[TcpEnds]) {
+    fn remember(&mut self, tracked: &[TcpEnds<A>]) {
         for &TcpEnds { client, server } in tracked {
             for (lost, survivor) in [(server, client), (client, server)] {
                 if self.loss.contains(lost.own) && self.connections.len() < MAX_CONNECTIONS {
@@ -117,8 +121,8 @@ impl Outage {
         }
     }
 
-    fn probe(&mut self, probes: &mut Vec<Probe>) {
-        let probe = |end: TcpEnd, segment| Probe { from: end.peer, to: end.own, segment };
+    fn probe(&mut self, probes: &mut Vec<Probe<A>>) {
+        let probe = |end: TcpEnd<A>, segment| Probe { from: end.peer, to: end.own, segment };
         if self.phase == Phase::Restarted {
             return probes
                 .extend(self.connections.keys().map(|connection| probe(connection.survivor, Segment::SynAck)));
@@ -138,10 +142,16 @@ impl Outage {
 }
 
 /// By node name.
-#[derive(Debug, Default)]
-pub(super) struct Outages(BTreeMap<String, Outage>);
+#[derive(Debug)]
+pub(super) struct Outages<A: Address = Ipv4Addr>(BTreeMap<String, Outage<A>>);
 
-impl Outages {
+impl<A: Address> Default for Outages<A> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<A: Address> Outages<A> {
     pub(super) fn observe(&mut self, inputs: &Inputs<'_>, now: Instant) {
         let nodes = &inputs.cluster.nodes;
         let confirmed = inputs.synced && inputs.api_is_fresh;
@@ -179,8 +189,8 @@ impl Outages {
                 outage.enter(Phase::Deleted, now);
             }
             let is_reused = |node: &NodeRecord| {
-                node.pod_cidrs.iter().any(|cidr| outage.loss.cidrs.iter().any(|old| old.overlaps(*cidr)))
-                    || outage.loss.host_ports.first().is_some_and(|end| node.address == Some(*end.ip()))
+                node.cidrs::<A>().any(|cidr| outage.loss.cidrs.iter().any(|old| old.overlaps(cidr)))
+                    || outage.loss.host_ports.first().is_some_and(|end| node.address_of() == Some(*end.ip()))
             };
             outage.phase == Phase::Deleted && !gossips(name) && !nodes.values().any(is_reused)
         });
@@ -189,7 +199,7 @@ impl Outages {
     /// A node that was lost has its probes already.
     pub(super) fn on_restart(&mut self, name: &str, node: &NodeRecord, now: Instant) {
         if self.0.get(name).is_none_or(|outage| matches!(outage.phase, Phase::Restarted)) {
-            let loss = Loss { cidrs: node.pod_cidrs.clone(), ..Loss::default() };
+            let loss = Loss { cidrs: node.cidrs::<A>().collect(), ..Loss::default() };
             let outage = Outage { loss, phase: Phase::Restarted, since: now, round: 0, connections: BTreeMap::new() };
             self.0.insert(name.into(), outage);
         }
@@ -211,7 +221,7 @@ impl Outages {
     }
 
     /// What the table should reset.
-    pub(super) fn losses(&self) -> Vec<Loss> {
+    pub(super) fn losses(&self) -> Vec<Loss<A>> {
         self.0.values().filter(|outage| outage.resets()).map(|outage| outage.loss.clone()).collect()
     }
 
@@ -220,7 +230,7 @@ impl Outages {
     }
 
     /// The probes that are due, given the connections that conntrack has now.
-    pub(super) fn take_probes(&mut self, tracked: &[TcpEnds], now: Instant) -> Vec<Probe> {
+    pub(super) fn take_probes(&mut self, tracked: &[TcpEnds<A>], now: Instant) -> Vec<Probe<A>> {
         let mut probes = Vec::new();
         for outage in self.0.values_mut().filter(|outage| outage.is_due(now)) {
             if outage.needs_connections() {

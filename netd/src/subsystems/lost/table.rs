@@ -14,6 +14,7 @@ use trellis_model::policy::Protocol;
 
 use super::outage::Loss;
 use crate::kernel::KernelError;
+use crate::kernel::family::{Address, Socket};
 use crate::kernel::table::{
     AddressRanges, Chain, Contents, Element, Expr, Family, Field, Hook, Set, Table, Type, Update, Value, Verdict,
     tcp_flag,
@@ -26,12 +27,12 @@ const HOST_PORTS: &str = "host-ports";
 const CHECK: &str = "check";
 const REJECT: &str = "given-up";
 
-pub(crate) fn open_table() -> Result<Table, KernelError> {
-    Table::open(Family::Ip, TABLE)
+pub(crate) fn open_twin<A: Address>() -> Result<Table<A>, KernelError> {
+    Table::open_twin(Family::Ip, TABLE)
 }
 
 /// Returns whether the kernel's table had to be changed.
-pub(super) fn write(table: &mut Table, losses: &[Loss]) -> Result<bool, KernelError> {
+pub(super) fn write<A: Address>(table: &mut Table<A>, losses: &[Loss<A>]) -> Result<bool, KernelError> {
     let wanted = (!losses.is_empty()).then(|| update(losses));
     match (table.read()?, wanted) {
         (None, None) => return Ok(false),
@@ -42,13 +43,13 @@ pub(super) fn write(table: &mut Table, losses: &[Loss]) -> Result<bool, KernelEr
     Ok(true)
 }
 
-fn update(losses: &[Loss]) -> Update {
+fn update<A: Address>(losses: &[Loss<A>]) -> Update<A> {
     let cidrs = losses.iter().flat_map(|loss| loss.cidrs.iter().copied());
     let (pods, mut add) = AddressRanges::of_networks(cidrs).to_set(PODS);
     for loss in losses {
         add.extend(loss.awaited.iter().map(|address| Element::of_address(AWAITED, *address, Value::None)));
         add.extend(loss.host_ports.difference(&loss.awaited_host_ports).map(|end| {
-            let key = [&end.ip().octets()[..], &end.port().to_be_bytes(), &[0, 0]].concat();
+            let key = [&end.ip().bytes()[..], &end.port().to_be_bytes(), &[0, 0]].concat();
             Element { set: HOST_PORTS.into(), key, value: Value::None }
         }));
     }
@@ -57,7 +58,7 @@ fn update(losses: &[Loss]) -> Update {
     Update { reset: true, add_sets: vec![pods, awaited, host_ports], write_chains: chains(), add, ..Update::default() }
 }
 
-fn chains() -> Vec<Chain> {
+fn chains<A: Address>() -> Vec<Chain<A>> {
     let tcp = Expr::ProtocolIs(Protocol::Tcp.number());
     let given_up = |end| vec![Expr::Member(vec![end], PODS.into()), Expr::NotMember(vec![end], AWAITED.into())];
     let host_port = vec![Expr::Member(vec![Field::ReplySource, Field::ReplyPort], HOST_PORTS.into())];

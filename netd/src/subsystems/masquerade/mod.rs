@@ -9,6 +9,8 @@
 //!   }
 //! }
 //! ```
+//! The table for IPv6 has no rule for probes.
+//!
 //! Between Pods, and between Pods and nodes, real addresses are seen. Only the first packet of a
 //! connection meets the rule; the table is written whole whenever the cluster changes, and
 //! connections go on as they began. It is a table of its own so that a kernel that cannot translate
@@ -19,10 +21,12 @@ mod sync;
 pub(crate) use sync::Masquerader;
 
 use std::iter;
+use std::net::Ipv4Addr;
 
 use ipnetwork::Ipv4Network;
 
 use crate::kernel::KernelError;
+use crate::kernel::family::{Address, Network};
 use crate::kernel::table::{AddressRanges, Chain, Expr, Family, Field, Hook, Snapshot, Table, Update};
 use crate::state::cluster::NodeRecord;
 
@@ -35,16 +39,21 @@ pub const CLUSTER: &str = "cluster";
 
 /// Opens a handle for the masquerade table in the calling thread's network namespace.
 pub fn open_table() -> Result<Table, KernelError> {
-    Table::open(Family::Inet, TABLE)
+    open_twin()
+}
+
+/// As [`open_table`], for either family.
+pub(crate) fn open_twin<A: Address>() -> Result<Table<A>, KernelError> {
+    Table::open_twin(Family::Inet, TABLE)
 }
 
 /// What should be in the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Masquerade {
+pub struct Masquerade<A: Address = Ipv4Addr> {
     /// Whose packets are translated: this node's Pods'.
-    pub pods: Ipv4Network,
+    pub pods: A::Network,
     /// … unless they go there.
-    pub cluster: AddressRanges,
+    pub cluster: AddressRanges<A>,
 }
 
 impl Masquerade {
@@ -55,9 +64,21 @@ impl Masquerade {
         nodes: impl IntoIterator<Item = &'n NodeRecord>,
         underlay: Option<Ipv4Network>,
     ) -> Self {
+        let sees_pods = |node: &NodeRecord| node.address.is_some_and(|ip| underlay.is_none_or(|lan| lan.contains(ip)));
+        Self::of_nodes(pods, nodes, sees_pods)
+    }
+}
+
+impl<A: Address> Masquerade<A> {
+    /// `sees_pods` says whether a packet to a node's own address keeps the Pod's as its source.
+    fn of_nodes<'n>(
+        pods: A::Network,
+        nodes: impl IntoIterator<Item = &'n NodeRecord>,
+        sees_pods: impl Fn(&NodeRecord) -> bool,
+    ) -> Self {
         let of_node = |node: &'n NodeRecord| {
-            let address = node.address.filter(|address| underlay.is_none_or(|network| network.contains(*address)));
-            node.pod_cidrs.iter().copied().chain(address.map(Ipv4Network::from))
+            let address = if sees_pods(node) { node.address_of::<A>() } else { None };
+            node.cidrs::<A>().chain(address.map(A::host))
         };
         // The own Pods' may not be what the Node says: a new one takes effect when they are gone.
         let networks = iter::once(pods).chain(nodes.into_iter().flat_map(of_node));
@@ -74,17 +95,18 @@ impl Masquerade {
     }
 
     /// The transaction that replaces the table.
-    pub fn update(&self) -> Update {
+    pub fn update(&self) -> Update<A> {
         let rule = vec![
             Expr::Ipv4,
             Expr::In(Field::Source, self.pods),
             Expr::NotMember(vec![Field::Destination], CLUSTER.into()),
             Expr::Masquerade,
         ];
-        let from_probe = Expr::In(Field::Source, self.pods.broadcast().into());
+        let from_probe = Expr::In(Field::Source, self.pods.broadcast().host());
         let probes = vec![Expr::Ipv4, from_probe, Expr::NotIn(Field::Destination, self.pods), Expr::Masquerade];
         let hook = Some(Hook { number: 4, priority: 100, nat: true });
-        let chain = Chain { name: POSTROUTING.into(), hook, rules: vec![rule, probes] };
+        let rules = if A::IS_IPV6 { vec![rule] } else { vec![rule, probes] };
+        let chain = Chain { name: POSTROUTING.into(), hook, rules };
         let (set, elements) = self.cluster.to_set(CLUSTER);
         Update { reset: true, add_sets: vec![set], write_chains: vec![chain], add: elements, ..Update::default() }
     }

@@ -1,10 +1,12 @@
 //! Keeps the masquerade table in the kernel, if the kernel supports NAT.
 
+use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use super::Masquerade;
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
+use crate::kernel::family::{Address, Network};
 use crate::kernel::table::Table;
 use crate::state::cluster::NodeRecord;
 use crate::state::inputs::Inputs;
@@ -15,17 +17,17 @@ use crate::subsystems::{Change, Subsystem};
 const BACKOFF: Duration = Duration::from_secs(60);
 
 /// The state of this subsystem.
-pub(crate) struct Masquerader {
+pub(crate) struct Masquerader<A: Address = Ipv4Addr> {
     dirty: bool,
-    pub(crate) nft: Table,
+    pub(crate) nft: Table<A>,
     /// What the last pass tried to write.
-    attempted: Option<Masquerade>,
+    attempted: Option<Masquerade<A>>,
     /// The error that was logged last.
     error: Option<String>,
     pub(crate) retry_at: Option<Instant>,
 }
 
-impl Subsystem for Masquerader {
+impl<A: Address> Subsystem for Masquerader<A> {
     fn on_change(&mut self, change: Change) {
         self.dirty |= matches!(change, Change::Nodes | Change::LocalPods);
     }
@@ -35,18 +37,23 @@ impl Subsystem for Masquerader {
     }
 }
 
-impl Masquerader {
+impl<A: Address> Masquerader<A> {
     pub(crate) fn open() -> Result<Self, KernelError> {
-        let nft = super::open_table()?;
+        let nft = super::open_twin()?;
         Ok(Self { dirty: true, nft, attempted: None, error: None, retry_at: None })
     }
 
     /// A tunnel carries only traffic between Pod CIDRs, so the address of a node behind it counts as outside.
-    fn desired(inputs: &Inputs<'_>, tunnel: &Tunnel) -> Option<Masquerade> {
-        let sees_pods = |address: &_| *address == inputs.config.advertise || tunnel.is_direct(*address);
-        let reduced = |node: &NodeRecord| NodeRecord { address: node.address.filter(sees_pods), ..node.clone() };
-        let nodes: Vec<NodeRecord> = inputs.cluster.nodes.values().map(reduced).collect();
-        inputs.ipam.map(|ipam| Masquerade::new(ipam.cidr(), &nodes, None))
+    fn desired(inputs: &Inputs<'_>, tunnel: &Tunnel) -> Option<Masquerade<A>> {
+        let nodes = &inputs.cluster.nodes;
+        // A router between two IPv6 subnets has no route to the Pods, although the nodes share a link for IPv4.
+        let subnet = |node: &NodeRecord| node.ipv6_address.map(|address| address.to_bits() >> 64);
+        let own_subnet = nodes.get(&inputs.config.node_name).and_then(subnet);
+        let sees_pods = |node: &NodeRecord| {
+            let is_direct = node.address.is_some_and(|ip| ip == inputs.config.advertise || tunnel.is_direct(ip));
+            is_direct && (!A::IS_IPV6 || subnet(node) == own_subnet)
+        };
+        Some(Masquerade::of_nodes(inputs.stack::<A>()?.cidr(), nodes.values(), sees_pods))
     }
 
     /// Whether the desired table changed since the last pass. Does not ask the kernel.
@@ -98,7 +105,7 @@ impl Masquerader {
     fn write(
         &mut self,
         inputs: &Inputs<'_>,
-        desired: &Masquerade,
+        desired: &Masquerade<A>,
         conntrack: &mut Conntrack,
     ) -> Result<bool, KernelError> {
         let found = self.nft.read()?;
@@ -117,14 +124,14 @@ impl Masquerader {
 
 /// A connection to a Pod whose node was not yet known was masqueraded, and would stay so for as long as
 /// it is tracked. Hairpin connections, from a Pod through a Service to itself, need their translation.
-fn delete_masqueraded_pod_connections(
+fn delete_masqueraded_pod_connections<A: Address>(
     inputs: &Inputs<'_>,
-    desired: &Masquerade,
+    desired: &Masquerade<A>,
     conntrack: &mut Conntrack,
 ) -> Result<(), KernelError> {
-    for tracked in conntrack.list()? {
+    for tracked in conntrack.list_of::<A>()? {
         let (source, destination) = (tracked.connection.source, tracked.connection.destination);
-        let mut pod_cidrs = inputs.cluster.nodes.values().flat_map(|node| &node.pod_cidrs);
+        let mut pod_cidrs = inputs.cluster.nodes.values().flat_map(NodeRecord::cidrs::<A>);
         if tracked.translated
             && source != destination
             && desired.pods.contains(source)

@@ -25,6 +25,7 @@ impl Pods {
     /// Brings the allocator up to date with the cluster state.
     pub(crate) fn update_allocator(&mut self, cluster: &mut Cluster, synced: bool) {
         self.ensure_ipam(cluster);
+        self.update_ipv6_prefix(cluster, synced);
         // The saved state may be older than a Pod.
         if synced {
             self.quarantine_known_addresses(cluster);
@@ -119,7 +120,7 @@ impl Pods {
                 tracing::info!(pod = uid, address = %route.destination.ip(), "adopted a Pod's address");
             }
         }
-        Ok(())
+        self.adopt_ipv6(ipam)
     }
 
     /// A new allocator does not know which addresses were freed recently, so it quarantines those that
@@ -170,7 +171,13 @@ impl Pods {
             } else if let Some(ipam) = self.ipam.as_mut().filter(|ipam| !moving || ipam.address_of(&uid).is_some()) {
                 let had = ipam.address_of(&uid).is_some();
                 match ipam.allocate(&uid, now, min_applied) {
-                    Ok(_) => {
+                    Ok(address) => {
+                        // A running Pod keeps its families. After a reboot it has an address, but no link.
+                        let can_change = ipam.has_ipv6(address) != self.ipv6.is_ready;
+                        if can_change && (!had || matches!(self.rtnl.link(&host_interface(&uid)), Ok(None))) {
+                            ipam.set_ipv6(address, self.ipv6.is_ready);
+                            allocated = true;
+                        }
                         allocated |= !had;
                         self.removed.remove(&host_interface(&uid));
                         self.inspect.insert(uid);
@@ -235,7 +242,14 @@ impl Pods {
                 (None, Some(ipam)) => match ipam.address_of(&uid) {
                     Some(address) => {
                         let (gateway, notify) = (ipam.gateway(), notify(&uid));
-                        Ok(Attachment { address, gateway, mtu: self.mtu, revision, notify })
+                        Ok(Attachment {
+                            address,
+                            ipv6: if self.ipv6.is_ready { self.ipv6_address(address) } else { None },
+                            gateway,
+                            mtu: self.mtu,
+                            revision,
+                            notify,
+                        })
                     }
                     None => Err(EngineError::NotHandedOver(uid)),
                 },

@@ -2,6 +2,7 @@
 //! agent's requests to attach and detach them.
 
 mod attach;
+mod ipv6;
 pub mod links;
 mod replies;
 mod reuse;
@@ -27,9 +28,11 @@ pub(crate) use self::reuse::forgotten;
 pub use self::reuse::{Proposal, ReuseEvent};
 use self::writer::AllocationWriter;
 use crate::kernel::KernelError;
+use crate::kernel::family::Address;
 use crate::kernel::rtnl::Rtnl;
 use crate::state::inputs::Config;
 use crate::state::ipam::Ipam;
+use crate::state::stack::Stack;
 use crate::state::store::Store;
 
 /// The descriptors that the agent handed over for one Pod.
@@ -74,6 +77,7 @@ pub(crate) struct Pods {
     /// Pods whose own namespace the next pass reads.
     inspect: BTreeSet<String>,
     mtu: u32,
+    ipv6: ipv6::State,
     applied: Option<DesiredLinks>,
     /// The pod CIDR or the set of allocated addresses changed.
     dirty: bool,
@@ -111,6 +115,7 @@ impl Pods {
             failed: BTreeMap::new(),
             inspect: BTreeSet::new(),
             mtu: 0,
+            ipv6: ipv6::State::new(),
             applied: None,
             dirty: true,
             allocated: false,
@@ -149,14 +154,26 @@ impl Pods {
     }
 
     /// The addresses of detached Pods whose interfaces still exist.
-    pub(crate) fn removed_addresses(&self) -> BTreeSet<Ipv4Addr> {
-        self.removed.values().copied().collect()
+    pub(crate) fn removed_addresses<A: Address>(&self) -> BTreeSet<A> {
+        let stack = self.ipam.as_ref().and_then(Stack::<A>::of);
+        self.removed.values().filter_map(|address| Some(stack?.mapping.address(*address))).collect()
+    }
+
+    /// A Pod whose own route has failed is not connected.
+    pub(crate) fn blame_routes<A: Address>(&mut self, failures: Vec<(A::Network, KernelError)>) {
+        for (destination, error) in failures {
+            let mut pods = self.ipam.iter().filter_map(Stack::<A>::of).flat_map(Stack::pods);
+            if let Some((uid, _)) = pods.find(|(_, address)| address.host() == destination) {
+                self.failed.insert(uid.to_owned(), Arc::new(error));
+            }
+        }
     }
 
     pub(crate) fn attached(&self) -> Vec<AttachedPod> {
         let describe = |(uid, address): (&str, Ipv4Addr)| AttachedPod {
             uid: uid.into(),
             address,
+            ipv6: self.ipv6_address(address),
             interface: host_interface(uid),
             netns_held: self.sandboxes.contains_key(uid),
         };

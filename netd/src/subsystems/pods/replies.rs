@@ -1,6 +1,6 @@
 //! The answers to the agent's requests about Pods.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use thiserror::Error;
@@ -43,6 +43,8 @@ pub enum EngineError {
 pub struct Attachment {
     /// Its address.
     pub address: Ipv4Addr,
+    /// Its second address, if it is dual stack.
+    pub ipv6: Option<Ipv6Addr>,
     /// Its gateway.
     pub gateway: Ipv4Addr,
     /// Bytes.
@@ -60,6 +62,8 @@ pub struct AttachedPod {
     pub uid: String,
     /// Its address.
     pub address: Ipv4Addr,
+    /// Its second address, if it is dual stack.
+    pub ipv6: Option<Ipv6Addr>,
     /// The node's side of its veth pair.
     pub interface: String,
     /// Is its namespace's socket held?

@@ -4,14 +4,17 @@
 //! every live one, has confirmed that neither its rules nor its tracked connections mention the address. A confirmation
 //! changes nothing on the node that gives it, so a replayed question is harmless.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use tokio::sync::oneshot;
 
 use super::Pods;
+use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
+use crate::kernel::family::Mapping;
 use crate::state::inputs::Inputs;
 use crate::state::ipam::Freed;
+use crate::state::stack::Family;
 
 /// So many fit into one datagram.
 const MAX_ADDRESSES: usize = 64;
@@ -67,16 +70,29 @@ pub(crate) fn forgotten(mut freed: Freed, inputs: &Inputs<'_>, applied: u64, con
     if freed.addresses.is_empty() || !inputs.synced || applied < freed.revision {
         return nothing;
     }
-    let Ok(connections) = conntrack.list() else { return nothing };
-    let open = connections.iter().filter(|tracked| !tracked.is_closed());
-    let connected = open.flat_map(|tracked| [tracked.connection.source, tracked.connection.destination]);
-
-    let catalog = &inputs.cluster.services;
-    let slices = catalog.keys().flat_map(|key| catalog.slices(key));
-    let endpoints = slices.flat_map(|slice| &slice.endpoints).map(|endpoint| endpoint.address);
+    let Ok(mut used) = in_use(Mapping::of(Ipv4Addr::UNSPECIFIED), inputs, conntrack) else { return nothing };
+    if let Some(stack) = inputs.stack::<Ipv6Addr>() {
+        let Ok(ipv6) = in_use(stack.mapping, inputs, conntrack) else { return nothing };
+        used.extend(ipv6);
+    }
     let pods = inputs.cluster.shown_addresses().map(|(_, address)| address);
-    for address in connected.chain(endpoints).chain(pods) {
+    for address in used.into_iter().chain(pods) {
         freed.addresses.remove(&address);
     }
     freed
+}
+
+/// The IPv4 addresses of the Pods that are an endpoint, or have an open connection, in one family.
+fn in_use<A: Family>(
+    mapping: Mapping<A>,
+    inputs: &Inputs<'_>,
+    conntrack: &mut Conntrack,
+) -> Result<Vec<Ipv4Addr>, KernelError> {
+    let connections = conntrack.list_of::<A>()?;
+    let open = connections.iter().filter(|tracked| !tracked.is_closed());
+    let connected = open.flat_map(|tracked| [tracked.connection.source, tracked.connection.destination]);
+
+    let slices = inputs.cluster.services.keys().flat_map(|key| A::catalog(inputs.cluster).slices(key));
+    let endpoints = slices.flat_map(|slice| &slice.endpoints).map(|endpoint| endpoint.address);
+    Ok(connected.chain(endpoints).filter_map(|address| mapping.ipv4(address)).collect())
 }

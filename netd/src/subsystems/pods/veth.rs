@@ -1,20 +1,18 @@
 //! Carries out the plan of [`super::links`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ipnetwork::Ipv4Network;
 use trellis_proto::pod_link::HIDDEN_POD_INTERFACE;
 
 use super::Pods;
 use super::links::{
     ActualLinks, DesiredLinks, HOST_MAC, POD_INTERFACE, PodLink, PodSide, Step, host_interface, is_host_interface,
-    pod_mac,
 };
-use crate::kernel::rtnl::{Neighbour, ROUTE_PROTOCOL, Route, Rtnl, Target};
+use crate::kernel::family::Address;
+use crate::kernel::rtnl::{Link, LinkAddress, Neighbour, ROUTE_PROTOCOL, Route, Rtnl, Target};
 use crate::kernel::{KernelError, short, sysctl};
 use crate::state::interfaces::{Host, LOOPBACK_INDEX};
 
@@ -26,31 +24,61 @@ impl Pods {
     pub(crate) fn sync(&mut self, host: &mut Host, resync: bool) -> Result<u64, KernelError> {
         self.mtu = host.mtu;
         self.failed.clear();
-        let loopback = host.addresses.iter().filter(|address| address.index == LOOPBACK_INDEX);
-        let mut actual = ActualLinks {
-            host: host.links.drain(..).map(|link| (link.name.clone(), link)).collect(),
-            neighbours: self.rtnl.neighbours()?,
-            loopback: loopback.map(|address| address.network).collect(),
-            pods: BTreeMap::new(),
-        };
-        let mut repairs = self.sync_links(&mut actual)?;
+        let mut repairs = self.sync_links(host)?;
         if resync {
-            repairs += repair_rp_filter(&actual)?;
+            repairs += repair_rp_filter(&host.links)?;
         }
-        host.links = actual.host.into_values().collect();
         self.inspect.clear();
         self.dirty = false;
         Ok(repairs)
     }
 
-    fn sync_links(&mut self, actual: &mut ActualLinks) -> Result<u64, KernelError> {
+    fn sync_links(&mut self, host: &mut Host) -> Result<u64, KernelError> {
         let Some(ipam) = &self.ipam else { return Ok(0) };
-        let pods: Vec<PodLink> = ipam.in_use().map(|(uid, address)| PodLink { uid: uid.into(), address }).collect();
-        let gateway = ipam.gateway();
-        for pod in &pods {
+        let desired = DesiredLinks {
+            pods: ipam.in_use().map(|(uid, address)| PodLink { uid: uid.into(), address }).collect(),
+            gateway: Some(ipam.gateway()),
+            node: Some(self.config.advertise),
+            mtu: self.mtu,
+            gone: self.removed.keys().cloned().collect(),
+        };
+        let has_ipv6 = ipam.ipv6_prefix().is_some();
+        let links = host.links.drain(..).map(|link| (link.name.clone(), link)).collect();
+        let actual = self.read_links(&desired, links, &host.addresses, &self.inspect.clone())?;
+        if has_ipv6 {
+            self.ipv6.inspect = actual.pods.keys().cloned().collect();
+        }
+        let steps = super::links::plan(&desired, &actual);
+        self.execute_all(&steps, &desired)?;
+        host.links = if steps.is_empty() { actual.host.into_values().collect() } else { self.rtnl.links()? };
+        self.removed.clear();
+        let desired = DesiredLinks { gone: BTreeSet::new(), ..desired };
+        let unchanged = self.applied.as_ref() == Some(&desired);
+        let repaired = steps.iter().filter(|step| !matches!(step, Step::PodNodeRoute(..)));
+        let repairs = if unchanged && self.failed.is_empty() { repaired.count() as u64 } else { 0 };
+        self.applied = self.failed.is_empty().then_some(desired);
+        Ok(repairs)
+    }
+
+    /// Looks inside the Pods in `inspect`, and those whose link is about to change.
+    pub(super) fn read_links<A: Address>(
+        &mut self,
+        desired: &DesiredLinks<A>,
+        links: BTreeMap<String, Link>,
+        addresses: &[LinkAddress<A>],
+        inspect: &BTreeSet<String>,
+    ) -> Result<ActualLinks<A>, KernelError> {
+        let loopback = addresses.iter().filter(|address| address.index == LOOPBACK_INDEX);
+        let mut actual = ActualLinks {
+            host: links,
+            neighbours: self.rtnl.neighbours_of()?,
+            loopback: loopback.map(|address| address.network).collect(),
+            pods: BTreeMap::new(),
+        };
+        for pod in &desired.pods {
             // Both ends get a new MTU at once: the smaller one drops what the other lets through.
             let changes = actual.host.get(&host_interface(&pod.uid)).is_none_or(|link| link.mtu != self.mtu);
-            if (changes || self.inspect.contains(&pod.uid))
+            if (changes || inspect.contains(&pod.uid))
                 && let Some(sandbox) = self.sandboxes.get_mut(&pod.uid)
             {
                 match read_pod_side(&mut sandbox.rtnl) {
@@ -59,10 +87,16 @@ impl Pods {
                 }
             }
         }
-        let (node, gone) = (Some(self.config.advertise), self.removed.keys().cloned().collect());
-        let desired = DesiredLinks { pods, gateway: Some(gateway), node, mtu: self.mtu, gone };
-        let steps = super::links::plan(&desired, actual);
-        for step in &steps {
+        Ok(actual)
+    }
+
+    pub(super) fn execute_all<A: Address>(
+        &mut self,
+        steps: &[Step<A>],
+        desired: &DesiredLinks<A>,
+    ) -> Result<(), KernelError> {
+        let Some(gateway) = desired.gateway else { return Ok(()) };
+        for step in steps {
             // One Pod's trouble must not keep the others from the network; its own further steps
             // would only fail as well.
             if step.pod().is_some_and(|uid| self.failed.contains_key(uid)) {
@@ -78,78 +112,73 @@ impl Pods {
                 (Err(error), None) => return Err(error),
             }
         }
-        if !steps.is_empty() {
-            actual.host = self.rtnl.links()?.into_iter().map(|link| (link.name.clone(), link)).collect();
-        }
-        self.removed.clear();
-        let desired = DesiredLinks { gone: BTreeSet::new(), ..desired };
-        let unchanged = self.applied.as_ref() == Some(&desired);
-        let repaired = steps.iter().filter(|step| !matches!(step, Step::PodNodeRoute(..)));
-        let repairs = if unchanged && self.failed.is_empty() { repaired.count() as u64 } else { 0 };
-        self.applied = self.failed.is_empty().then_some(desired);
-        Ok(repairs)
+        Ok(())
     }
 
-    fn execute(&mut self, step: &Step, gateway: Ipv4Addr) -> Result<(), KernelError> {
+    fn execute<A: Address>(&mut self, step: &Step<A>, gateway: A) -> Result<(), KernelError> {
         match step {
             Step::Delete(name) => self.rtnl.delete_link(name),
             Step::GatewayAddress(ip) => {
                 self.rtnl.set_link(LOOPBACK_INDEX, true, None, None)?;
-                self.rtnl.add_address(LOOPBACK_INDEX, Ipv4Network::from(*ip))
+                self.rtnl.add_address_of(LOOPBACK_INDEX, ip.host())
             }
             Step::Create(pod) => self.create(pod),
             Step::HostUp(pod) => self.host_up(pod),
             Step::HostNeighbour(pod) => {
-                let index = index_of(&mut self.rtnl, &host_interface(&pod.uid))?;
-                self.rtnl.set_neighbour(Neighbour { index, address: pod.address, mac: pod_mac(pod.address) })
+                let name = host_interface(&pod.uid);
+                let index = index_of(&mut self.rtnl, &name)?;
+                // The entry is gone whenever IPv6 has been off.
+                if A::IS_IPV6 {
+                    sysctl::enable_ipv6(&name)?;
+                }
+                self.rtnl.set_neighbour(Neighbour { index, address: pod.address, mac: pod.mac() })
             }
             Step::PodLoopback(uid) => match self.sandboxes.get_mut(uid) {
                 Some(sandbox) => sandbox.rtnl.set_link(LOOPBACK_INDEX, true, None, None),
                 None => Ok(()),
             },
             Step::PodAddress(pod) => {
-                self.inside(&pod.uid, |rtnl, index, _| rtnl.add_address(index, Ipv4Network::from(pod.address)))
+                self.inside(&pod.uid, |rtnl, index, _| rtnl.add_address_of(index, pod.address.host()))
             }
             Step::PodUp(uid) => self.inside(uid, |rtnl, index, mtu| rtnl.set_link(index, true, Some(mtu), None)),
             Step::PodNeighbour(uid) => self
                 .inside(uid, |rtnl, index, _| rtnl.set_neighbour(Neighbour { index, address: gateway, mac: HOST_MAC })),
-            Step::PodGatewayRoute(uid) => self.inside(uid, |rtnl, index, _| {
-                rtnl.set_route(&pod_route(Ipv4Network::from(gateway), Target::Link(index)))
-            }),
+            Step::PodGatewayRoute(uid) => self
+                .inside(uid, |rtnl, index, _| rtnl.set_route_of(&pod_route::<A>(gateway.host(), Target::Link(index)))),
             Step::PodNodeRoute(uid, node) => self.inside(uid, |rtnl, index, _| {
-                rtnl.set_route(&pod_route(Ipv4Network::from(*node), Target::Gateway(gateway, index)))
+                rtnl.set_route_of(&pod_route(node.host(), Target::Gateway(gateway, index)))
             }),
-            Step::PodDefaultRoute(uid) => self.inside(uid, |rtnl, index, _| {
-                rtnl.set_route(&pod_route(any_address(), Target::Gateway(gateway, index)))
-            }),
+            Step::PodDefaultRoute(uid) => self
+                .inside(uid, |rtnl, index, _| rtnl.set_route_of(&pod_route(A::ANY, Target::Gateway(gateway, index)))),
         }
     }
 
-    fn create(&mut self, pod: &PodLink) -> Result<(), KernelError> {
+    fn create(&mut self, pod: &PodLink<impl Address>) -> Result<(), KernelError> {
         let Some(sandbox) = self.sandboxes.get_mut(&pod.uid) else { return Ok(()) };
         let name = host_interface(&pod.uid);
-        sandbox.rtnl.add_veth(POD_INTERFACE, pod_mac(pod.address), &name, HOST_MAC, self.netns.as_fd(), self.mtu)
+        sandbox.rtnl.add_veth(POD_INTERFACE, pod.mac(), &name, HOST_MAC, self.netns.as_fd(), self.mtu)
     }
 
-    /// The node's side: no forged sources (RFC 3704, strict), no IPv6 on a network without it.
-    fn host_up(&mut self, pod: &PodLink) -> Result<(), KernelError> {
+    /// The node's side: no forged sources (RFC 3704, strict), and no IPv6 before its policy.
+    fn host_up(&mut self, pod: &PodLink<impl Address>) -> Result<(), KernelError> {
         let name = host_interface(&pod.uid);
         debug_assert!(is_host_interface(&name));
-        let index = index_of(&mut self.rtnl, &name)?;
+        let link = link_named(&mut self.rtnl, &name)?;
         sysctl::set(&format!("ipv4/conf/{name}/rp_filter"), "1")?;
         sysctl::set(&format!("ipv4/conf/{name}/forwarding"), "1")?;
-        // A kernel without IPv6 has no such setting, and needs none.
-        let _ = sysctl::set(&format!("ipv6/conf/{name}/disable_ipv6"), "1");
+        if !link.up {
+            sysctl::disable_ipv6(&name)?;
+        }
         if self.config.short_path {
             short::prepare(&name);
         }
-        self.rtnl.set_link(index, true, Some(self.mtu), Some(&pod.uid))?;
+        self.rtnl.set_link(link.index, true, Some(self.mtu), Some(&pod.uid))?;
         self.await_carrier(pod)
     }
 
     /// Both sides are up, but until the kernel's link watcher has run they drop what they are
     /// given; a SYN lost so costs a second.
-    fn await_carrier(&mut self, pod: &PodLink) -> Result<(), KernelError> {
+    fn await_carrier(&mut self, pod: &PodLink<impl Address>) -> Result<(), KernelError> {
         let name = host_interface(&pod.uid);
         let Some(sandbox) = self.sandboxes.get_mut(&pod.uid) else { return Ok(()) };
         let deadline = Instant::now() + CARRIER_TIMEOUT;
@@ -179,9 +208,9 @@ impl Pods {
 }
 
 /// No kernel event reports a changed sysctl, so every resync checks it.
-fn repair_rp_filter(links: &ActualLinks) -> Result<u64, KernelError> {
+fn repair_rp_filter(links: &[Link]) -> Result<u64, KernelError> {
     let mut repairs = 0;
-    for link in links.host.values().filter(|link| is_host_interface(&link.name) && link.up) {
+    for link in links.iter().filter(|link| is_host_interface(&link.name) && link.up) {
         match sysctl::set(&format!("ipv4/conf/{}/rp_filter", link.name), "1") {
             Ok(changed) => repairs += u64::from(changed),
             // The interface was just deleted.
@@ -193,7 +222,7 @@ fn repair_rp_filter(links: &ActualLinks) -> Result<u64, KernelError> {
 }
 
 /// `None` while the agent hides the interface from Multus.
-fn read_pod_side(rtnl: &mut Rtnl) -> Result<Option<PodSide>, KernelError> {
+fn read_pod_side<A: Address>(rtnl: &mut Rtnl) -> Result<Option<PodSide<A>>, KernelError> {
     let links = rtnl.links()?;
     if links.iter().any(|link| link.name == HIDDEN_POD_INTERFACE) {
         return Ok(None);
@@ -203,29 +232,26 @@ fn read_pod_side(rtnl: &mut Rtnl) -> Result<Option<PodSide>, KernelError> {
     let index = link.as_ref().map(|link| link.index);
     Ok(Some(PodSide {
         addresses: rtnl
-            .addresses()?
+            .addresses_of::<A>()?
             .into_iter()
             .filter(|address| Some(address.index) == index)
             .map(|address| address.network)
             .collect(),
-        neighbours: rtnl.neighbours()?,
-        routes: rtnl.routes()?,
+        neighbours: rtnl.neighbours_of()?,
+        routes: rtnl.routes_of()?,
         link,
         loopback_up,
     }))
 }
 
 fn index_of(rtnl: &mut Rtnl, name: &str) -> Result<u32, KernelError> {
-    match rtnl.link(name)? {
-        Some(link) => Ok(link.index),
-        None => Err(KernelError::NoInterface { verb: "set up", name: name.into() }),
-    }
+    Ok(link_named(rtnl, name)?.index)
 }
 
-fn any_address() -> Ipv4Network {
-    Ipv4Network::new(Ipv4Addr::UNSPECIFIED, 0).unwrap_or_else(|_| Ipv4Network::from(Ipv4Addr::UNSPECIFIED))
+fn link_named(rtnl: &mut Rtnl, name: &str) -> Result<Link, KernelError> {
+    rtnl.link(name)?.ok_or_else(|| KernelError::NoInterface { verb: "set up", name: name.into() })
 }
 
-fn pod_route(destination: Ipv4Network, target: Target) -> Route {
+fn pod_route<A: Address>(destination: A::Network, target: Target<A>) -> Route<A> {
     Route { destination, target, source: None, metric: 0, protocol: ROUTE_PROTOCOL }
 }

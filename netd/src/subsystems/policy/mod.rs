@@ -30,6 +30,8 @@
 //! larger of that setting and `conf/all/rp_filter`, which is 2, loose, on some machines (Ubuntu); an
 //! interface that has no address itself, as these, is filtered strictly even so.
 //!
+//! A dual-stack node has the same table in the `ip6` family. There, the `ipv6` subsystem checks the sources.
+//!
 //! `recording` adds the rules that count flows.
 //!
 //! After a restart the kernel may know more than netd's file: [`plan_keeping`] leaves it the policy
@@ -43,15 +45,17 @@ mod table;
 pub use plan::{ActualTable, SetContent, Step, after, plan, plan_keeping, rebuild};
 pub use recording::{Outcome, Record};
 pub(crate) use sync::Enforcer;
+pub(crate) use table::open_twin;
 pub use table::{open_table, read_table};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 
 use trellis_model::policy::{Allow, Peers, PodPolicy, PortRange, Protocol, Rules};
 
 use crate::kernel::conntrack::Connection;
+use crate::kernel::family::{Address, derive_default};
 use crate::kernel::table::{AddressRanges, short_hash};
 use crate::subsystems::services::HAIRPIN_MARK;
 
@@ -101,9 +105,9 @@ impl Direction {
     }
 }
 
-/// One rule. Its text is nft's, and is the dry run.
+/// One rule. Its text is nft's for IPv4, and is the dry run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Rule {
+pub enum Rule<A: Address = Ipv4Addr> {
     /// Replies and what belongs to a connection pass.
     Established,
     /// A TCP packet that neither opens a connection nor belongs to one is reset.
@@ -113,7 +117,7 @@ pub enum Rule {
     /// A Pod always reaches itself, also through a Service. The Service table marks those packets.
     Hairpin,
     /// Packets to the cluster DNS address go to the sender's egress chain.
-    DispatchDns(Ipv4Addr),
+    DispatchDns(A),
     /// To the Pod's own chain, if it is isolated.
     Dispatch(Direction),
     /// This may pass; the packet goes on behind the dispatch.
@@ -131,7 +135,7 @@ pub enum Rule {
     Record(Record),
 }
 
-impl fmt::Display for Rule {
+impl<A: Address> fmt::Display for Rule<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Established => f.write_str("ct state established,related accept"),
@@ -157,7 +161,7 @@ impl fmt::Display for Rule {
     }
 }
 
-impl Rule {
+impl<A: Address> Rule<A> {
     /// A short name of the rule's content, kept in the kernel beside it.
     pub fn tag(&self) -> String {
         crate::kernel::table::tag(&table::expressions(self))
@@ -165,23 +169,25 @@ impl Rule {
 }
 
 /// Everything that should be in the table.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ruleset {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ruleset<A: Address = Ipv4Addr> {
     /// This node's Pod addresses.
-    pub local: BTreeSet<Ipv4Addr>,
+    pub local: BTreeSet<A>,
     /// Sets of peers by name.
-    pub sets: BTreeMap<String, AddressRanges>,
+    pub sets: BTreeMap<String, AddressRanges<A>>,
     /// Chains by name, the base chain included.
-    pub chains: BTreeMap<String, Vec<Rule>>,
+    pub chains: BTreeMap<String, Vec<Rule<A>>>,
     /// Verdict maps by name: Pod address to chain.
-    pub maps: BTreeMap<String, BTreeMap<Ipv4Addr, String>>,
+    pub maps: BTreeMap<String, BTreeMap<A, String>>,
     /// It has the sets and rules that count flows.
     pub is_recording: bool,
 }
 
-impl Ruleset {
+derive_default!(Ruleset { local, sets, chains, maps, is_recording });
+
+impl<A: Address> Ruleset<A> {
     /// The table for these Pods, each with its compiled policy.
-    pub fn build<'p>(pods: impl IntoIterator<Item = (Ipv4Addr, &'p PodPolicy)>) -> Self {
+    pub fn build<'p>(pods: impl IntoIterator<Item = (A, &'p PodPolicy)>) -> Self {
         let mut ruleset = Self::default();
         let mut forward = vec![Rule::Established];
         forward.extend(Direction::BOTH.map(Rule::ResetStray));
@@ -201,18 +207,18 @@ impl Ruleset {
     }
 
     /// With all Pods of this node, those that nothing is known of as well.
-    pub fn with_local(mut self, addresses: impl IntoIterator<Item = Ipv4Addr>) -> Self {
+    pub fn with_local(mut self, addresses: impl IntoIterator<Item = A>) -> Self {
         self.local.extend(addresses);
         self
     }
 
     /// Adds egress filtering for the node's DNS server, if the cluster has a DNS address.
-    pub fn with_dns(mut self, address: Option<Ipv4Addr>) -> Self {
+    pub fn with_dns(mut self, address: Option<A>) -> Self {
         self.chains.extend(address.map(|address| (PREROUTING.into(), vec![Rule::DispatchDns(address)])));
         self
     }
 
-    fn isolate(&mut self, address: Ipv4Addr, direction: Direction, rules: &Rules) {
+    fn isolate(&mut self, address: A, direction: Direction, rules: &Rules) {
         if !rules.isolated {
             return;
         }
@@ -231,7 +237,7 @@ impl Ruleset {
         self.maps.entry(direction.map().into()).or_default().insert(address, name);
     }
 
-    fn allow(&mut self, direction: Direction, allow: &Allow, chain: &mut Vec<Rule>) {
+    fn allow(&mut self, direction: Direction, allow: &Allow, chain: &mut Vec<Rule<A>>) {
         let peers = match &allow.peers {
             Peers::Any => None,
             Peers::Set { addresses, blocks } => {
@@ -256,7 +262,7 @@ impl Ruleset {
 
 /// May this connection go on? The same decision as the table's, for connections that began
 /// before it; `nodes` are the own node's addresses, which reach every Pod here.
-pub fn permits(connection: &Connection, policies: &BTreeMap<Ipv4Addr, PodPolicy>, nodes: &BTreeSet<Ipv4Addr>) -> bool {
+pub fn permits<A: Address>(connection: &Connection<A>, policies: &BTreeMap<A, PodPolicy>, nodes: &BTreeSet<A>) -> bool {
     let is_hairpin = connection.source == connection.destination;
     if is_hairpin || nodes.contains(&connection.source) || nodes.contains(&connection.destination) {
         return true;
@@ -270,13 +276,13 @@ pub fn permits(connection: &Connection, policies: &BTreeMap<Ipv4Addr, PodPolicy>
     egress && ingress
 }
 
-fn passes(rules: &Rules, peer: Ipv4Addr, connection: &Connection) -> bool {
+fn passes<A: Address>(rules: &Rules, peer: A, connection: &Connection<A>) -> bool {
     match Protocol::ALL.into_iter().find(|protocol| protocol.number() == connection.protocol) {
-        Some(protocol) => rules.allows(IpAddr::V4(peer), protocol, connection.port),
+        Some(protocol) => rules.allows(peer.into(), protocol, connection.port),
         // ICMP and the like have no ports: only rules without ports speak of them.
         None => {
             !rules.isolated
-                || rules.allow.iter().any(|allow| allow.ports.is_empty() && allow.peers.contains(IpAddr::V4(peer)))
+                || rules.allow.iter().any(|allow| allow.ports.is_empty() && allow.peers.contains(peer.into()))
         }
     }
 }

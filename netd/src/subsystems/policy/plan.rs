@@ -7,70 +7,79 @@ use std::net::Ipv4Addr;
 use trellis_model::policy::Rules;
 
 use super::{AddressRanges, Direction, FORWARD, LOCAL, Rule, Ruleset, TABLE};
+use crate::kernel::family::{Address, derive_default};
 
 /// What a set or map in the kernel holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SetContent {
+pub enum SetContent<A: Address = Ipv4Addr> {
     /// Addresses.
-    Addresses(AddressRanges),
+    Addresses(AddressRanges<A>),
     /// Address to chain.
-    Verdicts(BTreeMap<Ipv4Addr, String>),
+    Verdicts(BTreeMap<A, String>),
 }
 
 /// The table as it is in the kernel.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ActualTable {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ActualTable<A: Address = Ipv4Addr> {
     /// Each chain's rules, by [`Rule::tag`]; a rule that is not ours has an empty one.
     pub chains: BTreeMap<String, Vec<String>>,
     /// Sets and maps.
-    pub sets: BTreeMap<String, SetContent>,
+    pub sets: BTreeMap<String, SetContent<A>>,
 }
+
+derive_default!(ActualTable { chains, sets });
 
 /// One change. All steps of a plan are one transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum Step<A: Address = Ipv4Addr> {
     /// Throw the table away and write it anew.
-    Rebuild(Box<Ruleset>),
+    Rebuild(Box<Ruleset<A>>),
     /// A new set of peers.
-    AddSet(String, AddressRanges),
+    AddSet(String, AddressRanges<A>),
     /// A new chain with its rules.
-    AddChain(String, Vec<Rule>),
+    AddChain(String, Vec<Rule<A>>),
     /// Elements that leave a map or the set of local addresses.
-    RemoveElements(String, BTreeMap<Ipv4Addr, Option<String>>),
+    RemoveElements(String, BTreeMap<A, Option<String>>),
     /// Elements that enter one.
-    AddElements(String, BTreeMap<Ipv4Addr, Option<String>>),
+    AddElements(String, BTreeMap<A, Option<String>>),
     /// A chain that nothing refers to any more.
     DeleteChain(String),
     /// A set that nothing refers to any more.
     DeleteSet(String),
 }
 
-impl fmt::Display for Step {
+impl<A: Address> fmt::Display for Step<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let family = if A::IS_IPV6 { "ip6" } else { "inet" };
         match self {
             Self::Rebuild(ruleset) => {
-                write!(f, "rebuild table inet {TABLE} ({} chains, {} sets)", ruleset.chains.len(), ruleset.sets.len())
+                write!(
+                    f,
+                    "rebuild table {family} {TABLE} ({} chains, {} sets)",
+                    ruleset.chains.len(),
+                    ruleset.sets.len()
+                )
             }
-            Self::AddSet(name, ranges) => write!(f, "add set inet {TABLE} {name} {{ {ranges} }}"),
+            Self::AddSet(name, ranges) => write!(f, "add set {family} {TABLE} {name} {{ {ranges} }}"),
             Self::AddChain(name, rules) => {
-                write!(f, "add chain inet {TABLE} {name} {{")?;
+                write!(f, "add chain {family} {TABLE} {name} {{")?;
                 for rule in rules {
                     write!(f, " {rule};")?;
                 }
                 f.write_str(" }")
             }
-            Self::RemoveElements(set, elements) => write!(f, "delete element inet {TABLE} {set} {elements:?}"),
-            Self::AddElements(set, elements) => write!(f, "add element inet {TABLE} {set} {elements:?}"),
-            Self::DeleteChain(name) => write!(f, "delete chain inet {TABLE} {name}"),
-            Self::DeleteSet(name) => write!(f, "delete set inet {TABLE} {name}"),
+            Self::RemoveElements(set, elements) => write!(f, "delete element {family} {TABLE} {set} {elements:?}"),
+            Self::AddElements(set, elements) => write!(f, "add element {family} {TABLE} {set} {elements:?}"),
+            Self::DeleteChain(name) => write!(f, "delete chain {family} {TABLE} {name}"),
+            Self::DeleteSet(name) => write!(f, "delete set {family} {TABLE} {name}"),
         }
     }
 }
 
-impl ActualTable {
+impl<A: Address> ActualTable<A> {
     /// How the kernel looks once this ruleset is in it.
-    pub fn of(ruleset: &Ruleset) -> Self {
-        let mut sets: BTreeMap<String, SetContent> =
+    pub fn of(ruleset: &Ruleset<A>) -> Self {
+        let mut sets: BTreeMap<String, SetContent<A>> =
             ruleset.sets.iter().map(|(name, ranges)| (name.clone(), SetContent::Addresses(ranges.clone()))).collect();
         sets.insert(LOCAL.into(), SetContent::Addresses(local_ranges(&ruleset.local)));
         for (name, elements) in &ruleset.maps {
@@ -82,19 +91,23 @@ impl ActualTable {
     }
 }
 
-fn local_ranges(local: &BTreeSet<Ipv4Addr>) -> AddressRanges {
-    let ranges = local.iter().map(|ip| (u32::from(*ip), u32::from(*ip))).collect();
+fn local_ranges<A: Address>(local: &BTreeSet<A>) -> AddressRanges<A> {
+    let ranges = local.iter().map(|ip| (*ip, *ip)).collect();
     AddressRanges::from_ranges(ranges, true)
 }
 
 /// What to do; empty when the kernel is as it should be.
-pub fn plan(desired: &Ruleset, actual: Option<&ActualTable>) -> Vec<Step> {
+pub fn plan<A: Address>(desired: &Ruleset<A>, actual: Option<&ActualTable<A>>) -> Vec<Step<A>> {
     plan_keeping(desired, actual, &BTreeSet::new())
 }
 
 /// As [`plan`], but for Pods whose policy in the kernel may be newer than what is desired: an
 /// isolation of theirs that is there stays as it is, one that is missing is added.
-pub fn plan_keeping(desired: &Ruleset, actual: Option<&ActualTable>, kept: &BTreeSet<Ipv4Addr>) -> Vec<Step> {
+pub fn plan_keeping<A: Address>(
+    desired: &Ruleset<A>,
+    actual: Option<&ActualTable<A>>,
+    kept: &BTreeSet<A>,
+) -> Vec<Step<A>> {
     let Some(found) = actual else { return rebuild(desired, None, kept) };
     let (target, actual) = (target(desired, found, kept), found);
     if *actual == target {
@@ -128,12 +141,12 @@ pub fn plan_keeping(desired: &Ruleset, actual: Option<&ActualTable>, kept: &BTre
 }
 
 /// How the table is once the steps that [`plan_keeping`] or [`rebuild`] answered are done.
-pub fn after(
-    steps: &[Step],
-    desired: &Ruleset,
-    actual: Option<&ActualTable>,
-    kept: &BTreeSet<Ipv4Addr>,
-) -> ActualTable {
+pub fn after<A: Address>(
+    steps: &[Step<A>],
+    desired: &Ruleset<A>,
+    actual: Option<&ActualTable<A>>,
+    kept: &BTreeSet<A>,
+) -> ActualTable<A> {
     match (steps.first(), actual) {
         (Some(Step::Rebuild(ruleset)), _) => ActualTable::of(ruleset),
         (_, Some(actual)) => target(desired, actual, kept),
@@ -143,7 +156,7 @@ pub fn after(
 
 /// The table written anew. What the chains of kept Pods said cannot be read from the kernel: who
 /// was isolated there and would not be any more is closed until more is known.
-pub fn rebuild(desired: &Ruleset, actual: Option<&ActualTable>, kept: &BTreeSet<Ipv4Addr>) -> Vec<Step> {
+pub fn rebuild<A: Address>(desired: &Ruleset<A>, actual: Option<&ActualTable<A>>, kept: &BTreeSet<A>) -> Vec<Step<A>> {
     let mut ruleset = desired.clone();
     for direction in Direction::BOTH {
         let found = actual.map(|actual| isolated(actual, direction)).unwrap_or_default();
@@ -157,7 +170,7 @@ pub fn rebuild(desired: &Ruleset, actual: Option<&ActualTable>, kept: &BTreeSet<
 }
 
 /// What is wanted, with what the kernel has of the kept Pods.
-fn target(desired: &Ruleset, actual: &ActualTable, kept: &BTreeSet<Ipv4Addr>) -> ActualTable {
+fn target<A: Address>(desired: &Ruleset<A>, actual: &ActualTable<A>, kept: &BTreeSet<A>) -> ActualTable<A> {
     let mut target = ActualTable::of(desired);
     let mut unknown = false;
     for direction in Direction::BOTH {
@@ -182,7 +195,7 @@ fn target(desired: &Ruleset, actual: &ActualTable, kept: &BTreeSet<Ipv4Addr>) ->
 }
 
 /// Who is isolated in the kernel, and by which chain.
-fn isolated(actual: &ActualTable, direction: Direction) -> BTreeMap<Ipv4Addr, String> {
+fn isolated<A: Address>(actual: &ActualTable<A>, direction: Direction) -> BTreeMap<A, String> {
     match actual.sets.get(direction.map()) {
         Some(SetContent::Verdicts(map)) => map.clone(),
         _ => BTreeMap::new(),
@@ -190,7 +203,7 @@ fn isolated(actual: &ActualTable, direction: Direction) -> BTreeMap<Ipv4Addr, St
 }
 
 /// Has nobody touched what we never change in place?
-fn is_sound(target: &ActualTable, actual: &ActualTable) -> bool {
+fn is_sound<A: Address>(target: &ActualTable<A>, actual: &ActualTable<A>) -> bool {
     let chains = actual.chains.contains_key(FORWARD)
         && actual.chains.iter().all(|(name, tags)| target.chains.get(name).is_none_or(|wanted| wanted == tags));
     let sets = target.sets.iter().all(|(name, wanted)| match (wanted, actual.sets.get(name)) {
@@ -203,20 +216,18 @@ fn is_sound(target: &ActualTable, actual: &ActualTable) -> bool {
     chains && sets
 }
 
-fn elements(content: Option<&SetContent>) -> BTreeMap<Ipv4Addr, Option<String>> {
+fn elements<A: Address>(content: Option<&SetContent<A>>) -> BTreeMap<A, Option<String>> {
     match content {
         Some(SetContent::Verdicts(map)) => map.iter().map(|(ip, chain)| (*ip, Some(chain.clone()))).collect(),
-        Some(SetContent::Addresses(ranges)) => {
-            ranges.ranges().iter().map(|(first, _)| (Ipv4Addr::from(*first), None)).collect()
-        }
+        Some(SetContent::Addresses(ranges)) => ranges.ranges().iter().map(|(first, _)| (*first, None)).collect(),
         None => BTreeMap::new(),
     }
 }
 
-fn change_elements(name: &str, target: &ActualTable, actual: &ActualTable, steps: &mut Vec<Step>) {
+fn change_elements<A: Address>(name: &str, target: &ActualTable<A>, actual: &ActualTable<A>, steps: &mut Vec<Step<A>>) {
     let wanted = elements(target.sets.get(name));
     let found = elements(actual.sets.get(name));
-    let difference = |a: &BTreeMap<Ipv4Addr, Option<String>>, b: &BTreeMap<Ipv4Addr, Option<String>>| {
+    let difference = |a: &BTreeMap<A, Option<String>>, b: &BTreeMap<A, Option<String>>| {
         a.iter()
             .filter(|(ip, chain)| b.get(*ip) != Some(*chain))
             .map(|(ip, chain)| (*ip, chain.clone()))

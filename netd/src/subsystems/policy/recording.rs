@@ -13,11 +13,11 @@
 //! An update of a full set ends its rule, so `drop` must stay a rule of its own.
 
 use std::fmt;
-use std::net::Ipv4Addr;
 
 use trellis_model::policy::Protocol;
 
 use super::{Connection, Direction, FORWARD, LOCAL, Rule, Ruleset, protocol_name, table};
+use crate::kernel::family::Address;
 use crate::kernel::table::{Contents, Expr, Field, Set, Type, Verdict, ct_state};
 
 pub(super) const INPUT: &str = "input";
@@ -76,7 +76,7 @@ impl Detail {
         Set::new(self.set(outcome), key, Contents::Counters(size))
     }
 
-    fn count(self, outcome: Outcome) -> Expr {
+    fn count<A: Address>(self, outcome: Outcome) -> Expr<A> {
         let key = match self {
             Self::Port => vec![Field::Source, Field::Destination, Field::Protocol, Field::Port],
             Self::Pair => vec![Field::Source, Field::Destination, Field::Protocol],
@@ -87,11 +87,13 @@ impl Detail {
 }
 
 /// Decodes the key of any of the sets. `None` if it has no addresses.
-pub(crate) fn connection(key: &[u8]) -> Option<Connection> {
-    let [source, destination, protocol, rest @ ..] = key.as_chunks::<4>().0 else { return None };
+pub(crate) fn connection<A: Address>(key: &[u8]) -> Option<Connection<A>> {
+    let (source, key) = key.split_at_checked(A::BYTES)?;
+    let (destination, key) = key.split_at_checked(A::BYTES)?;
+    let [protocol, rest @ ..] = key.as_chunks::<4>().0 else { return None };
     Some(Connection {
-        source: Ipv4Addr::from(*source),
-        destination: Ipv4Addr::from(*destination),
+        source: A::from_bytes(source)?,
+        destination: A::from_bytes(destination)?,
         protocol: protocol[0],
         port: rest.first().map_or(0, |port| u16::from_be_bytes([port[0], port[1]])),
     })
@@ -121,7 +123,7 @@ pub enum Record {
 }
 
 impl Record {
-    pub(super) fn expressions(self) -> Vec<Expr> {
+    pub(super) fn expressions<A: Address>(self) -> Vec<Expr<A>> {
         let done = Expr::Verdict(Verdict::Return);
         match self {
             Self::Allowed(direction) => vec![
@@ -159,13 +161,13 @@ impl fmt::Display for Record {
     }
 }
 
-pub(super) fn count_denied(chain: &mut Vec<Rule>) {
+pub(super) fn count_denied<A: Address>(chain: &mut Vec<Rule<A>>) {
     if let Some(deny) = chain.iter().position(|rule| *rule == Rule::Deny) {
         chain.insert(deny, Rule::Record(Record::Denied));
     }
 }
 
-impl Ruleset {
+impl<A: Address> Ruleset<A> {
     pub(crate) fn with_recording(mut self) -> Self {
         self.is_recording = true;
         self.chains.values_mut().for_each(count_denied);

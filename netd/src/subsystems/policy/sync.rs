@@ -10,36 +10,37 @@ use trellis_model::policy::{Compiler, PodPolicy, PodView};
 use super::{ActualTable, Ruleset};
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
+use crate::kernel::family::Address;
 use crate::kernel::table::Table;
 use crate::state::catalog::DnsServers;
 use crate::state::cluster::Cluster;
 use crate::state::inputs::Inputs;
 use crate::state::interfaces::Host;
-use crate::state::ipam::Ipam;
+use crate::state::stack::Stack;
 use crate::subsystems::{Change, Subsystem};
 
 /// The policy of each local Pod, and the table that enforces it.
 #[derive(Debug, PartialEq, Eq)]
-struct Compiled {
-    policies: BTreeMap<Ipv4Addr, PodPolicy>,
-    ruleset: Ruleset,
+struct Compiled<A: Address> {
+    policies: BTreeMap<A, PodPolicy>,
+    ruleset: Ruleset<A>,
 }
 
 /// The last compilation and what it was computed from.
-struct Cache {
+struct Cache<A: Address> {
     inputs: u64,
-    here: BTreeMap<String, Ipv4Addr>,
-    compiled: Arc<Compiled>,
+    here: BTreeMap<String, A>,
+    compiled: Arc<Compiled<A>>,
 }
 
 /// The state of this subsystem.
-pub(crate) struct Enforcer {
+pub(crate) struct Enforcer<A: Address = Ipv4Addr> {
     dirty: bool,
-    pub(crate) nft: Table,
+    pub(crate) nft: Table<A>,
     /// The kernel's table, as last read or written.
-    table: Option<ActualTable>,
-    cache: Option<Cache>,
-    applied: Option<Arc<Compiled>>,
+    table: Option<ActualTable<A>>,
+    cache: Option<Cache<A>>,
+    applied: Option<Arc<Compiled<A>>>,
     /// Connections that the table did not filter, because they predate the start or because something
     /// modified the table, have been checked against the current policies.
     pub(crate) connections_checked: bool,
@@ -47,7 +48,7 @@ pub(crate) struct Enforcer {
     cannot_record: bool,
 }
 
-impl Subsystem for Enforcer {
+impl<A: Address> Subsystem for Enforcer<A> {
     fn on_change(&mut self, change: Change) {
         self.dirty |= matches!(
             change,
@@ -65,11 +66,11 @@ impl Subsystem for Enforcer {
     }
 }
 
-impl Enforcer {
+impl<A: Address> Enforcer<A> {
     pub(crate) fn open() -> Result<Self, KernelError> {
         Ok(Self {
             dirty: true,
-            nft: super::open_table()?,
+            nft: super::open_twin()?,
             table: None,
             cache: None,
             applied: None,
@@ -109,7 +110,7 @@ impl Enforcer {
         &mut self,
         inputs: &Inputs<'_>,
         host: &Host,
-        removed: &BTreeSet<Ipv4Addr>,
+        removed: &BTreeSet<A>,
         conntrack: &mut Conntrack,
         resync: bool,
     ) -> Result<u64, KernelError> {
@@ -119,7 +120,7 @@ impl Enforcer {
             self.connections_checked &= found == self.table;
             self.table = found;
         }
-        if inputs.ipam.is_none() && self.table.is_some() {
+        if inputs.stack::<A>().is_none() && self.table.is_some() {
             // Without the pod CIDR, the Pods in the existing table cannot be identified.
             self.dirty = false;
             return Ok(0);
@@ -141,7 +142,7 @@ impl Enforcer {
         // The saved state may forbid a connection that a newer policy allowed.
         let check = inputs.synced && (!self.connections_checked || may_narrow(self.applied.as_deref(), &compiled));
         if check || !removed.is_empty() {
-            let own = host.addresses.iter().map(|address| address.network.ip()).collect();
+            let own = host.addresses_of().collect();
             delete_connections(conntrack, check.then_some(&compiled.policies), &own, removed)?;
             self.connections_checked |= check;
         }
@@ -151,7 +152,7 @@ impl Enforcer {
     }
 
     /// Returns the number of planned steps.
-    fn write(&mut self, desired: &Ruleset, preserved: &BTreeSet<Ipv4Addr>) -> Result<u64, KernelError> {
+    fn write(&mut self, desired: &Ruleset<A>, preserved: &BTreeSet<A>) -> Result<u64, KernelError> {
         let mut steps = super::plan_keeping(desired, self.table.as_ref(), preserved);
         let planned = steps.len() as u64;
         if steps.is_empty() {
@@ -170,9 +171,9 @@ impl Enforcer {
         Ok(planned)
     }
 
-    fn compiled(&mut self, inputs: &Inputs<'_>) -> Arc<Compiled> {
-        let in_use = inputs.ipam.into_iter().flat_map(Ipam::in_use);
-        let here: BTreeMap<String, Ipv4Addr> = in_use.map(|(uid, address)| (uid.to_owned(), address)).collect();
+    fn compiled(&mut self, inputs: &Inputs<'_>) -> Arc<Compiled<A>> {
+        let in_use = inputs.stack::<A>().into_iter().flat_map(Stack::pods);
+        let here: BTreeMap<String, A> = in_use.map(|(uid, address)| (uid.to_owned(), address)).collect();
         let version = inputs.cluster.policy_inputs();
         if let Some(cache) = self.cache.as_ref().filter(|cache| cache.inputs == version && cache.here == here) {
             return Arc::clone(&cache.compiled);
@@ -180,7 +181,7 @@ impl Enforcer {
         let policies = compile(inputs.cluster, &here);
         let mut ruleset = Ruleset::build(policies.iter().map(|(address, policy)| (*address, policy)))
             .with_local(here.values().copied())
-            .with_dns(inputs.cluster.services.dns_address());
+            .with_dns(inputs.cluster.services.dns_address().and_then(|address| A::from_ip(address.into())));
         if inputs.config.record_flows && !self.cannot_record {
             ruleset = ruleset.with_recording();
         }
@@ -192,26 +193,26 @@ impl Enforcer {
 
 /// Pods whose rules in the kernel may be newer than the cluster state, and are therefore left in place:
 /// all of them until the state has synced, and afterwards those that the API never showed.
-fn preserved(inputs: &Inputs<'_>) -> BTreeSet<Ipv4Addr> {
-    let in_use = inputs.ipam.into_iter().flat_map(Ipam::in_use);
+fn preserved<A: Address>(inputs: &Inputs<'_>) -> BTreeSet<A> {
+    let in_use = inputs.stack::<A>().into_iter().flat_map(Stack::pods);
     let preserved = in_use.filter(|(uid, _)| !inputs.synced || !inputs.cluster.local.contains_key(*uid));
     preserved.map(|(_, address)| address).collect()
 }
 
 /// Whether an existing connection may now be forbidden. A new Pod has none, and listing connections is
 /// expensive: the kernel walks one table that all network namespaces share.
-fn may_narrow(old: Option<&Compiled>, new: &Compiled) -> bool {
+fn may_narrow<A: Address>(old: Option<&Compiled<A>>, new: &Compiled<A>) -> bool {
     old.is_none_or(|old| old.policies.iter().any(|(address, policy)| new.policies.get(address) != Some(policy)))
 }
 
 /// The next packet of a deleted TCP connection is a new one without SYN, which the table resets.
-fn delete_connections(
+fn delete_connections<A: Address>(
     conntrack: &mut Conntrack,
-    policies: Option<&BTreeMap<Ipv4Addr, PodPolicy>>,
-    own: &BTreeSet<Ipv4Addr>,
-    removed: &BTreeSet<Ipv4Addr>,
+    policies: Option<&BTreeMap<A, PodPolicy>>,
+    own: &BTreeSet<A>,
+    removed: &BTreeSet<A>,
 ) -> Result<(), KernelError> {
-    for tracked in conntrack.list()? {
+    for tracked in conntrack.list_of::<A>()? {
         let connection = &tracked.connection;
         if removed.contains(&connection.source) || removed.contains(&connection.destination) {
             conntrack.delete(&tracked)?;
@@ -225,7 +226,7 @@ fn delete_connections(
 }
 
 /// Cost: O(Pods of the cluster + Pods here · policies + peers of the policies that select one).
-fn compile(cluster: &Cluster, here: &BTreeMap<String, Ipv4Addr>) -> BTreeMap<Ipv4Addr, PodPolicy> {
+fn compile<A: Address>(cluster: &Cluster, here: &BTreeMap<String, A>) -> BTreeMap<A, PodPolicy> {
     let policies = cluster.policies();
     let namespaces = cluster.namespaces();
     let dns = DnsServers::of(&cluster.services);
@@ -233,13 +234,13 @@ fn compile(cluster: &Cluster, here: &BTreeMap<String, Ipv4Addr>) -> BTreeMap<Ipv
     let pods: Vec<PodView> = if policies.is_empty() {
         Vec::new()
     } else {
-        let pods = cluster.pods.iter().map(|(uid, record)| record.view(uid, here.get(uid).copied()));
+        let pods = cluster.pods.iter().map(|(uid, record)| record.view_at(uid, here.get(uid).copied().map(Into::into)));
         pods.chain(dns.iter().flat_map(DnsServers::pods)).collect()
     };
     let mut compiler = Compiler::new(&policies, &pods, &namespaces);
     here.iter()
         .filter_map(|(uid, address)| {
-            let view = cluster.local.get(uid)?.view(uid, Some(*address));
+            let view = cluster.local.get(uid)?.view_at(uid, Some((*address).into()));
             let mut policy = compiler.compile(&view);
             if let Some(dns) = &dns {
                 dns.open_cluster_ip(&mut policy.egress);

@@ -1,7 +1,6 @@
 //! Translates between the policy's rules and steps, and nftables.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
 
 use trellis_model::policy::Protocol;
 
@@ -10,6 +9,7 @@ use super::{
     ActualTable, AddressRanges, Direction, FORWARD, LOCAL, PREROUTING, Rule, Ruleset, SetContent, Step, TABLE,
 };
 use crate::kernel::KernelError;
+use crate::kernel::family::Address;
 use crate::kernel::table::{
     Chain, Contents, Element, Expr, Family, Field, Hook, Set, Snapshot, Table, Update, Value, Verdict, ct_state,
     tcp_flag,
@@ -18,15 +18,20 @@ use crate::subsystems::services::HAIRPIN_MARK;
 
 /// Opens a handle for the policy table in the calling thread's network namespace.
 pub fn open_table() -> Result<Table, KernelError> {
-    Table::open(Family::Inet, TABLE)
+    open_twin()
+}
+
+/// As [`open_table`], for either family.
+pub(crate) fn open_twin<A: Address>() -> Result<Table<A>, KernelError> {
+    Table::open_twin(Family::Inet, TABLE)
 }
 
 /// `None` if there is no table, or only a [restored](Table::is_restored) copy, none of which may be preserved.
-pub fn read_table(table: &mut Table) -> Result<Option<ActualTable>, KernelError> {
+pub fn read_table<A: Address>(table: &mut Table<A>) -> Result<Option<ActualTable<A>>, KernelError> {
     Ok(table.read()?.filter(|found| !found.restored).map(actual))
 }
 
-fn actual(found: Snapshot) -> ActualTable {
+fn actual<A: Address>(found: Snapshot) -> ActualTable<A> {
     let mut actual = ActualTable::default();
     // The sets of flows cannot be removed without the rules that fill them, and those are compared.
     for (name, flags) in found.sets.iter().filter(|(name, _)| !recording::is_set(name)) {
@@ -48,7 +53,7 @@ fn actual(found: Snapshot) -> ActualTable {
 }
 
 /// The chain's name is empty for any other verdict.
-fn jump(element: &Element) -> Option<(Ipv4Addr, String)> {
+fn jump<A: Address>(element: &Element) -> Option<(A, String)> {
     match &element.value {
         Value::Verdict(Verdict::Jump(chain)) => Some((element.address()?, chain.clone())),
         _ => Some((element.address()?, String::new())),
@@ -66,7 +71,7 @@ fn hook_of(chain: &str) -> Option<Hook> {
 }
 
 /// The one transaction that carries out a plan.
-pub(super) fn update(steps: &[Step]) -> Update {
+pub(super) fn update<A: Address>(steps: &[Step<A>]) -> Update<A> {
     let mut update = Update::default();
     for step in steps {
         match step {
@@ -82,7 +87,7 @@ pub(super) fn update(steps: &[Step]) -> Update {
     update
 }
 
-fn rebuild(ruleset: &Ruleset) -> Update {
+fn rebuild<A: Address>(ruleset: &Ruleset<A>) -> Update<A> {
     let mut update = Update { reset: true, ..Update::default() };
     update.add_sets.push(Set::of_addresses(LOCAL, Contents::Keys));
     update.add.extend(ruleset.local.iter().map(|address| element(LOCAL, *address, None)));
@@ -100,26 +105,26 @@ fn rebuild(ruleset: &Ruleset) -> Update {
     update
 }
 
-fn add_set(update: &mut Update, name: &str, ranges: &AddressRanges) {
+fn add_set<A: Address>(update: &mut Update<A>, name: &str, ranges: &AddressRanges<A>) {
     let (set, elements) = ranges.to_set(name.to_owned());
     update.add_sets.push(set);
     update.add.extend(elements);
 }
 
-fn chain(name: &str, rules: &[Rule]) -> Chain {
+fn chain<A: Address>(name: &str, rules: &[Rule<A>]) -> Chain<A> {
     Chain { name: name.into(), hook: hook_of(name), rules: rules.iter().map(expressions).collect() }
 }
 
-fn elements(set: &str, entries: &BTreeMap<Ipv4Addr, Option<String>>) -> impl Iterator<Item = Element> {
+fn elements<A: Address>(set: &str, entries: &BTreeMap<A, Option<String>>) -> impl Iterator<Item = Element> {
     entries.iter().map(move |(address, chain)| element(set, *address, chain.as_ref()))
 }
 
-fn element(set: &str, address: Ipv4Addr, chain: Option<&String>) -> Element {
+fn element(set: &str, address: impl Address, chain: Option<&String>) -> Element {
     let value = chain.map_or(Value::None, |chain| Value::Verdict(Verdict::Jump(chain.clone())));
     Element::of_address(set.to_owned(), address, value)
 }
 
-pub(super) fn expressions(rule: &Rule) -> Vec<Expr> {
+pub(super) fn expressions<A: Address>(rule: &Rule<A>) -> Vec<Expr<A>> {
     let is_local = |direction| Expr::Member(vec![own(direction)], LOCAL.into());
     let dispatch = |direction: Direction| Expr::VerdictMap(vec![own(direction)], direction.map());
     match rule {
@@ -139,7 +144,7 @@ pub(super) fn expressions(rule: &Rule) -> Vec<Expr> {
         }
         Rule::Hairpin => vec![Expr::MarkSet(HAIRPIN_MARK), Expr::Verdict(Verdict::Accept)],
         Rule::DispatchDns(address) => {
-            vec![Expr::Ipv4, Expr::In(Field::Destination, (*address).into()), dispatch(Direction::Egress)]
+            vec![Expr::Ipv4, Expr::In(Field::Destination, address.host()), dispatch(Direction::Egress)]
         }
         Rule::Dispatch(direction) => vec![Expr::Ipv4, dispatch(*direction)],
         Rule::Allow { direction, peers, ports } => {

@@ -1,10 +1,13 @@
 #![allow(clippy::unwrap_used)]
+use std::net::{IpAddr, Ipv6Addr};
+
 use super::*;
+use crate::kernel::family::Mapping;
 use proptest::prelude::*;
 use trellis_model::policy::Block;
 
 /// Does to the model of the kernel what the steps say, all or nothing.
-fn execute(steps: &[Step], actual: &mut Option<ActualTable>) {
+fn execute<A: Address>(steps: &[Step<A>], actual: &mut Option<ActualTable<A>>) {
     for step in steps {
         if let Step::Rebuild(ruleset) = step {
             *actual = Some(ActualTable::of(ruleset));
@@ -37,7 +40,7 @@ fn execute(steps: &[Step], actual: &mut Option<ActualTable>) {
     }
 }
 
-fn change(table: &mut ActualTable, set: &str, elements: &BTreeMap<Ipv4Addr, Option<String>>, add: bool) {
+fn change<A: Address>(table: &mut ActualTable<A>, set: &str, elements: &BTreeMap<A, Option<String>>, add: bool) {
     match table.sets.get_mut(set).unwrap() {
         SetContent::Verdicts(map) => {
             for (ip, chain) in elements {
@@ -49,9 +52,9 @@ fn change(table: &mut ActualTable, set: &str, elements: &BTreeMap<Ipv4Addr, Opti
             }
         }
         SetContent::Addresses(ranges) => {
-            let mut all: BTreeSet<(u32, u32)> = ranges.ranges().iter().copied().collect();
+            let mut all: BTreeSet<_> = ranges.ranges().iter().copied().collect();
             for ip in elements.keys() {
-                let element = (u32::from(*ip), u32::from(*ip));
+                let element = (*ip, *ip);
                 assert!(if add { all.insert(element) } else { all.remove(&element) });
             }
             *ranges = AddressRanges::from_ranges(all.into_iter().collect(), true);
@@ -61,6 +64,15 @@ fn change(table: &mut ActualTable, set: &str, elements: &BTreeMap<Ipv4Addr, Opti
 
 fn ip(n: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 244, 1, n)
+}
+
+/// The address of Pod `n` in either family.
+fn address<A: Address>(n: u8) -> A {
+    Mapping::of(A::from_number(0xfd42 << 112)).address(ip(n))
+}
+
+fn any_address(n: u8, is_ipv6: bool) -> IpAddr {
+    if is_ipv6 { address::<Ipv6Addr>(n).into() } else { ip(n).into() }
 }
 
 fn ports() -> impl Strategy<Value = Vec<PortRange>> {
@@ -75,14 +87,19 @@ fn ports() -> impl Strategy<Value = Vec<PortRange>> {
 }
 
 fn peers() -> impl Strategy<Value = Peers> {
-    let addresses = proptest::collection::btree_set((2u8..12).prop_map(|n| IpAddr::V4(ip(n))), 0..4);
-    let blocks = proptest::collection::vec(
-        (0u8..12, 28u8..=32, proptest::collection::vec(0u8..16, 0..3)).prop_map(|(n, prefix, holes)| Block {
-            cidr: format!("10.244.1.{n}/{prefix}").parse().unwrap(),
-            except: holes.iter().map(|n| format!("10.244.1.{n}/32").parse().unwrap()).collect(),
-        }),
-        0..3,
-    );
+    let pod = (2u8..12, any::<bool>()).prop_map(|(n, is_ipv6)| any_address(n, is_ipv6));
+    let addresses = proptest::collection::btree_set(pod, 0..8);
+    // The widest block is every address of its family.
+    let host_bits = prop_oneof![4 => 0u8..=4, 1 => Just(128)];
+    let block = (0u8..12, any::<bool>(), host_bits, proptest::collection::vec(0u8..16, 0..3));
+    let block = block.prop_map(|(n, is_ipv6, host_bits, holes)| {
+        let prefix = if is_ipv6 { 128_u8 } else { 32 }.saturating_sub(host_bits);
+        Block {
+            cidr: format!("{}/{prefix}", any_address(n, is_ipv6)).parse().unwrap(),
+            except: holes.iter().map(|n| any_address(*n, is_ipv6).into()).collect(),
+        }
+    });
+    let blocks = proptest::collection::vec(block, 0..4);
     prop_oneof![Just(Peers::Any), (addresses, blocks).prop_map(|(addresses, blocks)| Peers::Set { addresses, blocks })]
 }
 
@@ -92,17 +109,17 @@ fn rules() -> impl Strategy<Value = Rules> {
         .prop_map(|(isolated, allow)| Rules { isolated, allow: if isolated { allow } else { Vec::new() } })
 }
 
-fn policies() -> impl Strategy<Value = BTreeMap<Ipv4Addr, PodPolicy>> {
+fn policies<A: Address>() -> impl Strategy<Value = BTreeMap<A, PodPolicy>> {
     let policy = (rules(), rules()).prop_map(|(ingress, egress)| PodPolicy { ingress, egress });
-    proptest::collection::btree_map((2u8..12).prop_map(ip), policy, 0..6)
+    proptest::collection::btree_map((2u8..12).prop_map(address), policy, 0..6)
 }
 
-fn ruleset(policies: &BTreeMap<Ipv4Addr, PodPolicy>) -> Ruleset {
+fn ruleset<A: Address>(policies: &BTreeMap<A, PodPolicy>) -> Ruleset<A> {
     Ruleset::build(policies.iter().map(|(ip, policy)| (*ip, policy))).with_recording()
 }
 
 /// What the table decides about a new connection, rule by rule.
-fn table_passes(ruleset: &Ruleset, connection: &Connection) -> bool {
+fn table_passes<A: Address>(ruleset: &Ruleset<A>, connection: &Connection<A>) -> bool {
     if connection.source == connection.destination {
         return ruleset.chains[FORWARD].contains(&Rule::Hairpin);
     }
@@ -117,7 +134,7 @@ fn table_passes(ruleset: &Ruleset, connection: &Connection) -> bool {
                 Rule::Allow { peers, ports, .. } => {
                     let peer_fits = peers.as_ref().is_none_or(|set| {
                         let ranges = ruleset.sets[set].ranges();
-                        ranges.iter().any(|(first, last)| (*first..=*last).contains(&u32::from(peer)))
+                        ranges.iter().any(|(first, last)| (*first..=*last).contains(&peer))
                     });
                     let port_fits = ports.is_none_or(|range| {
                         range.protocol.number() == connection.protocol
@@ -136,80 +153,98 @@ fn table_passes(ruleset: &Ruleset, connection: &Connection) -> bool {
     })
 }
 
-proptest! {
-    #[test]
-    fn planning_again_yields_nothing(first in policies(), second in policies(), third in policies()) {
-        let mut actual = None;
-        for wanted in [first, second, third] {
-            let wanted = ruleset(&wanted);
-            let steps = plan(&wanted, actual.as_ref());
-            execute(&steps, &mut actual);
-            prop_assert_eq!(actual.as_ref(), Some(&ActualTable::of(&wanted)));
-            prop_assert_eq!(plan(&wanted, actual.as_ref()), vec![]);
-        }
-    }
+/// The same properties for each family. The peers are of both.
+macro_rules! properties {
+    ($module:ident, $family:ty) => {
+        mod $module {
+            use super::*;
 
-    /// Whoever is kept stays isolated as the kernel has it, whatever is wanted; the plan still ends,
-    /// and with nobody to keep any more the table is as wanted.
-    #[test]
-    fn what_is_kept_is_not_loosened(older in policies(), newer in policies(), broken in any::<bool>()) {
-        let kept: BTreeSet<Ipv4Addr> = newer.keys().copied().collect();
-        let mut found = ActualTable::of(&ruleset(&newer));
-        if broken {
-            found.chains.remove(FORWARD);
-        }
-        let mut actual = Some(found.clone());
-        let wanted = ruleset(&older);
-        let steps = plan_keeping(&wanted, actual.as_ref(), &kept);
-        let expected = after(&steps, &wanted, actual.as_ref(), &kept);
-        execute(&steps, &mut actual);
-        let now = actual.clone().unwrap();
-        prop_assert_eq!(&now, &expected);
-        prop_assert_eq!(plan_keeping(&wanted, actual.as_ref(), &kept), vec![]);
-        for direction in Direction::BOTH {
-            let of = |table: &ActualTable| match &table.sets[direction.map()] {
-                SetContent::Verdicts(map) => map.clone(),
-                other => panic!("{other:?}"),
-            };
-            for (address, chain) in of(&found) {
-                let chain_now = of(&now).remove(&address);
-                prop_assert!(chain_now.is_some(), "{} is open", address);
-                prop_assert!(broken || chain_now == Some(chain), "{} has another chain", address);
+            type A = $family;
+
+            proptest! {
+                #[test]
+                fn planning_again_yields_nothing(
+                    first in policies::<A>(), second in policies::<A>(), third in policies::<A>(),
+                ) {
+                    let mut actual = None;
+                    for wanted in [first, second, third] {
+                        let wanted = ruleset(&wanted);
+                        let steps = plan(&wanted, actual.as_ref());
+                        execute(&steps, &mut actual);
+                        prop_assert_eq!(actual.as_ref(), Some(&ActualTable::of(&wanted)));
+                        prop_assert_eq!(plan(&wanted, actual.as_ref()), vec![]);
+                    }
+                }
+
+                /// Whoever is kept stays isolated as the kernel has it, whatever is wanted; the plan still ends,
+                /// and with nobody to keep any more the table is as wanted.
+                #[test]
+                fn what_is_kept_is_not_loosened(
+                    older in policies::<A>(), newer in policies::<A>(), broken in any::<bool>(),
+                ) {
+                    let kept: BTreeSet<A> = newer.keys().copied().collect();
+                    let mut found = ActualTable::of(&ruleset(&newer));
+                    if broken {
+                        found.chains.remove(FORWARD);
+                    }
+                    let mut actual = Some(found.clone());
+                    let wanted = ruleset(&older);
+                    let steps = plan_keeping(&wanted, actual.as_ref(), &kept);
+                    let expected = after(&steps, &wanted, actual.as_ref(), &kept);
+                    execute(&steps, &mut actual);
+                    let now = actual.clone().unwrap();
+                    prop_assert_eq!(&now, &expected);
+                    prop_assert_eq!(plan_keeping(&wanted, actual.as_ref(), &kept), vec![]);
+                    for direction in Direction::BOTH {
+                        let of = |table: &ActualTable<A>| match &table.sets[direction.map()] {
+                            SetContent::Verdicts(map) => map.clone(),
+                            other => panic!("{other:?}"),
+                        };
+                        for (address, chain) in of(&found) {
+                            let chain_now = of(&now).remove(&address);
+                            prop_assert!(chain_now.is_some(), "{} is open", address);
+                            prop_assert!(broken || chain_now == Some(chain), "{} has another chain", address);
+                        }
+                    }
+                    execute(&plan(&wanted, actual.as_ref()), &mut actual);
+                    prop_assert_eq!(actual, Some(ActualTable::of(&wanted)));
+                }
+
+                /// The table and the judgement of existing connections are the same decision.
+                #[test]
+                fn table_and_judgement_agree(
+                    policies in policies::<A>(),
+                    source in 2u8..14, destination in 2u8..14,
+                    protocol in prop_oneof![Just(6u8), Just(17), Just(132), Just(1)],
+                    port in 8u16..45,
+                ) {
+                    let connection = Connection {
+                        source: address(source), destination: address(destination), protocol,
+                        port: if protocol == 1 { 0 } else { port },
+                    };
+                    let judged = permits(&connection, &policies, &BTreeSet::new());
+                    prop_assert_eq!(judged, table_passes(&ruleset(&policies), &connection));
+                }
+
+                #[test]
+                fn ranges_hold_what_peers_contain(peers in peers(), n in 0u8..255) {
+                    if let Peers::Set { addresses, blocks } = &peers {
+                        let ranges = AddressRanges::<A>::new(addresses, blocks);
+                        let key: A = address(n);
+                        let inside = ranges.ranges().iter().any(|(first, last)| (*first..=*last).contains(&key));
+                        prop_assert_eq!(inside, peers.contains(key.into()));
+                        for pair in ranges.ranges().windows(2) {
+                            prop_assert!(pair[0].1 < pair[1].0);
+                        }
+                    }
+                }
             }
         }
-        execute(&plan(&wanted, actual.as_ref()), &mut actual);
-        prop_assert_eq!(actual, Some(ActualTable::of(&wanted)));
-    }
-
-    /// The table and the judgement of existing connections are the same decision.
-    #[test]
-    fn table_and_judgement_agree(
-        policies in policies(),
-        source in 2u8..14, destination in 2u8..14,
-        protocol in prop_oneof![Just(6u8), Just(17), Just(132), Just(1)],
-        port in 8u16..45,
-    ) {
-        let connection = Connection {
-            source: ip(source), destination: ip(destination), protocol,
-            port: if protocol == 1 { 0 } else { port },
-        };
-        let judged = permits(&connection, &policies, &BTreeSet::new());
-        prop_assert_eq!(judged, table_passes(&ruleset(&policies), &connection));
-    }
-
-    #[test]
-    fn ranges_hold_what_peers_contain(peers in peers(), n in 0u8..255) {
-        if let Peers::Set { addresses, blocks } = &peers {
-            let ranges = AddressRanges::new(addresses, blocks);
-            let key = u32::from(ip(n));
-            let inside = ranges.ranges().iter().any(|(first, last)| (*first..=*last).contains(&key));
-            prop_assert_eq!(inside, peers.contains(IpAddr::V4(ip(n))));
-            for pair in ranges.ranges().windows(2) {
-                prop_assert!(pair[0].1 < pair[1].0);
-            }
-        }
-    }
+    };
 }
+
+properties!(ipv4, Ipv4Addr);
+properties!(ipv6, Ipv6Addr);
 
 #[test]
 fn what_somebody_changed_is_written_anew() {

@@ -6,6 +6,7 @@
 //! ```text
 //! 10.244.2.0/24 via 172.30.0.12 dev eth1            as long as eth1 is up and has its address
 //! unreachable 10.244.2.0/24 metric 4294967295       then this one: no default route gets to see Pods' packets
+//! fd42::af4:200/120 via fe80::ac1e:c dev eth1       the same node's IPv6 range
 //! ```
 
 mod sync;
@@ -19,6 +20,7 @@ use std::net::Ipv4Addr;
 
 use ipnetwork::Ipv4Network;
 
+use crate::kernel::family::{Address, derive_default};
 use crate::kernel::rtnl::{ROUTE_PROTOCOL, Route, Target};
 use crate::state::cluster::Hop;
 use crate::subsystems::tunnel::OnLink;
@@ -27,35 +29,39 @@ use crate::subsystems::tunnel::OnLink;
 const LAST_METRIC: u32 = u32::MAX;
 
 /// What should be.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DesiredRoutes {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DesiredRoutes<A: Address = Ipv4Addr> {
     /// Destination to hop.
-    pub routes: BTreeMap<Ipv4Network, Hop>,
+    pub routes: BTreeMap<A::Network, Hop>,
     /// The node's own address: the source of what it sends to Pods itself.
-    pub source: Option<Ipv4Addr>,
+    pub source: Option<A>,
 }
 
+derive_default!(DesiredRoutes { routes, source });
+
 /// What is.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ActualRoutes {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ActualRoutes<A: Address = Ipv4Addr> {
     /// Routes of the main table.
-    pub routes: Vec<Route>,
+    pub routes: Vec<Route<A>>,
     /// Interface indices by name.
     pub interfaces: BTreeMap<String, u32>,
     /// The underlay interface and its network.
-    pub underlay: Option<(u32, Ipv4Network)>,
+    pub underlay: Option<(u32, A::Network)>,
 }
+
+derive_default!(ActualRoutes { routes, interfaces, underlay });
 
 /// One change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum Step<A: Address = Ipv4Addr> {
     /// Make it, replacing the one to the same destination.
-    Set(Route),
+    Set(Route<A>),
     /// Remove it.
-    Delete(Route),
+    Delete(Route<A>),
 }
 
-impl fmt::Display for Step {
+impl<A: Address> fmt::Display for Step<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (verb, route) = match self {
             Self::Set(route) => ("set", route),
@@ -74,29 +80,29 @@ impl fmt::Display for Step {
 
 /// What to do; empty when all is as it should be. Removals come first, so that an interface's
 /// route never competes with an old one. O(routes).
-pub fn plan(desired: &DesiredRoutes, actual: &ActualRoutes) -> Vec<Step> {
+pub fn plan<A: Address>(desired: &DesiredRoutes<A>, actual: &ActualRoutes<A>) -> Vec<Step<A>> {
     let on_link = OnLink::new(actual.underlay, &actual.routes);
     let resolved = desired
         .routes
         .iter()
         .filter_map(|(destination, hop)| resolve(*destination, hop, desired.source, actual, &on_link));
     let to_nodes = desired.routes.iter().filter(|(_, hop)| matches!(hop, Hop::Node(_) | Hop::Tunnel { .. }));
-    let wanted: Vec<Route> = resolved.chain(to_nodes.map(|(cidr, _)| unreachable(*cidr, LAST_METRIC))).collect();
-    let place = |route: &Route| (route.destination, route.metric);
+    let wanted: Vec<Route<A>> = resolved.chain(to_nodes.map(|(cidr, _)| unreachable(*cidr, LAST_METRIC))).collect();
+    let place = |route: &Route<A>| (route.destination, route.metric);
     let places: HashSet<_> = wanted.iter().map(place).collect();
-    let mut steps: Vec<Step> = actual
+    let mut steps: Vec<Step<A>> = actual
         .routes
         .iter()
         .filter(|route| route.protocol == ROUTE_PROTOCOL && !places.contains(&place(route)))
         .map(|route| Step::Delete(*route))
         .collect();
-    let there: HashSet<&Route> = actual.routes.iter().collect();
+    let there: HashSet<&Route<A>> = actual.routes.iter().collect();
     steps.extend(wanted.iter().filter(|route| !there.contains(route)).map(|route| Step::Set(*route)));
     steps
 }
 
 /// Senders are told, rather than left waiting behind a default route.
-fn unreachable(destination: Ipv4Network, metric: u32) -> Route {
+fn unreachable<A: Address>(destination: A::Network, metric: u32) -> Route<A> {
     Route { destination, target: Target::Unreachable, source: None, metric, protocol: ROUTE_PROTOCOL }
 }
 
@@ -111,27 +117,29 @@ pub fn off_link(desired: &DesiredRoutes, actual: &ActualRoutes) -> BTreeMap<Ipv4
 }
 
 /// None: not possible now (the interface is not there yet).
-fn resolve(
-    destination: Ipv4Network,
+fn resolve<A: Address>(
+    destination: A::Network,
     hop: &Hop,
-    source: Option<Ipv4Addr>,
-    actual: &ActualRoutes,
-    on_link: &OnLink,
-) -> Option<Route> {
+    source: Option<A>,
+    actual: &ActualRoutes<A>,
+    on_link: &OnLink<A>,
+) -> Option<Route<A>> {
     let route = |target| Route { destination, target, source, metric: 0, protocol: ROUTE_PROTOCOL };
     Some(match hop {
         Hop::Interface(name) => route(Target::Link(*actual.interfaces.get(name)?)),
         Hop::Node(address) => {
             let (index, _) = actual.underlay?;
-            if on_link.contains(*address) {
-                route(Target::Gateway(*address, index))
+            let next_hop = A::next_hop(*address);
+            if on_link.contains(next_hop) {
+                route(Target::Gateway(next_hop, index))
             } else {
                 unreachable(destination, 0)
             }
         }
-        Hop::Tunnel { index, via, source } => {
-            let target = via.map_or(Target::Link(*index), |via| Target::OnLink(via, *index));
-            Route { source: Some(*source), ..route(target) }
+        Hop::Tunnel { index, via, source: gateway } => {
+            let target = via.map_or(Target::Link(*index), |via| Target::OnLink(A::next_hop(via), *index));
+            // In IPv6 the gateway is the source of every route.
+            Route { source: A::from_ip((*gateway).into()).or(source), ..route(target) }
         }
         Hop::Services => route(Target::Link(actual.underlay?.0)),
         Hop::Nowhere => unreachable(destination, 0),

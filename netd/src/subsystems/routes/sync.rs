@@ -9,9 +9,11 @@ use trellis_proto::pod_link::host_interface;
 
 use super::{ActualRoutes, DesiredRoutes, Hop, Step};
 use crate::kernel::KernelError;
+use crate::kernel::family::{Address, Network, derive_default};
 use crate::kernel::rtnl::Rtnl;
 use crate::state::inputs::Inputs;
 use crate::state::interfaces::{Host, PROBE_INTERFACE};
+use crate::state::stack::Family;
 use crate::subsystems::tunnel::Tunnel;
 use crate::subsystems::{Change, Subsystem};
 
@@ -28,23 +30,24 @@ pub struct Unrouted {
 }
 
 /// The state of this subsystem.
-#[derive(Default)]
-pub(crate) struct Routes {
+pub(crate) struct Routes<A: Address = Ipv4Addr> {
     dirty: bool,
     /// `None` unless the last pass succeeded completely.
-    applied: Option<DesiredRoutes>,
+    applied: Option<DesiredRoutes<A>>,
     /// Pod CIDRs and addresses of the live nodes that neither a direct route nor the tunnel reaches.
     pathless: BTreeMap<Ipv4Network, Ipv4Addr>,
     unrouted: watch::Sender<Unrouted>,
 }
 
-impl Subsystem for Routes {
+derive_default!(Routes { dirty, applied, pathless, unrouted });
+
+impl<A: Address> Subsystem for Routes<A> {
     fn on_change(&mut self, change: Change) {
         self.dirty |= matches!(change, Change::Nodes | Change::Liveness | Change::LocalPods | Change::Services);
     }
 }
 
-impl Routes {
+impl<A: Family> Routes<A> {
     pub(crate) fn watch_unrouted(&self) -> watch::Receiver<Unrouted> {
         self.unrouted.subscribe()
     }
@@ -55,7 +58,7 @@ impl Routes {
 
     /// Whether the desired routes differ from the applied ones. Does not ask the kernel.
     pub(crate) fn needs_sync(&mut self, inputs: &Inputs<'_>, tunnel: &Tunnel) -> bool {
-        let is_current = |applied: &DesiredRoutes| {
+        let is_current = |applied: &DesiredRoutes<A>| {
             let (routes, pathless) = desired(inputs, tunnel, applied.source);
             routes == *applied && pathless == self.pathless
         };
@@ -63,7 +66,7 @@ impl Routes {
         self.dirty
     }
 
-    /// Returns the number of repairs. A route that fails is passed to `failed` with its destination and
+    /// Returns the number of repairs. A route that fails is added to `failures` with its destination and
     /// retried at the next tick; it does not hold up the others.
     pub(crate) fn sync(
         &mut self,
@@ -71,23 +74,23 @@ impl Routes {
         host: &Host,
         tunnel: &Tunnel,
         rtnl: &mut Rtnl,
-        mut failed: impl FnMut(Ipv4Network, KernelError),
+        failures: &mut Vec<(A::Network, KernelError)>,
     ) -> Result<u64, KernelError> {
-        let (desired, pathless) = desired(inputs, tunnel, host.underlay.map(|_| inputs.config.advertise));
+        let (desired, pathless) = desired(inputs, tunnel, source(inputs, host));
         let interfaces = host.links.iter().map(|link| (link.name.clone(), link.index)).collect();
-        let actual = ActualRoutes { routes: rtnl.routes()?, interfaces, underlay: host.underlay };
+        let actual = ActualRoutes { routes: rtnl.routes_of()?, interfaces, underlay: host.next_hop_network::<A>() };
         let steps = super::plan(&desired, &actual);
         let mut complete = true;
         for step in &steps {
             tracing::debug!(%step, "route");
             let (route, result) = match step {
-                Step::Set(route) => (route, rtnl.set_route(route)),
-                Step::Delete(route) => (route, rtnl.delete_route(route)),
+                Step::Set(route) => (route, rtnl.set_route_of(route)),
+                Step::Delete(route) => (route, rtnl.delete_route_of(route)),
             };
             if let Err(error) = result {
                 tracing::error!(%step, %error, "cannot change a route; trying again");
                 complete = false;
-                failed(route.destination, error);
+                failures.push((route.destination, error));
             }
         }
         // After the changes, so that a reader of the report finds them in the kernel.
@@ -121,34 +124,50 @@ impl Routes {
     }
 }
 
-/// Also returns the live nodes that there is no path to.
-fn desired(
+/// The source of the node's own packets to Pods. A node need not have an IPv6 address besides the gateway's.
+fn source<A: Address>(inputs: &Inputs<'_>, host: &Host) -> Option<A> {
+    match A::from_ip(inputs.config.advertise.into()) {
+        Some(advertise) => host.underlay.and(Some(advertise)),
+        None => Some(inputs.stack()?.gateway()),
+    }
+}
+
+/// Also returns the live nodes that there is no path to. Both families take the same paths, so only IPv4 reports them.
+fn desired<A: Family>(
     inputs: &Inputs<'_>,
     tunnel: &Tunnel,
-    source: Option<Ipv4Addr>,
-) -> (DesiredRoutes, BTreeMap<Ipv4Network, Ipv4Addr>) {
-    let ranges = inputs.cluster.services.cluster_ip_ranges();
-    let mut routes: BTreeMap<_, _> = ranges.into_iter().map(|range| (range, Hop::Services)).collect();
-    routes.extend(tunnel.confined().iter().map(|range| (*range, Hop::Nowhere)));
+    source: Option<A>,
+) -> (DesiredRoutes<A>, BTreeMap<Ipv4Network, Ipv4Addr>) {
+    let to_services = match (tunnel.device(), inputs.ipam) {
+        // The underlay may have IPv6 turned off.
+        (Some((_, index)), Some(ipam)) if A::IS_IPV6 => Hop::Tunnel { index, via: None, source: ipam.gateway() },
+        _ => Hop::Services,
+    };
+    let ranges = A::catalog(inputs.cluster).cluster_ip_ranges();
+    let mut routes: BTreeMap<_, _> = ranges.into_iter().map(|range| (range, to_services.clone())).collect();
+    let confined = tunnel.confined().iter().filter_map(|range| A::Network::from_network((*range).into()));
+    routes.extend(confined.map(|range| (range, Hop::Nowhere)));
     let mut pathless = BTreeMap::new();
-    for (cidr, mut hop) in inputs.cluster.node_routes(&inputs.config.node_name, inputs.view, inputs.api_is_fresh) {
+    let to_nodes = inputs.cluster.node_routes_of::<A>(&inputs.config.node_name, inputs.view, inputs.api_is_fresh);
+    for (cidr, mut hop) in to_nodes {
         if let Hop::Node(address) = hop {
             hop = tunnel.hop(address).unwrap_or_else(|| {
-                pathless.insert(cidr, address);
+                pathless.extend(Ipv4Network::from_network(cidr.into()).zip(Some(address)));
                 Hop::Nowhere
             });
         }
         routes.insert(cidr, hop);
     }
-    if let Some(ipam) = inputs.ipam {
+    if let Some(stack) = inputs.stack::<A>() {
         // Packets to unallocated addresses must not leave by a default route.
-        routes.insert(ipam.cidr(), Hop::Nowhere);
-        for address in
-            [ipam.cidr().network(), ipam.cidr().broadcast()].into_iter().filter(|_| inputs.cluster.has_path_probes())
-        {
-            routes.insert(address.into(), Hop::Interface(PROBE_INTERFACE.into()));
+        let cidr = stack.cidr();
+        routes.extend(stack.mapping.all_pods().into_iter().chain([cidr]).map(|range| (range, Hop::Nowhere)));
+        if inputs.cluster.has_path_probes() && !A::IS_IPV6 {
+            for address in [cidr.network(), cidr.broadcast()] {
+                routes.insert(address.host(), Hop::Interface(PROBE_INTERFACE.into()));
+            }
         }
-        routes.extend(ipam.in_use().map(|(uid, address)| (address.into(), Hop::Interface(host_interface(uid)))));
+        routes.extend(stack.pods().map(|(uid, address)| (address.host(), Hop::Interface(host_interface(uid)))));
     }
     (DesiredRoutes { routes, source }, pathless)
 }

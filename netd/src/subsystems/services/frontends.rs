@@ -1,27 +1,36 @@
 //! Decides, for one Service or Pod, which addresses and ports this node serves and where they lead. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 
-use ipnetwork::Ipv4Network;
 use trellis_model::virtual_ip::API_SERVICE;
 use trellis_proto::ports;
 
 use super::{DNS_SERVER_PORT, HealthCheck, TCP, UDP};
+use crate::kernel::family::{Address, Network, derive_default};
 use crate::state::catalog::{Catalog, DNS_PORT, DNS_SERVICE, EndpointRecord, PortRecord, ServiceRecord};
 use crate::state::cluster::HostPort;
 
 /// An address and port that clients connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Frontend {
-    pub(super) address: Ipv4Addr,
+pub(super) struct Frontend<A: Address = Ipv4Addr> {
+    pub(super) address: A,
     pub(super) protocol: u8,
     pub(super) port: u16,
 }
 
+impl<A: Address> Frontend<A> {
+    /// From the start of a key, in which the protocol and the port are padded to four bytes.
+    pub(super) fn decode(key: &[u8]) -> Option<Self> {
+        let (address, rest) = key.split_at_checked(A::BYTES)?;
+        let [protocol, _, _, _, high, low, ..] = *rest else { return None };
+        Some(Self { address: A::from_bytes(address)?, protocol, port: u16::from_be_bytes([high, low]) })
+    }
+}
+
 /// What happens to a new connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(super) enum Action<A: Address = Ipv4Addr> {
     /// The Service has no endpoints.
     Reject,
     /// The traffic policy is Local, and only other nodes have endpoints.
@@ -29,21 +38,23 @@ pub(super) enum Action {
     /// Another proxy implements the Service, so its packets are neither translated nor rejected.
     Pass,
     /// To one of these, at random. Never empty.
-    Forward(Vec<SocketAddrV4>),
+    Forward(Vec<A::Socket>),
 }
 
 /// The treatment of one frontend.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Target {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Target<A: Address = Ipv4Addr> {
     /// For all clients; `None` leaves their packets alone.
-    pub(super) any: Option<Action>,
+    pub(super) any: Option<Action<A>>,
     /// Overrides `any` for this node and its Pods.
-    pub(super) internal: Option<Action>,
-    pub(super) source_ranges: Option<Vec<Ipv4Network>>,
+    pub(super) internal: Option<Action<A>>,
+    pub(super) source_ranges: Option<Vec<A::Network>>,
     pub(super) affinity_seconds: Option<u32>,
     /// The endpoints that keep their UDP flows and TCP handshakes, whether or not they get new ones.
-    pub(super) serving: BTreeSet<SocketAddrV4>,
+    pub(super) serving: BTreeSet<A::Socket>,
 }
+
+derive_default!(Target { any, internal, source_ranges, affinity_seconds, serving });
 
 /// How a frontend is exposed. When several claim the same one, the earlier variant wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,55 +68,55 @@ pub(super) enum Exposure {
 
 /// A request to serve a frontend.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Claim {
-    pub(super) frontend: Frontend,
+pub(super) struct Claim<A: Address = Ipv4Addr> {
+    pub(super) frontend: Frontend<A>,
     /// The lowest wins: by exposure, then by creation time.
     pub(super) rank: (Exposure, i64),
-    pub(super) target: Target,
+    pub(super) target: Target<A>,
 }
 
 /// What this node knows about itself and the others. A change affects every Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Topology {
+pub(super) struct Topology<A: Address = Ipv4Addr> {
     pub(super) name: String,
-    pub(super) pod_cidr: Ipv4Network,
-    pub(super) gateway: Ipv4Addr,
+    pub(super) pod_cidr: A::Network,
+    pub(super) gateway: A,
     /// The addresses that serve node ports and host ports: all but loopback addresses and the gateway.
-    pub(super) addresses: BTreeSet<Ipv4Addr>,
+    pub(super) addresses: BTreeSet<A>,
     /// The addresses of the other machines of the cluster.
-    pub(super) peers: BTreeSet<Ipv4Addr>,
+    pub(super) peers: BTreeSet<A>,
     /// The nodes that gossip reports dead, and whether the control plane still hears from their agent.
     pub(super) dead: BTreeMap<String, bool>,
     /// The pod CIDRs that probes do not reach.
-    pub(super) avoided: Vec<Ipv4Network>,
+    pub(super) avoided: Vec<A::Network>,
 }
 
-impl Topology {
+impl<A: Address> Topology<A> {
     /// Whether a connection from this address comes from the node or one of its Pods.
-    pub(super) fn is_internal(&self, client: Ipv4Addr) -> bool {
+    pub(super) fn is_internal(&self, client: A) -> bool {
         self.pod_cidr.contains(client) || self.addresses.contains(&client)
     }
 
     /// Whether serving the frontend would capture the cluster's own traffic.
-    pub(super) fn is_reserved(&self, frontend: Frontend) -> bool {
+    pub(super) fn is_reserved(&self, frontend: Frontend<A>) -> bool {
         let Frontend { address, port, .. } = frontend;
         address.is_loopback()
             || address == self.gateway
             || ports::is_reserved(port) && (self.addresses.contains(&address) || self.peers.contains(&address))
     }
 
-    fn is_local(&self, endpoint: &EndpointRecord) -> bool {
+    fn is_local(&self, endpoint: &EndpointRecord<A>) -> bool {
         endpoint.node.as_ref() == Some(&self.name)
     }
 
-    fn is_serving(&self, endpoint: &EndpointRecord) -> bool {
+    fn is_serving(&self, endpoint: &EndpointRecord<A>) -> bool {
         let is_lost = endpoint.node.as_ref().and_then(|node| self.dead.get(node)) == Some(&false);
         (endpoint.serving || endpoint.ready) && !is_lost
     }
 
     /// Only the endpoints with the lowest value get traffic, and those with `None` never do. The flag says that probes
     /// do not reach the endpoint, which only orders those of one rank: the probes alone may be filtered.
-    fn preference(&self, endpoint: &EndpointRecord) -> Option<(Rank, bool)> {
+    fn preference(&self, endpoint: &EndpointRecord<A>) -> Option<(Rank, bool)> {
         let rank = match endpoint.node.as_ref().and_then(|node| self.dead.get(node)) {
             None if endpoint.ready => Rank::Ready,
             None if endpoint.serving && endpoint.terminating => Rank::Terminating,
@@ -127,7 +138,7 @@ enum Rank {
 }
 
 /// The frontends of one Service on this node.
-pub(super) fn of_service(key: &str, catalog: &Catalog, topology: &Topology) -> Vec<Claim> {
+pub(super) fn of_service<A: Address>(key: &str, catalog: &Catalog<A>, topology: &Topology<A>) -> Vec<Claim<A>> {
     let Some(service) = catalog.service(key) else { return Vec::new() };
     let Some(cluster_ip) = service.cluster_ip else { return Vec::new() };
     let mut claims = Vec::new();
@@ -145,7 +156,9 @@ pub(super) fn of_service(key: &str, catalog: &Catalog, topology: &Topology) -> V
         }
         return claims;
     }
-    if key == DNS_SERVICE {
+    // The node's DNS server has only an IPv4 address.
+    let is_dns_service = key == DNS_SERVICE && !A::IS_IPV6;
+    if is_dns_service {
         for protocol in [TCP, UDP] {
             claim(
                 Exposure::ClusterIp,
@@ -168,7 +181,7 @@ pub(super) fn of_service(key: &str, catalog: &Catalog, topology: &Topology) -> V
     let mut external_ips = service.external_ips.clone();
     external_ips.retain(|address| catalog.virtual_ips().all(|(taken, ..)| taken != *address));
     for port in &service.ports {
-        let is_dns = key == DNS_SERVICE && port.port == DNS_PORT;
+        let is_dns = is_dns_service && port.port == DNS_PORT;
         if is_dns && service.custom_dns.is_none() {
             continue;
         }
@@ -201,7 +214,12 @@ pub(super) fn of_service(key: &str, catalog: &Catalog, topology: &Topology) -> V
 }
 
 /// The ready Pods of a user's own DNS server on live nodes, or else this node's server.
-fn dns_target(service: &ServiceRecord, protocol: u8, catalog: &Catalog, topology: &Topology) -> Target {
+fn dns_target<A: Address>(
+    service: &ServiceRecord<A>,
+    protocol: u8,
+    catalog: &Catalog<A>,
+    topology: &Topology<A>,
+) -> Target<A> {
     let port = service.ports.iter().find(|port| (port.protocol, port.port) == (protocol, DNS_PORT));
     if let Some(port) = port.filter(|_| service.custom_dns.is_some()) {
         let mut pods = endpoints(DNS_SERVICE, port, catalog);
@@ -214,20 +232,20 @@ fn dns_target(service: &ServiceRecord, protocol: u8, catalog: &Catalog, topology
             return target;
         }
     }
-    let server = Action::Forward(vec![SocketAddrV4::new(topology.gateway, DNS_SERVER_PORT)]);
+    let server = Action::Forward(vec![topology.gateway.with_port(DNS_SERVER_PORT)]);
     Target { internal: Some(server), ..Target::default() }
 }
 
 /// The fewest networks that cover exactly the virtual IPs. Their other ports are rejected: no interface has these
 /// addresses, so the packets would be routed back to the LAN.
-pub(super) fn virtual_ip_ranges(catalog: &Catalog, topology: &Topology) -> Vec<Ipv4Network> {
+pub(super) fn virtual_ip_ranges<A: Address>(catalog: &Catalog<A>, topology: &Topology<A>) -> Vec<A::Network> {
     let proxied = catalog.virtual_ips().filter(|(_, _, service)| !service.other_proxy).map(|(address, ..)| address);
-    let addresses: BTreeSet<Ipv4Addr> =
+    let addresses: BTreeSet<A> =
         proxied.filter(|address| !topology.addresses.contains(address) && !topology.peers.contains(address)).collect();
-    let mut ranges: Vec<Ipv4Network> = Vec::new();
-    for mut range in addresses.into_iter().map(Ipv4Network::from) {
+    let mut ranges: Vec<A::Network> = Vec::new();
+    for mut range in addresses.into_iter().map(A::host) {
         while let Some(last) = ranges.last().filter(|last| last.prefix() == range.prefix())
-            && let Ok(both) = Ipv4Network::new(last.ip(), last.prefix() - 1)
+            && let Some(both) = last.ip().with_prefix(last.prefix() - 1)
             && both.contains(range.ip())
         {
             ranges.pop();
@@ -239,10 +257,10 @@ pub(super) fn virtual_ip_ranges(catalog: &Catalog, topology: &Topology) -> Vec<I
 }
 
 /// The frontends of a local Pod. A `hostIP` that this node does not have is not served.
-pub(super) fn of_pod(pod: Ipv4Addr, ports: &[HostPort], topology: &Topology) -> Vec<Claim> {
+pub(super) fn of_pod<A: Address>(pod: A, ports: &[HostPort<A>], topology: &Topology<A>) -> Vec<Claim<A>> {
     let mut claims = Vec::new();
     for port in ports {
-        let action = Action::Forward(vec![SocketAddrV4::new(pod, port.container_port)]);
+        let action = Action::Forward(vec![pod.with_port(port.container_port)]);
         for address in topology.addresses.iter().filter(|address| port.host_ip.is_none_or(|ip| ip == **address)) {
             claims.push(Claim {
                 frontend: Frontend { address: *address, protocol: port.protocol, port: port.host_port },
@@ -255,16 +273,23 @@ pub(super) fn of_pod(pod: Ipv4Addr, ports: &[HostPort], topology: &Topology) -> 
 }
 
 /// The answer of the Service's `healthCheckNodePort`, if it has one.
-pub(super) fn health_check(key: &str, catalog: &Catalog, topology: &Topology) -> Option<HealthCheck> {
-    let port = catalog.service(key).filter(|service| !service.other_proxy)?.health_check_port?;
+pub(super) fn health_check<A: Address>(key: &str, catalog: &Catalog<A>, topology: &Topology<A>) -> Option<HealthCheck> {
+    let port = catalog
+        .service(key)
+        .filter(|service| !service.other_proxy && service.cluster_ip.is_some())?
+        .health_check_port?;
     let endpoints = catalog.proxied_slices(key).flat_map(|slice| &slice.endpoints);
     let ready = endpoints.filter(|endpoint| endpoint.ready && topology.is_local(endpoint));
-    let addresses: BTreeSet<Ipv4Addr> = ready.map(|endpoint| endpoint.address).collect();
+    let addresses: BTreeSet<A> = ready.map(|endpoint| endpoint.address).collect();
     Some(HealthCheck { port, local_endpoints: addresses.len() })
 }
 
 /// All endpoints of a Service port, each with its target port.
-fn endpoints<'a>(key: &str, port: &PortRecord, catalog: &'a Catalog) -> Vec<(&'a EndpointRecord, u16)> {
+fn endpoints<'a, A: Address>(
+    key: &str,
+    port: &PortRecord,
+    catalog: &'a Catalog<A>,
+) -> Vec<(&'a EndpointRecord<A>, u16)> {
     let mut endpoints = Vec::new();
     for slice in catalog.proxied_slices(key) {
         if let Some(target) = slice.ports.iter().find(|p| p.name == port.name && p.protocol == port.protocol) {
@@ -275,12 +300,16 @@ fn endpoints<'a>(key: &str, port: &PortRecord, catalog: &'a Catalog) -> Vec<(&'a
 }
 
 /// The targets of the ClusterIP and of the external frontends.
-fn targets(service: &ServiceRecord, endpoints: &[(&EndpointRecord, u16)], topology: &Topology) -> (Target, Target) {
+fn targets<A: Address>(
+    service: &ServiceRecord<A>,
+    endpoints: &[(&EndpointRecord<A>, u16)],
+    topology: &Topology<A>,
+) -> (Target<A>, Target<A>) {
     let select = |local_only: bool| {
         let candidates = endpoints.iter().filter(|(endpoint, _)| !local_only || topology.is_local(endpoint));
         let best = candidates.clone().filter_map(|(endpoint, _)| topology.preference(endpoint)).min()?;
         let selected = candidates.filter(|(endpoint, _)| topology.preference(endpoint) == Some(best));
-        let unique: BTreeSet<_> = selected.map(|(endpoint, port)| SocketAddrV4::new(endpoint.address, *port)).collect();
+        let unique: BTreeSet<_> = selected.map(|(endpoint, port)| endpoint.address.with_port(*port)).collect();
         Some(Action::Forward(unique.into_iter().collect()))
     };
     let cluster = select(false).unwrap_or(Action::Reject);
@@ -289,7 +318,7 @@ fn targets(service: &ServiceRecord, endpoints: &[(&EndpointRecord, u16)], topolo
         action => action.clone(),
     };
     let serving = endpoints.iter().filter(|(endpoint, _)| topology.is_serving(endpoint));
-    let serving = serving.map(|(endpoint, port)| SocketAddrV4::new(endpoint.address, *port)).collect();
+    let serving = serving.map(|(endpoint, port)| endpoint.address.with_port(*port)).collect();
     let base = Target { affinity_seconds: service.affinity_seconds, serving, ..Target::default() };
     let internal = Target { any: Some(action(service.internal_local)), ..base.clone() };
     let exempt = service.external_local.then(|| cluster.clone());

@@ -7,12 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
+use crate::kernel::family::Address;
+
 /// Concurrent connections on all health check ports together. Further ones are closed at once.
 const MAX_CONNECTIONS: usize = 256;
+const BACKLOG: u32 = 1024;
 const MAX_REQUEST_BYTES: u64 = 8 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -30,7 +33,12 @@ pub struct HealthCheck {
 pub type HealthChecks = BTreeMap<String, HealthCheck>;
 
 /// Listens on the port of every health check until the sender is dropped.
-pub async fn serve_health_checks(mut checks: watch::Receiver<HealthChecks>) {
+pub async fn serve_health_checks(checks: watch::Receiver<HealthChecks>) {
+    serve_health_checks_of::<Ipv4Addr>(checks).await;
+}
+
+/// As [`serve_health_checks`], for the clients of one family.
+pub(crate) async fn serve_health_checks_of<A: Address>(mut checks: watch::Receiver<HealthChecks>) {
     let connections = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let mut listeners: BTreeMap<u16, JoinHandle<()>> = BTreeMap::new();
     loop {
@@ -44,7 +52,7 @@ pub async fn serve_health_checks(mut checks: watch::Receiver<HealthChecks>) {
         for port in ports {
             listeners
                 .entry(port)
-                .or_insert_with(|| tokio::spawn(listen(port, checks.clone(), Arc::clone(&connections))));
+                .or_insert_with(|| tokio::spawn(listen::<A>(port, checks.clone(), Arc::clone(&connections))));
         }
         if checks.changed().await.is_err() {
             return listeners.values().for_each(JoinHandle::abort);
@@ -52,10 +60,20 @@ pub async fn serve_health_checks(mut checks: watch::Receiver<HealthChecks>) {
     }
 }
 
-async fn listen(port: u16, checks: watch::Receiver<HealthChecks>, connections: Arc<Semaphore>) {
+fn bind<A: Address>(port: u16) -> io::Result<TcpListener> {
+    let socket = if A::IS_IPV6 { TcpSocket::new_v6()? } else { TcpSocket::new_v4()? };
+    if A::IS_IPV6 {
+        rustix::net::sockopt::set_ipv6_v6only(&socket, true)?;
+    }
+    socket.set_reuseaddr(true)?;
+    socket.bind(A::UNSPECIFIED.with_port(port).into())?;
+    socket.listen(BACKLOG)
+}
+
+async fn listen<A: Address>(port: u16, checks: watch::Receiver<HealthChecks>, connections: Arc<Semaphore>) {
     let mut logged = false;
     let listener = loop {
-        match TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await {
+        match bind::<A>(port) {
             Ok(listener) => break listener,
             Err(error) if !std::mem::replace(&mut logged, true) => {
                 tracing::warn!(port, %error, "cannot listen on a healthCheckNodePort; trying again");

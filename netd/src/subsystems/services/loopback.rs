@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use trellis_proto::ports;
 
 use super::{TCP, UDP};
+use crate::kernel::family::Address;
 use crate::state::cluster::HostPort;
 
 /// TCP connections, or UDP clients, of one port. Further ones are dropped.
@@ -33,17 +34,19 @@ pub struct LoopbackPort {
 /// Each with its Pod's address and port.
 pub type LoopbackPorts = BTreeMap<LoopbackPort, SocketAddrV4>;
 
-/// The relays for the host ports of the Pods at these addresses.
-pub(super) fn plan(pods: &BTreeMap<Ipv4Addr, Vec<HostPort>>) -> LoopbackPorts {
+/// The relays for the host ports of the Pods at these addresses. As in Kubernetes, `::1` has none.
+pub(super) fn plan<A: Address>(pods: &BTreeMap<A, Vec<HostPort<A>>>) -> LoopbackPorts {
+    let ipv4 = |address: A| Ipv4Addr::from_ip(address.into());
     let mut relays = LoopbackPorts::new();
     for (pod, port) in pods.iter().flat_map(|(pod, ports)| ports.iter().map(move |port| (pod, port))) {
-        let address = port.host_ip.unwrap_or(Ipv4Addr::LOCALHOST);
+        let Some(pod) = ipv4(*pod) else { continue };
+        let address = port.host_ip.and_then(ipv4).unwrap_or(Ipv4Addr::LOCALHOST);
         if address.is_loopback()
             && [TCP, UDP].contains(&port.protocol)
             && !ports::is_reserved_on_loopback(port.host_port)
         {
             let listen = LoopbackPort { address: SocketAddrV4::new(address, port.host_port), protocol: port.protocol };
-            relays.insert(listen, SocketAddrV4::new(*pod, port.container_port));
+            relays.insert(listen, SocketAddrV4::new(pod, port.container_port));
         }
     }
     relays

@@ -1,4 +1,4 @@
-//! Services and host ports, implemented as DNAT in one nftables table.
+//! Services and host ports, implemented as DNAT in one nftables table for each family.
 //!
 //! ```text
 //!   catalog ─► frontends ─► planner ─► ruleset ─► sync ─► kernel
@@ -7,6 +7,7 @@
 //! ```
 //! A *frontend* is an address, protocol and port that clients connect to. Everything up to `sync` is pure.
 
+mod affinity;
 mod frontends;
 mod health;
 mod loopback;
@@ -16,12 +17,14 @@ mod sync;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use health::serve_health_checks_of;
 pub use health::{HealthCheck, HealthChecks, serve_health_checks};
 pub use loopback::{LoopbackPort, LoopbackPorts, serve_loopback_ports};
 pub use ruleset::TABLE;
 pub(crate) use sync::Proxy;
 
 use crate::kernel::KernelError;
+use crate::kernel::family::Address;
 use crate::kernel::table::{Family, Table};
 
 /// The port of the node's DNS server, on the Pods' gateway address. Port 53 is left to the node's own resolver.
@@ -33,5 +36,10 @@ const UDP: u8 = 17;
 
 /// Opens a handle for the Service table in the calling thread's network namespace.
 pub fn open_table() -> Result<Table, KernelError> {
-    Table::open(Family::Ip, TABLE)
+    open_twin()
+}
+
+/// As [`open_table`], for either family.
+pub(crate) fn open_twin<A: Address>() -> Result<Table<A>, KernelError> {
+    Table::open_twin(Family::Ip, TABLE)
 }

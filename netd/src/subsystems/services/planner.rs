@@ -1,48 +1,50 @@
 //! Holds the desired Service table and turns changes into transactions of proportional size. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 
 use super::frontends::{Action, Claim, Exposure, Frontend, Target};
 use super::ruleset::{self, Rendered, SharedChain};
+use crate::kernel::family::{Address, derive_default};
 use crate::kernel::table::{Chain, Element, Snapshot, Update};
 
 /// Who claims a frontend.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Owner {
+pub(super) enum Owner<A: Address = Ipv4Addr> {
     /// By key.
     Service(String),
     /// By address.
-    Pod(Ipv4Addr),
+    Pod(A),
 }
 
 /// A claim as stored under its frontend.
-struct Candidate {
+struct Candidate<A: Address> {
     rank: (Exposure, i64),
-    owner: Owner,
-    target: Target,
+    owner: Owner<A>,
+    target: Target<A>,
 }
 
-#[derive(Default)]
-pub(super) struct Planner {
-    claimed: BTreeMap<Owner, Vec<Frontend>>,
-    candidates: BTreeMap<Frontend, Vec<Candidate>>,
+pub(super) struct Planner<A: Address = Ipv4Addr> {
+    claimed: BTreeMap<Owner<A>, Vec<Frontend<A>>>,
+    candidates: BTreeMap<Frontend<A>, Vec<Candidate<A>>>,
     /// Frontends whose candidates changed since the last update.
-    changed: BTreeSet<Frontend>,
+    changed: BTreeSet<Frontend<A>>,
     /// The winning target of each frontend, with its endpoints in slot order.
-    active: BTreeMap<Frontend, Target>,
+    active: BTreeMap<Frontend<A>, Target<A>>,
     /// Frontends that lost a serving endpoint. If it got no new flows, that changes nothing in the table.
-    drained: BTreeSet<Frontend>,
+    drained: BTreeSet<Frontend<A>>,
     /// How many frontends use each chain.
-    chains: BTreeMap<SharedChain, usize>,
-    base: Vec<Chain>,
-    pods: BTreeSet<Ipv4Addr>,
-    pending: Update,
+    chains: BTreeMap<SharedChain<A>, usize>,
+    base: Vec<Chain<A>>,
+    pods: BTreeSet<A>,
+    pending: Update<A>,
 }
 
-impl Planner {
+derive_default!(Planner { claimed, candidates, changed, active, drained, chains, base, pods, pending });
+
+impl<A: Address> Planner<A> {
     /// Replaces all claims of one owner.
-    pub(super) fn set_claims(&mut self, owner: &Owner, claims: Vec<Claim>) {
+    pub(super) fn set_claims(&mut self, owner: &Owner<A>, claims: Vec<Claim<A>>) {
         for frontend in self.claimed.remove(owner).unwrap_or_default() {
             if let Some(candidates) = self.candidates.get_mut(&frontend) {
                 candidates.retain(|candidate| candidate.owner != *owner);
@@ -61,20 +63,20 @@ impl Planner {
     }
 
     /// Call at most once per update.
-    pub(super) fn set_base(&mut self, base: Vec<Chain>) {
+    pub(super) fn set_base(&mut self, base: Vec<Chain<A>>) {
         self.pending.write_chains.extend(base.iter().filter(|chain| !self.base.contains(chain)).cloned());
         self.base = base;
     }
 
     /// Sets the addresses of the local Pods. Call at most once per update.
-    pub(super) fn set_pods(&mut self, pods: BTreeSet<Ipv4Addr>) {
+    pub(super) fn set_pods(&mut self, pods: BTreeSet<A>) {
         self.pending.remove.extend(self.pods.difference(&pods).copied().map(ruleset::hairpin));
         self.pending.add.extend(pods.difference(&self.pods).copied().map(ruleset::hairpin));
         self.pods = pods;
     }
 
     /// The transaction for everything that was set since the last call.
-    pub(super) fn take_update(&mut self) -> Update {
+    pub(super) fn take_update(&mut self) -> Update<A> {
         let mut update = std::mem::take(&mut self.pending);
         let mut released = Vec::new();
         for frontend in std::mem::take(&mut self.changed) {
@@ -110,11 +112,11 @@ impl Planner {
     }
 
     /// The frontends that lost a serving endpoint since the last call.
-    pub(super) fn take_drained(&mut self) -> BTreeSet<Frontend> {
+    pub(super) fn take_drained(&mut self) -> BTreeSet<Frontend<A>> {
         std::mem::take(&mut self.drained)
     }
 
-    fn winner(&mut self, frontend: Frontend) -> Option<Target> {
+    fn winner(&mut self, frontend: Frontend<A>) -> Option<Target<A>> {
         let candidates = self.candidates.get(&frontend)?.iter();
         let winner = candidates.min_by(|a, b| (a.rank, &a.owner).cmp(&(b.rank, &b.owner))).map(|c| c.target.clone());
         if winner.is_none() {
@@ -125,21 +127,23 @@ impl Planner {
 
     /// The transaction that turns whatever the kernel has into the desired table. Where possible it
     /// keeps the table, and with it the affinity map.
-    pub(super) fn repair(&self, found: Option<&Snapshot>) -> Update {
-        let chains: Vec<Chain> = self.base.iter().cloned().chain(self.chains.keys().map(SharedChain::chain)).collect();
+    pub(super) fn repair(&self, found: Option<&Snapshot>) -> Update<A> {
+        let chains: Vec<Chain<A>> =
+            self.base.iter().cloned().chain(self.chains.keys().map(SharedChain::chain)).collect();
         let usable = found.filter(|found| {
-            let hook_fits = |chain: &Chain| found.chains.get(&chain.name).is_none_or(|(hook, _)| *hook == chain.hook);
-            found.has_layout(ruleset::SETS) && chains.iter().all(hook_fits)
+            let hook_fits =
+                |chain: &Chain<A>| found.chains.get(&chain.name).is_none_or(|(hook, _)| *hook == chain.hook);
+            found.has_layout(&ruleset::sets::<A>()) && chains.iter().all(hook_fits)
         });
         let empty = Snapshot::default();
         let mut update = match usable {
             Some(_) => Update::default(),
-            None => Update { reset: true, add_sets: ruleset::SETS.into(), ..Update::default() },
+            None => Update { reset: true, add_sets: ruleset::sets::<A>(), ..Update::default() },
         };
         let found = usable.unwrap_or(&empty);
         let names: BTreeSet<&String> = chains.iter().map(|chain| &chain.name).collect();
         update.delete_chains = found.chains.keys().filter(|name| !names.contains(name)).cloned().collect();
-        let differs = |chain: &Chain| found.chains.get(&chain.name).is_none_or(|(_, tags)| *tags != chain.tags());
+        let differs = |chain: &Chain<A>| found.chains.get(&chain.name).is_none_or(|(_, tags)| *tags != chain.tags());
         update.write_chains = chains.into_iter().filter(differs).collect();
         let elements = self.active.iter().flat_map(|(frontend, target)| ruleset::render(*frontend, target).elements);
         let elements = elements.chain(self.pods.iter().copied().map(ruleset::hairpin)).collect();
@@ -148,21 +152,21 @@ impl Planner {
     }
 
     /// Without those of another proxy, whose flows are not netd's to delete.
-    pub(super) fn frontends(&self) -> impl Iterator<Item = Frontend> {
+    pub(super) fn frontends(&self) -> impl Iterator<Item = Frontend<A>> {
         self.active.iter().filter(|(_, target)| target.any != Some(Action::Pass)).map(|(frontend, _)| *frontend)
     }
 
     /// Whether a UDP flow or a TCP handshake may stay with this endpoint.
-    pub(super) fn is_serving(&self, frontend: Frontend, endpoint: SocketAddrV4) -> bool {
+    pub(super) fn is_serving(&self, frontend: Frontend<A>, endpoint: A::Socket) -> bool {
         self.active.get(&frontend).is_some_and(|target| target.serving.contains(&endpoint))
     }
 
-    pub(super) fn is_sticky(&self, frontend: Frontend) -> bool {
+    pub(super) fn is_sticky(&self, frontend: Frontend<A>) -> bool {
         self.active.get(&frontend).is_some_and(|target| target.affinity_seconds.is_some())
     }
 
     /// The endpoints that a client's new connection can go to; `None` if the table leaves it alone.
-    pub(super) fn endpoints(&self, frontend: Frontend, internal_client: bool) -> Option<&[SocketAddrV4]> {
+    pub(super) fn endpoints(&self, frontend: Frontend<A>, internal_client: bool) -> Option<&[A::Socket]> {
         let target = self.active.get(&frontend)?;
         match target.internal.as_ref().filter(|_| internal_client).or(target.any.as_ref())? {
             Action::Forward(endpoints) => Some(endpoints),
@@ -172,17 +176,17 @@ impl Planner {
     }
 }
 
-fn diff(old: &BTreeSet<Element>, new: &BTreeSet<Element>, update: &mut Update) {
+fn diff<A: Address>(old: &BTreeSet<Element>, new: &BTreeSet<Element>, update: &mut Update<A>) {
     update.remove.extend(old.difference(new).cloned());
     update.add.extend(new.difference(old).cloned());
 }
 
 /// Reorders the endpoints of `new` so that as many as possible keep the slot that they have in `old`.
-fn in_slot_order(mut new: Target, old: Option<&Target>) -> Target {
+fn in_slot_order<A: Address>(mut new: Target<A>, old: Option<&Target<A>>) -> Target<A> {
     let Some(old) = old else { return new };
     for pair in [(&mut new.any, &old.any), (&mut new.internal, &old.internal)] {
         let (Some(Action::Forward(endpoints)), Some(Action::Forward(slots))) = pair else { continue };
-        let mut unplaced: BTreeSet<SocketAddrV4> = endpoints.iter().copied().collect();
+        let mut unplaced: BTreeSet<A::Socket> = endpoints.iter().copied().collect();
         let kept: Vec<_> =
             (0..endpoints.len()).map(|slot| slots.get(slot).and_then(|old| unplaced.take(old))).collect();
         *endpoints = kept.into_iter().filter_map(|kept| kept.or_else(|| unplaced.pop_first())).collect();

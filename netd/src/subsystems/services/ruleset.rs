@@ -19,28 +19,25 @@
 //!   neither end is a local Pod: masquerade              the reply has to come back through this node
 //! }
 //! ```
+//! In IPv6, what goes on to another node's Pod gets the gateway as its source, because the node may have no other address.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
-
-use ipnetwork::Ipv4Network;
 use trellis_model::policy::Protocol;
 
+use super::affinity;
 use super::frontends::{Action, Frontend, Target};
 use super::{DNS_SERVER_PORT, HAIRPIN_MARK, TCP};
+use crate::kernel::family::{Address, Mapping, Socket, derive_default};
 use crate::kernel::table::{
     Chain, Contents, Element, Expr, Field, Hook, Set, Type, Value, Verdict, ct_state, short_hash,
 };
 
-/// The name of the table, in the `ip` family.
+/// The name of the table, in the `ip` and `ip6` families.
 pub const TABLE: &str = "trellis-services";
-/// The most client and frontend pairs that session affinity remembers. Further ones are balanced without it.
-const AFFINITY_ENTRIES: u32 = 65_536;
 /// Marks the first packet of a connection that this table translated.
 const SERVICE_MARK: u32 = 0x4000;
 /// The two bits of the mark with which the rules from `trellis node check` flag a source that firewalld bans.
 const BAN_MARK: [u32; 2] = [0x2000_0000, 0x1000];
 
-pub(super) const AFFINITY: &str = "affinity";
 pub(super) const AFFINITY_TIMEOUTS: &str = "affinity-timeouts";
 const SOURCE_RANGES: &str = "source-ranges";
 const HAIRPIN: &str = "hairpin";
@@ -49,18 +46,20 @@ const SERVICES: &str = "services";
 
 const FRONTEND: &[Type] = &[Type::Address, Type::Protocol, Type::Port];
 const SLOT: &[Type] = &[Type::Address, Type::Protocol, Type::Port, Type::Number];
-const CLIENT: &[Type] = &[Type::Address, Type::Address, Type::Protocol, Type::Port];
 const ENDPOINT: &[Type] = &[Type::Address, Type::Port];
-pub(super) const SETS: &[Set] = &[
-    Set::new(Scope::Any.frontends(), FRONTEND, Contents::Verdicts),
-    Set::new(Scope::Any.endpoints(), SLOT, Contents::Data(ENDPOINT)),
-    Set::new(Scope::Internal.frontends(), FRONTEND, Contents::Verdicts),
-    Set::new(Scope::Internal.endpoints(), SLOT, Contents::Data(ENDPOINT)),
-    Set::new(SOURCE_RANGES, FRONTEND, Contents::Verdicts),
-    Set::new(AFFINITY_TIMEOUTS, FRONTEND, Contents::Verdicts),
-    Set::new(AFFINITY, CLIENT, Contents::Dynamic(ENDPOINT, AFFINITY_ENTRIES)),
-    Set::new(HAIRPIN, &[Type::Address, Type::Address], Contents::Keys),
-];
+
+pub(super) fn sets<A: Address>() -> Vec<Set> {
+    vec![
+        Set::new(Scope::Any.frontends(), FRONTEND, Contents::Verdicts),
+        Set::new(Scope::Any.endpoints(), SLOT, Contents::Data(ENDPOINT)),
+        Set::new(Scope::Internal.frontends(), FRONTEND, Contents::Verdicts),
+        Set::new(Scope::Internal.endpoints(), SLOT, Contents::Data(ENDPOINT)),
+        Set::new(SOURCE_RANGES, FRONTEND, Contents::Verdicts),
+        Set::new(AFFINITY_TIMEOUTS, FRONTEND, Contents::Verdicts),
+        affinity::map::<A>(),
+        Set::new(HAIRPIN, &[Type::Address, Type::Address], Contents::Keys),
+    ]
+}
 
 const KEY: [Field; 3] = [Field::Destination, Field::Protocol, Field::Port];
 const ORIGINAL_KEY: [Field; 3] = [Field::OriginalDestination, Field::Protocol, Field::OriginalPort];
@@ -90,31 +89,32 @@ impl Scope {
 
 /// A chain that exists for as long as some frontend uses it. Its name determines its rules.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum SharedChain {
-    Pick { scope: Scope, endpoints: u32, sticky: bool },
-    Allow(Vec<Ipv4Network>),
-    Remember { seconds: u32 },
+pub(super) enum SharedChain<A: Address> {
+    Pick { scope: Scope, endpoints: u32, sticky: Option<affinity::Ports> },
+    Allow(Vec<A::Network>),
+    Remember { seconds: u32, ports: affinity::Ports },
 }
 
-impl SharedChain {
+impl<A: Address> SharedChain<A> {
     pub(super) fn name(&self) -> String {
         match self {
             Self::Pick { scope, endpoints, sticky } => {
                 let prefix = if *scope == Scope::Internal { "internal-" } else { "" };
-                format!("{prefix}pick-{endpoints}{}", if *sticky { "-sticky" } else { "" })
+                let suffix = sticky.as_ref().map(|ports| format!("-sticky{}", ports.suffix())).unwrap_or_default();
+                format!("{prefix}pick-{endpoints}{suffix}")
             }
             Self::Allow(ranges) => format!("allow-{}", short_hash(&format!("{ranges:?}"))),
-            Self::Remember { seconds } => format!("remember-{seconds}"),
+            Self::Remember { seconds, ports } => format!("remember-{seconds}{}", ports.suffix()),
         }
     }
 
-    pub(super) fn chain(&self) -> Chain {
+    pub(super) fn chain(&self) -> Chain<A> {
         let mut rules = Vec::new();
         match self {
             Self::Pick { scope, endpoints, sticky } => {
                 let pick = |among| vec![Expr::Dnat([&KEY[..], &[Field::Random(among)]].concat(), scope.endpoints())];
                 rules.push(vec![Expr::SetMark(SERVICE_MARK)]);
-                rules.extend(sticky.then(|| vec![Expr::Dnat([&[Field::Source], &KEY[..]].concat(), AFFINITY)]));
+                rules.extend(sticky.iter().flat_map(affinity::recall));
                 rules.push(pick(*endpoints));
                 // A transaction can remove the last slot between a packet's two lookups. Slot 0 is removed last.
                 rules.extend((*endpoints > 1).then(|| pick(1)));
@@ -126,22 +126,21 @@ impl SharedChain {
                 );
                 rules.push(vec![Expr::Verdict(Verdict::Drop)]);
             }
-            Self::Remember { seconds } => {
-                let key = [&[Field::Source], &ORIGINAL_KEY[..]].concat();
-                rules.extend(for_each_protocol(&Expr::RememberDestination(key, AFFINITY, *seconds)));
+            Self::Remember { seconds, ports } => {
+                rules.extend(affinity::remember(ports, *seconds).iter().flat_map(|rule| for_each_protocol(rule)));
             }
         }
         Chain { name: self.name(), hook: None, rules }
     }
 }
 
-/// The rules for a statement that reads [`Field::OriginalPort`].
-fn for_each_protocol(statement: &Expr) -> [Vec<Expr>; 3] {
-    Protocol::ALL.map(|protocol| vec![Expr::ProtocolIs(protocol.number()), statement.clone()])
+/// The rules for expressions that read [`Field::OriginalPort`].
+fn for_each_protocol<A: Address>(expressions: &[Expr<A>]) -> [Vec<Expr<A>>; 3] {
+    Protocol::ALL.map(|protocol| [&[Expr::ProtocolIs(protocol.number())], expressions].concat())
 }
 
 /// The chains that do not depend on individual Services.
-pub(super) fn base_chains(pods: Ipv4Network, gateway: Ipv4Addr, closed_ranges: &[Ipv4Network]) -> Vec<Chain> {
+pub(super) fn base_chains<A: Address>(pods: A::Network, gateway: A, closed_ranges: &[A::Network]) -> Vec<Chain<A>> {
     let goto = |chain: &str| Expr::Verdict(Verdict::Goto(chain.into()));
     let dispatch = |map| Expr::VerdictMap(KEY.into(), map);
     let is_hairpin = Expr::Member(vec![Field::Source, Field::Destination], HAIRPIN.into());
@@ -149,7 +148,7 @@ pub(super) fn base_chains(pods: Ipv4Network, gateway: Ipv4Addr, closed_ranges: &
     let is_banned = [Expr::MarkSet(high), Expr::MarkSet(low), Expr::MarkUnset(!(high | low))];
     let prerouting = vec![
         // Direct queries would bypass egress policy, or come from outside the cluster.
-        vec![Expr::In(Field::Destination, gateway.into()), Expr::PortIs(DNS_SERVER_PORT), goto(NO_ENDPOINTS)],
+        vec![Expr::In(Field::Destination, gateway.host()), Expr::PortIs(DNS_SERVER_PORT), goto(NO_ENDPOINTS)],
         [&is_banned[..], &[Expr::In(Field::Destination, pods), Expr::Verdict(Verdict::Drop)]].concat(),
         // firewalld accepts every translated packet before it consults a zone.
         [&is_banned[..], &[Expr::Verdict(Verdict::Accept)]].concat(),
@@ -163,14 +162,15 @@ pub(super) fn base_chains(pods: Ipv4Network, gateway: Ipv4Addr, closed_ranges: &
     // The endpoint is the node itself.
     let mut input =
         vec![vec![Expr::MarkUnset(SERVICE_MARK), Expr::Verdict(Verdict::Accept)], vec![Expr::ClearMark(SERVICE_MARK)]];
-    input.extend(for_each_protocol(&Expr::VerdictMap(ORIGINAL_KEY.into(), AFFINITY_TIMEOUTS)));
+    input.extend(for_each_protocol(&[Expr::VerdictMap(ORIGINAL_KEY.into(), AFFINITY_TIMEOUTS)]));
     let mut postrouting = input.clone();
     postrouting.push(vec![is_hairpin.clone(), Expr::Snat(gateway)]);
-    postrouting.push(vec![
-        Expr::NotIn(Field::Source, pods),
-        Expr::NotIn(Field::Destination, pods),
-        Expr::MasqueradeRandom,
-    ]);
+    let is_passing = [Expr::NotIn(Field::Source, pods), Expr::NotIn(Field::Destination, pods)];
+    if let Some(all_pods) = Mapping::of(gateway).all_pods() {
+        postrouting
+            .push([&is_passing[..], &[Expr::In(Field::Destination, all_pods), Expr::SnatRandom(gateway)]].concat());
+    }
+    postrouting.push([&is_passing[..], &[Expr::MasqueradeRandom]].concat());
     // The mark exempts a packet from policy, so another program's must not count.
     let unmark = |end| vec![Expr::MarkSet(HAIRPIN_MARK), Expr::In(end, pods), Expr::ClearMark(HAIRPIN_MARK)];
     let forward = vec![
@@ -195,18 +195,19 @@ pub(super) fn base_chains(pods: Ipv4Network, gateway: Ipv4Addr, closed_ranges: &
 }
 
 /// Everything in the table that belongs to one frontend.
-#[derive(Default)]
-pub(super) struct Rendered {
+pub(super) struct Rendered<A: Address> {
     pub(super) elements: Vec<Element>,
-    pub(super) chains: Vec<SharedChain>,
+    pub(super) chains: Vec<SharedChain<A>>,
 }
 
-impl Rendered {
+derive_default!(Rendered { elements, chains });
+
+impl<A: Address> Rendered<A> {
     fn verdict(&mut self, set: &'static str, key: &[u8], verdict: Verdict) {
         self.elements.push(Element { set: set.into(), key: key.to_vec(), value: Value::Verdict(verdict) });
     }
 
-    fn uses(&mut self, chain: SharedChain) -> String {
+    fn uses(&mut self, chain: SharedChain<A>) -> String {
         let name = chain.name();
         self.chains.push(chain);
         name
@@ -214,8 +215,8 @@ impl Rendered {
 }
 
 /// An endpoint's position in [`Action::Forward`] is its slot in the map.
-pub(super) fn render(frontend: Frontend, target: &Target) -> Rendered {
-    let key = [frontend.address.octets(), [frontend.protocol, 0, 0, 0], padded(frontend.port)].concat();
+pub(super) fn render<A: Address>(frontend: Frontend<A>, target: &Target<A>) -> Rendered<A> {
+    let key = [&frontend.address.bytes()[..], &[frontend.protocol, 0, 0, 0], &padded(frontend.port)].concat();
     let mut out = Rendered::default();
     for (scope, action) in [(Scope::Any, &target.any), (Scope::Internal, &target.internal)] {
         let verdict = match action {
@@ -227,9 +228,9 @@ pub(super) fn render(frontend: Frontend, target: &Target) -> Rendered {
                 out.elements.extend(endpoints.iter().zip(0_u32..).map(|(endpoint, slot)| Element {
                     set: scope.endpoints().into(),
                     key: [&key[..], &slot.to_ne_bytes()[..]].concat(),
-                    value: Value::Data([endpoint.ip().octets(), padded(endpoint.port())].concat()),
+                    value: Value::Data([&endpoint.ip().bytes()[..], &padded(endpoint.port())].concat()),
                 }));
-                let sticky = target.affinity_seconds.is_some();
+                let sticky = target.affinity_seconds.map(|_| affinity::Ports::of(target));
                 Verdict::Goto(out.uses(SharedChain::Pick { scope, endpoints: endpoints.len() as u32, sticky }))
             }
         };
@@ -240,39 +241,20 @@ pub(super) fn render(frontend: Frontend, target: &Target) -> Rendered {
         out.verdict(SOURCE_RANGES, &key, Verdict::Jump(chain));
     }
     if let Some(seconds) = target.affinity_seconds {
-        let chain = out.uses(SharedChain::Remember { seconds });
+        let chain = out.uses(SharedChain::Remember { seconds, ports: affinity::Ports::of(target) });
         out.verdict(AFFINITY_TIMEOUTS, &key, Verdict::Jump(chain));
     }
     out
 }
 
 /// nftables cannot compare two fields, so each local Pod has its pair of addresses in a set.
-pub(super) fn hairpin(pod: Ipv4Addr) -> Element {
-    Element { set: HAIRPIN.into(), key: [pod.octets(); 2].concat(), value: Value::None }
+pub(super) fn hairpin(pod: impl Address) -> Element {
+    Element { set: HAIRPIN.into(), key: pod.bytes().repeat(2), value: Value::None }
 }
 
 /// The frontend that an element of [`render`] belongs to.
-pub(super) fn frontend_of(element: &Element) -> Option<Frontend> {
-    parse_frontend(&element.key)
-}
-
-/// The client, frontend and endpoint of an element of the affinity map.
-pub(super) fn parse_affinity(element: &Element) -> Option<(Ipv4Addr, Frontend, SocketAddrV4)> {
-    let Value::Data(data) = &element.value else { return None };
-    let endpoint = SocketAddrV4::new(address_at(data, 0)?, port_at(data, 4)?);
-    Some((address_at(&element.key, 0)?, parse_frontend(element.key.get(4..)?)?, endpoint))
-}
-
-fn parse_frontend(key: &[u8]) -> Option<Frontend> {
-    Some(Frontend { address: address_at(key, 0)?, protocol: *key.get(4)?, port: port_at(key, 8)? })
-}
-
-fn address_at(bytes: &[u8], at: usize) -> Option<Ipv4Addr> {
-    bytes.get(at..)?.first_chunk::<4>().map(|octets| Ipv4Addr::from(*octets))
-}
-
-fn port_at(bytes: &[u8], at: usize) -> Option<u16> {
-    bytes.get(at..)?.first_chunk::<2>().map(|port| u16::from_be_bytes(*port))
+pub(super) fn frontend_of<A: Address>(element: &Element) -> Option<Frontend<A>> {
+    if element.set == HAIRPIN { None } else { Frontend::decode(&element.key) }
 }
 
 fn padded(port: u16) -> [u8; 4] {

@@ -1,24 +1,26 @@
 //! Keeps the Service table in the kernel, and removes the state that points to former endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use ipnetwork::Ipv4Network;
 use tokio::sync::watch;
 use trellis_gossip::Liveness;
 
+use super::affinity::{self, Entry};
 use super::frontends::{self, Claim, Frontend, Topology};
 use super::planner::{Owner, Planner};
-use super::ruleset::{self, AFFINITY, AFFINITY_TIMEOUTS};
+use super::ruleset::{self, AFFINITY_TIMEOUTS};
 use super::{HealthChecks, LoopbackPorts, UDP, loopback};
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
+use crate::kernel::family::{Address, Socket};
 use crate::kernel::table::{Table, Update};
-use crate::state::cluster::{HostPort, PodRecord, v4};
+use crate::state::cluster::{HostPort, NodeRecord};
 use crate::state::inputs::Inputs;
 use crate::state::interfaces::Host;
-use crate::state::ipam::Ipam;
+use crate::state::stack::{Family, Stack};
 use crate::subsystems::{Change, Subsystem};
 
 /// After a crash the saved state can be older than the kernel's table. The table is left alone for this
@@ -43,31 +45,31 @@ enum Kernel {
 }
 
 /// The state of this subsystem.
-pub(crate) struct Proxy {
+pub(crate) struct Proxy<A: Address = Ipv4Addr> {
     topology_dirty: bool,
     pods_dirty: bool,
     /// Another program may have modified the table.
     verify: bool,
-    table: Table,
+    table: Table<A>,
     avoided: Vec<Ipv4Network>,
     kernel: Kernel,
-    planner: Planner,
-    topology: Option<Topology>,
-    host_addresses: BTreeSet<Ipv4Addr>,
-    host_ports: BTreeMap<Ipv4Addr, Vec<HostPort>>,
+    planner: Planner<A>,
+    topology: Option<Topology<A>>,
+    host_addresses: BTreeSet<A>,
+    host_ports: BTreeMap<A, Vec<HostPort<A>>>,
     /// Owners that were refused a reserved port; kept to log each once.
-    refused: BTreeSet<Owner>,
+    refused: BTreeSet<Owner<A>>,
     health_checks: watch::Sender<HealthChecks>,
     loopback_ports: watch::Sender<LoopbackPorts>,
     /// Frontends that changed since conntrack was last listed. A later call checks them, at the latest on a tick.
-    unchecked: BTreeSet<Frontend>,
+    unchecked: BTreeSet<Frontend<A>>,
     flows_checked: Option<Instant>,
     first_sync: Option<Instant>,
     /// The last error, and when to try again.
     failure: Option<(String, Instant)>,
 }
 
-impl Subsystem for Proxy {
+impl<A: Address> Subsystem for Proxy<A> {
     fn on_change(&mut self, change: Change) {
         self.topology_dirty |= matches!(change, Change::Nodes | Change::Liveness | Change::LocalPods);
         self.pods_dirty |= matches!(change, Change::Pods | Change::LocalPods);
@@ -79,21 +81,21 @@ impl Subsystem for Proxy {
     }
 }
 
-impl Proxy {
-    pub(crate) fn open() -> Result<Self, KernelError> {
+impl<A: Family> Proxy<A> {
+    pub(crate) fn open(health_checks: watch::Sender<HealthChecks>) -> Result<Self, KernelError> {
         Ok(Self {
             topology_dirty: true,
             pods_dirty: true,
             verify: false,
             avoided: Vec::new(),
-            table: super::open_table()?,
+            table: super::open_twin()?,
             kernel: Kernel::Unknown,
             planner: Planner::default(),
             topology: None,
             host_addresses: BTreeSet::new(),
             host_ports: BTreeMap::new(),
             refused: BTreeSet::new(),
-            health_checks: watch::Sender::default(),
+            health_checks,
             loopback_ports: watch::Sender::default(),
             unchecked: BTreeSet::new(),
             flows_checked: None,
@@ -117,12 +119,12 @@ impl Proxy {
 
     /// Takes the node's addresses from a kernel pass.
     pub(crate) fn set_host(&mut self, host: &Host) {
-        let addresses = host.addresses.iter().map(|address| address.network.ip()).collect();
+        let addresses = host.addresses_of().collect();
         self.topology_dirty |= self.host_addresses != addresses;
         self.host_addresses = addresses;
     }
 
-    /// Takes the pod CIDRs that probes do not reach.
+    /// Takes the IPv4 pod CIDRs that probes do not reach.
     pub(crate) fn set_avoided(&mut self, cidrs: Vec<Ipv4Network>) {
         self.avoided = cidrs;
         self.topology_dirty = true;
@@ -137,8 +139,8 @@ impl Proxy {
         listed: bool,
         conntrack: &mut Conntrack,
     ) -> u64 {
-        let Some(ipam) = inputs.ipam else { return 0 };
-        let update = self.plan(inputs, ipam, changed);
+        let Some(stack) = inputs.stack() else { return 0 };
+        let update = self.plan(inputs, stack, changed);
         if self.failure.as_ref().is_some_and(|(_, retry_at)| Instant::now() < *retry_at) {
             return 0;
         }
@@ -154,7 +156,7 @@ impl Proxy {
                     tracing::error!(
                         error,
                         "cannot update Services and host ports; trying again. The kernel needs nft_chain_nat, \
-                         nft_nat, nft_masq, nft_numgen and nft_reject_ipv4"
+                         nft_nat, nft_masq, nft_numgen, nft_reject_ipv4 and, for IPv6, nft_reject_ipv6"
                     );
                 }
                 (self.kernel, self.failure) = (Kernel::Unknown, Some((error, Instant::now() + BACKOFF)));
@@ -163,18 +165,18 @@ impl Proxy {
         }
     }
 
-    fn plan(&mut self, inputs: &Inputs<'_>, ipam: &Ipam, changed: &BTreeSet<String>) -> Update {
+    fn plan(&mut self, inputs: &Inputs<'_>, stack: Stack<'_, A>, changed: &BTreeSet<String>) -> Update<A> {
         let previous = self.topology.take();
         let (topology, all) = match previous {
             Some(topology) if !self.topology_dirty => (topology, false),
             previous => {
-                let topology = self.read_topology(inputs, ipam);
+                let topology = self.read_topology(inputs, stack);
                 let differs = previous.as_ref() != Some(&topology);
                 (topology, differs)
             }
         };
         self.topology_dirty = false;
-        let catalog = &inputs.cluster.services;
+        let catalog = A::catalog(inputs.cluster);
         let unchanged = catalog.keys().take_while(|_| all).filter(|key| !changed.contains(*key));
         for key in changed.iter().map(String::as_str).chain(unchanged) {
             self.claim(Owner::Service(key.into()), frontends::of_service(key, catalog, &topology), &topology);
@@ -189,34 +191,34 @@ impl Proxy {
             self.planner.set_base(ruleset::base_chains(topology.pod_cidr, topology.gateway, &closed));
         }
         if std::mem::take(&mut self.pods_dirty) || all {
-            self.plan_pods(inputs, ipam, &topology);
+            self.plan_pods(inputs, stack, &topology);
         }
         self.topology = Some(topology);
         self.planner.take_update()
     }
 
-    fn read_topology(&self, inputs: &Inputs<'_>, ipam: &Ipam) -> Topology {
-        let (name, gateway) = (inputs.config.node_name.clone(), ipam.gateway());
-        let own = self.host_addresses.iter().copied().chain([inputs.config.advertise]);
-        let addresses: BTreeSet<Ipv4Addr> =
-            own.filter(|address| !address.is_loopback() && *address != gateway).collect();
+    fn read_topology(&self, inputs: &Inputs<'_>, stack: Stack<'_, A>) -> Topology<A> {
+        let (name, gateway) = (inputs.config.node_name.clone(), stack.gateway());
+        let own = self.host_addresses.iter().copied().chain(A::from_ip(inputs.config.advertise.into()));
+        let addresses: BTreeSet<A> = own.filter(|address| !address.is_loopback() && *address != gateway).collect();
         // A control-plane machine need not have a Node, but it takes part in gossip.
-        let members = inputs.view.members.iter().filter_map(|member| v4(member.identity.address.ip()));
-        let machines = inputs.cluster.nodes.values().filter_map(|node| node.address).chain(members);
+        let members = inputs.view.members.iter().filter_map(|member| A::from_ip(member.identity.address.ip()));
+        let machines = inputs.cluster.nodes.values().filter_map(NodeRecord::address_of).chain(members);
         let peers = machines.filter(|address| !addresses.contains(address)).collect();
         let dead = inputs.view.members.iter().filter(|m| m.liveness == Liveness::Dead && m.identity.name != name);
         let dead = dead.filter(|member| inputs.cluster.follows_gossip(&member.identity.name));
         let is_heard = |name: &String| inputs.api_is_fresh && inputs.cluster.nodes.get(name).is_some_and(|n| n.heard);
         let dead = dead.map(|member| (member.identity.name.clone(), is_heard(&member.identity.name))).collect();
-        Topology { name, pod_cidr: ipam.cidr(), gateway, addresses, peers, dead, avoided: self.avoided.clone() }
+        let avoided = self.avoided.iter().map(|cidr| stack.mapping.network(*cidr)).collect();
+        Topology { name, pod_cidr: stack.cidr(), gateway, addresses, peers, dead, avoided }
     }
 
     /// Costs O(local Pods).
-    fn plan_pods(&mut self, inputs: &Inputs<'_>, ipam: &Ipam, topology: &Topology) {
-        self.planner.set_pods(ipam.in_use().map(|(_, address)| address).collect());
-        let ports_of = |uid: &str| inputs.cluster.local.get(uid).map(PodRecord::host_ports).filter(|p| !p.is_empty());
+    fn plan_pods(&mut self, inputs: &Inputs<'_>, stack: Stack<'_, A>, topology: &Topology<A>) {
+        self.planner.set_pods(stack.pods().map(|(_, address)| address).collect());
+        let ports_of = |uid: &str| inputs.cluster.local.get(uid).map(A::host_ports).filter(|p| !p.is_empty());
         let current: BTreeMap<_, _> =
-            ipam.in_use().filter_map(|(uid, ip)| Some((ip, ports_of(uid)?.to_vec()))).collect();
+            stack.pods().filter_map(|(uid, ip)| Some((ip, ports_of(uid)?.to_vec()))).collect();
         for address in std::mem::take(&mut self.host_ports).into_keys().filter(|ip| !current.contains_key(ip)) {
             self.claim(Owner::Pod(address), Vec::new(), topology);
         }
@@ -228,7 +230,7 @@ impl Proxy {
     }
 
     /// Every claim passes through here, so that none can capture a reserved port.
-    fn claim(&mut self, owner: Owner, mut claims: Vec<Claim>, topology: &Topology) {
+    fn claim(&mut self, owner: Owner<A>, mut claims: Vec<Claim<A>>, topology: &Topology<A>) {
         match claims.iter().map(|claim| claim.frontend).find(|frontend| topology.is_reserved(*frontend)) {
             Some(Frontend { address, port, .. }) => {
                 if self.refused.insert(owner.clone()) {
@@ -241,7 +243,7 @@ impl Proxy {
         self.planner.set_claims(&owner, claims);
     }
 
-    fn write(&mut self, update: &Update, in_grace: bool, conntrack: &mut Conntrack) -> Result<u64, KernelError> {
+    fn write(&mut self, update: &Update<A>, in_grace: bool, conntrack: &mut Conntrack) -> Result<u64, KernelError> {
         if self.kernel == Kernel::InSync {
             match self.table.commit(update) {
                 Ok(()) => self.remove_stale_state(update, false, conntrack)?,
@@ -282,8 +284,13 @@ impl Proxy {
     }
 
     /// Checks the frontends that `update` touched, or `all` of them.
-    fn remove_stale_state(&mut self, update: &Update, all: bool, conntrack: &mut Conntrack) -> Result<(), KernelError> {
-        let mut touched: BTreeSet<Frontend> =
+    fn remove_stale_state(
+        &mut self,
+        update: &Update<A>,
+        all: bool,
+        conntrack: &mut Conntrack,
+    ) -> Result<(), KernelError> {
+        let mut touched: BTreeSet<Frontend<A>> =
             update.remove.iter().chain(&update.add).filter_map(ruleset::frontend_of).collect();
         touched.append(&mut self.planner.take_drained());
         if all {
@@ -293,8 +300,8 @@ impl Proxy {
         if update.remove.iter().any(|element| element.set == AFFINITY_TIMEOUTS)
             || touched.iter().any(|frontend| self.planner.is_sticky(*frontend))
         {
-            (1..AFFINITY_ATTEMPTS)
-                .fold(self.remove_stale_affinity(), |result, _| result.or_else(|_| self.remove_stale_affinity()))?;
+            let mut attempt = || self.remove_stale_affinity(&touched);
+            (1..AFFINITY_ATTEMPTS).fold(attempt(), |result, _| result.or_else(|_| attempt()))?;
         }
         let can_wait = touched.iter().all(|frontend| frontend.protocol != UDP)
             && self.flows_checked.is_some_and(|at| at.elapsed() < HANDSHAKE_CHECK_INTERVAL);
@@ -308,18 +315,22 @@ impl Proxy {
         Ok(())
     }
 
-    fn endpoints(&self, client: Ipv4Addr, frontend: Frontend) -> Option<&[SocketAddrV4]> {
+    fn endpoints(&self, client: A, frontend: Frontend<A>) -> Option<&[A::Socket]> {
         self.planner.endpoints(frontend, self.topology.as_ref()?.is_internal(client))
     }
 
-    fn remove_stale_affinity(&mut self) -> Result<(), KernelError> {
-        let mut remove = self.table.elements(AFFINITY)?;
-        remove.retain(|element| {
-            !ruleset::parse_affinity(element).is_some_and(|(client, frontend, endpoint)| {
-                self.planner.is_sticky(frontend)
-                    && self.endpoints(client, frontend).is_some_and(|e| e.contains(&endpoint))
-            })
-        });
+    fn is_current(&self, entry: &Entry<A>, touched: &BTreeSet<Frontend<A>>) -> bool {
+        let endpoints = match entry.client {
+            Some(client) => self.endpoints(client, entry.frontend),
+            // An unknown client counts as external, which has the fewest endpoints, and so only after a change.
+            None => self.planner.endpoints(entry.frontend, !touched.contains(&entry.frontend)),
+        };
+        self.planner.is_sticky(entry.frontend) && endpoints.unwrap_or_default().iter().any(|end| entry.leads_to(*end))
+    }
+
+    fn remove_stale_affinity(&mut self, touched: &BTreeSet<Frontend<A>>) -> Result<(), KernelError> {
+        let mut remove = self.table.elements(affinity::MAP)?;
+        remove.retain(|element| !Entry::decode(element).is_some_and(|entry| self.is_current(&entry, touched)));
         // A dump can return an element twice while packets resize the map.
         remove.sort();
         remove.dedup();
@@ -332,13 +343,17 @@ impl Proxy {
     ///
     /// An unanswered SYN keeps its endpoint for two minutes. Its retransmissions would go there too, and so would a new
     /// connection that happens to get the same source port.
-    fn remove_stale_flows(&self, frontends: &BTreeSet<Frontend>, conntrack: &mut Conntrack) -> Result<(), KernelError> {
+    fn remove_stale_flows(
+        &self,
+        frontends: &BTreeSet<Frontend<A>>,
+        conntrack: &mut Conntrack,
+    ) -> Result<(), KernelError> {
         let has_udp = frontends.iter().any(|frontend| frontend.protocol == UDP);
-        let flows = if has_udp { conntrack.list()? } else { conntrack.list_unanswered()? };
+        let flows = if has_udp { conntrack.list_of::<A>()? } else { conntrack.list_unanswered()? };
         for tracked in flows.into_iter().filter(|tracked| tracked.connection.protocol == UDP || !tracked.answered) {
             let (connection, original) = (tracked.connection, tracked.original_destination);
             let frontend = Frontend { address: *original.ip(), protocol: connection.protocol, port: original.port() };
-            let actual = SocketAddrV4::new(connection.destination, connection.port);
+            let actual = connection.destination.with_port(connection.port);
             let is_valid = || {
                 self.planner.is_serving(frontend, actual)
                     || self.endpoints(connection.source, frontend).unwrap_or(&[original]).contains(&actual)

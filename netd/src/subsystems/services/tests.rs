@@ -55,7 +55,7 @@ fn the_catalog_reports_only_real_changes_and_survives_a_restart() {
 
 #[test]
 fn exactly_the_virtual_ips_that_no_node_has_are_closed() {
-    let mut catalog = Catalog::default();
+    let mut catalog: Catalog = Catalog::default();
     for host in [7, 8, 9, 10, 11, 12, 13, 14] {
         let assigned = json!({"type": trellis_model::virtual_ip::ASSIGNED, "status": "True", "reason": "Assigned",
             "message": format!("192.0.2.{host}"), "lastTransitionTime": "2026-01-01T00:00:00Z"});
@@ -223,7 +223,7 @@ proptest! {
         )
     ) {
         let mut planner = Planner::default();
-        let sets = ruleset::SETS.iter().map(Set::summary).collect();
+        let sets = ruleset::sets::<Ipv4Addr>().iter().map(Set::summary).collect();
         let mut table = Snapshot { well_formed: true, sets, ..Snapshot::default() };
         for (n, port, endpoints, [sticky, internal, restricted, commit]) in changes {
             let mut claims = Vec::from_iter(port.map(|port| claim(port, (Exposure::ExternalIp, n), endpoints)));

@@ -18,27 +18,31 @@ use base64::prelude::BASE64_STANDARD;
 use ipnetwork::Ipv4Network;
 use trellis_model::tunnel::{Device, Mode, NodeTunnel};
 
+use crate::kernel::family::{Address, Network, derive_default};
 use crate::kernel::rtnl::{ROUTE_PROTOCOL, Route, Target};
 use crate::kernel::wireguard::Key;
 
 /// Decides whether the kernel reaches an address without a router.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OnLink {
-    underlay: Option<(u32, Ipv4Network)>,
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OnLink<A: Address = Ipv4Addr> {
+    underlay: Option<(u32, A::Network)>,
     /// The routes that netd did not make, best first.
-    routes: Vec<Route>,
+    routes: Vec<Route<A>>,
 }
 
-impl OnLink {
+derive_default!(OnLink { underlay, routes });
+
+impl<A: Address> OnLink<A> {
     /// `underlay` is the index and network of the interface with the node's address.
-    pub fn new(underlay: Option<(u32, Ipv4Network)>, routes: &[Route]) -> Self {
-        let mut routes: Vec<Route> = routes.iter().filter(|route| route.protocol != ROUTE_PROTOCOL).copied().collect();
+    pub fn new(underlay: Option<(u32, A::Network)>, routes: &[Route<A>]) -> Self {
+        let mut routes: Vec<Route<A>> =
+            routes.iter().filter(|route| route.protocol != ROUTE_PROTOCOL).copied().collect();
         routes.sort_by_key(|route| (std::cmp::Reverse(route.destination.prefix()), route.metric));
         Self { underlay, routes }
     }
 
     /// The interface's own network counts even while its route is missing, so that a link flap changes no MTU.
-    pub fn contains(&self, address: Ipv4Addr) -> bool {
+    pub fn contains(&self, address: A) -> bool {
         let Some((index, network)) = self.underlay else { return true };
         match self.routes.iter().find(|route| route.destination.contains(address)) {
             Some(route) if route.target == Target::Link(index) => true,
@@ -53,7 +57,7 @@ impl OnLink {
 
     /// The interface of the route to `address`. A default route does not count: it may lead to the internet, while
     /// another routing table leads to the nodes.
-    fn interface_to(&self, address: Ipv4Addr) -> Option<u32> {
+    fn interface_to(&self, address: A) -> Option<u32> {
         let route = self.routes.iter().find(|route| route.destination.contains(address))?;
         match route.target {
             _ if route.destination.prefix() == 0 => None,

@@ -1,12 +1,12 @@
 //! Keeps the tunnel device, its peers and its packet filter in the kernel, and says what to publish.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use ipnetwork::Ipv4Network;
+use ipnetwork::{IpNetwork, Ipv4Network};
 use nix::errno::Errno;
 use tokio::sync::watch;
 use trellis_model::tunnel::{Device, Mode, NodeTunnel};
@@ -14,6 +14,7 @@ use trellis_model::tunnel::{Device, Mode, NodeTunnel};
 use super::guard::{self, Local};
 use super::key::PrivateKey;
 use super::{OnLink, Peer, Plan};
+use crate::kernel::family::Mapping;
 use crate::kernel::rtnl::Rtnl;
 use crate::kernel::table::Table;
 use crate::kernel::wireguard::{self, Key, WireGuard};
@@ -59,6 +60,8 @@ pub(crate) struct Tunnel {
     /// The last pass's plan; `None` before the first.
     plan: Option<Plan>,
     gateway: Option<Ipv4Addr>,
+    /// On a dual-stack node.
+    ipv6: Option<Mapping<Ipv6Addr>>,
     ready: Option<Ready>,
     error: Option<String>,
     retry_at: Option<Instant>,
@@ -85,6 +88,7 @@ impl Tunnel {
             found_wireguard: false,
             plan: None,
             gateway: None,
+            ipv6: None,
             ready: None,
             error: None,
             retry_at: None,
@@ -115,6 +119,16 @@ impl Tunnel {
             Some(Device::Vxlan) if self.ready.is_some() => plan.direct.contains(&address),
             _ => self.on_link.contains(address),
         })
+    }
+
+    /// The device that is ready for traffic, and its index.
+    pub(crate) fn device(&self) -> Option<(Device, u32)> {
+        self.ready.map(|ready| (ready.device, ready.index))
+    }
+
+    /// The last pass's plan; `None` before the first.
+    pub(crate) fn plan(&self) -> Option<&Plan> {
+        self.plan.as_ref()
     }
 
     /// See [`Plan::confined`].
@@ -161,6 +175,7 @@ impl Tunnel {
                 (self.ready, self.error, self.retry_at) = (None, None, None);
             }
             self.gateway = inputs.ipam.map(|ipam| ipam.gateway());
+            self.ipv6 = inputs.stack().map(|stack| stack.mapping);
             let removed = self.remove_unused(&plan, host, rtnl);
             let underlay = host.underlay.and_then(|(index, _)| host.links.iter().find(|link| link.index == index));
             if let (Some(device), Some(gateway), Some(underlay)) = (plan.device, self.gateway, underlay) {
@@ -257,8 +272,9 @@ impl Tunnel {
             // Loose: a node may send through the tunnel to one that replies directly.
             sysctl::set(&format!("ipv4/conf/{name}/rp_filter"), "2")?;
             sysctl::set(&format!("ipv4/conf/{name}/forwarding"), "1")?;
-            // A kernel without IPv6 has no such setting.
-            let _ = sysctl::set(&format!("ipv6/conf/{name}/disable_ipv6"), "1");
+            if self.ipv6.is_none() {
+                sysctl::disable_ipv6(name)?;
+            }
             rtnl.set_link(index, true, Some(mtu), None)?;
         }
 
@@ -269,7 +285,7 @@ impl Tunnel {
             }
             Device::Wireguard => {
                 let key = self.private_key.get()?;
-                Some(WireGuard::open()?.configure(index, &key, device.port(), &wireguard_peers(plan))?)
+                Some(WireGuard::open()?.configure(index, &key, device.port(), &wireguard_peers(plan, self.ipv6))?)
             }
         };
         Ok(Ready { device, index, gateway: local.gateway, public_key })
@@ -301,11 +317,13 @@ fn create(device: Device, address: Ipv4Addr, rtnl: &mut Rtnl) -> Result<(), Setu
     }
 }
 
-fn wireguard_peers(plan: &Plan) -> BTreeMap<Key, wireguard::Peer> {
+fn wireguard_peers(plan: &Plan, ipv6: Option<Mapping<Ipv6Addr>>) -> BTreeMap<Key, wireguard::Peer> {
     let peers = plan.endpoints.iter().filter_map(|(address, endpoint)| {
+        let ipv4 = endpoint.pod_cidrs.iter().copied();
+        let ipv6 = ipv4.clone().filter_map(|cidr| Some(IpNetwork::V6(ipv6?.network(cidr))));
         let peer = wireguard::Peer {
             endpoint: Some(SocketAddrV4::new(*address, Device::Wireguard.port())),
-            allowed: endpoint.pod_cidrs.iter().copied().collect(),
+            allowed: ipv4.map(IpNetwork::V4).chain(ipv6).collect(),
         };
         Some((endpoint.key?, peer))
     });

@@ -175,7 +175,13 @@ mod tests {
             let link =
                 Link { index: 3, name, up: true, mtu: 1500, mac, alias: None, operational: false, carrier, packets: 0 };
             let address = LinkAddress { index: 3, network: "192.0.2.11/24".parse().unwrap() };
-            planner.set_host(&Host { links: vec![link], addresses: vec![address], underlay: None, mtu: 1500 });
+            planner.set_host(&Host {
+                ipv6_addresses: Vec::new(),
+                links: vec![link],
+                addresses: vec![address],
+                underlay: None,
+                mtu: 1500,
+            });
             assert!(std::mem::take(&mut planner.dirty));
             assert_eq!(planner.interface_for(Ipv4Addr::new(192, 0, 2, 200)).is_some(), carrier);
         }

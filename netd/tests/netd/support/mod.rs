@@ -5,7 +5,7 @@
 #![allow(clippy::unwrap_used, missing_docs, dead_code)]
 
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::sync::mpsc as std_mpsc;
 use std::time::{Duration, Instant};
@@ -123,11 +123,12 @@ impl Netns {
         });
     }
 
-    pub fn connect(&self, to: Ipv4Addr, port: u16) -> std::io::Result<TcpStream> {
+    pub fn connect(&self, to: impl Into<IpAddr>, port: u16) -> std::io::Result<TcpStream> {
         self.connect_within(Duration::from_millis(700), to, port)
     }
 
-    pub fn connect_within(&self, limit: Duration, to: Ipv4Addr, port: u16) -> std::io::Result<TcpStream> {
+    pub fn connect_within(&self, limit: Duration, to: impl Into<IpAddr>, port: u16) -> std::io::Result<TcpStream> {
+        let to = to.into();
         self.run(move || {
             let stream = TcpStream::connect_timeout(&SocketAddr::from((to, port)), limit)?;
             stream.set_read_timeout(Some(Duration::from_millis(1500)))?;

@@ -1,0 +1,119 @@
+//! What IPv6 changes about the node itself, and nodes or Pods on which it is not available.
+
+use std::io::ErrorKind::TimedOut;
+
+use trellis_netd::cluster::Kind;
+use trellis_netd::engine::Event;
+use trellis_netd::store::Store;
+
+use super::fixture::*;
+use crate::support::{NODES, Netns, TestNode, eventually, node_object};
+
+/// Gives the nodes' link an IPv6 subnet, and routes between it and the machine outside through n1.
+fn route_through_n1(pair: &Pair, outside: &Netns) {
+    run(&pair.n1.netns, "ip address add 2001:db8:1::1/64 dev eth0 nodad");
+    run(&pair.n2.netns, "ip address add 2001:db8:1::2/64 dev eth0 nodad");
+    run(&pair.n2.netns, "ip route add 2001:db8::/64 via 2001:db8:1::1");
+    run(outside, &format!("ip route add 2001:db8:1::/64 via {AS_SEEN_OUTSIDE6}"));
+}
+
+fn await_problem(node: &TestNode, expected: Option<&str>) {
+    node.send(Event::KernelChanged);
+    eventually(&format!("the problem {expected:?}"), LIMIT, || match (node.status().ipv6_problem, expected) {
+        (Some(problem), Some(expected)) => problem.contains(expected),
+        (problem, expected) => problem.is_none() && expected.is_none(),
+    });
+}
+
+#[test]
+fn a_host_forwards_only_the_clusters_traffic_and_a_router_stays_one() {
+    for is_router in [false, true] {
+        let Some(mut pair) = Pair::new("a_host_forwards_only_the_clusters_traffic_and_a_router_stays_one") else {
+            return;
+        };
+        let outside = outside(&pair);
+        route_through_n1(&pair, &outside);
+        set_sysctl(&pair.n1.netns, "all/forwarding", if is_router { "1" } else { "0" });
+        turn_on(&pair, "auto");
+        assert_eq!(sysctl(&pair.n1.netns, "lan0/accept_ra"), if is_router { "1" } else { "2" });
+
+        // A new process must not take its own forwarding for the administrator's.
+        pair.n1.stop();
+        nft(&pair.n1, "flush ruleset");
+        pair.n1.start();
+        await_problem(&pair.n1, None);
+        if is_router {
+            assert_eq!(tcp(&pair.n2.netns, OUTSIDE6, 80), "outside 2001:db8:1::2");
+        } else {
+            assert_eq!(failure(&pair.n2.netns, OUTSIDE6, 80), Some(TimedOut));
+        }
+
+        pair.n1.stop();
+        let store = Store::open(pair.n1.folder.path()).unwrap();
+        pair.n1.netns.run(move || trellis_netd::withdraw::withdraw(&store).unwrap());
+        assert_eq!(sysctl(&pair.n1.netns, "all/forwarding"), if is_router { "1" } else { "0" });
+        assert_eq!(nft(&pair.n1, "list tables"), "");
+        let left = run(&pair.n1.netns, "ip -6 address") + &run(&pair.n1.netns, "ip -6 route");
+        assert!(!left.contains("fd42:") && !left.contains("fe80::ac1e:b"), "{left}");
+    }
+}
+
+#[test]
+fn a_node_that_cannot_carry_ipv6_says_why_and_starts_ipv4_pods() {
+    let Some(pair) = Pair::new("a_node_that_cannot_carry_ipv6_says_why_and_starts_ipv4_pods") else { return };
+    let (n1, n2) = (&pair.n1, &pair.n2);
+    set_sysctl(&n1.netns, "all/disable_ipv6", "1");
+    turn_on(&pair, "auto");
+    await_problem(n1, Some("net.ipv6.conf.lo.disable_ipv6"));
+    let (first, far) = (pod(&pair, n1, "first"), pod(&pair, n2, "far"));
+    assert_eq!(first.ipv6, None);
+    assert_eq!(tcp(&first.netns, far.ipv4, TARGET_PORT), format!("far {}", first.ipv4));
+
+    set_sysctl(&n1.netns, "lo/disable_ipv6", "0");
+    await_problem(n1, Some("net.ipv6.conf.eth0.disable_ipv6"));
+    turn_on(&pair, "vxlan");
+    await_problem(n1, None);
+    let second = pod(&pair, n1, "second");
+    expose(&pair, serde_json::json!({}), &[&far]);
+    expect(&second.netns, far.ip(), TARGET_PORT, "far", second.ip());
+    expect(&n1.netns, VIP6, 80, "far", gateway(1));
+
+    run(&n1.netns, "ip link set eth0 mtu 1300");
+    await_problem(n1, Some("MTU is 1250"));
+    assert_eq!(tcp(&second.netns, far.ipv4, TARGET_PORT), format!("far {}", second.ipv4));
+    run(&n1.netns, "ip link set eth0 mtu 1500");
+    await_problem(n1, None);
+    eventually("IPv6 is back", LIMIT, || failure(&second.netns, far.ip(), TARGET_PORT).is_none());
+}
+
+#[test]
+fn a_pod_that_has_turned_ipv6_off_starts_with_ipv4() {
+    let Some(pair) = Pair::new("a_pod_that_has_turned_ipv6_off_starts_with_ipv4") else { return };
+    turn_on(&pair, "auto");
+    let netns = Netns::new();
+    set_sysctl(&netns, "all/disable_ipv6", "1");
+    let (client, web) = (pod_in(&pair, &pair.n1, "client", netns), pod(&pair, &pair.n2, "web"));
+    assert_eq!(client.ipv6, None);
+    assert_eq!(tcp(&client.netns, web.ipv4, TARGET_PORT), format!("web {}", client.ipv4));
+}
+
+#[test]
+fn a_node_that_loses_its_range_keeps_ipv6_until_its_last_ipv6_pod_is_gone() {
+    let Some(pair) = Pair::new("a_node_that_loses_its_range_keeps_ipv6_until_its_last_ipv6_pod_is_gone") else {
+        return;
+    };
+    turn_on(&pair, "auto");
+    let _web = pod(&pair, &pair.n1, "web");
+    let version = || {
+        let text = std::fs::read_to_string(pair.n1.folder.path().join("ipam.json")).unwrap();
+        serde_json::from_str::<serde_json::Value>(&text).unwrap()["version"].clone()
+    };
+    assert_eq!(version(), 2, "a release without IPv6 must not leave the Pod's policy to go stale");
+    let (name, address, cidr) = NODES[0];
+    pair.put(Kind::Node, &node_object(name, address, cidr));
+    assert!(nft(&pair.n1, "list tables").contains("ip6 trellis\n"));
+
+    pair.n1.detach("web");
+    eventually("IPv6 is withdrawn", LIMIT, || !nft(&pair.n1, "list tables").contains("ip6") && version() == 1);
+    assert_eq!(sysctl(&pair.n1.netns, "all/forwarding"), "0");
+}
