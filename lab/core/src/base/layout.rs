@@ -9,6 +9,7 @@
 //!   relay.*, egress.*, expose-<port>.*, host-port-<port>.*   process IDs and logs of the helpers in [`crate::backend::namespaces::outside`]
 //!   disks/, disk-controller.*   see [`crate::backend::namespaces::network_disks`]
 //!   snapshots/<name>/        see [`crate::lifecycle::snapshot`]
+//!   peer/                    see [`crate::backend::namespaces::peer::create_disk`]
 //!   restoring/               a snapshot's copy, while it replaces `nodes`
 //!   nodes/<node>/data.ext4   the node's disk; missing in a lab without disks
 //!               /disk        its mount point, or the directory that stands in for it
@@ -148,6 +149,11 @@ impl Layout {
     #[must_use]
     pub fn node(&self, name: &str) -> NodeLayout {
         NodeLayout { root: self.root.join("nodes").join(name) }
+    }
+
+    /// The directory of a benchmark's peer, which has a disk like a node.
+    pub(crate) fn peer(&self) -> NodeLayout {
+        NodeLayout { root: self.root.join("peer") }
     }
 
     fn unfinished(&self) -> PathBuf {

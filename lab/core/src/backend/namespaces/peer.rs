@@ -1,7 +1,12 @@
 //! Programs of this machine that a lab is measured beside. They run in cgroups of the lab, so that `down` ends
 //! them too, whoever started them and whether or not that one still lives.
 
-use std::{fs, os::unix::process::CommandExt, path::Path, process::Command};
+use std::{
+    fs,
+    os::unix::process::CommandExt,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use crate::{
     Error, Result,
@@ -10,6 +15,7 @@ use crate::{
         cgroup::{self, CgroupDir},
         text_file::read_json,
     },
+    disk,
 };
 
 /// A program to be started in the lab's cgroup `name`; and the cgroup, to be removed when it has ended. `lab_exe`
@@ -23,6 +29,13 @@ pub fn command(lab: &Namespaces, lab_exe: &Path, name: &str, program: &str) -> R
     let mut command = Command::new(lab_exe);
     command.arg("peer").arg(path).arg("--").arg(program);
     Ok((command, cgroups))
+}
+
+/// Makes a disk like a node's for a peer's files, and returns its mount point. It is removed with the lab.
+pub fn create_disk(lab: &Namespaces) -> Result<PathBuf> {
+    let layout = lab.layout().peer();
+    disk::create(&layout, disk::DEFAULT_DISK_BYTES)?;
+    Ok(disk::mount_point(&layout))
 }
 
 /// The body of `peer`: enters the cgroups and becomes the program.
