@@ -69,6 +69,32 @@ fn pods_and_services_work_over_direct_routes_and_vxlan() {
 }
 
 #[test]
+fn pods_and_services_work_over_wireguard() {
+    let test = "pods_and_services_work_over_wireguard";
+    let Some(pair) = Pair::new(test) else { return };
+    if Netns::new().rtnl(|rtnl| rtnl.add_wireguard("probe")).is_err() {
+        return eprintln!("SKIPPED: {test}: the kernel has no WireGuard");
+    }
+    turn_on(&pair, "wireguard");
+    for (index, node) in [&pair.n1, &pair.n2].into_iter().enumerate() {
+        let unpublished = &node.running.as_ref().unwrap().outputs.tunnel;
+        eventually("a key", LIMIT, || unpublished.borrow().as_ref().is_some_and(|own| own.public_key.is_some()));
+        let tunnel = serde_json::to_string(&*unpublished.borrow()).unwrap();
+        let publish =
+            |json: &mut serde_json::Value| json["metadata"]["annotations"]["trellis.dev/tunnel"] = json!(tunnel);
+        pair.put(Kind::Node, &edited(dual_stack_node(index), publish));
+        set_sysctl(&node.netns, "eth0/disable_ipv6", "1");
+    }
+    let outside = outside(&pair);
+    let (client, far) = (pod(&pair, &pair.n1, "client"), pod(&pair, &pair.n2, "far"));
+    expose(&pair, json!({}), &[&far]);
+    expect(&client.netns, far.ip(), TARGET_PORT, "far", client.ip());
+    expect(&client.netns, VIP6, 80, "far", client.ip());
+    expect(&pair.n1.netns, VIP6, 80, "far", gateway(1));
+    expect(&outside, AS_SEEN_OUTSIDE6, 30080, "far", gateway(1));
+}
+
+#[test]
 fn turning_ipv6_on_leaves_running_pods_and_the_ipv4_rules_alone() {
     let Some(pair) = Pair::new("turning_ipv6_on_leaves_running_pods_and_the_ipv4_rules_alone") else { return };
     let (client, old) = (pod(&pair, &pair.n1, "client"), pod(&pair, &pair.n2, "old"));
