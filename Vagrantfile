@@ -58,6 +58,7 @@ Vagrant.configure("2") do |config|
       tarball = Trellis::Release.tarball
       # With a missing source, Vagrant would also refuse to stop or destroy the machine.
       vm.provision :file, source: tarball, destination: scripts::UPLOAD if tarball
+      vm.provision :shell, name: "IPv6", inline: scripts.ipv6_address(node) if Trellis::Topology.dual_stack?
       vm.provision :shell, name: "firewall", inline: scripts.firewall if scripts.firewall
       vm.provision :shell, name: "shared folders", inline: scripts.shared_folders if Trellis::Mounts.usable.any?
       vm.provision :shell, name: "install", inline: scripts.install

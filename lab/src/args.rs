@@ -1,9 +1,6 @@
 //! The command line.
 
-use std::{
-    net::{IpAddr, Ipv4Addr},
-    path::PathBuf,
-};
+use std::{net::IpAddr, path::PathBuf};
 
 use crate::{
     Error, Result,
@@ -261,7 +258,7 @@ pub enum Command {
     #[command(name = "host-forward", hide = true)]
     HostForward { node_port: u16 },
     #[command(name = "expose-forward", hide = true)]
-    ExposeForward { cluster_ip: Ipv4Addr },
+    ExposeForward { cluster_ip: IpAddr },
     #[command(name = "node-spawn", hide = true)]
     NodeSpawn { spec: PathBuf },
     #[command(name = "node-init", hide = true)]
@@ -299,6 +296,9 @@ pub struct Up {
     /// Give every node a /32 address, so that all its traffic passes the router
     #[arg(long)]
     pub host_prefix: bool,
+    /// Give nodes, Pods and Services IPv6 addresses too
+    #[arg(long)]
+    pub dual_stack: bool,
     /// Share a folder or file of this machine with all nodes, for hostPath volumes (repeatable); the lab never deletes its files
     #[arg(long, value_name = "HOST:NODE[:ro]")]
     pub mount: Vec<Mount>,
@@ -365,8 +365,8 @@ pub struct Bench {
     /// Run only the groups whose name contains this (repeatable): memory, idle, memory-with-pods, data-checker,
     /// data-clients, single-node, kubelet, in-use, churn, leader-memory, earlier-release, rest-api, webhook, nomad,
     /// manifest-check, pod-creates, unary-writes, api-writes, pod-start,
-    /// pod-start-beside-podman, job-beside-podman, pod-network, vxlan-throughput, service-throughput, dns,
-    /// service-scale, flow-recording, volume-move, backup, image-pull, snapshot, leader-failover, node-failover,
+    /// pod-start-beside-podman, job-beside-podman, pod-network, vxlan-throughput, dual-stack, service-throughput,
+    /// dns, service-scale, flow-recording, volume-move, backup, image-pull, snapshot, leader-failover, node-failover,
     /// client-failover, image-failover, disk-failover, virtual-ip-failover
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,

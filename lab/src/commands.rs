@@ -210,6 +210,7 @@ fn topology_of(name: Option<String>, options: &Up) -> Result<Topology> {
         workers: options.workers,
         subnets: options.subnets,
         host_prefix: options.host_prefix,
+        dual_stack: options.dual_stack,
         mounts: options.mount.clone(),
         storage: options.storage,
         storage_classes: options.class.clone(),
@@ -248,6 +249,9 @@ fn up(name: Option<String>, options: &Up) -> Result<()> {
         topology.pod_cidr = staged.pod_cidr;
     }
     crate::sites::check(&topology)?;
+    if topology.dual_stack {
+        kernel::Feature::Ipv6.require()?;
+    }
     if outbound == Outbound::Egress {
         egress::check(&topology)?;
     }
@@ -302,6 +306,8 @@ fn is_there(layout: &Layout, exe: PathBuf, options: &Up, wanted: &Topology) -> R
     let lab = Namespaces::open(&layout.name, exe)?;
     let missing_flag = if (options.offline || options.egress) && options.outbound()? != lab.outbound() {
         Some(if options.offline { "--offline" } else { "--egress" }.to_owned())
+    } else if wanted.dual_stack && !lab.topology().dual_stack {
+        Some("--dual-stack".to_owned())
     } else {
         let missing = wanted.mounts.iter().find(|mount| !lab.topology().mounts.contains(mount));
         missing.map(|mount| format!("--mount {mount}"))

@@ -43,7 +43,11 @@ pub fn dispatch(args: &Args) -> Result<ExitCode> {
         Command::Up(up) if up.restore.is_some() => {
             Err(Error::lacking("--restore does not work with --vagrant", "run `sudo trellis cluster restore` on a VM"))
         }
-        Command::Up(up) => lab.prepare(&up.mount).and_then(|()| lab.create()).and_then(|()| lab.fetch_context()),
+        Command::Up(up) => lab
+            .prepare(&up.mount)
+            .and_then(|()| lab.record_dual_stack(up.dual_stack))
+            .and_then(|()| lab.create())
+            .and_then(|()| lab.fetch_context()),
         Command::Down { .. } => lab.destroy().map(|()| kubeconfig::remove_merged(&lab.context(), &lab.cli())),
         Command::Status { output } => show_status(&lab, output),
         Command::Kill(Nodes { nodes }) => lab.kill_all(nodes),

@@ -101,6 +101,19 @@ class UnpackedRelease(unittest.TestCase):
         result = subprocess.run(command, env={"PATH": os.environ["PATH"]}, capture_output=True, text=True, check=False)
         self.assertEqual((result.returncode, result.stdout), (0, ""), result.stderr)
 
+    def test_only_dual_stack_vms_get_ipv6_addresses_and_ranges(self):
+        plain = self.configuration()
+        self.assertEqual((plain["ipv6"], plain["range_flags"]), ([], []))
+        file = self.folder / "lab.yaml"
+        file.write_text("dual_stack: true")
+        by_file = self.configuration(TRELLIS_TOPOLOGY=file)
+        self.assertIn("ip address add fd00:1ab::c0a8:380c/120 ", by_file["ipv6"][1])
+        self.assertIn("--pod-cidr 10.244.0.0/16,fd00:1ab:1::/96", by_file["range_flags"])
+        subprocess.run(["sh", "-n"], input=by_file["ipv6"][0], text=True, check=True)
+        (self.release / ".vagrant").mkdir(exist_ok=True)
+        (self.release / ".vagrant/trellis-dual-stack").touch()
+        self.assertEqual(self.configuration(), by_file)
+
     def test_a_label_keeps_its_spelling(self):
         file = self.folder / "lab.yaml"
         file.write_text("nodes: [{name: a, roles: [control-plane], labels: {version: 1.10, ssd: yes}}]")

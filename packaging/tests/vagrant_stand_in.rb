@@ -53,6 +53,8 @@ puts JSON.generate(
   nodes: Vagrant.calls_of(:define).flat_map(&:arguments),
   upload: provisioners.find { |options| options[:source] },
   install: provisioners.find { |options| options[:name] == "install" }[:inline],
+  ipv6: provisioners.select { |options| options[:name] == "IPv6" }.map { |options| options[:inline] },
+  range_flags: Trellis::Topology.range_flags,
   box_urls: Vagrant.calls_of(:box_url=).flat_map(&:arguments).uniq,
   labels: Trellis::Topology.nodes.first.labels,
   ssh_ports: Vagrant.calls_of(:network).map(&:options).select { |options| options[:id] == "ssh" },

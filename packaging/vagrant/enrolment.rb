@@ -66,7 +66,7 @@ module Trellis
       @members.record(@node)
       flags = node_flags
       flags << "--role control-plane" unless @node.worker?
-      flags << "--pod-cidr #{Topology["pod_cidr"]}" if Topology["pod_cidr"]
+      flags.concat(Topology.range_flags)
       flags << "--certificate-lifetime #{Topology["certificate_lifetime"]}" if Topology["certificate_lifetime"]
       @machine.communicate.sudo("#{Guest.cli} cluster init --name trellis #{flags.join(" ")}")
       add_host_context

@@ -38,6 +38,7 @@ module Trellis
         ufw allow from #{pods} to any port #{CHAOS_PORT} proto tcp
         ufw route allow from #{pods}
         ufw route allow to #{pods}
+        #{%w[from to].map { |side| "ufw route allow #{side} #{Topology::IPV6_PODS}" }.join("; ") if Topology.dual_stack?}
         ufw --force enable
       SHELL
     end
@@ -68,6 +69,33 @@ module Trellis
         systemctl daemon-reload
         mountpoint -q #{mount.node} || mount #{mount.node}
         mountpoint #{mount.node}
+        sync
+      SHELL
+    end
+
+    # Adds the node's IPv6 address to the interface with its IPv4 address. It is a service, because `trellis-lab start` boots
+    # a VM without Vagrant, and it repeats, because Vagrant removes other addresses when it configures the interface.
+    def ipv6_address(node)
+      address = Topology.ipv6_address(node)
+      <<~SHELL
+        set -e
+        install -D -m 755 /dev/stdin /usr/local/sbin/trellis-lab-ipv6 <<'END'
+        #!/bin/sh
+        while :; do
+          interface=$(ip -o -4 address show to #{node.address} | awk '{ print $2; exit }')
+          [ -z "$interface" ] || ip -o -6 address | grep -qF " #{address} " || ip address add #{address} dev "$interface" nodad
+          sleep 5
+        done
+        END
+        install -m 644 /dev/stdin /etc/systemd/system/trellis-lab-ipv6.service <<END
+        [Service]
+        ExecStart=/usr/local/sbin/trellis-lab-ipv6
+        [Install]
+        WantedBy=multi-user.target
+        END
+        systemctl daemon-reload
+        systemctl enable --now trellis-lab-ipv6
+        timeout 60 sh -c 'until ip -o -6 address | grep -qF " #{address} "; do sleep 1; done'
         sync
       SHELL
     end

@@ -12,6 +12,10 @@ module Trellis
 
     MAX_NODES = 200
     FIRST_HOST = 11
+    # A node's IPv6 address is this prefix, followed by its IPv4 address.
+    IPV6_MACHINES = IPAddr.new("fd00:1ab::/96")
+    IPV6_PODS = "fd00:1ab:1::/96"
+    IPV6_SERVICES = "fd00:1ab:2::/112"
 
     # A field of the topology file, or nil.
     def [](key)
@@ -23,7 +27,16 @@ module Trellis
     def subnet = IPAddr.new(subnet_text)
     def netmask = IPAddr.new("255.255.255.255").mask(subnet.prefix).to_s
     def pod_cidr = self["pod_cidr"] || "10.244.0.0/16"
+    # `trellis-lab --vagrant up --dual-stack` leaves the file.
+    def dual_stack? = self["dual_stack"] || File.exist?(File.join(Trellis.state_dir, "trellis-dual-stack"))
+    def ipv6_address(node) = "#{IPAddr.new(IPV6_MACHINES.to_i | IPAddr.new(node.address).to_i, Socket::AF_INET6)}/#{96 + subnet.prefix}"
     def members = nodes.select(&:member?)
+
+    # The flags of `trellis cluster init` for the ranges that are not its defaults.
+    def range_flags
+      return ["--pod-cidr #{pod_cidr},#{IPV6_PODS}", "--service-cidr 10.96.0.0/16,#{IPV6_SERVICES}"] if dual_stack?
+      self["pod_cidr"] ? ["--pod-cidr #{pod_cidr}"] : []
+    end
 
     def nodes
       all = entries.each_with_index.map { |entry, index| node(entry, index) }

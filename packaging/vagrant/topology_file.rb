@@ -8,6 +8,7 @@ module Trellis
     MAX_BYTES = 1 << 20
     # What the value of each field must match. VMs have no router, NAT, test devices or network disks, so those fields have one value.
     COUNT = ->(value) { value.is_a?(Integer) && value >= 0 }
+    BOOLEAN = ->(value) { [true, false].include?(value) }
     TEXTS = ->(value) { value.is_a?(Array) && value.all?(String) }
     IPV4 = %r{\A[\d./]+\z}
     MACHINE_FIELDS = { "name" => String, "memory" => Object, "cpus" => Object, "box" => /./ }.freeze
@@ -15,7 +16,7 @@ module Trellis
       "subnet" => IPV4, "control_planes" => COUNT, "workers" => COUNT, "pod_cidr" => IPV4,
       "certificate_lifetime" => String, "insecure_registries" => TEXTS, "provider" => /\A(libvirt|virtualbox|qemu)\z/,
       "mounts" => TEXTS, "nodes" => Array, "subnets" => 1, "host_prefix" => false,
-      "storage" => "local", "storage_classes" => []
+      "dual_stack" => BOOLEAN, "storage" => "local", "storage_classes" => []
     ).freeze
     NODE_FIELDS = MACHINE_FIELDS.merge(
       "roles" => TEXTS, "address" => /\A[\d.]+\z/, "labels" => Hash, "nat" => false, "devices" => 0

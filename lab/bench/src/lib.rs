@@ -133,6 +133,7 @@ const GROUPS: &[Group] = &[
     ("job-beside-podman", workloads::job::run),
     ("pod-network", network::run),
     ("vxlan-throughput", network::vxlan),
+    ("dual-stack", network::dual_stack::run),
     ("service-throughput", network::services::throughput),
     ("dns", network::dns::run),
     ("service-scale", network::services::scale),
@@ -287,7 +288,7 @@ fn with_members<T>(
 
 /// Removes the labs that an abandoned group has made.
 fn remove_extra_labs(exe: &Path, name: &str) -> Result<()> {
-    for name in ["new", "old", "demo", "nomad", "disks"].map(|suffix| format!("{name}-{suffix}")) {
+    for name in ["new", "old", "demo", "nomad", "disks", "ipv6"].map(|suffix| format!("{name}-{suffix}")) {
         if let Ok(lab) = Namespaces::open(&name, exe.to_owned()) {
             lab.destroy().and(contexts::remove_from_users(&name))?;
         }

@@ -1,6 +1,6 @@
 //! The cluster's current objects, and what the test reads from them.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use serde::{Deserialize, Serialize};
 pub use trellis_model::accessors::{Named as Metadata, items, text};
@@ -94,6 +94,22 @@ pub fn node_of(pod: &Pod) -> &str {
 
 pub fn pod_ip(pod: &Pod) -> &str {
     text(&pod_status(pod).pod_ip)
+}
+
+/// Of both families, the primary one first.
+pub fn pod_ips(pod: &Pod) -> Vec<IpAddr> {
+    parse_addresses(pod_ip(pod), items(&pod_status(pod).pod_ips).map(|entry| &entry.ip))
+}
+
+/// Of both families, the primary one first. A headless Service has none.
+pub fn cluster_ips(service: &Service) -> Vec<IpAddr> {
+    parse_addresses(cluster_ip(service), items(&service_spec(service).cluster_ips))
+}
+
+/// `all` repeats `primary`, unless it is absent.
+fn parse_addresses<'a>(primary: &'a str, all: impl Iterator<Item = &'a String>) -> Vec<IpAddr> {
+    let others = all.map(String::as_str).filter(|address| *address != primary);
+    [primary].into_iter().chain(others).filter_map(|address| address.parse().ok()).collect()
 }
 
 pub fn uses_host_network(pod: &Pod) -> bool {

@@ -340,3 +340,20 @@ fn shared_folders_are_recorded_for_the_vagrantfile_until_down() {
     vms.run("down").unwrap();
     assert!(!record.exists());
 }
+
+#[test]
+fn dual_stack_is_recorded_for_new_vms_and_refused_for_existing_ones() {
+    let vms = Vms::new();
+    let state = vms.0.path().join(".vagrant");
+    let marker = state.join("trellis-dual-stack");
+    assert!(vms.run("up --dual-stack").unwrap_err().contains("were created without --dual-stack"));
+    assert!(!marker.exists());
+
+    fs::remove_dir_all(state.join("machines")).unwrap();
+    // The stand-ins have no context to fetch.
+    vms.run("up --dual-stack").unwrap_err();
+    vms.assert_phases(&[("vagrant-up", 1)]);
+    assert!(marker.exists());
+    vms.run("down").unwrap();
+    assert!(!marker.exists());
+}

@@ -1,7 +1,7 @@
 //! Bad wires between bare nodes of this machine: cut one way, lossy, late. Needs root.
 
 use std::{
-    net::{Ipv4Addr, SocketAddr, UdpSocket},
+    net::{IpAddr, SocketAddr, UdpSocket},
     process::Command,
     time::Duration,
 };
@@ -10,7 +10,7 @@ use trellis_lab::{
     Error,
     backend::{Backend, Namespaces},
     cluster::up,
-    fault::state::WHOLE,
+    fault::{isolation, state::WHOLE},
     netns,
     progress::Progress,
     topology::Topology,
@@ -27,11 +27,17 @@ struct Bare(Namespaces);
 impl Bare {
     /// None, and a word why, where this machine cannot carry a lab.
     fn up(test: &str) -> Option<Self> {
+        Self::up_with(test, false)
+    }
+
+    /// The packets of a dual-stack lab go over IPv6.
+    fn up_with(test: &str, dual_stack: bool) -> Option<Self> {
         if !nix::unistd::geteuid().is_root() {
             eprintln!("SKIPPED: {test}: a lab needs root");
             return None;
         }
         let topology = Topology::simple(&format!("w{}-{}", std::process::id(), test.len()), 1, 2).unwrap();
+        let topology = Topology { dual_stack, ..topology };
         let bare = Self(Namespaces::new(topology, "/".into(), EXE.into()).unwrap());
         bare.0.create().unwrap();
         up::power_on(&bare.0, &Progress::new()).unwrap();
@@ -39,7 +45,8 @@ impl Bare {
     }
 
     fn socket(&self, node: &str) -> UdpSocket {
-        let address: Ipv4Addr = self.0.topology().node(node).unwrap().address;
+        let ipv4 = self.0.topology().node(node).unwrap().address;
+        let address: IpAddr = self.0.topology().ipv6_address(ipv4).map_or(ipv4.into(), |own| own.ip().into());
         let socket = netns::inside(self.0.init_of(node).unwrap().pid, move || {
             UdpSocket::bind((address, 0)).map_err(Error::io("a socket of the test"))
         });
@@ -74,6 +81,19 @@ impl Bare {
     fn passes(&self, from: &str, to: &str) {
         let what = format!("packets from {from} to {to}");
         wait::until_true(&what, LIMIT, || self.arrive(from, to, 3) == 3).unwrap();
+    }
+
+    /// Between n1 and n2.
+    fn round_trip(&self) -> Duration {
+        let (a, b) = (self.socket("n1"), self.socket("n2"));
+        let begin = std::time::Instant::now();
+        a.send_to(b"there", b.local_addr().unwrap()).unwrap();
+        b.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        a.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        let (_, from) = b.recv_from(&mut [0; 16]).unwrap();
+        b.send_to(b"back", from).unwrap();
+        a.recv(&mut [0; 16]).unwrap();
+        begin.elapsed()
     }
 
     fn command(&self, args: &[&str]) -> std::process::Output {
@@ -166,26 +186,45 @@ fn a_share_of_the_packets_is_lost_each_way() {
 fn packets_are_delayed_each_way_until_healed() {
     let test = "packets_are_delayed_each_way_until_healed";
     let Some(bare) = Bare::up(test) else { return };
-    let round_trip = |bare: &Bare| {
-        let (a, b) = (bare.socket("n1"), bare.socket("n2"));
-        let begin = std::time::Instant::now();
-        a.send_to(b"there", b.local_addr().unwrap()).unwrap();
-        b.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
-        a.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
-        let (_, from) = b.recv_from(&mut [0; 16]).unwrap();
-        b.send_to(b"back", from).unwrap();
-        a.recv(&mut [0; 16]).unwrap();
-        begin.elapsed()
-    };
     bare.passes("n1", "n2");
     bare.0.delay("n2", Duration::from_millis(150)).unwrap();
-    assert!(round_trip(&bare) >= Duration::from_millis(300), "150 ms each way");
+    assert!(bare.round_trip() >= Duration::from_millis(300), "150 ms each way");
     bare.0.kill("n2").unwrap();
     bare.0.start("n2").unwrap();
     bare.passes("n1", "n2");
-    assert!(round_trip(&bare) >= Duration::from_millis(300), "after its return as well");
+    assert!(bare.round_trip() >= Duration::from_millis(300), "after its return as well");
     bare.succeed(&["heal"]);
     // The first packets ask for hardware addresses.
-    round_trip(&bare);
-    assert!(round_trip(&bare) < Duration::from_millis(150));
+    bare.round_trip();
+    assert!(bare.round_trip() < Duration::from_millis(150));
+}
+
+#[test]
+fn the_faults_of_wires_apply_to_ipv6() {
+    let Some(bare) = Bare::up_with("the_faults_of_wires_apply_to_ipv6", true) else { return };
+    bare.passes("n1", "n3");
+    // n2 has not resolved n1's address yet, so it needs an answer that crosses the cut.
+    bare.succeed(&["partition", "--one-way", "n1", "/", "n2"]);
+    bare.passes("n2", "n1");
+    assert_eq!(bare.arrive("n1", "n2", 3), 0);
+    bare.succeed(&["partition", "n1", "/", "n2,n3"]);
+    assert_eq!(bare.arrive("n1", "n3", 3), 0);
+    bare.succeed(&["heal"]);
+    bare.passes("n1", "n2");
+    bare.0.lose("n2", WHOLE).unwrap();
+    assert_eq!(bare.arrive("n1", "n2", 3), 0);
+    bare.succeed(&["heal"]);
+    bare.0.delay("n2", Duration::from_millis(150)).unwrap();
+    assert!(bare.round_trip() >= Duration::from_millis(300), "150 ms each way");
+    bare.succeed(&["heal"]);
+    // The isolation of a Pod works in any network namespace.
+    let n3 = bare.0.init_of("n3").unwrap().pid;
+    netns::inside(n3, isolation::isolate).unwrap();
+    assert_eq!(bare.arrive("n1", "n3", 3), 0);
+    netns::inside(n3, isolation::reconnect).unwrap();
+    bare.passes("n1", "n3");
+    for table in ["if_inet6", "ipv6_route"] {
+        let of_host = std::fs::read_to_string(format!("/proc/thread-self/net/{table}")).unwrap();
+        assert!(!of_host.contains("fd0001ab"), "the host has a lab's address or route: {of_host}");
+    }
 }

@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeMap,
     fs, io,
-    net::{SocketAddrV4, UdpSocket},
+    net::{SocketAddr, SocketAddrV4, UdpSocket},
     path::Path,
     time::{Duration, Instant},
 };
@@ -88,7 +88,7 @@ fn rate(socket: &UdpSocket, cases: &[Case], length: Duration) -> io::Result<f64>
 }
 
 /// A socket in the Pod, once the server answers correctly.
-fn connect(pod: i32, server: SocketAddrV4, cases: &[Case]) -> Result<UdpSocket> {
+fn connect(pod: i32, server: SocketAddr, cases: &[Case]) -> Result<UdpSocket> {
     let open = move || -> io::Result<UdpSocket> {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         socket.connect(server)?;
@@ -129,13 +129,13 @@ pub(crate) fn run(bench: &mut Bench<'_>) -> Result<()> {
     let measured = services::in_namespace(bench, |bench| {
         workload::provide(bench.lab.layout(), bench.lab.bin_dir())?;
         let (pod, _) = network::start(bench, "dns-client", &node)?;
-        services::create_many(bench.api, SERVICES, dnsmasq)?;
+        services::create_many(bench.api, SERVICES, dnsmasq.into())?;
         start_dnsmasq(bench, &node, dnsmasq)?;
         let cases = cases();
         let all_services = bench.api.objects(Resource::Service, "kube-system");
         let kube_dns = services::cluster_ip(&bench.api.wait(all_services.get_opt("kube-dns"))?.unwrap_or_default())?;
-        let theirs = connect(pod, services::create(bench.api, "dnsmasq", "UDP", dnsmasq)?, &cases)?;
-        let ours = connect(pod, SocketAddrV4::new(kube_dns, 53), &cases)?;
+        let theirs = connect(pod, services::create(bench.api, "dnsmasq", "UDP", dnsmasq.into())?, &cases)?;
+        let ours = connect(pod, (kube_dns, 53).into(), &cases)?;
         let measure = |socket| rate(socket, &cases, LENGTH).map_err(Error::io("DNS queries"));
         let (ours, theirs) = in_turn(bench, "DNS queries", &ours, &theirs, measure)?;
         let name = "DNS queries from a Pod";

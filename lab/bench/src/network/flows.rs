@@ -1,7 +1,5 @@
 //! What recording flows costs: Pods on two nodes that record, against Pods on two nodes that do not.
 
-use std::net::IpAddr;
-
 use super::{LENGTH, in_turn, traffic::Ends};
 use crate::{
     Bench, Error, Result,
@@ -38,9 +36,7 @@ fn restart_netd(lab: &dyn Backend, node: &Node, flows: &str) -> Result<()> {
 fn measure(bench: &mut Bench<'_>, [one, other]: [&Node; 2]) -> Result<()> {
     let recorded = network::pod_pair(bench)?;
     let (client, _) = network::start(bench, "plain-a", &one.name)?;
-    let (server, IpAddr::V4(address)) = network::start(bench, "plain-b", &other.name)? else {
-        return Err(Error::Topology("the Pod's address is not IPv4".to_owned()));
-    };
+    let (server, address) = network::start(bench, "plain-b", &other.name)?;
     let plain = Ends { client, server, address, service: None };
 
     let what = "flow recording, throughput, 1 TCP stream";

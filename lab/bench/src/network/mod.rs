@@ -3,6 +3,7 @@
 //! made of: docs/decisions/0014.
 
 pub(crate) mod dns;
+pub(crate) mod dual_stack;
 pub(crate) mod flows;
 pub(crate) mod netpath;
 pub(crate) mod podns;
@@ -47,9 +48,6 @@ pub(super) fn pod_pair(bench: &Bench<'_>) -> Result<Ends> {
     let (one, other) = (one.name.clone(), other.name.clone());
     let (client, _) = start(bench, "net-a", &one)?;
     let (server, address) = start(bench, "net-b", &other)?;
-    let IpAddr::V4(address) = address else {
-        return Err(Error::Topology(format!("{address} is not IPv4")));
-    };
     Ok(Ends { client, server, address, service: None })
 }
 

@@ -15,15 +15,16 @@ use std::{
     thread,
 };
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::{Ipv4Network, Ipv6Network};
 use nix::sched::{CloneFlags, unshare};
 use rtnetlink::{LinkUnspec, LinkVxlan};
 
 use super::traffic::Ends;
 use crate::{
     Error, Result,
-    fault::underlay::{Plug, Underlay},
+    fault::underlay::{NODE_INTERFACE, Plug, Underlay},
     netlink::{self, add_address, add_route, add_veth, must_index, up_by_name},
+    topology::machine_ipv6,
 };
 
 /// Host part of the two machines' underlay addresses, and their ports at the switch: far behind
@@ -32,6 +33,8 @@ const FIRST_HOST: u32 = 241;
 /// RFC 2544: addresses for benchmarks, which nobody routes.
 const PODS: [[u8; 4]; 2] = [[198, 18, 1, 0], [198, 18, 2, 0]];
 const PREFIX: u8 = 24;
+/// The bits of an IPv6 address before the IPv4 address that it mirrors.
+const MIRROR_PREFIX: u8 = 96;
 /// The node's end of a Pod's pair.
 const NODE_END: &str = "pod0";
 const POD_END: &str = "eth0";
@@ -91,7 +94,7 @@ pub(crate) enum Path {
 
 /// Two machines with a Pod each.
 pub(crate) struct Reference {
-    _nodes: [Holder; 2],
+    nodes: [Holder; 2],
     pods: [Holder; 2],
 }
 
@@ -114,12 +117,32 @@ impl Reference {
                 }
             }
         }
-        Ok(Self { _nodes: nodes, pods })
+        Ok(Self { nodes, pods })
     }
 
     /// From the first Pod to the second.
     pub(crate) fn ends(&self) -> Ends {
-        Ends { client: self.pods[0].tid, server: self.pods[1].tid, address: host(1, 2), service: None }
+        Ends { client: self.pods[0].tid, server: self.pods[1].tid, address: host(1, 2).into(), service: None }
+    }
+
+    /// Gives a direct path IPv6 addresses and routes that mirror its IPv4 ones, and returns its IPv6 ends.
+    pub(crate) fn add_ipv6(&self, subnet: Ipv4Network) -> Result<Ends> {
+        for (side, own, other) in [(0, 0, 1), (1, 1, 0)] {
+            let (own, other) = (node_address(subnet, own), node_address(subnet, other));
+            let others_pods = mirror(host(1 - side, 0), PREFIX)?;
+            netlink::inside(self.nodes[side].tid, async move |net| {
+                add_address(&net, NODE_INTERFACE, machine_ipv6(own), MIRROR_PREFIX + subnet.prefix()).await?;
+                add_address(&net, NODE_END, machine_ipv6(host(side, 1)), MIRROR_PREFIX + PREFIX).await?;
+                add_route(&net, others_pods, machine_ipv6(other)).await?;
+                let forward = "/proc/sys/net/ipv6/conf/all/forwarding";
+                fs::write(forward, "1").map_err(Error::io(forward))
+            })?;
+            netlink::inside(self.pods[side].tid, async move |net| {
+                add_address(&net, POD_END, machine_ipv6(host(side, 2)), MIRROR_PREFIX + PREFIX).await?;
+                add_route(&net, others_pods, machine_ipv6(host(side, 1))).await
+            })?;
+        }
+        Ok(Ends { address: machine_ipv6(host(1, 2)).into(), ..self.ends() })
     }
 }
 
@@ -176,4 +199,8 @@ fn route(node: &Holder, to: usize, via: Ipv4Addr) -> Result<()> {
 
 fn network(address: Ipv4Addr, prefix: u8) -> Result<Ipv4Network> {
     Ipv4Network::new(address, prefix).map_err(|e| Error::Topology(e.to_string()))
+}
+
+fn mirror(address: Ipv4Addr, prefix: u8) -> Result<Ipv6Network> {
+    Ipv6Network::new(machine_ipv6(address), MIRROR_PREFIX + prefix).map_err(|e| Error::Topology(e.to_string()))
 }

@@ -1,7 +1,8 @@
 //! Services: throughput compared with Pod to Pod, and connection rate and update latency as their number grows.
 
 use std::{
-    net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream},
+    net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream},
+    str::FromStr,
     thread,
     time::{Duration, Instant},
 };
@@ -66,7 +67,7 @@ pub(crate) fn scale(bench: &mut Bench<'_>) -> Result<()> {
         };
         let one = measure(bench, "first", "1 Service")?;
         bench.progress.now(&format!("creating {MANY} Services"));
-        create_many(bench.api, MANY - 2, SocketAddrV4::new(direct.address, PORT))?;
+        create_many(bench.api, MANY - 2, SocketAddr::new(direct.address, PORT))?;
         let many = measure(bench, "last", &format!("{MANY} Services"))?;
         let name = format!("connection rate, {MANY} Services");
         bench.report.add(Figure::beside(name, "% of routed veth", many, "1 Service", one, Aim::RatioAtLeast(0.9)));
@@ -85,33 +86,35 @@ pub(crate) fn in_namespace(bench: &mut Bench<'_>, work: impl FnOnce(&mut Bench<'
     measured.and(wait::until_true("the removal of the Services", LIMIT, is_gone))
 }
 
-fn service(name: &str, protocol: &str, port: u16) -> Value {
-    json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "namespace": NAMESPACE},
-        "spec": {"ports": [{"port": port, "protocol": protocol}]}})
+fn family(endpoint: SocketAddr) -> &'static str {
+    if endpoint.is_ipv4() { "IPv4" } else { "IPv6" }
 }
 
-fn slice(name: &str, protocol: &str, endpoint: SocketAddrV4) -> Value {
-    json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
+fn service(name: &str, protocol: &str, endpoint: SocketAddr) -> Value {
+    json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "namespace": NAMESPACE},
+        "spec": {"ipFamilies": [family(endpoint)], "ports": [{"port": endpoint.port(), "protocol": protocol}]}})
+}
+
+fn slice(name: &str, protocol: &str, endpoint: SocketAddr) -> Value {
+    json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": family(endpoint),
         "metadata": {"name": name, "namespace": NAMESPACE, "labels": {"kubernetes.io/service-name": name}},
         "ports": [{"port": endpoint.port(), "protocol": protocol}],
         "endpoints": [{"addresses": [endpoint.ip().to_string()]}]})
 }
 
 /// Creates a Service with one endpoint and returns its address.
-pub(crate) fn create(api: &Api, name: &str, protocol: &str, endpoint: SocketAddrV4) -> Result<SocketAddrV4> {
-    api.apply(&service(name, protocol, endpoint.port()))?;
+pub(crate) fn create(api: &Api, name: &str, protocol: &str, endpoint: SocketAddr) -> Result<SocketAddr> {
+    api.apply(&service(name, protocol, endpoint))?;
     api.apply(&slice(name, protocol, endpoint))?;
-    Ok(SocketAddrV4::new(
-        cluster_ip(&api.wait(api.objects(Resource::Service, NAMESPACE).get_opt(name))?.unwrap_or_default())?,
-        endpoint.port(),
-    ))
+    let created = api.wait(api.objects(Resource::Service, NAMESPACE).get_opt(name))?.unwrap_or_default();
+    Ok(SocketAddr::new(parse_cluster_ip(&created)?, endpoint.port()))
 }
 
 /// Creates the Services `s0`, `s1`, … with one endpoint each.
-pub(crate) fn create_many(api: &Api, count: usize, endpoint: SocketAddrV4) -> Result<()> {
+pub(crate) fn create_many(api: &Api, count: usize, endpoint: SocketAddr) -> Result<()> {
     let objects = (0..count).map(|n| format!("s{n}")).flat_map(|name| {
         [
-            (key_of(Resource::Service, NAMESPACE, &name), service(&name, "TCP", endpoint.port())),
+            (key_of(Resource::Service, NAMESPACE, &name), service(&name, "TCP", endpoint)),
             (key_of(Resource::EndpointSlice, NAMESPACE, &name), slice(&name, "TCP", endpoint)),
         ]
     });
@@ -123,13 +126,17 @@ pub(crate) fn create_many(api: &Api, count: usize, endpoint: SocketAddrV4) -> Re
 }
 
 pub(crate) fn cluster_ip(service: &Value) -> Result<Ipv4Addr> {
+    parse_cluster_ip(service)
+}
+
+fn parse_cluster_ip<Address: FromStr>(service: &Value) -> Result<Address> {
     let address = service["spec"]["clusterIP"].as_str().and_then(|address| address.parse().ok());
     address.ok_or_else(|| Error::Format { what: "a Service".to_owned(), why: format!("no ClusterIP in {service}") })
 }
 
 /// The same two ends, connected through a new Service once that works.
-fn through_service(api: &Api, name: &str, direct: Ends) -> Result<Ends> {
-    let service = create(api, name, "TCP", SocketAddrV4::new(direct.address, PORT))?;
+pub(super) fn through_service(api: &Api, name: &str, direct: Ends) -> Result<Ends> {
+    let service = create(api, name, "TCP", SocketAddr::new(direct.address, PORT))?;
     let ends = Ends { service: Some(service), ..direct };
     wait::until(&format!("Service {name}"), LIMIT, || ends.round_trip(Duration::ZERO).map_err(|e| e.to_string()))?;
     Ok(ends)
@@ -137,11 +144,11 @@ fn through_service(api: &Api, name: &str, direct: Ends) -> Result<Ends> {
 
 /// Milliseconds from sending a changed EndpointSlice until a connection reaches the new endpoint.
 fn endpoint_changes(api: &Api, name: &str, ends: Ends) -> Result<Vec<f64>> {
-    let service = SocketAddr::from(ends.service.ok_or_else(|| Error::Topology("no Service".to_owned()))?);
+    let service = ends.service.ok_or_else(|| Error::Topology("no Service".to_owned()))?;
     let mut millis = Vec::new();
     for port in (PORT + 1..).take(CHANGES) {
         // Only the new endpoint listens, so the old rules lead to a refusal.
-        let endpoint = SocketAddrV4::new(ends.address, port);
+        let endpoint = SocketAddr::new(ends.address, port);
         let _listener = netns::inside(ends.server, move || TcpListener::bind(endpoint).map_err(Error::io("listen")))?;
         let begin = Instant::now();
         api.apply(&slice(name, "TCP", endpoint))?;

@@ -5,7 +5,7 @@
 
 use std::{
     io::{Read, Write},
-    net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream},
+    net::{IpAddr, SocketAddr, TcpListener, TcpStream},
     thread,
     time::{Duration, Instant},
 };
@@ -25,18 +25,18 @@ pub(crate) struct Ends {
     /// Who receives.
     pub(crate) server: i32,
     /// The receiver's address.
-    pub(crate) address: Ipv4Addr,
+    pub(crate) address: IpAddr,
     /// The sender connects to this Service, which leads to the same port of the receiver.
-    pub(crate) service: Option<SocketAddrV4>,
+    pub(crate) service: Option<SocketAddr>,
 }
 
 impl Ends {
     /// The receiver's listener, and the address that the sender connects to.
     fn listen(self) -> Result<(TcpListener, SocketAddr)> {
-        let local = SocketAddrV4::new(self.address, self.service.map_or(0, |service| service.port()));
+        let local = SocketAddr::new(self.address, self.service.map_or(0, |service| service.port()));
         let io = move || Error::io(format!("listen on {local}"));
         let listener = netns::inside(self.server, move || TcpListener::bind(local).map_err(io()))?;
-        let address = self.service.map_or_else(|| listener.local_addr(), |service| Ok(service.into())).map_err(io())?;
+        let address = self.service.map_or_else(|| listener.local_addr(), Ok).map_err(io())?;
         Ok((listener, address))
     }
 
@@ -170,7 +170,7 @@ mod tests {
             crate::netlink::up_by_name(&net, "lo").await
         })
         .unwrap();
-        let ends = Ends { client: own, server: own, address: Ipv4Addr::LOCALHOST, service: None };
+        let ends = Ends { client: own, server: own, address: [127, 0, 0, 1].into(), service: None };
         // On a busy machine a whole measurement can pass before its threads run.
         let (length, limit) = (Duration::from_millis(50), Duration::from_secs(30));
         until_true("connections", limit, || ends.connections(length).unwrap() > 0.0).unwrap();

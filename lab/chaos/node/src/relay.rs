@@ -7,6 +7,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     io::{self, Write},
+    net::IpAddr,
     net::SocketAddr,
     sync::Arc,
     time::Duration,
@@ -53,7 +54,7 @@ pub enum Event {
 pub struct Answer {
     pub reply: Reply,
     /// Empty if the order was not traced.
-    pub destinations: BTreeSet<Destination>,
+    pub destinations: BTreeSet<Destination<IpAddr>>,
     /// Whether the operation was the first of its connection or client process.
     pub starts_session: bool,
 }
@@ -134,7 +135,7 @@ async fn serve(pod: Arc<Pod>, driver: Driver, mut orders: mpsc::Receiver<Order>)
         let connections = session.connections;
         let reply = session.execute(&order).await;
         let destinations = match (trace, pod.address()) {
-            (Some(Ok(trace)), Some(address)) => trace.finish(address).unwrap_or_default(),
+            (Some(Ok(trace)), Some(address)) => trace.finish_dual_stack(address).unwrap_or_default(),
             _ => BTreeSet::new(),
         };
         let answer = Answer { reply, destinations, starts_session: session.connections != connections };

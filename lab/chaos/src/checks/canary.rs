@@ -6,7 +6,7 @@
 //! | StatefulSet `allowed` | Identities that fail over with `trellis.dev/fence-after`; admitted by the policy |
 //! | Deployment `protected` | The server, which is replaced, with a new address, when its node fails |
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use serde_json::{Value, json};
 use trellis_model::{
@@ -37,13 +37,16 @@ const HEARTBEAT_PERIOD: Duration = Duration::from_millis(250);
 const FENCE_AFTER: Duration = Duration::from_secs(5);
 
 const SCRIPT: &str = r#"trap 'exit 0' TERM
+set -f
 say() { echo "$1 $POD_NAME $POD_UID"; }
 beat() { while say alive; do sleep "$PERIOD"; done; }
 probe() {
   while :; do
-    if timeout "$TIMEOUT" wget -q -O /dev/null "http://$SERVER/" 2>/dev/null; then r=reached; else r=blocked; fi
-    say $r || return
-    sleep "$TIMEOUT"
+    for server in $SERVERS; do
+      if timeout "$TIMEOUT" wget -q -O /dev/null "http://$server/" 2>/dev/null; then r=reached; else r=blocked; fi
+      say $r || return
+      sleep "$TIMEOUT"
+    done
   done
 }
 while :; do { beat & probe; } | nc "$NODE_IP" "$PORT"; sleep "$PERIOD"; done 2>/dev/null &
@@ -125,13 +128,17 @@ pub(crate) fn deploy(api: &Client) -> Result<()> {
     let mut service: Service = decode(&web::service("protected"))?;
     // A new Pod then receives connections from its first moment.
     service.spec.get_or_insert_default().publish_not_ready_addresses = Some(true);
+    // In a dual-stack cluster, the policy is tested over both families.
+    service.spec.get_or_insert_default().ip_family_policy = Some("PreferDualStack".to_owned());
     apply(api, service)?;
     apply(api, decode::<Deployment>(&web::deployment("protected", 2))?)?;
     let service = api.get::<Service>(NAMESPACE, "protected")?.unwrap_or_default();
-    let address = objects::cluster_ip(&service);
-    apply(api, stateful_set(FORBIDDEN, address, &json!({}))?)?;
+    let addresses =
+        objects::cluster_ips(&service).into_iter().map(|address| SocketAddr::new(address, web::SERVICE_PORT));
+    let servers = Vec::from_iter(addresses.map(|address| address.to_string())).join(" ");
+    apply(api, stateful_set(FORBIDDEN, &servers, &json!({}))?)?;
     let fence = json!({"trellis.dev/fence-after": format!("{}s", stretched(FENCE_AFTER).as_secs())});
-    apply(api, stateful_set(ALLOWED, address, &fence)?)
+    apply(api, stateful_set(ALLOWED, &servers, &fence)?)
 }
 
 fn apply(api: &Client, mut object: impl Typed) -> Result<()> {
@@ -139,7 +146,7 @@ fn apply(api: &Client, mut object: impl Typed) -> Result<()> {
     api.apply(object)
 }
 
-fn stateful_set(name: &str, server: &str, annotations: &Value) -> Result<StatefulSet> {
+fn stateful_set(name: &str, servers: &str, annotations: &Value) -> Result<StatefulSet> {
     let field = |name: &str, path: &str| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}});
     let value = |name: &str, value: String| json!({"name": name, "value": value});
     let env = [
@@ -147,7 +154,7 @@ fn stateful_set(name: &str, server: &str, annotations: &Value) -> Result<Statefu
         field("POD_UID", "metadata.uid"),
         field("NODE_IP", "status.hostIP"),
         value("PORT", REPORT_PORT.to_string()),
-        value("SERVER", server.to_owned()),
+        value("SERVERS", servers.to_owned()),
         value("PERIOD", stretched(HEARTBEAT_PERIOD).as_secs_f64().to_string()),
         value("TIMEOUT", factor().to_string()),
     ];

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
+    net::IpAddr,
     ops::Range,
     time::{Duration, Instant},
 };
@@ -69,7 +70,7 @@ pub(super) struct Record {
     /// The values that were handed out.
     values: Range<u64>,
     /// Where the traced reads connected to.
-    destinations: BTreeSet<Destination>,
+    destinations: BTreeSet<Destination<IpAddr>>,
     /// How long the latest successful read took.
     read_time: Duration,
 }

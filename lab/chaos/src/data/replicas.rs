@@ -1,6 +1,6 @@
 //! Names the Pods that reads have reached, and the others that could have answered them.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use trellis_lab_core::faults::connections::Destination;
 use trellis_model::k8s_openapi::api::core::v1::{Pod, Service};
@@ -10,26 +10,30 @@ use crate::objects::{self, Metadata, Objects, PodState, Workload, text};
 /// Pods as `NAMESPACE/NAME`.
 pub(super) type Pods = BTreeSet<String>;
 
-pub(super) fn reached(objects: &Objects, destinations: &BTreeSet<Destination>) -> Pods {
-    let addresses: BTreeSet<String> = destinations.iter().map(|found| found.reached.to_string()).collect();
+pub(super) fn reached(objects: &Objects, destinations: &BTreeSet<Destination<IpAddr>>) -> Pods {
+    let addresses: BTreeSet<IpAddr> = destinations.iter().map(|found| found.reached).collect();
     // A node's address does not identify a Pod, and DNS queries go there too.
     let addressable = live_pods(objects).filter(|pod| !objects::uses_host_network(pod));
-    addressable.filter(|pod| addresses.contains(objects::pod_ip(pod))).map(full_name).collect()
+    addressable.filter(|pod| objects::pod_ips(pod).iter().any(|own| addresses.contains(own))).map(full_name).collect()
 }
 
 /// The Pods behind a dialed Service with session affinity. More reads do not reach more of them.
-pub(super) fn behind_affinity(objects: &Objects, destinations: &BTreeSet<Destination>) -> Pods {
+pub(super) fn behind_affinity(objects: &Objects, destinations: &BTreeSet<Destination<IpAddr>>) -> Pods {
     behind_services(objects, destinations, |service| {
         text(&objects::service_spec(service).session_affinity) == "ClientIP"
     })
 }
 
 /// The Pods that the dialed Services select.
-fn behind_services(objects: &Objects, destinations: &BTreeSet<Destination>, counts: fn(&Service) -> bool) -> Pods {
-    let addresses: BTreeSet<String> = destinations.iter().map(|found| found.dialed.to_string()).collect();
+fn behind_services(
+    objects: &Objects,
+    destinations: &BTreeSet<Destination<IpAddr>>,
+    counts: fn(&Service) -> bool,
+) -> Pods {
+    let addresses: BTreeSet<IpAddr> = destinations.iter().map(|found| found.dialed).collect();
     let mut pods = Pods::new();
     for service in objects.of::<Service>().filter(|service| counts(service)) {
-        if addresses.contains(objects::cluster_ip(service)) {
+        if objects::cluster_ips(service).iter().any(|own| addresses.contains(own)) {
             pods.extend(live_pods(objects).filter(|pod| objects::selects(service, pod)).map(full_name));
         }
     }
@@ -37,7 +41,7 @@ fn behind_services(objects: &Objects, destinations: &BTreeSet<Destination>, coun
 }
 
 /// The Pods that were reached or are behind a dialed Service, and the rest of their workloads.
-pub(super) fn all(objects: &Objects, destinations: &BTreeSet<Destination>) -> Pods {
+pub(super) fn all(objects: &Objects, destinations: &BTreeSet<Destination<IpAddr>>) -> Pods {
     let known = &reached(objects, destinations) | &behind_services(objects, destinations, |_| true);
     let workloads: BTreeSet<Workload> =
         live_pods(objects).filter(|pod| known.contains(&full_name(pod))).map(Workload::of).collect();

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     time::Instant,
 };
 
@@ -41,6 +41,8 @@ pub(crate) struct Backend {
     node: String,
     /// `NAMESPACE/NAME`
     pub name: String,
+    /// Of both families, IPv4 first.
+    pub addresses: Vec<IpAddr>,
     pub ports: PodPorts,
 }
 
@@ -113,11 +115,12 @@ impl PortFault {
         let mut backends: Vec<Backend> = match &self.scope {
             PortScope::Service { service, port } => service_backends(objects, service, port.as_ref())?,
             PortScope::Pods { port } => {
-                self.pods.iter().filter_map(|pod| pod_backend(&successor(objects, pod)?, *port)).collect()
+                self.pods.iter().filter_map(|pod| pod_backend(objects, &successor(objects, pod)?, *port)).collect()
             }
         };
-        let callers: Option<BTreeSet<_>> =
-            self.has_callers().then(|| self.calls.pods(objects).iter().map(|caller| caller.address).collect());
+        let callers: Option<BTreeSet<_>> = self
+            .has_callers()
+            .then(|| self.calls.pods(objects).into_iter().flat_map(|caller| caller.addresses).collect());
         for PodPorts { uid, ports, clients, .. } in backends.iter_mut().map(|backend| &mut backend.ports) {
             let tunnel = objects.pod(uid.as_str()).and_then(|pod| mesh::tunnel_port(pod, ports));
             ports.extend(tunnel);
@@ -420,8 +423,12 @@ impl Injector for PortFault {
 
 /// A cluster IP and port through which callers reach this port of the backend.
 fn service_address(objects: &Objects, backend: &Backend, port: Port) -> Option<SocketAddr> {
+    backend.addresses.iter().find_map(|address| service_of_endpoint(objects, *address, port))
+}
+
+fn service_of_endpoint(objects: &Objects, address: IpAddr, port: Port) -> Option<SocketAddr> {
     let is_own = |endpoint: &Endpoint| {
-        endpoint.addresses.contains(&backend.ports.address.to_string())
+        endpoint.addresses.contains(&address.to_string())
             && endpoint.conditions.as_ref().is_none_or(|conditions| conditions.ready != Some(false))
     };
     objects.of::<Service>().find_map(|service| {
@@ -429,14 +436,16 @@ fn service_address(objects: &Objects, backend: &Backend, port: Port) -> Option<S
         let slice = objects.slices_of(service).find(|slice| slice.endpoints.iter().any(is_own))?;
         let target = items(&slice.ports).find(|target| target_port(target) == Some(port))?;
         let declared = items(&spec.ports).find(|declared| text(&declared.name) == text(&target.name))?;
-        format!("{}:{}", objects::cluster_ip(service), declared.port).parse().ok()
+        let cluster_ip = objects::cluster_ips(service).into_iter().find(|own| own.is_ipv4() == address.is_ipv4())?;
+        Some(SocketAddr::new(cluster_ip, declared.port.try_into().ok()?))
     })
 }
 
-fn pod_backend(pod: &PodTarget, number: u16) -> Option<Backend> {
+fn pod_backend(objects: &Objects, pod: &PodTarget, number: u16) -> Option<Backend> {
     let ports = [Protocol::Tcp, Protocol::Udp].map(|protocol| Port { protocol, number }).into();
     let ports = PodPorts { uid: pod.uid.clone(), address: pod.address?, ports, clients: None };
-    Some(Backend { node: pod.node.clone(), name: pod.to_string(), ports })
+    let addresses = objects.pod(&pod.uid).map(objects::pod_ips).unwrap_or_default();
+    Some(Backend { node: pod.node.clone(), name: pod.to_string(), addresses, ports })
 }
 
 /// The Service's Pods, also those that are not Ready, with the target ports of `port`.
@@ -480,10 +489,13 @@ fn target_port(port: &EndpointPort) -> Option<Port> {
 
 fn endpoint_backend(objects: &Objects, endpoint: &Endpoint) -> Option<Backend> {
     let pod = objects.pod(text(&endpoint.target_ref.as_ref()?.uid))?;
-    let address = endpoint.addresses.first()?.parse().ok()?;
+    let mut addresses = BTreeSet::from_iter(objects::pod_ips(pod));
+    addresses.insert(endpoint.addresses.first()?.parse().ok()?);
+    let IpAddr::V4(address) = *addresses.first()? else { return None };
     Some(Backend {
         node: objects::node_of(pod).to_owned(),
         name: format!("{}/{}", pod.namespace(), pod.name()),
+        addresses: Vec::from_iter(addresses),
         ports: PodPorts { uid: pod.uid().to_owned(), address, ports: BTreeSet::new(), clients: None },
     })
 }
@@ -523,6 +535,23 @@ mod tests {
     }
 
     #[test]
+    fn an_ipv6_service_has_backends_and_an_address_for_probes() {
+        let labels = json!({"kubernetes.io/service-name": "db"});
+        let meta = |name: &str| json!({"namespace": "shop", "name": name, "uid": name, "labels": labels});
+        let objects = Objects::with([
+            json!({"kind": "Service", "metadata": meta("db"), "spec": {"clusterIP": "fd02::9", "ports": [{"port": 80}]}}),
+            json!({"kind": "Pod", "metadata": meta("db-0"),
+                "status": {"podIP": "10.244.1.2", "podIPs": [{"ip": "10.244.1.2"}, {"ip": "fd01::2"}]}}),
+            json!({"kind": "EndpointSlice", "metadata": meta("db-abc"), "ports": [{"port": 8080}],
+                "endpoints": [{"addresses": ["fd01::2"], "targetRef": {"uid": "db-0"}}]}),
+        ]);
+        let service = ServiceName { namespace: "shop".to_owned(), name: "db".to_owned() };
+        let backend = service_backends(&objects, &service, None).unwrap().remove(0);
+        let port = Port { protocol: Protocol::Tcp, number: 8080 };
+        assert_eq!(service_address(&objects, &backend, port), "[fd02::9]:80".parse().ok());
+    }
+
+    #[test]
     fn a_probe_also_takes_a_service_with_session_affinity() {
         let labels = json!({"kubernetes.io/service-name": "db"});
         let meta = |name: &str| json!({"namespace": "shop", "name": name, "uid": name, "labels": labels});
@@ -534,7 +563,7 @@ mod tests {
         ]);
         let address = "10.244.1.2".parse().unwrap();
         let ports = PodPorts { uid: "db-0".into(), address, ports: BTreeSet::new(), clients: None };
-        let backend = Backend { node: "n2".into(), name: "shop/db-0".into(), ports };
+        let backend = Backend { node: "n2".into(), name: "shop/db-0".into(), addresses: vec![address.into()], ports };
         let port = Port { protocol: Protocol::Tcp, number: 8080 };
         assert_eq!(service_address(&objects, &backend, port), "10.96.0.9:80".parse().ok());
     }

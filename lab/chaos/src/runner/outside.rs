@@ -1,6 +1,6 @@
 //! Finds the addresses of the Services that outside checks name. Like a DNS record, each stays fixed during the test.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use trellis_model::{k8s_openapi::api::core::v1::Service, settings::LOAD_BALANCER_POOL, virtual_ip};
 
@@ -27,7 +27,7 @@ impl Runner<'_> {
         Ok(())
     }
 
-    fn load_balancer_address(&self, host: &str) -> Result<Ipv4Addr> {
+    fn load_balancer_address(&self, host: &str) -> Result<IpAddr> {
         let mut labels = host.split('.');
         let (name, namespace) = (labels.next().unwrap_or_default(), labels.next().unwrap_or("default"));
         let read = || self.api.get::<Service>(namespace, name);

@@ -4,7 +4,7 @@ pub(crate) mod command_check;
 
 use std::{
     collections::BTreeMap,
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     process::Stdio,
     time::{Duration, Instant},
 };
@@ -91,7 +91,7 @@ pub(crate) struct Traffic<'a> {
     /// The ClusterIP of the cluster's DNS server.
     pub dns: Option<Ipv4Addr>,
     /// The load balancer addresses of the Services that outside checks name, by check.
-    pub addresses: BTreeMap<usize, Ipv4Addr>,
+    pub addresses: BTreeMap<usize, IpAddr>,
     /// Dropping the sender stops the node's client.
     clients: BTreeMap<usize, oneshot::Sender<()>>,
     /// The same for commands and the outside client.

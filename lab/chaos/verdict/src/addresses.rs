@@ -1,12 +1,12 @@
 //! No IP address is held twice: at no revision do two Pods, two Services or two nodes' Pod ranges share one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use trellis_model::{AnyObject, Resource};
 
 use crate::{
     Seconds,
-    objects::{self, PodState, Workload, text},
+    objects::{self, PodState, Workload, items},
     outcome::{Outcome, Violation},
 };
 
@@ -14,7 +14,7 @@ pub const NAME: &str = "No IP address held twice";
 
 #[derive(Clone, Debug)]
 struct Holder {
-    address: String,
+    addresses: BTreeSet<String>,
     description: String,
     /// For a Pod.
     node: String,
@@ -38,34 +38,44 @@ impl Addresses {
             let on_node = self.holders.values_mut().filter(|holder| holder.node == object.name());
             on_node.for_each(|holder| holder.released = true);
         }
-        let Some(address) = address_of(object).filter(|_| !deleted) else {
-            self.holders.remove(uid);
+        let previous = self.holders.remove(uid);
+        let addresses = addresses_of(object);
+        if deleted || addresses.is_empty() {
             return;
-        };
-        if self.holders.get(uid).is_some_and(|holder| holder.address == address) {
+        }
+        if let Some(unchanged) = previous.as_ref().filter(|holder| holder.addresses == addresses) {
+            self.holders.insert(uid.to_owned(), unchanged.clone());
             return;
         }
         let description = Workload::named(object).to_string().replace(" /", " ");
-        if let Some(other) = self.holders.values().find(|holder| holder.address == address && !holder.released) {
-            let message = format!("{description} got {address}, which {} still holds.", other.description);
-            self.violations.push(Violation::at(now, message));
+        let held = previous.map(|holder| holder.addresses).unwrap_or_default();
+        for address in addresses.difference(&held) {
+            let holds = |holder: &&Holder| holder.addresses.contains(address) && !holder.released;
+            if let Some(other) = self.holders.values().find(holds) {
+                let message = format!("{description} got {address}, which {} still holds.", other.description);
+                self.violations.push(Violation::at(now, message));
+            }
+            self.assignments += 1;
         }
-        let (address, node) = (address.to_owned(), object.downcast_ref().map_or("", objects::node_of).to_owned());
-        self.holders.insert(uid.to_owned(), Holder { address, description, node, released: false });
-        self.assignments += 1;
+        let node = object.downcast_ref().map_or("", objects::node_of).to_owned();
+        self.holders.insert(uid.to_owned(), Holder { addresses, description, node, released: false });
     }
 }
 
-fn address_of(object: &AnyObject) -> Option<&str> {
-    let address = match object {
+/// Of both families. For a Node, its Pod ranges.
+fn addresses_of(object: &AnyObject) -> BTreeSet<String> {
+    let addresses = match object {
         AnyObject::Pod(pod) if !objects::uses_host_network(pod) && PodState::of(pod) != PodState::Gone => {
-            objects::pod_ip(pod)
+            objects::pod_ips(pod)
         }
-        AnyObject::Service(service) => objects::cluster_ip(service),
-        AnyObject::Node(node) => text(&node.spec.as_ref()?.pod_cidr),
-        _ => return None,
+        AnyObject::Service(service) => objects::cluster_ips(service),
+        AnyObject::Node(node) => {
+            let ranges = node.spec.iter().flat_map(|spec| spec.pod_cidr.iter().chain(items(&spec.pod_cidrs)));
+            return ranges.filter(|range| !range.is_empty()).cloned().collect();
+        }
+        _ => Vec::new(),
     };
-    Some(address).filter(|address| !["", "None"].contains(address))
+    addresses.iter().map(ToString::to_string).collect()
 }
 
 pub fn check(addresses: &Addresses) -> Outcome {
@@ -89,6 +99,18 @@ mod tests {
         let mut addresses = Addresses::default();
         changes.iter().for_each(|(object, deleted)| addresses.observe(&any(object), *deleted, 1.0));
         check(&addresses)
+    }
+
+    #[test]
+    fn a_second_address_counts_too() {
+        let dual = |name: &str, ipv4: &str| {
+            let mut pod = pod(name);
+            pod["status"]["podIP"] = json!(ipv4);
+            pod["status"]["podIPs"] = json!([{"ip": ipv4}, {"ip": "fd00::5"}]);
+            (pod, false)
+        };
+        observe(&[(pod("a"), false), dual("a", "10.244.1.5")]).assert_passes();
+        observe(&[dual("a", "10.244.1.5"), dual("b", "10.244.1.6")]).assert_fails("Pod default/b got fd00::5");
     }
 
     #[test]

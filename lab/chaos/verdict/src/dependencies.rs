@@ -1,6 +1,6 @@
 //! Which workloads a check depends on, judged by the names that it and the Pods behind it mention.
 
-use std::{collections::BTreeSet, sync::LazyLock};
+use std::{collections::BTreeSet, net::IpAddr, sync::LazyLock};
 
 use regex::Regex;
 use serde::{Deserialize, Serialize};
@@ -138,10 +138,12 @@ impl Graph {
     pub fn pods_of(&self, service: &Service) -> Vec<&Pod> {
         // A Service without a selector, such as Patroni's, has only its endpoints.
         let endpoints = self.0.slices_of(service).flat_map(|slice| &slice.endpoints);
-        let addresses: Vec<&str> = endpoints.flat_map(|endpoint| &endpoint.addresses).map(String::as_str).collect();
+        let addresses = endpoints.flat_map(|endpoint| &endpoint.addresses);
+        let addresses: Vec<IpAddr> = addresses.filter_map(|address| address.parse().ok()).collect();
         let serves = |pod: &&Pod| {
             objects::selects(service, pod)
-                || (pod.namespace() == service.namespace() && addresses.contains(&objects::pod_ip(pod)))
+                || (pod.namespace() == service.namespace()
+                    && objects::pod_ips(pod).iter().any(|own| addresses.contains(own)))
         };
         self.pods().filter(serves).collect()
     }
@@ -151,7 +153,7 @@ impl Graph {
         for service in self.0.of::<Service>().filter(|service| words.name_service(service)) {
             found.extend(self.pods_of(service).into_iter().map(Workload::of));
         }
-        let by_address = self.pods().filter(|pod| words.all.contains(objects::pod_ip(pod)));
+        let by_address = self.pods().filter(|pod| words.name_any(&objects::pod_ips(pod)));
         found.extend(by_address.filter(|pod| !objects::uses_host_network(pod)).map(Workload::of));
         found
     }
@@ -191,13 +193,21 @@ struct Words {
 impl Words {
     fn new<'a>(home: &str, texts: impl IntoIterator<Item = &'a str>) -> Self {
         let is_separator = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '.' | '_');
-        let words = texts.into_iter().flat_map(|text| text.split(is_separator)).map(|word| word.trim_matches('.'));
+        // The groups of an IPv6 address are not names.
+        let words = texts.into_iter().flat_map(|text| match text.parse::<IpAddr>() {
+            Ok(_) => vec![text],
+            Err(_) => text.split(is_separator).map(|word| word.trim_matches('.')).collect(),
+        });
         Self { home: home.to_owned(), all: words.filter(|word| !word.is_empty()).map(str::to_owned).collect() }
     }
 
     /// A name in another namespace counts only together with that namespace, as in `-n shop db-0`.
     fn name(&self, name: &str, namespace: &str) -> bool {
         self.all.contains(name) && (namespace == self.home || (namespace != name && self.all.contains(namespace)))
+    }
+
+    fn name_any(&self, addresses: &[IpAddr]) -> bool {
+        addresses.iter().any(|address| self.all.contains(&address.to_string()))
     }
 
     fn name_service(&self, service: &Service) -> bool {
@@ -212,8 +222,8 @@ impl Words {
                 _ => false,
             }
         };
-        let address = objects::cluster_ip(service);
-        self.name(name, namespace) || (address != "None" && self.all.contains(address)) || self.all.iter().any(is_host)
+        let has_address = self.name_any(&objects::cluster_ips(service));
+        self.name(name, namespace) || has_address || self.all.iter().any(is_host)
     }
 }
 
@@ -290,6 +300,15 @@ mod tests {
         assert_eq!(all("trellis exec etcd-0 -- etcdctl put a b"), ["default/etcd"]);
         assert_eq!(all("kubectl -n shop exec statefulset/api -- true"), ["shop/api", "shop/db"]);
         assert!(all("test -e webhook.txt").is_empty());
+    }
+
+    #[test]
+    fn an_ipv6_address_leads_to_its_service() {
+        let [mut service, pod] = application("default", "web", &json!({}));
+        service["spec"]["clusterIP"] = json!("10.96.0.7");
+        service["spec"]["clusterIPs"] = json!(["10.96.0.7", "fd00::db"]);
+        let graph = Graph(Objects::with([[service, pod], application("default", "db", &json!({}))].concat()));
+        assert_eq!(names(&graph.of_host("fd00::db").direct), ["default/web"]);
     }
 
     #[test]

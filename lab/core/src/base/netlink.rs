@@ -5,11 +5,14 @@
 //! here and beside its faults. Everything is done on a thread inside the namespace concerned (see
 //! [`crate::base::netns`]).
 
-use std::{net::Ipv4Addr, os::fd::AsRawFd};
+use std::{net::IpAddr, os::fd::AsRawFd};
 
 use futures::TryStreamExt;
-use ipnetwork::Ipv4Network;
-use netlink_packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkMessage};
+use ipnetwork::IpNetwork;
+use netlink_packet_route::{
+    address::{AddressAttribute, AddressFlags},
+    link::{InfoData, InfoVeth, LinkAttribute, LinkMessage},
+};
 use rtnetlink::{Handle, LinkBridge, LinkUnspec, LinkVeth, RouteMessageBuilder, new_connection};
 
 use crate::{Error, Result};
@@ -85,16 +88,21 @@ pub async fn add_veth(
     net.link().add(pair).execute().await.map_err(Error::netlink(format!("create veth {name}")))
 }
 
-/// Gives an interface an address.
-pub async fn add_address(net: &Handle, name: &str, address: Ipv4Addr, prefix: u8) -> Result<()> {
-    let index = must_index(net, name).await?;
-    let added = net.address().add(index, address.into(), prefix).execute().await;
-    added.map_err(Error::netlink(format!("give {name} the address {address}")))
+/// Gives an interface an address. An IPv6 address skips duplicate address detection, so it is usable at once.
+pub async fn add_address(net: &Handle, name: &str, address: impl Into<IpAddr>, prefix: u8) -> Result<()> {
+    let address = address.into();
+    let mut request = net.address().add(must_index(net, name).await?, address, prefix);
+    if address.is_ipv6() {
+        request.message_mut().attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
+    }
+    request.execute().await.map_err(Error::netlink(format!("give {name} the address {address}")))
 }
 
-/// A route by a gateway.
-pub async fn add_route(net: &Handle, to: Ipv4Network, via: Ipv4Addr) -> Result<()> {
-    let builder = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(to.network(), to.prefix()).gateway(via);
-    let added = net.route().add(builder.build()).execute().await;
-    added.map_err(Error::netlink(format!("add the route to {to} via {via}")))
+/// A route by a gateway of the same family.
+pub async fn add_route(net: &Handle, to: impl Into<IpNetwork>, via: impl Into<IpAddr>) -> Result<()> {
+    let (to, via) = (to.into(), via.into());
+    let what = format!("add the route to {to} via {via}");
+    let destination = RouteMessageBuilder::<IpAddr>::new().destination_prefix(to.network(), to.prefix());
+    let route = destination.and_then(|route| route.gateway(via)).map_err(|error| Error::format(&what, error))?;
+    net.route().add(route.build()).execute().await.map_err(Error::netlink(what))
 }

@@ -21,7 +21,7 @@ mod storage;
 
 use std::{collections::BTreeMap, net::Ipv4Addr, path::Path};
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::{Ipv4Network, Ipv6Network};
 use serde::{Deserialize, Serialize};
 use trellis_model::message::shorten;
 use trellis_proto::node_config::Role;
@@ -31,7 +31,7 @@ pub use self::{
     change::NewNode,
     file::{InvalidMemory, parse_memory},
     mount::Mount,
-    networks::Routing,
+    networks::{Routing, machine_ipv6},
     storage::{InvalidStorage, NETWORK_DISK_CLASS, Storage},
 };
 use self::{file::File, lines::Lines};
@@ -60,6 +60,9 @@ pub struct Topology {
     pub hub: Option<String>,
     /// Where Pods get their addresses from; the cluster's own default when absent.
     pub pod_cidr: Option<Ipv4Network>,
+    /// Pods and Services also have IPv6 addresses, and so do the machines: see [`Topology::ipv6_address`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dual_stack: bool,
     /// How long certificates live, as `trellis cluster init` takes it; its default when absent.
     #[serde(default)]
     pub certificate_lifetime: Option<String>,
@@ -156,6 +159,8 @@ pub struct Options {
     pub subnets: Option<u8>,
     /// `--host-prefix`
     pub host_prefix: bool,
+    /// `--dual-stack`
+    pub dual_stack: bool,
     /// Members of the control plane, where neither `control_planes` nor the file says; 3 when absent.
     pub usual_control_planes: Option<usize>,
     /// Workers, where neither `workers` nor the file says; 2 when absent.
@@ -252,6 +257,16 @@ impl Topology {
         Ok(self.nodes.iter().position(|n| n.name == name).unwrap_or_default())
     }
 
+    /// The IPv6 address of the node or outside client that has this IPv4 address. A router and the tunnels between
+    /// sites carry only IPv4, so the machines of such a lab have none.
+    #[must_use]
+    pub fn ipv6_address(&self, address: Ipv4Addr) -> Option<Ipv6Network> {
+        if !self.dual_stack || self.routing.is_routed() || self.hub.is_some() {
+            return None;
+        }
+        Ipv6Network::new(machine_ipv6(address), networks::EMBEDDING_PREFIX + self.subnet.prefix()).ok()
+    }
+
     /// Whether it asks for other storage than that of a new cluster.
     #[must_use]
     pub fn has_custom_storage(&self) -> bool {
@@ -289,6 +304,18 @@ mod tests {
         assert_eq!(t.control_planes().count(), 3);
         assert_eq!(t.nodes[0].address, Ipv4Addr::new(172, 30, 0, 11));
         assert_eq!(t.name, "lab");
+    }
+
+    #[test]
+    fn only_a_dual_stack_lab_stores_the_field_and_gives_machines_ipv6() {
+        let parse = |text: &str| Topology::parse(text, false, "t", &Options::default()).unwrap();
+        let address = |text: &str| parse(text).ipv6_address(Ipv4Addr::new(172, 30, 0, 11)).map(|own| own.to_string());
+        assert_eq!(address("dual_stack: true").as_deref(), Some("fd00:1ab::ac1e:b/120"));
+        assert_eq!(address("{dual_stack: true, subnets: 2}"), None);
+        assert_eq!(address("workers: 1"), None);
+        assert!(!serde_json::to_string(&parse("dual_stack: false")).unwrap().contains("dual_stack"));
+        let stored = serde_json::to_string(&parse("dual_stack: true")).unwrap();
+        assert!(serde_json::from_str::<Topology>(&stored).unwrap().dual_stack);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::{
         concurrency::in_parallel,
         layout::Layout,
         progress::Progress,
-        topology::{Node, Topology},
+        topology::{Node, Topology, networks::range_flags},
         wait,
     },
     client::{Api, contexts},
@@ -194,9 +194,7 @@ fn init(backend: &dyn Backend, node: &Node) -> Result<()> {
     if !node.roles.contains(&Role::Worker) {
         argv.extend(["--role".to_owned(), "control-plane".to_owned()]);
     }
-    if let Some(cidr) = topology.pod_cidr {
-        argv.extend(["--pod-cidr".to_owned(), cidr.to_string()]);
-    }
+    argv.extend(range_flags(topology));
     if let Some(lifetime) = &topology.certificate_lifetime {
         argv.extend(["--certificate-lifetime".to_owned(), lifetime.clone()]);
     }

@@ -3,11 +3,14 @@
 use std::{
     collections::BTreeSet,
     io,
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     os::fd::{AsRawFd, OwnedFd},
 };
 
-use netlink_bindings::{conntrack::OpGetDump, traits::NetlinkRequest};
+use netlink_bindings::{
+    conntrack::{IterableTupleIpAttrs, OpGetDump},
+    traits::NetlinkRequest,
+};
 use nix::{
     errno::Errno,
     sys::socket::{
@@ -15,6 +18,8 @@ use nix::{
     },
 };
 use serde::{Deserialize, Serialize};
+
+use super::ip;
 
 /// The mask of `NFNLGRP_CONNTRACK_NEW` and `NFNLGRP_CONNTRACK_UPDATE`.
 const GROUPS: u32 = 0b11;
@@ -30,11 +35,11 @@ const QUEUE_BYTES: usize = 4 << 20;
 /// Where a connection went.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Destination {
+pub struct Destination<Address = Ipv4Addr> {
     /// The address that the client used.
-    pub dialed: Ipv4Addr,
+    pub dialed: Address,
     /// The address that it was translated to, or the same.
-    pub reached: Ipv4Addr,
+    pub reached: Address,
     /// An accepted TCP connection is listed twice: as an attempt, and with this set.
     pub accepted: bool,
 }
@@ -55,6 +60,17 @@ impl Trace {
 
     /// Where `client` has connected to since the start. Fails if the kernel has dropped an event.
     pub fn finish(self, client: Ipv4Addr) -> io::Result<BTreeSet<Destination>> {
+        let of_ipv4 = |found: Destination<IpAddr>| match (found.dialed, found.reached) {
+            (IpAddr::V4(dialed), IpAddr::V4(reached)) => {
+                Some(Destination { dialed, reached, accepted: found.accepted })
+            }
+            _ => None,
+        };
+        Ok(self.finish_dual_stack(client)?.into_iter().filter_map(of_ipv4).collect())
+    }
+
+    /// Like [`Trace::finish`], with the connections from the IPv6 address of the Pod that has `client`.
+    pub fn finish_dual_stack(self, client: Ipv4Addr) -> io::Result<BTreeSet<Destination<IpAddr>>> {
         let mut destinations = BTreeSet::new();
         let mut event = [0; EVENT_BYTES];
         loop {
@@ -68,11 +84,12 @@ impl Trace {
     }
 }
 
-fn destination(payload: &[u8], client: Ipv4Addr) -> Option<Destination> {
+fn destination(payload: &[u8], client: Ipv4Addr) -> Option<Destination<IpAddr>> {
     let (_, attributes) = OpGetDump::decode_reply(payload);
     let original = attributes.get_tuple_orig().ok()?;
     let request = original.get_tuple_ip().ok()?;
-    if request.get_ip_v4_src().ok()? != client {
+    // A Pod's IPv6 address ends with its IPv4 address.
+    if !ip::octets(source(&request)?).ends_with(&client.octets()) {
         return None;
     }
     let is_tcp = original.get_tuple_proto().ok()?.get_proto_num().ok()? == TCP;
@@ -84,5 +101,10 @@ fn destination(payload: &[u8], client: Ipv4Addr) -> Option<Destination> {
             _ => return None,
         };
     let reply = attributes.get_tuple_reply().ok()?.get_tuple_ip().ok()?;
-    Some(Destination { dialed: request.get_ip_v4_dst().ok()?, reached: reply.get_ip_v4_src().ok()?, accepted })
+    let dialed = request.get_ip_v4_dst().map(IpAddr::V4).or_else(|_| request.get_ip_v6_dst().map(IpAddr::V6));
+    Some(Destination { dialed: dialed.ok()?, reached: source(&reply)?, accepted })
+}
+
+fn source(tuple: &IterableTupleIpAttrs<'_>) -> Option<IpAddr> {
+    tuple.get_ip_v4_src().map(IpAddr::V4).or_else(|_| tuple.get_ip_v6_src().map(IpAddr::V6)).ok()
 }

@@ -3,10 +3,11 @@
 //! ```text
 //! table bridge lab {
 //!   chain forward { type filter hook forward priority filter;
-//!     meta protocol != arp iifname "port0" oifname "port2" drop     a one-way partition
 //!     iifname "port3" numgen random mod 10000 < 1000 drop   10 % lost
+//!     icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
+//!     meta protocol != arp iifname "port0" oifname "port2" drop     a one-way partition
 //! ```
-//! A one-way partition lets ARP pass, as a firewall between machines does: otherwise nobody could
+//! A one-way partition lets ARP and NDP pass, as a firewall between machines does: otherwise nobody could
 //! answer for long, and it would be a partition in both ways.
 //!
 //! The table is written anew as a whole, in one transaction. Ports are matched by name, so that
@@ -25,7 +26,11 @@ const ETHERTYPE_ARP: u16 = 0x0806;
 /// Makes the calling thread's network namespace do as the rules say; no rules, no table.
 pub(super) fn apply(rules: &[Rule]) -> Result<()> {
     let what = "install the switch's rules";
-    let chain = Chain { name: "forward", hook: Hook::Forward, rules: rules.iter().map(encode).collect() };
+    let (cuts, losses): (Vec<&Rule>, Vec<&Rule>) = rules.iter().partition(|rule| matches!(rule, Rule::Cut { .. }));
+    let mut encoded = Vec::from_iter(losses.into_iter().map(encode));
+    encoded.extend(nft::Rule::spare_neighbor_discovery());
+    encoded.extend(cuts.into_iter().map(encode));
+    let chain = Chain { name: "forward", hook: Hook::Forward, rules: encoded };
     let chains = if rules.is_empty() { Vec::new() } else { vec![chain] };
     Table { family: Family::Bridge, name: "lab", chains }.replace().map_err(Error::io(what))
 }

@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeSet,
     fs::File,
-    net::{Ipv4Addr, SocketAddrV4},
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
     sync::Mutex,
     time::Duration,
@@ -15,7 +15,9 @@ use std::{
 use rustix::{io::Errno, mount::FsOpenFlags};
 
 use super::{
-    filter, netem,
+    filter,
+    ip::IpVersion,
+    netem,
     nft::{Chain, Family, Hook, Rule, Table},
     shaper::{Packets, Port, Protocol, Shape, Shaper},
     state::{self, WHOLE},
@@ -50,6 +52,8 @@ pub enum Feature {
     Reject,
     /// The cgroup freezer.
     Freezer,
+    /// IPv6 with NAT, for a dual-stack lab.
+    Ipv6,
 }
 
 /// Without these, only some faults are unavailable.
@@ -100,12 +104,17 @@ impl Feature {
             Self::Reject => (
                 "the reject statement of nftables",
                 "chaos faults that reset connections",
-                "a kernel with CONFIG_NFT_REJECT",
+                "a kernel with CONFIG_NF_TABLES_INET and CONFIG_NFT_REJECT",
             ),
             Self::Freezer => (
                 "the cgroup freezer",
                 "`pause` and snapshots of a running lab",
                 "cgroup v2, or the freezer controller of cgroup v1",
+            ),
+            Self::Ipv6 => (
+                "IPv6",
+                "a dual-stack lab",
+                "a kernel with CONFIG_IPV6 and CONFIG_NF_TABLES_IPV6, booted without ipv6.disable=1",
             ),
         };
         let what = format!("{needed_by} will not work, because this machine lacks {name} ({cause})");
@@ -122,9 +131,9 @@ impl Feature {
             },
             Self::Links => netns::temporary(probe_links),
             Self::Nat => {
-                let target = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1);
+                let target = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
                 let rule = Rule::default().new_connection().by_chance(1, WHOLE).translate_to(target);
-                probe_rule(Hook::OutputNat, rule)
+                probe_rule(Family::Ipv4, Hook::OutputNat, rule)
             }
             Self::BridgeFilter => {
                 let rules =
@@ -136,10 +145,17 @@ impl Feature {
                 Shaper::start("lo", &[Packets::All], Shape::Delay(PROBE_DELAY)).await.map(drop)
             }),
             Self::Reject => {
-                let to_port = Packets::To(Port { protocol: Protocol::Tcp, number: 1 }).rule();
-                probe_rule(Hook::Input, to_port.reject_with_reset())
+                let to_port = Packets::To(Port { protocol: Protocol::Tcp, number: 1 }).rule(IpVersion::V4);
+                probe_rule(Family::Inet, Hook::Input, to_port.reject_with_reset())
             }
             Self::Freezer => probe_freezer(),
+            Self::Ipv6 => {
+                let address = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 1);
+                netns::temporary(move || async move {
+                    netlink::add_address(&netlink::connect()?, "lo", address, 128).await
+                })?;
+                probe_rule(Family::Ipv6, Hook::OutputNat, Rule::default().translate_to((address, 1).into()))
+            }
         }
     }
 }
@@ -171,9 +187,9 @@ async fn probe_links() -> Result<()> {
     netlink::add_veth(&net, "probe0", "probe1", &own, None).await
 }
 
-fn probe_rule(hook: Hook<'static>, rule: Rule) -> Result<()> {
+fn probe_rule(family: Family, hook: Hook<'static>, rule: Rule) -> Result<()> {
     let chains = vec![Chain { name: "probe", hook, rules: vec![rule] }];
-    let table = Table { family: Family::Ipv4, name: "probe", chains };
+    let table = Table { family, name: "probe", chains };
     netns::temporary(move || async move { table.create().map_err(Error::io("add an nftables rule")) })
 }
 

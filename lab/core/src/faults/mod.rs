@@ -9,6 +9,7 @@ pub mod corruption;
 mod filter;
 #[doc(hidden)]
 pub mod intercept;
+mod ip;
 #[doc(hidden)]
 pub mod isolation;
 pub mod kernel;

@@ -3,7 +3,7 @@
 use std::{
     ffi::CStr,
     io,
-    net::{Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, SocketAddr},
     os::fd::OwnedFd,
 };
 
@@ -17,7 +17,10 @@ use netlink_bindings::{
 };
 use nix::sys::socket::SockProtocol;
 
-use super::wire::{ACK, Batch};
+use super::{
+    ip::{self, IpVersion},
+    wire::{ACK, Batch},
+};
 
 const SUBSYSTEM: u16 = 10;
 /// A register of 16 bytes, as wide as an interface's name.
@@ -27,22 +30,29 @@ const PORT_REGISTER: u32 = Registers::Reg2 as u32;
 const NAT_PRIORITY: i32 = -150;
 const CT_STATE_NEW: u32 = 8;
 const NAT_DESTINATION: u32 = 1;
-const ICMP_PORT_UNREACHABLE: u8 = 3;
+/// `NFT_REJECT_ICMPX_PORT_UNREACH`, which stands for the code of either family.
+const PORT_UNREACHABLE: u8 = 1;
+const ICMPV6: u8 = 58;
+/// The ICMPv6 types of neighbor solicitations and advertisements.
+const NEIGHBOR_DISCOVERY: [u8; 2] = [135, 136];
 const BYTEORDER_TO_NETWORK: u32 = 1;
 const EXPRESSION_DATA: u16 = 2;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Family {
+    /// IPv4 and IPv6.
+    Inet = 1,
     Ipv4 = 2,
     Netdev = 5,
     Bridge = 7,
+    Ipv6 = 10,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Hook<'a> {
-    /// Of [`Family::Ipv4`].
+    /// Of the IP families.
     Input,
-    /// Of [`Family::Ipv4`].
+    /// Of the IP families.
     Output,
     /// Like `Output`, in a chain that may translate addresses.
     OutputNat,
@@ -74,6 +84,25 @@ pub(crate) enum Compare {
 pub(crate) struct Rule(Vec<u8>);
 
 impl Rule {
+    /// Matches the packets of one family.
+    pub fn of(version: IpVersion) -> Self {
+        Self::default().meta(Meta::EtherType, Compare::Equal, &version.ether_type())
+    }
+
+    /// Rules that exempt IPv6's counterpart of ARP from the rest of their chain.
+    pub fn spare_neighbor_discovery() -> impl Iterator<Item = Self> {
+        let version = IpVersion::V6;
+        let icmp = move || Self::of(version).header(version.protocol_offset(), &[ICMPV6]);
+        NEIGHBOR_DISCOVERY
+            .into_iter()
+            .map(move |kind| icmp().header(version.header_bytes(), &[kind]).verdict(VerdictCode::Accept))
+    }
+
+    /// Exempts IPv6 multicast from the rest of its chain.
+    pub fn spare_ipv6_multicast() -> Self {
+        Self::of(IpVersion::V6).header(IpVersion::V6.destination_offset(), &[0xff]).verdict(VerdictCode::Accept)
+    }
+
     pub fn meta(mut self, key: Meta, how: Compare, value: &[u8]) -> Self {
         self.expression().nested_data_meta().push_dreg(REGISTER).push_key(key as u32);
         self.compare(how, value)
@@ -92,12 +121,14 @@ impl Rule {
         self.compare_header(offset, Compare::Equal, value)
     }
 
-    pub fn source(self, address: Ipv4Addr) -> Self {
-        self.header(12, &address.octets())
+    /// The rule must already match only the address's family.
+    pub fn source(self, address: IpAddr) -> Self {
+        self.header(IpVersion::of(address).source_offset(), &ip::octets(address))
     }
 
-    pub fn destination(self, address: Ipv4Addr) -> Self {
-        self.header(16, &address.octets())
+    /// The rule must already match only the address's family.
+    pub fn destination(self, address: IpAddr) -> Self {
+        self.header(IpVersion::of(address).destination_offset(), &ip::octets(address))
     }
 
     pub fn compare_header(mut self, offset: u32, how: Compare, value: &[u8]) -> Self {
@@ -139,25 +170,30 @@ impl Rule {
     }
 
     /// `dnat to ADDRESS:PORT`
-    pub fn translate_to(mut self, target: SocketAddrV4) -> Self {
-        self.load(REGISTER, &target.ip().octets());
+    pub fn translate_to(mut self, target: SocketAddr) -> Self {
+        let family = if target.is_ipv4() { Family::Ipv4 } else { Family::Ipv6 };
+        self.load(REGISTER, &ip::octets(target.ip()));
         self.load(PORT_REGISTER, &target.port().to_be_bytes());
         self.expression()
             .nested_data_nat()
             .push_type(NAT_DESTINATION)
-            .push_family(Family::Ipv4 as u32)
+            .push_family(family as u32)
             .push_reg_addr_min(REGISTER)
             .push_reg_proto_min(PORT_REGISTER);
         self
     }
 
-    pub fn drop_packet(mut self) -> Self {
+    pub fn drop_packet(self) -> Self {
+        self.verdict(VerdictCode::Drop)
+    }
+
+    fn verdict(mut self, code: VerdictCode) -> Self {
         self.expression()
             .nested_data_immediate()
             .push_dreg(Registers::RegVerdict as u32)
             .nested_data()
             .nested_verdict()
-            .push_code(VerdictCode::Drop as u32);
+            .push_code(code as u32);
         self
     }
 
@@ -166,11 +202,12 @@ impl Rule {
         self
     }
 
+    /// For a table of [`Family::Inet`].
     pub fn reject_port_unreachable(mut self) -> Self {
         self.expression()
             .nested_data_reject()
-            .push_type(RejectTypes::IcmpUnreach as u32)
-            .push_icmp_code(ICMP_PORT_UNREACHABLE);
+            .push_type(RejectTypes::IcmpxUnreach as u32)
+            .push_icmp_code(PORT_UNREACHABLE);
         self
     }
 

@@ -11,6 +11,7 @@
 
 use std::{fs::File, net::Ipv4Addr, os::fd::OwnedFd, sync::Arc, time::Duration};
 
+use ipnetwork::Ipv6Network;
 use rtnetlink::Handle;
 
 use super::{filter, netem, state::Rule};
@@ -73,6 +74,10 @@ impl Underlay {
 
     /// Plugs a node in: makes its `eth0`, addressed and up, and its port on its group's bridge.
     pub fn plug(self, node_pid: i32, plug: Plug) -> Result<()> {
+        self.plug_with_ipv6(node_pid, plug, None)
+    }
+
+    pub(crate) fn plug_with_ipv6(self, node_pid: i32, plug: Plug, ipv6: Option<Ipv6Network>) -> Result<()> {
         let path = format!("/proc/{node_pid}/ns/net");
         let node_ns: OwnedFd = File::open(&path).map_err(Error::io(path))?.into();
         netlink::inside(self.pid, async move |net| {
@@ -90,11 +95,7 @@ impl Underlay {
             set_controller(&net, &port, Some(&bridge)).await?;
             up_by_name(&net, &port).await
         })?;
-        netlink::inside(node_pid, async move |net| {
-            up_by_name(&net, "lo").await?;
-            add_address(&net, NODE_INTERFACE, plug.address, plug.prefix).await?;
-            up_by_name(&net, NODE_INTERFACE).await
-        })
+        netlink::inside(node_pid, async move |net| configure_machine(&net, plug.address, plug.prefix, ipv6).await)
     }
 
     /// Connects a namespace to the first free client port, and returns the one of `addresses` that belongs to it.
@@ -179,6 +180,22 @@ impl Underlay {
             Some(pid) => netns::inside_async(pid, move || async move { netem::apply(NODE_INTERFACE, by).await }),
             None => Ok(()),
         }
+    }
+}
+
+/// Gives a node or an outside client its addresses, and sets its interfaces up.
+pub(crate) async fn configure_machine(
+    net: &Handle,
+    address: Ipv4Addr,
+    prefix: u8,
+    ipv6: Option<Ipv6Network>,
+) -> Result<()> {
+    up_by_name(net, "lo").await?;
+    add_address(net, NODE_INTERFACE, address, prefix).await?;
+    up_by_name(net, NODE_INTERFACE).await?;
+    match ipv6 {
+        Some(own) => add_address(net, NODE_INTERFACE, own.ip(), own.prefix()).await,
+        None => Ok(()),
     }
 }
 

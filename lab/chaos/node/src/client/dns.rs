@@ -39,7 +39,7 @@ impl Resolver {
         Self { server, request: request.clone(), found: OnceLock::new() }
     }
 
-    pub fn fixed(address: Ipv4Addr) -> Self {
+    pub fn fixed(address: IpAddr) -> Self {
         Self {
             server: None,
             request: Request { host: address.to_string(), port: 0, http: None },
@@ -47,7 +47,8 @@ impl Resolver {
         }
     }
 
-    pub async fn resolve(&self) -> Result<Ipv4Addr, ResolveError> {
+    /// Prefers IPv4.
+    pub async fn resolve(&self) -> Result<IpAddr, ResolveError> {
         if let Ok(address) = self.request.host.parse() {
             return Ok(address);
         }
@@ -60,10 +61,12 @@ impl Resolver {
             None => self.request.dns_names(DEFAULT_DOMAIN),
         };
         for name in &names {
-            let answers = query(server, name, RecordType::A).await.map_err(ResolveError::Lookup)?;
-            if let Some(IpAddr::V4(address)) = answers.iter().find_map(RData::ip_addr) {
-                self.found.get_or_init(|| name.clone());
-                return Ok(address);
+            for kind in [RecordType::A, RecordType::AAAA] {
+                let answers = query(server, name, kind).await.map_err(ResolveError::Lookup)?;
+                if let Some(address) = answers.iter().find_map(RData::ip_addr) {
+                    self.found.get_or_init(|| name.clone());
+                    return Ok(address);
+                }
             }
         }
         Err(ResolveError::NoAddress(self.request.host.clone()))

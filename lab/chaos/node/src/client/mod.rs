@@ -15,7 +15,7 @@ mod websocket;
 use std::{
     collections::BTreeSet,
     io,
-    net::{Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -62,7 +62,7 @@ pub struct Stream {
     pub request: Request,
     /// Used instead of the cluster's DNS, which an outside client cannot ask.
     #[serde(default)]
-    pub address: Option<Ipv4Addr>,
+    pub address: Option<IpAddr>,
     /// Staggers the nodes.
     pub offset: Duration,
     pub interval: Duration,

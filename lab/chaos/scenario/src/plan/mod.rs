@@ -5,7 +5,7 @@ mod watched;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     time::Duration,
 };
 
@@ -311,8 +311,8 @@ pub fn matches_selector(pod: &Pod, selector: &str) -> bool {
 
 /// Whether `answer` is the Pod's address, `[NAMESPACE/]NAME`, or `NAME.SUBDOMAIN[.NAMESPACE[.svc...]]`.
 fn is_called(pod: &Pod, answer: &str, namespace: Option<&str>) -> bool {
-    if answer.parse::<Ipv4Addr>().is_ok() {
-        return objects::pod_ip(pod) == answer;
+    if let Ok(address) = answer.parse::<IpAddr>() {
+        return objects::pod_ips(pod).contains(&address);
     }
     let labels: Vec<&str> = answer.split('.').collect();
     let (name, namespace) = match answer.split_once('/') {

@@ -261,7 +261,7 @@ impl Callers {
             for caller in callers {
                 let (pod, destinations) = (&caller.pod, watched.destinations.of(&caller));
                 let origin =
-                    Origin::Pod { uid: pod.uid.clone(), namespace: pod.namespace.clone(), address: caller.address };
+                    Origin::Pod { uid: pod.uid.clone(), namespace: pod.namespace.clone(), addresses: caller.addresses };
                 add(&pod.node, origin, format!("Pod {pod}"), Some(caller.workload), destinations);
             }
         }

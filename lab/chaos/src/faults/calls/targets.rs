@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    net::{Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, SocketAddr},
 };
 
 use trellis_diagnose::net::mesh::Proxy;
@@ -30,23 +30,26 @@ pub(crate) struct Calls {
 
 pub(crate) struct CallerPod {
     pub pod: PodTarget,
-    pub address: Ipv4Addr,
+    pub addresses: Vec<IpAddr>,
     pub workload: Workload,
     pub is_meshed: bool,
 }
 
 #[derive(Clone, Default)]
 pub(super) struct Destinations {
-    pub service: BTreeSet<SocketAddrV4>,
+    pub service: BTreeSet<SocketAddr>,
     /// For a headless Service, and for callers that choose endpoints themselves, such as Ingress controllers.
-    endpoints: BTreeSet<SocketAddrV4>,
+    endpoints: BTreeSet<SocketAddr>,
 }
 
 impl Destinations {
     /// A sidecar's own connections to the endpoints would pass the proxy a second time.
-    pub fn of(&self, caller: &CallerPod) -> BTreeSet<SocketAddrV4> {
-        let endpoints = self.endpoints.iter().filter(|endpoint| !caller.is_meshed && *endpoint.ip() != caller.address);
-        self.service.iter().chain(endpoints).copied().collect()
+    pub fn of(&self, caller: &CallerPod) -> BTreeSet<SocketAddr> {
+        let endpoints =
+            self.endpoints.iter().filter(|endpoint| !caller.is_meshed && !caller.addresses.contains(&endpoint.ip()));
+        // A Pod that started before IPv6 was turned on has no such address.
+        let is_reachable = |to: &SocketAddr| caller.addresses.iter().any(|own| own.is_ipv4() == to.is_ipv4());
+        self.service.iter().chain(endpoints).copied().filter(is_reachable).collect()
     }
 }
 
@@ -87,28 +90,31 @@ impl Calls {
         let is_selected = |pod: &&Pod| self.from.is_empty() || self.from.iter().any(|caller| selects(caller, pod));
         let caller = |object: &Pod| {
             let (pod, workload) = (PodTarget::of(object), Workload::of(object));
-            Some(CallerPod { address: pod.address?, pod, workload, is_meshed: Proxy::of(object).is_some() })
+            CallerPod { addresses: objects::pod_ips(object), pod, workload, is_meshed: Proxy::of(object).is_some() }
         };
         candidates(objects)
             .filter(is_selected)
             .filter(|pod| !objects::uses_host_network(pod))
-            .filter_map(caller)
+            .map(caller)
+            .filter(|caller| caller.pod.address.is_some())
             .collect()
     }
 
     pub(super) fn destinations(&self, objects: &Objects) -> Result<Destinations> {
         let mut found = Destinations::default();
         let Some((service, port)) = self.service() else {
-            found.service.insert(SocketAddrV4::new(dns::server(objects)?, 53));
+            found.service.insert((dns::server(objects)?, 53).into());
             return Ok(found);
         };
         for backend in service_backends(objects, service, port)? {
             let tcp = backend.ports.ports.iter().filter(|port| port.protocol == Protocol::Tcp);
-            found.endpoints.extend(tcp.map(|port| SocketAddrV4::new(backend.ports.address, port.number)));
+            for port in tcp {
+                found.endpoints.extend(backend.addresses.iter().map(|address| SocketAddr::new(*address, port.number)));
+            }
         }
         let object = objects.get::<Service>(&service.namespace, &service.name);
         let spec = object.and_then(|object| object.spec.clone()).unwrap_or_default();
-        let Some(address) = spec.cluster_ip.and_then(|address| address.parse().ok()) else { return Ok(found) };
+        let addresses = object.map(objects::cluster_ips).unwrap_or_default();
         for declared in spec.ports.unwrap_or_default() {
             let Ok(number) = u16::try_from(declared.port) else { continue };
             let is_selected = port.is_none_or(|port| match port {
@@ -116,7 +122,7 @@ impl Calls {
                 PortName::Name(name) => declared.name.as_ref() == Some(name),
             });
             if is_selected && declared.protocol.is_none_or(|protocol| protocol == "TCP") {
-                found.service.insert(SocketAddrV4::new(address, number));
+                found.service.extend(addresses.iter().map(|address| SocketAddr::new(*address, number)));
             }
         }
         Ok(found)

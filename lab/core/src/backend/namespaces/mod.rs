@@ -243,7 +243,8 @@ impl Namespaces {
     }
 
     fn connect(&self, underlay: &Underlay, node: &str, init: Process) -> Result<()> {
-        underlay.plug(init.pid, self.plug(node)?)?;
+        let ipv6 = self.topology.ipv6_address(self.topology.node(node)?.address);
+        underlay.plug_with_ipv6(init.pid, self.plug(node)?, ipv6)?;
         router::connect_node(&self.topology, node, init.pid)?;
         if self.outbound == Outbound::Egress {
             egress::connect_node(&self.topology, init.pid)?;
@@ -293,6 +294,7 @@ impl Backend for Namespaces {
         for node in &self.topology.nodes {
             disk::unmount(&self.layout.node(&node.name))?;
         }
+        disk::unmount(&self.layout.peer())?;
         let released = Images::of(&self.layout).wait_until_released();
         self.layout.remove().and(released)
     }

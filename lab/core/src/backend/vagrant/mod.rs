@@ -5,6 +5,7 @@
 //! Vagrant tells once. The daemons are systemd's there.
 
 mod chaos;
+mod dual_stack;
 mod lifecycle;
 mod mounts;
 mod power;
@@ -82,7 +83,12 @@ impl Vagrant {
             ));
         }
         let state = std::env::var_os("VAGRANT_DOTFILE_PATH").map_or_else(|| folder.join(".vagrant"), PathBuf::from);
-        let topology = topology_with(environment, Options { mounts: mounts::recorded(&state)?, ..Options::default() })?;
+        let recorded = Options {
+            mounts: mounts::recorded(&state)?,
+            dual_stack: dual_stack::is_recorded(&state),
+            ..Options::default()
+        };
+        let topology = topology_with(environment, recorded)?;
         refuse_unsupported(&topology)?;
         let layout = layout(&topology.name, &state, std::env::var_os("TRELLIS_LAB_DIR").is_some());
         fs::create_dir_all(&layout.root).map_err(Error::io(layout.root.display().to_string()))?;
@@ -209,6 +215,10 @@ impl Vagrant {
         stdout_of(&format!("sh on {node}"), self.run(node, &["sh", "-ec", script], &BTreeMap::new())?)
     }
 
+    fn has_machines(&self) -> bool {
+        self.topology.nodes.iter().any(|node| !matches!(self.machine(&node.name), Ok(None)))
+    }
+
     fn running(&self) -> Result<Vec<String>> {
         Ok(nodes_with(self, Power::On)?.into_iter().map(|node| node.name.clone()).collect())
     }
@@ -313,6 +323,7 @@ impl Backend for Vagrant {
     fn destroy(&self) -> Result<()> {
         self.vagrant(&["destroy", "--force"])?;
         self.forget_mounts()?;
+        self.forget_dual_stack()?;
         trellis_sandbox::cleanup::remove_tree(&self.layout.root)
             .or_else(ignore_missing)
             .map_err(Error::io(self.layout.root.display().to_string()))

@@ -31,7 +31,7 @@ impl Vagrant {
     pub fn prepare(&self, flags: &[Mount]) -> Result<()> {
         let resolve = |mount: &Mount| mount.relative_to(Path::new("")).resolve();
         let mounts = flags.iter().map(resolve).collect::<Result<Vec<_>, _>>()?;
-        if self.topology.nodes.iter().any(|node| !matches!(self.machine(&node.name), Ok(None))) {
+        if self.has_machines() {
             let Some(new) = mounts.iter().find(|mount| !self.topology.mounts.contains(mount)) else { return Ok(()) };
             let how = "remove them with `trellis-lab --vagrant down` and create them again";
             return Err(Error::lacking(format!("the VMs exist and were created without --mount {new}"), how));

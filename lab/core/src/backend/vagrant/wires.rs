@@ -13,6 +13,8 @@ use crate::{
 const TABLE: &str = "trellis_lab_partition";
 /// Identifies the lab's root queueing discipline.
 const QDISC_HANDLE: &str = "7e11:";
+/// An `inet` table never sees ARP, but it does see IPv6's counterpart.
+const SPARE_NDP: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
 
 impl Vagrant {
     /// The faults in effect; the file is missing when there are none.
@@ -92,7 +94,7 @@ fn script(wires: &Wires, node: usize, hardware: &BTreeMap<usize, String>) -> Str
     let mut script = format!("nft 'table inet {TABLE} {{ }}; delete table inet {TABLE}");
     if !unheard.is_empty() {
         let rule = format!("ether saddr {{ {} }} drop", unheard.join(", "));
-        let chain = format!("chain in {{ type filter hook prerouting priority -500; {rule}; }}");
+        let chain = format!("chain in {{ type filter hook prerouting priority -500; {SPARE_NDP}; {rule}; }}");
         let _ = write!(script, "; table inet {TABLE} {{ {chain}; }}");
     }
     let _ = writeln!(script, "'\ntc qdisc del dev $i root handle {QDISC_HANDLE} 2>/dev/null || true");
@@ -106,9 +108,13 @@ fn script(wires: &Wires, node: usize, hardware: &BTreeMap<usize, String>) -> Str
         let _ = writeln!(
             script,
             "tc class add dev $i parent {QDISC_HANDLE} classid {class} htb rate 10gbit burst 1m cburst 1m quantum 60000\n\
-             tc qdisc add dev $i parent {class} netem limit 100000 {options}\n\
-             tc filter add dev $i parent {QDISC_HANDLE} protocol ip prio 1 u32 match ether dst {address} flowid {class}"
+             tc qdisc add dev $i parent {class} netem limit 100000 {options}"
         );
+        // The filters of one priority must have the same protocol.
+        for family in ["protocol ip prio 1", "protocol ipv6 prio 2"] {
+            let filter = format!("{family} u32 match ether dst {address} flowid {class}");
+            let _ = writeln!(script, "tc filter add dev $i parent {QDISC_HANDLE} {filter}");
+        }
     }
     script
 }
@@ -165,5 +171,6 @@ mod tests {
         assert_eq!(netem(&wires, 2, 0).as_deref(), Some("delay 100ms loss 10.00%"));
         assert_eq!(netem(&wires, 2, 3), None);
         assert_eq!(script(&wires, 2, &hardware()).matches("netem").count(), 2);
+        assert_eq!(script(&wires, 2, &hardware()).matches("protocol ipv6").count(), 2);
     }
 }

@@ -39,6 +39,7 @@ pub(super) fn build(file: File, directory: &Path, options: &Options) -> Result<T
         routing,
         hub: hub(&nodes, subnet, routing)?,
         pod_cidr: file.pod_cidr,
+        dual_stack: options.dual_stack || file.dual_stack,
         certificate_lifetime: file.certificate_lifetime,
         insecure_registries: file.insecure_registries,
         default_limits: file.limits,

@@ -1,8 +1,8 @@
 //! A lab's address ranges, and the features that a router or sites behind NAT rule out.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::{Ipv4Network, Ipv6Network};
 use serde::{Deserialize, Serialize};
 
 use super::Topology;
@@ -12,6 +12,12 @@ const DEFAULT_POD_CIDR: Ipv4Network = network(Ipv4Addr::new(10, 244, 0, 0), 16);
 const SERVICE_CIDR: Ipv4Network = network(Ipv4Addr::new(10, 96, 0, 0), 16);
 /// From the range that is reserved for benchmarks.
 pub(crate) const INTERNET: Ipv4Network = network(Ipv4Addr::new(198, 18, 0, 0), 24);
+/// Contains the IPv6 addresses of a dual-stack lab's machines, Pods and Services.
+pub(crate) const IPV6_RANGE: Ipv6Network = ipv6_range(0, 32);
+/// The length of an IPv6 prefix that is followed by a whole IPv4 address.
+pub(super) const EMBEDDING_PREFIX: u8 = 96;
+const IPV6_POD_CIDR: Ipv6Network = ipv6_range(1, EMBEDDING_PREFIX);
+const IPV6_SERVICE_CIDR: Ipv6Network = ipv6_range(2, 112);
 
 /// How the lab's address range is divided.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,6 +86,31 @@ pub(crate) const fn network(address: Ipv4Addr, prefix: u8) -> Ipv4Network {
     match Ipv4Network::new_checked(address, prefix) {
         Some(network) => network,
         None => panic!("invalid prefix length"),
+    }
+}
+
+const fn ipv6_range(number: u16, prefix: u8) -> Ipv6Network {
+    match Ipv6Network::new_checked(Ipv6Addr::new(0xfd00, 0x1ab, number, 0, 0, 0, 0, 0), prefix) {
+        Some(network) => network,
+        None => panic!("invalid prefix length"),
+    }
+}
+
+/// Appends an IPv4 address to the machines' IPv6 prefix, as in `fd00:1ab::172.30.0.11`.
+#[must_use]
+pub fn machine_ipv6(address: Ipv4Addr) -> Ipv6Addr {
+    Ipv6Addr::from_bits(IPV6_RANGE.ip().to_bits() | u128::from(address.to_bits()))
+}
+
+/// The flags of `trellis cluster init` for the ranges that are not its defaults.
+pub(crate) fn range_flags(topology: &Topology) -> Vec<String> {
+    let [pods, services] = cluster_networks(topology);
+    if topology.dual_stack {
+        vec![format!("--pod-cidr={pods},{IPV6_POD_CIDR}"), format!("--service-cidr={services},{IPV6_SERVICE_CIDR}")]
+    } else if topology.pod_cidr.is_some() {
+        vec![format!("--pod-cidr={pods}")]
+    } else {
+        Vec::new()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddrV4,
+    net::SocketAddr,
     time::Duration,
 };
 
@@ -21,6 +21,7 @@ use crate::{
     Error, Result,
     base::{concurrency::threaded_runtime, netns, process::Process, wait},
     faults::{
+        ip::IpVersion,
         nft::{self, Chain, Compare, Family, Hook, Meta, OwnedTable, Table},
         shaper::{Packets, Port, Protocol, Shaper, unique_name},
     },
@@ -29,7 +30,7 @@ use crate::{
 /// The kernel stops translating open connections when a namespace loses its last NAT chain. This table has no effect
 /// of its own. It outlives the process, so that callers see their connections close if the proxy is killed.
 const NAT_TABLE: &str = "trellis-chaos-nat";
-const ACKNOWLEDGMENT_OFFSET: u32 = 20 + 8;
+const ACKNOWLEDGMENT_OFFSET: u32 = 8;
 const DRAIN_LIMIT: Duration = Duration::from_secs(3);
 
 pub(super) struct Caller {
@@ -38,7 +39,7 @@ pub(super) struct Caller {
     is_pod: bool,
     ledger: Ledger,
     proxy: Proxy,
-    redirected: BTreeSet<SocketAddrV4>,
+    redirected: BTreeSet<SocketAddr>,
     table: Option<OwnedTable>,
     dns: Option<Shaper>,
     /// Declared last, so that a caller whose connection closes is not redirected again.
@@ -56,9 +57,9 @@ impl Caller {
             let entered = runtime.enter();
             let ledger = match &origin {
                 Origin::Node => Ledger::new("default"),
-                Origin::Pod { namespace, address, .. } => {
+                Origin::Pod { namespace, addresses, .. } => {
                     let ledger = Ledger::new(namespace);
-                    meter::start(*address, ledger.clone()).map_err(Error::io("count the Pod's requests"))?;
+                    meter::start(addresses.clone(), ledger.clone()).map_err(Error::io("count the Pod's requests"))?;
                     ledger
                 }
             };
@@ -102,16 +103,16 @@ impl Caller {
         Ok(resets)
     }
 
-    fn redirect(&mut self, destinations: BTreeSet<SocketAddrV4>) -> Result<usize> {
+    fn redirect(&mut self, destinations: BTreeSet<SocketAddr>) -> Result<usize> {
         if destinations == self.redirected {
             return Ok(0);
         }
         let added = &destinations - &self.redirected;
         let (proxy, is_pod) = (self.proxy.clone(), self.is_pod);
-        let rules = destinations.iter().map(|destination| redirection(*destination, proxy.address)).collect();
+        let rules = destinations.iter().map(|destination| redirection(*destination, &proxy)).collect::<Result<_>>()?;
         let (table, resets) = netns::inside(self.process.pid, move || {
             // A node has netd's chains.
-            if is_pod && !Table::exists(Family::Ipv4, NAT_TABLE) {
+            if is_pod && !Table::exists(Family::Inet, NAT_TABLE) {
                 let track = vec![nft::Rule::default().new_connection()];
                 nat_table(NAT_TABLE, track).create().map_err(Error::io("enable NAT in the Pod"))?;
             }
@@ -124,36 +125,45 @@ impl Caller {
 }
 
 /// Proves the redirection, and resets the connections that are older than it, so that the caller opens new ones.
-fn take_over(proxy: &Proxy, destinations: &BTreeSet<SocketAddrV4>) -> Result<usize> {
+fn take_over(proxy: &Proxy, destinations: &BTreeSet<SocketAddr>) -> Result<usize> {
     let Some(first) = destinations.first() else { return Ok(0) };
     let mut open = sockets::connections().map_err(Error::io("list the open connections"))?;
     // Afterwards the proxy has accepted every redirected connection in the list.
-    proxy.probe(*first).map_err(Error::io(format!("probe the proxy for {first}")))?;
+    for version in IpVersion::BOTH {
+        if let Some(probed) = destinations.iter().find(|destination| IpVersion::of(destination.ip()) == version) {
+            proxy.probe(*probed).map_err(Error::io(format!("probe the proxy for {probed}")))?;
+        }
+    }
     open.retain(|open| destinations.contains(&open.peer) && open.mark != PROXY_MARK && !proxy.serves(open.local));
     let how = "it needs a kernel with CONFIG_INET_DIAG_DESTROY";
     let unsupported = |error| Error::lacking(format!("cannot reset the open connections to {first} ({error})"), how);
     sockets::reset_when_idle(open).map_err(unsupported)
 }
 
-fn redirection(destination: SocketAddrV4, proxy: SocketAddrV4) -> nft::Rule {
-    Packets::To(Port { protocol: Protocol::Tcp, number: destination.port() })
-        .rule()
-        .destination(*destination.ip())
+fn redirection(destination: SocketAddr, proxy: &Proxy) -> Result<nft::Rule> {
+    let version = IpVersion::of(destination.ip());
+    let no_listener =
+        || Error::format(format!("cannot redirect {destination}"), "the caller has no IPv6 loopback address");
+    let listener = proxy.address(version).ok_or_else(no_listener)?;
+    let rule = Packets::To(Port { protocol: Protocol::Tcp, number: destination.port() })
+        .rule(version)
+        .destination(destination.ip())
         // Only a SYN: connection tracking also reports an open connection as new when it first sees it.
-        .header(ACKNOWLEDGMENT_OFFSET, &[0; 4])
+        .header(version.header_bytes() + ACKNOWLEDGMENT_OFFSET, &[0; 4])
         .meta(Meta::Mark, Compare::NotEqual, &PROXY_MARK.to_ne_bytes())
-        .translate_to(proxy)
+        .translate_to(listener);
+    Ok(rule)
 }
 
 fn nat_table(name: &str, rules: Vec<nft::Rule>) -> Table<'_> {
-    Table { family: Family::Ipv4, name, chains: vec![Chain { name: "output", hook: Hook::OutputNat, rules }] }
+    Table { family: Family::Inet, name, chains: vec![Chain { name: "output", hook: Hook::OutputNat, rules }] }
 }
 
 /// Removes what a proxy has left in the calling thread's network namespace, if anything.
 pub fn release_nat() -> Result<()> {
-    if !Table::exists(Family::Ipv4, NAT_TABLE) {
+    if !Table::exists(Family::Inet, NAT_TABLE) {
         return Ok(());
     }
-    let table = Table { family: Family::Ipv4, name: NAT_TABLE, chains: Vec::new() };
+    let table = Table { family: Family::Inet, name: NAT_TABLE, chains: Vec::new() };
     table.replace().map_err(Error::io("remove the Pod's NAT table"))
 }

@@ -5,7 +5,7 @@
 
 use std::{
     io,
-    net::{SocketAddrV4, UdpSocket},
+    net::{SocketAddr, UdpSocket},
     time::Duration,
 };
 
@@ -26,6 +26,7 @@ use crate::{
     Error, Result,
     base::wait,
     faults::{
+        ip::IpVersion,
         ports::{self, POD_INTERFACE},
         shaper::{Packets, Port, Protocol, Shape, Shaper},
     },
@@ -70,26 +71,29 @@ fn handle(bytes: &[u8], ledger: &Ledger) -> Handling {
 }
 
 /// Intercepts the UDP queries of the calling thread's network namespace. Returns when it has answered a probe.
-pub(super) async fn intercept(server: SocketAddrV4, ledger: Ledger) -> Result<Shaper> {
-    let raw = socket(AddressFamily::Inet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Raw);
-    let raw = UdpSocket::from(raw.map_err(Error::errno("open a raw socket"))?);
+pub(super) async fn intercept(server: SocketAddr, ledger: Ledger) -> Result<Shaper> {
+    let open = |family| socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Raw).map(UdpSocket::from);
+    let raw_ipv4 = open(AddressFamily::Inet).map_err(Error::errno("open a raw socket"))?;
+    // A kernel without IPv6 sends no such queries.
+    let raw_ipv6 = open(AddressFamily::Inet6).ok();
     let passes = move |frame: &[u8]| {
         let Some(query) = Packet::parse(frame) else { return true };
         let handling = handle(query.payload, &ledger);
-        if let Handling::Answer(answer) = &handling {
-            let _ = raw.send_to(&query.reply(answer), (*query.source.ip(), 0));
+        let raw = IpVersion::of(query.source.ip()).choose(Some(&raw_ipv4), raw_ipv6.as_ref());
+        if let (Handling::Answer(answer), Some(raw)) = (&handling, raw) {
+            let _ = raw.send_to(&query.reply(answer), (query.source.ip(), 0));
         }
         matches!(handling, Handling::Forward)
     };
-    let queries = Packets::To(Port { protocol: Protocol::Udp, number: PORT }).rule();
-    let shaper = Shaper::start_filtered(POD_INTERFACE, vec![queries], Shape::Loss(0), passes).await?;
+    let queries = Packets::To(Port { protocol: Protocol::Udp, number: PORT }).rules().collect();
+    let shaper = Shaper::start_filtered(POD_INTERFACE, queries, Shape::Loss(0), passes).await?;
     let is_intercepted = || probe(server).is_ok_and(|code| code == PROBE_CODE);
     wait::until_true("a DNS query to meet the fault", stretched(PROBE_LIMIT), is_intercepted)?;
     Ok(shaper)
 }
 
-fn probe(server: SocketAddrV4) -> io::Result<ResponseCode> {
-    let answer = ports::dns::query(server.into(), PROBE_NAME)?;
+fn probe(server: SocketAddr) -> io::Result<ResponseCode> {
+    let answer = ports::dns::query(server, PROBE_NAME)?;
     Ok(Message::from_vec(&answer).map_err(io::Error::other)?.metadata.response_code)
 }
 

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    net::SocketAddrV4,
+    net::SocketAddr,
     pin::pin,
     sync::{Arc, Mutex},
     time::{Duration, Instant},
@@ -89,7 +89,7 @@ impl Ledger {
     }
 
     /// Counts a request. The first fault that selects it applies.
-    pub fn request(&self, destination: SocketAddrV4, method: &str, path: &str) -> Option<Decision> {
+    pub fn request(&self, destination: SocketAddr, method: &str, path: &str) -> Option<Decision> {
         let mut decision = None;
         for (id, entry) in lock(&self.entries).iter_mut() {
             let Rule::Http(fault) = &entry.watch.rule else { continue };
@@ -151,16 +151,16 @@ impl Ledger {
     }
 
     /// Counts one segment, which starts `sent` requests.
-    pub fn count_attempts(&self, destination: SocketAddrV4, sent: u64) {
+    pub fn count_attempts(&self, destination: SocketAddr, sent: u64) {
         let selects = |watch: &Watch| watch.rule == Rule::Count && watch.destinations.contains(&destination);
         self.add(selects, Counts { sent, opaque: u64::from(sent == 0), ..Counts::default() });
     }
 
-    pub fn count_reply(&self, source: SocketAddrV4, reply: Counts) {
+    pub fn count_reply(&self, source: SocketAddr, reply: Counts) {
         self.add(|watch| watch.rule == Rule::Count && watch.destinations.contains(&source), reply);
     }
 
-    pub fn set_unanswered(&self, port: u16, server: SocketAddrV4, is_unanswered: bool) {
+    pub fn set_unanswered(&self, port: u16, server: SocketAddr, is_unanswered: bool) {
         for entry in lock(&self.entries).values_mut().filter(|entry| entry.watch.destinations.contains(&server)) {
             if is_unanswered {
                 entry.unanswered.insert(port)
@@ -185,7 +185,7 @@ impl Ledger {
         self.add(|_| true, Counts { received, ..Counts::default() });
     }
 
-    pub fn count_opaque(&self, destination: SocketAddrV4) {
+    pub fn count_opaque(&self, destination: SocketAddr) {
         self.add(|watch| watch.destinations.contains(&destination), Counts { opaque: 1, ..Counts::default() });
     }
 

@@ -6,7 +6,7 @@
 use std::{
     collections::{BTreeSet, HashMap},
     io,
-    net::{Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, SocketAddr},
     os::fd::AsRawFd,
 };
 
@@ -33,7 +33,7 @@ const PROBE_AGENTS: [&[u8]; 2] = [b"kube-probe/", &[0xeb, 0x6c, 0x65, 0x5a, 0xbb
 const MAX_PROBE_BYTES: usize = 1024;
 
 /// It runs until the current runtime is dropped.
-pub(super) fn start(address: Ipv4Addr, ledger: Ledger) -> io::Result<()> {
+pub(super) fn start(addresses: Vec<IpAddr>, ledger: Ledger) -> io::Result<()> {
     let mut own = getifaddrs()?.filter(|interface| interface.interface_name == POD_INTERFACE);
     let link = own.find_map(|interface| interface.address?.as_link_addr().copied()).ok_or(io::ErrorKind::NotFound)?;
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
@@ -41,7 +41,7 @@ pub(super) fn start(address: Ipv4Addr, ledger: Ledger) -> io::Result<()> {
     bind(capture.as_raw_fd(), &link)?;
     setsockopt(&capture, sockopt::RcvBufForce, &QUEUE_BYTES)?;
     let capture = UdpSocket::from_std(capture.into())?;
-    let mut meter = Meter { address, ledger, listening: sockets::listening_ports()?, flows: HashMap::new() };
+    let mut meter = Meter { addresses, ledger, listening: sockets::listening_ports()?, flows: HashMap::new() };
     tokio::spawn(async move {
         let mut frame = vec![0; CAPTURED_BYTES];
         while let Ok(length) = capture.recv(&mut frame).await {
@@ -54,10 +54,10 @@ pub(super) fn start(address: Ipv4Addr, ledger: Ledger) -> io::Result<()> {
 }
 
 struct Meter {
-    address: Ipv4Addr,
+    addresses: Vec<IpAddr>,
     ledger: Ledger,
     listening: BTreeSet<u16>,
-    flows: HashMap<(SocketAddrV4, SocketAddrV4), Flow>,
+    flows: HashMap<(SocketAddr, SocketAddr), Flow>,
 }
 
 /// The client's direction of a connection.
@@ -71,7 +71,7 @@ struct Flow {
 
 impl Meter {
     fn observe(&mut self, packet: &Packet<'_>) {
-        let is_inbound = *packet.destination.ip() == self.address;
+        let is_inbound = self.addresses.contains(&packet.destination.ip());
         let Transport::Tcp { sequence, flags } = packet.transport else {
             if !is_inbound
                 && packet.destination.port() == dns::PORT
@@ -157,13 +157,14 @@ mod tests {
 
     #[test]
     fn requests_count_once_and_probes_and_responses_do_not() {
-        let at = |host, port| SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, host), port);
+        let at = |host, port| SocketAddr::from(([10, 0, 0, host], port));
         let (client, served, outgoing, server) = (at(1, 40_000), at(2, 50_051), at(2, 41_000), at(3, 80));
         let ledger = Ledger::new("shop");
         let watch = Watch { rule: Rule::Count, destinations: [server].into(), proxied: false, seed: None };
         ledger.set([(0, watch)].into());
         let listening = [served.port()].into();
-        let mut meter = Meter { address: *served.ip(), ledger: ledger.clone(), listening, flows: HashMap::new() };
+        let mut meter =
+            Meter { addresses: vec![served.ip()], ledger: ledger.clone(), listening, flows: HashMap::new() };
         let get = b"GET / HTTP/1.1\r\n\r\n".as_slice();
         let two_streams = [1, 3].map(|stream| [0, 0, 1, HEADERS_FRAME, 4, 0, 0, 0, stream, 0x82]).concat();
         for (source, destination, sequence, payload, sent, received) in [

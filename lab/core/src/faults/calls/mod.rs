@@ -23,7 +23,7 @@ mod waits;
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
-    net::{Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, SocketAddr},
 };
 
 use serde::{Deserialize, Serialize};
@@ -41,7 +41,7 @@ use crate::{Error, Result, base::process::Process};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watch {
     pub rule: Rule,
-    pub destinations: BTreeSet<SocketAddrV4>,
+    pub destinations: BTreeSet<SocketAddr>,
     /// Whether new TCP connections to the destinations go through the proxy.
     pub proxied: bool,
     /// Set while the fault is in effect. It decides which requests belong to the fault's share.
@@ -51,7 +51,7 @@ pub struct Watch {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Origin {
     Node,
-    Pod { uid: String, namespace: String, address: Ipv4Addr },
+    Pod { uid: String, namespace: String, addresses: Vec<IpAddr> },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,7 +109,7 @@ impl Callers {
 }
 
 /// The servers to which the calling thread's network namespace has TCP connections.
-pub fn servers() -> Result<BTreeSet<SocketAddrV4>> {
+pub fn servers() -> Result<BTreeSet<SocketAddr>> {
     let listening = sockets::listening_ports().map_err(Error::io("list the listening ports"))?;
     let open = sockets::connections().map_err(Error::io("list the open connections"))?;
     Ok(open.iter().filter(|socket| !listening.contains(&socket.local.port())).map(|socket| socket.peer).collect())

@@ -6,13 +6,16 @@
 use std::{
     collections::BTreeSet,
     io::{self, Read},
-    net::{Ipv4Addr, SocketAddr, SocketAddrV4},
+    net::SocketAddr,
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
 use nix::sys::socket::{setsockopt, sockopt};
-use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt::ip_original_dst};
+use rustix::net::{
+    AddressFamily, SocketFlags, SocketType,
+    sockopt::{ip_original_dst, ipv6_original_dst},
+};
 use tokio::{
     io::{AsyncWriteExt, copy_bidirectional},
     net::{TcpListener, TcpSocket, TcpStream},
@@ -21,7 +24,10 @@ use tokio::{
 use trellis_proto::patience::stretched;
 
 use super::{dns, http1, http2, ledger::Ledger};
-use crate::base::{concurrency::lock, wait};
+use crate::{
+    base::{concurrency::lock, wait},
+    faults::ip::IpVersion,
+};
 
 /// Exempts the proxy's own connections from the redirection. It has none of the bits that netd uses.
 pub(super) const PROXY_MARK: u32 = 0x7472_0000;
@@ -39,29 +45,38 @@ struct Clients {
 
 #[derive(Clone)]
 pub(super) struct Proxy {
-    pub address: SocketAddrV4,
+    /// Of its listeners: one for each family that the namespace has.
+    addresses: Vec<SocketAddr>,
     clients: Arc<Mutex<Clients>>,
 }
 
 impl Proxy {
     /// It runs until the current runtime is dropped.
     pub fn start(ledger: Ledger) -> io::Result<Self> {
-        let socket = TcpSocket::new_v4()?;
-        socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
-        let address = SocketAddrV4::new(Ipv4Addr::LOCALHOST, socket.local_addr()?.port());
-        let proxy = Self { address, clients: Arc::default() };
-        tokio::spawn(proxy.clone().accept(socket.listen(MAX_CONNECTIONS as u32)?, ledger));
+        let mut listeners = vec![listen(IpVersion::V4)?];
+        listeners.extend(listen(IpVersion::V6).ok());
+        let addresses = listeners.iter().map(TcpListener::local_addr).collect::<io::Result<_>>()?;
+        let proxy = Self { addresses, clients: Arc::default() };
+        for listener in listeners {
+            tokio::spawn(proxy.clone().accept(listener, ledger.clone()));
+        }
         Ok(proxy)
     }
 
-    pub fn serves(&self, client: SocketAddrV4) -> bool {
-        lock(&self.clients).connected.contains(&client.into())
+    pub fn address(&self, version: IpVersion) -> Option<SocketAddr> {
+        self.addresses.iter().copied().find(|address| IpVersion::of(address.ip()) == version)
+    }
+
+    pub fn serves(&self, client: SocketAddr) -> bool {
+        lock(&self.clients).connected.contains(&client)
     }
 
     /// Succeeds if a connection from the calling thread to `destination` arrives here. The server sees nothing of it.
-    pub fn probe(&self, destination: SocketAddrV4) -> io::Result<()> {
-        let socket = rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-        rustix::net::bind(&socket, &SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0))?;
+    pub fn probe(&self, destination: SocketAddr) -> io::Result<()> {
+        let version = IpVersion::of(destination.ip());
+        let family = version.choose(AddressFamily::INET, AddressFamily::INET6);
+        let socket = rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+        rustix::net::bind(&socket, &SocketAddr::new(version.unspecified(), 0))?;
         let mut stream = std::net::TcpStream::from(socket);
         stream.set_write_timeout(Some(stretched(PROBE_LIMIT)))?;
         stream.set_read_timeout(Some(stretched(PROBE_LIMIT)))?;
@@ -84,9 +99,9 @@ impl Proxy {
                 let _ = client.write_all(&PROBE_ANSWER).await;
                 continue;
             }
-            let Ok(destination) = ip_original_dst(&client) else { continue };
+            let Ok(destination) = original_destination(&client, IpVersion::of(peer.ip())) else { continue };
             // A direct connection to the proxy's port would loop.
-            if destination == self.address || lock(&self.clients).connected.len() >= MAX_CONNECTIONS {
+            if self.addresses.contains(&destination) || lock(&self.clients).connected.len() >= MAX_CONNECTIONS {
                 continue;
             }
             lock(&self.clients).connected.insert(peer);
@@ -99,10 +114,31 @@ impl Proxy {
     }
 }
 
+fn new_socket(version: IpVersion) -> io::Result<TcpSocket> {
+    match version {
+        IpVersion::V4 => TcpSocket::new_v4(),
+        IpVersion::V6 => TcpSocket::new_v6(),
+    }
+}
+
+fn listen(version: IpVersion) -> io::Result<TcpListener> {
+    let socket = new_socket(version)?;
+    socket.bind((version.loopback(), 0).into())?;
+    socket.listen(MAX_CONNECTIONS as u32)
+}
+
+fn original_destination(client: &TcpStream, version: IpVersion) -> io::Result<SocketAddr> {
+    Ok(match version {
+        IpVersion::V4 => ip_original_dst(client)?.into(),
+        // Without the flow label, which would make it unequal to the watched address.
+        IpVersion::V6 => ipv6_original_dst(client).map(|found| (*found.ip(), found.port()))?.into(),
+    })
+}
+
 /// Where a connection was going.
 #[derive(Clone)]
 pub(super) struct Route {
-    pub destination: SocketAddrV4,
+    pub destination: SocketAddr,
     pub ledger: Ledger,
 }
 
@@ -122,13 +158,13 @@ impl Route {
     }
 
     pub async fn connect(&self) -> io::Result<TcpStream> {
-        let socket = TcpSocket::new_v4()?;
+        let socket = new_socket(IpVersion::of(self.destination.ip()))?;
         // The mark needs a privilege, and loopback addresses are never redirected.
         if !self.destination.ip().is_loopback() {
             setsockopt(&socket, sockopt::Mark, &PROXY_MARK)?;
         }
         socket.set_nodelay(true)?;
-        socket.connect(self.destination.into()).await
+        socket.connect(self.destination).await
     }
 
     async fn serve(&self, client: &mut TcpStream) -> io::Result<()> {

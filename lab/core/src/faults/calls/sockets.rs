@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     io,
-    net::{Ipv4Addr, Ipv6Addr, SocketAddrV4},
+    net::{IpAddr, Ipv6Addr, SocketAddr},
     thread,
     time::{Duration, Instant},
 };
@@ -36,8 +36,8 @@ const IDLE_LIMIT: Duration = Duration::from_millis(500);
 type Id = [u8; 48];
 
 pub(super) struct Socket {
-    pub local: SocketAddrV4,
-    pub peer: SocketAddrV4,
+    pub local: SocketAddr,
+    pub peer: SocketAddr,
     pub mark: u32,
     /// A SYN counts as one.
     pub unacknowledged_bytes: u32,
@@ -98,10 +98,10 @@ fn parse(message: &[u8]) -> Option<Socket> {
     let (header, attributes) = <OpTcpDiagDump<'_> as NetlinkRequest>::decode_reply(message);
     let end = |address: [u8; 16], port: u16| {
         let address = match i32::from(header.family) {
-            AF_INET => Ipv4Addr::from(*address.first_chunk::<4>()?),
-            _ => Ipv6Addr::from(address).to_ipv4()?,
+            AF_INET => IpAddr::from(*address.first_chunk::<4>()?),
+            _ => Ipv6Addr::from(address).to_canonical(),
         };
-        Some(SocketAddrV4::new(address, port))
+        Some(SocketAddr::new(address, port))
     };
     let id = &header.sockid;
     let info = attributes.get_tcp_info().unwrap_or_default();

@@ -32,7 +32,7 @@ struct Fixture {
 impl Fixture {
     async fn new(fault: HttpFault) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let destination = SocketAddrV4::new(Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port());
+        let destination = listener.local_addr().unwrap();
         let fixture = Self { listener, route: Route { destination, ledger: Ledger::new("shop") } };
         fixture.set(fault, Some(1));
         fixture

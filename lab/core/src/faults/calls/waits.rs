@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    net::SocketAddrV4,
+    net::SocketAddr,
     time::{Duration, Instant},
 };
 
@@ -15,13 +15,13 @@ const SETTLING_TIME: Duration = Duration::from_millis(500);
 pub(super) struct Waits {
     start: Option<Instant>,
     /// By local address: the unacknowledged bytes, and since when there have been as many.
-    waiting: BTreeMap<SocketAddrV4, (u32, Instant)>,
+    waiting: BTreeMap<SocketAddr, (u32, Instant)>,
     has_given_up: bool,
 }
 
 impl Waits {
     /// `waiting` has the unacknowledged bytes of each connection on which the caller sent last.
-    pub fn update(&mut self, waiting: BTreeMap<SocketAddrV4, u32>, now: Instant) -> Counts {
+    pub fn update(&mut self, waiting: BTreeMap<SocketAddr, u32>, now: Instant) -> Counts {
         let mut counts = Counts::default();
         let closed = self.waiting.extract_if(.., |local, _| !waiting.contains_key(local)).count();
         if now - *self.start.get_or_insert(now) > SETTLING_TIME && closed > 0 {
@@ -48,7 +48,8 @@ mod tests {
     fn follow(open: impl Fn(u16) -> Vec<(u16, u32)>) -> (u64, u64) {
         let (mut waits, mut total, start) = (Waits::default(), Counts::default(), Instant::now());
         for second in 0..=13 {
-            let sockets = open(second).into_iter().map(|(port, bytes)| (SocketAddrV4::new(1.into(), port), bytes));
+            let sockets =
+                open(second).into_iter().map(|(port, bytes)| (SocketAddr::from(([10, 0, 0, 1], port)), bytes));
             total += waits.update(sockets.collect(), start + Duration::from_secs(second.into()));
         }
         (total.gave_up, total.longest_wait.as_secs())

@@ -16,7 +16,8 @@ use crate::{
     Error, Result,
     base::wait,
     faults::{
-        nft::{Chain, Family, Hook, OwnedTable, Table},
+        ip::IpVersion,
+        nft::{Chain, Family, Hook, OwnedTable, Rule, Table},
         shaper::{Packets, Port, Protocol, unique_name},
     },
 };
@@ -35,10 +36,10 @@ pub fn block(server: Ipv4Addr) -> Result<Blocked> {
     // Otherwise silence would prove nothing.
     let what = format!("an answer of DNS server {server}");
     wait::until_true(&what, stretched(ANSWER_LIMIT), || answers(server))?;
-    let drop_queries = |protocol| Packets::To(Port { protocol, number: SERVER_PORT }).rule().drop_packet();
-    let rules = vec![drop_queries(Protocol::Udp), drop_queries(Protocol::Tcp)];
+    let queries = |protocol| Packets::To(Port { protocol, number: SERVER_PORT }).rules();
+    let rules = queries(Protocol::Udp).chain(queries(Protocol::Tcp)).map(Rule::drop_packet).collect();
     let chains = vec![Chain { name: "input", hook: Hook::Input, rules }];
-    let table = Table { family: Family::Ipv4, name: &unique_name(), chains }.create_owned();
+    let table = Table { family: Family::Inet, name: &unique_name(), chains }.create_owned();
     Ok(Blocked { _table: table.map_err(Error::io("block the DNS server"))? })
 }
 
@@ -55,7 +56,7 @@ pub(in crate::faults) fn query(server: SocketAddr, name: &str) -> io::Result<Vec
 
 /// Sends one datagram and receives one.
 pub(super) fn exchange(server: SocketAddr, request: &[u8], timeout: Duration) -> io::Result<Vec<u8>> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+    let socket = UdpSocket::bind((IpVersion::of(server.ip()).unspecified(), 0))?;
     socket.connect(server)?;
     socket.set_read_timeout(Some(timeout))?;
     socket.send(request)?;

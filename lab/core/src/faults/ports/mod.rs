@@ -8,7 +8,7 @@ mod pod;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
 };
 
 use serde::{Deserialize, Serialize};
@@ -46,10 +46,11 @@ impl fmt::Display for Effect {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodPorts {
     pub uid: String,
+    /// Where probes go. The fault applies to all of the Pod's addresses.
     pub address: Ipv4Addr,
     pub ports: BTreeSet<Port>,
     /// Limits the fault to these clients. The node's probes then cannot prove it.
-    pub clients: Option<BTreeSet<Ipv4Addr>>,
+    pub clients: Option<BTreeSet<IpAddr>>,
 }
 
 /// The faults that this process keeps in effect, by the Pod's UID.

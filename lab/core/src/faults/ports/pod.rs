@@ -3,7 +3,7 @@
 
 use std::{
     io,
-    net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
+    net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
     time::Duration,
 };
 
@@ -20,6 +20,7 @@ use crate::{
         netns, wait,
     },
     faults::{
+        ip::IpVersion,
         nft::{Chain, Family, Hook, OwnedTable, Rule, Table},
         shaper::{Packets, Port, Protocol, Shape, Shaper, unique_name},
     },
@@ -72,7 +73,7 @@ impl PodFault {
     fn prove(&self, port: Port) -> Result<()> {
         let address = SocketAddr::from((self.target.address, port.number));
         if let Some(clients) = &self.target.clients {
-            let client = clients.iter().copied().find(|client| *client != self.target.address);
+            let client = clients.iter().copied().find(|client| client.is_ipv4() && *client != self.target.address);
             return match (&self.mechanism, port.protocol, client) {
                 (Mechanism::Replies(_), Protocol::Udp, Some(_)) => send_reply(self.pid, address, client),
                 _ => Ok(()),
@@ -108,7 +109,7 @@ impl PodFault {
             Mechanism::Reject { table, name } => {
                 drop(table);
                 // A Pod that is gone has taken its namespace along.
-                netns::inside(self.pid, move || Ok(Table::exists(Family::Ipv4, &name))).unwrap_or(false)
+                netns::inside(self.pid, move || Ok(Table::exists(Family::Inet, &name))).unwrap_or(false)
             }
         };
         if remains {
@@ -123,11 +124,11 @@ fn own_pid() -> i32 {
     std::process::id().cast_signed()
 }
 
-/// One rule for each of the fault's clients.
+/// One rule for each address of the fault's clients.
 fn of_clients(target: &PodPorts, packets: Packets) -> Vec<Rule> {
-    let Some(clients) = &target.clients else { return vec![packets.rule()] };
+    let Some(clients) = &target.clients else { return packets.rules().collect() };
     let side = if matches!(packets, Packets::To(_)) { Rule::source } else { Rule::destination };
-    clients.iter().map(|client| side(packets.rule(), *client)).collect()
+    clients.iter().map(|client| side(packets.rule(IpVersion::of(*client)), *client)).collect()
 }
 
 fn select(target: &PodPorts, direction: fn(Port) -> Packets) -> Vec<Rule> {
@@ -157,7 +158,7 @@ fn reject_ports(pid: i32, target: PodPorts) -> Result<Mechanism> {
         }
         let chains = vec![Chain { name: "input", hook: Hook::Input, rules }];
         let name = unique_name();
-        let table = Table { family: Family::Ipv4, name: &name, chains }.create_owned();
+        let table = Table { family: Family::Inet, name: &name, chains }.create_owned();
         Ok(Mechanism::Reject { table: table.map_err(Error::io("reject the Pod's connections"))?, name })
     })
 }
@@ -175,7 +176,7 @@ fn probe(address: SocketAddr, protocol: Protocol) -> io::Result<()> {
 }
 
 /// Sends an empty datagram from a Pod's port to a client or its node, because a UDP server need not answer a probe.
-fn send_reply(pid: i32, from: SocketAddr, client: Option<Ipv4Addr>) -> Result<()> {
+fn send_reply(pid: i32, from: SocketAddr, client: Option<IpAddr>) -> Result<()> {
     let route = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|own| own.connect(from).and(own.local_addr()));
     let node = route.map_err(Error::io("find the node's address"))?.ip();
     netns::inside(pid, move || {
@@ -183,9 +184,7 @@ fn send_reply(pid: i32, from: SocketAddr, client: Option<Ipv4Addr>) -> Result<()
         let raw = UdpSocket::from(raw.map_err(Error::errno("open a raw socket"))?);
         // The two ports, the length, and no checksum.
         let header = [from.port(), DISCARD_PORT, 8, 0].map(u16::to_be_bytes);
-        raw.send_to(header.as_flattened(), (client.map_or(node, Into::into), 0))
-            .map(drop)
-            .map_err(Error::io("send a probe"))
+        raw.send_to(header.as_flattened(), (client.unwrap_or(node), 0)).map(drop).map_err(Error::io("send a probe"))
     })
 }
 

@@ -25,7 +25,10 @@ use serde::{Deserialize, Serialize};
 
 use self::queue::Queue;
 pub use self::queue::Shape;
-use super::nft::{Chain, Compare, Family, Hook, Meta, OwnedTable, Rule, Table};
+use super::{
+    ip::IpVersion,
+    nft::{Chain, Compare, Family, Hook, Meta, OwnedTable, Rule, Table},
+};
 use crate::{
     Error, Result,
     base::netlink::{connect, must_index},
@@ -33,8 +36,9 @@ use crate::{
 
 /// Marks the packets that have passed a queue. The kernel clears it when they enter another namespace.
 const SHAPED_MARK: u32 = 0x7472_6c73;
-const ETHERTYPE_IPV4: [u8; 2] = 0x0800_u16.to_be_bytes();
-const TCP_FLAGS_OFFSET: u32 = 20 + 13;
+/// The start of an IPv6 multicast group's hardware address.
+const IPV6_MULTICAST_MAC: [u8; 2] = [0x33, 0x33];
+const TCP_FLAGS_OFFSET: u32 = 13;
 /// With each combination of the two ECN flags.
 const SYN_ACK_FLAGS: [u8; 4] = [0x12, 0x52, 0x92, 0xd2];
 const MAX_FRAME_BYTES: usize = 65_536;
@@ -56,7 +60,7 @@ pub struct Port {
     pub number: u16,
 }
 
-/// Selects IPv4 packets. Those with IP options, and later fragments, match no port.
+/// Selects IP packets. Those with IP options or extension headers, and later fragments, match no port.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Packets {
     All,
@@ -67,18 +71,25 @@ pub(crate) enum Packets {
 }
 
 impl Packets {
-    pub fn rule(self) -> Rule {
-        let ipv4 = Rule::default().meta(Meta::EtherType, Compare::Equal, &ETHERTYPE_IPV4);
+    /// One rule for each family.
+    pub fn rules(self) -> impl Iterator<Item = Rule> {
+        IpVersion::BOTH.into_iter().map(move |version| self.rule(version))
+    }
+
+    pub fn rule(self, version: IpVersion) -> Rule {
         let (port, offset) = match self {
-            Self::All => return ipv4,
+            Self::All => return Rule::of(version),
             Self::Replies(port) if port.protocol == Protocol::Tcp => {
-                let exempt = |rule: Rule, flags| rule.compare_header(TCP_FLAGS_OFFSET, Compare::NotEqual, &[flags]);
-                return SYN_ACK_FLAGS.into_iter().fold(Self::From(port).rule(), exempt);
+                let offset = version.header_bytes() + TCP_FLAGS_OFFSET;
+                let exempt = |rule: Rule, flags| rule.compare_header(offset, Compare::NotEqual, &[flags]);
+                return SYN_ACK_FLAGS.into_iter().fold(Self::From(port).rule(version), exempt);
             }
-            Self::From(port) | Self::Replies(port) => (port, 20),
-            Self::To(port) => (port, 22),
+            Self::From(port) | Self::Replies(port) => (port, 0),
+            Self::To(port) => (port, 2),
         };
-        ipv4.header(9, &[port.protocol as u8]).header(offset, &port.number.to_be_bytes())
+        Rule::of(version)
+            .header(version.protocol_offset(), &[port.protocol as u8])
+            .header(version.header_bytes() + offset, &port.number.to_be_bytes())
     }
 }
 
@@ -99,7 +110,8 @@ pub(crate) struct Shaper {
 impl Shaper {
     /// Shapes what leaves `interface` in the calling thread's network namespace.
     pub async fn start(interface: &str, selected: &[Packets], shape: Shape) -> Result<Self> {
-        Self::start_filtered(interface, selected.iter().copied().map(Packets::rule).collect(), shape, |_| true).await
+        Self::start_filtered(interface, selected.iter().copied().flat_map(Packets::rules).collect(), shape, |_| true)
+            .await
     }
 
     /// Like [`Shaper::start`]. `passes` sees each selected Ethernet frame first, and may drop it.
@@ -121,8 +133,10 @@ impl Shaper {
         let divert =
             |rule: Rule| rule.meta(Meta::Mark, Compare::NotEqual, &SHAPED_MARK.to_ne_bytes()).forward_to(tap_index);
         let release = Rule::default().set_mark(SHAPED_MARK).forward_to(interface_index);
+        let spared = Rule::spare_neighbor_discovery().chain([Rule::spare_ipv6_multicast()]);
+        let diverted = spared.chain(selected.into_iter().map(divert)).collect();
         let chains = vec![
-            Chain { name: "divert", hook: Hook::Egress(interface), rules: selected.into_iter().map(divert).collect() },
+            Chain { name: "divert", hook: Hook::Egress(interface), rules: diverted },
             Chain { name: "release", hook: Hook::Ingress(&tap_name), rules: vec![release] },
         ];
         let table = Table { family: Family::Netdev, name: &tap_name, chains };
@@ -169,8 +183,8 @@ fn run(mut tap: File, table: OwnedTable, mut queue: Queue, shared: &Shared, pass
         let _ = poll(&mut [PollFd::new(&tap, PollFlags::IN)], timeout.as_ref());
         for _ in 0..READ_BATCH {
             let Ok(length) = tap.read(&mut buffer) else { break };
-            // The tap device sends IPv6 packets of its own.
-            if buffer[..length].get(12..14) == Some(&ETHERTYPE_IPV4) && passes(&buffer[..length]) {
+            // IPv6 multicast is never diverted, so those packets are the tap device's own.
+            if !buffer[..length].starts_with(&IPV6_MULTICAST_MAC) && passes(&buffer[..length]) {
                 shared.packets.fetch_add(1, Ordering::Relaxed);
                 queue.push(&buffer[..length], Instant::now());
             }

@@ -20,7 +20,7 @@ use crate::{
         topology::{Topology, networks::refuse_sites},
         wait,
     },
-    faults::underlay::{MAX_CLIENTS, NODE_INTERFACE},
+    faults::underlay::{MAX_CLIENTS, configure_machine},
 };
 
 /// The kernel removes the port of a client that has just exited a moment later.
@@ -51,12 +51,10 @@ impl OutsideClient {
         })??;
         let client = Self { namespace, underlay_pid: underlay.pid(), address };
         let (inside, prefix) = (client.clone(), topology.subnet.prefix());
+        let ipv6 = topology.ipv6_address(address);
         netns::inside_async(underlay.pid(), move || async move {
             inside.enter()?;
-            let net = netlink::connect()?;
-            netlink::up_by_name(&net, "lo").await?;
-            netlink::add_address(&net, NODE_INTERFACE, address, prefix).await?;
-            netlink::up_by_name(&net, NODE_INTERFACE).await
+            configure_machine(&netlink::connect()?, address, prefix, ipv6).await
         })?;
         // Last, so that the switch finds the port's carrier up and forwards at once.
         underlay.move_clients(lab.main_side()?)?;

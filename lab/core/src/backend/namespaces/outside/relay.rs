@@ -51,7 +51,10 @@ use crate::{
     base::{
         layout::Outbound,
         netns,
-        topology::{Topology, networks::cluster_networks},
+        topology::{
+            Topology,
+            networks::{IPV6_RANGE, cluster_networks},
+        },
     },
 };
 
@@ -309,7 +312,7 @@ fn is_inside(topology: &Topology, url: &Url) -> bool {
     match host.parse::<IpAddr>().map(|address| address.to_canonical()) {
         Ok(address) if is_host_local(address) => true,
         Ok(IpAddr::V4(v4)) => topology.subnet.contains(v4) || cluster_networks(topology).iter().any(|n| n.contains(v4)),
-        Ok(IpAddr::V6(_)) => false,
+        Ok(IpAddr::V6(v6)) => topology.dual_stack && IPV6_RANGE.contains(v6),
         Err(_) => {
             host == "localhost"
                 || [".localhost", ".svc", ".cluster.local"].iter().any(|suffix| host.ends_with(suffix))

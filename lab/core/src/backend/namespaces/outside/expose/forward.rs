@@ -6,7 +6,7 @@
 
 use std::{
     fs, io,
-    net::{self, Ipv4Addr, SocketAddr},
+    net::{self, IpAddr, SocketAddr},
     os::fd::AsFd,
     sync::{
         Arc,
@@ -47,13 +47,13 @@ struct Forwarder {
     lab: Namespaces,
     exposed: Exposed,
     /// `None` while the Service does not exist.
-    cluster_ip: watch::Receiver<Option<Ipv4Addr>>,
+    cluster_ip: watch::Receiver<Option<IpAddr>>,
     /// Index of the node to try first.
     entry_node: AtomicUsize,
 }
 
 /// The body of the hidden `expose-forward` subcommand, whose standard input is the listening socket.
-pub fn main(lab: Namespaces, initial_ip: Ipv4Addr) -> Result<()> {
+pub fn main(lab: Namespaces, initial_ip: IpAddr) -> Result<()> {
     let io = || Error::io("take over the listening socket");
     let listener = net::TcpListener::from(io::stdin().as_fd().try_clone_to_owned().map_err(io())?);
     listener.set_nonblocking(true).map_err(io())?;

@@ -6,7 +6,7 @@ pub mod forward;
 
 use std::{
     fmt, fs,
-    net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener},
+    net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener},
     os::fd::OwnedFd,
     path::PathBuf,
     str::FromStr,
@@ -234,12 +234,12 @@ pub fn stop(lab: &Namespaces, namespace: &str, name: &str, local_port: u16) -> R
     Ok(matching)
 }
 
-fn cluster_ip(service: &Value) -> Option<Ipv4Addr> {
+fn cluster_ip(service: &Value) -> Option<IpAddr> {
     service["spec"]["clusterIP"].as_str()?.parse().ok()
 }
 
 /// The address to connect to, and whether it looks like HTTPS.
-fn select(service: &Value, wanted: &Ports) -> Result<(SocketAddrV4, bool), String> {
+fn select(service: &Value, wanted: &Ports) -> Result<(SocketAddr, bool), String> {
     let Some(address) = cluster_ip(service) else {
         return Err("it has no cluster IP; for a headless Service, use `trellis port-forward` to a Pod".to_owned());
     };
@@ -261,7 +261,7 @@ fn select(service: &Value, wanted: &Ports) -> Result<(SocketAddrV4, bool), Strin
         return Err(format!("choose one of its TCP ports ({}), as in 8080:{}", numbers.join(", "), numbers[0]));
     };
     let https = *number == 443 || port["name"] == "https" || port["appProtocol"] == "https";
-    Ok((SocketAddrV4::new(address, *number), https))
+    Ok((SocketAddr::new(address, *number), https))
 }
 
 #[cfg(test)]
@@ -306,6 +306,7 @@ mod tests {
         let one = json!([{"port": 53, "protocol": "UDP"}, {"port": 80, "protocol": "TCP"}]);
         let two = json!([{"port": 80, "name": "http"}, {"port": 8443, "name": "https"}]);
         assert_eq!(select("10.96.0.7", &one, "8080"), Ok((80, false)));
+        assert_eq!(select("fd00:1ab:2::7", &one, "8080"), Ok((80, false)));
         assert_eq!(select("10.96.0.7", &two, "8443"), Ok((8443, true)));
         assert_eq!(select("10.96.0.7", &two, "1:http"), Ok((80, false)));
         assert_eq!(select("10.96.0.7", &two, ":8443"), Ok((8443, true)));
