@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    ffi::OsStr,
     fs,
     io::Read,
     net::{IpAddr, SocketAddr},
@@ -83,6 +84,13 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// The same with `--dual-stack`.
+    pub fn up_dual_stack() -> Result<Self, String> {
+        let cluster = Self::create(lab_exe(), 2, &["--dual-stack".as_ref()])?;
+        cluster.restore_settings().map_err(|e| e.to_string())?;
+        Ok(cluster)
+    }
+
     /// Scenarios kill the same nodes one after another, which must not make later ones avoid those nodes.
     pub fn restore_settings(&self) -> trellis_lab::Result<()> {
         self.api.set_setting("node-flap-backoff", Some("0s"))?;
@@ -96,6 +104,13 @@ impl Cluster {
 
     /// The same, created by another build of `trellis-lab`.
     pub fn up_by(exe: &Path, workers: usize, bin_dir: Option<&Path>) -> Result<Self, String> {
+        match bin_dir {
+            Some(dir) => Self::create(exe, workers, &["--bin-dir".as_ref(), dir.as_os_str()]),
+            None => Self::create(exe, workers, &[]),
+        }
+    }
+
+    fn create(exe: &Path, workers: usize, flags: &[&OsStr]) -> Result<Self, String> {
         if !nix::unistd::geteuid().is_root() {
             return Err("SKIPPED: a lab needs root".to_owned());
         }
@@ -107,9 +122,8 @@ impl Cluster {
         let more = std::env::var("TRELLIS_E2E_TOPOLOGY").unwrap_or_default();
         let text = format!("control_planes = 3\nworkers = {workers}\ninsecure_registries = {plain:?}\n{more}\n");
         fs::write(&topology, text).map_err(|e| e.to_string())?;
-        let bin_dir = bin_dir.into_iter().flat_map(|dir| [Path::new("--bin-dir"), dir]);
         let ran =
-            run(lab_command_of(exe, &name, folder.path()).arg("up").arg("-f").arg(&topology).args(bin_dir), LIMIT * 3);
+            run(lab_command_of(exe, &name, folder.path()).arg("up").arg("-f").arg(&topology).args(flags), LIMIT * 3);
         Self::opened(name, folder, &ran)
     }
 
@@ -185,6 +199,15 @@ impl Cluster {
             condition(p, "Ready") == Some("True") && !is_lost(p) && p["metadata"]["deletionTimestamp"].is_null()
         });
         serving.filter_map(Pod::of).collect()
+    }
+
+    /// A running Pod's addresses, IPv4 first. In a dual-stack lab it must have two.
+    #[track_caller]
+    pub fn addresses(&self, namespace: &str, name: &str) -> Vec<IpAddr> {
+        let pod = self.api.get("Pod", namespace, name).unwrap().unwrap();
+        let entries = pod["status"]["podIPs"].as_array().unwrap();
+        assert!(entries.len() == 2 || !self.lab.topology().dual_stack, "{name} has {entries:?}");
+        entries.iter().map(|entry| entry["ip"].as_str().unwrap().parse().unwrap()).collect()
     }
 
     /// The Pod of that name once `holds` is true of it; `what` says in the error what that was.

@@ -8,18 +8,20 @@ pub enum Group {
     NoFaults,
     /// The default for long scenarios, which mostly wait for a database or for a fault to end.
     Long,
+    /// Like `Faults`, on a lab with IPv6, which cannot be turned off again for other scenarios.
+    DualStack,
     /// Asserts that something does not happen at the default timeouts. No other lab runs meanwhile.
     Quiet,
 }
 
 impl Group {
     /// In running order.
-    pub const ALL: [Self; 4] = [Self::Faults, Self::NoFaults, Self::Long, Self::Quiet];
+    pub const ALL: [Self; 5] = [Self::Faults, Self::NoFaults, Self::Long, Self::DualStack, Self::Quiet];
 
     /// How many labs run at once.
     pub fn labs(self, jobs: usize) -> usize {
         match self {
-            Self::Faults => jobs.div_ceil(2),
+            Self::Faults | Self::DualStack => jobs.div_ceil(2),
             Self::NoFaults | Self::Long => jobs,
             Self::Quiet => 1,
         }

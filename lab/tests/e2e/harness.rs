@@ -58,6 +58,16 @@ impl Scenario {
         Self { group: Some(Group::Faults), ..self }
     }
 
+    /// Puts it in [`Group::DualStack`].
+    pub const fn dual_stack(self) -> Self {
+        Self { group: Some(Group::DualStack), ..self }
+    }
+
+    /// Starts a lab of the kind that it needs.
+    pub fn start_lab(&self) -> Result<Cluster, String> {
+        if self.group() == Group::DualStack { Cluster::up_dual_stack() } else { Cluster::up() }
+    }
+
     pub fn group(&self) -> Group {
         self.group.unwrap_or(if self.long { Group::Long } else { Group::Faults })
     }
@@ -102,11 +112,19 @@ pub fn main() -> ExitCode {
     } else if let Some(jobs) = workers::jobs_for(chosen.len()) {
         workers::run(&chosen, jobs, &progress)
     } else {
-        run_on(Cluster::up(), &chosen, &progress)
+        run_serially(&chosen, &progress)
     };
     eprintln!("all scenarios took {:.1} s", begin.elapsed().as_secs_f64());
     summary(passed, chosen.len() - passed, all.len() - chosen.len());
     if passed == chosen.len() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// On one lab, and then on a dual-stack lab those that need it.
+fn run_serially(chosen: &[&Scenario], progress: &Progress) -> usize {
+    let (dual_stack, others): (Vec<_>, Vec<_>) =
+        chosen.iter().copied().partition(|scenario| scenario.group() == Group::DualStack);
+    let batches = [others, dual_stack].into_iter().filter(|batch| !batch.is_empty());
+    batches.map(|batch| run_on(batch[0].start_lab(), &batch, progress)).sum()
 }
 
 /// Runs a scenario on a lab of its own that starts on a release.

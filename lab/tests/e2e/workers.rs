@@ -22,7 +22,6 @@ use std::{
 use trellis_proto::patience;
 
 use crate::{
-    cluster::Cluster,
     groups::Group,
     harness::{Lab, Progress, Scenario},
     scenarios,
@@ -129,9 +128,11 @@ pub fn serve() {
     // Commands that scenarios start must not read from the socket or keep it open.
     nix::unistd::dup2_stdin(File::open("/dev/null").unwrap()).unwrap();
     let all = scenarios::all();
-    let mut lab = Lab::new(Cluster::up());
+    let mut lab = None;
     for name in BufReader::new(&socket).lines().map_while(Result::ok) {
         let scenario = all.iter().find(|scenario| scenario.name == name).unwrap();
+        // All scenarios of a worker are in one group.
+        let lab = lab.get_or_insert_with(|| Lab::new(scenario.start_lab()));
         if writeln!(&socket, "{}", lab.run(scenario)).is_err() {
             return;
         }

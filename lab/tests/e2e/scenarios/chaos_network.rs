@@ -3,6 +3,7 @@
 use std::{fs, ops::Range, path::PathBuf};
 
 use serde_json::Value;
+use trellis_lab::backend::Backend;
 
 use crate::{
     cluster::{self, Cluster, LIMIT},
@@ -36,9 +37,29 @@ fn window(report: &Value, kind: &str) -> Range<f64> {
     end - 2.8..end - 1.0
 }
 
+/// The examples' directory. A dual-stack lab gets a copy in which the Services have only IPv6.
+fn examples(cluster: &Cluster) -> String {
+    if !cluster.lab.topology().dual_stack {
+        return EXAMPLES.to_owned();
+    }
+    let copy = cluster.folder().join("ipv6-examples");
+    fs::create_dir_all(&copy).unwrap();
+    for name in ["service-faults.toml", "http-faults.toml"] {
+        fs::copy(format!("{EXAMPLES}/{name}"), copy.join(name)).unwrap();
+    }
+    for name in ["web.yaml", "http-faults.yaml"] {
+        let manifest = fs::read_to_string(format!("{EXAMPLES}/{name}")).unwrap();
+        let changed = manifest.replace("\n  ports: [", "\n  ipFamilies: [IPv6]\n  ports: [");
+        assert_ne!(changed, manifest, "{name} has no Service");
+        fs::write(copy.join(name), changed).unwrap();
+    }
+    copy.display().to_string()
+}
+
 /// Returns its report, and the report's directory.
 fn run_example(cluster: &Cluster, name: &str) -> (Value, PathBuf) {
-    let (example, directory) = (format!("{EXAMPLES}/{name}.toml"), cluster.folder().join(name));
+    let example = format!("{}/{name}.toml", examples(cluster));
+    let directory = cluster.folder().join(name);
     let mut command = cluster::lab_command(&cluster.name, cluster.folder());
     command.args(["chaos", "run", &example, "--seed", "1", "--no-cluster-checks", "--report"]).arg(&directory);
     cluster::run(&mut command, LIMIT * 5).ok();
@@ -46,7 +67,7 @@ fn run_example(cluster: &Cluster, name: &str) -> (Value, PathBuf) {
     (report, directory)
 }
 
-fn between_services(cluster: &mut Cluster) -> Outcome {
+pub(super) fn between_services(cluster: &mut Cluster) -> Outcome {
     let (report, _) = run_example(cluster, "http-faults");
     let faults = report["faults"].as_array().unwrap();
     assert_eq!(faults.len(), 3);
@@ -62,8 +83,9 @@ fn between_services(cluster: &mut Cluster) -> Outcome {
     }
 
     let file = cluster.folder().join("no-calls.toml");
+    let examples = examples(cluster);
     let text = format!(
-        "manifests = ['{EXAMPLES}/web.yaml', '{EXAMPLES}/http-faults.yaml']\n\
+        "manifests = ['{examples}/web.yaml', '{examples}/http-faults.yaml']\n\
          [[check]]\nhttp = 'http://chaos-web.default/index.html'\n\
          [[fault]]\nkind = 'reset'\nservice = 'chaos-web'\nfrom = 'app=chaos-front'\nduration = '2s'\n"
     );
@@ -75,7 +97,7 @@ fn between_services(cluster: &mut Cluster) -> Outcome {
     Outcome::Passed
 }
 
-fn services_and_dns(cluster: &mut Cluster) -> Outcome {
+pub(super) fn services_and_dns(cluster: &mut Cluster) -> Outcome {
     let (report, directory) = run_example(cluster, "service-faults");
     let csv = fs::read_to_string(directory.join("logs/requests.csv")).unwrap();
     let requests: Vec<Request> = csv.lines().skip(1).map(parse).collect();

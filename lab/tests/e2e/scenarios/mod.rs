@@ -30,6 +30,7 @@ mod debug;
 mod devices;
 mod disruption;
 mod dns;
+mod dual_stack;
 mod ecosystem;
 mod evacuation;
 mod fabric8;
@@ -138,6 +139,7 @@ const MODULES: &[&[Scenario]] = &[
     image_peers::SCENARIOS,
     spare_images::SCENARIOS,
     flows::SCENARIOS,
+    dual_stack::SCENARIOS,
     host_ports::SCENARIOS,
     hosts::SCENARIOS,
     support_bundle::SCENARIOS,

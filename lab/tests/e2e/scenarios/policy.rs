@@ -1,4 +1,6 @@
-//! Network policy: each refusal beside the same packet allowed.
+//! Network policy: each refusal beside the same packet allowed. In a dual-stack lab, in both families.
+
+use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 use trellis_lab::{wait, workload::web};
@@ -21,14 +23,19 @@ fn policy(name: &str, ingress: Value) -> String {
     .to_string()
 }
 
+/// One for each of the Pod's addresses.
+fn urls(cluster: &Cluster, target: &Pod) -> Vec<String> {
+    let addresses = cluster.addresses("default", &target.name).into_iter();
+    addresses.map(|address| format!("http://{}/", SocketAddr::new(address, web::PORT))).collect()
+}
+
 /// Waits until asking from the Pod ends as expected for every target.
 #[track_caller]
 fn expect(cluster: &Cluster, from: &str, targets: &[Pod], admitted: bool, why: &str) {
-    for target in targets {
-        let url = format!("http://{}:{}/", target.address, web::PORT);
+    for url in targets.iter().flat_map(|target| urls(cluster, target)) {
         let waited = wait::until(why, LIMIT, || {
             let ran = cluster.ask_from_pod("default", from, &url);
-            if (ran.code == 0) == admitted { Ok(()) } else { Err(format!("{from} to {}: {ran:?}", target.name)) }
+            if (ran.code == 0) == admitted { Ok(()) } else { Err(format!("{from} to {url}: {ran:?}")) }
         });
         waited.unwrap_or_else(|e| panic!("{e}"));
     }
@@ -70,12 +77,8 @@ pub fn ingress(cluster: &mut Cluster) -> Outcome {
 }
 
 /// A Pod that asks once, as soon as its process runs, and says how it went.
-fn asks_once(name: &str, target: &Pod) -> Value {
-    let ask = format!(
-        "timeout 2 wget -q -O - http://{}:{}/ >/dev/null && echo reached || echo refused",
-        target.address,
-        web::PORT
-    );
+fn asks_once(name: &str, url: &str) -> Value {
+    let ask = format!("timeout 2 wget -q -O - '{url}' >/dev/null && echo reached || echo refused");
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"asks": name}},
         "spec": {"restartPolicy": "Never", "containers": [
             {"name": "c", "image": web::IMAGE, "command": ["sh", "-c", ask]}]}})
@@ -97,14 +100,14 @@ pub fn from_the_first_packet(cluster: &mut Cluster) -> Outcome {
     cluster.import_web_image();
     cluster.apply("web.json", &web::deployment("web", 1).to_string());
     let target = cluster.wait_ready("default", "app=web", 1).remove(0);
-    for round in 0..4 {
+    for (round, url) in urls(cluster, &target).iter().cycle().take(4).enumerate() {
         let (held, free) = (format!("held-{round}"), format!("free-{round}"));
         let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": held},
             "spec": {"podSelector": {"matchLabels": {"asks": held}}, "policyTypes": ["Egress"]}});
-        let objects = [policy, asks_once(&held, &target), asks_once(&free, &target)];
+        let objects = [policy, asks_once(&held, url), asks_once(&free, url)];
         cluster.apply("first.yaml", &objects.map(|o| o.to_string()).join("\n---\n"));
-        assert_eq!(its_word(cluster, &held), "refused", "round {round}");
-        assert_eq!(its_word(cluster, &free), "reached", "round {round}: the control, without a policy");
+        assert_eq!(its_word(cluster, &held), "refused", "round {round}, {url}");
+        assert_eq!(its_word(cluster, &free), "reached", "round {round}, {url}: the control, without a policy");
     }
     Outcome::Passed
 }
@@ -117,8 +120,8 @@ pub fn first_syn_is_admitted(cluster: &mut Cluster) -> Outcome {
     let rule = json!([{"from": [{"podSelector": {"matchLabels": {"role": "friend"}}}]}]);
     cluster.apply("allow.json", &policy("allow", rule));
     let node = cluster.other_node(&[&target.node]);
-    let script = format!("wget -q -O /dev/null http://{}:{}/ && cat /proc/net/netstat", target.address, web::PORT);
-    for round in 0..5 {
+    for (round, url) in urls(cluster, &target).iter().cycle().take(5).enumerate() {
+        let script = format!("wget -q -O /dev/null '{url}' && cat /proc/net/netstat");
         let name = format!("friend-{round}");
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"role": "friend"}},
             "spec": {"nodeName": node, "restartPolicy": "Never", "containers": [
@@ -129,9 +132,11 @@ pub fn first_syn_is_admitted(cluster: &mut Cluster) -> Outcome {
         let mut lines = counters.lines().filter(|line| line.starts_with("TcpExt:")).map(str::split_whitespace);
         let (names, values) = (lines.next().unwrap(), lines.next().unwrap());
         let retransmitted = names.zip(values).find(|(name, _)| *name == "TCPSynRetrans").map(|(_, value)| value);
-        assert_eq!(retransmitted, Some("0"), "SYN retransmissions of {name}");
+        assert_eq!(retransmitted, Some("0"), "SYN retransmissions of {name} to {url}");
     }
-    let from_node = cluster.ask(&node, &target.address, web::PORT);
-    assert!(from_node.is_err(), "the control: the policy is in force");
+    for address in cluster.addresses("default", &target.name) {
+        let from_node = cluster.ask(&node, &address.to_string(), web::PORT);
+        assert!(from_node.is_err(), "the control: the policy is in force for {address}");
+    }
     Outcome::Passed
 }

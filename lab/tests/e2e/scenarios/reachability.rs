@@ -1,10 +1,10 @@
 //! `trellis net`: its answers against real packets.
 
-use std::thread;
+use std::{net::IpAddr, thread};
 
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde_json::{Value, json};
-use trellis_lab::{wait, workload::web};
+use trellis_lab::{backend::Backend, wait, workload::web};
 
 use crate::{
     cluster::{Cluster, LIMIT, Ran},
@@ -16,7 +16,7 @@ const PODS: [(&str, &str, &str, &str); 3] =
     [("default", "a", "red", "n4"), ("default", "b", "blue", "n5"), ("reach", "c", "red", "n4")];
 
 /// Starts the Pods, each listening on 8080 (named http) and 9090, and returns their addresses.
-fn start_pods(cluster: &Cluster) -> Vec<String> {
+fn start_pods(cluster: &Cluster) -> Vec<IpAddr> {
     cluster.import_web_image();
     cluster.api.apply(&json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "reach"}})).unwrap();
     for (namespace, name, color, node) in PODS {
@@ -27,9 +27,12 @@ fn start_pods(cluster: &Cluster) -> Vec<String> {
         let spec = json!({"nodeName": node, "containers": [container]});
         cluster.api.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})).unwrap();
     }
-    PODS.iter()
-        .map(|(namespace, name, ..)| cluster.wait_ready(namespace, &format!("name={name}"), 1).remove(0).address)
-        .collect()
+    let mut addresses = Vec::new();
+    for (namespace, name, ..) in PODS {
+        cluster.wait_ready(namespace, &format!("name={name}"), 1);
+        addresses.extend(cluster.addresses(namespace, name));
+    }
+    addresses
 }
 
 fn policy(namespace: &str, name: &str, spec: &Value) -> Value {
@@ -37,7 +40,15 @@ fn policy(namespace: &str, name: &str, spec: &Value) -> Value {
         "metadata": {"name": name, "namespace": namespace}, "spec": spec})
 }
 
-fn random_spec(rng: &mut StdRng, addresses: &[String]) -> Value {
+/// The other Pods' addresses of the same family.
+fn block_without(address: IpAddr) -> Value {
+    match address {
+        IpAddr::V4(_) => json!({"cidr": "10.0.0.0/8", "except": [format!("{address}/32")]}),
+        IpAddr::V6(_) => json!({"cidr": "fd00::/8", "except": [format!("{address}/128")]}),
+    }
+}
+
+fn random_spec(rng: &mut StdRng, addresses: &[IpAddr]) -> Value {
     let selectors = [json!({}), json!({"matchLabels": {"color": "red"}}), json!({"matchLabels": {"color": "blue"}})];
     let ports = [
         json!([]),
@@ -47,13 +58,14 @@ fn random_spec(rng: &mut StdRng, addresses: &[String]) -> Value {
     ];
     let mut rules = |field: &str| -> Vec<Value> {
         let rules = (0..rng.random_range(0..4)).map(|_| {
-            let (pods, address) = (selectors.choose(rng).unwrap(), format!("{}/32", addresses.choose(rng).unwrap()));
+            let pods = selectors.choose(rng).unwrap();
+            let block = block_without(*addresses.choose(rng).unwrap());
             let peers = [
                 json!([]),
                 json!([{"podSelector": pods}]),
                 json!([{"podSelector": pods, "namespaceSelector": {}}]),
                 json!([{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "reach"}}}]),
-                json!([{"ipBlock": {"cidr": "10.0.0.0/8", "except": [address]}}]),
+                json!([{"ipBlock": block}]),
             ];
             json!({field: peers.choose(rng), "ports": ports.choose(rng)})
         });
@@ -67,12 +79,16 @@ fn random_spec(rng: &mut StdRng, addresses: &[String]) -> Value {
 /// Whether the policies allow each connection, if every probe says the same.
 fn compare(cluster: &Cluster) -> Result<Vec<bool>, String> {
     let names = PODS.map(|(namespace, name, ..)| format!("{namespace}/pod/{name}"));
+    let families: &[&str] = if cluster.lab.topology().dual_stack { &["ipv4", "ipv6"] } else { &["ipv4"] };
     let mut commands = Vec::new();
     for from in &names {
         for to in names.iter().filter(|to| *to != from) {
             for port in [8080, 9090] {
                 let to = format!("{to}:{port}");
-                commands.push(cluster.trellis_command(&["net", "can-reach", from, &to, "--probe", "--timeout=1s"]));
+                for family in families {
+                    let args = ["net", "can-reach", from, &to, "--family", family, "--probe", "--timeout=1s"];
+                    commands.push(cluster.trellis_command(&args));
+                }
             }
         }
     }

@@ -24,10 +24,10 @@ fn until(what: &str, holds: impl Fn(&str) -> bool, read: impl Fn() -> String) {
 }
 
 /// Restores the default even if the scenario fails, because later scenarios share the lab.
-struct Mode<'a>(&'a Cluster);
+pub(super) struct Mode<'a>(pub &'a Cluster);
 
 impl Mode<'_> {
-    fn set(&self, mode: &str) {
+    pub fn set(&self, mode: &str) {
         self.0.trellis(&["cluster", "settings", "set", &format!("pod-network={mode}")]).ok();
     }
 }
@@ -53,10 +53,15 @@ fn client_and_server(cluster: &Cluster) -> (Pod, Pod) {
 }
 
 #[track_caller]
+pub(super) fn await_route(cluster: &Cluster, node: &str, address: &str, device: &str) {
+    let route = || on_node(cluster, node, &format!("ip route get {address} 2>&1; true"));
+    until(&format!("a route over {device}"), |seen| seen.contains(&format!("dev {device} ")), route);
+}
+
+#[track_caller]
 fn await_path(cluster: &Cluster, (client, server): &(Pod, Pod), device: &str, mtu: u32) {
     for (from, to) in [(client, server), (server, client)] {
-        let route = || on_node(cluster, &from.node, &format!("ip route get {} 2>&1; true", to.address));
-        until(&format!("a route over {device}"), |seen| seen.contains(&format!("dev {device} ")), route);
+        await_route(cluster, &from.node, &to.address, device);
         let link = || cluster.trellis(&["exec", &from.name, "--", "ip", "link", "show", "eth0"]).stdout;
         until(&format!("MTU {mtu}"), |seen| seen.contains(&format!("mtu {mtu} ")), link);
     }
@@ -88,19 +93,23 @@ pub fn vxlan(cluster: &mut Cluster) -> Outcome {
     let packet = format!("\\010\\0\\0\\0\\0\\0\\124\\0{}", "\\002".repeat(60));
     let received =
         || on_node(cluster, "n3", "awk '/trellis-vxlan/ { print $3 }' /proc/net/dev").trim().parse::<u64>().unwrap();
-    let before = received();
     let n3 = cluster.lab.topology().node("n3").unwrap().address;
     // busybox has no UDP client for arbitrary bytes, so the node's bash sends from the Pod's namespace.
     let send = |node: &str, prefix: &str| {
         on_node(cluster, node, &format!("{prefix} bash -c \"printf '{packet}' >/dev/udp/{n3}/4789\""))
     };
     let in_pod = "nsenter -n -t $(grep -l '^httpd' /proc/[0-9]*/comm | head -1 | cut -d/ -f3)";
-    for _ in 0..3 {
-        send("n4", in_pod);
-    }
-    send("n4", "");
-    until("the node's packet", |count| count != "0", || (received() - before).to_string());
-    assert_eq!(received() - before, 1, "only the node's packet arrives");
+    let arrivals = || {
+        let before = received();
+        for _ in 0..3 {
+            send("n4", in_pod);
+        }
+        send("n4", "");
+        until("the node's packet", |count| count != "0", || (received() - before).to_string());
+        (received() - before).to_string()
+    };
+    // The device also counts path probes, so a round may have to be repeated.
+    until("only the node's packet to arrive", |count| count == "1", arrivals);
 
     drop(mode);
     if !routed {

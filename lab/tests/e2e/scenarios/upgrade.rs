@@ -2,6 +2,7 @@
 
 mod canonical;
 mod installer;
+mod ipv6;
 mod lab_files;
 mod merges;
 mod releases;
@@ -67,6 +68,7 @@ const TEMPLATES: &[(RangeInclusive<u32>, &str, Body)] = &[
     (3..=3, "an_upgrade_restarts_no_non_canonical_workload", canonical::restarts_nothing),
     (6..=6, "a_powered_off_level_6_agent_runs_no_pod_twice", old_agent_powers_off),
     (8..=8, "the_cli_merges_alike_across_an_upgrade_from_level_8", merges::both_clients_work_with_both_releases),
+    (8..=8, "ipv6_is_turned_on_under_traffic_after_an_upgrade_from_level_8", ipv6::turned_on_under_traffic),
     (2..=ROLLBACK_LEVEL, "a_level_{level}_lab_opens_with_its_files", lab_files::open_with_their_data),
     (3..=ROLLBACK_LEVEL, "an_upgrade_from_level_{level}_keeps_data_and_can_be_rolled_back", stateful::rollback),
     (3..=ROLLBACK_LEVEL, "a_held_upgrade_from_level_{level}_is_rolled_back_and_finalized", installer::whole_cluster),
