@@ -13,11 +13,11 @@ use thiserror::Error;
 use trellis_model::tunnel::Device;
 
 use self::guard::Guard;
-use crate::kernel::family::Address;
+use crate::kernel::family::{Address, Mapping};
 use crate::kernel::rtnl::{ROUTE_PROTOCOL, Rtnl};
 use crate::kernel::table::Table;
 use crate::kernel::{KernelError, sysctl};
-use crate::state::interfaces::Host;
+use crate::state::interfaces::{Host, LOOPBACK_INDEX};
 use crate::subsystems::tunnel::Tunnel;
 use crate::subsystems::{Change, Subsystem};
 
@@ -38,6 +38,8 @@ pub(crate) enum Problem {
     UnderlayDisabled(String),
     #[error("the Pods' MTU is {0}, and IPv6 needs at least {MIN_MTU}; raise the MTU of the network between the nodes")]
     MtuTooSmall(u32),
+    #[error("the Pod range overlaps the network of the node's address {0}, whose hosts would become unreachable")]
+    Overlap(Ipv6Network),
     #[error("{0}; the kernel needs nftables for IPv6, with nft_fib_ipv6 and nft_reject_ipv6")]
     Kernel(#[from] KernelError),
 }
@@ -115,6 +117,9 @@ impl Uplink {
         if desired.mtu < MIN_MTU {
             return Err(Problem::MtuTooSmall(desired.mtu));
         }
+        if let Some(network) = self.overlapping_network(host) {
+            return Err(Problem::Overlap(network));
+        }
         if is_disabled("lo") {
             return Err(Problem::LoopbackDisabled);
         }
@@ -134,6 +139,12 @@ impl Uplink {
         }
         self.applied = Some(desired);
         Ok(())
+    }
+
+    fn overlapping_network(&self, host: &Host) -> Option<Ipv6Network> {
+        let all_pods = Mapping::of(self.pods.ip()).all_pods()?;
+        let others = host.ipv6_addresses.iter().filter(|address| address.index != LOOPBACK_INDEX);
+        others.map(|address| address.network).find(|network| network.overlaps(all_pods))
     }
 }
 

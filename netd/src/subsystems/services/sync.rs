@@ -253,7 +253,8 @@ impl<A: Family> Proxy<A> {
                 }
             }
         }
-        let is_needed = self.planner.frontends().next().is_some();
+        // The table also removes foreign marks that would exempt a packet from policy, and IPv6 may have no Service.
+        let is_needed = A::IS_IPV6 || self.planner.frontends().next().is_some();
         match self.kernel {
             Kernel::InSync if !self.verify => return Ok(0),
             Kernel::Absent if !is_needed => return Ok(0),

@@ -87,6 +87,17 @@ fn a_node_that_cannot_carry_ipv6_says_why_and_starts_ipv4_pods() {
 }
 
 #[test]
+fn a_pod_range_inside_the_nodes_own_network_takes_none_of_its_hosts() {
+    let Some(pair) = Pair::new("a_pod_range_inside_the_nodes_own_network_takes_none_of_its_hosts") else { return };
+    let outside = outside(&pair);
+    run(&pair.n1.netns, "ip address add fd42::1:0:0:1/64 dev lan0 nodad");
+    run(&outside, "ip address add fd42::1/64 dev eth0 nodad");
+    turn_on(&pair, "auto");
+    await_problem(&pair.n1, Some("overlaps the network of the node's address fd42::1:0:0:1/64"));
+    assert_eq!(tcp(&pair.n1.netns, [0xfd42, 0, 0, 0, 0, 0, 0, 1_u16], 80), "outside fd42::1:0:0:1");
+}
+
+#[test]
 fn a_pod_that_has_turned_ipv6_off_starts_with_ipv4() {
     let Some(pair) = Pair::new("a_pod_that_has_turned_ipv6_off_starts_with_ipv4") else { return };
     turn_on(&pair, "auto");

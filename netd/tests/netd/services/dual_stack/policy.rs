@@ -70,6 +70,22 @@ fn a_new_policy_ends_connections_and_an_ip_block_is_of_one_family() {
     assert_eq!(failure(&client.netns, web.ipv4, TARGET_PORT), Some(TimedOut));
 }
 
+#[test]
+fn another_programs_packet_mark_admits_nothing_in_a_cluster_without_ipv6_services() {
+    let test = "another_programs_packet_mark_admits_nothing_in_a_cluster_without_ipv6_services";
+    let Some(pair) = Pair::new(test) else { return };
+    admit_only_friend(&pair);
+    turn_on(&pair, "auto");
+    let [friend, stranger, web] = ["friend", "stranger", "web"].map(|name| pod(&pair, &pair.n1, name));
+    let mark = trellis_netd::services::HAIRPIN_MARK;
+    nft(
+        &pair.n1,
+        &format!("table ip6 other {{ chain c {{ type filter hook prerouting priority 0; mark set {mark}; }}; }}"),
+    );
+    assert!(tcp(&friend.netns, web.ip(), TARGET_PORT).starts_with("web "));
+    assert_eq!(failure(&stranger.netns, web.ip(), TARGET_PORT), Some(TimedOut));
+}
+
 /// Sends from a forged source, and then from the honest one. Only the second datagram may arrive.
 #[track_caller]
 fn assert_cannot_forge(sender: &Netns, forged: Ipv6Addr, honest: (&Netns, Ipv6Addr), receiver: &Pod) {
