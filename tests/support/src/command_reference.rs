@@ -26,6 +26,9 @@ const COMMON_FLAG_USES: usize = 4;
 /// The table row of each common flag, by its long name.
 type CommonFlags = BTreeMap<String, String>;
 
+/// The first command that has each row of a flag which is not common.
+type FirstUses = BTreeMap<String, String>;
+
 /// Escapes help text for a Markdown table cell.
 fn escaped(text: &str) -> String {
     text.replace('\n', " ").replace('|', "\\|").replace('*', "\\*").replace('<', "&lt;")
@@ -97,19 +100,46 @@ fn common_flags(root: &Command) -> CommonFlags {
     frequent.into_iter().map(|(flag, _)| flag).collect()
 }
 
-fn arguments(command: &Command, parent: Option<&Command>, common: &CommonFlags) -> String {
-    let (mut rows, mut names) = (String::new(), Vec::new());
-    for arg in own_arguments(command, parent) {
-        match arg.get_long() {
-            Some(long) if common.get(long) == Some(&row(arg)) => names.push(format!("`--{long}`")),
-            _ => rows.push_str(&row(arg)),
-        }
+fn arguments(
+    command: &Command,
+    parent: &Command,
+    path: &str,
+    common: &CommonFlags,
+    first_uses: &mut FirstUses,
+) -> String {
+    let mut rows = String::new();
+    let mut elsewhere = BTreeMap::<String, Vec<String>>::new();
+    for arg in own_arguments(command, Some(parent)) {
+        let row = row(arg);
+        let Some(long) = arg.get_long() else {
+            rows.push_str(&row);
+            continue;
+        };
+        let first = first_uses.entry(row.clone()).or_insert_with(|| path.to_owned());
+        let link = if common.get(long) == Some(&row) {
+            "[Common flags](#common-flags)".to_owned()
+        } else if first != path {
+            let (_, name) = first.split_once(' ').unwrap_or_default();
+            format!("As in [`{name}`](#{})", first.replace(' ', "-"))
+        } else {
+            rows.push_str(&row);
+            continue;
+        };
+        elsewhere.entry(link).or_default().push(format!("`--{long}`"));
     }
     let mut out = table(rows);
-    if !names.is_empty() {
-        let _ = write!(out, "[Common flags](#common-flags): {}.\n\n", names.join(", "));
+    for (link, names) in elsewhere {
+        let _ = write!(out, "{link}: {}.\n\n", names.join(", "));
     }
     out
+}
+
+/// What must or can follow the command's name, apart from optional flags and subcommands.
+fn usage(command: &Command, path: &str) -> String {
+    let rendered = command.clone().render_usage().to_string();
+    let forms = rendered.lines().filter_map(|line| Some(line.split_once(path)?.1.replace(" [OPTIONS]", "")));
+    let forms = forms.filter(|form| !["", "<COMMAND>", "[COMMAND]"].contains(&form.trim()));
+    forms.map(|form| format!("Arguments: `{}`\n\n", form.trim())).collect()
 }
 
 fn table(rows: String) -> String {
@@ -120,18 +150,24 @@ fn subcommands(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|c| c.get_name() != "help" && !c.is_hide_set())
 }
 
-fn sections(parent: &Command, path: &str, level: usize, common: &CommonFlags, out: &mut String) {
+fn sections(
+    parent: &Command,
+    path: &str,
+    level: usize,
+    common: &CommonFlags,
+    first_uses: &mut FirstUses,
+    out: &mut String,
+) {
     for command in subcommands(parent) {
         let path = format!("{path} {}", command.get_name());
-        let usage = command.clone().render_usage().to_string();
-        let _ = write!(out, "{} {path}\n\n{}```text\n{usage}\n```\n\n", "#".repeat(level), description(command));
-        out.push_str(&arguments(command, Some(parent), common));
+        let _ = write!(out, "{} {path}\n\n{}{}", "#".repeat(level), description(command), usage(command, &path));
+        out.push_str(&arguments(command, parent, &path, common, first_uses));
         let examples = command.get_after_help().map(ToString::to_string).unwrap_or_default();
         if !command.has_subcommands() {
             let lines: Vec<&str> = examples.lines().skip(1).map(str::trim).collect();
             let _ = write!(out, "```sh\n{}\n```\n\n", lines.join("\n"));
         }
-        sections(command, &path, level + 1, common, out);
+        sections(command, &path, level + 1, common, first_uses, out);
     }
 }
 
@@ -165,10 +201,14 @@ impl Page<'_> {
         }
         let common = common_flags(&root);
         let footer = root.get_after_help().map(ToString::to_string).unwrap_or_default();
-        let _ = write!(out, "\n```text\n{footer}\n```\n\n## Global flags\n\n{}", arguments(&root, None, &common));
+        let _ = write!(
+            out,
+            "\n```text\n{footer}\n```\n\n## Global flags\n\n{}",
+            table(own_arguments(&root, None).into_iter().map(row).collect())
+        );
         out.push_str("## Common flags\n\nEach command lists those that it takes.\n\n");
         out.push_str(&table(common.values().cloned().collect()));
-        sections(&root, program, 2, &common, &mut out);
+        sections(&root, program, 2, &common, &mut FirstUses::new(), &mut out);
         out.trim_end().to_owned() + "\n"
     }
 }
