@@ -195,7 +195,9 @@ impl DiskFile for RealFile {
     }
 
     fn fill(&mut self, part: Range<u64>) -> io::Result<()> {
-        static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
+        // The size of a write becomes that of its folio in the page cache. An append later dirties a whole folio, which
+        // the kernel counts as written in `/proc/PID/io`, even if the file system writes only the changed blocks.
+        static ZEROS: [u8; 4096] = [0; 4096];
         for at in part.clone().step_by(ZEROS.len()) {
             let length = (part.end - at).min(ZEROS.len() as u64);
             self.write_at(at, &ZEROS[..length as usize])?;
