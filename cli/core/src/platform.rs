@@ -17,7 +17,7 @@ use std::process::{Command, ExitCode};
 #[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
 #[cfg(target_os = "linux")]
-pub use trellis_sandbox::page_cache::Writeback;
+pub use trellis_sandbox::{page_cache::Writeback, process::retain_freed_buffers};
 
 pub const DEFAULT_EDITOR: &str = if cfg!(windows) { "notepad" } else { "vi" };
 pub const DEFAULT_DIFF: &str = if cfg!(windows) { "git --no-pager diff --no-index" } else { "diff -u -N" };
@@ -32,10 +32,22 @@ pub struct Writeback;
 
 #[cfg(not(target_os = "linux"))]
 impl Writeback {
+    pub fn with_background_syncs() -> Self {
+        Self
+    }
+
+    pub fn wait_for_sync(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     pub fn wrote(&self, _: &File, _: u64) -> io::Result<()> {
         Ok(())
     }
 }
+
+/// Only glibc's allocator needs it.
+#[cfg(not(target_os = "linux"))]
+pub fn retain_freed_buffers() {}
 
 /// Runs the program with the stack and the terminal escape sequences that it has on Linux.
 pub fn run_main(main: fn() -> ExitCode) -> ExitCode {

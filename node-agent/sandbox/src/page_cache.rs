@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::AsRawFd as _;
 use std::sync::{Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
 
 /// A fifth of a second on an SD card.
 const PIECE_BYTES: u64 = 2 << 20;
@@ -11,6 +13,8 @@ const PIECE_BYTES: u64 = 2 << 20;
 const PIECE_WRITES: usize = 32;
 /// A drive or a loop device has a cache of its own, which only a sync empties.
 const SYNC_BYTES: u64 = 12 << 20;
+/// Syncing in the background doubles the Raft log's longest wait, and gains nothing on a disk that is slower than this.
+const FAST_SYNC: Duration = Duration::from_millis(100);
 
 /// Writes a bulk transfer to the disk in pieces, and holds the writer back to the disk's pace.
 ///
@@ -25,9 +29,56 @@ struct Pieces {
     filling: Vec<File>,
     filling_bytes: u64,
     unsynced_bytes: u64,
+    syncs_in_background: bool,
+    last_sync_was_fast: bool,
+    running_sync: Option<JoinHandle<io::Result<bool>>>,
+}
+
+impl Pieces {
+    fn sync(&mut self, file: &File) -> io::Result<()> {
+        self.wait_for_sync()?;
+        let file = file.try_clone()?;
+        let sync = move || {
+            let start = Instant::now();
+            file.sync_data().map(|()| start.elapsed() < FAST_SYNC)
+        };
+        if self.syncs_in_background && self.last_sync_was_fast {
+            self.running_sync = Some(thread::Builder::new().name("sync".into()).spawn(sync)?);
+        } else {
+            self.last_sync_was_fast = sync()?;
+        }
+        Ok(())
+    }
+
+    fn wait_for_sync(&mut self) -> io::Result<()> {
+        let Some(sync) = self.running_sync.take() else { return Ok(()) };
+        self.last_sync_was_fast = sync.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        Ok(())
+    }
+}
+
+impl Drop for Pieces {
+    /// The thread's open file would keep its file system from being unmounted.
+    fn drop(&mut self) {
+        let _ = self.wait_for_sync();
+    }
 }
 
 impl Writeback {
+    /// For a stream, which would stand still during each sync. A fast disk gets one more piece while a sync runs.
+    ///
+    /// Call [`Self::wait_for_sync`] before the final sync: Linux reports a write error to each open file only once.
+    pub fn with_background_syncs() -> Self {
+        let mut pieces = Pieces::default();
+        pieces.syncs_in_background = true;
+        Self(Mutex::new(pieces))
+    }
+
+    /// Returns the result of the sync in the background, if there is one.
+    pub fn wait_for_sync(&self) -> io::Result<()> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).wait_for_sync()
+    }
+
     /// Call it after each write. It may wait for the disk, and fail with the error of an earlier write.
     pub fn wrote(&self, file: &File, bytes: u64) -> io::Result<()> {
         let pieces = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -36,13 +87,16 @@ impl Writeback {
         if pieces.filling_bytes < PIECE_BYTES && pieces.filling.len() < PIECE_WRITES {
             return Ok(());
         }
+        if pieces.unsynced_bytes + pieces.filling_bytes >= 2 * PIECE_BYTES {
+            pieces.wait_for_sync()?;
+        }
         pieces.in_flight.drain(..).try_for_each(|file| sync_range(&file, libc::SYNC_FILE_RANGE_WAIT_BEFORE))?;
         std::mem::swap(&mut pieces.in_flight, &mut pieces.filling);
         pieces.in_flight.iter().try_for_each(|file| sync_range(file, libc::SYNC_FILE_RANGE_WRITE))?;
         pieces.unsynced_bytes += std::mem::take(&mut pieces.filling_bytes);
         if pieces.unsynced_bytes >= SYNC_BYTES {
             pieces.unsynced_bytes = 0;
-            file.sync_data()?;
+            pieces.sync(file)?;
         }
         Ok(())
     }
@@ -91,6 +145,25 @@ mod tests {
                 assert!(pieces.filling_bytes < PIECE_BYTES && pieces.unsynced_bytes < SYNC_BYTES, "{pieces:?}");
                 assert!(pieces.filling.len() < PIECE_WRITES && pieces.in_flight.len() <= PIECE_WRITES);
             }
+        }
+    }
+
+    #[test]
+    fn a_failed_background_sync_is_reported_after_one_more_piece_or_at_the_end() {
+        let file = tempfile::tempfile().unwrap();
+        let unsyncable = File::open("/dev/null").unwrap();
+        let failing = || {
+            let writeback = Writeback::with_background_syncs();
+            let mut pieces = writeback.0.lock().unwrap();
+            assert!(pieces.sync(&unsyncable).is_err(), "the disk is not known to be fast");
+            pieces.last_sync_was_fast = true;
+            pieces.sync(&unsyncable).unwrap();
+            drop(pieces);
+            writeback.wrote(&file, PIECE_BYTES).unwrap();
+            writeback
+        };
+        for result in [failing().wrote(&file, PIECE_BYTES), failing().wait_for_sync()] {
+            assert_eq!(result.unwrap_err().raw_os_error(), Some(libc::EINVAL));
         }
     }
 

@@ -190,6 +190,17 @@ pub fn limit_heap_arenas() {
     }
 }
 
+/// Keeps up to 16 MiB of freed memory in each heap. By default, glibc returns a stream's large buffers to the kernel, and
+/// the next ones cost a fault for each page. For a command that ends with its stream.
+pub fn retain_freed_buffers() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: mallopt takes two numbers.
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 4 << 20);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 16 << 20);
+    }
+}
+
 /// Gives memory that the allocator keeps for later back to the kernel.
 pub fn trim_heap() {
     #[cfg(target_env = "gnu")]

@@ -13,10 +13,10 @@ use super::destination::{Destination, Output};
 use super::location::{self, Location};
 use super::{backups, left_out, prompt};
 use crate::error::CliError;
-use crate::output;
 use crate::session::Session;
 use crate::verbs::volume::progress::Progress;
 use crate::verbs::volume::report;
+use crate::{output, platform};
 
 /// Arguments of `cluster backup`.
 #[derive(clap::Args, Debug)]
@@ -61,6 +61,7 @@ pub async fn run(session: Session, args: &Args) -> Result<(), CliError> {
     let passphrase = visible(&given);
     let interruption = destination.interruption().map_err(CliError::local)?;
     let out = destination.create()?;
+    platform::retain_freed_buffers();
     let Contents { manifest, volumes, .. } = tokio::select! {
         written = download(&session, args, &passphrase, &destination, &out) => written?,
         _ = interruption => return Err(CliError::Local("interrupted; nothing was written".into())),

@@ -113,7 +113,8 @@ impl Destination {
     pub fn create(&self) -> Result<Output, CliError> {
         let output = match self {
             Self::File(path) => {
-                Partial::create(path).map(|partial| Output::File(partial, path.clone(), Writeback::default()))
+                let writeback = Writeback::with_background_syncs();
+                Partial::create(path).map(|partial| Output::File(partial, path.clone(), writeback))
             }
             Self::Stdout => platform::duplicate(io::stdout()).map(Output::Stdout),
             Self::S3 { bucket, url, .. } => {
@@ -133,7 +134,7 @@ impl Destination {
         // An upload can take hours.
         self.refuse_existing_object()?;
         let committed = match output {
-            Output::File(partial, path, _) => partial.persist(&path),
+            Output::File(partial, path, writeback) => writeback.wait_for_sync().and_then(|()| partial.persist(&path)),
             Output::Stdout(file) if file.metadata().is_ok_and(|found| found.is_file()) => {
                 trellis_atomic_file::sync(&file)
             }

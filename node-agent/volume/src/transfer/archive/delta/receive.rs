@@ -47,7 +47,7 @@ pub(crate) fn receive(
 
 fn fill_pool(input: &mut dyn Read, pool: &Pool, synced: &dyn Fn()) -> Result<HashMap<Inode, Reference>, ArchiveError> {
     let (mut files, mut buffer) = (HashMap::new(), vec![0; BUFFER_BYTES]);
-    let writeback = Writeback::default();
+    let writeback = Writeback::with_background_syncs();
     let mut frame = Frame::read(input)?;
     loop {
         match frame {
@@ -61,10 +61,13 @@ fn fill_pool(input: &mut dyn Read, pool: &Pool, synced: &dyn Fn()) -> Result<Has
             }
             Frame::Remove { id } => pool.remove(id).map_err(file_error("remove a file in", b""))?,
             Frame::Sync => {
-                pool.sync().map_err(file_error("sync", b""))?;
+                writeback.wait_for_sync().and_then(|()| pool.sync()).map_err(file_error("sync", b""))?;
                 synced();
             }
-            Frame::Listing => return Ok(files),
+            Frame::Listing => {
+                writeback.wait_for_sync().map_err(file_error("sync", b""))?;
+                return Ok(files);
+            }
             Frame::Begin { .. } | Frame::Hole(_) | Frame::Data(_) => return Err(BAD_FRAME),
         }
         frame = Frame::read(input)?;

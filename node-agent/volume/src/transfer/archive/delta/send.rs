@@ -121,7 +121,7 @@ impl Sender {
         Frame::File { id: sent.reference.id, size }.write(out)?;
         let is_sparse = found.extents.iter().map(|extent| extent.bytes).sum::<u64>() < size;
         let mut old = std::mem::take(&mut sent.blocks).into_iter().peekable();
-        let (mut buffer, mut scratch) = (vec![0; size.min(BUFFER_BYTES as u64) as usize], Vec::new());
+        let mut buffer = vec![0; size.min(BUFFER_BYTES as u64) as usize];
         let mut is_whole = true;
         sent.reference.digest = 0;
         for extent in pieces(&found.extents, BUFFER_BYTES as u64) {
@@ -140,7 +140,7 @@ impl Sender {
             while let Some(gone) = old.next_if(|block| block.extent.offset < end && block.extent != extent) {
                 Frame::Hole(gone.extent).write(out)?;
             }
-            let fingerprint = self.fingerprint(data, &mut scratch)?;
+            let fingerprint = self.fingerprint(data)?;
             sent.blocks.push(Block { extent, fingerprint });
             sent.reference.digest = sent.reference.digest.wrapping_add(digest::of_contents(extent.offset, data));
             let before = old.next_if(|block| block.extent == extent);
@@ -159,12 +159,11 @@ impl Sender {
     }
 
     /// Poly1305 as a keyed hash: several times faster than SHA-256, and unlike a CRC not blind to pages that hold their
-    /// own CRC. The nonce can repeat because neither the tag nor the ciphertext leaves this process.
-    fn fingerprint(&self, data: &[u8], scratch: &mut Vec<u8>) -> Result<Tag, ArchiveError> {
-        scratch.clear();
-        scratch.extend_from_slice(data);
+    /// own CRC. The nonce can repeat because the tag never leaves this process. As associated data, the block is
+    /// neither copied nor encrypted.
+    fn fingerprint(&self, data: &[u8]) -> Result<Tag, ArchiveError> {
         let nonce = Nonce::assume_unique_for_key([0; 12]);
-        self.key.seal_in_place_separate_tag(nonce, Aad::empty(), scratch).map_err(fingerprint_error)
+        self.key.seal_in_place_separate_tag(nonce, Aad::from(data), &mut []).map_err(fingerprint_error)
     }
 }
 
