@@ -26,7 +26,7 @@ const NAME: &str = "bench-backup";
 const POD: &str = "bench-backup-0";
 const SCRATCH: &str = "/var/lib/trellis/node-agent/bench-backup";
 const FILE_MIB: u32 = 16;
-const ROUNDS: usize = 3;
+const ROUNDS: usize = 5;
 const SAMPLE_PERIOD: Duration = Duration::from_millis(20);
 
 /// The seconds of each round.
@@ -100,7 +100,7 @@ pub(crate) fn run(bench: &mut Bench<'_>) -> Result<()> {
     }
     let with_restic = restic.map(|_| {
         [
-            backups.compared_with_restic(&format!("backup of {mib} MiB"), Aim::None),
+            backups.compared_with_restic(&format!("backup of {mib} MiB"), Aim::RatioAtMost(0.8)),
             second_backups.compared_with_restic(&format!("second backup of {mib} MiB, 1 MiB changed"), Aim::None),
             restores.compared_with_restic(&format!("restore of {mib} MiB"), Aim::RatioAtMost(1.2)),
         ]

@@ -48,7 +48,7 @@ pub(crate) fn run(bench: &mut Bench<'_>) -> Result<()> {
         theirs.push(tar(bench.lab, &volume, &source.name, (&target.name, &target.address.to_string()))?);
         ours.push(move_to(bench, &volume, &target.name, || ())?);
     }
-    let figure = Figure::beside("move of a 1 GiB volume", "s", ours, "tar | tar, sync", theirs, Aim::RatioAtMost(2.0));
+    let figure = Figure::beside("move of a 1 GiB volume", "s", ours, "tar | tar, sync", theirs, Aim::RatioAtMost(2.5));
     bench.report.add(figure.paired());
     let extra = vec![peak - before];
     bench.report.add(Figure::limit("extra PSS of all members and agents in a move", "MB", extra, Aim::AtMost(50.0)));

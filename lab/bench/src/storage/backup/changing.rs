@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
-use super::{FILE_MIB, POD, ROUNDS, SCRATCH, Times, cli, seconds, trellis, wait_for_pod};
+use super::{FILE_MIB, POD, SCRATCH, Times, cli, seconds, trellis, wait_for_pod};
 use crate::report::{Aim, Figure};
 use crate::{Bench, Error, Result, run_command, stdout_of};
 
+const ROUNDS: usize = 3;
 /// Logs the time in memory, so that a busy disk does not look like a pause.
 const TICK: &str = "read now rest </proc/uptime; echo $now >>/dev/shm/ticks; sleep 0.02";
 
