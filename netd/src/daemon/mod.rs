@@ -312,6 +312,7 @@ async fn serve_node(
     tokio::spawn(services::serve_health_checks(outputs.health_checks.clone()));
     tokio::spawn(services::serve_health_checks_of::<Ipv6Addr>(outputs.ipv6_health_checks.clone()));
     tokio::spawn(services::serve_loopback_ports(outputs.loopback_ports.clone()));
+    tokio::spawn(services::serve_loopback_ports(outputs.ipv6_loopback_ports.clone()));
     let membership = tokio::spawn(serve::membership(membership, view.clone()));
 
     let (changes, key_changes) = mpsc::channel(1);

@@ -13,7 +13,6 @@ use crate::state::ipam::Ipam;
 use crate::state::stack::Stack;
 use crate::subsystems::Change;
 use crate::subsystems::pods::{self, ReuseEvent};
-use crate::subsystems::services::HealthChecks;
 
 /// Borrows only the fields of [`Inputs`], so that a subsystem can be borrowed mutably at the same time.
 macro_rules! inputs {
@@ -74,7 +73,7 @@ impl Engine {
         if let Some(old) = self.ipv6.as_ref().filter(|old| Some(old.cidr) != range) {
             self.pods.set_ipv6_ready(false);
             ipv6::withdraw(&mut self.rtnl, Some(old.gateway))?;
-            self.ipv6_health_checks.send_replace(HealthChecks::new());
+            self.ipv6_listeners.close();
             self.ipv6 = None;
             self.resync = true;
         }
@@ -82,7 +81,7 @@ impl Engine {
             tracing::info!(cidr = %stack.cidr(), "the node has an IPv6 range");
             self.flows.open_ipv6()?;
             let events = self.paths.channels.events.clone();
-            self.ipv6 = Some(Box::new(Ipv6::open(stack, events, self.ipv6_health_checks.clone())?));
+            self.ipv6 = Some(Box::new(Ipv6::open(stack, events, self.ipv6_listeners.clone())?));
             // Before the next Pod is admitted, because the pass finds out whether it can have IPv6.
             self.resync = true;
             self.propagate_pod_changes();

@@ -147,6 +147,8 @@ pub struct Outputs {
     pub ipv6_health_checks: watch::Receiver<crate::subsystems::services::HealthChecks>,
     /// The host ports to relay from loopback addresses.
     pub loopback_ports: watch::Receiver<crate::subsystems::services::LoopbackPorts>,
+    /// The same for `::1`.
+    pub ipv6_loopback_ports: watch::Receiver<crate::subsystems::services::LoopbackPorts>,
     /// What the DNS server answers from.
     pub zone: crate::subsystems::dns::SharedZone,
     /// The recent connections and DNS lookups of the node's Pods.

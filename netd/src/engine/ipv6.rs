@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 
 use ipnetwork::Ipv6Network;
-use tokio::sync::watch;
 
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
@@ -21,7 +20,7 @@ use crate::subsystems::lost::Resetter;
 use crate::subsystems::masquerade::Masquerader;
 use crate::subsystems::policy::Enforcer;
 use crate::subsystems::routes::Routes;
-use crate::subsystems::services::{HealthChecks, Proxy};
+use crate::subsystems::services::{Listeners, Proxy};
 use crate::subsystems::tunnel::Tunnel;
 use crate::subsystems::{Subsystem, host, ipv6, lost, masquerade, policy, services};
 
@@ -45,7 +44,7 @@ impl Ipv6 {
     pub(super) fn open(
         stack: Stack<'_, Ipv6Addr>,
         events: NodeEvents,
-        health_checks: watch::Sender<HealthChecks>,
+        listeners: Listeners,
     ) -> Result<Self, KernelError> {
         Ok(Self {
             cidr: stack.cidr(),
@@ -57,7 +56,7 @@ impl Ipv6 {
             masquerade: Masquerader::open()?,
             adjuster: Adjuster::open(events)?,
             routes: Routes::default(),
-            services: Proxy::open(health_checks)?,
+            services: Proxy::open(listeners)?,
             lost: Resetter::open()?,
         })
     }

@@ -58,7 +58,7 @@ use crate::subsystems::paths::{self, Paths};
 use crate::subsystems::pods::{PendingAttach, Pods};
 use crate::subsystems::policy::Enforcer;
 use crate::subsystems::routes::Routes;
-use crate::subsystems::services::{HealthChecks, Proxy};
+use crate::subsystems::services::{Listeners, Proxy};
 use crate::subsystems::tunnel::Tunnel;
 use crate::subsystems::{Change, Subsystem, virtual_ips};
 
@@ -102,7 +102,7 @@ pub struct Engine {
     flows: Recorder,
     fast_path: FastPath,
     ipv6: Option<Box<Ipv6>>,
-    ipv6_health_checks: watch::Sender<HealthChecks>,
+    ipv6_listeners: Listeners,
 
     /// The next pass compares everything with the kernel.
     resync: bool,
@@ -162,7 +162,7 @@ impl Engine {
             tunnel: Tunnel::open(store.clone())?,
             policy: Enforcer::open()?,
             masquerade: Masquerader::open()?,
-            services: Proxy::open(watch::Sender::default())?,
+            services: Proxy::open(Listeners::default())?,
             lost: Resetter::open()?,
             adjuster: Adjuster::open(paths.channels.events.clone())?,
             paths,
@@ -171,7 +171,7 @@ impl Engine {
             flows: Recorder::open()?,
             fast_path: FastPath::new(config.short_path),
             ipv6: None,
-            ipv6_health_checks: watch::Sender::default(),
+            ipv6_listeners: Listeners::default(),
             checkpoint: CheckpointWriter::new(store),
             config,
             resync: true,
@@ -195,9 +195,10 @@ impl Engine {
             unrouted: engine.routes.watch_unrouted(),
             tunnel: engine.tunnel.watch_unpublished(),
             virtual_ips: engine.virtual_ips.watch(),
-            health_checks: engine.services.watch_health_checks(),
-            ipv6_health_checks: engine.ipv6_health_checks.subscribe(),
-            loopback_ports: engine.services.watch_loopback_ports(),
+            health_checks: engine.services.listeners.health_checks.subscribe(),
+            ipv6_health_checks: engine.ipv6_listeners.health_checks.subscribe(),
+            ipv6_loopback_ports: engine.ipv6_listeners.loopback_ports.subscribe(),
+            loopback_ports: engine.services.listeners.loopback_ports.subscribe(),
             zone: engine.zone.clone(),
             flows: engine.flows.clone(),
         };

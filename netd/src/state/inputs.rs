@@ -5,7 +5,8 @@ use std::net::Ipv4Addr;
 use trellis_gossip::View;
 
 use crate::kernel::family::Address;
-use crate::state::cluster::Cluster;
+use crate::state::cluster::{Cluster, NodeRecord};
+use crate::state::interfaces::UnderlayIpv6;
 use crate::state::ipam::Ipam;
 use crate::state::stack::Stack;
 
@@ -39,5 +40,17 @@ impl<'a> Inputs<'a> {
     /// `None` if the node has no Pod range in this family.
     pub(crate) fn stack<A: Address>(&self) -> Option<Stack<'a, A>> {
         Stack::of(self.ipam?)
+    }
+
+    /// The address that the Node publishes, while the underlay has it. Pods on the nodes of its subnet see it as the source
+    /// of this node's packets, as they do the IPv4 address. Always `None` for IPv4.
+    pub(crate) fn subnet_address<A: Address>(&self, underlay: &UnderlayIpv6) -> Option<A> {
+        let published = self.cluster.nodes.get(&self.config.node_name)?.ipv6_address?;
+        A::from_ip(published.into()).filter(|_| underlay.addresses.contains(&published))
+    }
+
+    /// The IPv6 Pod ranges of the nodes outside that address's subnet, whose Pods see the gateway instead.
+    pub(crate) fn ranges_outside_subnet<A: Address>(&self, address: A) -> impl Iterator<Item = A::Network> {
+        self.cluster.nodes.values().filter(move |node| !node.shares_subnet(address)).flat_map(NodeRecord::cidrs::<A>)
     }
 }

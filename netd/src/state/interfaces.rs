@@ -29,6 +29,13 @@ pub(crate) struct Host {
     pub(crate) mtu: u32,
 }
 
+/// The interface with the node's address, and its IPv6 addresses that are not link-local.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct UnderlayIpv6 {
+    pub(crate) name: String,
+    pub(crate) addresses: Vec<Ipv6Addr>,
+}
+
 impl Host {
     pub(crate) fn read(rtnl: &mut Rtnl, advertise: Ipv4Addr) -> Result<Self, KernelError> {
         let (addresses, links) = (rtnl.addresses()?, rtnl.links()?);
@@ -55,6 +62,16 @@ impl Host {
         let (index, network) = self.underlay?;
         let prefix = if A::IS_IPV6 { LINK_LOCAL_PREFIX } else { network.prefix() };
         Some((index, A::next_hop(network.ip()).with_prefix(prefix)?))
+    }
+
+    pub(crate) fn underlay_ipv6(&self) -> UnderlayIpv6 {
+        let Some((index, _)) = self.underlay else { return UnderlayIpv6::default() };
+        let link = self.links.iter().find(|link| link.index == index);
+        let addresses = self.ipv6_addresses.iter().filter(|address| address.index == index);
+        UnderlayIpv6 {
+            name: link.map(|link| link.name.clone()).unwrap_or_default(),
+            addresses: addresses.map(|address| address.network.ip()).collect(),
+        }
     }
 
     pub(crate) fn underlay_network(&self) -> Option<Ipv4Network> {

@@ -26,6 +26,9 @@ pub use self::hop::Hop;
 use super::catalog::{Catalog, DnsServers, port_number};
 use crate::kernel::family::{Address, Network};
 
+/// The condition in which a node's agent repeats netd's problem with IPv6.
+const IPV6_UNAVAILABLE: &str = "IPv6Unavailable";
+
 /// An object that cannot be understood; what was known of it before stays in force.
 #[derive(Debug, Error)]
 pub enum ObjectError {
@@ -123,6 +126,9 @@ pub struct NodeRecord {
     /// Its own IPv6 address, which a dual-stack node need not have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) ipv6_address: Option<Ipv6Addr>,
+    /// It reports that it cannot carry IPv6, although some of its Pods may have an address.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) ipv6_unavailable: bool,
 }
 
 impl NodeRecord {
@@ -130,6 +136,12 @@ impl NodeRecord {
     pub(crate) fn cidrs<A: Address>(&self) -> impl Iterator<Item = A::Network> {
         let all = self.pod_cidrs.iter().copied().map(IpNetwork::V4).chain(self.ipv6_cidr.map(IpNetwork::V6));
         all.filter_map(A::Network::from_network)
+    }
+
+    /// Whether its IPv6 address is in the same /64 as this one. Otherwise a router is in between, which has no route to
+    /// the Pods, although the two nodes may share a link for IPv4.
+    pub(crate) fn shares_subnet(&self, address: impl Address) -> bool {
+        self.ipv6_address.is_some_and(|own| own.number() >> 64 == address.number() >> 64)
     }
 
     pub(crate) fn address_of<A: Address>(&self) -> Option<A> {
@@ -617,6 +629,7 @@ fn node_record(node: &Node) -> NodeRecord {
     NodeRecord {
         pod_cidrs,
         ipv6_cidr,
+        ipv6_unavailable: conditions.iter().any(|is| is.type_ == IPV6_UNAVAILABLE && is.status == "True"),
         ipv6_address: ipv6_cidr.and_then(|_| dual_stack::node_address(node)),
         address: addresses.iter().filter(|a| a.type_ == "InternalIP").find_map(|a| a.address.parse().ok()),
         // An agent whose netd has stopped says False: its Pods are there all the same.

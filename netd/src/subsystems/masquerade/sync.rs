@@ -46,12 +46,10 @@ impl<A: Address> Masquerader<A> {
     /// A tunnel carries only traffic between Pod CIDRs, so the address of a node behind it counts as outside.
     fn desired(inputs: &Inputs<'_>, tunnel: &Tunnel) -> Option<Masquerade<A>> {
         let nodes = &inputs.cluster.nodes;
-        // A router between two IPv6 subnets has no route to the Pods, although the nodes share a link for IPv4.
-        let subnet = |node: &NodeRecord| node.ipv6_address.map(|address| address.to_bits() >> 64);
-        let own_subnet = nodes.get(&inputs.config.node_name).and_then(subnet);
+        let own_ipv6 = nodes.get(&inputs.config.node_name).and_then(|own| own.ipv6_address);
         let sees_pods = |node: &NodeRecord| {
             let is_direct = node.address.is_some_and(|ip| ip == inputs.config.advertise || tunnel.is_direct(ip));
-            is_direct && (!A::IS_IPV6 || subnet(node) == own_subnet)
+            is_direct && (!A::IS_IPV6 || own_ipv6.is_some_and(|own| node.shares_subnet(own)))
         };
         Some(Masquerade::of_nodes(inputs.stack::<A>()?.cidr(), nodes.values(), sees_pods))
     }

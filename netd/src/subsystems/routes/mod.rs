@@ -35,9 +35,11 @@ pub struct DesiredRoutes<A: Address = Ipv4Addr> {
     pub routes: BTreeMap<A::Network, Hop>,
     /// The node's own address: the source of what it sends to Pods itself.
     pub source: Option<A>,
+    /// The source of what it sends through a [`Hop::Tunnel`] in IPv6, because that names the gateway's IPv4 address.
+    pub gateway: Option<A>,
 }
 
-derive_default!(DesiredRoutes { routes, source });
+derive_default!(DesiredRoutes { routes, source, gateway });
 
 /// What is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,10 +84,8 @@ impl<A: Address> fmt::Display for Step<A> {
 /// route never competes with an old one. O(routes).
 pub fn plan<A: Address>(desired: &DesiredRoutes<A>, actual: &ActualRoutes<A>) -> Vec<Step<A>> {
     let on_link = OnLink::new(actual.underlay, &actual.routes);
-    let resolved = desired
-        .routes
-        .iter()
-        .filter_map(|(destination, hop)| resolve(*destination, hop, desired.source, actual, &on_link));
+    let resolved =
+        desired.routes.iter().filter_map(|(destination, hop)| resolve(*destination, hop, desired, actual, &on_link));
     let to_nodes = desired.routes.iter().filter(|(_, hop)| matches!(hop, Hop::Node(_) | Hop::Tunnel { .. }));
     let wanted: Vec<Route<A>> = resolved.chain(to_nodes.map(|(cidr, _)| unreachable(*cidr, LAST_METRIC))).collect();
     let place = |route: &Route<A>| (route.destination, route.metric);
@@ -120,11 +120,11 @@ pub fn off_link(desired: &DesiredRoutes, actual: &ActualRoutes) -> BTreeMap<Ipv4
 fn resolve<A: Address>(
     destination: A::Network,
     hop: &Hop,
-    source: Option<A>,
+    desired: &DesiredRoutes<A>,
     actual: &ActualRoutes<A>,
     on_link: &OnLink<A>,
 ) -> Option<Route<A>> {
-    let route = |target| Route { destination, target, source, metric: 0, protocol: ROUTE_PROTOCOL };
+    let route = |target| Route { destination, target, source: desired.source, metric: 0, protocol: ROUTE_PROTOCOL };
     Some(match hop {
         Hop::Interface(name) => route(Target::Link(*actual.interfaces.get(name)?)),
         Hop::Node(address) => {
@@ -138,8 +138,7 @@ fn resolve<A: Address>(
         }
         Hop::Tunnel { index, via, source: gateway } => {
             let target = via.map_or(Target::Link(*index), |via| Target::OnLink(A::next_hop(via), *index));
-            // In IPv6 the gateway is the source of every route.
-            Route { source: A::from_ip((*gateway).into()).or(source), ..route(target) }
+            Route { source: A::from_ip((*gateway).into()).or(desired.gateway), ..route(target) }
         }
         Hop::Services => route(Target::Link(actual.underlay?.0)),
         Hop::Nowhere => unreachable(destination, 0),
@@ -195,6 +194,7 @@ mod tests {
         proptest::collection::btree_map(0u8..20, hop(), 0..10).prop_map(|map| DesiredRoutes {
             routes: map.into_iter().map(|(n, hop)| (format!("10.244.{n}.0/24").parse().unwrap(), hop)).collect(),
             source: Some("172.30.0.11".parse().unwrap()),
+            gateway: None,
         })
     }
 
@@ -215,10 +215,13 @@ mod tests {
     fn a_dead_nodes_route_becomes_unreachable() {
         let mut actual = kernel();
         let cidr: Ipv4Network = "10.244.2.0/24".parse().unwrap();
-        let alive =
-            DesiredRoutes { routes: BTreeMap::from([(cidr, Hop::Node("172.30.0.12".parse().unwrap()))]), source: None };
+        let alive: DesiredRoutes = DesiredRoutes {
+            routes: BTreeMap::from([(cidr, Hop::Node("172.30.0.12".parse().unwrap()))]),
+            ..DesiredRoutes::default()
+        };
         execute(&plan(&alive, &actual), &mut actual);
-        let dead = DesiredRoutes { routes: BTreeMap::from([(cidr, Hop::Nowhere)]), source: None };
+        let dead: DesiredRoutes =
+            DesiredRoutes { routes: BTreeMap::from([(cidr, Hop::Nowhere)]), ..DesiredRoutes::default() };
         let steps = plan(&dead, &actual);
         assert_eq!(
             steps.iter().map(ToString::to_string).collect::<Vec<_>>(),
@@ -233,7 +236,7 @@ mod tests {
         let [on_link, elsewhere]: [Ipv4Addr; 2] = ["172.30.0.12", "172.31.0.13"].map(|text| text.parse().unwrap());
         let desired = DesiredRoutes {
             routes: BTreeMap::from([(near, Hop::Node(on_link)), (far, Hop::Node(elsewhere))]),
-            source: None,
+            ..DesiredRoutes::default()
         };
         assert_eq!(off_link(&desired, &actual), BTreeMap::from([(far, elsewhere)]));
         let steps = |actual: &ActualRoutes| -> Vec<String> {

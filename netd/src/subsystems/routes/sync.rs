@@ -1,6 +1,6 @@
 //! Keeps the node's routes in the kernel, and reports the nodes that cannot be routed to.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use ipnetwork::Ipv4Network;
@@ -13,7 +13,7 @@ use crate::kernel::family::{Address, Network, derive_default};
 use crate::kernel::rtnl::Rtnl;
 use crate::state::inputs::Inputs;
 use crate::state::interfaces::{Host, PROBE_INTERFACE};
-use crate::state::stack::Family;
+use crate::state::stack::{Family, Stack};
 use crate::subsystems::tunnel::Tunnel;
 use crate::subsystems::{Change, Subsystem};
 
@@ -34,12 +34,14 @@ pub(crate) struct Routes<A: Address = Ipv4Addr> {
     dirty: bool,
     /// `None` unless the last pass succeeded completely.
     applied: Option<DesiredRoutes<A>>,
+    /// The underlay's index in that pass.
+    underlay: Option<u32>,
     /// Pod CIDRs and addresses of the live nodes that neither a direct route nor the tunnel reaches.
     pathless: BTreeMap<Ipv4Network, Ipv4Addr>,
     unrouted: watch::Sender<Unrouted>,
 }
 
-derive_default!(Routes { dirty, applied, pathless, unrouted });
+derive_default!(Routes { dirty, applied, underlay, pathless, unrouted });
 
 impl<A: Address> Subsystem for Routes<A> {
     fn on_change(&mut self, change: Change) {
@@ -59,7 +61,7 @@ impl<A: Family> Routes<A> {
     /// Whether the desired routes differ from the applied ones. Does not ask the kernel.
     pub(crate) fn needs_sync(&mut self, inputs: &Inputs<'_>, tunnel: &Tunnel) -> bool {
         let is_current = |applied: &DesiredRoutes<A>| {
-            let (routes, pathless) = desired(inputs, tunnel, applied.source);
+            let (routes, pathless) = desired(inputs, tunnel, applied.source, self.underlay);
             routes == *applied && pathless == self.pathless
         };
         self.dirty = self.dirty && !self.applied.as_ref().is_some_and(is_current);
@@ -76,7 +78,8 @@ impl<A: Family> Routes<A> {
         rtnl: &mut Rtnl,
         failures: &mut Vec<(A::Network, KernelError)>,
     ) -> Result<u64, KernelError> {
-        let (desired, pathless) = desired(inputs, tunnel, source(inputs, host));
+        self.underlay = host.underlay.map(|(index, _)| index);
+        let (desired, pathless) = desired(inputs, tunnel, source(inputs, host), self.underlay);
         let interfaces = host.links.iter().map(|link| (link.name.clone(), link.index)).collect();
         let actual = ActualRoutes { routes: rtnl.routes_of()?, interfaces, underlay: host.next_hop_network::<A>() };
         let steps = super::plan(&desired, &actual);
@@ -128,7 +131,7 @@ impl<A: Family> Routes<A> {
 fn source<A: Address>(inputs: &Inputs<'_>, host: &Host) -> Option<A> {
     match A::from_ip(inputs.config.advertise.into()) {
         Some(advertise) => host.underlay.and(Some(advertise)),
-        None => Some(inputs.stack()?.gateway()),
+        None => inputs.subnet_address(&host.underlay_ipv6()).or(inputs.stack().map(Stack::gateway)),
     }
 }
 
@@ -137,6 +140,7 @@ fn desired<A: Family>(
     inputs: &Inputs<'_>,
     tunnel: &Tunnel,
     source: Option<A>,
+    underlay: Option<u32>,
 ) -> (DesiredRoutes<A>, BTreeMap<Ipv4Network, Ipv4Addr>) {
     let to_services = match (tunnel.device(), inputs.ipam) {
         // The underlay may have IPv6 turned off.
@@ -147,6 +151,11 @@ fn desired<A: Family>(
     let mut routes: BTreeMap<_, _> = ranges.into_iter().map(|range| (range, to_services.clone())).collect();
     let confined = tunnel.confined().iter().filter_map(|range| A::Network::from_network((*range).into()));
     routes.extend(confined.map(|range| (range, Hop::Nowhere)));
+    let gateway = inputs.stack::<A>().map(Stack::gateway);
+    let outside_subnet: BTreeSet<A::Network> = match source {
+        Some(source) if A::IS_IPV6 && Some(source) != gateway => inputs.ranges_outside_subnet(source).collect(),
+        _ => BTreeSet::new(),
+    };
     let mut pathless = BTreeMap::new();
     let to_nodes = inputs.cluster.node_routes_of::<A>(&inputs.config.node_name, inputs.view, inputs.api_is_fresh);
     for (cidr, mut hop) in to_nodes {
@@ -155,6 +164,12 @@ fn desired<A: Family>(
                 pathless.extend(Ipv4Network::from_network(cidr.into()).zip(Some(address)));
                 Hop::Nowhere
             });
+        }
+        if let (Hop::Node(node), Some(index), Some(ipam)) = (&hop, underlay, inputs.ipam)
+            && outside_subnet.contains(&cidr)
+        {
+            // The same link, but with the gateway as the source, to which that node has a route.
+            hop = Hop::Tunnel { index, via: Some(*node), source: ipam.gateway() };
         }
         routes.insert(cidr, hop);
     }
@@ -169,5 +184,5 @@ fn desired<A: Family>(
         }
         routes.extend(stack.pods().map(|(uid, address)| (address.host(), Hop::Interface(host_interface(uid)))));
     }
-    (DesiredRoutes { routes, source }, pathless)
+    (DesiredRoutes { routes, source, gateway }, pathless)
 }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,26 +27,25 @@ const MAX_DATAGRAM_BYTES: usize = 1 << 16;
 /// A loopback address and port to listen on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LoopbackPort {
-    address: SocketAddrV4,
+    address: SocketAddr,
     protocol: u8,
 }
 
 /// Each with its Pod's address and port.
-pub type LoopbackPorts = BTreeMap<LoopbackPort, SocketAddrV4>;
+pub type LoopbackPorts = BTreeMap<LoopbackPort, SocketAddr>;
 
-/// The relays for the host ports of the Pods at these addresses. As in Kubernetes, `::1` has none.
+/// The relays for the host ports of the Pods at these addresses.
 pub(super) fn plan<A: Address>(pods: &BTreeMap<A, Vec<HostPort<A>>>) -> LoopbackPorts {
-    let ipv4 = |address: A| Ipv4Addr::from_ip(address.into());
+    let localhost: IpAddr = if A::IS_IPV6 { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() };
     let mut relays = LoopbackPorts::new();
     for (pod, port) in pods.iter().flat_map(|(pod, ports)| ports.iter().map(move |port| (pod, port))) {
-        let Some(pod) = ipv4(*pod) else { continue };
-        let address = port.host_ip.and_then(ipv4).unwrap_or(Ipv4Addr::LOCALHOST);
+        let address = port.host_ip.map_or(localhost, Into::into);
         if address.is_loopback()
             && [TCP, UDP].contains(&port.protocol)
             && !ports::is_reserved_on_loopback(port.host_port)
         {
-            let listen = LoopbackPort { address: SocketAddrV4::new(address, port.host_port), protocol: port.protocol };
-            relays.insert(listen, SocketAddrV4::new(pod, port.container_port));
+            let listen = LoopbackPort { address: SocketAddr::new(address, port.host_port), protocol: port.protocol };
+            relays.insert(listen, pod.with_port(port.container_port).into());
         }
     }
     relays
@@ -57,7 +56,7 @@ pub async fn serve_loopback_ports(mut wanted: watch::Receiver<LoopbackPorts>) {
     let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::new());
     loop {
         let ports = wanted.borrow_and_update().clone();
-        let is_outdated = |(port, pod): &(LoopbackPort, SocketAddrV4), _: &mut _| ports.get(port) != Some(pod);
+        let is_outdated = |(port, pod): &(LoopbackPort, SocketAddr), _: &mut _| ports.get(port) != Some(pod);
         running.extract_if(.., is_outdated).for_each(|(_, task): (_, tokio::task::AbortHandle)| task.abort());
         for (port, pod) in ports {
             running.entry((port, pod)).or_insert_with(|| tasks.spawn(relay(port, pod)));
@@ -69,7 +68,7 @@ pub async fn serve_loopback_ports(mut wanted: watch::Receiver<LoopbackPorts>) {
     }
 }
 
-async fn relay(port: LoopbackPort, pod: SocketAddrV4) {
+async fn relay(port: LoopbackPort, pod: SocketAddr) {
     let mut logged = false;
     loop {
         let failure =
@@ -83,7 +82,7 @@ async fn relay(port: LoopbackPort, pod: SocketAddrV4) {
     }
 }
 
-async fn relay_tcp(address: SocketAddrV4, pod: SocketAddrV4) -> io::Result<()> {
+async fn relay_tcp(address: SocketAddr, pod: SocketAddr) -> io::Result<()> {
     let (listener, mut flows) = (TcpListener::bind(address).await?, JoinSet::<io::Result<()>>::new());
     loop {
         let (mut client, _) = listener.accept().await?;
@@ -99,7 +98,7 @@ async fn relay_tcp(address: SocketAddrV4, pod: SocketAddrV4) -> io::Result<()> {
     }
 }
 
-async fn relay_udp(address: SocketAddrV4, pod: SocketAddrV4) -> io::Result<()> {
+async fn relay_udp(address: SocketAddr, pod: SocketAddr) -> io::Result<()> {
     let listener = Arc::new(UdpSocket::bind(address).await?);
     let mut sockets: HashMap<SocketAddr, Arc<UdpSocket>> = HashMap::new();
     let (mut flows, mut datagram) = (JoinSet::new(), vec![0; MAX_DATAGRAM_BYTES]);
@@ -109,7 +108,8 @@ async fn relay_udp(address: SocketAddrV4, pod: SocketAddrV4) -> io::Result<()> {
             sockets.remove(&ended);
         }
         if !sockets.contains_key(&client) && sockets.len() < MAX_FLOWS {
-            let socket = Arc::new(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?);
+            let any: IpAddr = if pod.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+            let socket = Arc::new(UdpSocket::bind((any, 0)).await?);
             socket.connect(pod).await?;
             flows.spawn(relay_replies(socket.clone(), listener.clone(), client));
             sockets.insert(client, socket);
@@ -149,6 +149,11 @@ mod tests {
         let relays = plan(&[(Ipv4Addr::new(10, 244, 0, 2), ports)].into());
         let addresses: Vec<String> = relays.keys().map(|port| port.address.to_string()).collect();
         assert_eq!(addresses, ["127.0.0.1:80"]);
+
+        let port = HostPort { host_ip: None, protocol: TCP, host_port: 80, container_port: 1 };
+        let relays = plan::<Ipv6Addr>(&[("fd42::af4:2".parse().unwrap(), vec![port])].into());
+        let ends: Vec<String> = relays.iter().map(|(port, pod)| format!("{} {pod}", port.address)).collect();
+        assert_eq!(ends, ["[::1]:80 [fd42::af4:2]:1"]);
     }
 
     #[tokio::test]

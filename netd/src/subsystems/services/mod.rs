@@ -21,7 +21,7 @@ pub(crate) use health::serve_health_checks_of;
 pub use health::{HealthCheck, HealthChecks, serve_health_checks};
 pub use loopback::{LoopbackPort, LoopbackPorts, serve_loopback_ports};
 pub use ruleset::TABLE;
-pub(crate) use sync::Proxy;
+pub(crate) use sync::{Listeners, Proxy};
 
 use crate::kernel::KernelError;
 use crate::kernel::family::Address;

@@ -19,7 +19,7 @@
 //!   neither end is a local Pod: masquerade              the reply has to come back through this node
 //! }
 //! ```
-//! In IPv6, what goes on to another node's Pod gets the gateway as its source, because the node may have no other address.
+//! In IPv6, what goes on to another node's Pod gets the gateway as its source, unless the two nodes share a [`Subnet`].
 
 use trellis_model::policy::Protocol;
 
@@ -139,8 +139,22 @@ fn for_each_protocol<A: Address>(expressions: &[Expr<A>]) -> [Vec<Expr<A>>; 3] {
     Protocol::ALL.map(|protocol| [&[Expr::ProtocolIs(protocol.number())], expressions].concat())
 }
 
+/// The node's IPv6 address on the underlay.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Subnet<A: Address> {
+    pub(super) interface: String,
+    pub(super) address: A,
+    /// The Pod ranges of the nodes that have no address in it.
+    pub(super) outside: Vec<A::Network>,
+}
+
 /// The chains that do not depend on individual Services.
-pub(super) fn base_chains<A: Address>(pods: A::Network, gateway: A, closed_ranges: &[A::Network]) -> Vec<Chain<A>> {
+pub(super) fn base_chains<A: Address>(
+    pods: A::Network,
+    gateway: A,
+    subnet: Option<&Subnet<A>>,
+    closed_ranges: &[A::Network],
+) -> Vec<Chain<A>> {
     let goto = |chain: &str| Expr::Verdict(Verdict::Goto(chain.into()));
     let dispatch = |map| Expr::VerdictMap(KEY.into(), map);
     let is_hairpin = Expr::Member(vec![Field::Source, Field::Destination], HAIRPIN.into());
@@ -167,8 +181,12 @@ pub(super) fn base_chains<A: Address>(pods: A::Network, gateway: A, closed_range
     postrouting.push(vec![is_hairpin.clone(), Expr::Snat(gateway)]);
     let is_passing = [Expr::NotIn(Field::Source, pods), Expr::NotIn(Field::Destination, pods)];
     if let Some(all_pods) = Mapping::of(gateway).all_pods() {
-        postrouting
-            .push([&is_passing[..], &[Expr::In(Field::Destination, all_pods), Expr::SnatRandom(gateway)]].concat());
+        let to = |range, rest: &[Expr<A>]| [&is_passing[..], &[Expr::In(Field::Destination, range)], rest].concat();
+        if let Some(Subnet { interface, address, outside }) = subnet {
+            postrouting.extend(outside.iter().map(|range| to(*range, &[Expr::SnatRandom(gateway)])));
+            postrouting.push(to(all_pods, &[Expr::OutputIs(interface.clone()), Expr::SnatRandom(*address)]));
+        }
+        postrouting.push(to(all_pods, &[Expr::SnatRandom(gateway)]));
     }
     postrouting.push([&is_passing[..], &[Expr::MasqueradeRandom]].concat());
     // The mark exempts a packet from policy, so another program's must not count.

@@ -11,7 +11,7 @@ use trellis_gossip::Liveness;
 use super::affinity::{self, Entry};
 use super::frontends::{self, Claim, Frontend, Topology};
 use super::planner::{Owner, Planner};
-use super::ruleset::{self, AFFINITY_TIMEOUTS};
+use super::ruleset::{self, AFFINITY_TIMEOUTS, Subnet};
 use super::{HealthChecks, LoopbackPorts, UDP, loopback};
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
@@ -19,7 +19,7 @@ use crate::kernel::family::{Address, Socket};
 use crate::kernel::table::{Table, Update};
 use crate::state::cluster::{HostPort, NodeRecord};
 use crate::state::inputs::Inputs;
-use crate::state::interfaces::Host;
+use crate::state::interfaces::{Host, UnderlayIpv6};
 use crate::state::stack::{Family, Stack};
 use crate::subsystems::{Change, Subsystem};
 
@@ -44,6 +44,20 @@ enum Kernel {
     InSync,
 }
 
+/// The ports that netd serves itself, in one family.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Listeners {
+    pub(crate) health_checks: watch::Sender<HealthChecks>,
+    pub(crate) loopback_ports: watch::Sender<LoopbackPorts>,
+}
+
+impl Listeners {
+    pub(crate) fn close(&self) {
+        self.health_checks.send_replace(HealthChecks::new());
+        self.loopback_ports.send_replace(LoopbackPorts::new());
+    }
+}
+
 /// The state of this subsystem.
 pub(crate) struct Proxy<A: Address = Ipv4Addr> {
     topology_dirty: bool,
@@ -56,11 +70,12 @@ pub(crate) struct Proxy<A: Address = Ipv4Addr> {
     planner: Planner<A>,
     topology: Option<Topology<A>>,
     host_addresses: BTreeSet<A>,
+    underlay: UnderlayIpv6,
+    subnet: Option<Subnet<A>>,
     host_ports: BTreeMap<A, Vec<HostPort<A>>>,
     /// Owners that were refused a reserved port; kept to log each once.
     refused: BTreeSet<Owner<A>>,
-    health_checks: watch::Sender<HealthChecks>,
-    loopback_ports: watch::Sender<LoopbackPorts>,
+    pub(crate) listeners: Listeners,
     /// Frontends that changed since conntrack was last listed. A later call checks them, at the latest on a tick.
     unchecked: BTreeSet<Frontend<A>>,
     flows_checked: Option<Instant>,
@@ -82,7 +97,7 @@ impl<A: Address> Subsystem for Proxy<A> {
 }
 
 impl<A: Family> Proxy<A> {
-    pub(crate) fn open(health_checks: watch::Sender<HealthChecks>) -> Result<Self, KernelError> {
+    pub(crate) fn open(listeners: Listeners) -> Result<Self, KernelError> {
         Ok(Self {
             topology_dirty: true,
             pods_dirty: true,
@@ -93,23 +108,16 @@ impl<A: Family> Proxy<A> {
             planner: Planner::default(),
             topology: None,
             host_addresses: BTreeSet::new(),
+            underlay: UnderlayIpv6::default(),
+            subnet: None,
             host_ports: BTreeMap::new(),
             refused: BTreeSet::new(),
-            health_checks,
-            loopback_ports: watch::Sender::default(),
+            listeners,
             unchecked: BTreeSet::new(),
             flows_checked: None,
             first_sync: None,
             failure: None,
         })
-    }
-
-    pub(crate) fn watch_health_checks(&self) -> watch::Receiver<HealthChecks> {
-        self.health_checks.subscribe()
-    }
-
-    pub(crate) fn watch_loopback_ports(&self) -> watch::Receiver<LoopbackPorts> {
-        self.loopback_ports.subscribe()
     }
 
     /// Whether the kernel has the planned table.
@@ -122,6 +130,11 @@ impl<A: Family> Proxy<A> {
         let addresses = host.addresses_of().collect();
         self.topology_dirty |= self.host_addresses != addresses;
         self.host_addresses = addresses;
+        if A::IS_IPV6 {
+            let underlay = host.underlay_ipv6();
+            self.topology_dirty |= self.underlay != underlay;
+            self.underlay = underlay;
+        }
     }
 
     /// Takes the IPv4 pod CIDRs that probes do not reach.
@@ -171,7 +184,9 @@ impl<A: Family> Proxy<A> {
             Some(topology) if !self.topology_dirty => (topology, false),
             previous => {
                 let topology = self.read_topology(inputs, stack);
-                let differs = previous.as_ref() != Some(&topology);
+                let subnet = self.read_subnet(inputs);
+                let differs = previous.as_ref() != Some(&topology) || self.subnet != subnet;
+                self.subnet = subnet;
                 (topology, differs)
             }
         };
@@ -181,20 +196,34 @@ impl<A: Family> Proxy<A> {
         for key in changed.iter().map(String::as_str).chain(unchanged) {
             self.claim(Owner::Service(key.into()), frontends::of_service(key, catalog, &topology), &topology);
             let check = frontends::health_check(key, catalog, &topology);
-            self.health_checks.send_if_modified(|checks| match check {
+            self.listeners.health_checks.send_if_modified(|checks| match check {
                 Some(check) => checks.insert(key.into(), check) != Some(check),
                 None => checks.remove(key).is_some(),
             });
         }
         if all || !changed.is_empty() {
             let closed = [catalog.cluster_ip_ranges(), frontends::virtual_ip_ranges(catalog, &topology)].concat();
-            self.planner.set_base(ruleset::base_chains(topology.pod_cidr, topology.gateway, &closed));
+            self.planner.set_base(ruleset::base_chains(
+                topology.pod_cidr,
+                topology.gateway,
+                self.subnet.as_ref(),
+                &closed,
+            ));
         }
         if std::mem::take(&mut self.pods_dirty) || all {
             self.plan_pods(inputs, stack, &topology);
         }
         self.topology = Some(topology);
         self.planner.take_update()
+    }
+
+    fn read_subnet(&self, inputs: &Inputs<'_>) -> Option<Subnet<A>> {
+        let address = inputs.subnet_address(&self.underlay)?;
+        Some(Subnet {
+            interface: self.underlay.name.clone(),
+            address,
+            outside: inputs.ranges_outside_subnet(address).collect(),
+        })
     }
 
     fn read_topology(&self, inputs: &Inputs<'_>, stack: Stack<'_, A>) -> Topology<A> {
@@ -209,7 +238,9 @@ impl<A: Family> Proxy<A> {
         let dead = dead.filter(|member| inputs.cluster.follows_gossip(&member.identity.name));
         let is_heard = |name: &String| inputs.api_is_fresh && inputs.cluster.nodes.get(name).is_some_and(|n| n.heard);
         let dead = dead.map(|member| (member.identity.name.clone(), is_heard(&member.identity.name))).collect();
-        let avoided = self.avoided.iter().map(|cidr| stack.mapping.network(*cidr)).collect();
+        let unprobed = self.avoided.iter().map(|cidr| stack.mapping.network(*cidr));
+        let unavailable = inputs.cluster.nodes.values().filter(|node| A::IS_IPV6 && node.ipv6_unavailable);
+        let avoided = unprobed.chain(unavailable.flat_map(NodeRecord::cidrs::<A>)).collect();
         Topology { name, pod_cidr: stack.cidr(), gateway, addresses, peers, dead, avoided }
     }
 
@@ -225,7 +256,7 @@ impl<A: Family> Proxy<A> {
         for (address, ports) in &current {
             self.claim(Owner::Pod(*address), frontends::of_pod(*address, ports, topology), topology);
         }
-        self.loopback_ports.send_replace(loopback::plan(&current));
+        self.listeners.loopback_ports.send_replace(loopback::plan(&current));
         self.host_ports = current;
     }
 

@@ -94,6 +94,50 @@ fn pods_and_services_work_over_wireguard() {
     expect(&outside, AS_SEEN_OUTSIDE6, 30080, "far", gateway(1));
 }
 
+/// Otherwise an `ipBlock` for the Pod range would admit every client of a node port.
+#[test]
+fn nodes_of_one_ipv6_subnet_show_their_own_addresses_as_they_do_in_ipv4() {
+    let Some(pair) = Pair::new("nodes_of_one_ipv6_subnet_show_their_own_addresses_as_they_do_in_ipv4") else { return };
+    turn_on(&pair, "auto");
+    let (n1, outside) = (&pair.n1, outside(&pair));
+    let (client, far) = (pod(&pair, n1, "client"), pod(&pair, &pair.n2, "far"));
+    expose(&pair, json!({}), &[&far]);
+    let publish = |index: usize, address: &str| {
+        let node = [n1, &pair.n2][index];
+        run(&node.netns, &format!("ip address add {address}/64 dev eth0 nodad"));
+        let internal = json!({"type": "InternalIP", "address": address});
+        let add = |json: &mut serde_json::Value| json["status"]["addresses"].as_array_mut().unwrap().push(internal);
+        pair.put(Kind::Node, &edited(dual_stack_node(index), add));
+        pair.send(|_| Event::KernelChanged);
+    };
+    let assert_seen_as = |source: Ipv6Addr| {
+        expect(&outside, AS_SEEN_OUTSIDE6, 30080, "far", source);
+        expect(&n1.netns, far.ip(), TARGET_PORT, "far", source);
+        expect(&n1.netns, VIP6, 80, "far", source);
+        expect(&client.netns, VIP6, 80, "far", client.ip());
+    };
+    publish(0, "2001:db8:1::1");
+    assert_seen_as(gateway(1));
+    publish(1, "2001:db8:1::2");
+    assert_seen_as("2001:db8:1::1".parse().unwrap());
+
+    run(&n1.netns, "ip address del 2001:db8:1::1/64 dev eth0");
+    pair.send(|_| Event::KernelChanged);
+    assert_seen_as(gateway(1));
+}
+
+#[test]
+fn endpoints_on_a_node_that_has_lost_ipv6_are_avoided() {
+    let Some(pair) = Pair::new("endpoints_on_a_node_that_has_lost_ipv6_are_avoided") else { return };
+    turn_on(&pair, "auto");
+    let (client, near, far) =
+        (pod(&pair, &pair.n1, "client"), pod(&pair, &pair.n1, "near"), pod(&pair, &pair.n2, "far"));
+    expose(&pair, json!({}), &[&near, &far]);
+    let conditions = json!([{"type": "Ready", "status": "True"}, {"type": "IPv6Unavailable", "status": "True"}]);
+    pair.put(Kind::Node, &edited(dual_stack_node(1), |json| json["status"]["conditions"] = conditions));
+    (0..30).for_each(|_| assert_eq!(tcp(&client.netns, VIP6, 80), format!("near {}", client.ip())));
+}
+
 #[test]
 fn turning_ipv6_on_leaves_running_pods_and_the_ipv4_rules_alone() {
     let Some(pair) = Pair::new("turning_ipv6_on_leaves_running_pods_and_the_ipv4_rules_alone") else { return };
