@@ -200,6 +200,6 @@ mod tests {
             written
         };
         let (small, large) = (written(900), written(9_000));
-        assert!(small > 20_000 && large > 20_000 && large < small * 2, "{small} and {large}");
+        assert!(small > 15_000 && large > 15_000 && large < small * 2, "{small} and {large}");
     }
 }

@@ -432,6 +432,7 @@ impl Engine {
     fn status(&self) -> Status {
         let ipv6_cidr = self.cluster.nodes.get(&self.config.node_name).and_then(|node| node.ipv6_cidr);
         let ipv6_problem = match &self.ipv6 {
+            Some(_) if ipv6_cidr.is_some() && self.pods.has_outdated_ipv6_range() => Some(&Problem::OutdatedRange),
             Some(ipv6) => ipv6.problem.as_ref(),
             None if ipv6_cidr.is_some() && !self.pods.kernel_has_ipv6() => Some(&Problem::NoKernelSupport),
             None => None,

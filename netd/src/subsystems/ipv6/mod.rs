@@ -40,6 +40,8 @@ pub(crate) enum Problem {
     MtuTooSmall(u32),
     #[error("the Pod range overlaps the network of the node's address {0}, whose hosts would become unreachable")]
     Overlap(Ipv6Network),
+    #[error("some of its Pods have addresses from an earlier IPv6 range; recreate those Pods, or drain the node")]
+    OutdatedRange,
     #[error("{0}; the kernel needs nftables for IPv6, with nft_fib_ipv6 and nft_reject_ipv6")]
     Kernel(#[from] KernelError),
 }

@@ -173,9 +173,9 @@ impl Pods {
                 match ipam.allocate(&uid, now, min_applied) {
                     Ok(address) => {
                         // A running Pod keeps its families. After a reboot it has an address, but no link.
-                        let can_change = ipam.has_ipv6(address) != self.ipv6.is_ready;
+                        let can_change = ipam.has_ipv6(address) != self.ipv6.is_for_new_pods();
                         if can_change && (!had || matches!(self.rtnl.link(&host_interface(&uid)), Ok(None))) {
-                            ipam.set_ipv6(address, self.ipv6.is_ready);
+                            ipam.set_ipv6(address, self.ipv6.is_for_new_pods());
                             allocated = true;
                         }
                         allocated |= !had;

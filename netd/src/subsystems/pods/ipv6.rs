@@ -22,6 +22,8 @@ pub(super) struct State {
     kernel_has_ipv6: bool,
     /// The last pass found the node ready for IPv6 Pods.
     pub(super) is_ready: bool,
+    /// The Node no longer has the range that some Pods' addresses are in, as after the restore of an older backup.
+    is_outdated: bool,
     /// Pods whose own namespace the next pass reads.
     pub(super) inspect: BTreeSet<String>,
     applied: Option<DesiredLinks<Ipv6Addr>>,
@@ -29,7 +31,18 @@ pub(super) struct State {
 
 impl State {
     pub(super) fn new() -> Self {
-        Self { kernel_has_ipv6: sysctl::has_ipv6(), is_ready: false, inspect: BTreeSet::new(), applied: None }
+        Self {
+            kernel_has_ipv6: sysctl::has_ipv6(),
+            is_ready: false,
+            is_outdated: false,
+            inspect: BTreeSet::new(),
+            applied: None,
+        }
+    }
+
+    /// With new Pods in it, an outdated range would never be left.
+    pub(super) fn is_for_new_pods(&self) -> bool {
+        self.is_ready && !self.is_outdated
     }
 }
 
@@ -38,7 +51,11 @@ impl Pods {
         self.ipv6.kernel_has_ipv6
     }
 
-    /// Says whether new Pods get IPv6.
+    pub(crate) fn has_outdated_ipv6_range(&self) -> bool {
+        self.ipv6.is_outdated
+    }
+
+    /// Says whether the node can carry IPv6.
     pub(crate) fn set_ipv6_ready(&mut self, is_ready: bool) {
         self.ipv6.is_ready = is_ready;
     }
@@ -62,7 +79,9 @@ impl Pods {
         let range = cluster.nodes.get(&self.config.node_name).and_then(|node| node.ipv6_cidr);
         // The saved cluster state may be older than the allocator.
         if synced || ipam.ipv6_prefix().is_none() {
-            self.dirty |= ipam.set_ipv6_prefix(range.map(|range| prefix_of(range.ip())));
+            let prefix = range.map(|range| prefix_of(range.ip()));
+            self.dirty |= ipam.set_ipv6_prefix(prefix);
+            self.ipv6.is_outdated = ipam.ipv6_prefix() != prefix;
         }
     }
 

@@ -128,3 +128,19 @@ fn a_node_that_loses_its_range_keeps_ipv6_until_its_last_ipv6_pod_is_gone() {
     eventually("IPv6 is withdrawn", LIMIT, || !nft(&pair.n1, "list tables").contains("ip6") && version() == 1);
     assert_eq!(sysctl(&pair.n1.netns, "all/forwarding"), "0");
 }
+
+#[test]
+fn after_a_change_of_range_no_new_pod_gets_the_old_one() {
+    let Some(pair) = Pair::new("after_a_change_of_range_no_new_pod_gets_the_old_one") else { return };
+    turn_on(&pair, "auto");
+    let _old = pod(&pair, &pair.n1, "old");
+    pair.put(Kind::Node, &edited(dual_stack_node(0), |json| json["spec"]["podCIDRs"][1] = "fd99::af4:100/120".into()));
+    await_problem(&pair.n1, Some("earlier IPv6 range"));
+    assert_eq!(pod(&pair, &pair.n1, "meanwhile").ipv6, None);
+
+    pair.n1.detach("old");
+    await_problem(&pair.n1, None);
+    let [client, web] = ["client", "web"].map(|name| pod(&pair, &pair.n1, name));
+    assert_eq!(web.ip().segments()[0], 0xfd99);
+    expect(&client.netns, web.ip(), TARGET_PORT, "web", client.ip());
+}
