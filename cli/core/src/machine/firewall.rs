@@ -8,7 +8,7 @@
 mod clients;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -290,9 +290,19 @@ impl<'a> Firewall<'a> {
         commands
     }
 
-    /// No Pod gets the first or the last address of a node's /24. The last two nodes are the least likely to exist.
     fn unused_addresses(&self) -> [IpAddr; 2] {
+        self.unused_addresses_beside(&super::ipv6::loopback_addresses())
+    }
+
+    /// No Pod gets the first or the last address of a node's /24. The last two nodes are the least likely to exist.
+    ///
+    /// netd forwards IPv6 only from or to the node's own range, so the first address is the one before its gateway.
+    fn unused_addresses_beside(&self, on_loopback: &[Ipv6Addr]) -> [IpAddr; 2] {
         let last = self.ipv4_pods.broadcast();
+        if let Some(gateway) = on_loopback.iter().find(|address| self.pods.contains(IpAddr::V6(**address))) {
+            let own = Ipv6Addr::from_bits(gateway.to_bits().saturating_sub(1));
+            return [own.into(), self.pod_address(last)];
+        }
         let other = Ipv4Addr::from_bits(last.to_bits().saturating_sub(256));
         [last, other.max(self.ipv4_pods.network())].map(|address| self.pod_address(address))
     }
@@ -646,5 +656,17 @@ mod tests {
             assert_eq!(blocker.accept("", ""), None, "{chain}");
             assert!(!blocker.name().contains('\x1b'));
         }
+    }
+
+    #[test]
+    fn the_ipv6_probe_starts_in_the_nodes_own_range() {
+        let ipv4 = Firewall::new(&[Role::Worker], "10.244.0.0/16".parse().unwrap(), None);
+        let ipv4 = ipv4.with_ipv6("fd42::/96,fd43::/112".parse().ok());
+        let ipv6 = ipv4.over_ipv6().unwrap();
+        let on_loopback = [Ipv6Addr::LOCALHOST, "fd42::af4:301".parse().unwrap()];
+        let chosen = |firewall: &Firewall<'_>, own| firewall.unused_addresses_beside(own).map(|ip| ip.to_string());
+        assert_eq!(chosen(&ipv6, &on_loopback[..]), ["fd42::af4:300", "fd42::af4:ffff"]);
+        assert_eq!(chosen(&ipv6, &on_loopback[..1]), ["fd42::af4:ffff", "fd42::af4:feff"]);
+        assert_eq!(chosen(&ipv4, &on_loopback[..]), ["10.244.255.255", "10.244.254.255"]);
     }
 }

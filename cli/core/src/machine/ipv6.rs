@@ -1,7 +1,7 @@
 //! Whether this machine can give its Pods IPv6 addresses.
 
 use std::fs;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 
 use trellis_proto::netd::dual_stack_client::DualStackClient;
@@ -80,6 +80,12 @@ fn find_problem(sysctls: &Path, underlay: Option<Underlay>) -> Option<Problem> {
         return Some(Problem::MtuTooSmall { link: name, mtu });
     }
     is_disabled(&name).then_some(Problem::Disabled(name))
+}
+
+/// netd puts the Pods' gateway there.
+pub(super) fn loopback_addresses() -> Vec<Ipv6Addr> {
+    let entries = nix::ifaddrs::getifaddrs().into_iter().flatten().filter(|entry| entry.interface_name == "lo");
+    entries.filter_map(|entry| Some(entry.address?.as_sockaddr_in6()?.ip())).collect()
 }
 
 pub(super) fn is_forwarding() -> bool {

@@ -163,6 +163,7 @@ fn services(cluster: &mut Cluster) -> Outcome {
         }
     };
     check_paths("eth0");
+    super::hosts::node_check(cluster, "n4", "ok    IPv6: forwards packets within");
     let mode = tunnels::Mode(cluster);
     mode.set("vxlan");
     check_paths("trellis-vxlan");

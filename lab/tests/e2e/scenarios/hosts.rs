@@ -25,7 +25,7 @@ fn shell(cluster: &Cluster, node: &str, script: &str) -> Ran {
 
 /// Repeats `trellis node check` until a line begins with `wanted`, and returns the output.
 #[track_caller]
-fn node_check(cluster: &Cluster, node: &str, wanted: &str) -> Ran {
+pub(super) fn node_check(cluster: &Cluster, node: &str, wanted: &str) -> Ran {
     let found = wait::until(wanted, LIMIT, || {
         let ran = shell(cluster, node, "trellis node check");
         if ran.stdout.lines().any(|line| line.starts_with(wanted)) { Ok(ran) } else { Err(format!("{ran:?}")) }
