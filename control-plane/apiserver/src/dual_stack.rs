@@ -2,7 +2,7 @@
 
 use std::net::Ipv6Addr;
 
-use ipnetwork::IpNetwork;
+use ipnetwork::{IpNetwork, Ipv6Network};
 use trellis_model::capabilities::{Capabilities, Capability};
 use trellis_model::dual_stack::{Ranges, Requested};
 use trellis_model::k8s_openapi::api::core::v1::Node;
@@ -17,6 +17,8 @@ use crate::stored::stored_in;
 
 /// Nodes that a refusal names.
 const MAX_NAMED: usize = 20;
+/// Where a node's agent lists the machine's IPv6 networks, separated by commas.
+const NETWORKS_ANNOTATION: &str = "trellis.dev/ipv6-networks";
 
 /// The cluster's IPv6 ranges in this member's replica.
 pub(crate) fn ranges(store: &Store) -> Option<Ranges> {
@@ -43,10 +45,10 @@ pub fn change(store: &Store, value: Option<&str>) -> Result<Option<Op>, ApiError
             )));
         }
     };
-    let nodes: Vec<Node> = stored_in(store, "")?.into_iter().map(|(_, node)| node).collect();
+    let nodes = nodes(store)?;
     check_capability(&nodes)?;
-    check_node_addresses(&nodes, wanted)?;
-    check_service_cidrs(store, wanted)?;
+    check_node_networks(&nodes, wanted)?;
+    check_service_cidrs(store, &nodes, wanted)?;
     Ok(Some(enable(wanted)))
 }
 
@@ -74,26 +76,44 @@ fn check_capability(nodes: &[Node]) -> Result<(), ApiError> {
     )))
 }
 
-fn check_node_addresses(nodes: &[Node], wanted: Ranges) -> Result<(), ApiError> {
+/// Names a node's address or network that the range overlaps.
+pub(crate) fn overlap_with_nodes(nodes: &[Node], range: Ipv6Network) -> Option<String> {
     for node in nodes {
         let listed = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-        for address in listed.filter_map(|entry| entry.address.parse::<Ipv6Addr>().ok()) {
-            if let Some(range) = [wanted.pods(), wanted.services()].iter().find(|range| range.contains(address)) {
-                let node = name(node);
-                return Err(ApiError::BadRequest(format!("{range} contains {address}, the address of node {node}")));
-            }
+        let mut addresses = listed.filter_map(|entry| entry.address.parse::<Ipv6Addr>().ok());
+        if let Some(address) = addresses.find(|address| range.contains(*address)) {
+            return Some(format!("contains {address}, the address of node {}", name(node)));
+        }
+        let published = node.metadata.annotations.as_ref().and_then(|all| all.get(NETWORKS_ANNOTATION));
+        let entries = published.into_iter().flat_map(|text| text.split(','));
+        let mut networks = entries.filter_map(|text| text.parse::<Ipv6Network>().ok());
+        if let Some(network) = networks.find(|network| network.overlaps(range)) {
+            return Some(format!("overlaps {network}, a network of node {}", name(node)));
+        }
+    }
+    None
+}
+
+pub(crate) fn nodes(store: &Store) -> Result<Vec<Node>, ApiError> {
+    Ok(stored_in(store, "")?.into_iter().map(|(_, node)| node).collect())
+}
+
+fn check_node_networks(nodes: &[Node], wanted: Ranges) -> Result<(), ApiError> {
+    for range in [wanted.pods(), wanted.services()] {
+        if let Some(why) = overlap_with_nodes(nodes, range) {
+            return Err(ApiError::BadRequest(format!("{range} {why}; choose another range, or use ipv6=auto")));
         }
     }
     Ok(())
 }
 
 /// The IPv6 ranges of ServiceCIDRs had no effect so far, so they were not checked.
-fn check_service_cidrs(store: &Store, wanted: Ranges) -> Result<(), ApiError> {
+fn check_service_cidrs(store: &Store, nodes: &[Node], wanted: Ranges) -> Result<(), ApiError> {
     for (_, object) in stored_in::<ServiceCIDR>(store, "")? {
         for range in service::ranges(&object) {
-            if let IpNetwork::V6(range) = range
-                && let Err(why) = Ranges::new(wanted.pods(), range)
-            {
+            let IpNetwork::V6(range) = range else { continue };
+            let invalid = Ranges::new(wanted.pods(), range).err().map(|why| why.to_string());
+            if let Some(why) = invalid.or_else(|| overlap_with_nodes(nodes, range)) {
                 let name = object.metadata.name.as_deref().unwrap_or_default();
                 return Err(ApiError::BadRequest(format!("cannot turn IPv6 on with the ServiceCIDR {name}: {why}")));
             }

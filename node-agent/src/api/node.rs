@@ -280,7 +280,10 @@ impl NodeReporter {
             Ok(node) => node,
             Err(error) => return matches!(error, ApiError::NotFound(_)),
         };
-        if devices.annotate(&mut node) || NodeIpv6::of(&node).is_on() != self.ipv6.borrow().is_on() {
+        if devices.annotate(&mut node)
+            || node_ipv6::annotate_networks(&mut node)
+            || NodeIpv6::of(&node).is_on() != self.ipv6.borrow().is_on()
+        {
             return true;
         }
         let certificates = node.metadata.annotations.unwrap_or_default().remove(VALIDITY_ANNOTATION);
@@ -366,13 +369,13 @@ impl NodeReporter {
     /// that the node was registered with.
     async fn labelled(&self, key: &ObjectKey, mut node: Node, devices: &NodeReport) -> Result<Node, ApiError> {
         let has_devices_changed = devices.annotate(&mut node);
+        let has_changed = node_ipv6::annotate_networks(&mut node) || has_devices_changed;
         let certificates = validity_annotation(&self.pki_dir);
         let annotations = node.metadata.annotations.get_or_insert_default();
         let published = annotations.insert(VALIDITY_ANNOTATION.to_owned(), certificates.clone());
         let have = node.metadata.labels.get_or_insert_default();
         let wanted = self.own_labels();
-        if !has_devices_changed && published == Some(certificates) && wanted.iter().all(|(k, v)| have.get(k) == Some(v))
-        {
+        if !has_changed && published == Some(certificates) && wanted.iter().all(|(k, v)| have.get(k) == Some(v)) {
             return Ok(node);
         }
         have.extend(wanted);

@@ -1,18 +1,23 @@
-//! Chooses the IPv6 address that a dual-stack node publishes.
+//! Chooses the IPv6 address that a dual-stack node publishes, and lists the IPv6 networks of any node.
 //!
 //! It is not configured, because a router may change the prefix at any time. Only the link of the advertise address and
 //! that of a default route count, so the addresses of Docker's bridge, a VPN and netd are not chosen.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr};
 
+use k8s_openapi::api::core::v1::Node;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::libc::{IFA_F_DADFAILED, IFA_F_DEPRECATED, IFA_F_PERMANENT, IFA_F_TEMPORARY, IFA_F_TENTATIVE, RTF_REJECT};
 
 const UNUSABLE: u32 = IFA_F_TEMPORARY | IFA_F_DEPRECATED | IFA_F_TENTATIVE | IFA_F_DADFAILED;
 const SCOPE_GLOBAL: u32 = 0;
 const HOST_PREFIX_LENGTH: u32 = 128;
+/// The API server refuses IPv6 ranges that overlap the networks in this annotation, so it is there before IPv6 is on.
+const NETWORKS_ANNOTATION: &str = "trellis.dev/ipv6-networks";
+const MAX_NETWORKS: usize = 32;
 
 /// A row of `/proc/net/if_inet6`.
 #[derive(Debug)]
@@ -63,6 +68,34 @@ pub(super) fn find(advertise_address: IpAddr, current: Option<Ipv6Addr>) -> std:
         newest_first: listed.iter().filter_map(address_of).collect(),
     };
     Ok(addresses.choose(current))
+}
+
+/// Lists the machine's networks on its Node. Returns whether that changed the Node.
+pub(super) fn annotate_networks(node: &mut Node) -> bool {
+    match read_table("if_inet6") {
+        Ok(table) => set_networks(node, &table),
+        Err(error) => {
+            tracing::warn!(%error, "cannot list the machine's IPv6 networks; will retry");
+            false
+        }
+    }
+}
+
+fn set_networks(node: &mut Node, table: &str) -> bool {
+    let mut networks = BTreeSet::new();
+    // The Pods' gateway is on lo.
+    for found in table.lines().filter_map(Candidate::parse).filter(|row| row.scope == SCOPE_GLOBAL && row.link != "lo")
+    {
+        let host_bits = u128::MAX.checked_shr(found.prefix_length).unwrap_or(0);
+        networks.insert((found.prefix_length, Ipv6Addr::from_bits(found.address.to_bits() & !host_bits)));
+    }
+    if networks.is_empty() {
+        return node.metadata.annotations.as_mut().is_some_and(|all| all.remove(NETWORKS_ANNOTATION).is_some());
+    }
+    let widest = networks.iter().take(MAX_NETWORKS).map(|(length, network)| format!("{network}/{length}"));
+    let text = widest.collect::<Vec<_>>().join(",");
+    let annotations = node.metadata.annotations.get_or_insert_default();
+    annotations.insert(NETWORKS_ANNOTATION.to_owned(), text.clone()) != Some(text)
 }
 
 /// Empty if the kernel has no IPv6.
@@ -175,5 +208,29 @@ mod tests {
         };
         let routes = row("40", "00000001", "eth1") + &row("00", "00450003", "eth0") + &row("00", "00200200", "lo");
         assert_eq!(Vec::from_iter(default_route_links(&routes)), ["eth0"]);
+    }
+
+    #[test]
+    fn the_networks_are_bounded_and_written_only_when_they_change() {
+        let row = |address: &str, length: u8, scope: u8, link: &str| {
+            let bits = address.parse::<Ipv6Addr>().unwrap().to_bits();
+            format!("{bits:032x} 02 {length:02x} {scope:02x} 80 {link}\n")
+        };
+        let listed = |node: &Node| node.metadata.annotations.as_ref()?.get(NETWORKS_ANNOTATION).cloned();
+        let mut node = Node::default();
+        let ignored = row("fe80::1", 64, 0x20, "eth0") + &row("fd42::af4:1", 128, 0, "lo");
+        assert!(!set_networks(&mut node, &ignored));
+        assert_eq!(node, Node::default());
+
+        let lan = row("2001:db8::7", 128, 0, "eth1") + &row("fd00:30::11", 64, 0, "eth0");
+        assert!(set_networks(&mut node, &lan));
+        assert_eq!(listed(&node).unwrap(), "fd00:30::/64,2001:db8::7/128");
+        assert!(!set_networks(&mut node, &(lan + &row("fd00:30::99", 64, 0, "eth0"))));
+
+        let many: String = (1..100).map(|i| row(&format!("fd00:{i}::1"), 64, 0, "eth0")).collect();
+        assert!(set_networks(&mut node, &many));
+        assert_eq!(listed(&node).unwrap().split(',').count(), MAX_NETWORKS);
+        assert!(set_networks(&mut node, &ignored));
+        assert_eq!(listed(&node), None);
     }
 }

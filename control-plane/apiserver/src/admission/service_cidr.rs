@@ -1,4 +1,5 @@
-//! Keeps ServiceCIDRs apart from the Pod network and the virtual IPs, and IPAddresses apart from the cluster IPs in use.
+//! Keeps ServiceCIDRs apart from the Pod network, the nodes' IPv6 networks and the virtual IPs, and IPAddresses
+//! apart from the cluster IPs in use.
 
 use ipnetwork::{IpNetwork, Ipv4Network};
 use trellis_model::dual_stack::Ranges;
@@ -26,8 +27,12 @@ impl Plugin for ServiceCidrs {
                     let range = match (text.parse(), dual_stack::ranges(request.store)) {
                         (Ok(IpNetwork::V4(range)), _) => range,
                         (Ok(IpNetwork::V6(range)), Some(own)) => {
-                            let problem = Ranges::new(own.pods(), range).err();
-                            let cause = problem.map(|why| FieldError::invalid(&path, &**text, &why.to_string()));
+                            let mut problem = Ranges::new(own.pods(), range).err().map(|why| why.to_string());
+                            // The default ServiceCIDR must be able to list the cluster's own range.
+                            if problem.is_none() && range != own.services() {
+                                problem = dual_stack::overlap_with_nodes(&dual_stack::nodes(request.store)?, range);
+                            }
+                            let cause = problem.map(|why| FieldError::invalid(&path, &**text, &why));
                             ApiError::refuse_invalid(object.kind(), object.name(), Vec::from_iter(cause))?;
                             continue;
                         }

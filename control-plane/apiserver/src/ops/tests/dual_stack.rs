@@ -86,6 +86,30 @@ async fn ipv6_is_turned_on_once_and_only_with_capable_nodes() {
 }
 
 #[tokio::test]
+async fn no_range_may_overlap_a_nodes_network() {
+    let bed = ipv4_cluster().await;
+    let metadata = json!({"name": "n1", "annotations": {"trellis.dev/ipv6-networks": "bad,fd00:30::/64,fd50::7/128"}});
+    let node =
+        json!({"apiVersion": "v1", "kind": "Node", "metadata": metadata, "status": {"declaredFeatures": ["IPv6"]}});
+    bed.create(Resource::Node, &node).await.unwrap();
+    let add_range = async |cidr: &str| {
+        let mut object =
+            json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": "more"}});
+        object["spec"] = json!({"cidrs": [cidr]});
+        bed.create(Resource::ServiceCIDR, &object).await
+    };
+    let names_node = |error: ApiError| assert!(error.to_string().contains("a network of node n1"), "{error}");
+    for ranges in ["fd42::/96,fd00:30::/112", "fd00:30::/64,fd43::/112", "fd42::/96,fd50::/64"] {
+        names_node(refused(set(&bed, ranges).await));
+    }
+    add_range("fd00:30::1:0/112").await.unwrap();
+    names_node(refused(set(&bed, RANGES).await));
+    bed.delete(&admin(), &target(Resource::ServiceCIDR, "more"), None).await.unwrap();
+    set(&bed, RANGES).await.unwrap();
+    names_node(refused(add_range("fd00:30::1:0/112").await));
+}
+
+#[tokio::test]
 async fn a_new_service_gets_the_families_that_it_and_the_cluster_allow() {
     let [prefer, require] = ["PreferDualStack", "RequireDualStack"];
     let selector = json!({"app": "web"});
