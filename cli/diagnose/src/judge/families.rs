@@ -90,6 +90,22 @@ pub(super) fn of_slices(cx: Context<'_>, service: &Service, slices: &[&EndpointS
     unserved.filter_map(explain).collect()
 }
 
+/// The built-in load balancer's IPv6 addresses are those of the nodes. Returns the fix if no node can lend one.
+pub(super) fn load_balancer_remedy(cx: Context<'_>, service: &Service) -> Option<&'static str> {
+    let spec = service.spec();
+    if spec.load_balancer_class.is_some() || !service::families(spec).contains(&IpFamily::V6) {
+        return None;
+    }
+    let serves = |node: &Node| {
+        let has_address = dual_stack::node_pod_range(node).and(dual_stack::node_address(node)).is_some();
+        has_address && problem_of(node).is_none()
+    };
+    if cx.everywhere::<Node>()?.into_iter().any(serves) {
+        return None;
+    }
+    Some("give a node a working IPv6 address, because none has one; `trellis cluster ipv6` shows what each lacks")
+}
+
 /// A client needs one of the Service's families. A node reaches Services without an IPv6 address of its own.
 pub(super) fn of_client(cx: Context<'_>, pod: &Pod, service: &Service) -> Option<Finding> {
     let is_only_ipv6 = service::families(service.spec()) == [IpFamily::V6];

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use trellis_model::dual_stack::IpFamily;
 use trellis_model::k8s_openapi::api::apps::v1::StatefulSet;
 use trellis_model::k8s_openapi::api::core::v1::{Endpoints, Node, Pod, Service};
 use trellis_model::k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -372,9 +373,18 @@ fn missing_address(cx: Context<'_>, service: &Service) -> Option<Finding> {
             "an eligible node needs an interface in that subnet and, with externalTrafficPolicy: Local, a Ready Pod";
         return Some(Finding::new(Reason::NoLoadBalancer, format!("no node holds {address}"), fix));
     }
+    let ipv6_remedy = families::load_balancer_remedy(cx, service);
     if service.status().load_balancer.iter().any(|status| items(&status.ingress).next().is_some()) {
         cx.checked("it has a load balancer address");
+        if let Some(fix) = ipv6_remedy {
+            cx.warn(format!("the load balancer of Service {} has no IPv6 address; {fix}", service.name()));
+        }
         return None;
+    }
+    if let Some(fix) = ipv6_remedy
+        && trellis_model::service::families(service.spec()) == [IpFamily::V6]
+    {
+        return Some(Finding::new(Reason::NoLoadBalancer, CAUSE, format!("{fix}. Or give the Service IPv4 too")));
     }
     let conflict = cx.warning(service.uid(), &["SyncLoadBalancerFailed"]).map(str::to_owned);
     let fix = match &service.spec().load_balancer_class {

@@ -132,3 +132,17 @@ fn a_nodes_own_problem_is_the_remedy_for_its_pods() {
     let server = object(Resource::Pod, "web", ready("web", &BOTH[..1]));
     assert_says(&Case::new(&[only_ipv6(), server, node]).first(), "fix node n2 (the MTU is too small)");
 }
+
+#[test]
+fn a_load_balancer_needs_a_node_with_an_ipv6_address() {
+    let of = |families: &[&str], ingress: Value| {
+        let spec = json!({"type": "LoadBalancer", "selector": {"app": "web"}, "ports": [{"port": 80}], "ipFamilies": families});
+        let fields = json!({"spec": spec, "status": {"loadBalancer": {"ingress": ingress}}});
+        let server = object(Resource::Pod, "web", ready("web", &BOTH));
+        report(&Case::new(&[object(Resource::Service, "web", fields), server, node()]))
+    };
+    assert_says(&of(&["IPv6"], json!([])).findings[0], "give a node a working IPv6 address");
+    assert_says(&of(&["IPv4"], json!([])).findings[0], "builtin-load-balancer");
+    let half = of(&["IPv4", "IPv6"], json!([{"ip": "192.0.2.1"}]));
+    assert!(half.warnings.concat().contains("has no IPv6 address; give a node"), "{:?}", half.warnings);
+}

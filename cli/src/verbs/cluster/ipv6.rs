@@ -1,6 +1,7 @@
 //! `cluster ipv6`: the cluster's IPv6 ranges, and the nodes, Pods and Services that still lack IPv6.
 
 use std::collections::BTreeMap;
+use std::net::Ipv6Addr;
 
 use serde_json::{Value, json};
 use trellis_model::capabilities::{Capabilities, Capability};
@@ -8,7 +9,7 @@ use trellis_model::dual_stack::{IpFamily, Ranges, node_address, node_pod_range, 
 use trellis_model::k8s_openapi::api::core::v1::{Node, Pod, Service};
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_model::resources::is_finished;
-use trellis_model::service::{FamilyPolicy, families};
+use trellis_model::service::{FamilyPolicy, ServiceType, families};
 use trellis_model::settings::IPV6;
 use trellis_model::{Resource, conditions};
 
@@ -38,6 +39,8 @@ enum Reason {
     NodeLacksIpv6,
     StartedEarlier,
     CreatedEarlier,
+    NoEndpoint,
+    NoLoadBalancerAddress,
 }
 
 impl Reason {
@@ -50,6 +53,8 @@ impl Reason {
             Self::NodeLacksIpv6 => "its node lacks IPv6",
             Self::StartedEarlier => "it started before its node had IPv6; recreate it",
             Self::CreatedEarlier => "it was created before IPv6 was on; set its ipFamilies to [IPv4, IPv6]",
+            Self::NoEndpoint => "none of its Pods has an IPv6 address",
+            Self::NoLoadBalancerAddress => "its load balancer has no IPv6 address; `trellis why` shows the cause",
         }
     }
 }
@@ -108,7 +113,7 @@ fn find<'a>(nodes: &'a [Node], pods: &'a [Pod], services: &'a [Service]) -> Vec<
         add(Resource::Pod, &pod.metadata, of_pod(pod, &by_name));
     }
     for service in services {
-        add(Resource::Service, &service.metadata, of_service(service));
+        add(Resource::Service, &service.metadata, of_service(service, pods));
     }
     found
 }
@@ -149,12 +154,39 @@ fn of_pod(pod: &Pod, nodes: &BTreeMap<&str, &Node>) -> Option<Reason> {
     }
 }
 
-fn of_service(service: &Service) -> Option<Reason> {
+fn of_service(service: &Service, pods: &[Pod]) -> Option<Reason> {
     let spec = service.spec.as_ref()?;
     // The DNS Service cannot have IPv6, whatever it prefers.
     let is_dns = (namespace(&service.metadata), name(&service.metadata)) == ("kube-system", "kube-dns");
     let prefers_ipv6 = FamilyPolicy::of(spec) == FamilyPolicy::PreferDualStack && !is_dns;
-    (prefers_ipv6 && !families(spec).contains(&IpFamily::V6)).then_some(Reason::CreatedEarlier)
+    if !families(spec).contains(&IpFamily::V6) {
+        prefers_ipv6.then_some(Reason::CreatedEarlier)
+    } else if selects_only_ipv4(service, pods) {
+        Some(Reason::NoEndpoint)
+    } else if ServiceType::of(spec) == ServiceType::LoadBalancer && !has_ipv6_ingress(service) {
+        Some(Reason::NoLoadBalancerAddress)
+    } else {
+        None
+    }
+}
+
+fn selects_only_ipv4(service: &Service, pods: &[Pod]) -> bool {
+    let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+    let Some(selector) = selector.filter(|selector| !selector.is_empty()) else { return false };
+    let is_selected = |pod: &&Pod| {
+        let has_label =
+            |(key, value)| pod.metadata.labels.as_ref().and_then(|all| all.get::<String>(key)) == Some(value);
+        pod.metadata.namespace == service.metadata.namespace && !is_finished(pod) && selector.iter().all(has_label)
+    };
+    let statuses = || pods.iter().filter(is_selected).filter_map(|pod| pod.status.as_ref());
+    let has = |family| statuses().any(|status| pod_ip(status, family).is_some());
+    has(IpFamily::V4) && !has(IpFamily::V6)
+}
+
+/// A host name may stand for an IPv6 address.
+fn has_ipv6_ingress(service: &Service) -> bool {
+    let points = service.status.iter().filter_map(|status| status.load_balancer.as_ref()?.ingress.as_ref());
+    points.flatten().any(|point| point.ip.as_ref().is_none_or(|ip| ip.parse::<Ipv6Addr>().is_ok()))
 }
 
 fn name(metadata: &ObjectMeta) -> &str {
@@ -252,5 +284,19 @@ mod tests {
             ("PreferDualStack", Reason::CreatedEarlier),
         ];
         assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn a_service_with_ipv6_is_listed_while_nothing_answers_there() {
+        let reason = |pod_address: &str, ingress: &str| {
+            let addresses = json!([{"ip": "10.244.0.2"}, {"ip": pod_address}]);
+            let mut pod: Pod = object("web", json!({"containers": []}), json!({"podIPs": addresses}));
+            pod.metadata.labels = Some([("app".to_owned(), "web".to_owned())].into());
+            let spec = json!({"type": "LoadBalancer", "ipFamilies": ["IPv4", "IPv6"], "selector": {"app": "web"}});
+            of_service(&object("web", spec, json!({"loadBalancer": {"ingress": [{"ip": ingress}]}})), &[pod])
+        };
+        assert_eq!(reason("10.244.0.2", "2001:db8::1"), Some(Reason::NoEndpoint));
+        assert_eq!(reason("fd42::af4:2", "192.0.2.1"), Some(Reason::NoLoadBalancerAddress));
+        assert_eq!(reason("fd42::af4:2", "2001:db8::1"), None);
     }
 }
