@@ -129,6 +129,31 @@ impl<A: Bound> Graph<A> {
         is_wanted: impl Fn(Option<&Id>, Option<&Id>) -> bool,
         limit: usize,
     ) -> Self {
+        Self::in_families(world, compiled, ranges, &IpFamily::ALL, is_wanted, limit)
+    }
+
+    /// The connections between these workloads in one family.
+    pub fn between(world: &World, workloads: &BTreeSet<&Id>, family: IpFamily) -> Self {
+        let is_listed = |id: Option<&Id>| id.is_some_and(|id| workloads.contains(id));
+        Self::in_families(
+            world,
+            &compile(world),
+            &[],
+            &[family],
+            |from, to| is_listed(from) && is_listed(to),
+            usize::MAX,
+        )
+    }
+
+    /// `families` limits only the connections between workloads.
+    fn in_families(
+        world: &World,
+        compiled: &[PodPolicy],
+        ranges: &[Range<A>],
+        families: &[IpFamily],
+        is_wanted: impl Fn(Option<&Id>, Option<&Id>) -> bool,
+        limit: usize,
+    ) -> Self {
         let with = |rules: &Rules, address: IpAddr| allowed_ports(rules, |peers| peers.contains(address));
         let mut graph = Self::default();
         for (from, own) in world.members.iter().zip(compiled) {
@@ -141,6 +166,9 @@ impl<A: Bound> Graph<A> {
                     continue;
                 }
                 for (source, destination) in shared(&from.pod, &to.pod) {
+                    if !families.contains(&IpFamily::of(source)) {
+                        continue;
+                    }
                     let ports = with(&own.egress, destination).intersection(&with(&theirs.ingress, source));
                     graph.add(workload(), End::Workload(to.workload.clone()), &ports);
                 }
@@ -169,6 +197,13 @@ impl<A: Bound> Graph<A> {
         if !ports.is_empty() {
             let entry = self.0.entry((from, to)).or_default();
             *entry = entry.union(ports);
+        }
+    }
+
+    /// Adds what `other` allows. Both must have been made with the same ranges, or one with none.
+    pub fn include(&mut self, other: &Self) {
+        for ((from, to), ports) in &other.0 {
+            self.add(from.clone(), to.clone(), ports);
         }
     }
 

@@ -2,9 +2,9 @@
 
 use serde_json::json;
 
-use super::graph::dual_stack_ranges;
-use super::world::{Objects, World};
-use super::{Graph, Inputs, render};
+use super::connections::Connections;
+use super::world::Objects;
+use super::{Inputs, render};
 use crate::error::CliError;
 use crate::manifest::Source;
 use crate::output::{self, table};
@@ -30,13 +30,6 @@ enum Format {
     Json,
 }
 
-/// What is opened, and what is closed.
-pub fn changes(before: &World, after: &World) -> [Graph; 2] {
-    let ranges = dual_stack_ranges(&[before, after]);
-    let (before, after) = (Graph::of(before, &ranges), Graph::of(after, &ranges));
-    [after.without(&before).merged(), before.without(&after).merged()]
-}
-
 pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
     let read = |source: &Source| Objects::of_manifests(&source.read("net diff")?, &session.namespace);
     let applied = read(&args.inputs.source)?;
@@ -46,7 +39,7 @@ pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
     };
     let (before, after) = (base.world(args.inputs.pod_cidr)?, base.with(applied).world(args.inputs.pod_cidr)?);
     after.warnings.iter().for_each(|warning| eprintln!("Warning: {}", output::escaped(warning)));
-    let [opened, closed] = changes(&before, &after);
+    let [opened, closed] = Connections::changes(&before, &after);
     let labelled = |word: &str, graph| -> Vec<Vec<String>> {
         render::rows(graph).into_iter().map(|row| [vec![word.to_owned()], row].concat()).collect()
     };

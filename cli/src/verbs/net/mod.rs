@@ -2,6 +2,7 @@
 
 mod answer;
 mod can_reach;
+mod connections;
 mod diff;
 mod endpoints;
 pub(super) mod flows;
@@ -22,6 +23,7 @@ use std::net::IpAddr;
 use ipnetwork::Ipv4Network;
 pub(super) use trellis_diagnose::net::{graph, ports};
 
+use self::connections::Connections;
 use self::world::Objects;
 use crate::error::CliError;
 use crate::manifest::Source;
@@ -96,7 +98,7 @@ async fn connectivity(session: &Session, args: &Connectivity) -> Result<(), CliE
     };
     let world = objects.world(*pod_cidr)?;
     world.warnings.iter().for_each(|warning| eprintln!("Warning: {}", output::escaped(warning)));
-    let mut graph = Graph::of(&world, &graph::dual_stack_ranges(&[&world]));
-    graph.narrow_to(session.namespace_given.then_some(&session.namespace));
-    output::print(&render::graph(&graph.merged(), args.output))
+    let mut connections = Connections::of(&world);
+    connections.graph.narrow_to(session.namespace_given.then_some(&session.namespace));
+    output::print(&render::graph(&connections, args.output))
 }

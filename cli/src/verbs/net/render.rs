@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use serde::Serialize;
+use trellis_model::dual_stack::IpFamily;
 
-use super::{End, Graph};
+use super::End;
+use super::connections::Connections;
 use crate::output::{escaped, table};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -27,13 +29,20 @@ pub struct Entry {
     dst: String,
     protocol: &'static str,
     ports: Vec<String>,
+    /// Only where two dual-stack workloads differ between the families.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    family: Option<&'static str>,
 }
 
-pub fn entries(graph: &Graph) -> Vec<Entry> {
+pub fn entries(connections: &Connections) -> Vec<Entry> {
     let mut all = Vec::new();
-    for ((from, to), ports) in &graph.0 {
-        let entry = |(protocol, ports)| Entry { src: from.to_string(), dst: to.to_string(), protocol, ports };
-        all.extend(ports.by_protocol().into_iter().map(entry));
+    for pair @ (from, to) in connections.graph.0.keys() {
+        for (family, ports) in connections.parts(pair) {
+            let family = family.map(IpFamily::name);
+            let entry =
+                |(protocol, ports)| Entry { src: from.to_string(), dst: to.to_string(), protocol, ports, family };
+            all.extend(ports.by_protocol().into_iter().map(entry));
+        }
     }
     all.sort();
     all
@@ -44,11 +53,12 @@ pub fn json(value: &impl Serialize) -> String {
 }
 
 /// Source, destination and ports, safe for a terminal.
-pub fn rows(graph: &Graph) -> Vec<Vec<String>> {
-    graph.0.iter().map(|((from, to), ports)| vec![one_line(from), one_line(to), ports.to_string()]).collect()
+pub fn rows(connections: &Connections) -> Vec<Vec<String>> {
+    let pairs = connections.graph.0.keys();
+    pairs.map(|pair| vec![one_line(&pair.0), one_line(&pair.1), connections.label(pair)]).collect()
 }
 
-pub fn graph(graph: &Graph, format: Format) -> String {
+pub fn graph(graph: &Connections, format: Format) -> String {
     match format {
         Format::Table => table::render(["SOURCE", "DESTINATION", "PORTS"], &rows(graph)),
         Format::Json => json(&entries(graph)),
@@ -61,10 +71,11 @@ fn one_line(end: &End) -> String {
     escaped(&end.to_string()).replace(['\n', '\t'], " ")
 }
 
-fn dot(graph: &Graph) -> String {
+fn dot(connections: &Connections) -> String {
     let quoted = |end: &End| one_line(end).replace('\\', "\\\\").replace('"', "\\\"");
     let mut out = String::from("digraph connectivity {\n  rankdir=LR;\n  node [shape=box];\n");
-    for ((from, to), ports) in &graph.0 {
+    for pair @ (from, to) in connections.graph.0.keys() {
+        let ports = connections.label(pair);
         let _ = writeln!(out, "  \"{}\" -> \"{}\" [label=\"{ports}\"];", quoted(from), quoted(to));
     }
     out + "}\n"
@@ -76,13 +87,14 @@ const CHARACTER: usize = 8;
 const GAP: usize = 320;
 
 /// Every edge leaves from a row of its own, so that its label covers no other.
-fn svg(graph: &Graph) -> String {
+fn svg(connections: &Connections) -> String {
+    let graph = &connections.graph;
     let xml = |end: &End| one_line(end).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     let destinations: Vec<&End> = graph.0.keys().map(|(_, to)| to).collect::<BTreeSet<_>>().into_iter().collect();
     let width_of =
         |texts: &mut dyn Iterator<Item = String>| CHARACTER * (texts.map(|t| t.len()).max().unwrap_or(0) + 2);
     let left = width_of(&mut graph.0.keys().map(|(from, _)| one_line(from)));
-    let labels = left + width_of(&mut graph.0.values().map(ToString::to_string));
+    let labels = left + width_of(&mut graph.0.keys().map(|pair| connections.label(pair)));
     let right = labels + GAP;
     let width = right + width_of(&mut destinations.iter().map(|to| one_line(to))) + 1;
     let height = ROW * (graph.0.len() + 1);
@@ -110,7 +122,8 @@ fn svg(graph: &Graph) -> String {
     for group in edges.chunk_by(|(_, (a, _)), (_, (b, _))| a.0 == b.0) {
         let (first_y, ((from, _), _)) = group[0];
         node(&mut out, from, (1, left - 1), first_y + ROW * (group.len() - 1) / 2, group.len());
-        for (y, ((_, to), ports)) in group {
+        for (y, (pair @ (_, to), _)) in group {
+            let ports = connections.label(pair);
             let (end_y, middle) = (destination_y(to), labels + GAP / 2);
             let _ = writeln!(
                 out,

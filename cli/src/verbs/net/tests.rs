@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 use trellis_model::policy::{PortRange, Protocol};
 
-use super::graph::dual_stack_ranges;
+use super::connections::Connections;
 use super::policies::{Direction, Remote};
 use super::ports::Ports;
+use super::render;
 use super::world::{Objects, World};
-use super::{Graph, diff, render};
 use crate::manifest::Input;
 
 const APPLICATION: &str = "
@@ -51,12 +51,12 @@ fn world(objects: &Objects) -> World {
     objects.world("10.244.0.0/16".parse().unwrap()).unwrap()
 }
 
-fn graph(texts: &[&str]) -> Graph {
+fn graph(texts: &[&str]) -> Connections {
     let world = world(&objects(texts).unwrap());
-    Graph::of(&world, &dual_stack_ranges(&[&world])).merged()
+    Connections::of(&world)
 }
 
-fn lines(graph: &Graph) -> Vec<String> {
+fn lines(graph: &Connections) -> Vec<String> {
     render::rows(graph).iter().map(|row| row.join(" ")).collect()
 }
 
@@ -82,10 +82,13 @@ fn manifests_alone_give_the_connections() {
 fn a_diff_shows_what_closes_and_what_opens() {
     let base = objects(&[APPLICATION, POLICY]).unwrap();
     let change = objects(&[&POLICY.replace("{port: sql}", "{port: 5433}")]).unwrap();
-    let [opened, closed] = diff::changes(&world(&base), &world(&base.with(change)));
+    let [opened, closed] = Connections::changes(&world(&base), &world(&base.with(change)));
     assert_eq!(lines(&opened), ["default/web[Deployment] data/db[StatefulSet] TCP 5433"]);
     assert_eq!(lines(&closed), ["default/web[Deployment] data/db[StatefulSet] TCP 5432"]);
-    assert_eq!(diff::changes(&world(&base), &world(&base.with(base.clone()))), [Graph::default(), Graph::default()]);
+    assert_eq!(
+        Connections::changes(&world(&base), &world(&base.with(base.clone()))),
+        [Connections::default(), Connections::default()]
+    );
 }
 
 #[test]
@@ -114,7 +117,7 @@ fn names_stay_text_in_every_format() {
     assert!(render::graph(&graph, render::Format::Svg).contains("default/&lt;a&gt;\"^[[Deployment]"));
     assert!(render::graph(&graph, render::Format::Dot).contains(r#""default/<a>\"^[[Deployment]" ->"#));
     assert!(!render::graph(&graph, render::Format::Table).contains('\x1b'));
-    assert!(render::graph(&Graph::default(), render::Format::Svg).ends_with("</svg>\n"));
+    assert!(render::graph(&Connections::default(), render::Format::Svg).ends_with("</svg>\n"));
 }
 
 #[test]
@@ -172,7 +175,7 @@ spec: {template: {metadata: {labels: {app: db}}, spec: {containers: [{name: c}]}
         let policy = POLICY.replace("kubernetes.io/metadata.name: default", label);
         let base = objects(&[APPLICATION, live, &policy]).unwrap();
         let after = base.with(objects(&[manifests]).unwrap());
-        diff::changes(&world(&base), &world(&after)).iter().flat_map(lines).collect::<Vec<_>>()
+        Connections::changes(&world(&base), &world(&after)).iter().flat_map(lines).collect::<Vec<_>>()
     };
     assert_eq!(diff_with("team: a"), Vec::<String>::new());
     assert_eq!(diff_with("tier: b"), ["default/web[Deployment] data/db[StatefulSet] TCP 5432"]);
@@ -209,11 +212,34 @@ fn a_change_of_an_ipv6_block_is_shown_once_a_pod_has_ipv6() {
     let opened = |pod: &str, cidr: &str| {
         let rule = format!("{{from: [{{ipBlock: {{cidr: '{cidr}'}}}}], ports: [{{port: 80}}]}}");
         let [before, after] = ["", &rule].map(|rules| world(&objects(&[APPLICATION, pod, &policy(rules)]).unwrap()));
-        (lines(&diff::changes(&before, &after)[0]), after.warnings)
+        (lines(&Connections::changes(&before, &after)[0]), after.warnings)
     };
     let (outside, _) = opened(pod, "2001:db8::/112");
     assert_eq!(outside, ["2001:db8::-2001:db8::ffff data/db[StatefulSet] TCP 80"]);
-    assert!(opened(pod, "fd42::af4:102/128").0.contains(&"default/a[Pod] data/db[StatefulSet] TCP 80".to_owned()));
+    assert!(
+        opened(pod, "fd42::af4:102/128")
+            .0
+            .contains(&"default/a[Pod] data/db[StatefulSet] TCP 80 (IPv6 only)".to_owned())
+    );
     let (none, warnings) = opened("", "::/0");
     assert!(none.is_empty() && warnings.concat().contains("no Pod has an IPv6 address"), "{none:?} {warnings:?}");
+}
+
+#[test]
+fn a_connection_or_a_change_in_one_family_names_it() {
+    let pod = "{apiVersion: v1, kind: Pod, metadata: {name: a}, spec: {containers: [{name: c}]},
+        status: {podIP: 10.244.1.2, podIPs: [{ip: 10.244.1.2}, {ip: 'fd42::af4:102'}]}}";
+    let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: p, namespace: data},
+        spec: {ingress: [{from: [{ipBlock: {cidr: 0.0.0.0/0}}]}]}}";
+    let open = world(&objects(&[APPLICATION, pod]).unwrap());
+    let limited = world(&objects(&[APPLICATION, pod, policy]).unwrap());
+    let assert_row = |connections: &Connections, family: &str| {
+        let rows = lines(connections);
+        assert!(rows.contains(&format!("default/a[Pod] data/db[StatefulSet] all ports ({family} only)")), "{rows:?}");
+        assert!(render::graph(connections, render::Format::Json).contains(&format!(r#""family": "{family}""#)));
+    };
+    assert_row(&Connections::of(&limited), "IPv4");
+    assert_row(&Connections::changes(&open, &limited)[1], "IPv6");
+    assert_row(&Connections::changes(&limited, &open)[0], "IPv6");
+    assert!(!lines(&Connections::of(&open)).concat().contains("only"));
 }
