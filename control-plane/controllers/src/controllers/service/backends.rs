@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Service, ServicePort};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use trellis_model::conditions;
 use trellis_model::dual_stack::{IpFamily, node_pod_range};
 use trellis_model::service::is_headless;
 
@@ -44,6 +45,9 @@ pub(super) fn of_service(service: &Item<Service>, family: IpFamily, cache: &Cach
         let host = cache.get::<Node>("", node_of(pod)?)?;
         let ip = address(&pod.object, &host.object, family)?;
         let traffic = Subject { pod, cache }.untimed_decision(&host.object).map(|decision| decision.traffic);
+        // Not every cause breaks the Pods that have IPv6 already.
+        let is_doubtful = family == IpFamily::V6 && is_ipv6_unavailable(&host.object);
+        let traffic = traffic.or(is_doubtful.then_some(Traffic::LastResort));
         // After a reboot, the address of a Pod that has not been reported again may be another's.
         let is_unknown = !pod.object.serving && (pod.object.lost || !pod.object.reported);
         (traffic != Some(Traffic::None) && !is_unknown).then_some((pod, ip, host, traffic))
@@ -89,6 +93,12 @@ pub(super) fn of_service(service: &Item<Service>, family: IpFamily, cache: &Cach
         add(&mut groups, family, ports, endpoint);
     }
     groups
+}
+
+/// Whether the node's agent reports that the machine cannot carry IPv6.
+pub(super) fn is_ipv6_unavailable(node: &Node) -> bool {
+    let all = node.status.as_ref().and_then(|status| status.conditions.as_ref());
+    conditions::find(all, "IPv6Unavailable").is_some_and(|condition| condition.status == "True")
 }
 
 /// No route leads to the IPv6 address of a Pod whose node has lost its IPv6 range.

@@ -204,3 +204,35 @@ fn both_families_have_their_records_across_leader_changes() {
         assert_eq!(default.spec.unwrap().cidrs.unwrap(), ["10.96.0.0/16", "fd43::/112"]);
     }
 }
+
+#[test]
+fn a_node_that_cannot_carry_ipv6_gets_it_only_as_a_last_resort() {
+    let mut sim = cluster();
+    add_service(&mut sim, "web", json!({"type": "LoadBalancer", "ipFamilyPolicy": "RequireDualStack"}));
+    add_pod(&mut sim, "a", "n0", Some("fd42::af4:2"));
+    add_pod(&mut sim, "b", "n1", Some("fd42::af4:102"));
+    let ready_after = |sim: &mut Sim, node: &str, status: &str| {
+        sim.update::<Node>("", node, |node| {
+            let conditions = node.status.as_mut().unwrap().conditions.get_or_insert_default();
+            conditions.retain(|condition| condition.type_ != "IPv6Unavailable");
+            conditions.push(serde_json::from_value(json!({"type": "IPv6Unavailable", "status": status})).unwrap());
+        });
+        sim.converge();
+        let mut ready = Vec::new();
+        for slice in sim.list::<EndpointSlice>() {
+            for endpoint in slice.endpoints {
+                if endpoint.conditions.unwrap().ready == Some(true) {
+                    ready
+                        .extend(endpoint.target_ref.map(|pod| format!("{}/{}", pod.name.unwrap(), slice.address_type)));
+                }
+            }
+        }
+        ready.sort();
+        ready.join(" ")
+    };
+    assert_eq!(ready_after(&mut sim, "n1", "True"), "a/IPv4 a/IPv6 b/IPv4");
+    assert!(!ingress(&sim, "web").contains(&"2001:db8::11".to_owned()));
+    assert_eq!(ready_after(&mut sim, "n0", "True"), "a/IPv4 a/IPv6 b/IPv4 b/IPv6");
+    assert_eq!(ready_after(&mut sim, "n1", "False"), "a/IPv4 b/IPv4 b/IPv6");
+    assert!(ingress(&sim, "web").contains(&"2001:db8::11".to_owned()));
+}

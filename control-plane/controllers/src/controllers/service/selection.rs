@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use trellis_model::dual_stack::node_pod_range;
 use trellis_model::service::ServiceType;
 
-use super::backends::zone;
+use super::backends::{is_ipv6_unavailable, zone};
 use crate::controllers::node::situation;
 use crate::reconcile::{Cache, Change, Context, Index, Item, ObjectKey, PodSummary, Watch};
 
@@ -75,11 +75,12 @@ pub(super) fn watches() -> Vec<Watch> {
 }
 
 /// Enqueues the Services with endpoints on a node that is lost, is evacuated, has returned, or has another zone or
-/// IPv6 range.
+/// state of IPv6.
 pub(super) fn observe_node(change: &Change, cx: &mut Context<'_>) {
     let versions = [change.before::<Node>(), change.after::<Node>()];
-    let [before, after] = versions
-        .map(|node| node.map(|node| (zone(node), situation::cause(&node.object), node_pod_range(&node.object))));
+    let ipv6 = |node: &Node| (node_pod_range(node), is_ipv6_unavailable(node));
+    let [before, after] =
+        versions.map(|node| node.map(|node| (zone(node), situation::cause(&node.object), ipv6(&node.object))));
     if change.flips_node_lost() || before != after {
         let cache = cx.cache;
         cache.pods_on(&change.key.name).flat_map(|pod| services_of(pod, cache)).for_each(|key| cx.enqueue(key));

@@ -13,7 +13,7 @@ use trellis_model::virtual_ip::EXCLUDE_LABEL;
 use super::{ingress, ports};
 use crate::controllers::node::{AGENT_READY, NETWORK_UNAVAILABLE, reach};
 use crate::controllers::pods::lasting_containers;
-use crate::controllers::service::backends::HEADLESS_LABEL;
+use crate::controllers::service::backends::{HEADLESS_LABEL, is_ipv6_unavailable};
 use crate::controllers::service::slices;
 use crate::reconcile::builtin::{is_dead, node_of, ready_status};
 use crate::reconcile::cache::summary::is_routable;
@@ -25,7 +25,7 @@ pub(super) const BY_HOST_PORT: Index<PodSummary> = Index::new("host-port", host_
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Candidate {
     ipv4: Ipv4Addr,
-    /// Only of a node that has an IPv6 range.
+    /// Only of a node that has an IPv6 range, and can carry IPv6.
     ipv6: Option<Ipv6Addr>,
     /// It is Ready, or was when its agent last reported. Forwarding does not need the agent.
     reported_ready: bool,
@@ -44,9 +44,10 @@ impl Candidate {
         let internal = object.status.as_ref()?.addresses.iter().flatten().filter(|a| a.type_ == "InternalIP");
         let last_report = object.metadata.annotations.as_ref().and_then(|all| all.get(AGENT_READY));
         let network = conditions::find(object.status.as_ref()?.conditions.as_ref(), NETWORK_UNAVAILABLE);
+        let carries_ipv6 = node_pod_range(object).is_some() && !is_ipv6_unavailable(object);
         Some(Self {
             ipv4: internal.filter_map(|a| a.address.parse().ok()).find(|ip| is_routable(*ip))?,
-            ipv6: node_pod_range(object).and(node_address(object)).filter(|ip| is_routable(*ip)),
+            ipv6: node_address(object).filter(|ip| carries_ipv6 && is_routable(*ip)),
             reported_ready: last_report.map(String::as_str).or(ready_status(object)) == Some("True"),
             cut_off: reach::is_cut_off(object),
             probes_fail: network.is_some_and(|condition| condition.reason.as_deref() == Some(PROBES_FAILED)),
