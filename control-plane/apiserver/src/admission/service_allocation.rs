@@ -5,6 +5,7 @@
 
 mod cluster_ips;
 mod families;
+mod notation;
 mod requested;
 pub mod restored;
 mod virtual_ip_users;
@@ -155,6 +156,7 @@ impl Plugin for ServiceAllocation {
     fn validate(&self, request: &Request<'_>, object: &AnyObject, warnings: &mut Vec<String>) -> Result<(), ApiError> {
         let Some(spec) = spec_of(object) else { return Ok(()) };
         if let (Subresource::Main, AnyObject::Service(service)) = (request.subresource, object) {
+            warnings.extend(notation::warnings(spec));
             warnings.extend(requested::warnings(service, || settings::read(request.store)));
             if let Some(old) = request.old.and_then(AnyObject::downcast_ref::<Service>) {
                 virtual_ip_users::check_edit(request.store, old, service)?;
