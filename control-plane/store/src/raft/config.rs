@@ -49,7 +49,7 @@ pub struct Tuning {
     pub election_min: Duration,
     /// See `election_min`. The difference between the two separates the followers' turns.
     pub election_max: Duration,
-    /// A snapshot is due after this many applied entries …
+    /// A snapshot is due after this many applied entries, or up to three times as many if the state is large …
     pub snapshot_entries: u64,
     /// … or when the log holds this many bytes (or as many as the state, if that is more, so
     /// that writing snapshots costs at most as much as writing the log).

@@ -46,6 +46,10 @@ struct Sizes {
 /// as applying them was, about.
 const RECORDS_AN_ENTRY: u64 = 2;
 
+/// A large state is costly to write, so up to this many times `snapshot_entries` pass between its snapshots. The limit
+/// bounds the replay at a start, and the log's index in memory.
+const MAX_INTERVAL_FACTOR: u64 = 3;
+
 /// At so many times its limit the log waits for no follower any more. One whose disk hangs answers nothing and breaks no
 /// connection: the log of all others would grow until their disks are full.
 const WAITS_UP_TO: u64 = 4;
@@ -63,6 +67,8 @@ fn plan(tuning: &Tuning, now: &Sizes) -> Step {
     let log_bytes = if held { now.log_bytes.saturating_sub(now.covered_bytes) } else { now.log_bytes };
     let covered = now.needed.map_or(now.snapshot, |needed| needed.min(now.snapshot));
     let behind = covered.min(now.snapshot.saturating_sub(tuning.keep_entries));
+    let factor = (1 + now.state_bytes / tuning.snapshot_bytes.div_ceil(2).max(1)).min(MAX_INTERVAL_FACTOR);
+    let interval = tuning.snapshot_entries.saturating_mul(factor).max(now.state_records / RECORDS_AN_ENTRY);
     if purging && !now.let_go && now.log_bytes >= limit.saturating_mul(WAITS_UP_TO) {
         Step::LetGo
     } else if !purging && behind > now.purged {
@@ -70,9 +76,7 @@ fn plan(tuning: &Tuning, now: &Sizes) -> Step {
     } else if !purging && now.log_bytes >= limit && covered > now.purged {
         // Too large although a snapshot covers it: nothing is kept behind that.
         Step::Purge(covered)
-    } else if since >= tuning.snapshot_entries.max(now.state_records / RECORDS_AN_ENTRY)
-        || (log_bytes >= limit && since > 0)
-    {
+    } else if since >= interval || (log_bytes >= limit && since > 0) {
         Step::Snapshot
     } else {
         Step::Nothing
@@ -156,7 +160,7 @@ mod tests {
     fn snapshots_by_entries_and_bytes_and_purges_what_they_cover() {
         let tuning = Tuning { snapshot_entries: 100, snapshot_bytes: 500, ..Tuning::default() };
         assert_eq!(plan(&tuning, &sizes(99, 0, 0, 999)), Step::Nothing);
-        assert_eq!(plan(&tuning, &sizes(100, 0, 0, 10)), Step::Snapshot);
+        assert_eq!(plan(&tuning, &sizes(300, 0, 0, 10)), Step::Snapshot);
         // The state is larger than the byte limit: it rules.
         assert_eq!(plan(&tuning, &sizes(50, 40, 0, 1_000)), Step::Purge(40));
         assert_eq!(plan(&tuning, &sizes(50, 40, 40, 1_000)), Step::Snapshot);
@@ -166,6 +170,15 @@ mod tests {
         assert_eq!(plan(&tuning, &sizes(50, 40, 0, 1_000)), Step::Purge(30));
         assert_eq!(plan(&tuning, &sizes(50, 40, 30, 999)), Step::Nothing);
         assert_eq!(plan(&tuning, &sizes(50, 40, 30, 1_000)), Step::Purge(40));
+    }
+
+    #[test]
+    fn a_large_state_is_written_less_often() {
+        let tuning = Tuning::default();
+        for (megabytes, entries) in [(1, 20_000), (20, 40_000), (40, 60_000), (1_000, 60_000)] {
+            let after = |applied| plan(&tuning, &Sizes { state_bytes: megabytes << 20, ..sizes(applied, 0, 0, 10) });
+            assert_eq!([after(entries - 1), after(entries)], [Step::Nothing, Step::Snapshot], "{megabytes} MB");
+        }
     }
 
     #[test]
@@ -179,7 +192,7 @@ mod tests {
         // What the snapshot covers calls for no other one, and the aim stays where the follower gets to.
         assert_eq!(plan(&tuning, &waiting(50, 40, 1_999)), Step::Nothing);
         assert_eq!(plan(&tuning, &waiting(50, 40, 2_000)), Step::Snapshot);
-        assert_eq!(plan(&tuning, &waiting(140, 40, 1_100)), Step::Snapshot);
+        assert_eq!(plan(&tuning, &waiting(340, 40, 1_100)), Step::Snapshot);
         assert_eq!(plan(&tuning, &waiting(140, 140, 1_100)), Step::Nothing);
         // Not without end.
         assert_eq!(plan(&tuning, &waiting(140, 40, 4_000)), Step::LetGo);
