@@ -92,6 +92,19 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_new_pod_is_written_once_and_privately() {
+        use std::os::unix::fs::MetadataExt as _;
+        let data = tempfile::tempdir().unwrap();
+        let dir = PodDir::new(data.path(), "u");
+        let keeper = Keeper::new(dir.clone(), pod("a"));
+        keeper.take(pod("a")).unwrap();
+        let first = dir.object().metadata().unwrap();
+        keeper.keep_object().await.unwrap();
+        assert_eq!(dir.object().metadata().unwrap().ino(), first.ino());
+        assert_eq!(first.mode() & 0o777, 0o600);
+    }
+
+    #[tokio::test]
     async fn the_newest_object_is_kept_until_it_is_closed() {
         let data = tempfile::tempdir().unwrap();
         let dir = PodDir::new(data.path(), "u");

@@ -116,7 +116,11 @@ impl PodDir {
 
     /// When this returns, the state that was written last is on disk. Waits for the disk.
     pub fn sync_state(&self) -> Result<(), PersistError> {
-        for path in [self.state(), self.0.clone()] {
+        self.sync(self.state())
+    }
+
+    fn sync(&self, file: PathBuf) -> Result<(), PersistError> {
+        for path in [file, self.0.clone()] {
             let synced = fs::File::open(&path).and_then(|f| f.sync_all());
             synced.map_err(|source| PersistError { path, source })?;
         }
@@ -125,14 +129,19 @@ impl PodDir {
 
     /// Writes the object, so that others find it; not durably.
     pub fn write_object(&self, pod: &Pod) -> Result<(), PersistError> {
-        write_json(&self.object(), pod)
+        write_json_with_mode(&self.object(), pod, 0o600)
     }
 
     /// Writes the object; when this returns it is on disk. Waits for the disk.
     pub fn save_object(&self, pod: &Pod) -> Result<(), PersistError> {
         let path = self.object();
-        let saved = serde_json::to_vec(pod).map_err(io::Error::other).and_then(|json| write_private(&path, &json));
-        saved.map_err(|source| PersistError { path, source })
+        let fail = |source| PersistError { path: path.clone(), source };
+        let json = serde_json::to_vec(pod).map_err(|error| fail(error.into()))?;
+        // As after `write_object`. A sync in place costs one commit of the journal, and a replacement two.
+        if fs::read(&path).is_ok_and(|written| written == json) {
+            return self.sync(path);
+        }
+        write_private(&path, &json).map_err(fail)
     }
 }
 
@@ -176,12 +185,16 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
 
 /// Replaces a file as a whole for whoever reads it; not durably.
 pub(crate) fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), PersistError> {
+    write_json_with_mode(path, value, 0o666)
+}
+
+fn write_json_with_mode<T: Serialize>(path: &Path, value: &T, mode: u32) -> Result<(), PersistError> {
     let fail = |source| PersistError { path: path.to_owned(), source };
     let bytes = serde_json::to_vec(value).map_err(|e| fail(io::Error::other(e)))?;
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(fail)?;
     }
-    let mut replacement = AtomicFile::recreate(&path.with_extension("json.new"), 0o666).map_err(fail)?;
+    let mut replacement = AtomicFile::recreate(&path.with_extension("json.new"), mode).map_err(fail)?;
     replacement.write_all(&bytes).map_err(fail)?;
     replacement.rename(path).map_err(fail)
 }
