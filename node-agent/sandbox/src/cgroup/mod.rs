@@ -204,15 +204,14 @@ impl Cgroup {
     /// The processes in it and below, in this process' PID namespace. Those outside of it are left out.
     #[must_use]
     pub fn processes(&self) -> BTreeSet<i32> {
-        let mut found = BTreeSet::new();
-        for dir in self.dirs() {
-            walk(&dir, &mut |d| {
-                if let Ok(text) = fs::read_to_string(d.join("cgroup.procs")) {
-                    found.extend(text.lines().filter_map(|l| l.parse::<i32>().ok()).filter(|p| *p > 0));
-                }
-            });
-        }
-        found
+        self.dirs().flat_map(|dir| processes_below(&dir)).collect()
+    }
+
+    /// Like [`Cgroup::processes`], but from the first hierarchy that has any. Cheaper on v1, and enough for statistics.
+    #[must_use]
+    pub fn sample_processes(&self) -> BTreeSet<i32> {
+        let mut of_each = self.dirs().map(|dir| processes_below(&dir));
+        of_each.find(|found| !found.is_empty()).unwrap_or_default()
     }
 
     /// How often the OOM killer has killed in it (not below it on v1). 0 where nobody counts.
@@ -324,6 +323,16 @@ fn remove_tree(dir: &Path) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+fn processes_below(dir: &Path) -> BTreeSet<i32> {
+    let mut found = BTreeSet::new();
+    walk(dir, &mut |group| {
+        if let Ok(text) = fs::read_to_string(group.join("cgroup.procs")) {
+            found.extend(text.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0));
+        }
+    });
+    found
 }
 
 /// Calls `visit` for a group and all below it, parents first.

@@ -90,10 +90,12 @@ impl Cgroup {
         let usage_bytes: u64 = usage.trim().parse().ok()?;
         let (version, text) = self.read_accounting("memory", "memory.stat", "memory.stat")?;
         let value = |v1, v2| stat(&text, if version == Version::V1 { v1 } else { v2 }).unwrap_or(0);
-        let swap_bytes = match self.read_accounting("memory", "memory.stat", "memory.swap.current") {
-            Some((Version::V1, text)) => stat(&text, "total_swap"),
-            Some((Version::V2, text)) => text.trim().parse().ok(),
-            None => None,
+        let swap_bytes = match version {
+            Version::V1 => stat(&text, "total_swap"),
+            Version::V2 => {
+                let swap = self.read_accounting("memory", "memory.stat", "memory.swap.current");
+                swap.and_then(|(_, text)| text.trim().parse().ok())
+            }
         };
         Some(MemoryStats {
             usage_bytes,

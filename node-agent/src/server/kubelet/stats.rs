@@ -139,23 +139,38 @@ fn node(ctx: &Context) -> Result<NodeStats, Error> {
 fn pod(ctx: &Context, cgroups: &Cgroups, view: &PodView) -> Option<PodStats> {
     let (group, metadata) = (cgroups.group(&cgroup_path(view.uid())), &view.pod.metadata);
     let dir = PodDir::new(&ctx.data_dir, view.uid());
-    let running: Vec<_> = view.containers.iter().filter(|c| c.running && !c.id.is_empty()).collect();
+    let running = view.containers.iter().filter(|c| c.running && !c.id.is_empty());
     let has_own_network = view.pod.spec.as_ref().is_some_and(|spec| spec.host_network != Some(true));
-    let mut processes = running.iter().filter(|_| has_own_network).flat_map(|c| group.child(&c.id).processes());
-    let network = processes.find_map(|pid| fs::read_to_string(format!("/proc/{pid}/net/dev")).ok());
+    let usage = usage(&group)?;
+    let mut network = None;
+    let mut containers = Vec::new();
+    for running in running {
+        let group = group.child(&running.id);
+        let processes = group.sample_processes();
+        if has_own_network && network.is_none() {
+            network = processes.iter().find_map(|pid| fs::read_to_string(format!("/proc/{pid}/net/dev")).ok());
+        }
+        containers.extend(container(&view.pod, running, &group, &dir, processes.len()));
+    }
     let started = view.pod.status.as_ref().and_then(|status| status.start_time.as_ref());
     Some(PodStats {
         namespace: metadata.namespace.clone()?,
         name: metadata.name.clone()?,
         uid: view.uid().to_owned(),
         started: started.or(metadata.creation_timestamp.as_ref()).map(|time| time.0).unwrap_or_default(),
-        usage: usage(&group)?,
+        usage,
         interfaces: network.as_deref().map(interfaces).unwrap_or_default(),
-        containers: running.iter().filter_map(|c| container(&view.pod, c, &group.child(&c.id), &dir)).collect(),
+        containers,
     })
 }
 
-fn container(pod: &Pod, view: &ContainerView, group: &Cgroup, dir: &PodDir) -> Option<ContainerStats> {
+fn container(
+    pod: &Pod,
+    view: &ContainerView,
+    group: &Cgroup,
+    dir: &PodDir,
+    processes: usize,
+) -> Option<ContainerStats> {
     let spec = pod.spec.as_ref()?;
     let declared = spec.containers.iter().chain(spec.init_containers.iter().flatten()).find(|c| c.name == view.name);
     let ephemeral = || trellis_model::ephemeral::find(spec, &view.name)?.image.clone();
@@ -169,7 +184,7 @@ fn container(pod: &Pod, view: &ContainerView, group: &Cgroup, dir: &PodDir) -> O
         started: created.try_into().ok()?,
         usage: usage(group)?,
         cpu_limit_millis: cpu_limit.and_then(|limit| Quantity::parse(&limit.0).ok()).map(Quantity::milli),
-        processes: group.processes().len(),
+        processes,
         threads: group.used(Resource::Pids),
         oom_kills: group.oom_kills(),
         disks: group.disk_stats().into_iter().map(|(number, stats)| (device_path(&number), stats)).collect(),
