@@ -140,6 +140,16 @@ class Readme(unittest.TestCase):
         self.assertIn("| worker killed | 3 s | 30 s (defaults) |", readme)
         self.assertIn(r"| 4 s | 5 s (a \| tuned) |", readme)
 
+    def test_the_page_shows_the_causes_of_disk_writes_and_the_readme_their_total(self) -> None:
+        bench = report("in-use", tables.BENCH_OPTIONS)
+        row = {**bench["results"][0], "unit": "MB", "value": 200, "peer": "Kubernetes", "peer_value": 800, "ratio": 0.25}
+        bench["results"] = [{**row, "name": f"one node in use, {what}"} for what in ("anonymous memory", "disk writes an hour")]
+        bench["results"].append({**row, "name": "of those writes, Raft log", "value": 70, "peer": None, "ratio": None})
+        page = tables.rewrite(self.page, bench)
+        self.assertIn("| of those writes, Raft log | 70 MB |", page)
+        readme = tables.with_headlines(self.readme, page)
+        self.assertIn("disk writes an hour | 200 MB | 800 MB (Kubernetes) | 4 times smaller |", readme)
+
     def test_ratios_are_written_as_people_say_them(self) -> None:
         for figure, ratio, words in [
             ("1.29 s", "0.0664", "15 times faster"),

@@ -22,7 +22,7 @@ use crate::{
 pub(super) const MEMBER: &str = "trellis-control";
 pub(super) const AGENT: &str = "trellis-node-ag";
 pub(super) const NETD: &str = "trellis-netd";
-const SHIM: &str = "trellis-shim";
+pub(super) const SHIM: &str = "trellis-shim";
 /// How long a new cluster idles before it is measured.
 pub(super) const SETTLE: Duration = Duration::from_secs(15);
 
@@ -53,7 +53,19 @@ pub(super) fn with_new_cluster<T>(
     bench_name: &str,
     exe: &Path,
     programs: &Programs,
+    size: (usize, usize),
+    measure: impl FnOnce(&Namespaces) -> Result<T>,
+) -> Result<T> {
+    with_prepared_cluster(bench_name, exe, programs, size, |_| Ok(()), measure)
+}
+
+/// Like [`with_new_cluster`], and calls `prepare` before the nodes start.
+pub(super) fn with_prepared_cluster<T>(
+    bench_name: &str,
+    exe: &Path,
+    programs: &Programs,
     (members, workers): (usize, usize),
+    prepare: impl FnOnce(&Namespaces) -> Result<()>,
     measure: impl FnOnce(&Namespaces) -> Result<T>,
 ) -> Result<T> {
     let name = format!("{bench_name}-new");
@@ -61,8 +73,9 @@ pub(super) fn with_new_cluster<T>(
     let lab = Namespaces::new(Topology::simple(&name, members, workers)?, bin_dir, exe.to_owned())?;
     lab.create()?;
     let copied = copy_programs(programs, lab.bin_dir()).map_err(Error::io("copy the programs"));
+    let prepared = copied.and_then(|()| prepare(&lab));
     let measured =
-        copied.and_then(|()| up::bring_up(&lab, lab.layout(), &Progress::quiet())).and_then(|()| measure(&lab));
+        prepared.and_then(|()| up::bring_up(&lab, lab.layout(), &Progress::quiet())).and_then(|()| measure(&lab));
     lab.destroy().and(contexts::remove_from_users(&name)).and(measured)
 }
 
@@ -189,7 +202,7 @@ pub(super) fn cpu_seconds_of_members(lab: &Namespaces) -> f64 {
 /// A process of Trellis on a node of the lab.
 pub(super) struct Daemon {
     pub pid: String,
-    name: String,
+    pub name: String,
     node: String,
 }
 

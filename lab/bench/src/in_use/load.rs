@@ -71,6 +71,16 @@ impl Load<'_> {
         self.0(Method::POST, &path, object.to_string()).map(drop)
     }
 
+    /// The value of one of the API server's metrics.
+    pub(super) fn metric(&self, name: &str) -> Result<f64> {
+        let metrics = self.0(Method::GET, "/metrics", String::new())?;
+        let value_in = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
+        String::from_utf8_lossy(&metrics)
+            .lines()
+            .find_map(value_in)
+            .ok_or_else(|| Error::format(name, "no such metric"))
+    }
+
     fn ready_pods(&self) -> Option<usize> {
         let list = self.0(Method::GET, &format!("{}?labelSelector=load", rest::PATH), String::new()).ok()?;
         let list: Value = serde_json::from_slice(&list).ok()?;

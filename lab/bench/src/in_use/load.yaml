@@ -6,8 +6,9 @@ data:
   index.html: ok
   serve: |
     httpd -f -p 8080 -h /site &
+    # Only once, so that the applications write nothing to the disk that is measured.
+    touch /scratch/alive
     while true; do
-      touch /scratch/alive
       echo "level=info pod=$HOSTNAME method=GET path=/api/items status=200 duration=3ms"
       sleep 2
     done

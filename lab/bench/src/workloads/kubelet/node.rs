@@ -67,18 +67,24 @@ impl Drop for Kubelet {
 impl Kubelet {
     /// Starts the cluster in a cgroup of `lab`, and waits until it can run the demo's image.
     pub(crate) fn start(lab: &Namespaces, lab_exe: &Path) -> Result<Self> {
+        Self::start_in(lab, lab_exe, &lab.layout().root)
+    }
+
+    /// Like [`Kubelet::start`], with the files of etcd, the kubelet and containerd in `data`.
+    pub(crate) fn start_in(lab: &Namespaces, lab_exe: &Path, data: &Path) -> Result<Self> {
         let script = env::var_os(SCRIPT_VARIABLE).map_or_else(|| SCRIPT.into(), PathBuf::from);
         if !script.is_file() {
             let how = format!("run the benchmark in the repository's root, or set {SCRIPT_VARIABLE}");
             return Err(Error::lacking(format!("{} does not exist", script.display()), how));
         }
-        // On the file system of the lab's nodes, and removed with the lab.
+        let data = std::path::absolute(data).map_err(Error::io("find the kubelet's directory"))?;
+        // Removed with the lab.
         let directory = std::path::absolute(&lab.layout().root).map_err(Error::io("find the lab's directory"))?;
         let [socket, log_path] = ["kubelet.sock", "kubelet.log"].map(|name| directory.join(name));
         let log = fs::File::create(&log_path).map_err(Error::io("create the kubelet's log"))?;
         let (mut command, cgroups) = peer::command(lab, lab_exe, "kubelet.k0", &script.to_string_lossy())?;
-        command.args(["sh", "-c", COMMAND]).arg(&socket).env("TMPDIR", &directory);
-        command.env("KUBE_ETCD_DIR", directory.join("kubelet-etcd"));
+        command.args(["sh", "-c", COMMAND]).arg(&socket).env("TMPDIR", &data);
+        command.env("KUBE_ETCD_DIR", data.join("kubelet-etcd"));
         let spawned = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn();
         let mut kubelet = Self { script: spawned.map_err(Error::io("start the kubelet"))?, cgroups, socket };
 
