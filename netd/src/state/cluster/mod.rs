@@ -26,9 +26,6 @@ pub use self::hop::Hop;
 use super::catalog::{Catalog, DnsServers, port_number};
 use crate::kernel::family::{Address, Network};
 
-/// The condition in which a node's agent repeats netd's problem with IPv6.
-const IPV6_UNAVAILABLE: &str = "IPv6Unavailable";
-
 /// An object that cannot be understood; what was known of it before stays in force.
 #[derive(Debug, Error)]
 pub enum ObjectError {
@@ -126,9 +123,6 @@ pub struct NodeRecord {
     /// Its own IPv6 address, which a dual-stack node need not have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) ipv6_address: Option<Ipv6Addr>,
-    /// It reports that it cannot carry IPv6, although some of its Pods may have an address.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) ipv6_unavailable: bool,
 }
 
 impl NodeRecord {
@@ -629,7 +623,6 @@ fn node_record(node: &Node) -> NodeRecord {
     NodeRecord {
         pod_cidrs,
         ipv6_cidr,
-        ipv6_unavailable: conditions.iter().any(|is| is.type_ == IPV6_UNAVAILABLE && is.status == "True"),
         ipv6_address: ipv6_cidr.and_then(|_| dual_stack::node_address(node)),
         address: addresses.iter().filter(|a| a.type_ == "InternalIP").find_map(|a| a.address.parse().ok()),
         // An agent whose netd has stopped says False: its Pods are there all the same.

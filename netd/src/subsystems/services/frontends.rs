@@ -87,7 +87,7 @@ pub(super) struct Topology<A: Address = Ipv4Addr> {
     pub(super) peers: BTreeSet<A>,
     /// The nodes that gossip reports dead, and whether the control plane still hears from their agent.
     pub(super) dead: BTreeMap<String, bool>,
-    /// The pod CIDRs that probes do not reach, or whose nodes have lost this family.
+    /// The pod CIDRs that probes do not reach.
     pub(super) avoided: Vec<A::Network>,
 }
 

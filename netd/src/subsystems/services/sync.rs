@@ -238,9 +238,7 @@ impl<A: Family> Proxy<A> {
         let dead = dead.filter(|member| inputs.cluster.follows_gossip(&member.identity.name));
         let is_heard = |name: &String| inputs.api_is_fresh && inputs.cluster.nodes.get(name).is_some_and(|n| n.heard);
         let dead = dead.map(|member| (member.identity.name.clone(), is_heard(&member.identity.name))).collect();
-        let unprobed = self.avoided.iter().map(|cidr| stack.mapping.network(*cidr));
-        let unavailable = inputs.cluster.nodes.values().filter(|node| A::IS_IPV6 && node.ipv6_unavailable);
-        let avoided = unprobed.chain(unavailable.flat_map(NodeRecord::cidrs::<A>)).collect();
+        let avoided = self.avoided.iter().map(|cidr| stack.mapping.network(*cidr)).collect();
         Topology { name, pod_cidr: stack.cidr(), gateway, addresses, peers, dead, avoided }
     }
 

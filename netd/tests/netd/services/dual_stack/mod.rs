@@ -127,18 +127,6 @@ fn nodes_of_one_ipv6_subnet_show_their_own_addresses_as_they_do_in_ipv4() {
 }
 
 #[test]
-fn endpoints_on_a_node_that_has_lost_ipv6_are_avoided() {
-    let Some(pair) = Pair::new("endpoints_on_a_node_that_has_lost_ipv6_are_avoided") else { return };
-    turn_on(&pair, "auto");
-    let (client, near, far) =
-        (pod(&pair, &pair.n1, "client"), pod(&pair, &pair.n1, "near"), pod(&pair, &pair.n2, "far"));
-    expose(&pair, json!({}), &[&near, &far]);
-    let conditions = json!([{"type": "Ready", "status": "True"}, {"type": "IPv6Unavailable", "status": "True"}]);
-    pair.put(Kind::Node, &edited(dual_stack_node(1), |json| json["status"]["conditions"] = conditions));
-    (0..30).for_each(|_| assert_eq!(tcp(&client.netns, VIP6, 80), format!("near {}", client.ip())));
-}
-
-#[test]
 fn turning_ipv6_on_leaves_running_pods_and_the_ipv4_rules_alone() {
     let Some(pair) = Pair::new("turning_ipv6_on_leaves_running_pods_and_the_ipv4_rules_alone") else { return };
     let (client, old) = (pod(&pair, &pair.n1, "client"), pod(&pair, &pair.n2, "old"));
