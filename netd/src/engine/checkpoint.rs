@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::state::cluster::Cluster;
 use crate::state::store::{self, Saving, Store};
 
-/// The shortest interval between writes of the whole state, and how long a change waits for others to follow it.
+/// The shortest interval between writes of the whole state.
 const PERIOD: Duration = Duration::from_secs(2);
 /// In a large cluster that interval is this long for each object, up to the maximum.
 const PERIOD_PER_OBJECT: Duration = Duration::from_millis(2);
@@ -33,8 +33,6 @@ pub(super) struct CheckpointWriter {
     pub(super) urgent: bool,
     /// A NetworkPolicy or a Namespace may have changed since the whole state was written.
     pub(super) policy_changed: bool,
-    /// When the oldest change that the whole state lacks was noticed.
-    changed_at: Option<Instant>,
     last_write: Instant,
     last_whole_write: Instant,
     writing: Option<Saving>,
@@ -49,7 +47,6 @@ impl CheckpointWriter {
             id: None,
             urgent: false,
             policy_changed: false,
-            changed_at: None,
             last_write: now,
             last_whole_write: now,
             writing: None,
@@ -71,9 +68,7 @@ impl CheckpointWriter {
         }
         let objects = u32::try_from(cluster.size()).unwrap_or(u32::MAX);
         let period = if self.policy_changed { PERIOD } else { (PERIOD_PER_OBJECT * objects).clamp(PERIOD, MAX_PERIOD) };
-        // One Pod's start or end is several changes, and each write costs two commits of the file system's journal.
-        let has_waited = self.policy_changed || self.changed_at.is_some_and(|at| now >= at + PERIOD);
-        if has_waited && now >= self.last_whole_write + period {
+        if now >= self.last_whole_write + period {
             return Some(Write::Whole);
         }
         let base = self.id.filter(|_| !self.policy_changed);
@@ -81,9 +76,6 @@ impl CheckpointWriter {
     }
 
     fn start_due(&mut self, cluster: &Cluster, now: Instant) -> Option<Write> {
-        if self.saved != Some(cluster.changes()) {
-            self.changed_at.get_or_insert(now);
-        }
         let write = self.due(cluster, now)?;
         (self.last_write, self.urgent) = (now, false);
         let started = match write {
@@ -92,7 +84,6 @@ impl CheckpointWriter {
                 let id = rand::random();
                 (self.saved, self.id) = (Some(cluster.changes()), Some(id));
                 (self.last_whole_write, self.policy_changed) = (now, false);
-                self.changed_at = None;
                 self.store.save_cluster_in_background(cluster, id)
             }
         };
@@ -167,23 +158,6 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_of_changes_is_one_write_and_a_policy_does_not_wait() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut writer = CheckpointWriter::new(Store::open(folder.path()).unwrap());
-        let mut cluster = Cluster::default();
-        let start = writer.last_write + MAX_PERIOD;
-        for (name, delay, write) in [("a", 0, None), ("b", 1, None), ("c", 2, Some(Write::Whole)), ("d", 9, None)] {
-            add(&mut cluster, Kind::Pod, name);
-            assert_eq!(writer.start_due(&cluster, start + Duration::from_secs(delay)), write, "{name}");
-            writer.wait();
-        }
-        add(&mut cluster, Kind::NetworkPolicy, "deny");
-        writer.policy_changed = true;
-        assert_eq!(writer.start_due(&cluster, start + Duration::from_secs(9)), Some(Write::Whole));
-        writer.wait();
-    }
-
-    #[test]
     fn the_objects_written_per_minute_do_not_grow_with_the_cluster() {
         let written = |pods: usize| {
             let folder = tempfile::tempdir().unwrap();
@@ -200,6 +174,6 @@ mod tests {
             written
         };
         let (small, large) = (written(900), written(9_000));
-        assert!(small > 15_000 && large > 15_000 && large < small * 2, "{small} and {large}");
+        assert!(small > 20_000 && large > 20_000 && large < small * 2, "{small} and {large}");
     }
 }

@@ -193,8 +193,8 @@ impl Pods {
             }
         }
         self.attaching = waiting;
-        // One write covers the whole batch. Nothing waits for a Detach to be saved, so those share the next tick's.
-        if !ready.is_empty() {
+        // One write covers the whole batch.
+        if !ready.is_empty() || !self.detaching.is_empty() {
             self.save();
         }
         self.dirty |= allocated;
