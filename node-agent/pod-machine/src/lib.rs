@@ -8,5 +8,6 @@ pub mod backoff;
 pub mod event;
 pub mod machine;
 pub mod plan;
+pub mod probe;
 pub mod status;
 pub mod terminations;

@@ -1,6 +1,7 @@
 //! Probes: [`machine`] counts and times them without I/O, [`run`] tries them.
 mod exec;
 mod http;
-pub mod machine;
 mod response;
 pub mod run;
+
+pub use trellis_pod_machine::probe as machine;
