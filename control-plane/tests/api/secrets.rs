@@ -26,8 +26,18 @@ fn found(dir: &Path, needle: &str) -> Vec<String> {
     let mut all = Vec::new();
     files(dir, &mut all);
     assert!(!all.is_empty());
-    let holds = |text: &[u8]| memchr::memmem::find(text, needle.as_bytes()).is_some();
-    all.into_iter().filter(|(_, bytes)| holds(bytes)).map(|(name, _)| name).collect()
+    all.into_iter().filter(|(_, bytes)| holds(bytes, needle)).map(|(name, _)| name).collect()
+}
+
+fn holds(bytes: &[u8], needle: &str) -> bool {
+    memchr::memmem::find(bytes, needle.as_bytes()).is_some()
+}
+
+/// Whether a finished snapshot has the text. Meanwhile, the member may rename a new snapshot or remove an old one.
+fn is_in_snapshot(dir: &Path, needle: &str) -> bool {
+    let paths = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let mut finished = paths.filter(|path| path.extension().is_some_and(|extension| extension == "snap"));
+    finished.any(|path| std::fs::read(path).is_ok_and(|bytes| holds(&bytes, needle)))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -60,12 +70,7 @@ async fn a_secret_is_nowhere_on_the_disk() {
     let running = bed.running.as_ref().unwrap();
     running.consensus.snapshot().await.unwrap();
     let snapshots = bed.data().join("raft").join("snapshots");
-    eventually("a snapshot holds the ConfigMap", || async {
-        snapshots.is_dir()
-            && std::fs::read_dir(&snapshots).unwrap().next().is_some()
-            && !found(&snapshots, "canary-of-the-config").is_empty()
-    })
-    .await;
+    eventually("a snapshot holds the ConfigMap", || async { is_in_snapshot(&snapshots, "canary-of-the-config") }).await;
     check(&snapshots);
     let held = |kind: &str, name: &str| {
         let key = trellis_store::Key::new("", kind, "default", name);
@@ -93,7 +98,7 @@ async fn a_secret_is_nowhere_on_the_disk() {
     }
     bed.running.as_ref().unwrap().consensus.snapshot().await.unwrap();
     eventually("a snapshot holds it in each form", || async {
-        FORMS.iter().all(|needle| !found(&snapshots, needle).is_empty())
+        FORMS.iter().all(|needle| is_in_snapshot(&snapshots, needle))
     })
     .await;
 }
