@@ -111,6 +111,11 @@ fn nodes_of_one_ipv6_subnet_show_their_own_addresses_as_they_do_in_ipv4() {
         pair.send(|_| Event::KernelChanged);
     };
     let assert_seen_as = |source: Ipv6Addr| {
+        // Soon after an attach, netd reads a changed address only at its next tick.
+        eventually("the source changes", LIMIT, || {
+            let answers = [tcp(&outside, AS_SEEN_OUTSIDE6, 30080), tcp(&n1.netns, VIP6, 80)];
+            answers.iter().all(|answer| *answer == format!("far {source}"))
+        });
         expect(&outside, AS_SEEN_OUTSIDE6, 30080, "far", source);
         expect(&n1.netns, far.ip(), TARGET_PORT, "far", source);
         expect(&n1.netns, VIP6, 80, "far", source);
