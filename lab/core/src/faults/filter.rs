@@ -7,8 +7,8 @@
 //!     icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
 //!     meta protocol != arp iifname "port0" oifname "port2" drop     a one-way partition
 //! ```
-//! A one-way partition lets ARP and NDP pass, as a firewall between machines does: otherwise nobody could
-//! answer for long, and it would be a partition in both ways.
+//! A one-way partition lets ARP and NDP pass, as a firewall between machines does. Otherwise neighbor entries
+//! would expire, and both directions would fail.
 //!
 //! The table is written anew as a whole, in one transaction. Ports are matched by name, so that
 //! rules outlive a node's death and hold again when it is back. With large receive offloads on

@@ -43,7 +43,7 @@ impl Cluster {
         }
         let old = pod.clone();
         pod.addresses.push(address.into());
-        // If the Pod has no IPv6, nobody else has that address either.
+        // The IPv6 address derives from the IPv4 one, so it is unused if this Pod has no IPv6.
         pod.addresses.extend(node.ipv6_cidr.map(|cidr| IpAddr::V6(Mapping::of(cidr.ip()).address(address))));
         self.announced.insert(uid.to_owned(), pod.addresses.clone());
         self.note_pod(uid, Some(&old));

@@ -12,7 +12,7 @@ const FORWARDING: &str = "ipv6/conf/all/forwarding";
 const MARKER: &str = "ipv6/conf/lo/accept_ra";
 const MARKER_VALUE: &str = "84";
 
-/// Whether the node would forward no IPv6 without netd. Otherwise it is somebody's router, and is left as it is.
+/// Whether the node would forward no IPv6 without netd. A node that is already a router is left as it is.
 pub(super) fn is_host() -> Result<bool, KernelError> {
     Ok(sysctl::get(FORWARDING)? == "0" || sysctl::get(MARKER)? == MARKER_VALUE)
 }

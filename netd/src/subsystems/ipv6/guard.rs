@@ -5,7 +5,7 @@
 //!   chain prerouting {
 //!     iifname "trl*" fib saddr . iif oif missing drop      a Pod can use only its own address
 //!     iifname "trl*" accept
-//!     ip6 saddr <Pods> fib saddr . iif oif missing drop    and nobody else can
+//!     ip6 saddr <Pods> fib saddr . iif oif missing drop    other hosts cannot use a Pod's address
 //!     iifname <underlay> ip6 saddr <all Pods> drop         WireGuard only
 //!     ip6 daddr <next hop>: only ICMPv6                    that address opens none of the node's ports
 //!   }
