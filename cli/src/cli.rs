@@ -183,12 +183,17 @@ pub fn command() -> clap::Command {
     })
 }
 
+/// Whether an example runs this command, and not one with a longer name, such as `backups` for `backup`.
+fn runs_command(example: &str, path: &str) -> bool {
+    example.ends_with(path) || example.contains(&format!("{path} "))
+}
+
 fn with_examples(command: clap::Command, path: &str, examples: &str) -> clap::Command {
     let names: Vec<String> = command.get_subcommands().map(|c| c.get_name().to_owned()).collect();
     names.into_iter().fold(command, |all, name| {
         all.mut_subcommand(&name, |sub| {
             let path = format!("{path} {name}");
-            let own: Vec<&str> = examples.lines().filter(|l| l.contains(&path)).collect();
+            let own: Vec<&str> = examples.lines().filter(|line| runs_command(line, &path)).collect();
             let sub = sub.after_help(format!("Examples:\n{}", own.join("\n")));
             with_examples(sub, &path, examples)
         })
@@ -269,6 +274,14 @@ mod tests {
         let command = command();
         command.clone().debug_assert();
         check(&command, "trellis");
+    }
+
+    #[test]
+    fn a_command_does_not_show_the_examples_of_one_with_a_longer_name() {
+        let command = command();
+        let service = command.find_subcommand("create").unwrap().find_subcommand("service").unwrap();
+        let help = service.get_after_help().unwrap().to_string();
+        assert!(help.contains("create service nodeport") && !help.contains("serviceaccount"), "{help}");
     }
 
     /// Whoever writes a script learns from the code what is wrong, also on a machine without a context.
