@@ -35,6 +35,13 @@ class BenchTables(unittest.TestCase):
         self.assertNotIn("old", page)
         self.assertEqual(tables.rewrite(page, *reports()), page)
 
+    def test_leaves_out_a_maximum_that_the_range_shows(self):
+        bench = reports()[0]
+        bench["results"].append({**bench["results"][0], "name": "rate, max", "value": 2000})
+        page = tables.rewrite(PAGE, bench)
+        self.assertIn("0.123 to 2,000", page)
+        self.assertNotIn("rate, max", page)
+
     def test_a_later_run_replaces_only_its_own_tables(self):
         first, later = reports(), reports()[0]
         later["run"].update(commit="ffff", program_commits={})
