@@ -11,6 +11,10 @@
 //! The store is held for a page at a time. After each page the reader holds what there is up to some
 //! key, as of exactly one revision, and after the last one all of it. So neither a long list nor many
 //! writes beside it outlast the store's history, and whoever goes on with the watch is up to date.
+//!
+//! The kinds that controllers decode come first, because they are enough to replace a dead node's Pods.
+//! A second stage loads the metadata of all other kinds. Work that depends on an object's absence waits for
+//! both: garbage collection, Namespace deletion, and the removal of old Events and orphaned Pods.
 
 use std::time::{Duration, Instant};
 

@@ -3,6 +3,9 @@
 //! A change therefore wakes only the watchers that it concerns, and a watcher reads only its own events. Each log has
 //! its own compaction floor: a watch of a quiet topic stays valid however much the rest changes.
 //!
+//! A queue for each watcher would be unbounded or lose events, and would copy each event once per watcher. Topics that
+//! are not watched have no log, because one for each object's name would cost more than the history itself.
+//!
 //! Lock order: the store's state, the map of logs, one log.
 
 use std::collections::{HashMap, VecDeque};

@@ -8,7 +8,8 @@
 //! Rules that everything here keeps:
 //! - each changed object gets its own consecutive revision; readers only ever see the state
 //!   between two transactions;
-//! - objects are the bytes that were admitted and are never re-serialised;
+//! - objects are the bytes that were admitted and are never re-serialised, because members of
+//!   different releases could order or omit fields differently, and would diverge;
 //! - history is one for all watchers: a watcher is a cursor, nothing is queued for it. Who
 //!   falls behind the bounded history is told so ([`Compacted`]), never skipped ahead;
 //! - what decides an [`Outcome`] (limits, request memory) is constant or replicated; the

@@ -10,6 +10,10 @@
 //! An image's record is written only when all its layers are complete and on disk; layers that no
 //! record names are what a crash left, and go at the next start.
 //!
+//! A layer is never unpacked on top of the lower ones, so it cannot see them: if it writes through a
+//! symbolic link of a lower layer, a directory replaces the link. This is a crate of its own so that
+//! its tests with malicious archives build without the agent.
+//!
 //! Left out on purpose: building and pushing; file systems other than overlayfs.
 #![forbid(unsafe_code)]
 

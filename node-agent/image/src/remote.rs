@@ -11,7 +11,9 @@
 //! ```
 //! A registry may send on to another one that wants a token of its own, as a company's own domain in front of
 //! a public registry does. Each host is shown only what is for itself, and the password only that
-//! registry which the image's name has.
+//! registry which the image's name has. Redirects are followed here because reqwest would send the previous
+//! host's credentials to a host that redirects to itself. The password for a TLS registry never goes to a
+//! token server without TLS.
 //!
 //! Whether a tag has moved is asked with HEAD, on the same ways: registries count manifests that are fetched
 //! against a limit (Docker Hub 100 in six hours for all behind one address), and not this question.

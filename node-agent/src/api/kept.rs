@@ -9,6 +9,10 @@
 //! What is kept: the objects that a Pod of this node refers to ([`Kept::pin`]), in the state last
 //! acted on. What no Pod refers to any more is removed, and so is an object that the control plane
 //! says is gone.
+//!
+//! A tmpfs, which the kubelet uses, would be empty after a reboot. The cached copy is used if the
+//! control plane does not answer within two seconds, so it may be outdated, but never if the control
+//! plane denies access.
 use super::{describe, key};
 use crate::runtime::spec::env::RefKind;
 use crate::state::persist::entry_names;

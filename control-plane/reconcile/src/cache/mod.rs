@@ -1,7 +1,9 @@
 //! The leader's cache: watched kinds decoded once per change, all other kinds as metadata.
 //!
 //! During a reconcile it is the state of exactly one revision, so an object that it lacks does not exist.
-//! Pods are held as a [`PodSummary`], and counted by controller; see [`Cache::pod_counts`].
+//! A decoded Pod takes 10 kB or more, so Pods are held as a [`PodSummary`], and a controller decodes the store's JSON to
+//! write one. They are also counted by controller; see [`Cache::pod_counts`]. The simulation compares those counters
+//! with a full scan after each batch of changes.
 //! A change costs O(log objects) and one decode; a query costs O(log objects + results).
 
 mod counts;

@@ -2,7 +2,13 @@
 //!
 //! The API shows a Pod's address only after its containers have started. Until then, a node whose
 //! ingress policy admits the Pod drops its SYN, and the retransmission takes a second. So before netd
-//! answers an Attach, it sends the address to those nodes and waits until each has applied it.
+//! answers an Attach, it sends the address to those nodes and waits until each has applied it, for at
+//! most a second. Going through the API instead would add a Raft write and a cluster-wide barrier to
+//! a Pod's start, and one slow node would delay every Pod.
+//!
+//! A receiver accepts an address only from the node that the Pod is bound to, only from that node's Pod
+//! CIDR, and only until the API shows an address. That node could write the same address to the Pod's
+//! status, so it gains no authority, and a replayed message repeats a fact about the same Pod uid.
 //!
 //! The datagrams go to the gossip port and are authenticated with a key derived from the gossip key.
 //! They are only a shortcut: the API remains the source of truth, and a lost one costs the old delay.

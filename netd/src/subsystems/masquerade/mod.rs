@@ -15,6 +15,10 @@
 //! connection meets the rule; the table is written whole whenever the cluster changes, and
 //! connections go on as they began. It is a table of its own so that a kernel that cannot translate
 //! addresses lacks this and nothing else. Policy is decided before, by the Pod's own address.
+//!
+//! The set has the Nodes' addresses and not their subnet, because an outside server may be on the
+//! nodes' network. Traffic to a node that netd does not know yet is masqueraded; netd deletes those
+//! conntrack entries when it learns of the node. The cost is two more hooks for every packet.
 
 mod sync;
 

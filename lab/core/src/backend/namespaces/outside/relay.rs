@@ -2,6 +2,8 @@
 //!
 //! Each node has a Unix socket, so the relay has no address that a Pod could connect to, even on the node's network.
 //! A peer must also be in the node's own mount namespace, which rules out a container that mounts the socket.
+//! An HTTP proxy on the node's loopback address would be open to `hostNetwork` Pods, and a failed CONNECT hides its
+//! cause from the user. NAT for the whole node would let all Pods out, so it needs `--egress`.
 //!
 //! The protocol is HTTP/1.1: a GET, HEAD or POST (for OAuth tokens) with the real URL in a header.
 //! The relay's HTTP client uses the host's
