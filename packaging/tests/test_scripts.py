@@ -174,7 +174,9 @@ class Releases(unittest.TestCase):
         guide = (ROOT / "docs/operate/upgrade.md").read_text()
         for version, commit, level in self.rows:
             self.assertTrue((ROOT / f"tests/fixtures/level-{level}").is_dir(), level)
-            self.assertIn(f"| {commit} | `{version}", guide)
+            # The first three releases have the same version.
+            name = version if int(level) > 3 else f"0.{level}"
+            self.assertIn(f"| {name} | {commit} |", guide)
 
     def test_the_script_lists_the_commits_from_a_level_on(self):
         commits = subprocess.check_output([ROOT / "scripts/releases", "2"], text=True).split()
