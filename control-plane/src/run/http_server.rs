@@ -41,6 +41,8 @@ pub(super) async fn serve(handler: Handler, mut incoming: Incoming, stop: Cancel
 async fn serve_one(handler: Handler, connection: Connection, stop: CancellationToken) {
     let (peer, login) = (connection.connect_info(), connection.login());
     let certificate_expiry = CertificateExpiry::of(&peer);
+    let close = stop.child_token();
+    let closing = close.clone();
     let service = hyper::service::service_fn(move |mut request: http::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(peer.clone());
         if let Some(expiry) = certificate_expiry {
@@ -48,7 +50,16 @@ async fn serve_one(handler: Handler, connection: Connection, stop: CancellationT
         }
         request.extensions_mut().insert(login.clone());
         let handler = handler.clone();
-        async move { Ok::<_, Infallible>(handler.handle(request.map(tonic::body::Body::new)).await) }
+        let close = close.clone();
+        async move {
+            let is_write = !request.method().is_safe();
+            let response = handler.handle(request.map(tonic::body::Body::new)).await;
+            // A client would keep its connection to a member that refuses writes. A new one may reach another member.
+            if is_write && response.status() == http::StatusCode::SERVICE_UNAVAILABLE {
+                close.cancel();
+            }
+            Ok::<_, Infallible>(response)
+        }
     });
     let mut builder = Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
@@ -63,7 +74,7 @@ async fn serve_one(handler: Handler, connection: Connection, stop: CancellationT
     let mut serving = std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(connection), service));
     let result = tokio::select! {
         result = serving.as_mut() => result,
-        () = stop.cancelled() => {
+        () = closing.cancelled() => {
             serving.as_mut().graceful_shutdown();
             serving.await
         }

@@ -1,4 +1,5 @@
 //! Keeps the Service `default/kubernetes`, through which Pods reach the API, and its Endpoints: the live members.
+//! One that is shutting down or has a full disk is listed only if there is no other.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trellis_model::Resource;
 use trellis_model::evacuation::is_shutting_down;
 use trellis_proto::patience::stretched;
-use trellis_store::raft::Consensus;
+use trellis_store::raft::{Consensus, Member};
 
 use crate::reconcile::{Cache, Change, Context, Controller, InputSource, ObjectKey, Plan, Priority, Watch, Write};
 
@@ -50,15 +51,24 @@ impl InputSource for ApiServerSource {
         let live = self.consensus.members().into_iter().filter(|status| {
             status.voter && status.silent_millis.map_or(leading, Duration::from_millis) < stretched(SILENCE)
         });
-        let servers = live.filter_map(|s| Some((s.member.name, s.member.api_address.parse::<SocketAddr>().ok()?)));
-        let (leaving, staying): (BTreeMap<_, _>, BTreeMap<_, _>) = servers
-            .partition(|(name, _)| cache.get::<Node>("", name).is_some_and(|node| is_shutting_down(&node.object)));
-        Box::new(ApiServers(if staying.is_empty() { leaving } else { staying }))
+        let members = live.map(|status| status.member).collect();
+        let staying = unless_all(members, |member| {
+            cache.get::<Node>("", &member.name).is_some_and(|node| is_shutting_down(&node.object))
+        });
+        let writable = unless_all(staying, |member| self.consensus.has_full_disk(member.id));
+        let servers = writable.into_iter().filter_map(|member| Some((member.name, member.api_address.parse().ok()?)));
+        Box::new(ApiServers(servers.collect()))
     }
 
     fn begin(&self, _: u64) {
         *self.leading_since.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
+}
+
+/// Removes the impaired members, unless none would be left.
+fn unless_all(members: Vec<Member>, is_impaired: impl Fn(&Member) -> bool) -> Vec<Member> {
+    let (impaired, sound): (Vec<_>, Vec<_>) = members.into_iter().partition(is_impaired);
+    if sound.is_empty() { impaired } else { sound }
 }
 
 /// See the module.

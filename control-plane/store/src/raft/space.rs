@@ -167,6 +167,14 @@ impl Consensus {
         self.inner.disk_full()
     }
 
+    /// Whether a member's disk is full. For another member, this is its answer of up to ten seconds ago.
+    pub fn has_full_disk(&self, member_id: u64) -> bool {
+        if member_id == self.inner.id {
+            return self.inner.space.is_full();
+        }
+        self.inner.space.peer(member_id) == Some(PeerProblem::DiskFull)
+    }
+
     /// Returns when the loop that appends, votes and applies has answered, or is only waiting for disk space.
     pub async fn responsive(&self) {
         tokio::select! {

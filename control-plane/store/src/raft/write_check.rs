@@ -58,6 +58,8 @@ impl Consensus {
             return causes.filter(|cause| cause.loses_entries).map(|cause| cause.text).collect();
         };
         let reason = match error {
+            // Other members may still accept writes.
+            ProposeError::DiskFull(why) => return vec![format!("the member that was asked refuses writes: {why}")],
             ProposeError::Unavailable { reason, .. } | ProposeError::Unknown { reason } => reason,
             other => other.to_string(),
         };

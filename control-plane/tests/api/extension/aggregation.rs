@@ -3,7 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use hyper_util::rt::TokioIo;
+use http_body_util::Empty;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -55,6 +56,26 @@ async fn an_extension_server_can_serve_a_webhook() {
     expose(&rest, "hook").await;
     await_reason(&rest, "v1.wardle.example.com", "Passed").await;
     fails(&create().await, 403, "not today");
+}
+
+/// An unavailable extension server is the simplest source of a 503, which a member with a full disk also answers.
+#[tokio::test]
+async fn a_write_that_gets_503_ends_its_connection_and_a_read_does_not() {
+    let (_bed, rest, _) = start().await;
+    let server = Server::start(Some(&front_proxy_ca(&rest).await)).await;
+    register(&rest, &server, "wardle.example.com", "v1").await;
+    await_reason(&rest, "v1.wardle.example.com", "ServiceNotFound").await;
+
+    // Like Go's clients. An administrator who offers only HTTP/2 is taken for a gRPC client, which changes members itself.
+    let tls = TokioIo::new(rest.alpn(&["h2", "http/1.1"]).connect().await);
+    let (mut connection, driver) = hyper::client::conn::http2::handshake(TokioExecutor::new(), tls).await.unwrap();
+    tokio::spawn(driver);
+    for method in ["GET", "GET", "GET", "POST"] {
+        let request = http::Request::builder().method(method).uri(format!("https://member{FLUNDERS}"));
+        let response = connection.send_request(request.body(Empty::<Bytes>::new()).unwrap()).await.unwrap();
+        assert_eq!(response.status(), 503, "{method}");
+    }
+    eventually("the connection is closed", || async { connection.is_closed() }).await;
 }
 
 #[tokio::test]

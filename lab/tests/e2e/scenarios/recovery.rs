@@ -137,6 +137,15 @@ pub fn damaged_log(cluster: &mut Cluster) -> Outcome {
     Outcome::Passed
 }
 
+/// Waits until the Service `kubernetes` leads to these members.
+fn wait_for_api_endpoints(cluster: &Cluster, nodes: &str) {
+    until(&format!("the API's endpoints to be {nodes}"), || {
+        let ran =
+            cluster.trellis(&["get", "endpoints", "kubernetes", "-o", "jsonpath={.subsets[*].addresses[*].nodeName}"]);
+        if ran.stdout.trim() == nodes { Ok(()) } else { Err(format!("{ran:?}")) }
+    });
+}
+
 pub fn full_disk(cluster: &mut Cluster) -> Outcome {
     const DIR: &str = "/var/lib/trellis/control-plane";
     let fill = || shell(cluster, "n2", &format!("cat /dev/zero >>{DIR}/filler || true")).ok();
@@ -168,9 +177,14 @@ pub fn full_disk(cluster: &mut Cluster) -> Outcome {
     wait_until_it_serves(cluster, "n2", "while-full");
     let why = create("after-full").unwrap_err();
     assert!(why.contains("the disk of control-plane member n2 is full"), "{why}");
+    wait_for_api_endpoints(cluster, "n1 n3");
+    let checked = trellis(cluster, &["n2"], &["cluster", "status", "--check"]);
+    let expected = "the member that was asked refuses writes: the disk of control-plane member n2 is full";
+    assert!(checked.code == 1 && format!("{}{}", checked.stdout, checked.stderr).contains(expected), "{checked:?}");
 
     shell(cluster, "n2", &format!("rm {DIR}/filler")).ok();
     until("n2 to accept writes", || create("after-full"));
+    wait_for_api_endpoints(cluster, "n1 n2 n3");
     control_plane(cluster, "stop", "n2");
     shell(
         cluster,
