@@ -211,7 +211,7 @@ fn freeze(_: &mut Cluster) -> Outcome {
     let stalled = stalled_export();
     wait_for_thaw();
     let stalled = stalled.wait_with_output().unwrap();
-    assert!(String::from_utf8_lossy(&stalled.stderr).contains("made no progress"), "{:?}", stalled.stderr);
+    assert!(String::from_utf8_lossy(&stalled.stderr).contains("while Pods were frozen"), "{:?}", stalled.stderr);
     assert_eq!(app.wait_on(A)["status"]["containerStatuses"][0]["restartCount"], 0, "a probe killed the frozen Pod");
     app.remove();
     Outcome::Passed

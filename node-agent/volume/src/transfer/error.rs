@@ -44,6 +44,8 @@ pub(super) enum TransferError {
     Terminating(String),
     #[error("the other side made no progress for {0} s")]
     Stalled(u64),
+    #[error("the other side made no progress for {0} s, while Pods were frozen for lack of room for a local copy")]
+    StalledWhileFrozen(u64),
     #[error("the disk of {} is running out of space, so the local copy was deleted; try again", .0.display())]
     CopyEvicted(PathBuf),
     #[error("the other side disconnected")]
@@ -70,7 +72,7 @@ pub(super) enum TransferError {
 impl TransferError {
     /// Whether it concerns the whole call, and not just one of its volumes.
     pub fn ends_call(&self) -> bool {
-        matches!(self, Self::Stalled(_) | Self::Disconnected | Self::Stopping)
+        matches!(self, Self::Stalled(_) | Self::StalledWhileFrozen(_) | Self::Disconnected | Self::Stopping)
     }
 }
 

@@ -169,6 +169,7 @@ fn status(prefix: &str, error: &TransferError) -> Status {
         | TransferError::Freeze { .. }
         | TransferError::File(_) => (Code::Internal, "InternalError"),
         TransferError::Stalled(_)
+        | TransferError::StalledWhileFrozen(_)
         | TransferError::Disconnected
         | TransferError::Stopping
         | TransferError::TrashUnseen(_)

@@ -179,7 +179,22 @@ impl Capture {
 
     /// Sends one volume's archive. Its end is sent only if nothing has failed.
     pub async fn send(&mut self, index: usize, out: &Sender<impl Message>) -> Result<(), TransferError> {
-        let stall_timeout = if self.holds_any() { STALL_TIMEOUT } else { COPY_STALL_TIMEOUT };
+        if !self.holds_any() {
+            return self.send_within(index, out, COPY_STALL_TIMEOUT).await;
+        }
+        let has_frozen_pods = self.entries.iter().filter_map(Entry::held).any(Held::has_frozen_pods);
+        match self.send_within(index, out, STALL_TIMEOUT).await {
+            Err(TransferError::Stalled(seconds)) if has_frozen_pods => Err(TransferError::StalledWhileFrozen(seconds)),
+            sent => sent,
+        }
+    }
+
+    async fn send_within(
+        &mut self,
+        index: usize,
+        out: &Sender<impl Message>,
+        stall_timeout: Duration,
+    ) -> Result<(), TransferError> {
         let ctx = Arc::clone(&self.ctx);
         let end = match self.entries.get_mut(index).map(std::mem::take).unwrap_or_default() {
             Entry::Held(held) => {
