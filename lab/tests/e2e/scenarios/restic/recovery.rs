@@ -70,7 +70,9 @@ fn silent_server(desk: &Desk, cluster: &Cluster) {
 
 /// A terminal sends the signal to restic too.
 fn interruption(desk: &Desk, cluster: &Cluster, repository: &Path) {
-    let locks = || fs::read_dir(repository.join("locks")).unwrap().count();
+    // restic writes a lock under a temporary name first. An interruption can leave that file, which locks nothing.
+    let is_lock = |entry: &fs::DirEntry| !entry.file_name().to_string_lossy().contains("-tmp-");
+    let locks = || fs::read_dir(repository.join("locks")).unwrap().flatten().filter(is_lock).count();
     until("an interrupted backup", || {
         let mut command = desk.command(&format!("exec \"$TRELLIS\" cluster backup {}", desk.location()));
         command.env("TRELLIS", cluster.program("trellis")).env("TRELLIS_CONFIG", cluster.lab.layout().contexts());
