@@ -192,10 +192,12 @@ fn with_examples(command: clap::Command, path: &str, examples: &str) -> clap::Co
     let names: Vec<String> = command.get_subcommands().map(|c| c.get_name().to_owned()).collect();
     names.into_iter().fold(command, |all, name| {
         all.mut_subcommand(&name, |sub| {
-            let path = format!("{path} {name}");
-            let own: Vec<&str> = examples.lines().filter(|line| runs_command(line, &path)).collect();
+            let spellings = std::iter::once(name.as_str()).chain(sub.get_all_aliases());
+            let paths: Vec<String> = spellings.map(|spelling| format!("{path} {spelling}")).collect();
+            let is_own = |line: &&str| paths.iter().any(|path| runs_command(line, path));
+            let own: Vec<&str> = examples.lines().filter(is_own).collect();
             let sub = sub.after_help(format!("Examples:\n{}", own.join("\n")));
-            with_examples(sub, &path, examples)
+            with_examples(sub, &format!("{path} {name}"), examples)
         })
     })
 }

@@ -34,21 +34,18 @@ fn escaped(text: &str) -> String {
     text.replace('\n', " ").replace('|', "\\|").replace('*', "\\*").replace('<', "&lt;")
 }
 
-fn about(command: &Command) -> String {
-    escaped(&command.get_about().map(ToString::to_string).unwrap_or_default())
-}
-
 /// Every paragraph of the description that `--help` prints.
 fn description(command: &Command) -> String {
     let text = command.get_long_about().or(command.get_about()).map(ToString::to_string).unwrap_or_default();
     text.split("\n\n").map(|paragraph| escaped(paragraph.trim_end_matches('.')) + ".\n\n").collect()
 }
 
-fn row(arg: &Arg) -> String {
+/// How the argument is written on a command line.
+fn syntax(arg: &Arg) -> String {
     let takes_values = arg.get_action().takes_values();
     let value = arg.get_value_names().and_then(|names| names.first()).map(ToString::to_string).unwrap_or_default();
-    let name = match (arg.get_short(), arg.get_long()) {
-        (_, None) => value,
+    match (arg.get_short(), arg.get_long()) {
+        (_, None) => arg.to_string(),
         (short, Some(long)) => {
             let short = short.map(|s| format!("-{s}, ")).unwrap_or_default();
             match (takes_values, arg.is_require_equals_set()) {
@@ -57,7 +54,12 @@ fn row(arg: &Arg) -> String {
                 (true, false) => format!("{short}--{long} {value}"),
             }
         }
-    };
+    }
+}
+
+/// The argument's description, with its values, default and variable.
+fn help(arg: &Arg) -> String {
+    let takes_values = arg.get_action().takes_values();
     let mut notes = vec![escaped(&arg.get_help().map(ToString::to_string).unwrap_or_default())];
     let values: Vec<String> = arg.get_possible_values().iter().map(|v| format!("`{}`", v.get_name())).collect();
     if takes_values && !values.is_empty() {
@@ -71,7 +73,11 @@ fn row(arg: &Arg) -> String {
         notes.push(format!("Environment: `{}`", variable.to_string_lossy()));
     }
     notes.retain(|note| !note.is_empty());
-    format!("| `{}` | {} |\n", name.replace('|', "\\|"), notes.join(". "))
+    notes.join(". ")
+}
+
+fn row(flag: &Arg) -> String {
+    format!("| `{}` | {} |\n", syntax(flag).replace('|', "\\|"), help(flag))
 }
 
 /// A command's arguments, without the global flags that `parent` documents.
@@ -107,14 +113,15 @@ fn arguments(
     common: &CommonFlags,
     first_uses: &mut FirstUses,
 ) -> String {
+    let mut out = String::new();
     let mut rows = String::new();
     let mut elsewhere = BTreeMap::<String, Vec<String>>::new();
     for arg in own_arguments(command, Some(parent)) {
-        let row = row(arg);
         let Some(long) = arg.get_long() else {
-            rows.push_str(&row);
+            let _ = write!(out, "`{}`: {}\n\n", syntax(arg), help(arg));
             continue;
         };
+        let row = row(arg);
         let first = first_uses.entry(row.clone()).or_insert_with(|| path.to_owned());
         let link = if common.get(long) == Some(&row) {
             "[Common flags](#common-flags)".to_owned()
@@ -127,23 +134,43 @@ fn arguments(
         };
         elsewhere.entry(link).or_default().push(format!("`--{long}`"));
     }
-    let mut out = table(rows);
+    out.push_str(&table(rows));
     for (link, names) in elsewhere {
         let _ = write!(out, "{link}: {}.\n\n", names.join(", "));
     }
     out
 }
 
-/// What must or can follow the command's name, apart from optional flags and subcommands.
+/// What must or can follow the command's name, if that is more than its positional arguments.
 fn usage(command: &Command, path: &str) -> String {
+    let positionals: Vec<String> = command.get_positionals().map(ToString::to_string).collect();
+    let positionals = positionals.join(" ");
     let rendered = command.clone().render_usage().to_string();
     let forms = rendered.lines().filter_map(|line| Some(line.split_once(path)?.1.replace(" [OPTIONS]", "")));
-    let forms = forms.filter(|form| !["", "<COMMAND>", "[COMMAND]"].contains(&form.trim()));
+    let forms = forms.filter(|form| !["", "<COMMAND>", "[COMMAND]", &positionals].contains(&form.trim()));
     forms.map(|form| format!("Arguments: `{}`\n\n", form.trim())).collect()
 }
 
 fn table(rows: String) -> String {
-    if rows.is_empty() { rows } else { format!("| Argument | Description |\n|---|---|\n{rows}\n") }
+    if rows.is_empty() { rows } else { format!("| Flag | Description |\n|---|---|\n{rows}\n") }
+}
+
+/// Nothing if the examples would only repeat the heading.
+fn examples(command: &Command, path: &str) -> String {
+    let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let lines: Vec<&str> = help.lines().skip(1).map(str::trim).collect();
+    if command.has_subcommands() || lines == [path] {
+        return String::new();
+    }
+    format!("```sh\n{}\n```\n\n", lines.join("\n"))
+}
+
+/// The end of the program's `--help`, unless it consists of examples, which stand with their commands.
+fn footer(root: &Command) -> String {
+    match root.get_after_help().map(ToString::to_string) {
+        Some(text) if !text.starts_with("Examples:") => format!("```text\n{text}\n```\n\n"),
+        _ => String::new(),
+    }
 }
 
 fn subcommands(command: &Command) -> impl Iterator<Item = &Command> {
@@ -162,11 +189,7 @@ fn sections(
         let path = format!("{path} {}", command.get_name());
         let _ = write!(out, "{} {path}\n\n{}{}", "#".repeat(level), description(command), usage(command, &path));
         out.push_str(&arguments(command, parent, &path, common, first_uses));
-        let examples = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-        if !command.has_subcommands() {
-            let lines: Vec<&str> = examples.lines().skip(1).map(str::trim).collect();
-            let _ = write!(out, "```sh\n{}\n```\n\n", lines.join("\n"));
-        }
+        out.push_str(&examples(command, &path));
         sections(command, &path, level + 1, common, first_uses, out);
     }
 }
@@ -190,20 +213,20 @@ impl Page<'_> {
     fn render(&self, mut root: Command) -> String {
         root.build();
         let program = root.get_name();
+        let links: Vec<String> =
+            subcommands(&root).map(|command| format!("[`{0}`](#{program}-{0})", command.get_name())).collect();
         let mut out = format!(
-            "# {}\n\n<!-- Generated. To update: {} -->\n\n{}\n\n| Command | Description |\n|---|---|\n",
+            "# {}\n\n<!-- Generated. To update: {} -->\n\n{}\n\nCommands:\n{}.\n\n",
             self.title,
             self.update_command(),
-            self.introduction
+            self.introduction,
+            links.join(",\n")
         );
-        for command in subcommands(&root) {
-            let _ = writeln!(out, "| [`{0}`](#{program}-{0}) | {1} |", command.get_name(), about(command));
-        }
         let common = common_flags(&root);
-        let footer = root.get_after_help().map(ToString::to_string).unwrap_or_default();
         let _ = write!(
             out,
-            "\n```text\n{footer}\n```\n\n## Global flags\n\n{}",
+            "{}## Global flags\n\n{}",
+            footer(&root),
             table(own_arguments(&root, None).into_iter().map(row).collect())
         );
         out.push_str("## Common flags\n\nEach command lists those that it takes.\n\n");

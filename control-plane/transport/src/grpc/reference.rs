@@ -126,17 +126,18 @@ fn the_services_page_is_current() -> Result<(), Box<dyn Error>> {
     for File { name: file, package, services } in Descriptors::decode(trellis_proto::DESCRIPTORS)?.files {
         for Service { name, methods } in services {
             let methods: Vec<_> = methods.iter().map(|method| format!("`{}`", method.name)).collect();
-            let row = format!("| [`{package}.{name}`](../../proto/proto/{file}) | {} |", methods.join(", "));
-            assert_eq!(rows.insert(name, row), None, "two services have the same name");
+            let link = format!("[`{package}.{name}`](../../proto/proto/{file})");
+            assert_eq!(rows.insert(name, (link, methods.join(", "))), None, "two services have the same name");
         }
     }
     let mut body = "Each name links to its definition. [The gRPC API](api.md) describes how to call them.\n\n\
         ## For clients\n\n| Service | Methods | Purpose |\n|---|---|---|\n"
         .to_owned();
     for (name, purpose) in FOR_CLIENTS {
-        writeln!(body, "{} {purpose} |", rows.remove(*name).ok_or_else(|| format!("there is no service {name}"))?)?;
+        let (link, methods) = rows.remove(*name).ok_or_else(|| format!("there is no service {name}"))?;
+        writeln!(body, "| {link} | {methods} | {purpose} |")?;
     }
-    body.push_str("\n## Between daemons\n\n| Service | Methods |\n|---|---|\n");
-    rows.values().try_for_each(|row| writeln!(body, "{row}"))?;
+    body.push_str("\n## Between daemons\n\n");
+    rows.values().try_for_each(|(link, _)| writeln!(body, "- {link}"))?;
     check("grpc.md", "gRPC services", &body)
 }
