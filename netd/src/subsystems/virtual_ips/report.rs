@@ -21,6 +21,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub struct Reporter {
     pub(super) candidacies: watch::Receiver<Candidacies>,
     pub(super) held: watch::Receiver<BTreeSet<Ipv4Addr>>,
+    pub(super) restarting: watch::Receiver<bool>,
 }
 
 impl Reporter {
@@ -53,6 +54,10 @@ impl Reporter {
 
     fn outstanding(&mut self, node: &str) -> Vec<ReportHolderRequest> {
         let all_held = self.held.borrow_and_update().clone();
+        // The speaker releases everything as it ends, but the next netd continues with those addresses.
+        if *self.restarting.borrow() {
+            return Vec::new();
+        }
         let mut reports = Vec::new();
         for (address, candidacy) in &self.candidacies.borrow_and_update().0 {
             let held = all_held.contains(address);
@@ -63,5 +68,30 @@ impl Reporter {
             }
         }
         reports
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::candidacy::Candidacy;
+    use super::super::election::Priority;
+    use super::*;
+
+    #[test]
+    fn a_release_is_reported_unless_netd_is_restarting() {
+        let services = [("default/web".to_owned(), true)].into();
+        let recorded_as_holder = Candidacy { services, interface: None, priority: Priority::Ready };
+        let candidacies = watch::Sender::new(Candidacies([(Ipv4Addr::new(10, 0, 0, 9), recorded_as_holder)].into()));
+        let (held, restarting) = (watch::Sender::default(), watch::Sender::new(false));
+        let mut reporter = Reporter {
+            candidacies: candidacies.subscribe(),
+            held: held.subscribe(),
+            restarting: restarting.subscribe(),
+        };
+
+        let reports = reporter.outstanding("n1");
+        assert!(matches!(&reports[..], [report] if !report.held), "{reports:?}");
+        restarting.send_replace(true);
+        assert_eq!(reporter.outstanding("n1"), []);
     }
 }

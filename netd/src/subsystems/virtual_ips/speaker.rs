@@ -62,7 +62,8 @@ impl Speaker {
 
     /// Tells the control plane what this speaker holds.
     pub fn reporter(&self) -> Reporter {
-        Reporter { candidacies: self.shared.candidacies.clone(), held: self.shared.held.subscribe() }
+        let Shared { candidacies, held, restarting, .. } = &self.shared;
+        Reporter { candidacies: candidacies.clone(), held: held.subscribe(), restarting: restarting.subscribe() }
     }
 
     /// Asks the other nodes to wait for the next netd, because the kernel keeps serving the open connections. `file` must
