@@ -82,7 +82,8 @@ mod tests {
         let services = [("default/web".to_owned(), true)].into();
         let recorded_as_holder = Candidacy { services, interface: None, priority: Priority::Ready };
         let candidacies = watch::Sender::new(Candidacies([(Ipv4Addr::new(10, 0, 0, 9), recorded_as_holder)].into()));
-        let (held, restarting) = (watch::Sender::default(), watch::Sender::new(false));
+        let held = watch::Sender::default();
+        let restarting = watch::Sender::new(false);
         let mut reporter = Reporter {
             candidacies: candidacies.subscribe(),
             held: held.subscribe(),
