@@ -54,7 +54,7 @@ impl Recorded {
         Ok(Self { observed, ipv6_nodes: nodes.collect() })
     }
 
-    /// Like [`super::suggest`]. A rule names addresses only in the families in which they were observed.
+    /// Like [`super::suggest()`]. A rule names addresses only in the families in which they were observed.
     pub fn suggest(&self, scope: Scope<'_>) -> Suggestion {
         suggest_with(&self.observed, &self.ipv6_nodes, scope)
     }
