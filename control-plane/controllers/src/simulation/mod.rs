@@ -335,6 +335,12 @@ impl Sim {
         self.now.wall = self.now.wall.checked_add(k8s_openapi::jiff::SignedDuration::try_from(by).unwrap()).unwrap();
     }
 
+    /// Passes the time that the real clock is ahead. Admission dates objects by that clock, so call this before
+    /// waiting for an object to reach some age.
+    pub fn catch_up(&mut self) {
+        self.pass(Duration::try_from(Now::read().wall.duration_since(self.now.wall)).unwrap_or_default());
+    }
+
     /// Active Pods by node.
     pub fn per_node(&self) -> BTreeMap<String, usize> {
         let mut out = BTreeMap::new();

@@ -112,6 +112,7 @@ fn a_new_node_gets_no_cidr_until_its_families_are_known() {
     declare(&mut sim, "new", &["IPv6"]);
     sim.settle();
     assert_eq!(counts(&sim), [2, 0, 0]);
+    sim.catch_up();
     for _ in 0..31 {
         sim.pass(Duration::from_secs(1));
         sim.settle();

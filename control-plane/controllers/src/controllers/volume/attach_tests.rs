@@ -419,10 +419,8 @@ fn a_stuck_attachment_is_reported_and_ends_when_the_driver_needs_none() {
         events.any(|event| event.reason.unwrap() == "FailedAttachVolume" && event.message.unwrap().contains(text))
     };
     assert!(!has_warned(&mut sim, ""));
-    // Admission dates objects by the real clock, which has run on since the simulation's clock was set.
-    let created = sim.list::<VolumeAttachment>().remove(0).metadata.creation_timestamp.unwrap().0;
-    let ahead = Duration::try_from(created.duration_since(sim.now.wall)).unwrap_or_default();
-    sim.pass(ahead + Duration::from_secs(121));
+    sim.catch_up();
+    sim.pass(Duration::from_secs(121));
     assert!(has_warned(&mut sim, "timed out"));
     let name = sim.list::<VolumeAttachment>().remove(0).metadata.name.unwrap();
     sim.update::<VolumeAttachment>("", &name, |attachment| {
