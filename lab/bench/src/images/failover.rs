@@ -126,7 +126,10 @@ fn node_of_only_pod(pods: &[Value]) -> Option<&str> {
 }
 
 fn node_if_ready(pod: &Value) -> Option<&str> {
-    pod["spec"]["nodeName"].as_str().filter(|_| condition(pod, "Ready") == Some("True"))
+    if condition(pod, "Ready") != Some("True") {
+        return None;
+    }
+    pod["spec"]["nodeName"].as_str()
 }
 
 #[cfg(test)]
