@@ -139,6 +139,7 @@ class InstallScript(unittest.TestCase):
             ("0.7.0", "0.8.0", 7, ["0.8.0 trellis node check-rollback"]),
             ("0.7.0", "0.9.0", 7, ["0.9.0 trellis node check-rollback --to-level 7"]),
             ("0.8.0", "0.9.0", 8, ["0.9.0 trellis node check-rollback"]),
+            ("0.8.0", "0.10.0", 8, ["0.10.0 trellis node check-rollback --to-level 8"]),
             ("0.9.2", "0.10.0", 9, ["0.10.0 trellis node check-rollback"]),
             ("0.5.0", "0.5.1", 5, []),
         ]:

@@ -9,7 +9,7 @@ pub const KUBERNETES_MINOR: &str = "37";
 pub const EARLY_RELEASES: &str = "0.1.0";
 
 /// The feature level of the previous release, and so the highest at which this one can be rolled back.
-pub const ROLLBACK_LEVEL: u32 = 8;
+pub const ROLLBACK_LEVEL: u32 = 9;
 
 /// The feature level of the oldest release that a cluster can be rolled back to.
 pub const OLDEST_ROLLBACK_LEVEL: u32 = 3;

@@ -21,7 +21,7 @@ use super::{Command, Current, Key, Op, OpError, Outcome, Stored, SysValue, SysWh
 /// The feature level of the first release.
 pub const FIRST_FEATURE_LEVEL: u32 = 1;
 /// The highest feature level that this release supports. `docs/operate/upgrade.md` lists what each level enables.
-pub const FEATURE_LEVEL: u32 = 9;
+pub const FEATURE_LEVEL: u32 = 10;
 
 /// Everything that is replicated.
 #[derive(Debug)]

@@ -106,15 +106,15 @@ mod tests {
 
     /// One upgraded member, and `other`.
     fn cluster(other: NodeVersions) -> UpgradeStatus {
-        let first = NodeVersions { name: "a".into(), member: Some(daemon("0.9.0+1", 9)), ..NodeVersions::default() };
+        let first = NodeVersions { name: "a".into(), member: Some(daemon("0.10.0+1", 10)), ..NodeVersions::default() };
         let nodes = vec![first, NodeVersions { name: "b".into(), ..other }];
-        UpgradeStatus { feature_level: 8, target_level: 9, nodes, ..UpgradeStatus::default() }
+        UpgradeStatus { feature_level: 9, target_level: 10, nodes, ..UpgradeStatus::default() }
     }
 
     #[test]
     fn a_rollback_is_possible_only_on_evidence() {
         use RollbackVerdict::{Impossible, Possible, Unknown};
-        let (early, old, new, down) = (daemon("0.1.0", 3), daemon("0.8.0", 8), daemon("0.9.0", 9), daemon("", 0));
+        let (early, old, new, down) = (daemon("0.1.0", 3), daemon("0.9.0", 9), daemon("0.10.0", 10), daemon("", 0));
         for (feature_level, held, member, expected) in [
             (3, true, &new, Possible),
             (3, false, &early, Possible),
@@ -122,13 +122,13 @@ mod tests {
             (4, true, &new, Possible),
             (5, true, &new, Possible),
             (6, true, &new, Possible),
-            (8, true, &new, Possible),
-            (8, true, &down, Possible),
-            (8, false, &old, Possible),
-            (8, false, &new, Unknown),
-            (8, false, &down, Unknown),
+            (9, true, &new, Possible),
+            (9, true, &down, Possible),
+            (9, false, &old, Possible),
+            (9, false, &new, Unknown),
+            (9, false, &down, Unknown),
             (2, true, &new, Unknown),
-            (9, true, &new, Impossible),
+            (10, true, &new, Impossible),
         ] {
             let other = NodeVersions { member: Some(member.clone()), ..NodeVersions::default() };
             let status = UpgradeStatus { feature_level, held, ..cluster(other) };
@@ -151,12 +151,12 @@ mod tests {
     #[test]
     fn a_worker_is_behind_unless_it_is_known_to_be_current() {
         for (netd, is_behind) in [
-            (daemon("0.9.0+2", 0), false),
-            (daemon("0.10.0", 0), false),
-            (daemon("0.8.0", 0), true),
+            (daemon("0.10.0+2", 0), false),
+            (daemon("0.11.0", 0), false),
+            (daemon("0.9.0", 0), true),
             (daemon("nightly", 0), true),
             (daemon("", 0), true),
-            (DaemonVersion { reachable: false, ..daemon("0.9.0+1", 0) }, true),
+            (DaemonVersion { reachable: false, ..daemon("0.10.0+1", 0) }, true),
         ] {
             let status = cluster(NodeVersions { netd: Some(netd), ..NodeVersions::default() });
             assert_eq!(workers_behind(&status).len(), usize::from(is_behind), "{status:?}");
