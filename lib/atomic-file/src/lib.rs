@@ -1,7 +1,8 @@
 //! Atomic file replacement: write a temporary file, then rename it over the target.
 //!
 //! [`write()`] covers the common case. Use [`AtomicFile`] to stream the content, set an owner, choose the temporary name
-//! or skip the syncs. On Linux, the crate has no dependencies, so that even the shim can use it.
+//! or skip the syncs. [`make_private`] protects a file that the shell has opened for a redirection. On Linux, the crate has
+//! no dependencies, so that even the shim can use it.
 
 use std::fs::{self, File, OpenOptions};
 use std::hash::{BuildHasher as _, RandomState};
@@ -26,6 +27,28 @@ pub fn write_options(#[cfg_attr(windows, expect(unused_variables))] mode: u32) -
     #[cfg(unix)]
     options.mode(mode);
     options
+}
+
+/// Takes all access away from the group and others if `stream`, such as standard output, is a regular file. Call it
+/// before writing a key there. Terminals, pipes and devices stay as they are.
+#[cfg(unix)]
+pub fn make_private(stream: impl std::os::fd::AsFd) -> io::Result<()> {
+    let file = File::from(stream.as_fd().try_clone_to_owned()?);
+    let metadata = file.metadata()?;
+    let mode = metadata.permissions().mode();
+    if !metadata.is_file() || mode & 0o077 == 0 {
+        return Ok(());
+    }
+    file.set_permissions(fs::Permissions::from_mode(mode & 0o700)).map_err(|error| {
+        let message = format!("other users can access the output file, and its mode cannot be changed: {error}");
+        io::Error::new(error.kind(), message)
+    })
+}
+
+/// On Windows, a file inherits its directory's permissions.
+#[cfg(windows)]
+pub fn make_private(_: impl std::os::windows::io::AsHandle) -> io::Result<()> {
+    Ok(())
 }
 
 /// The directory that contains `path`. For a bare file name it is `.`, where [`Path::parent`] gives an empty path.
@@ -122,6 +145,18 @@ impl AtomicFile {
         sync_directory_of(target)
     }
 
+    /// As [`Self::persist`], but fails with [`io::ErrorKind::AlreadyExists`] instead of replacing anything.
+    pub fn persist_new(self, target: &Path) -> io::Result<()> {
+        sync(&self.file)?;
+        match fs::hard_link(&self.temporary, target) {
+            Ok(()) => drop(self),
+            Err(_) if target.symlink_metadata().is_ok() => return Err(io::ErrorKind::AlreadyExists.into()),
+            // Not every file system has hard links.
+            Err(_) => self.rename(target)?,
+        }
+        sync_directory_of(target)
+    }
+
     /// Renames the file to `target` without syncing. Readers see the old or the new content, but a power failure can
     /// leave an empty file.
     pub fn rename(mut self, target: &Path) -> io::Result<()> {
@@ -183,6 +218,32 @@ mod tests {
         finished.persist(&target).unwrap();
         assert_eq!(fs::read_to_string(&target).unwrap(), "new");
         assert_eq!(file_count(directory.path()), 1);
+    }
+
+    #[test]
+    fn persist_new_keeps_a_file_that_appeared_meanwhile() {
+        let directory = tempfile::tempdir().unwrap();
+        let target = directory.path().join("file");
+        let [mut first, second] = [(); 2].map(|()| AtomicFile::create_for(&target, 0o600).unwrap());
+        first.write_all(b"first").unwrap();
+        first.persist_new(&target).unwrap();
+        assert_eq!(second.persist_new(&target).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!(fs::read_to_string(&target).unwrap(), "first");
+        assert_eq!(file_count(directory.path()), 1);
+    }
+
+    #[test]
+    fn only_a_regular_file_is_made_private() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
+        let mode_afterwards = |path: &Path, mode| {
+            fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+            make_private(File::open(path).unwrap()).unwrap();
+            path.metadata().unwrap().permissions().mode() & 0o777
+        };
+        fs::write(&path, "").unwrap();
+        assert_eq!([0o644, 0o660, 0o400].map(|mode| mode_afterwards(&path, mode)), [0o600, 0o600, 0o400]);
+        assert_eq!(mode_afterwards(directory.path(), 0o755), 0o755);
     }
 
     #[test]
