@@ -99,6 +99,20 @@ pub struct Rebuilt {
     pub locked_out: Vec<String>,
     /// The directory that holds the member's previous log and snapshot, if it had any.
     pub previous_data: Option<String>,
+    /// `None` if the state did not go back in time.
+    #[serde(default)]
+    pub access: Option<RestoredAccess>,
+}
+
+/// Who has access after a restore or a salvage, although it may have been revoked since.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoredAccess {
+    /// The member's state could be read in full, and its revocations were kept.
+    pub kept_revocations: bool,
+    /// Such as `user "jane"`. If the revocations were kept, these are only what restored objects bring back.
+    pub readmitted: Vec<String>,
+    /// The number of entries beyond the limit of that list.
+    pub unlisted: usize,
 }
 
 /// A [`Request`] with the fields that were added to its file later.

@@ -122,7 +122,7 @@ async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
         file::write(&building.join(LOSS_FILE), loss)?;
     }
     let previous_data = data.join(RAFT).exists().then(|| aside_path(data, BEFORE_RECOVERY).display().to_string());
-    let rebuilt = Rebuilt { member_id, objects: store.stats().objects as u64, locked_out, previous_data };
+    let rebuilt = Rebuilt { member_id, objects: store.stats().objects as u64, locked_out, previous_data, access: None };
     file::write(
         &building.join(REPORT_FILE),
         &Report { version: VERSION, id: request.id.clone(), result: Ok(rebuilt) },
@@ -172,7 +172,7 @@ fn install(settings: &mut Settings, built: &Path) -> Result<(), RunError> {
         settings.node.members = vec![MemberAddress { id: rebuilt.member_id, ..settings.me()?.clone() }];
         NodeConfig::store_members(&settings.config_dir, &settings.node.members)?;
         conclude(settings, &report)?;
-        let Rebuilt { member_id, objects, locked_out, previous_data } = rebuilt;
+        let Rebuilt { member_id, objects, locked_out, previous_data, .. } = rebuilt;
         let locked_out = locked_out.join(",");
         tracing::warn!(member_id, objects, locked_out, previous_data, "rebuilt the cluster with this member alone");
     }

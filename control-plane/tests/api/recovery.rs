@@ -178,7 +178,10 @@ async fn renew(by: &Connection) -> KeyAnd {
 }
 
 async fn revoke(by: &Connection, name: &str) -> Result<(), Status> {
-    recovery(by).revoke_administrator(api::RevokeAdministratorRequest { name: name.into() }).await.map(drop)
+    recovery(by)
+        .revoke_administrator(api::RevokeAdministratorRequest { name: name.into(), force: false })
+        .await
+        .map(drop)
 }
 
 async fn read(client: &Connection) -> Result<(), Status> {

@@ -131,7 +131,7 @@ pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
         Action::CreateUser(args) => create_user::run(global, args).await,
         Action::RevokeUser { name } => {
             let session = Session::open(global);
-            let request = RevokeUserRequest { name: name.clone() };
+            let request = RevokeUserRequest { name: name.clone(), force: false };
             let call = session
                 .conn()?
                 .call(|channel| async { RecoveryClient::new(channel).revoke_user(request.clone()).await });

@@ -133,7 +133,7 @@ impl Current {
             );
         }
         let conn = self.connect()?;
-        let request = RevokeAdministratorRequest { name: administrator.to_owned() };
+        let request = RevokeAdministratorRequest { name: administrator.to_owned(), force: false };
         let call = conn.call(|c| async { RecoveryClient::new(c).revoke_administrator(request.clone()).await });
         call.await.map_err(explain)?;
         output::print(&format!("earlier certificates of administrator {administrator:?} revoked\n"))

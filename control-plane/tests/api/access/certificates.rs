@@ -84,7 +84,10 @@ async fn the_client_signer_issues_users_and_never_a_role() {
     assert_eq!(admin.get(&format!("{REQUESTS}/unapproved")).await.expect(200)["status"], json!({}));
 
     // A new certificate for the same key does not bring back the revoked one, with its groups.
-    RecoveryClient::new(bed.admin().chan()).revoke_user(RevokeUserRequest { name: "jane".into() }).await.unwrap();
+    RecoveryClient::new(bed.admin().chan())
+        .revoke_user(RevokeUserRequest { name: "jane".into(), force: false })
+        .await
+        .unwrap();
     let renewed = signed(&admin, request("again", CLIENT, &pem("jane", None, Some(&key)).pem)).await.unwrap();
     whoami(&client(&bed, &renewed, &key)).await.expect(201);
     whoami(&jane).await.expect(401);

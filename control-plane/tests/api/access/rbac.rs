@@ -264,7 +264,7 @@ async fn deleting_a_secret_does_not_reveal_it() {
 async fn revoking_a_user_refuses_only_its_earlier_certificates() {
     let (bed, _admin) = start().await;
     let ((old, _), (other, _)) = (user(&bed, "jane", &[]).await, user(&bed, "joe", &[]).await);
-    let request = api::RevokeUserRequest { name: "jane".into() };
+    let request = api::RevokeUserRequest { name: "jane".into(), force: false };
     api::recovery_client::RecoveryClient::new(bed.admin().chan()).revoke_user(request).await.unwrap();
     whoami(&old).await.expect(401);
     let (new, _) = user(&bed, "jane", &[]).await;

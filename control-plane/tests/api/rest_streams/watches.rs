@@ -83,7 +83,10 @@ async fn a_watch_needs_permission_and_ends_when_its_certificate_is_revoked() {
     create(&admin, "a").await;
     let mut socket = WebSocket::open(&jane, "", WATCH).await;
     assert_eq!(event(&mut socket).await["type"], "ADDED");
-    RecoveryClient::new(bed.admin().chan()).revoke_user(RevokeUserRequest { name: "jane".into() }).await.unwrap();
+    RecoveryClient::new(bed.admin().chan())
+        .revoke_user(RevokeUserRequest { name: "jane".into(), force: false })
+        .await
+        .unwrap();
     let mut rest = Vec::new();
     drop(tokio::time::timeout(DEADLINE, socket.0.read_to_end(&mut rest)).await.expect("the connection is closed"));
     offering(&jane, "").get(WATCH).await.expect(401);

@@ -137,6 +137,6 @@ impl Recovery for ClusterService {
         let user = &request.get_ref().name;
         self.cluster.revoke_user(user).await.map_err(status)?;
         tracing::warn!(caller = call.name, user, "revoked a user's certificates");
-        Ok(Response::new(api::RevokeUserReply {}))
+        Ok(Response::new(api::RevokeUserReply::default()))
     }
 }
