@@ -295,6 +295,7 @@ mod tests {
             api_address: "a:1".into(),
             peer_address: "a:2".into(),
             feature_level: reachable.map(|_| 2),
+            disk_full: false,
         };
         let all = [m(1, "n1", "leader", Some(true)), m(2, "n2", "follower", Some(false)), m(3, "n3", "follower", None)];
         assert_eq!(

@@ -230,6 +230,7 @@ impl ClusterOps {
                 reachable: None,
                 matched_log_index: None,
                 feature_level: None,
+                disk_full: false,
             });
         }
         let kek = self.ops.admission().sealer().key();

@@ -57,6 +57,7 @@ impl ClusterOps {
             reachable: m.silent_millis.map(|silent| silent < REACHABLE_MILLIS),
             matched_log_index: m.matched_index,
             feature_level: self.consensus.member_feature_level(m.member.id),
+            disk_full: self.consensus.has_full_disk(m.member.id),
         }
     }
 
