@@ -25,6 +25,8 @@ pub const MISSED_RESTORE: &str = "trellis.dev/missed-restore";
 pub const NAMESPACE: &str = "kube-system";
 /// The annotation of a claim that takes it out of its Namespace's backup group, and into the one that it names.
 pub const GROUP: &str = "trellis.dev/backup-group";
+/// The annotation or label of a claim or Namespace that says whether backups include the data of its volumes.
+pub const INCLUDE: &str = "trellis.dev/backup";
 /// The key of the passphrase in that Secret.
 pub const PASSPHRASE_KEY: &str = "passphrase";
 

@@ -242,7 +242,7 @@ pub const BACKUP_SCHEDULE: Setting<Option<Schedule>> = Setting {
 /// Whether scheduled backups include the provisioned volumes.
 pub const BACKUP_VOLUMES: Setting<bool> = Setting {
     name: "backup-volumes",
-    default: "false",
+    default: "true",
     help: "Whether scheduled backups include volumes, whose Pods are frozen while they are read",
     parse: |text| text.parse().map_err(|_| "must be true or false".to_owned()),
 };

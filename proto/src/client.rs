@@ -160,7 +160,15 @@ impl Connection {
     #[must_use]
     pub fn for_bulk(&self) -> Self {
         let now = self.shared.lock();
-        Self::with(State::new(now.endpoints.clone(), now.current), self.shared.tls.clone(), Keepalive::BULK)
+        let shared = Shared {
+            tls: self.shared.tls.clone(),
+            keepalive: Keepalive::BULK,
+            // The member is as far away as before.
+            connects: self.shared.connects.clone(),
+            handshakes: HandshakeBackoff::default(),
+            state: Mutex::new(State::new(now.endpoints.clone(), now.current)),
+        };
+        Self { shared: Arc::new(shared) }
     }
 
     /// Takes over a new list of members; the connection in use is kept if it is still in it.

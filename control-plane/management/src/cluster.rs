@@ -47,6 +47,10 @@ impl ClusterOps {
         &self.ops
     }
 
+    pub fn voter_count(&self) -> usize {
+        self.consensus.members().iter().filter(|member| member.voter).count()
+    }
+
     pub fn backup_source(&self) -> Source {
         Source { ops: self.ops.clone(), credentials: self.credentials.clone(), gossip_key: self.gossip_key.clone() }
     }

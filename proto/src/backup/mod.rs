@@ -112,6 +112,8 @@ pub struct Volume {
 
 /// The `detail` of an included volume that shows the same instant as the rest of its backup group.
 pub const COPIED_WITH_GROUP: &str = "copied with its group";
+/// The `detail` of an unavailable volume that was left out for lack of room.
+pub const DOES_NOT_FIT: &str = "it does not fit at the destination";
 
 impl Volume {
     /// Whether the backup has its data.

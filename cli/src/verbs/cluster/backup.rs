@@ -98,8 +98,12 @@ async fn download(
     let failed = |error| destination.failed(error);
     let writer = output::at_the_readers_pace(|| Writer::new(out, passphrase, Cost::DEFAULT, args.volumes));
     let mut writer = writer.map_err(failed)?;
-    let request =
-        CreateBackupRequest { stale: args.stale, volumes: args.volumes, skip_unavailable: args.skip_unavailable };
+    let request = CreateBackupRequest {
+        stale: args.stale,
+        volumes: args.volumes,
+        skip_unavailable: args.skip_unavailable,
+        room_bytes: None,
+    };
     let conn = session.conn()?.for_bulk();
     let call = conn.call(|chan| async move { BackupsClient::new(chan).create(request).await }).await;
     let mut parts = match call {

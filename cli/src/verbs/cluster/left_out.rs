@@ -43,6 +43,7 @@ pub fn reason(end: &BackupVolumeEnd) -> Option<String> {
         }
         State::Static if end.detail.is_empty() => "static volumes are not backed up".to_owned(),
         State::Static => format!("static volumes are not backed up; copy {} yourself", end.detail),
+        State::Excluded => end.detail.clone(),
         State::Unused => "no Pod had used it yet".to_owned(),
         State::Deleted => "it was being deleted".to_owned(),
         State::Unavailable | State::Unspecified => format!("it could not be read: {}", end.detail),

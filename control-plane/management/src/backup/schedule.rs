@@ -7,7 +7,9 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 use trellis_model::batch::Schedule;
-use trellis_model::settings::{BACKUP_RETENTION, BACKUP_SCHEDULE, Settings};
+use trellis_model::settings::{
+    BACKUP_DESTINATION, BACKUP_RETENTION, BACKUP_S3_COPY, BACKUP_SCHEDULE, BackupDestination, Settings,
+};
 use trellis_proto::export::ExportReport;
 use trellis_store::{Op, Store, SysWhen};
 
@@ -129,6 +131,14 @@ impl Record {
     pub fn result_of(&self, ticket: u64) -> Option<&Run> {
         let last = self.failure.as_ref().or(self.last_success.as_ref())?;
         (last.ticket >= Some(ticket)).then_some(last)
+    }
+
+    /// Whether backups are in use, and none of them leaves the data directory of the only member.
+    pub fn is_only_on_data_disk(&self, settings: &Settings, voters: usize) -> bool {
+        let is_in_use = Active::of(settings).is_some() || self.last_success.is_some();
+        let is_default_directory = settings.get(&BACKUP_DESTINATION) == BackupDestination::Auto;
+        let has_copy = voters > 1 || settings.get(&BACKUP_S3_COPY).is_some();
+        is_in_use && is_default_directory && !has_copy
     }
 
     pub(super) fn retention(&self, store: &Store, settings: &Settings) -> Retention {
@@ -268,6 +278,21 @@ mod tests {
         let failed = Run { ticket: Some(5), ..run("", "disk full") };
         record.finish(failed.clone(), 2);
         assert_eq!((record.result_of(5), record.next_step(None, Some(5), HOUR)), (Some(&failed), Step::Wait));
+    }
+
+    #[test]
+    fn backups_are_only_on_the_data_disk_while_no_other_place_gets_them() {
+        let daily = ("backup-schedule", "@daily");
+        for (set, voters, expected) in [
+            (&[][..], 1, false),
+            (&[daily], 1, true),
+            (&[daily], 3, false),
+            (&[daily, ("backup-directory", "/mnt/backups")], 1, false),
+            (&[daily, ("backup-s3-copy", "s3://backups/home")], 1, false),
+        ] {
+            let settings = set.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+            assert_eq!(Record::default().is_only_on_data_disk(&settings, voters), expected, "{set:?}");
+        }
     }
 
     #[test]

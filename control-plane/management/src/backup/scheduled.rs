@@ -365,8 +365,12 @@ impl Scheduler {
 
     async fn stream(&self, job: Job) -> anyhow::Result<Written> {
         let destination = job.destination.to_string();
-        let request =
-            CreateBackupRequest { stale: false, volumes: job.with_volumes, skip_unavailable: job.skip_unavailable };
+        let request = CreateBackupRequest {
+            stale: false,
+            volumes: job.with_volumes,
+            skip_unavailable: job.skip_unavailable,
+            room_bytes: None,
+        };
         let (sender, parts) = mpsc::channel(2);
         let (ready, is_ready) = oneshot::channel();
         let writing = tokio::task::spawn_blocking(move || job.write(Input { ready, parts }));

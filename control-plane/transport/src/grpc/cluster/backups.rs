@@ -53,9 +53,11 @@ impl Backups for ClusterService {
         let (_, _permit) = self.limits.trusted(&request, "reading the status of backups")?;
         self.cluster.ops().backend().read_barrier().await.map_err(status)?;
         let record = Record::read(self.cluster.ops().store());
-        let active = Active::of(&settings::read(self.cluster.ops().store()));
+        let settings = settings::read(self.cluster.ops().store());
+        let active = Active::of(&settings);
         let report = record.failure.iter().chain(&record.last_success).find_map(|run| run.report.clone());
         let mut reply = Response::new(api::BackupStatus {
+            only_on_data_disk: record.is_only_on_data_disk(&settings, self.cluster.voter_count()),
             next_unix_seconds: active.as_ref().and_then(|active| record.next_run(active)).unwrap_or_default(),
             schedule: active.map(|active| active.text).unwrap_or_default(),
             running: record.running.map(describe),
@@ -110,5 +112,5 @@ impl ScheduledBackups for ScheduledBackupsService {
 }
 
 fn describe(Run { member, started, path, bytes, volumes, error, .. }: Run) -> api::BackupRun {
-    api::BackupRun { member, started_unix_seconds: started, path, bytes, volumes, error }
+    api::BackupRun { member, started_unix_seconds: started, path, bytes, volumes, error, ..Default::default() }
 }
