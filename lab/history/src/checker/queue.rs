@@ -60,7 +60,7 @@ pub(super) fn check(history: &History, ending: &Ending<'_>) -> Findings {
         findings.notes.push(format!("{subject} {fate}, which {guarantee} allows."));
     }
     let delivered: Vec<_> = messages.iter().filter_map(Delivered::of).collect();
-    let reordered = check_order(history.rules.order, &delivered, &mut findings);
+    let reordered = check_order(history, &delivered, &mut findings);
     set::report_failed(delivered.iter().map(|message| message.publish), &mut findings);
     set::report_additions(history, &difference, &mut findings);
     report_losses(history, &difference, &mut findings);
@@ -94,6 +94,10 @@ fn describe_redelivery(messages: &[Message<'_>], difference: &Difference, findin
 
 fn receives(history: &History) -> impl Iterator<Item = &Operation> {
     history.operations.iter().filter(|operation| operation.kind == Kind::Read)
+}
+
+fn unanswered_receives(history: &History) -> impl Iterator<Item = &Operation> {
+    receives(history).filter(|receive| receive.result == Completion::Unknown && receive.value.is_empty())
 }
 
 /// The messages in the order of their publishing, and the delivered values that were never published.
@@ -136,8 +140,8 @@ fn match_deliveries(history: &History) -> (Vec<Message<'_>>, BTreeSet<&str>) {
 
 /// A receive without a reply may have consumed one message, even after its timeout.
 fn report_losses(history: &History, difference: &Difference, findings: &mut Findings) {
-    let is_unanswered = |receive: &&Operation| receive.result == Completion::Unknown && receive.value.is_empty();
-    let (missing, unanswered) = (difference.missing.len(), receives(history).filter(is_unanswered).count());
+    let missing = difference.missing.len();
+    let unanswered = unanswered_receives(history).count();
     if missing == 0 {
         return;
     }
@@ -168,7 +172,8 @@ impl<'a> Delivered<'a> {
 }
 
 /// Returns the number of overtaken messages. Without a claim, it counts those that one of the same producer overtook.
-fn check_order(order: MessageOrder, delivered: &[Delivered<'_>], findings: &mut Findings) -> usize {
+fn check_order(history: &History, delivered: &[Delivered<'_>], findings: &mut Findings) -> usize {
+    let order = history.rules.order;
     let mut pairs = overtaken(order, delivered, |message| (message.receive.called, message.receive.returned));
     // The receives of one drain have the same call, and follow each other.
     let mut by_call = delivered.to_vec();
@@ -184,12 +189,28 @@ fn check_order(order: MessageOrder, delivered: &[Delivered<'_>], findings: &mut 
             format!("{value} (published on {from} at {:.2} s, received on {to} at {:.2} s)", publish.end, receive.end)
         };
         let subject = count(pairs.len(), "message is", "messages are");
+        if may_be_redeliveries(history, &pairs) {
+            findings.gaps.push(format!("{subject} late, but receives without a reply may have got them in order"));
+            return pairs.len();
+        }
         let message =
             format!("{subject} reordered. The first is {}, overtaken by {}.", describe(earlier), describe(later));
         findings
             .fail(Anomaly::Reordered, Violation { limit: Some("order"), ..Violation::at(later.receive.end, message) });
     }
     pairs.len()
+}
+
+/// Whether each overtaken message may first have gone to a receive whose reply was lost, before it was overtaken.
+fn may_be_redeliveries(history: &History, pairs: &[(Delivered<'_>, Delivered<'_>)]) -> bool {
+    if history.rules.delivery == Delivery::AtMostOnce {
+        return false;
+    }
+    let mut deadlines: Vec<u64> = pairs.iter().map(|(_, later)| later.receive.returned).collect();
+    deadlines.sort_unstable();
+    let mut calls: Vec<u64> = unanswered_receives(history).map(|receive| receive.called).collect();
+    calls.sort_unstable();
+    calls.len() >= deadlines.len() && calls.iter().zip(&deadlines).all(|(call, deadline)| call <= deadline)
 }
 
 /// Each overtaken message with one that overtook it, the latest first. Operations that overlap have no order.

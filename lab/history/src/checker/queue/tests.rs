@@ -50,6 +50,9 @@ fn a_history_is_judged_by_the_stated_guarantee() {
         ("a1 a2 -2 -1", ExactlyOnce, PerProducer, Some(Reordered)),
         ("a1 b2 -2 -1", ExactlyOnce, PerProducer, None),
         ("a1 b2 -2 -1", ExactlyOnce, Total, Some(Reordered)),
+        ("a1 a2 -2 -? -1", AtLeastOnce, Total, Some(Reordered)),
+        ("a1 a2 a3 -? -3 -1 -2", AtLeastOnce, Total, Some(Reordered)),
+        ("a1 a2 -? -2 -1", AtMostOnce, Total, Some(Reordered)),
         ("a1? a2 -2 -1", ExactlyOnce, Total, None),
         ("a1 -1! -", AtLeastOnce, Total, Some(Lost)),
         ("a1 -1! -1!", ExactlyOnce, Total, Some(Lost)),
@@ -79,8 +82,8 @@ fn messages_of_different_queues_are_not_counted_as_reordered() {
 
 #[test]
 fn too_little_evidence_is_neither_a_pass_nor_a_failure() {
-    for (text, delivery) in [("a1 a2 -? -2", AtLeastOnce), ("a1 a2 -", AtMostOnce)] {
-        let findings = judge(parse(text), delivery, MessageOrder::None);
+    for (text, delivery) in [("a1 a2 -? -2", AtLeastOnce), ("a1 a2 -", AtMostOnce), ("a1 a2 -? -2 -1", AtLeastOnce)] {
+        let findings = judge(parse(text), delivery, MessageOrder::Total);
         assert_eq!((findings.violations.len(), findings.gaps.len()), (0, 1), "{text}");
     }
 }
