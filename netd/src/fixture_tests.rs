@@ -86,6 +86,7 @@ fn released_state_keeps_its_virtual_ips() {
     assert_keeps_virtual_ips(6, "4b3974e9-48a9-4930-8290-bc7e9794bfc1", 2, 1_798_857_667_565);
     assert_keeps_virtual_ips(7, "4bc3c2f6-db49-4cc9-b275-90affef4d3d6", 2, 1_799_034_848_500);
     assert_keeps_virtual_ips(8, "9c12ba05-c8f8-4f9c-ad0b-c45b61f7d78c", 2, 1_799_100_343_138);
+    assert_keeps_virtual_ips(9, "515babc4-3a34-494e-917d-adebf6973bd9", 2, 1_799_411_622_513);
 }
 
 #[test]

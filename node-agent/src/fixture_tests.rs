@@ -32,6 +32,8 @@ const LEVEL_7_POD: &str = "4bc3c2f6-db49-4cc9-b275-90affef4d3d6";
 const LEVEL_7_VOLUME: &str = "pvc-e41382be-1014-4dea-951e-f0de1de06ff3";
 const LEVEL_8_POD: &str = "9c12ba05-c8f8-4f9c-ad0b-c45b61f7d78c";
 const LEVEL_8_VOLUME: &str = "pvc-2310f7f1-8c1f-4afa-9341-43204ab47e99";
+const LEVEL_9_POD: &str = "515babc4-3a34-494e-917d-adebf6973bd9";
+const LEVEL_9_VOLUME: &str = "pvc-572a910c-9f3f-4e5c-91b0-fc9300f0179b";
 
 /// A copy, because opening the image store writes to it.
 fn fixtures(level: u32) -> TempDir {
@@ -59,6 +61,7 @@ fn a_released_pod_checkpoint_opens() {
     assert_checkpoint_opens(&fixtures(6), LEVEL_6_POD);
     assert_checkpoint_opens(&fixtures(7), LEVEL_7_POD);
     assert_checkpoint_opens(&fixtures(8), LEVEL_8_POD);
+    assert_checkpoint_opens(&fixtures(9), LEVEL_9_POD);
 }
 
 fn assert_checkpoint_opens(dir: &TempDir, uid: &str) {
@@ -76,7 +79,7 @@ fn assert_checkpoint_opens(dir: &TempDir, uid: &str) {
 
 #[test]
 fn a_released_config_map_and_encrypted_secret_open() {
-    for dir in [1, 2, 3, 4, 5, 6, 7, 8].map(fixtures) {
+    for dir in [1, 2, 3, 4, 5, 6, 7, 8, 9].map(fixtures) {
         let cache = Kept::open(&dir.path().join("node-agent"), &dir.path().join("etc"));
         let settings: ConfigMap = cache.load(&(RefKind::ConfigMap, "shop".into(), "settings".into())).unwrap().unwrap();
         assert_eq!(settings.data.unwrap()["color"], "blue");
@@ -87,7 +90,7 @@ fn a_released_config_map_and_encrypted_secret_open() {
 
 #[test]
 fn a_released_image_store_opens() {
-    for dir in [1, 2, 3, 4, 5, 6, 7, 8].map(fixtures) {
+    for dir in [1, 2, 3, 4, 5, 6, 7, 8, 9].map(fixtures) {
         let store = ImageStore::open(&dir.path().join("node-agent/images"), Options::default()).unwrap();
         let image = store.get("trellis.local/fixture:1").unwrap().unwrap();
         assert!(image.imported);
@@ -102,6 +105,7 @@ fn a_released_spare_copy_of_a_private_image_needs_its_password() {
     assert_spare_copy_opens(6, "10.96.200.51:5000/private:1");
     assert_spare_copy_opens(7, "10.96.210.199:5000/private:1");
     assert_spare_copy_opens(8, "10.96.10.206:5000/private:1");
+    assert_spare_copy_opens(9, "10.96.180.173:5000/private:1");
 }
 
 fn assert_spare_copy_opens(level: u32, name: &str) {
@@ -145,6 +149,7 @@ async fn released_tokens_and_services_are_used_without_a_control_plane() {
     assert_caches_open(fixtures(6), LEVEL_6_POD, "tcp://10.96.76.181:8080").await;
     assert_caches_open(fixtures(7), LEVEL_7_POD, "tcp://10.96.217.159:8080").await;
     assert_caches_open(fixtures(8), LEVEL_8_POD, "tcp://10.96.201.234:8080").await;
+    assert_caches_open(fixtures(9), LEVEL_9_POD, "tcp://10.96.170.130:8080").await;
 }
 
 async fn assert_caches_open(dir: TempDir, uid: &str, web_port: &str) {
@@ -170,6 +175,7 @@ fn a_released_volume_is_found_with_its_data() {
     assert_volume_opens(&fixtures(6), LEVEL_6_POD, LEVEL_6_VOLUME);
     assert_volume_opens(&fixtures(7), LEVEL_7_POD, LEVEL_7_VOLUME);
     assert_volume_opens(&fixtures(8), LEVEL_8_POD, LEVEL_8_VOLUME);
+    assert_volume_opens(&fixtures(9), LEVEL_9_POD, LEVEL_9_VOLUME);
 }
 
 fn assert_volume_opens(dir: &TempDir, uid: &str, name: &str) {

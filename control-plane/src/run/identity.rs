@@ -176,7 +176,7 @@ mod tests {
     /// See `tests/fixtures/README.md`.
     #[test]
     fn released_identities_open() {
-        for (level, id) in [(1, 2), (2, 2), (4, 3), (5, 3), (6, 3), (7, 2), (8, 2)] {
+        for (level, id) in [(1, 2), (2, 2), (4, 3), (5, 3), (6, 3), (7, 2), (8, 2), (9, 3)] {
             let path = format!("{}/../tests/fixtures/level-{level}/control-plane/{FILE}", env!("CARGO_MANIFEST_DIR"));
             let identity = file::read(Path::new(&path), FEATURE_LEVEL).unwrap();
             assert_eq!(identity, Some(Identity { version: level, id, bootstrap: false }));

@@ -17,7 +17,7 @@ fn report(level: u32) -> PathBuf {
 
 #[test]
 fn a_released_report_can_be_replayed() {
-    for report in [3, 4, 5, 6, 7, 8].map(report) {
+    for report in [3, 4, 5, 6, 7, 8, 9].map(report) {
         let mut run = EarlierRun::load(&report).unwrap();
         assert_eq!((run.verdict(), run.lab_size()), (Verdict::Failed, (1, 0)));
         assert_eq!(run.options("replay".into()).unwrap().seed, Some(7));
@@ -34,6 +34,7 @@ fn a_released_run_on_a_context_can_be_replayed_and_cleaned_up() {
     assert_context_run_opens(6);
     assert_context_run_opens(7);
     assert_context_run_opens(8);
+    assert_context_run_opens(9);
 }
 
 fn assert_context_run_opens(level: u32) {
@@ -52,6 +53,7 @@ fn assert_context_run_opens(level: u32) {
 fn released_runs_of_kill_nodes_and_explore_can_be_repeated() {
     assert_runs_can_be_repeated(7);
     assert_runs_can_be_repeated(8);
+    assert_runs_can_be_repeated(9);
 }
 
 fn assert_runs_can_be_repeated(level: u32) {
@@ -96,6 +98,11 @@ fn a_released_history_keeps_its_verdict() {
         (8, "queue", (Status::Passed, 67, 0)),
         (8, "registers", (Status::Passed, 69, 0)),
         (8, "deletes", (Status::Passed, 71, 0)),
+        (9, "values", (Status::Failed, 60, 26)),
+        (9, "transactions", (Status::Passed, 76, 0)),
+        (9, "queue", (Status::Passed, 70, 0)),
+        (9, "registers", (Status::Passed, 69, 0)),
+        (9, "deletes", (Status::Passed, 72, 0)),
     ] {
         let file = report(level).join(format!("logs/data-{name}.json"));
         let history: History = serde_json::from_slice(&fs::read(file).unwrap()).unwrap();

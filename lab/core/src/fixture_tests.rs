@@ -21,6 +21,7 @@ fn a_released_lab_opens() {
     assert_opens(6);
     assert_opens(7);
     assert_opens(8);
+    assert_opens(9);
 }
 
 #[test]

@@ -52,6 +52,7 @@ fn a_released_trash_has_its_replaced_and_deleted_data() {
     assert_trash_opens(6, 1_798_857_691_825, 1_798_857_692_130);
     assert_trash_opens(7, 1_799_034_905_377, 1_799_034_907_278);
     assert_trash_opens(8, 1_799_100_364_987, 1_799_100_365_141);
+    assert_trash_opens(9, 1_799_411_649_130, 1_799_411_649_516);
 }
 
 fn assert_trash_opens(level: u32, replaced_at_millis: u64, deleted_at_millis: u64) {

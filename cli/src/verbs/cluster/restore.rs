@@ -417,7 +417,12 @@ mod tests {
         if trellis_test_support::restic::system().is_none() {
             return eprintln!("SKIPPED: {}", trellis_test_support::restic::NOT_INSTALLED);
         }
-        let repository = trellis_test_support::files::fixture("level-8-restic").display().to_string();
+        assert_repository_opens("level-8-restic");
+        assert_repository_opens("level-9-restic");
+    }
+
+    fn assert_repository_opens(fixture: &str) {
+        let repository = trellis_test_support::files::fixture(fixture).display().to_string();
         let catalog = trellis_restic::Catalog::read(&trellis_restic::Repository::new(&repository, PASSPHRASE)).unwrap();
         assert_eq!(catalog.backups().count(), 3);
         for stored in catalog.backups() {
@@ -441,6 +446,7 @@ mod tests {
             (6, "volumes.backup", 1),
             (7, "volumes.backup", 1),
             (8, "volumes.backup", 1),
+            (9, "volumes.backup", 1),
         ] {
             let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/fixtures/level-{level}"));
             let dir = tempfile::tempdir().unwrap();

@@ -459,6 +459,7 @@ async fn every_namespace_of_a_released_backup_restores() {
         "level-6/volumes.backup",
         "level-7/volumes.backup",
         "level-8/volumes.backup",
+        "level-9/volumes.backup",
     ] {
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures").join(file);
         let intact = trellis_proto::backup::Intact::check(std::fs::File::open(path).unwrap()).unwrap();

@@ -10,12 +10,17 @@ use super::member::{Export, Member};
 use crate::backup::retention::Names;
 
 #[test]
-fn backups_of_release_0_8_expire_once_their_volume_is_backed_up_again() {
+fn released_backups_expire_once_their_volume_is_backed_up_again() {
     if restic::directories().is_empty() {
         eprintln!("SKIPPED: {}", restic::NOT_INSTALLED);
     }
+    assert_backups_expire("level-8-restic");
+    assert_backups_expire("level-9-restic");
+}
+
+fn assert_backups_expire(fixture: &str) {
     for bin in restic::directories() {
-        let repository = files::copy_of(&files::fixture("level-8-restic"));
+        let repository = files::copy_of(&files::fixture(fixture));
         let location = repository.path().to_str().unwrap();
         let checker = Checker::new(&bin, location, &format!("\u{feff}{PASSPHRASE}"));
         let view = checker.look(&View::default());

@@ -210,7 +210,7 @@ mod tests {
     #[test]
     fn a_released_snapshot_is_complete_and_its_disk_mounts() {
         assert_mounts(3, &["data/note"]);
-        for level in [4, 5, 6, 7, 8] {
+        for level in [4, 5, 6, 7, 8, 9] {
             assert_mounts(level, &["data/note", "layers/root/upper/etc/note", "layers/root/upper/mnt/note"]);
         }
     }
