@@ -36,7 +36,7 @@ lab: ## Build, start a five-node cluster on this machine and run the demo (NAME=
 lab-down: ## Remove that cluster (NAME=lab)
 	@test -x $(BIN)/trellis-lab || scripts/need build
 	@test -x $(BIN)/trellis-lab || $(CARGO) build --profile $(PROFILE) -p trellis-lab
-	@$(BIN)/trellis-lab -n $(NAME) down
+	@$(BIN)/trellis-lab -n $(NAME) down --if-exists
 
 test: ## Run the tests, including the end-to-end ones on a real lab
 	@scripts/need build

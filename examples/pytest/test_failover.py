@@ -41,7 +41,7 @@ def lab(monkeypatch, tmp_path):
         yield
         subprocess.run(["trellis", "why"], check=False)  # pytest shows this if the test failed.
     finally:
-        run("trellis-lab down")
+        run("trellis-lab down --if-exists")
 
 
 def test_web_server_survives_a_power_cut(lab):

@@ -65,6 +65,9 @@ pub enum Command {
         /// Remove all labs on this machine
         #[arg(long)]
         all: bool,
+        /// Succeed also if there is no lab of that name
+        #[arg(long)]
+        if_exists: bool,
     },
     #[command(flatten)]
     Lifecycle(crate::lifecycle_command::Command),

@@ -107,14 +107,16 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::HostForward { node_port } => host_ports::main(open(name)?, *node_port),
         Command::Expose(options) => expose_command::run(args.name.as_deref(), options),
         Command::Registry { port, stop: false } => registry::start(&open(name)?, *port).map(|host| println!("{host}")),
-        Command::Registry { stop: true, .. } => registry::stop(&open(name)?)
-            .map(|had_one| println!("{}", if had_one { "registry stopped" } else { "the lab has no registry" })),
+        Command::Registry { stop: true, .. } => registry::stop(&open(name)?).map(|()| println!("registry stopped")),
         Command::Dashboard { port } => return crate::dashboard::of_namespaces(name, *port),
         Command::Exec { node, env, command } => return exec(name, node, env, command),
         Command::Outside { command } => run_outside(&open(name)?, command),
         Command::Shell { node } => return shell(name, node),
         Command::Up(options) => up(args.name.clone(), options),
-        Command::Down { all } => down(name, *all),
+        Command::Down { all: true, .. } => for_each(&Layout::all()?, |name| remove(name, IfMissing::Succeed)),
+        // Without a name there is none to misspell.
+        Command::Down { if_exists, .. } if *if_exists || args.name.is_none() => remove(name, IfMissing::Succeed),
+        Command::Down { .. } => remove(name, IfMissing::Fail),
         Command::Status { output } => open(name).and_then(|lab| print_status(&lab, lab.layout(), output)),
         Command::Kill(Nodes { nodes }) => kill(&open(name)?, nodes),
         Command::Lifecycle(command) => command.run(name),
@@ -239,6 +241,9 @@ fn up(name: Option<String>, options: &Up) -> Result<()> {
     let exe = own_exe()?;
     let layout = Layout::of(&topology.name);
     let outbound = options.outbound()?;
+    if !options.bare {
+        contexts::refuse_foreign(&topology.name)?;
+    }
     if options.if_missing && !is_missing(&layout, &exe)? {
         return is_there(&layout, exe, options, &topology);
     }
@@ -319,6 +324,7 @@ fn is_there(layout: &Layout, exe: PathBuf, options: &Up, wanted: &Topology) -> R
     if lab.underlay().is_ok() {
         outside::restart_helpers(&lab)?;
     }
+    lab.refresh_programs()?;
     // Bare nodes may never have had any.
     let blind = layout.contexts().exists() && lab.has_lost_programs();
     if blind {
@@ -376,17 +382,20 @@ fn bin_dir(options: &Up, exe: &Path, layout: &Layout) -> Result<(PathBuf, Option
     }
 }
 
-fn down(name: &str, all: bool) -> Result<()> {
-    let names = if all { Layout::all()? } else { vec![name.to_owned()] };
-    for_each(&names, remove)
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfMissing {
+    Fail,
+    Succeed,
 }
 
-fn remove(name: &str) -> Result<()> {
+fn remove(name: &str, if_missing: IfMissing) -> Result<()> {
     let layout = Layout::of(name);
     let was_there = match open(name) {
         Ok(lab) => {
             lab.destroy()?;
-            kubeconfig::remove_merged(&lab.context(), &lab.cli());
+            if contexts::refuse_foreign(name).is_ok() {
+                kubeconfig::remove_merged(&lab.context(), &lab.cli());
+            }
             contexts::remove_from_users(name)?;
             true
         }
@@ -394,8 +403,11 @@ fn remove(name: &str) -> Result<()> {
         Err(e) => return Err(e),
     };
     if !was_there {
-        // `down` twice is `down`.
-        println!("there is no lab {name} in {}", layout.root.display());
+        let what = format!("there is no lab {name} in {}", layout.root.display());
+        if if_missing == IfMissing::Fail {
+            return Err(Error::lacking(what, "`trellis-lab list` shows the labs, and --if-exists makes this no error"));
+        }
+        println!("{what}");
         return Ok(());
     }
     // What a maker that was killed had just started ends by itself: there is nothing left for it to enter.

@@ -38,11 +38,17 @@ fn open_for_expose(name: Option<&str>) -> Result<Namespaces> {
     }
 }
 
+fn not_exposed(target: &str, ports: &Ports, options: &Expose) -> Error {
+    let port = if ports.local == 0 { String::new() } else { format!("port {} of ", ports.local) };
+    let what = format!("{port}{target} in namespace {} is not exposed", options.namespace);
+    Error::lacking(what, "`trellis-lab expose` lists what is")
+}
+
 fn expose_service(lab: &Namespaces, service: &str, ports: &Ports, options: &Expose) -> Result<()> {
     if options.stop {
         let stopped = expose::stop(lab, &options.namespace, service, ports.local)?;
         if stopped.is_empty() {
-            println!("service/{service} in namespace {} is not exposed", options.namespace);
+            return Err(not_exposed(&format!("service/{service}"), ports, options));
         }
         stopped.iter().for_each(|exposed| println!("stopped {exposed}"));
         return Ok(());
@@ -62,8 +68,7 @@ fn expose_host(lab: &Namespaces, service: &str, ports: &Ports, options: &Expose)
     if options.stop {
         let stopped = host_ports::stop(lab, &options.namespace, service, ports.local)?;
         if stopped.is_empty() {
-            let port = if ports.local == 0 { String::new() } else { format!("port {} of ", ports.local) };
-            println!("{port}host/{service} in namespace {} is not exposed", options.namespace);
+            return Err(not_exposed(&format!("host/{service}"), ports, options));
         }
         stopped.iter().for_each(|port| println!("stopped {port}"));
         return Ok(());

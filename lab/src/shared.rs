@@ -66,14 +66,14 @@ pub(crate) fn parse_groups(words: &[String]) -> Result<Vec<Vec<String>>> {
 }
 
 pub(crate) fn control_daemon(lab: &dyn Backend, action: &str, node: &str, daemon: &str) -> Result<()> {
-    let start = || -> Result<()> {
-        let mut all = up::daemons_of(lab.topology().node(node)?);
-        if daemon == network_disks::plugin::DAEMON && lab.daemons(node)?.iter().any(|known| known.name == daemon) {
-            all.push(network_disks::plugin::daemon());
-        }
-        let unknown = || Error::format(format!("daemon {daemon:?}"), format!("node {node} has no such daemon"));
-        lab.start_daemon(node, all.into_iter().find(|d| d.name == daemon).ok_or_else(unknown)?)
-    };
+    let mut all = up::daemons_of(lab.topology().node(node)?);
+    let is_usual = all.iter().any(|usual| usual.name == daemon);
+    let unknown = || Error::format(format!("daemon {daemon:?}"), format!("node {node} has no such daemon"));
+    if !is_usual && !lab.daemons(node)?.iter().any(|known| known.name == daemon) {
+        return Err(unknown());
+    }
+    all.push(network_disks::plugin::daemon());
+    let start = || lab.start_daemon(node, all.into_iter().find(|d| d.name == daemon).ok_or_else(unknown)?);
     match action {
         "stop" => lab.stop_daemon(node, daemon),
         "start" => start(),

@@ -156,6 +156,10 @@ const GROUPS: &[Group] = &[
 pub fn run(exe: PathBuf, programs: &Programs, request: &Request) -> Result<()> {
     check_selection(&request.only)?;
     output::check(&request.output)?;
+    // Any lab of such a name is removed at the end.
+    if let Some(taken) = extra_labs(&request.name).iter().map(|name| Layout::of(name)).find(|lab| lab.file().exists()) {
+        return Err(Error::Exists { name: taken.name, path: taken.root });
+    }
     let given =
         Options { name: Some(request.name.clone()), control_planes: Some(3), workers: Some(2), ..Options::default() };
     let bin_dir = programs.bin_dir(&Layout::of(&request.name));
@@ -286,9 +290,13 @@ fn with_members<T>(
     lab.destroy().and(contexts::remove_from_users(name)).and(measured)
 }
 
+fn extra_labs(name: &str) -> [String; 6] {
+    ["new", "old", "demo", "nomad", "disks", "ipv6"].map(|suffix| format!("{name}-{suffix}"))
+}
+
 /// Removes the labs that an abandoned group has made.
 fn remove_extra_labs(exe: &Path, name: &str) -> Result<()> {
-    for name in ["new", "old", "demo", "nomad", "disks", "ipv6"].map(|suffix| format!("{name}-{suffix}")) {
+    for name in extra_labs(name) {
         if let Ok(lab) = Namespaces::open(&name, exe.to_owned()) {
             lab.destroy().and(contexts::remove_from_users(&name))?;
         }

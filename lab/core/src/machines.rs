@@ -75,6 +75,11 @@ pub trait Backend: Send + Sync {
     /// Power cut, and its disk is empty afterwards.
     fn wipe(&self, node: &str) -> Result<()>;
 
+    /// Fails if [`Backend::wipe`] would destroy more than the node's disk.
+    fn check_wipe(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// One power cut of several nodes: all are frozen first, so that none reacts to the loss of another.
     fn kill_all(&self, nodes: &[String]) -> Result<()>;
 

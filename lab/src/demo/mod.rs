@@ -78,6 +78,7 @@ pub fn run(backend: &dyn Backend, layout: &Layout, bin_dir: &Path, kill: bool) -
     }
     let stage = Stage { backend, layout, bin_dir, api: Api::open(&layout.contexts())? };
     stage.make_whole()?;
+    stage.refuse_to_overwrite()?;
     stage.deploy()?;
     let pods = stage.wait_for_pods()?;
     stage.ask_each(&pods)?;
@@ -99,6 +100,23 @@ impl Stage<'_> {
             println!("0. {} is back\n", node.name);
         }
         up::wait_ready(&self.api, self.backend.topology(), &Progress::quiet())
+    }
+
+    /// The user's own application may have the demo's name.
+    fn refuse_to_overwrite(&self) -> Result<()> {
+        let marks = [
+            (Resource::Deployment, web::deployment(NAME, 3), "/spec/template/spec/containers/0/image"),
+            (Resource::Service, web::service(NAME), "/spec/ports/0/targetPort"),
+            (Resource::Service, web::service(NAME), "/spec/selector"),
+        ];
+        for (kind, own, field) in marks {
+            let existing = self.api.wait(self.api.objects(kind, "default").get_opt(NAME))?;
+            if existing.is_some_and(|existing| existing.pointer(field) != own.pointer(field)) {
+                let what = format!("the demo would overwrite your {kind} {NAME} in the namespace default");
+                return Err(Error::lacking(what, "delete that, or run the demo in another lab"));
+            }
+        }
+        Ok(())
     }
 
     fn deploy(&self) -> Result<()> {

@@ -68,20 +68,58 @@ fn vms_refuse_host_ports() {
 
 #[test]
 fn a_lab_starts_beside_odd_mounts_warns_of_a_small_disk_and_ends_on_sigterm() {
-    let script = r#"mount -t tmpfs none /srv && cd /srv && mkdir share home "$TRELLIS_LAB_DIR" || exit
-        mount -t tmpfs -o size=200m none "$TRELLIS_LAB_DIR"; mount --bind /etc home
+    let script = r#"mkdir "$TRELLIS_LAB_DIR" && cd /usr/local || exit
+        mount -t tmpfs -o size=200m none "$TRELLIS_LAB_DIR"; mount --bind /usr/bin share
         # Nothing serves it, so every access waits.
-        test ! -e /dev/fuse || { exec 7<>/dev/fuse; mount -icn -t fuse.sshfs -o fd=7,rootmode=40000,user_id=0,group_id=0 nas share; }
+        test ! -e /dev/fuse || { exec 7<>/dev/fuse; mount -icn -t fuse.sshfs -o fd=7,rootmode=40000,user_id=0,group_id=0 nas sbin; }
+        PATH=/usr/sbin:/usr/bin:/sbin:/bin
         "$LAB" up --bare --no-disks --control-planes 1 --workers 1 7>&-
-        "$LAB" exec n1 -- ls /srv/home/passwd; "$LAB" pause n2
+        "$LAB" exec n1 -- ls /usr/local/share/env; "$LAB" pause n2
         own() { grep -slE "/trellis-lab-$TRELLIS_LAB/" /proc/[0-9]*/cgroup | cut -d/ -f3; }
         kill $(own)
         for _ in $(seq 150); do [ "$("$LAB" status 2>&1 | grep -c ' off ')" = 2 ] && echo ended && break; sleep 0.2; done
         "$LAB" down"#;
     let Some(output) = run_unshared("guest", &["--mount"], script) else { return };
-    for expected in ["this lab may need 1536 MiB", "\n/srv/home/passwd\n", "\nended\n"] {
+    for expected in ["this lab may need 1536 MiB", "\n/usr/local/share/env\n", "\nended\n"] {
         assert!(output.contains(expected), "{expected}: {output}");
     }
+}
+
+#[test]
+fn a_node_has_no_file_of_the_developer() {
+    let script = r#"for place in /srv /opt /home /var/tmp /usr/src; do
+            mount -t tmpfs none $place && echo for-no-pod >$place/private || exit
+        done
+        cd "$(dirname "$TRELLIS_CONFIG")"; mkdir bin shared; echo for-no-pod >bin/private; echo shared >shared/file
+        build() { printf '#!/bin/sh\necho %s\n' $1 >new; chmod 755 new; mv new bin/trellis; }
+        build first
+        SECRET=for-no-pod "$LAB" up --bare --control-planes 1 --workers 0 --bin-dir bin --mount shared:/mnt/shared 7<.
+        node() { "$LAB" exec n1 -- sh -c "$1"; }
+        echo ---
+        node 'find /srv /opt /home /root /var/tmp /mnt -type f; ls -d /usr/src /etc/shadow /etc/ssh /proc/1/fd/*/bin 2>/dev/null'
+        node 'grep -c for-no-pod /proc/1/environ; trellis'
+        build second; "$LAB" up --bare --if-missing >/dev/null; node trellis
+        echo ---; "$LAB" down"#;
+    let Some(output) = run_unshared("no_file_of_the_developer", &["--mount"], script) else { return };
+    let seen = output.split("---\n").nth(1);
+    assert_eq!(seen, Some("/opt/trellis/bin/trellis\n/mnt/shared/file\n0\nfirst\nsecond\n"), "{output}");
+}
+
+#[test]
+fn no_command_destroys_what_it_was_not_given_or_succeeds_for_an_unknown_name() {
+    let script = r#"refused() { "$LAB" "$@" >/dev/null 2>&1 && echo "succeeded: $*"; }
+        up="up --bare --no-disks --control-planes 1 --workers 0"
+        refused down; "$LAB" down --if-exists || echo "failed: down --if-exists"
+        mine=$TRELLIS_LAB_DIR/$TRELLIS_LAB; mkdir -p "$mine"; echo kept >"$mine/file"
+        refused $up; refused down; cat "$mine/file"; rm -r "$mine"
+        "$LAB" $up
+        refused daemon stop n1 node-agnet; refused registry --stop
+        refused expose --stop service/none; refused expose --stop host/none
+        refused wipe n9; refused remove n9; refused snapshot delete none; refused snapshot restore none
+        "$LAB" down"#;
+    let Some(output) = run_unshared("unknown_names", &["--mount"], script) else { return };
+    assert!(output.contains("\nkept\n") && output.ends_with(" removed\n"), "{output}");
+    assert!(!output.contains("succeeded: ") && !output.contains("failed: "), "{output}");
 }
 
 #[test]

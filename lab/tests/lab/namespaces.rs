@@ -121,6 +121,14 @@ fn a_node_is_a_machine_of_its_own() {
     bare.lab.start("n1").unwrap();
     assert_eq!(bare.exec("n1", &["ls", "/var/lib/trellis"]).stdout.trim(), "kept");
     assert_eq!(bare.exec("n1", &["cat", "/etc/only-here"]).code, 0);
+    // Before 0.10, a node's changes to /usr were in the layer of its root.
+    bare.lab.kill("n1").unwrap();
+    let layers = bare.lab.layout().node("n1").path("layers");
+    fs::remove_dir_all(layers.join("root-usr")).unwrap();
+    fs::create_dir_all(layers.join("root/upper/usr/bin")).unwrap();
+    fs::write(layers.join("root/upper/usr/bin/earlier"), "kept").unwrap();
+    bare.lab.start("n1").unwrap();
+    assert_eq!(bare.exec("n1", &["cat", "/usr/bin/earlier"]).stdout, "kept");
     bare.lab.wipe("n1").unwrap();
     assert_eq!(bare.lab.power("n1").unwrap(), Power::Off);
     bare.lab.start("n1").unwrap();
@@ -374,7 +382,7 @@ fn down_leaves_nothing_whenever_its_maker_was_killed() {
         assert!(!remains(&name).is_empty(), "the positive control: {appears}");
         succeed(lab(&name).arg("down"));
         assert_eq!(remains(&name), Vec::<String>::new(), "after {appears}");
-        succeed(lab(&name).arg("down"));
+        succeed(lab(&name).args(["down", "--if-exists"]));
     }
 }
 

@@ -161,6 +161,10 @@ fn all_vms_of_a_kill_or_wipe_are_suspended_before_the_first_loses_power() {
     assert!(vms.run("pause n2 n3").unwrap_err().contains("n3 is off"));
     assert_eq!(vms.each("state"), ["shut off", "running", "shut off"]);
     vms.run("start n1 n3").unwrap();
+    vms.run("snapshot save a").unwrap();
+    assert!(vms.run("wipe n2 n3").unwrap_err().contains("would destroy the snapshots a"));
+    assert_eq!(vms.each("state"), ["running"; 3]);
+    vms.run("snapshot delete a").unwrap();
     vms.run("wipe n2 n3").unwrap();
     vms.assert_phases(&[("suspend", 2), ("destroy", 2), ("vagrant-destroy", 2)]);
 }

@@ -139,7 +139,7 @@ struct Removal<'a>(&'a FreshLab);
 
 impl Drop for Removal<'_> {
     fn drop(&mut self) {
-        if let Err(error) = self.0.lab_command(&["down".into()]) {
+        if let Err(error) = self.0.lab_command(&["down".into(), "--if-exists".into()]) {
             crate::output::console::say(&format!("cannot remove the lab: {error}"));
         }
     }

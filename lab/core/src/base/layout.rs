@@ -5,6 +5,7 @@
 //!   unfinished               who makes it: written first; gone when it is up
 //!   lab.json                 written before anything else is made: `down` needs nothing more
 //!   config.json              contexts with the administrator's certificate
+//!   bin/                     the nodes' /opt/trellis/bin: the programs, or empty files to mount them on
 //!   underlay.pid             who holds the underlay's network namespace
 //!   relay.*, egress.*, expose-<port>.*, host-port-<port>.*   process IDs and logs of the helpers in [`crate::backend::namespaces::outside`]
 //!   disks/, disk-controller.*   see [`crate::backend::namespaces::network_disks`]
@@ -139,6 +140,12 @@ impl Layout {
         command
     }
 
+    /// The directory that the nodes have their programs in.
+    #[must_use]
+    pub fn bin(&self) -> PathBuf {
+        self.root.join("bin")
+    }
+
     /// Who holds the underlay.
     #[must_use]
     pub fn underlay_pid(&self) -> PathBuf {
@@ -267,6 +274,12 @@ impl Layout {
     fn refuse_twice(&self) -> Result<()> {
         if self.file().exists() {
             return Err(Error::Exists { name: self.name.clone(), path: self.root.clone() });
+        }
+        // `down` would delete them.
+        let has_files = fs::read_dir(&self.root).is_ok_and(|mut entries| entries.next().is_some());
+        if has_files && !self.unfinished().exists() {
+            let what = format!("{} has files that belong to no lab", self.root.display());
+            return Err(Error::lacking(what, "move them away, or choose another --name or TRELLIS_LAB_DIR"));
         }
         Ok(())
     }
@@ -420,6 +433,8 @@ mod tests {
         assert!(layout.sweep().is_err(), "what else is in it stays");
         assert!(layout.root.join("mine").exists());
         let file = Layout::file_of(Topology::simple("l", 1, 0).unwrap(), "/".into(), Vec::new());
+        assert!(layout.create(&file).is_err(), "its removal would take the other file along");
+        fs::remove_file(layout.root.join("mine")).unwrap();
         layout.create(&file).unwrap();
         assert!(!layout.sweep().unwrap());
         layout.remove().unwrap();

@@ -13,7 +13,6 @@ pub(crate) fn labs_directory() -> PathBuf {
     std::env::var_os("TRELLIS_LAB_DIR").map_or_else(|| PathBuf::from(DEFAULT_BASE), PathBuf::from)
 }
 
-/// By default inside the labs' directory, which is the only part of the host that nodes do not see.
 pub(crate) fn cache_directory() -> PathBuf {
     std::env::var_os(DIRECTORY_VARIABLE).map_or_else(|| labs_directory().join(".cache"), Into::into)
 }

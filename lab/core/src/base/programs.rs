@@ -1,6 +1,6 @@
 //! The cluster's programs: beside this one where they were built, in `lib/trellis` where they were installed.
 //!
-//! A node sees one folder of them ([`crate::node::NODE_BIN`]). Where they lie in several, that folder is made in
+//! A lab takes them from one folder. Where they lie in several, that folder is made in
 //! the lab, of links to the same files (copies on another disk), which an update of the machine's does not change.
 //! So it is where they are not everybody's to run, built under a strict umask: not all daemons are root.
 
@@ -74,10 +74,10 @@ impl Programs {
         self.0.get("trellis").map(PathBuf::as_path)
     }
 
-    /// The folder that the lab's nodes are to see.
+    /// The folder that the lab takes them from.
     #[must_use]
     pub fn bin_dir(&self, layout: &Layout) -> PathBuf {
-        self.folder().map_or_else(|| layout.root.join("bin"), Path::to_path_buf)
+        self.folder().map_or_else(|| layout.bin(), Path::to_path_buf)
     }
 
     /// Puts them into that folder, unless it is where they lie.

@@ -89,11 +89,33 @@ fn give_to_caller(path: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Whether it leads to a lab of that name. Any other context may have the only copy of its key.
+fn is_of_lab(context: &ClusterContext, lab: &str) -> bool {
+    let nodes = format!("/{lab}/nodes/");
+    context.endpoints.iter().all(|endpoint| endpoint.starts_with("unix://") && endpoint.contains(&nodes))
+}
+
+/// Fails if the caller has another cluster's context under the name that this lab's would get.
+pub fn refuse_foreign(lab: &str) -> Result<()> {
+    callers_file().into_iter().chain([Contexts::default_path()]).try_for_each(|path| refuse_foreign_in(&path, lab))
+}
+
+fn refuse_foreign_in(path: &Path, lab: &str) -> Result<()> {
+    let name = name_of(lab);
+    // A file that cannot be read is not changed either.
+    let existing = Contexts::load(path).ok().and_then(|mut file| file.contexts.remove(&name));
+    if existing.is_none_or(|context| is_of_lab(&context, lab)) {
+        return Ok(());
+    }
+    let what = format!("the context {name} in {} belongs to another cluster", path.display());
+    Err(Error::lacking(what, "give the lab another name with --name, or delete that context"))
+}
+
 /// Takes the lab's context out of a file again. When it was the current one and another lab's
 /// context is left, that one becomes current.
 pub fn remove(path: &Path, lab: &str) -> Result<()> {
     let name = name_of(lab);
-    if !Contexts::load(path).map_err(bad(path))?.contexts.contains_key(&name) {
+    if !Contexts::load(path).map_err(bad(path))?.contexts.get(&name).is_some_and(|context| is_of_lab(context, lab)) {
         return Ok(());
     }
     change(path, |contexts| {
@@ -192,7 +214,21 @@ fn beside_roots(file: &Path, root: &Path, caller: &Path, command: &str) -> Optio
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn the_context_of_another_cluster_is_neither_replaced_nor_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("config.json");
+        for (endpoint, is_own) in [("unix:///labs/a/nodes/n1/run/api.sock", true), ("https://192.0.2.1:6443", false)] {
+            let context = serde_json::json!({"endpoints": [endpoint], "ca": "", "certificate": "", "key": ""});
+            add(&path, "lab-a", serde_json::from_value(context).unwrap()).unwrap();
+            assert_eq!(refuse_foreign_in(&path, "a").is_ok(), is_own);
+            remove(&path, "a").unwrap();
+            assert_eq!(Contexts::load(&path).unwrap().contexts.is_empty(), is_own);
+        }
+    }
 
     #[test]
     fn a_plain_sudo_gives_its_caller_the_context_too() {

@@ -66,6 +66,7 @@ pub fn bring_up_from(
     progress: &Progress,
 ) -> Result<()> {
     let topology = backend.topology();
+    contexts::refuse_foreign(&topology.name)?;
     power_on(backend, progress)?;
     let first = topology.nodes.first().ok_or_else(|| Error::Topology("no nodes".to_owned()))?;
 

@@ -10,6 +10,8 @@ use crate::{Error, Result};
 
 pub(crate) const FILES: [&str; 6] =
     ["etc/hostname", "etc/hosts", "etc/resolv.conf", "etc/machine-id", "etc/passwd", "etc/group"];
+const FIRST_USER_ID: u32 = 1000;
+const NOBODY: u32 = 65_534;
 const END_OF_LAB_HOSTS: &str = "# trellis-lab rewrites the lines above. Add your own below.\n";
 
 pub(super) fn write_layer(spec: &NodeSpec, layer: &Path) -> Result<()> {
@@ -20,8 +22,8 @@ pub(super) fn write_layer(spec: &NodeSpec, layer: &Path) -> Result<()> {
         Some(address) => format!("nameserver {address}\n"),
         None => "# No nameserver: this lab has no outbound access (see `trellis-lab up --egress`).\n".to_owned(),
     };
-    let of_host = |path: &str| fs::read_to_string(path).map_err(Error::io(path));
-    let user = format!("trellis:x:{TRELLIS_USER}:{TRELLIS_USER}::/var/lib/trellis:/usr/sbin/nologin\n");
+    let of_host = |path: &str| fs::read_to_string(path).map(|text| system_accounts(&text)).map_err(Error::io(path));
+    let user = format!("trellis:*:{TRELLIS_USER}:{TRELLIS_USER}::/var/lib/trellis:/usr/sbin/nologin\n");
     let contents = [
         format!("{}\n", spec.name),
         hosts_file(&spec.hosts, ""),
@@ -35,6 +37,24 @@ pub(super) fn write_layer(spec: &NodeSpec, layer: &Path) -> Result<()> {
         fs::write(layer.join(name), text).map_err(Error::io(format!("write the node's /{name}")))?;
     }
     Ok(())
+}
+
+/// The lines of `/etc/passwd` or `/etc/group` without people, passwords and members.
+fn system_accounts(file: &str) -> String {
+    let mut accounts = String::new();
+    for line in file.lines() {
+        let fields: Vec<&str> = line.split(':').collect();
+        let id = fields.get(2).and_then(|id| id.parse::<u32>().ok());
+        if !id.is_some_and(|id| id < FIRST_USER_ID || id == NOBODY) {
+            continue;
+        }
+        match fields[..] {
+            [name, _, id, _members] => accounts += &format!("{name}:*:{id}:\n"),
+            [name, _, id, group, _, home, shell] => accounts += &format!("{name}:*:{id}:{group}::{home}:{shell}\n"),
+            _ => {}
+        }
+    }
+    accounts
 }
 
 /// Updates an edited `/etc/hosts`, since nodes may have come and gone while this one was off. Call it in the node's root.
@@ -59,6 +79,16 @@ pub(crate) fn add_host(hosts: &mut String, line: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_has_only_the_system_accounts() {
+        let users = "root:$6$hash:0:0:root:/root:/bin/sh\njane:x:1000:1000:Jane:/home/jane:/bin/sh\n+::::::\n";
+        assert_eq!(system_accounts(users), "root:*:0:0::/root:/bin/sh\n");
+        assert_eq!(
+            system_accounts("sudo:x:27:jane\njane:x:1000:\nnogroup:x:65534:\n"),
+            "sudo:*:27:\nnogroup:*:65534:\n"
+        );
+    }
 
     #[test]
     fn a_boot_replaces_the_labs_hosts_and_keeps_the_users() {

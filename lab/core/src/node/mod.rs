@@ -12,9 +12,11 @@
 pub mod control;
 pub mod devices;
 pub mod enter;
+mod host_files;
 pub(crate) mod identity;
 pub mod init;
 pub mod limits;
+pub(crate) mod programs;
 pub mod rootfs;
 mod shared;
 mod socket_store;
@@ -44,7 +46,7 @@ pub struct NodeSpec {
     pub root: PathBuf,
     /// All labs' folder, hidden from the node.
     pub labs: PathBuf,
-    /// The cluster's binaries on this machine.
+    /// The directory of this machine that the node has at [`NODE_BIN`].
     pub bin_dir: PathBuf,
     /// The node's cgroups.
     pub cgroups: Vec<CgroupDir>,

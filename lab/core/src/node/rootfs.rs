@@ -1,19 +1,13 @@
-//! A node's root file system: an overlay of the host's, with the upper layer on the node's disk.
+//! A node's root file system: overlays of [what it may see of the host](host_files), with the upper layers on its disk.
 //!
 //! So every program of the host is there (a shell, curl), and what a node writes is its own. The node's folders are
 //! bind mounts, because an overlay cannot hold the upper layers of containers.
 
 use std::{
     collections::BTreeSet,
-    ffi::{OsStr, OsString},
     fs,
-    os::unix::{
-        ffi::OsStrExt,
-        fs::{DirBuilderExt, symlink},
-    },
+    os::unix::fs::{DirBuilderExt, symlink},
     path::{Path, PathBuf},
-    process::{Command, Stdio},
-    time::{Duration, Instant},
 };
 
 use nix::{
@@ -21,17 +15,20 @@ use nix::{
     sys::stat::{Mode, SFlag, makedev, mknod, umask},
     unistd::{chdir, pivot_root},
 };
-use trellis_proto::patience::stretched;
 use trellis_sandbox::mountinfo::{self, MountTable};
 
-use super::{NODE_BIN, NODE_PATH, NodeSpec, identity, shared};
+use super::{
+    NODE_BIN, NodeSpec,
+    host_files::{self, below},
+    identity, shared,
+};
 use crate::{
     Error, Result,
-    base::{cgroup, layout::NodeLayout, topology::mount::real_path},
+    base::{cgroup, files, layout::NodeLayout, topology::mount::real_path},
     disk,
 };
 
-/// In the node's directory: one upper layer for each file system of the host that the node can write to.
+/// In the node's directory: the upper layers of its root and of each system directory.
 pub(crate) const LAYERS: &str = "layers";
 /// The upper layer of `/`, below [`LAYERS`].
 pub(crate) const ROOT_UPPER: &str = "root/upper";
@@ -39,43 +36,6 @@ pub(crate) const ROOT_UPPER: &str = "root/upper";
 const MEMORY_OPTIONS: &str = "size=512m,mode=0755";
 /// The host's files change between two boots of a node, which an overlay allows only without these features.
 const OVERLAY_OPTIONS: &str = "index=off,metacopy=off,xino=off,redirect_dir=off";
-/// File systems that a node sees none or its own of.
-const NOT_SHARED: &[&str] = &[
-    "proc",
-    "sysfs",
-    "devtmpfs",
-    "devpts",
-    "tmpfs",
-    "ramfs",
-    "mqueue",
-    "cgroup",
-    "cgroup2",
-    "debugfs",
-    "tracefs",
-    "securityfs",
-    "pstore",
-    "bpf",
-    "configfs",
-    "hugetlbfs",
-    "fusectl",
-    "autofs",
-    "binfmt_misc",
-    "nsfs",
-    "rpc_pipefs",
-    "efivarfs",
-];
-/// File systems that depend on no server.
-const LOCAL: &[&str] = &["ext4", "xfs", "btrfs", "zfs", "vfat", "squashfs", "overlay"];
-const SHARE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Tells a node's init which of the host's mounts to show, one on each line.
-pub(super) const DISKS_VARIABLE: &str = "TRELLIS_LAB_HOST_DISKS";
-/// Places that a node has of its own.
-const OWN_PLACES: &[&str] =
-    &["/proc", "/sys", "/dev", "/run", "/tmp", "/mnt", "/media", "/boot", "/var/lib/trellis", "/var/lib/kubelet"];
-/// Where a node's agent mounts its container logs. The machine may have its own there.
-const CONTAINER_LOGS: &[&str] = &["/var/log/pods", "/var/log/containers"];
-/// Where container engines mount what comes and goes with each container: a node would hold on to it.
-const ENGINES: &[&str] = &["/var/lib/docker", "/var/lib/containers", "/var/lib/containerd"];
 /// The node's folders that outlive it, and where it sees them.
 const FOLDERS: &[(&str, &str)] = &[
     ("etc", "/etc/trellis"),
@@ -106,33 +66,25 @@ pub fn enter(spec: &NodeSpec) -> Result<()> {
     mount(None::<&str>, "/", None::<&str>, flags, None::<&str>)
         .map_err(Error::errno("make the node's mounts private"))?;
     let shared = shared::Detached::open(&spec.mounts)?;
-    let mut new_mount_points: Vec<PathBuf> = spec.mounts.iter().map(|mount| real_path(&mount.node)).collect();
-    new_mount_points.retain(|path| !path.exists());
     let memory = node.path("root");
     fs_mount("tmpfs", &memory, MsFlags::empty(), MEMORY_OPTIONS)?;
-    let (identity_layer, root) = (memory.join("identity"), memory.join("merged"));
-    identity::write_layer(spec, &identity_layer)?;
+    let base_layer = memory.join("base");
+    let root = memory.join("merged");
+    umask(Mode::from_bits_truncate(0o022));
+    host_files::write_layer(&base_layer)?;
+    identity::write_layer(spec, &base_layer)?;
+    let mounts = MountTable::own().map_err(Error::io(mountinfo::OWN_PATH))?;
+    let trees = host_files::system_trees(&mounts);
+    trees.iter().try_for_each(|tree| make_dir_all(&below(&base_layer, tree)))?;
+    let whiteouts = memory.join("whiteouts");
+    host_files::write_whiteouts(&whiteouts, &real_path(&spec.labs), &mounts)?;
     // Exact modes below, whatever the caller's mask.
     umask(Mode::empty());
     make_dir(&root, 0o755)?;
-    let layers = mount_root(&node, &identity_layer, &root)?;
-    let disks = std::env::var_os(DISKS_VARIABLE).unwrap_or_default();
-    let disks = disks.as_bytes().split(|byte| *byte == b'\n').map(|line| Path::new(OsStr::from_bytes(line)));
-    for disk in disks.filter(|disk| disk.is_absolute()) {
-        let target = below(&root, disk);
-        // The mount point may be in a file system that the node does not see, as an automounted home's is.
-        if let Err(error) = make_dir_all(&target) {
-            eprintln!("the node will not see {disk:?}: {error}");
-            continue;
-        }
-        if carries_folders(disk) || new_mount_points.iter().any(|path| path.starts_with(disk)) {
-            let lower = disk.to_string_lossy();
-            overlay(&lower, &layers.join(format!("root{}", lower.replace('/', "-"))), &target)?;
-        } else if let Err(error) = bind(disk, &target) {
-            eprintln!("the node will not see {disk:?}: {error}");
-        } else {
-            read_only(&target)?;
-        }
+    let layers = mount_root(&node, &base_layer, &root)?;
+    mount_earlier_layers(&layers, &mounts, &trees, &base_layer, &root)?;
+    for tree in &trees {
+        mount_system_tree(tree, &whiteouts, &layers, &root)?;
     }
     bind_folders(spec, &node, &root)?;
     own_places(&root)?;
@@ -156,8 +108,8 @@ pub fn enter(spec: &NodeSpec) -> Result<()> {
 
 /// Returns the directory of the upper layers. It is in memory if the node has no disk, and the host's file system
 /// cannot hold an upper layer.
-fn mount_root(node: &NodeLayout, identity_layer: &Path, target: &Path) -> Result<PathBuf> {
-    let lower = format!("{}:/", identity_layer.display());
+fn mount_root(node: &NodeLayout, base_layer: &Path, target: &Path) -> Result<PathBuf> {
+    let lower = base_layer.to_string_lossy();
     let mount_with = |layers: PathBuf| overlay(&lower, &layers.join("root"), target).map(|()| layers);
     // A process of an earlier release that is still running starts nodes without this link.
     if node.path(LAYERS).is_symlink() {
@@ -167,6 +119,56 @@ fn mount_root(node: &NodeLayout, identity_layer: &Path, target: &Path) -> Result
         }
     }
     mount_with(node.path("root").join("memory"))
+}
+
+/// The layer of an overlay other than the root's.
+fn layer_of(layers: &Path, path: &Path) -> PathBuf {
+    layers.join(format!("root{}", path.to_string_lossy().replace('/', "-")))
+}
+
+fn mount_system_tree(tree: &Path, whiteouts: &Path, layers: &Path, root: &Path) -> Result<()> {
+    let hiding = below(whiteouts, tree);
+    make_dir_all(&hiding)?;
+    let lower = format!("{}:{}", hiding.display(), tree.display());
+    let layer = layer_of(layers, tree);
+    let target = below(root, tree);
+    make_dir_all(&target)?;
+    // Before 0.10, the root's layer had the node's changes to this directory.
+    let earlier = below(&layers.join(ROOT_UPPER), tree);
+    let mount_writable = || {
+        if earlier.is_dir() && !layer.join("upper").exists() {
+            make_dir_all(&layer)?;
+            files::rename(&earlier, &layer.join("upper"))?;
+        }
+        overlay(&lower, &layer, &target)
+    };
+    // A node with a full disk must still boot.
+    mount_writable().or_else(|error| {
+        eprintln!("{} is read-only: {error}", tree.display());
+        fs_mount("overlay", &target, MsFlags::MS_RDONLY, &format!("lowerdir={lower}"))
+    })
+}
+
+/// Before 0.10, a node had a layer for a separate file system of the host, such as `/var`. It may hold `hostPath` data.
+fn mount_earlier_layers(
+    layers: &Path,
+    mounts: &MountTable,
+    trees: &[PathBuf],
+    base_layer: &Path,
+    root: &Path,
+) -> Result<()> {
+    let mount_points: BTreeSet<PathBuf> = mounts.mounts().map(|mount| mount.mount_point).collect();
+    for path in mount_points.iter().filter(|path| !trees.contains(path)) {
+        let layer = layer_of(layers, path);
+        if layer.exists() {
+            let lower = below(base_layer, path);
+            let target = below(root, path);
+            make_dir_all(&target)?;
+            make_dir_all(&lower)?;
+            overlay(&lower.to_string_lossy(), &layer, &target)?;
+        }
+    }
+    Ok(())
 }
 
 /// Shows `lower` at `target`; what is written there stays in `layer`.
@@ -181,46 +183,6 @@ fn overlay(lower: &str, layer: &Path, target: &Path) -> Result<()> {
 /// Whether a path of the node is in one of its bind-mounted folders.
 pub(crate) fn is_in_folder(path: &Path) -> bool {
     FOLDERS.iter().any(|(_, place)| path.starts_with(place))
-}
-
-/// Whether one of the node's folders has its place on that disk (a separate /var, say), where it is to be made first.
-fn carries_folders(disk: &Path) -> bool {
-    FOLDERS.iter().map(|(_, place)| *place).chain([NODE_BIN]).any(|place| Path::new(place).starts_with(disk))
-}
-
-/// The host's mounts below the root, such as a separate /usr, which an overlay does not see. The result is the value of
-/// [`DISKS_VARIABLE`].
-pub(super) fn responsive_disks(labs: &Path) -> Result<OsString> {
-    let table = MountTable::own().map_err(Error::io(mountinfo::OWN_PATH))?;
-    let mut mounts: Vec<_> = table.mounts().filter(|mount| !NOT_SHARED.contains(&mount.fs_type.as_str())).collect();
-    let own = || OWN_PLACES.iter().chain(ENGINES).chain(CONTAINER_LOGS).map(Path::new).chain([labs]);
-    mounts.retain(|mount| mount.mount_point != Path::new("/") && !own().any(|own| mount.mount_point.starts_with(own)));
-    let shares = mounts.iter().filter(|mount| !LOCAL.contains(&mount.fs_type.as_str()));
-    let silent = unresponsive(shares.map(|mount| mount.mount_point.as_path()));
-    // Sorted, so that parents come first.
-    let mut disks: BTreeSet<&Path> = mounts.iter().map(|mount| mount.mount_point.as_path()).collect();
-    disks.retain(|disk| !silent.iter().any(|share| disk.starts_with(share)) && disk.is_dir());
-    disks.retain(|disk| !disk.as_os_str().as_bytes().contains(&b'\n'));
-    Ok(disks.into_iter().map(Path::as_os_str).collect::<Vec<_>>().join(OsStr::new("\n")))
-}
-
-/// Asks each file system from another process, because a call to a dead server may never return.
-fn unresponsive<'a>(shares: impl Iterator<Item = &'a Path>) -> Vec<&'a Path> {
-    let ask = |share| {
-        let mut stat = Command::new("stat");
-        stat.arg("-f").arg(share).env("PATH", NODE_PATH).stdout(Stdio::null()).spawn().ok()
-    };
-    let mut waiting: Vec<_> = shares.filter_map(|share| Some((share, ask(share)?))).collect();
-    let deadline = Instant::now() + stretched(SHARE_TIMEOUT);
-    while !waiting.is_empty() && Instant::now() < deadline {
-        std::thread::sleep(Duration::from_millis(5));
-        waiting.retain_mut(|(_, stat)| matches!(stat.try_wait(), Ok(None)));
-    }
-    for (share, stat) in &mut waiting {
-        eprintln!("the node will not see {share:?}, which does not respond");
-        let _ = stat.kill();
-    }
-    waiting.into_iter().map(|(share, _)| share).collect()
 }
 
 fn bind_folders(spec: &NodeSpec, node: &NodeLayout, root: &Path) -> Result<()> {
@@ -243,11 +205,6 @@ fn bind_folders(spec: &NodeSpec, node: &NodeLayout, root: &Path) -> Result<()> {
     let shims = root.join("run/trellis/shims");
     make_dir_all(&shims)?;
     fs_mount("tmpfs", &shims, MsFlags::MS_NOSUID | MsFlags::MS_NODEV, "mode=0700")?;
-    // A node does not see its lab's other nodes.
-    let labs = below(root, &spec.labs);
-    if labs.is_dir() {
-        fs_mount("tmpfs", &labs, MsFlags::empty(), "mode=0755,size=4k")?;
-    }
     Ok(())
 }
 
@@ -261,9 +218,6 @@ fn own_places(root: &Path) -> Result<()> {
         fs_mount("securityfs", &root.join("sys/kernel/security"), safe, "")?;
     }
     fs_mount("tmpfs", &root.join("tmp"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, "mode=1777")?;
-    for place in CONTAINER_LOGS.iter().map(|place| below(root, Path::new(place))).filter(|place| place.is_dir()) {
-        fs_mount("tmpfs", &place, safe, "mode=0750,size=4k")?;
-    }
     let dev = root.join("dev");
     fs_mount("tmpfs", &dev, MsFlags::MS_NOSUID, "mode=0755")?;
     for dir in ["pts", "shm", "mqueue", "net"] {
@@ -320,10 +274,6 @@ fn mount_cgroups(root: &Path, hierarchies: &[cgroup::Hierarchy]) -> Result<()> {
     Ok(())
 }
 
-fn below(root: &Path, path: &Path) -> PathBuf {
-    root.join(path.strip_prefix("/").unwrap_or(path))
-}
-
 fn make_dir(path: &Path, mode: u32) -> Result<()> {
     fs::DirBuilder::new().mode(mode).create(path).map_err(Error::io(format!("make {}", path.display())))
 }
@@ -347,23 +297,4 @@ fn read_only(target: &Path) -> Result<()> {
 fn fs_mount(kind: &str, target: &Path, flags: MsFlags, options: &str) -> Result<()> {
     mount(Some(kind), target, Some(kind), flags, Some(options))
         .map_err(Error::errno(format!("mount {kind} ({options}) on {}", target.display())))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_disks_that_the_nodes_folders_lie_on_are_written_to() {
-        for (disk, want) in [
-            ("/var", true),
-            ("/var/log", true),
-            ("/opt", true),
-            ("/usr", false),
-            ("/home", false),
-            ("/var/lib/mysql", false),
-        ] {
-            assert_eq!(carries_folders(Path::new(disk)), want, "{disk}");
-        }
-    }
 }

@@ -4,9 +4,9 @@
 //! namespace begins with the next child. It prints that child's number and ends.
 
 use std::{
-    ffi::OsString,
     fs::{self, File},
     io::Read,
+    os::fd::RawFd,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -16,11 +16,14 @@ use nix::{
     sys::signal::{SigSet, Signal},
 };
 
-use super::{NodeSpec, rootfs};
+use super::NodeSpec;
 use crate::{
     Error, Result,
     base::{cgroup, layout::NodeLayout, process::Process, text_file::read_json},
 };
+
+/// All that a node's init gets of its caller's environment, which Pods can read in `/proc`.
+const INIT_VARIABLES: [&str; 2] = ["RUST_BACKTRACE", "TRELLIS_PATIENCE"];
 
 /// Starts a node's init in fresh namespaces. `lab_exe` is this program. The caller notes who it is when the node is
 /// whole.
@@ -77,8 +80,7 @@ pub fn append(log: &Path) -> Result<File> {
 /// The body of `node-spawn`: must run before the process has a second thread.
 pub fn node_main(spec_path: &Path) -> Result<()> {
     let spec: NodeSpec = read_json(spec_path)?;
-    // Outside the lab's cgroups, because a process that waits for a share may be unkillable.
-    let disks = rootfs::responsive_disks(&spec.labs)?;
+    close_inherited_files().map_err(Error::io("close inherited files"))?;
     cgroup::enter(&spec.cgroups)?;
     let all = CloneFlags::CLONE_NEWNET
         | CloneFlags::CLONE_NEWNS
@@ -88,7 +90,19 @@ pub fn node_main(spec_path: &Path) -> Result<()> {
         | CloneFlags::CLONE_NEWCGROUP;
     unshare(all).map_err(Error::errno(format!("unshare the namespaces of node {}", spec.name)))?;
     leave_v2_root(&spec)?;
-    start_child("node-init", spec_path, Some((rootfs::DISKS_VARIABLE, disks)))
+    start_child("node-init", spec_path)
+}
+
+/// The init and every daemon would hold what the caller's shell has open. A directory leads to all the host's files.
+fn close_inherited_files() -> std::io::Result<()> {
+    let names = fs::read_dir("/proc/self/fd")?.map(|entry| Ok(entry?.file_name()));
+    let names: Vec<_> = names.collect::<std::io::Result<_>>()?;
+    let descriptors = names.iter().filter_map(|name| name.to_str()?.parse::<RawFd>().ok());
+    for descriptor in descriptors.filter(|descriptor| *descriptor > nix::libc::STDERR_FILENO) {
+        // The one that listed them is closed already.
+        let _ = nix::unistd::close(descriptor);
+    }
+    Ok(())
 }
 
 /// In a real v2 hierarchy the node's own cgroup must hand controllers down to its Pods, and may
@@ -107,16 +121,18 @@ fn leave_v2_root(spec: &NodeSpec) -> Result<()> {
 pub fn underlay_main(path: &Path) -> Result<()> {
     cgroup::enter(&read_json::<Vec<cgroup::CgroupDir>>(path)?)?;
     unshare(CloneFlags::CLONE_NEWNET).map_err(Error::errno("unshare the underlay's network namespace"))?;
-    start_child("underlay-hold", path, None)
+    start_child("underlay-hold", path)
 }
 
-fn start_child(role: &str, path: &Path, variable: Option<(&str, OsString)>) -> Result<()> {
+fn start_child(role: &str, path: &Path) -> Result<()> {
     nix::unistd::setsid().map_err(Error::errno("begin a session"))?;
     let exe: PathBuf = std::env::current_exe().map_err(Error::io("find this program"))?;
+    let variables = std::env::vars_os().filter(|(name, _)| INIT_VARIABLES.iter().any(|allowed| name == allowed));
     let child = Command::new(exe)
         .arg(role)
         .arg(path)
-        .envs(variable)
+        .env_clear()
+        .envs(variables)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .spawn()

@@ -29,7 +29,7 @@ fn example(name: &str) -> String {
     format!("{}/../examples/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
-/// A program to mount into a Pod, because an image of it would take long to import. Nodes see the machine's files.
+/// A program to mount into a Pod, because an image of it would take long to import.
 fn program(cluster: &Cluster, name: &str) -> Result<PathBuf, String> {
     let path = clients::find(name)?.canonicalize().unwrap();
     if path.starts_with("/usr/bin") && name == "prometheus" {
@@ -37,7 +37,7 @@ fn program(cluster: &Cluster, name: &str) -> Result<PathBuf, String> {
     }
     images::missing(&[CURL]).map_or(Ok(()), Err)?;
     images::import(cluster, &[Builder::new(TOOLS).program(CURL)]);
-    Ok(path)
+    Ok(cluster.lab.add_program(&path).unwrap())
 }
 
 /// Repeats a script in a Pod until its output is accepted.

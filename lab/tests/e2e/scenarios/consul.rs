@@ -54,6 +54,7 @@ fn consul(cluster: &mut Cluster) -> Outcome {
     };
     let image = Builder::new("consul:1.7.3").program_at(&program, "/bin/consul").file("/bin/consul", "");
     images::import(cluster, &[image, Builder::new("busybox:1.37")]);
+    let program = cluster.lab.add_program(&program).unwrap();
     for (file, node) in FILES {
         cluster.apply(file, &adapt(&fs::read_to_string(format!("{EXAMPLE}/{file}")).unwrap(), node, &program));
     }

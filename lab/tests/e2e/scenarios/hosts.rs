@@ -48,6 +48,10 @@ fn ufw(_: &mut Cluster) -> Outcome {
     // Each node has its own /etc and its own tables.
     let cluster = Cluster::up_named("u", &["--control-planes", "1", "--workers", "1"], &[]).unwrap();
     for node in ["n1", "n2"] {
+        let mut copy = Command::new("cp");
+        copy.args(["-r", "--parents", "/etc/ufw", "/etc/default/ufw"]);
+        run(copy.arg(cluster.lab.layout().node(node).path("lab")), LIMIT).ok();
+        shell(&cluster, node, "cp -r /run/lab/etc /").ok();
         // Without the rules that the machine itself may have.
         let reset =
             "sed -i s/^ENABLED=.*/ENABLED=no/ /etc/ufw/ufw.conf; cp /usr/share/ufw/iptables/user*.rules /etc/ufw";

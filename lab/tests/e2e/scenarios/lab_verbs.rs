@@ -96,6 +96,13 @@ pub fn through_the_program(cluster: &mut Cluster) -> Outcome {
 const TOLD: [&str; 5] = ["suspected: ", "detected: ", "scheduled: ", "running: ", "answering: "];
 
 pub fn demo(cluster: &mut Cluster) -> Outcome {
+    cluster.trellis(&["delete", "service", "web", "--ignore-not-found"]).ok();
+    cluster.apply(
+        "own.yaml",
+        "{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {ports: [{port: 80, targetPort: 81}]}}",
+    );
+    assert!(cluster.lab_command(&["demo"]).stderr.contains("would overwrite your Service web"));
+    cluster.trellis(&["delete", "service", "web"]).ok();
     let ran = run(lab_command(&cluster.name, cluster.folder()).arg("demo"), LIMIT * 3);
     let said = ran.ok();
     let (before, after) = said.split_once(" loses its power").unwrap_or_else(|| panic!("nobody was killed: {said}"));

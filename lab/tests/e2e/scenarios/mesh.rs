@@ -1,12 +1,9 @@
 //! Pods with an intercepting sidecar, set up as Linkerd's injector does it, and what the tools say about them.
 
-use std::{fs, path::Path};
+use std::fs;
 
 use serde_json::{Value, json};
-use trellis_lab::{
-    node::NODE_BIN,
-    workload::image::{Entry, Kind},
-};
+use trellis_lab::workload::image::{Entry, Kind};
 use trellis_proto::api::{ReviewRequest, access_client::AccessClient};
 
 use crate::{
@@ -39,10 +36,7 @@ fn spec(node: &str, script: &str) -> Value {
 
 /// Neither added container runs as root, so `nft` depends on its file capability.
 fn inject(cluster: &Cluster, mut spec: Value) -> Value {
-    // Nodes see the directory of the lab's programs, and most other files of this machine.
-    let program = std::env::current_exe().unwrap();
-    let program =
-        program.strip_prefix(cluster.lab.bin_dir()).map_or(program.clone(), |rest| Path::new(NODE_BIN).join(rest));
+    let program = cluster.lab.add_program(&std::env::current_exe().unwrap()).unwrap();
     let rules = format!(
         "table ip mesh {{
             chain in {{ type nat hook prerouting priority -100; tcp dport != {ADMIN} redirect to :{INBOUND}; }}

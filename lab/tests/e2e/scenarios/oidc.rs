@@ -12,14 +12,16 @@ use crate::own_lab::OwnLab;
 pub const SCENARIOS: &[Scenario] = &[Scenario::new("oidc_login_through_vault", login).long()];
 
 fn login(_: &mut Cluster) -> Outcome {
-    let mut env = BTreeMap::new();
-    for client in ["vault", "kubectl", "curl"] {
-        match clients::find(client) {
-            Ok(path) => env.insert(client.to_owned(), path.canonicalize().unwrap().display().to_string()),
-            Err(why) => return Outcome::Skipped(why),
-        };
-    }
+    let programs = match ["vault", "kubectl", "curl"].map(clients::find).into_iter().collect::<Result<Vec<_>, _>>() {
+        Ok(programs) => programs,
+        Err(why) => return Outcome::Skipped(why),
+    };
     let lab = OwnLab::up("oidc", "control_planes = 1\nworkers = 0");
+    let mut env = BTreeMap::new();
+    for program in programs {
+        let on_node = lab.lab.add_program(&program).unwrap();
+        env.insert(program.file_name().unwrap().display().to_string(), on_node.display().to_string());
+    }
     env.insert("contexts".to_owned(), lab.trellis(&["config", "view", "--raw", "-o", "json"]).ok());
     let output = lab.lab.run("n1", &["timeout", "300", "sh", "-c", include_str!("oidc.sh")], &env).unwrap();
     assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);

@@ -231,9 +231,10 @@ fn database(bin: Option<PathBuf>, place: Place) -> Outcome {
     let s3 = weed.map(|weed| use_s3(&mut desk, &cluster, &weed, &restic));
     let repository = s3.as_ref().map_or("/mnt/repo", |(repository, _)| repository);
     let install = format!(
-        "cd /usr/local/bin; cp {restic:?} real-restic; cat >restic <<'END'\n{RESTIC_ON_MEMBER}END\nchmod 755 restic real-restic"
+        "cd /usr/local/bin; mv /run/lab/restic real-restic; cat >restic <<'END'\n{RESTIC_ON_MEMBER}END\nchmod 755 restic real-restic"
     );
     for node in ["n1", "n2", "n3"] {
+        fs::copy(&restic, cluster.lab.layout().node(node).path("lab/restic")).unwrap();
         on_node(&cluster, node, &install).unwrap();
     }
     desk.restic("restic init; echo mine >photo; restic backup photo");

@@ -109,7 +109,15 @@ impl Release {
 impl MixedPrograms {
     /// Three members and a worker that run the release.
     pub fn lab(&self) -> Result<Cluster, String> {
-        Cluster::up_by(&self.lab_exe, 1, Some(self.dir.path()))
+        let cluster = Cluster::up_by(&self.lab_exe, 1, Some(self.dir.path()))?;
+        // A released `trellis-lab` gives its nodes the whole directory, and the current one only the lab's own.
+        let own = cluster.lab.layout().bin();
+        if own.exists() {
+            Programs::of(lab_exe()).and_then(|programs| programs.gather(&own.join(NEW))).unwrap();
+        } else {
+            std::os::unix::fs::symlink(self.dir.path(), own).unwrap();
+        }
+        Ok(cluster)
     }
 }
 

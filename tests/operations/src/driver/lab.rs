@@ -142,7 +142,7 @@ impl Drop for Lab {
             }
         }
         if !self.keep
-            && let Err(error) = self.run("trellis-lab down").success()
+            && let Err(error) = self.run("trellis-lab down --if-exists").success()
         {
             eprintln!("cannot remove lab {}: {error}", self.name);
         }

@@ -14,7 +14,7 @@ use crate::{
     Error, Result,
     backend::{Backend, Namespaces},
     cgroup, memory,
-    node::{NODE_BIN, control::DaemonSpec},
+    node::control::DaemonSpec,
     topology::{Node, Topology},
     wait,
 };
@@ -91,9 +91,8 @@ pub(super) struct Nomad<'a> {
 }
 
 impl<'a> Nomad<'a> {
-    /// `program` must be in the lab's directory of programs.
     pub fn start(lab: &'a Namespaces, program: &Path, heartbeats: Heartbeats) -> Result<Self> {
-        let program = format!("{NODE_BIN}/{}", program.file_name().unwrap_or_default().display());
+        let program = lab.add_program(program)?.display().to_string();
         let nomad = Self { lab, program, heartbeats };
         lab.topology().nodes.iter().try_for_each(|node| nomad.start_node(node))?;
         nomad.wait_until_stable()?;

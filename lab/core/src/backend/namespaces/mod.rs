@@ -48,7 +48,7 @@ use crate::{
     node::{
         CONTROL_SOCKET, NODE_BIN, NodeSpec,
         control::{self, DaemonSpec, DaemonState, Request},
-        spawn,
+        programs, spawn,
     },
 };
 
@@ -161,8 +161,32 @@ impl Namespaces {
         Ok(Process::load(&self.layout.node(node).path("init.pid")))
     }
 
-    /// Whether nodes that are on do not see the cluster's programs any more: their folder was deleted, as by `cargo
-    /// clean`, and one that was made since is another.
+    /// Gives every node another program of this machine, and returns its path there.
+    pub fn add_program(&self, program: &Path) -> Result<PathBuf> {
+        let name = program.file_name().unwrap_or_default();
+        let target = self.layout.bin().join(name);
+        let add = || {
+            let source = program.canonicalize()?;
+            fs::create_dir_all(self.layout.bin())?;
+            fs::hard_link(&source, &target).or_else(|_| fs::copy(&source, &target).map(drop))
+        };
+        if !target.exists() {
+            add().map_err(Error::io(format!("copy {} to {}", program.display(), target.display())))?;
+        }
+        Ok(Path::new(NODE_BIN).join(name))
+    }
+
+    /// Makes the running nodes see programs that have been rebuilt. Their daemons run on.
+    pub fn refresh_programs(&self) -> Result<()> {
+        let mut inits = self.topology.nodes.iter().filter_map(|node| self.init(&node.name).ok().flatten());
+        inits.try_for_each(|init| self.mount_programs(init))
+    }
+
+    fn mount_programs(&self, init: Process) -> Result<()> {
+        programs::mount_current(init, &self.bin_dir, &self.layout.bin())
+    }
+
+    /// Whether running nodes lack the cluster's programs. Those of an earlier release lose them by a `cargo clean`.
     #[must_use]
     pub fn has_lost_programs(&self) -> bool {
         let mut on = self.topology.nodes.iter().filter_map(|node| self.init(&node.name).ok().flatten());
@@ -259,7 +283,7 @@ impl Namespaces {
             name: node.to_owned(),
             root: self.layout.node(node).root,
             labs: Layout::base(),
-            bin_dir: self.bin_dir.clone(),
+            bin_dir: self.layout.bin(),
             cgroups: self.cgroups_of(node)?,
             hosts: self.topology.nodes.iter().map(|n| (n.address, n.name.clone())).collect(),
             nameserver: (self.outbound == Outbound::Egress).then_some(egress::NAMESERVER),
@@ -340,8 +364,9 @@ impl Backend for Namespaces {
                     layout.log("init").display()
                 );
             }
-            // A node that is on is taken to have its network.
-            return sites::connect_node(self, node, init.pid).inspect_err(|_| drop(self.cut_power(node)));
+            // A node that is on is taken to have its programs and its network.
+            let finished = self.mount_programs(init).and_then(|()| sites::connect_node(self, node, init.pid));
+            return finished.inspect_err(|_| drop(self.cut_power(node)));
         }
         Err(ended())
     }
@@ -454,6 +479,7 @@ impl Backend for Namespaces {
     }
 
     fn start_daemon(&self, node: &str, mut daemon: DaemonSpec) -> Result<()> {
+        self.mount_programs(self.init_of(node)?)?;
         if daemon.name == "node-agent" {
             let (name, socket) = relay::agent_env(self.outbound);
             daemon.env.insert(name.to_owned(), socket.to_owned());
@@ -480,6 +506,7 @@ impl Backend for Namespaces {
     }
 
     fn signal_daemon(&self, node: &str, daemon: &str, signal: i32) -> Result<()> {
+        self.mount_programs(self.init_of(node)?)?;
         let request = Request::Signal { name: daemon.to_owned(), signal };
         control::ask(&self.control(node)?, &request).map(drop)
     }

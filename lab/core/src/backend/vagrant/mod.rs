@@ -91,6 +91,10 @@ impl Vagrant {
         let topology = topology_with(environment, recorded)?;
         refuse_unsupported(&topology)?;
         let layout = layout(&topology.name, &state, std::env::var_os("TRELLIS_LAB_DIR").is_some());
+        if layout.file().exists() {
+            let what = format!("{} is a lab of namespaces, whose files the VMs would share", layout.root.display());
+            return Err(Error::lacking(what, "unset TRELLIS_LAB_DIR, or set TRELLIS_CONTEXT to another name"));
+        }
         fs::create_dir_all(&layout.root).map_err(Error::io(layout.root.display().to_string()))?;
         Ok(Self { topology, folder: folder.to_owned(), state, layout })
     }
@@ -394,11 +398,23 @@ impl Backend for Vagrant {
     }
 
     fn wipe(&self, node: &str) -> Result<()> {
+        self.check_wipe()?;
         self.vagrant(&["destroy", "--force", node]).map(drop)
+    }
+
+    /// The provider deletes a VM's snapshots with it.
+    fn check_wipe(&self) -> Result<()> {
+        let snapshots = super::snapshot::names(&self.layout);
+        if snapshots.is_empty() {
+            return Ok(());
+        }
+        let what = format!("wiping a VM would destroy the snapshots {}", snapshots.join(", "));
+        Err(Error::lacking(what, format!("delete them first with `{} snapshot delete`", self.command())))
     }
 
     /// Unlike a kill, this accepts a node that has no VM.
     fn wipe_all(&self, nodes: &[String]) -> Result<()> {
+        self.check_wipe()?;
         let mut created = Vec::new();
         for node in nodes {
             if self.machine(node)?.is_some() {

@@ -91,7 +91,7 @@ impl Mount {
         if !host.is_dir() && !host.is_file() {
             return Err(unusable(io::Error::other("it is neither a directory nor a regular file")));
         }
-        // A node starts with the host's files.
+        // A node has some of the host's files.
         if host.is_file() && self.node.is_dir() {
             return Err(MountError::OnDirectory(self.node.clone()));
         }

@@ -90,11 +90,12 @@ pub(super) fn resume(lab: &Namespaces) {
     }
 }
 
-/// Stops the registry and keeps its images. Returns whether the lab had one.
-pub fn stop(lab: &Namespaces) -> Result<bool> {
+/// Stops the registry and keeps its images. Fails if the lab has none.
+pub fn stop(lab: &Namespaces) -> Result<()> {
     let _lock = lab.layout().lock()?;
     if port(lab).is_none() {
-        return Ok(false);
+        let what = format!("lab {} has no registry", lab.topology().name);
+        return Err(Error::lacking(what, "there is nothing to stop"));
     }
     // First, so that the command can be repeated if the API does not answer.
     if lab.layout().contexts().exists() {
@@ -112,8 +113,7 @@ pub fn stop(lab: &Namespaces) -> Result<bool> {
         relay::stop(lab)?;
     }
     let record = helper.file("port");
-    fs::remove_file(&record).map_err(Error::io(record.display().to_string()))?;
-    Ok(true)
+    fs::remove_file(&record).map_err(Error::io(record.display().to_string()))
 }
 
 /// Announces the registry in the cluster. Does nothing in a lab without a registry or without a cluster.
