@@ -17,7 +17,7 @@ use trellis_lab_history::{
 use crate::{
     Error, Report, Result,
     output::report_directory::{ReportDirectory, stream_file},
-    record::FaultRecord,
+    record::{FaultKind, FaultRecord},
 };
 
 /// With more clients' nodes or processes, the timeline has only the lanes for all of them together.
@@ -87,7 +87,7 @@ fn report(history: &History, file: &Path, budget: u64) -> Report {
     let nodes = if nodes.len() > MAX_LANES { Vec::new() } else { nodes.into_iter().cloned().collect() };
     let duration = completions.map(|(_, at)| at).fold(0.0, f64::max);
     let fault = |span: &FaultSpan| FaultRecord {
-        kind: "recorded",
+        kind: FaultKind::Recorded,
         label: span.label.clone(),
         start: span.start,
         end: Some(span.end),

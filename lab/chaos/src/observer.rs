@@ -228,7 +228,9 @@ mod tests {
     fn a_broken_watch_prevents_convergence_until_its_kind_is_listed_again() {
         let topology = Topology::simple("lab", 1, 0).unwrap();
         let problems = |observed: &Observed| {
-            convergence::problems(&observed.history.objects, observed.control_plane(Instant::now()), &topology)
+            let found =
+                convergence::problems(&observed.history.objects, observed.control_plane(Instant::now()), &topology);
+            Vec::from_iter(found.into_iter().map(|problem| problem.message))
         };
         let mut observed = Observed::default();
         observed.apply(Resource::Node, Change::Listed(vec![any(&node("n1"))]), 0.0);

@@ -1,5 +1,7 @@
 //! The result of a check.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use crate::Seconds;
@@ -26,6 +28,27 @@ impl Status {
     }
 }
 
+/// A field of a scenario that sets a limit or a guarantee.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Limit {
+    AllowDirtyReads,
+    Consistency,
+    ConvergeWithin,
+    Isolation,
+    LatencyP99,
+    MaxOutage,
+    MaxStaleness,
+    MinSuccess,
+    Order,
+}
+
+impl fmt::Display for Limit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Violation {
     pub at: Option<Seconds>,
@@ -33,9 +56,9 @@ pub struct Violation {
     pub message: String,
     /// Most likely first.
     pub causes: Vec<String>,
-    /// The field of the scenario whose limit was not met.
+    /// The limit that was not met.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub limit: Option<&'static str>,
+    pub limit: Option<Limit>,
     /// The index of the fault to which it is attributed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fault: Option<usize>,
@@ -53,7 +76,6 @@ impl Violation {
 
 /// The result of one check or expectation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(bound(deserialize = "'de: 'static"))]
 pub struct Outcome {
     pub name: String,
     pub status: Status,

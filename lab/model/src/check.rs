@@ -14,9 +14,28 @@ pub enum Sender {
     Command,
 }
 
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CheckKind {
+    /// HTTP, gRPC or WebSocket.
+    #[default]
+    Request,
+    /// It only opens a TCP connection.
+    Connection,
+    Command,
+    /// The writes of a data check.
+    Writes,
+    /// The reads of a data check.
+    Reads,
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CheckSpec {
+    /// The user may choose it, so nothing can be concluded from it.
     pub name: String,
+    #[serde(default)]
+    pub kind: CheckKind,
+    /// The host and port of a request that uses HTTP without TLS.
+    pub site: Option<String>,
     pub sender: Sender,
     pub invariant: bool,
     pub interval: Duration,

@@ -4,6 +4,7 @@
 
 pub mod check;
 pub mod counts;
+pub mod fault;
 pub mod objects;
 pub mod preset;
 pub mod weakness;

@@ -44,7 +44,7 @@ pub struct KillNodes {
     #[arg(long, value_name = "WORKLOAD", requires = "write")]
     image_of: Option<String>,
     /// Pass although this workload, such as deployment/db, is down for as long as its node is, or has no volume for its data (repeatable)
-    #[arg(long, value_name = "WORKLOAD", value_delimiter = ',', requires = "requests")]
+    #[arg(long, value_name = "WORKLOAD", value_delimiter = ',')]
     accept: Vec<String>,
     /// Number of kills; each node is killed once before any repeats [default: the number of nodes]
     #[arg(long, value_parser = value_parser!(u32).range(1..=10_000))]
@@ -123,13 +123,12 @@ impl KillNodes {
             Ok(run_once(&Venue::Existing(lab), &scenario, &Options { keep: false, ..options.clone() })?.verdict())
         };
         let survival = test.survival.insert(Survival::default());
+        survival.accept.clone_from(&self.accept);
         if subject.namespace.is_none() && subject.manifests.is_empty() && subject.requests.is_empty() {
-            // With --data alone, only the violations of the data checks fail the test.
             survival.application = test.data.iter().find_map(|table| Some(table.get("service")?.as_str()?.to_owned()));
             survival.wait = self.down.is_none();
             return run(test);
         }
-        survival.accept.clone_from(&self.accept);
         subject.with_checks(lab, options, test, run)
     }
 }

@@ -29,10 +29,39 @@ list interface /sys/class/net 'trl[0-9a-f]\{12\}'
 find /sys/fs/cgroup -maxdepth 6 -type d -path '*/trellis/pod*' -prune 2>/dev/null | sed 's/.*\/pod/cgroup\t/'
 echo end"#;
 
-/// What keeps the cluster from having converged.
-pub(crate) fn problems(all: &Objects, control_plane: ControlPlane<'_>, topology: &Topology) -> Vec<String> {
-    let workloads = workload_problems(all).into_iter().map(|(_, problem)| problem).collect();
-    [node_problems(all, control_plane, topology), workloads, endpoint_problems(all)].concat()
+/// Something that keeps the cluster from having converged.
+#[derive(Clone, Debug)]
+pub(crate) struct Problem {
+    /// The one that lacks Ready Pods.
+    pub workload: Option<Workload>,
+    pub message: String,
+}
+
+impl Problem {
+    pub fn of_cluster(message: String) -> Self {
+        Self { workload: None, message }
+    }
+
+    /// The workload, if it is one of the application's.
+    pub fn workload_of(&self, application: &BTreeSet<Workload>) -> Option<&Workload> {
+        self.workload.as_ref().filter(|workload| application.contains(workload))
+    }
+
+    pub fn violation(&self, at: Seconds, application: &BTreeSet<Workload>) -> Violation {
+        let mut violation = Violation::at(at, format!("After healing, {}.", self.message));
+        if let Some(workload) = self.workload_of(application) {
+            violation.causes.push(format!("{workload} of your application did not recover; see its Events and logs."));
+        }
+        violation
+    }
+}
+
+pub(crate) fn problems(all: &Objects, control_plane: ControlPlane<'_>, topology: &Topology) -> Vec<Problem> {
+    let nodes = node_problems(all, control_plane, topology).into_iter().map(Problem::of_cluster);
+    let of_workload = |(workload, message)| Problem { workload: Some(workload), message };
+    let workloads = workload_problems(all).into_iter().map(of_workload);
+    let endpoints = endpoint_problems(all).into_iter().map(Problem::of_cluster);
+    nodes.chain(workloads).chain(endpoints).collect()
 }
 
 pub(crate) fn node_problems(all: &Objects, control_plane: ControlPlane<'_>, topology: &Topology) -> Vec<String> {
@@ -160,12 +189,11 @@ fn interface_of(uid: &str) -> String {
     Sha256::digest(uid.as_bytes()).iter().take(6).fold("trl".to_owned(), |name, byte| format!("{name}{byte:02x}"))
 }
 
-/// `problems` are those that remained at the deadline, which was `at`.
-pub(crate) fn check(problems: &[String], at: Seconds, slowest: Option<Seconds>) -> Outcome {
-    let violations = problems.iter().map(|problem| Violation::at(at, format!("After healing, {problem}."))).collect();
+/// `violations` are the problems that remained at the deadline.
+pub(crate) fn check(violations: Vec<Violation>, slowest: Option<Seconds>) -> Outcome {
     let summary = match slowest {
-        Some(seconds) if problems.is_empty() => format!("at most {seconds:.1} s after a fault ended"),
-        _ => format!("problems at the deadline: {}", problems.len()),
+        Some(seconds) if violations.is_empty() => format!("at most {seconds:.1} s after a fault ended"),
+        _ => format!("problems at the deadline: {}", violations.len()),
     };
     Outcome::new(NAME, summary, violations)
 }
@@ -190,7 +218,8 @@ mod tests {
         change(&mut all, &mut member);
         let all = Objects::with(all.into_values());
         let status = StatusReply { members: vec![member], ..StatusReply::default() };
-        check(&problems(&all, ControlPlane::Members(Some(&status)), &Topology::simple("lab", 1, 0).unwrap()), 0.0, None)
+        let found = problems(&all, ControlPlane::Members(Some(&status)), &Topology::simple("lab", 1, 0).unwrap());
+        check(found.iter().map(|problem| problem.violation(0.0, &BTreeSet::new())).collect(), None)
     }
 
     fn lost() -> Value {
@@ -235,6 +264,6 @@ mod tests {
         let all = Objects::with([pod("a", "n1"), pod("b", "n2")]);
         let listing = "shim\ta\ninterface\ttrlca978112ca1b\n";
         assert!(leaks("n1", listing, &all).is_empty());
-        check(&leaks("n2", listing, &all), 0.0, None).assert_fails("n2 keeps the interface trlca978112ca1b");
+        assert!(leaks("n2", listing, &all)[0].contains("n2 keeps the interface trlca978112ca1b"));
     }
 }

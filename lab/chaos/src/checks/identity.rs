@@ -5,7 +5,11 @@ use std::{collections::BTreeMap, time::Duration};
 use trellis_proto::patience::stretched;
 
 use super::{Outcome, Violation};
-use crate::{checks::canary::Sighting, clock::Seconds, record::FaultRecord};
+use crate::{
+    checks::canary::Sighting,
+    clock::Seconds,
+    record::{FaultKind, FaultRecord},
+};
 
 pub(crate) const NAME: &str = "No StatefulSet identity running twice";
 /// Heartbeats from two nodes may overtake each other by this much.
@@ -18,7 +22,8 @@ pub(crate) fn check(heartbeats: &BTreeMap<String, Vec<Sighting>>, faults: &[Faul
         return Outcome::not_run(NAME, "no Pod sent a heartbeat");
     }
     let is_resuming = |sighting: &Sighting| {
-        let mut pauses = faults.iter().filter(|fault| fault.kind == "pause" && fault.nodes.contains(&sighting.node));
+        let mut pauses =
+            faults.iter().filter(|fault| fault.kind == FaultKind::Pause && fault.nodes.contains(&sighting.node));
         let limit = |end: Seconds| end + stretched(RESUME_TOLERANCE).as_secs_f64();
         pauses.any(|pause| pause.start < sighting.at && pause.end.is_none_or(|end| sighting.at < limit(end)))
     };
@@ -66,7 +71,8 @@ mod tests {
     #[test]
     fn a_resumed_node_has_a_moment_to_fence_its_pod() {
         let nodes = vec!["n1".to_owned()];
-        let pause = [FaultRecord { kind: "pause", nodes, start: 2.0, end: Some(20.0), ..FaultRecord::default() }];
+        let pause =
+            [FaultRecord { kind: FaultKind::Pause, nodes, start: 2.0, end: Some(20.0), ..FaultRecord::default() }];
         check(&heartbeats(&[("n1", 1.0), ("n2", 9.0), ("n1", 20.1)]), &pause).assert_passes();
         check(&heartbeats(&[("n1", 1.0), ("n2", 9.0), ("n1", 50.0)]), &pause).assert_fails("db-0");
     }

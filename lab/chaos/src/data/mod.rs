@@ -64,7 +64,7 @@ use crate::{
     backend::{ChaosTarget, context::guard::Allowed},
     cluster::Client,
     driver::Driver,
-    record::FaultRecord,
+    record::{FaultKind, FaultRecord},
     relay,
 };
 
@@ -246,12 +246,15 @@ impl<'a> DataChecks<'a> {
             label: fault.label.clone(),
             start: fault.start,
             end: fault.end.unwrap_or(self.test.clock.now()),
-            stopped_nodes: if matches!(fault.kind, "kill" | "shutdown" | "wipe" | "pause") {
+            stopped_nodes: if matches!(
+                fault.kind,
+                FaultKind::Kill | FaultKind::Shutdown | FaultKind::Wipe | FaultKind::Pause
+            ) {
                 fault.nodes.clone()
             } else {
                 Vec::new()
             },
-            sides: if fault.kind == "partition" { sides(&fault.groups, &self.links) } else { Vec::new() },
+            sides: if fault.kind == FaultKind::Partition { sides(&fault.groups, &self.links) } else { Vec::new() },
         };
         let judge = |running: &Running| {
             let (check, mut record) = (&running.clients.check, running.clients.record.lock());

@@ -74,7 +74,6 @@ impl Subject {
         let mut prober = Live::new(inspector, lab.topology()).with_timeout(test.timeout);
         let graph = Graph(inspector.objects.clone());
         let mut survival = test.survival.take().unwrap_or_default();
-        survival.strict = true;
         survival.wait = test.down.is_none();
         let has_own_data = self.writes.is_some() || !test.data.is_empty();
         let mut workloads = graph.user_workloads();

@@ -7,7 +7,7 @@ pub(crate) use trellis_chaos_verdict::recording::{Failure, RecordedFault, Record
 
 use crate::{
     impact::Impact,
-    record::FaultRecord,
+    record::{FaultKind, FaultRecord},
     scenario::{
         document::{Document, duration_value},
         parse_duration,
@@ -106,7 +106,7 @@ fn of_fault(written: &Table, fault: &FaultRecord, followed: &[&Impact]) -> Recor
             set_node(&mut by_role, format!("pod:{}", selector(impact)));
         } else if target == "any" && fault.hit_leader {
             set_node(&mut by_role, "leader".to_owned());
-        } else if is_generated || !names_only_roles(written) || fault.kind == "rolling-restart" {
+        } else if is_generated || !names_only_roles(written) || fault.kind == FaultKind::RollingRestart {
             by_role = by_node.clone();
         }
         // The scheduler may place the Pod elsewhere next time, and the scenario meant the Pod. Among replicas

@@ -2,14 +2,15 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
-use trellis_chaos_verdict::run::{CheckRecord, Run};
+use trellis_chaos_verdict::run::{CheckRecord, Run, Unready};
 
 use super::Runner;
 use crate::{
     Error, Result, addresses,
     causes::{self, Symptom},
     checks::{
-        Outcome, acknowledged_writes, activity, convergence, identity, linearizability, member_state, policy, watches,
+        Outcome, Violation, acknowledged_writes, activity, convergence, identity, linearizability, member_state,
+        policy, watches,
     },
     clock::Seconds,
     diagnostics::{Origin, events, unready},
@@ -19,7 +20,7 @@ use crate::{
     objects::PodState,
     outages::recovery::Unrecovered,
     output::recording::{self, Recording},
-    record::FaultRecord,
+    record::{FaultKind, FaultRecord},
     report::{
         Diagnosis, Figures, Report,
         data::{DataRead, DataResult, DataWrite, Fate, ReadResult},
@@ -85,13 +86,17 @@ impl Runner<'_> {
             activity::require(outcome, &sources, first_fault, self.healed().max(first_fault));
         }
         let figures = Figures::of(&faults, &[], duration);
+        let (unready, unconverged) = self.split_unconverged(duration);
         cluster.push(match (&error, &self.leaks_unchecked) {
             (Some(_), _) => skipped(convergence::NAME),
             (None, Some(why)) if self.unconverged.is_empty() => Outcome::not_run(convergence::NAME, why),
-            (None, _) => convergence::check(&self.unconverged, duration, figures.convergence.map(|s| s.max)),
+            (None, _) if unconverged.is_empty() && !unready.is_empty() => {
+                Outcome::not_run(convergence::NAME, "the test ended at the application's failure")
+            }
+            (None, _) => convergence::check(unconverged, figures.convergence.map(|s| s.max)),
         });
 
-        self.add_causes(&mut data, &mut cluster);
+        self.add_causes(&mut data);
         let targets = self.faults.iter().flat_map(|fault| &fault.impacts).map(|impact| &impact.workload);
         let profiled = BTreeSet::from_iter(targets.chain(&self.scope.application).filter(|_| scenario.resilience));
         let mut run = Run {
@@ -110,6 +115,7 @@ impl Runner<'_> {
             survival: self.scope.survival.clone(),
             data_requests,
             stores: self.stores(),
+            unready,
             ..Run::default()
         };
         let events = self.add_logs_and_events(&mut run);
@@ -162,7 +168,7 @@ impl Runner<'_> {
     }
 
     fn unsynced_writes_survived(&self) -> Vec<String> {
-        let killed = self.faults.iter().filter(|fault| fault.kind == "kill").flat_map(|fault| &fault.nodes);
+        let killed = self.faults.iter().filter(|fault| fault.kind == FaultKind::Kill).flat_map(|fault| &fault.nodes);
         let killed: BTreeSet<&String> = killed.collect();
         killed
             .into_iter()
@@ -171,7 +177,23 @@ impl Runner<'_> {
             .collect()
     }
 
-    fn add_causes(&self, data: &mut [DataResult], cluster: &mut [Outcome]) {
+    /// What had not converged `at` the deadline: with `[survival]` the application's workloads, and then all the rest.
+    fn split_unconverged(&self, at: Seconds) -> (Vec<Unready>, Vec<Violation>) {
+        let mut unready = Vec::new();
+        let mut others = Vec::new();
+        for problem in &self.unconverged {
+            let violation = problem.violation(at, &self.scope.application);
+            match problem.workload_of(&self.scope.application) {
+                Some(workload) if self.scenario.survival.is_some() => {
+                    unready.push(Unready { workload: workload.clone(), violation });
+                }
+                _ => others.push(violation),
+            }
+        }
+        (unready, others)
+    }
+
+    fn add_causes(&self, data: &mut [DataResult]) {
         for data in data {
             let dependencies = self.scope.graph.of_texts(data.mentions.iter().map(String::as_str));
             let faults = self.suspects_of(&data.losses);
@@ -188,15 +210,6 @@ impl Runner<'_> {
                 }
                 // What the faults explain is more likely than the checker's hints about the commands.
                 violation.causes.splice(..0, found);
-            }
-        }
-        let unconverged = cluster.iter_mut().filter(|outcome| outcome.name == convergence::NAME);
-        for violation in unconverged.flat_map(|outcome| &mut outcome.violations) {
-            let mut workloads = self.scope.application.iter();
-            if let Some(workload) = workloads.find(|workload| violation.message.contains(&format!("{workload} "))) {
-                violation
-                    .causes
-                    .push(format!("{workload} of your application did not recover; see its Events and logs."));
             }
         }
     }

@@ -3,7 +3,11 @@
 use std::time::Instant;
 
 use super::Runner;
-use crate::{Error, Result, checks::convergence, faults};
+use crate::{
+    Error, Result,
+    checks::convergence::{self, Problem},
+    faults,
+};
 
 #[derive(Debug, thiserror::Error)]
 enum Finding {
@@ -28,7 +32,7 @@ impl Runner<'_> {
             let inspect = || self.inspect(&node.name).inspect_err(|finding| self.announce_wait(&finding.to_string()));
             match self.poll(deadline.saturating_duration_since(Instant::now()), inspect)? {
                 Ok(()) => {}
-                Err(Finding::Leaks(leaks)) => self.unconverged.extend(leaks),
+                Err(Finding::Leaks(leaks)) => self.unconverged.extend(leaks.into_iter().map(Problem::of_cluster)),
                 Err(Finding::Incomplete(why)) => self.leaks_unchecked = Some(why),
                 Err(Finding::Unreadable(error)) => return Err(error),
             }

@@ -90,7 +90,7 @@ struct Runner<'a> {
     tracers: faults::Tracers,
     callers: Shared<faults::Callers>,
     /// Why the cluster did not converge in time. The test injects no further fault.
-    unconverged: Vec<String>,
+    unconverged: Vec<convergence::Problem>,
     /// The checks that were not seen to work again after a fault, by their indexes.
     unrecovered: BTreeMap<usize, Unrecovered>,
     /// Why the search for leaks proves nothing.
@@ -237,7 +237,7 @@ impl<'a> Runner<'a> {
     }
 
     /// What keeps the cluster from having converged, by a status of the members that is newer than `since`.
-    fn problems(&self, since: Instant) -> Vec<String> {
+    fn problems(&self, since: Instant) -> Vec<convergence::Problem> {
         let observed = self.observed.lock();
         convergence::problems(
             &self.watched(&observed.history.objects),
@@ -249,7 +249,7 @@ impl<'a> Runner<'a> {
     fn wait_until_healthy(&self) -> Result<()> {
         let since = Instant::now();
         self.wait("a healthy cluster before the first fault", || {
-            let problems = self.problems(since);
+            let problems = Vec::from_iter(self.problems(since).into_iter().map(|problem| problem.message));
             if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
         })
     }

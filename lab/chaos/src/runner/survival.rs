@@ -13,7 +13,7 @@ use crate::{
     interrupt,
     objects::Workload,
     report::printable,
-    scenario::{CheckSpec, DataClient, Sender, Survival, When},
+    scenario::{CheckKind, CheckSpec, DataClient, Sender, Survival, When},
     survival::{DataRequests, Fate, Rules, Seen, Store, read_samples, write_samples},
 };
 
@@ -57,7 +57,6 @@ impl Runner<'_> {
             fixed_limit: survival.fixed_limit,
             patience: self.scenario.converge_within.as_secs_f64(),
             reaction: (stretched(REACTION) + survival.reaction).as_secs_f64(),
-            strict: survival.strict,
             waits: survival.wait,
             has_stated_limit: survival.has_stated_limit,
         }))
@@ -81,7 +80,7 @@ impl Runner<'_> {
     /// A failover may take as long as its limit allows, unless a workload is known not to move.
     fn longest_kill(&self, survival: &Survival, record: usize) -> Duration {
         let usual = self.scenario.converge_within;
-        if !survival.strict || self.is_blocked(record) {
+        if self.is_blocked(record) {
             return usual;
         }
         let limits = self.checks_of(When::During).into_iter().map(|(_, check)| check.max_outage);
@@ -128,7 +127,7 @@ impl Runner<'_> {
             let CheckRecord { spec, samples, dependencies, .. } = &requests.record;
             let others = samples.iter().filter(|one| one.node.is_none_or(|node| !off.contains(&node)));
             let seen = Seen::of(spec, others, since..now);
-            let is_needed = !requests.are_reads || seen.last_failure.is_some();
+            let is_needed = spec.kind == CheckKind::Writes || seen.last_failure.is_some();
             is_needed && !seen.is_decided(fault, dependencies)
         };
         let open = self.data_requests(since).into_iter().find(is_open)?;
@@ -144,6 +143,8 @@ impl Runner<'_> {
         self.data.visit(|check, history| {
             let writes = CheckSpec {
                 name: format!("writes to {}", check.name),
+                kind: CheckKind::Writes,
+                site: None,
                 sender: Sender::Nodes,
                 invariant: false,
                 interval: check.interval,
@@ -153,10 +154,14 @@ impl Runner<'_> {
                 latency_p99: None,
                 timeout_scale: patience::factor(),
             };
-            let reads =
-                CheckSpec { name: format!("reads of {}", check.name), interval: check.read_interval, ..writes.clone() };
+            let reads = CheckSpec {
+                name: format!("reads of {}", check.name),
+                kind: CheckKind::Reads,
+                interval: check.read_interval,
+                ..writes.clone()
+            };
             let dependencies = dependencies.next().cloned().unwrap_or_default();
-            let requests = |samples, spec, are_reads| {
+            let requests = |samples, spec| {
                 let dependencies = dependencies.clone();
                 DataRequests {
                     data_check: check.name.clone(),
@@ -169,11 +174,10 @@ impl Runner<'_> {
                         notes: Vec::new(),
                     },
                     is_preset: matches!(check.client, DataClient::Preset(_)),
-                    are_reads,
                 }
             };
-            all.push(requests(write_samples(history, &writes, &nodes, since), writes, false));
-            all.push(requests(read_samples(history, &nodes, since), reads, true));
+            all.push(requests(write_samples(history, &writes, &nodes, since), writes));
+            all.push(requests(read_samples(history, &nodes, since), reads));
         });
         all
     }
@@ -186,8 +190,7 @@ impl Runner<'_> {
 
     /// Whether a data check has been unable to write since the last kill, for which the next would be blamed.
     pub(super) fn has_stopped_writing(&self) -> bool {
-        let is_strict = self.scenario.survival.as_ref().is_some_and(|survival| survival.strict);
-        is_strict && self.data.last_acknowledged().iter().any(|(_, at)| *at < self.healed())
+        self.scenario.survival.is_some() && self.data.last_acknowledged().iter().any(|(_, at)| *at < self.healed())
     }
 
     /// Their indexes in the topology.

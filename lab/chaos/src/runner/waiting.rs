@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use super::Runner;
-use crate::{checks::convergence, environment::host, job::Job, objects::Workload, report::printable};
+use crate::{
+    checks::convergence, environment::host, job::Job, objects::Workload, record::FaultKind, report::printable,
+};
 
 /// A shorter wait prints nothing.
 const FIRST_AFTER: Duration = Duration::from_secs(5);
@@ -69,7 +71,7 @@ impl Runner<'_> {
 
     fn ask_why(&self) -> Option<Job> {
         // It would advise starting the node that the test keeps off.
-        let is_node_off = self.faults.iter().any(|fault| fault.kind == "kill" && fault.end.is_none());
+        let is_node_off = self.faults.iter().any(|fault| fault.kind == FaultKind::Kill && fault.end.is_none());
         if self.lab.kubectl().is_some() || is_node_off {
             return None;
         }

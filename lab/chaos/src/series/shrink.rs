@@ -244,6 +244,8 @@ fn describe(minimum: &Minimum, count: usize, runs: u32, failure: &Failure, confi
 
 #[cfg(test)]
 mod tests {
+    use trellis_lab_history::outcome::Limit;
+
     use super::*;
     use crate::checks::{Outcome, Violation};
 
@@ -253,7 +255,7 @@ mod tests {
         report
     }
 
-    fn exceeding(name: &str, limit: &'static str) -> Report {
+    fn exceeding(name: &str, limit: Limit) -> Report {
         report(Outcome::new(
             name,
             String::new(),
@@ -263,20 +265,20 @@ mod tests {
 
     #[test]
     fn only_the_same_failure_of_a_finished_run_counts() {
-        let original = exceeding("web", "max_outage");
+        let original = exceeding("web", Limit::MaxOutage);
         let judge = |report: Report| judge(&report, &original.recording.failures[0]);
         assert_eq!(judge(original.clone()), Trial::Fails);
-        assert_eq!(judge(exceeding("web", "latency_p99")), Trial::Passes);
+        assert_eq!(judge(exceeding("web", Limit::LatencyP99)), Trial::Passes);
         assert_eq!(judge(report(Outcome::new("web", String::new(), Vec::new()))), Trial::Passes);
         assert_eq!(judge(report(Outcome::not_run("web", "no request"))), Trial::Unfinished);
         let run = vec![Outcome::not_run("faults", "no proof")];
-        assert_eq!(judge(Report { run, ..exceeding("web", "latency_p99") }), Trial::Unfinished);
+        assert_eq!(judge(Report { run, ..exceeding("web", Limit::LatencyP99) }), Trial::Unfinished);
         assert_eq!(judge(Report { error: Some("interrupted".to_owned()), ..original.clone() }), Trial::Unfinished);
     }
 
     #[test]
     fn the_rate_leaves_out_unfinished_runs() {
-        let failure = &exceeding("web", "max_outage").recording.failures[0];
+        let failure = &exceeding("web", Limit::MaxOutage).recording.failures[0];
         let minimum = Minimum { faults: vec![3], is_minimal: true };
         let lines = describe(&minimum, 10, 4, failure, &[Trial::Fails, Trial::Unfinished, Trial::Passes]);
         assert_eq!(lines[1], "It failed with \"web: max_outage not met\" in 1 of 2 further runs.");

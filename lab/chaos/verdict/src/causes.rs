@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     Seconds,
-    record::{FaultRecord, Reason},
+    record::{FaultKind, FaultRecord, Reason},
 };
 
 /// A Pod that takes longer than this to be created, or then to start, is itself a cause.
@@ -45,10 +45,12 @@ pub fn explain(fault: &FaultRecord, dependencies: &Dependencies) -> Vec<String> 
     }
     if causes.is_empty() {
         causes.push(match fault.kind {
-            "crash" => {
+            FaultKind::Crash => {
                 "A node's DNS server is part of netd, and logs and exec need its agent; see the logs.".to_owned()
             }
-            "loss" | "delay" | "bandwidth" => "The fault slowed requests down; compare the check's timeout.".to_owned(),
+            FaultKind::Loss | FaultKind::Delay | FaultKind::Bandwidth => {
+                "The fault slowed requests down; compare the check's timeout.".to_owned()
+            }
             _ if dependencies.direct.is_empty() => {
                 "The check names no Service, workload or Pod, so its dependencies are unknown.".to_owned()
             }
@@ -88,7 +90,7 @@ pub fn blame_losses(lost: &[Symptom<'_>], faults: &[FaultRecord], dependencies: 
         // A deposed primary goes on acknowledging writes after the partition, until it learns of its successor.
         let isolating = isolating.iter().copied().rfind(|(_, fault)| follows_isolation(write, fault));
         let mut later = candidates.iter().filter(|(_, fault)| write.at <= fault.start + REPORTING_DELAY_SECONDS);
-        let destroying = later.find(|(_, fault)| stops_processes(fault) || fault.kind == "corrupt");
+        let destroying = later.find(|(_, fault)| stops_processes(fault) || fault.kind == FaultKind::Corrupt);
         let refusing = candidates.iter().find(|(_, fault)| refuses_writes(fault) && was_during(write, fault));
         let latest = candidates.iter().rfind(|(_, fault)| fault.start <= write.at + REPORTING_DELAY_SECONDS);
         if let Some((index, _)) = isolating.or(refusing).or(destroying).or(latest).or(candidates.first()) {
@@ -118,7 +120,7 @@ pub fn explain_losses(lost: &[Symptom<'_>], faults: &[FaultRecord], dependencies
                 "{isolated} of the lost writes were acknowledged on the cut-off side of \"{label}\"{afterwards}. {workload} seems to \
                  accept writes without a majority, and to discard them when it rejoins."
             )
-        } else if fault.kind == "corrupt" {
+        } else if fault.kind == FaultKind::Corrupt {
             format!("{count} of the writes were lost around \"{label}\". {workload} seems to use a damaged file without repairing it.")
         } else if refuses_writes(fault) {
             format!("{count} of the writes were lost around \"{label}\". {workload} seems to acknowledge writes that its disk refused.")
@@ -174,14 +176,15 @@ pub fn explain_reads(
 /// What the fault did to the workload that the check depends on most directly.
 fn main_impact<'a>(fault: &'a FaultRecord, dependencies: &Dependencies) -> Option<&'a Impact> {
     // These concern every Pod of their nodes, also where they remove none from the cluster.
-    let concerns_residents = fault.kind == "disk-full" || (fault.kind == "partition" && fault.nodes.len() == 1);
+    let concerns_residents =
+        fault.kind == FaultKind::DiskFull || (fault.kind == FaultKind::Partition && fault.nodes.len() == 1);
     let residents = if concerns_residents { &fault.residents[..] } else { &[] };
     let hit = fault.impacts.iter().chain(residents).filter(|impact| dependencies.contains(&impact.workload));
     hit.min_by_key(|impact| !dependencies.direct.contains(&impact.workload))
 }
 
 fn refuses_writes(fault: &FaultRecord) -> bool {
-    matches!(fault.kind, "disk-error" | "disk-full")
+    matches!(fault.kind, FaultKind::DiskError | FaultKind::DiskFull)
 }
 
 fn was_during(symptom: &Symptom<'_>, fault: &FaultRecord) -> bool {
@@ -198,18 +201,21 @@ fn follows_isolation(write: &Symptom<'_>, fault: &FaultRecord) -> bool {
         [only] if only.len() == 1 => only,
         _ => &fault.impaired,
     };
-    fault.kind == "partition" && fault.start <= write.at && cut_off.iter().any(|node| node == write.node)
+    fault.kind == FaultKind::Partition && fault.start <= write.at && cut_off.iter().any(|node| node == write.node)
 }
 
 fn stops_processes(fault: &FaultRecord) -> bool {
-    fault.kind.contains("kill")
-        || matches!(fault.kind, "wipe" | "drain" | "rolling-restart" | "restart-pod" | "rollout")
+    matches!(fault.kind, FaultKind::Kill | FaultKind::KillPod | FaultKind::KillContainer)
+        || matches!(
+            fault.kind,
+            FaultKind::Wipe | FaultKind::Drain | FaultKind::RollingRestart | FaultKind::RestartPod | FaultKind::Rollout
+        )
 }
 
 /// Why a workload's data cannot have outlived the fault.
 fn lost_state_of(impact: &Impact, fault: &FaultRecord) -> Option<String> {
     let (workload, label) = (&impact.workload, &fault.label);
-    if fault.kind == "wipe" {
+    if fault.kind == FaultKind::Wipe {
         Some(format!("{label} erased the disk under every Pod of {workload}. Replicate its data across nodes."))
     } else if !impact.has_claim && (stops_processes(fault) || impact.recreated_after.is_some()) {
         Some(format!("{workload} has no PersistentVolumeClaim, and all of its Pods were restarted after {label}."))
@@ -339,7 +345,10 @@ mod tests {
         later.into_iter().for_each(|(at, pod)| history.update(any(&pod), at));
         impacts.iter_mut().for_each(|impact| impact.follow_up(&history, &impaired, 1.0, 20.0));
         let label = "kill n1".to_owned();
-        (FaultRecord { kind: "kill", label, start: 1.0, impaired, impacts, ..FaultRecord::default() }, dependencies)
+        (
+            FaultRecord { kind: FaultKind::Kill, label, start: 1.0, impaired, impacts, ..FaultRecord::default() },
+            dependencies,
+        )
     }
 
     /// `later` appears at 9 s.
@@ -387,14 +396,14 @@ mod tests {
 
     #[test]
     fn lost_writes_are_explained_by_where_and_when_they_were_acknowledged() {
-        let cause = |pod: Value, kind: &'static str, at: Seconds| {
+        let cause = |pod: Value, kind: FaultKind, at: Seconds| {
             let (fault, dependencies) = kill(vec![pod], Vec::new());
             explain_losses(&[Symptom { at, node: "n1" }], &[FaultRecord { kind, ..fault }], &dependencies).remove(0)
         };
         let with_claim = || changed(pod("a", "n1"), "spec", "volumes", json!([{"persistentVolumeClaim": {}}]));
-        assert!(cause(pod("a", "n1"), "kill", 0.5).contains("has no PersistentVolumeClaim"));
-        assert!(cause(with_claim(), "kill", 0.5).contains("before it has synced them"));
-        assert!(cause(with_claim(), "partition", 3.0).contains("on the cut-off side"));
+        assert!(cause(pod("a", "n1"), FaultKind::Kill, 0.5).contains("has no PersistentVolumeClaim"));
+        assert!(cause(with_claim(), FaultKind::Kill, 0.5).contains("before it has synced them"));
+        assert!(cause(with_claim(), FaultKind::Partition, 3.0).contains("on the cut-off side"));
         let (fault, _) = kill(vec![pod("a", "n1")], Vec::new());
         assert!(explain_losses(&[Symptom { at: 0.5, node: "n1" }], &[fault], &Dependencies::default()).is_empty());
     }
@@ -403,7 +412,8 @@ mod tests {
     fn writes_that_a_deposed_primary_acknowledges_after_a_partition_are_not_blamed_on_later_faults() {
         let (fault, dependencies) = kill(vec![pod("a", "n1")], Vec::new());
         let lasting = |kind, start: Seconds| FaultRecord { kind, start, end: Some(start + 5.0), ..fault.clone() };
-        let faults = [lasting("partition", 1.0), lasting("pause", 7.0), lasting("kill", 50.0)];
+        let faults =
+            [lasting(FaultKind::Partition, 1.0), lasting(FaultKind::Pause, 7.0), lasting(FaultKind::Kill, 50.0)];
         let lost = [3.0, 6.5, 8.0].map(|at| Symptom { at, node: "n1" });
         assert_eq!(blame_losses(&lost, &faults, &dependencies), [(0, 3)]);
         assert!(explain_losses(&lost, &faults, &dependencies)[0].contains("and 2 after it had ended"));
@@ -413,8 +423,14 @@ mod tests {
     fn a_full_disk_is_blamed_before_a_later_restart() {
         let (restart, dependencies) = kill(vec![pod("a", "n1")], Vec::new());
         let (label, residents) = ("full disk on n1".to_owned(), restart.impacts.clone());
-        let full =
-            FaultRecord { kind: "disk-full", label, residents, start: 2.0, end: Some(6.0), ..FaultRecord::default() };
+        let full = FaultRecord {
+            kind: FaultKind::DiskFull,
+            label,
+            residents,
+            start: 2.0,
+            end: Some(6.0),
+            ..FaultRecord::default()
+        };
         let faults = [full, FaultRecord { start: 12.0, ..restart }];
         let causes = explain_losses(&[Symptom { at: 3.0, node: "n2" }], &faults, &dependencies);
         assert!(causes.len() == 1 && causes[0].contains("full disk on n1"), "{causes:?}");
@@ -423,7 +439,7 @@ mod tests {
     #[test]
     fn anomalous_reads_are_explained_by_the_fault_that_they_met() {
         let (fault, dependencies) = kill(vec![pod("a", "n1")], Vec::new());
-        let faults = [FaultRecord { kind: "partition", end: Some(6.0), ..fault }];
+        let faults = [FaultRecord { kind: FaultKind::Partition, end: Some(6.0), ..fault }];
         let cause = |at, node| explain_reads(&[Symptom { at, node }], &faults, &dependencies).map(|(_, cause)| cause);
         assert!(cause(3.0, "n1").unwrap().contains("on the cut-off side"));
         assert!(cause(3.0, "n2").unwrap().contains("answered during"));

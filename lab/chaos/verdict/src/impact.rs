@@ -15,13 +15,11 @@ use super::{
     history::{History, PodRecord},
     objects::{self, Metadata, Objects, PodState, Workload, items, text},
 };
-pub use crate::record::{Impact, Storage};
+pub use crate::record::{Impact, PinnedBy, Storage};
 use crate::{Seconds, record::FaultRecord};
 
 /// Covers the rounding of times that are added and subtracted.
 const TOLERANCE: Seconds = 1e-6;
-/// The value of `pinned_by` for a Pod with any claim, also one that other nodes can mount.
-pub(crate) const CLAIM: &str = "PersistentVolumeClaim";
 
 impl Storage {
     pub fn of(pod: &Pod, owner: Option<&AnyObject>) -> Self {
@@ -96,7 +94,7 @@ fn assess_where(all: &Objects, nodes: &[String], is_hit: impl Fn(&Pod) -> bool) 
             storage: Storage::of(pod, owner),
             pinned_by: match nodes {
                 [] => None,
-                _ if has_node_name => Some("nodeName"),
+                _ if has_node_name => Some(PinnedBy::NodeName),
                 _ => pinned_by(pod, all, nodes),
             },
             fenced: pod.annotation("trellis.dev/fence-after").is_some(),
@@ -130,7 +128,7 @@ pub fn shared_labels(pods: &[&Pod]) -> Vec<String> {
     shared.map(|(key, value)| format!("{key}={value}")).collect()
 }
 
-fn pinned_by(pod: &Pod, all: &Objects, lost: &[String]) -> Option<&'static str> {
+fn pinned_by(pod: &Pod, all: &Objects, lost: &[String]) -> Option<PinnedBy> {
     let spec = objects::pod_spec(pod);
     let survivors: Vec<&Node> = all.of::<Node>().filter(|node| !lost.iter().any(|n| n == node.name())).collect();
     let none_has = |fits: &dyn Fn(&Node) -> bool| !survivors.is_empty() && !survivors.iter().any(|node| fits(node));
@@ -139,11 +137,11 @@ fn pinned_by(pod: &Pod, all: &Objects, lost: &[String]) -> Option<&'static str> 
     let required = affinity.and_then(|affinity| affinity.required_during_scheduling_ignored_during_execution.as_ref());
     let terms = required.map(|required| &required.node_selector_terms);
     if selector.is_some_and(|labels| none_has(&|node| node.has_labels(labels))) {
-        Some("nodeSelector")
+        Some(PinnedBy::NodeSelector)
     } else if terms.is_some_and(|terms| none_has(&|node| terms.iter().any(|term| may_match(term, node)))) {
-        Some("node affinity")
+        Some(PinnedBy::NodeAffinity)
     } else if has_claim(pod) {
-        Some(CLAIM)
+        Some(PinnedBy::Claim)
     } else {
         None
     }

@@ -2,7 +2,7 @@
 
 use crate::{
     outages::{self, Availability, senders::Senders},
-    outcome::{Outcome, Violation},
+    outcome::Outcome,
     record::ContainerLog,
     report::{Figures, Report, data::DataResult, judge_proofs},
     resilience,
@@ -30,8 +30,7 @@ impl Run {
             application.push(outcome);
         }
         application.extend(self.replacement_p99.map(|limit| outages::judge_replacements(faults, duration, limit)));
-        let (cluster, unrecovered) = self.separate_unconverged();
-        application.extend(unrecovered);
+        application.extend(self.judge_unready());
         let logs = self.pod_logs.iter().cloned().map(|(log, lines)| ContainerLog { lines, ..log });
         let mut report = Report {
             duration,
@@ -40,7 +39,7 @@ impl Run {
             kills,
             application,
             data,
-            cluster,
+            cluster: self.cluster.clone(),
             workloads: self.workloads.clone(),
             run: vec![judge_proofs(faults)],
             faults: faults.clone(),
@@ -58,21 +57,12 @@ impl Run {
         report
     }
 
-    /// The outcomes of the cluster, and one for the application's workloads that a kill has left broken.
-    fn separate_unconverged(&self) -> (Vec<Outcome>, Option<Outcome>) {
-        let mut cluster = self.cluster.clone();
-        if self.survival.is_none() {
-            return (cluster, None);
-        }
-        let mut own = Vec::new();
-        for outcome in cluster.iter_mut().filter(|outcome| !outcome.violations.is_empty()) {
-            let is_own = |problem: &mut Violation| survival::unconverged_workload(self, problem).is_some();
-            own.extend(outcome.violations.extract_if(.., is_own));
-            if outcome.violations.is_empty() {
-                *outcome = Outcome::not_run(&outcome.name, "the test ended at the application's failure");
-            }
+    fn judge_unready(&self) -> Option<Outcome> {
+        if self.unready.is_empty() {
+            return None;
         }
         let summary = "not Ready again after the node had returned".to_owned();
-        (cluster, (!own.is_empty()).then(|| Outcome::new("Workloads recovered", summary, own)))
+        let violations = self.unready.iter().map(|unready| unready.violation.clone());
+        Some(Outcome::new("Workloads recovered", summary, violations.collect()))
     }
 }

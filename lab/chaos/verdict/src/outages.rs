@@ -17,8 +17,8 @@ use self::{
 use super::{causes, check::CheckSpec, dependencies::Dependencies, impact::Impact};
 use crate::{
     Seconds,
-    outcome::{Outcome, Violation},
-    record::{FaultRecord, Sample},
+    outcome::{Limit, Outcome, Violation},
+    record::{FaultKind, FaultRecord, Sample},
 };
 
 /// Failures that are closer together belong to one outage, even with successes between them.
@@ -204,7 +204,7 @@ impl Availability {
                 format!("Requests failed for {total:.1} s {when}; the limit is {limit} s. First error: {error}")
             };
             let until = outages.last().map(|last| last.until);
-            let limit = (!check.invariant).then_some("max_outage");
+            let limit = (!check.invariant).then_some(Limit::MaxOutage);
             violations.push(Violation {
                 until,
                 causes: explain(index),
@@ -216,7 +216,7 @@ impl Availability {
         if let (Some(Unrecovered::Failing { sender, at, error }), false) = (&self.unrecovered, check.invariant) {
             let fault = faults.iter().rposition(|fault| fault.start <= *at);
             let message = format!("It did not recover after healing. Last error, from {sender}: {error}");
-            violations.push(Violation { limit: Some("max_outage"), fault, ..Violation::at(*at, message) });
+            violations.push(Violation { limit: Some(Limit::MaxOutage), fault, ..Violation::at(*at, message) });
         }
         let percent = self.success_percent();
         if let Some(minimum) = check.min_success.filter(|minimum| self.requests > 0 && percent < *minimum) {
@@ -224,7 +224,7 @@ impl Availability {
             let message = format!("{percent:.2}% of the requests succeeded; the minimum is {minimum}%.");
             violations.push(Violation {
                 causes: explain(worst),
-                limit: Some("min_success"),
+                limit: Some(Limit::MinSuccess),
                 fault: worst,
                 ..Violation::new(message)
             });
@@ -276,7 +276,7 @@ impl Availability {
         Some(Violation {
             at: starts.first().copied(),
             until: starts.last().copied(),
-            limit: Some("latency_p99"),
+            limit: Some(Limit::LatencyP99),
             fault,
             ..Violation::new(message)
         })
@@ -287,7 +287,7 @@ impl Availability {
 /// first, it is the time until the cluster had converged.
 pub(crate) fn replacement_times(faults: &[FaultRecord], end: Seconds) -> Vec<(&FaultRecord, &Impact, Seconds)> {
     let mut times = Vec::new();
-    for fault in faults.iter().filter(|fault| matches!(fault.kind, "kill" | "wipe")) {
+    for fault in faults.iter().filter(|fault| matches!(fault.kind, FaultKind::Kill | FaultKind::Wipe)) {
         let fallback = fault.converged.unwrap_or(end) - fault.start;
         let expected = fault.impacts.iter().filter(|impact| impact.expects_replacement());
         times.extend(expected.map(|impact| (fault, impact, impact.replaced_after.unwrap_or(fallback))));
@@ -328,6 +328,8 @@ pub(crate) mod tests {
 
     pub fn check() -> CheckSpec {
         CheckSpec {
+            kind: crate::check::CheckKind::Request,
+            site: None,
             name: "web".to_owned(),
             sender: Sender::Nodes,
             interval: Duration::from_millis(100),
@@ -348,7 +350,15 @@ pub(crate) mod tests {
     pub fn kill() -> FaultRecord {
         let (label, nodes) = ("kill n1".to_owned(), vec!["n1".to_owned()]);
         let impaired = nodes.clone();
-        FaultRecord { kind: "kill", label, nodes, impaired, start: 10.0, end: Some(20.0), ..FaultRecord::default() }
+        FaultRecord {
+            kind: FaultKind::Kill,
+            label,
+            nodes,
+            impaired,
+            start: 10.0,
+            end: Some(20.0),
+            ..FaultRecord::default()
+        }
     }
 
     /// Ten requests a second for 100 s, from five nodes in turn.

@@ -13,15 +13,13 @@ use crate::{
     impact,
     objects::{self, Workload},
     outages::recovery::Unrecovered,
-    outcome::Outcome,
+    outcome::{Outcome, Violation},
     preset::PresetKind,
     record::{ContainerLog, Event, FaultRecord, Sample},
     weakness::Weakness,
 };
 
-/// It borrows the kinds of faults from the text that it is read from.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(bound(deserialize = "'de: 'static"))]
 pub struct Run {
     pub duration: Seconds,
     pub error: Option<String>,
@@ -47,10 +45,18 @@ pub struct Run {
     /// With `survival`, the application's stores without a persistent volume.
     #[serde(default)]
     pub stores: Vec<(Workload, Store)>,
+    /// With `survival`, the application's workloads that were not Ready again after the last kill.
+    #[serde(default)]
+    pub unready: Vec<Unready>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(bound(deserialize = "'de: 'static"))]
+pub struct Unready {
+    pub workload: Workload,
+    pub violation: Violation,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CheckRecord {
     pub spec: CheckSpec,
     pub dependencies: Dependencies,
@@ -103,9 +109,6 @@ pub struct Rules {
     pub patience: Seconds,
     /// How long the cluster may take to create a replacement.
     pub reaction: Seconds,
-    /// Whether failed writes and a wiped database can fail a kill.
-    #[serde(default)]
-    pub strict: bool,
     /// Whether the test chose how long each node was off.
     #[serde(default)]
     pub waits: bool,
@@ -116,14 +119,12 @@ pub struct Rules {
 
 /// The writes or the reads of one data check.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(bound(deserialize = "'de: 'static"))]
 pub struct DataRequests {
     /// The name of the data check.
     pub data_check: String,
     pub record: CheckRecord,
     /// A preset addresses the database, and not the application.
     pub is_preset: bool,
-    pub are_reads: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,10 @@
 //! Decodes a user's TOML, with a limit on nesting.
 
 use serde::de::DeserializeOwned;
-use toml::de::{DeTable, DeValue, Deserializer};
+use toml::{
+    Spanned,
+    de::{DeTable, DeValue, Deserializer},
+};
 use trellis_model::message::shorten;
 
 use crate::{Error, Result, base::text_file::LineIndex};
@@ -12,14 +15,26 @@ const MAX_DEPTH: usize = 100;
 
 /// Errors begin with `path` and the line.
 pub fn decode<T: DeserializeOwned>(text: &str, path: &str) -> Result<T> {
-    let line = |offset| LineIndex::new(text).line(offset);
-    let error_at = |offset: usize, why: &str| Error::format(format!("{path}:{}", line(offset)), shorten(why));
-    let malformed = |error: toml::de::Error| error_at(error.span().unwrap_or_default().start, error.message());
-    let root = DeTable::parse(text).map_err(malformed)?;
+    let root = parse(text, path)?;
+    T::deserialize(Deserializer::from(root)).map_err(|error| malformed(text, path, &error))
+}
+
+/// For a caller that decodes the values itself, and needs their positions.
+pub fn parse<'t>(text: &'t str, path: &str) -> Result<Spanned<DeTable<'t>>> {
+    let root = DeTable::parse(text).map_err(|error| malformed(text, path, &error))?;
     if let Some(offset) = find_too_deep(root.get_ref()) {
-        return Err(error_at(offset, &format!("the document is nested more than {MAX_DEPTH} levels deep")));
+        return Err(error_at(text, path, offset, &format!("the document is nested more than {MAX_DEPTH} levels deep")));
     }
-    T::deserialize(Deserializer::from(root)).map_err(malformed)
+    Ok(root)
+}
+
+fn malformed(text: &str, path: &str, error: &toml::de::Error) -> Error {
+    error_at(text, path, error.span().unwrap_or_default().start, error.message())
+}
+
+fn error_at(text: &str, path: &str, offset: usize, why: &str) -> Error {
+    let line = LineIndex::new(text).line(offset);
+    Error::format(format!("{path}:{line}"), shorten(why))
 }
 
 /// The offset of a value below [`MAX_DEPTH`].

@@ -13,7 +13,7 @@ use crate::{
         difference::{Difference, EXAMPLES},
         quoted,
     },
-    outcome::Violation,
+    outcome::{Limit, Violation},
     result::Anomaly,
 };
 
@@ -195,8 +195,10 @@ fn check_order(history: &History, delivered: &[Delivered<'_>], findings: &mut Fi
         }
         let message =
             format!("{subject} reordered. The first is {}, overtaken by {}.", describe(earlier), describe(later));
-        findings
-            .fail(Anomaly::Reordered, Violation { limit: Some("order"), ..Violation::at(later.receive.end, message) });
+        findings.fail(
+            Anomaly::Reordered,
+            Violation { limit: Some(Limit::Order), ..Violation::at(later.receive.end, message) },
+        );
     }
     pairs.len()
 }

@@ -11,7 +11,7 @@ use crate::{
     Seconds,
     guarantee::Model,
     history::{Completion, FinalRead, History, Phase, Read, failure::Failure},
-    outcome::Violation,
+    outcome::{Limit, Violation},
     result::Anomaly,
 };
 
@@ -119,7 +119,7 @@ fn partly(history: &History, reliability: &Reliability, findings: &mut Findings)
 }
 
 fn violation(at: Seconds, message: String) -> Violation {
-    Violation { limit: Some("converge_within"), ..Violation::at(at, message) }
+    Violation { limit: Some(Limit::ConvergeWithin), ..Violation::at(at, message) }
 }
 
 fn names<T>(by_name: &BTreeMap<&str, T>) -> String {

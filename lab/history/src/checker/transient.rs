@@ -6,7 +6,7 @@ use super::{Findings, count, tally, with_counts};
 use crate::{
     Seconds,
     history::{Completion, History, Phase, Read, difference::Difference},
-    outcome::Violation,
+    outcome::{Limit, Violation},
     result::{Anomaly, StaleReads},
 };
 
@@ -94,7 +94,7 @@ fn report_stale(history: &History, periods: Vec<StaleReads>, findings: &mut Find
         for period in periods.iter().filter(|period| period.staleness >= limit) {
             let message = format!("{} The limit is {limit} s.", describe(history, period));
             let violation = Violation::at(period.from, message);
-            findings.fail(Anomaly::Stale, Violation { limit: Some("max_staleness"), ..violation });
+            findings.fail(Anomaly::Stale, Violation { limit: Some(Limit::MaxStaleness), ..violation });
         }
     } else {
         let others =
@@ -131,7 +131,7 @@ fn report_dirty(history: &History, reads: &[&Read], last: &Difference, findings:
     );
     if history.rules.forbid_dirty_reads {
         let violation = Violation::at(first.start, message);
-        findings.fail(Anomaly::DirtyRead, Violation { limit: Some("allow_dirty_reads"), ..violation });
+        findings.fail(Anomaly::DirtyRead, Violation { limit: Some(Limit::AllowDirtyReads), ..violation });
     } else {
         findings.notes.push(format!("{message} Set `allow_dirty_reads = false` to make this a failure."));
     }

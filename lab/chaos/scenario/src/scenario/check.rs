@@ -14,7 +14,7 @@ use hyper::{
 };
 use serde::Deserialize;
 use toml::Spanned;
-use trellis_lab_model::check::{CheckSpec, Sender};
+use trellis_lab_model::check::{CheckKind, CheckSpec, Sender};
 
 use super::{
     DEFAULT_INTERVAL, DEFAULT_MAX_OUTAGE, DEFAULT_TIMEOUT, Http, Request,
@@ -60,8 +60,19 @@ impl Check {
             (_, Origin::Nodes) => Sender::Nodes,
             (_, Origin::Outside) => Sender::Outside,
         };
-        let (name, timeout_scale) = (self.name.clone(), trellis_proto::patience::factor());
-        CheckSpec { name, sender, invariant, interval, timeout, max_outage, min_success, latency_p99, timeout_scale }
+        CheckSpec {
+            name: self.name.clone(),
+            kind: self.probe.kind(),
+            site: self.probe.site(),
+            sender,
+            invariant,
+            interval,
+            timeout,
+            max_outage,
+            min_success,
+            latency_p99,
+            timeout_scale: trellis_proto::patience::factor(),
+        }
     }
 
     pub fn is_sent_by_nodes(&self) -> bool {
@@ -97,6 +108,22 @@ pub enum Probe {
     Request(Request),
     /// Run on this machine.
     Command { argv: Vec<String>, directory: PathBuf },
+}
+
+impl Probe {
+    fn kind(&self) -> CheckKind {
+        match self {
+            Self::Request(Request { http: Some(_), .. }) => CheckKind::Request,
+            Self::Request(Request { http: None, .. }) => CheckKind::Connection,
+            Self::Command { .. } => CheckKind::Command,
+        }
+    }
+
+    fn site(&self) -> Option<String> {
+        let Self::Request(request) = self else { return None };
+        let is_plain_http = matches!(request.http, Some(Http { protocol: Protocol::Http, tls: None, .. }));
+        is_plain_http.then(|| request.authority())
+    }
 }
 
 #[derive(Deserialize)]

@@ -4,8 +4,10 @@ mod action;
 mod calls;
 mod disk;
 mod fields;
+mod kinds;
 mod partition;
 mod ports;
+mod reader;
 mod targets;
 #[cfg(test)]
 mod tests;
@@ -13,9 +15,12 @@ mod trigger;
 
 use std::{path::PathBuf, time::Duration};
 
-use clap::ValueEnum;
 use serde::Deserialize;
-use toml::Spanned;
+use toml::{
+    Spanned,
+    de::{DeTable, DeValue},
+};
+use trellis_lab_model::fault::FaultKind;
 
 pub use self::{
     action::{Action, FaultCommands, ImageChange, Load},
@@ -25,27 +30,13 @@ pub use self::{
     targets::refuse_overlaps,
     trigger::{Event, Trigger, log_regex},
 };
-use self::{
-    calls::{GrpcStatus, Strings},
-    targets::Written,
-    trigger::TriggerTable,
-};
+use self::{calls::CallerFields, kinds::Common, reader::Reader, targets::Written, trigger::TriggerTable};
 use super::{
     DEFAULT_DURATION, DurationRange, MAX_FAULTS, Target,
     source::{Source, Time, is_label, span, time_or, value},
-    values::{Argv, PodSelector},
+    values::PodSelector,
 };
-use crate::{
-    Result,
-    fault::{
-        calls::DnsAnswer,
-        corruption::Damage,
-        intercept::{Interception, Operations},
-        ports::Effect,
-        shaper::Shape,
-        volume::FilePattern,
-    },
-};
+use crate::Result;
 
 /// For a fault that the cluster repairs by itself, this is the time until the test looks for convergence.
 const DEFAULT_CRASH_DURATION: Duration = Duration::from_secs(2);
@@ -114,53 +105,12 @@ impl Fault {
     pub fn waits_for_sync(&self) -> bool {
         self.trigger.as_ref().is_some_and(|trigger| matches!(trigger.event, Event::Sync { .. }))
     }
-
-    /// Every value of `kind`.
-    pub fn kinds() -> impl Iterator<Item = String> {
-        Kind::value_variants().iter().filter_map(|kind| Some(kind.to_possible_value()?.get_name().to_owned()))
-    }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Deserialize, ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-enum Kind {
-    Kill,
-    Shutdown,
-    Pause,
-    Wipe,
-    Crash,
-    Partition,
-    Loss,
-    Delay,
-    DiskFull,
-    KillPod,
-    RestartPod,
-    KillContainer,
-    FreezePod,
-    PartitionPod,
-    CpuPressure,
-    MemoryPressure,
-    IoPressure,
-    Drain,
-    RollingRestart,
-    Rollout,
-    Command,
-    ClockJump,
-    Reset,
-    Bandwidth,
-    DnsFailure,
-    DeviceFailure,
-    Overload,
-    DiskError,
-    DiskSlow,
-    Corrupt,
-    Http,
-}
-
+/// The fields of every kind of fault.
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct FaultTable {
-    kind: Kind,
+struct FaultTable {
+    kind: FaultKind,
     node: Option<Spanned<Target>>,
     nodes: Option<Spanned<Vec<Target>>>,
     groups: Option<Spanned<Vec<Vec<Target>>>>,
@@ -171,52 +121,47 @@ pub(super) struct FaultTable {
     on: Option<Spanned<TriggerTable>>,
     count: Option<Spanned<u32>>,
     duration: Option<DurationRange>,
-    daemon: Option<Spanned<String>>,
-    one_way: Option<Spanned<bool>>,
-    percent: Option<Spanned<f64>>,
-    delay: Option<Spanned<Time>>,
-    container: Option<Spanned<String>>,
-    workers: Option<Spanned<u32>>,
-    size: Option<Spanned<String>>,
-    workload: Option<Spanned<String>>,
-    image: Option<Spanned<String>>,
-    rollback: Option<Spanned<bool>>,
-    command: Option<Spanned<Argv>>,
-    undo: Option<Spanned<Argv>>,
-    verify: Option<Spanned<Argv>>,
-    offset: Option<Spanned<String>>,
-    service: Option<Spanned<String>>,
-    port: Option<Spanned<PortName>>,
-    rate: Option<Spanned<String>>,
-    replies_only: Option<Spanned<bool>>,
-    shape: Option<Spanned<PartitionShape>>,
-    flap: Option<Spanned<Time>>,
-    volume: Option<Spanned<String>>,
-    file: Option<Spanned<FilePattern>>,
-    operations: Option<Spanned<Operations>>,
-    mode: Option<Spanned<Damage>>,
-    bytes: Option<Spanned<u64>>,
-    restore: Option<Spanned<bool>>,
-    seed: Option<Spanned<u32>>,
-    from: Option<Spanned<Strings>>,
-    path: Option<Spanned<String>>,
-    method: Option<Spanned<String>>,
-    status: Option<Spanned<i64>>,
-    grpc_status: Option<Spanned<GrpcStatus>>,
-    abort: Option<Spanned<bool>>,
-    names: Option<Spanned<Strings>>,
-    answer: Option<Spanned<DnsAnswer>>,
-    required: Option<Spanned<bool>>,
 }
 
-fn article(kind: &str) -> &'static str {
-    if matches!(kind, "http" | "io-pressure" | "overload") { "an" } else { "a" }
+impl FaultTable {
+    fn names_pods(&self) -> bool {
+        self.pod.is_some() || self.pods.is_some()
+    }
+}
+
+/// Of the kinds that make random choices.
+#[derive(Deserialize)]
+struct SeedField {
+    seed: Option<u32>,
+}
+
+fn with_article(kind: FaultKind) -> String {
+    match kind {
+        FaultKind::Http | FaultKind::IoPressure | FaultKind::Overload => format!("an {kind}"),
+        _ => format!("a {kind}"),
+    }
 }
 
 impl Source<'_> {
-    pub(super) fn fault(&self, spanned: &Spanned<FaultTable>) -> Result<Fault> {
+    /// `root` is the whole scenario.
+    pub(super) fn faults(&self, mut root: DeTable<'_>) -> Result<Vec<Fault>> {
+        let Some(DeValue::Array(tables)) = root.remove("fault").map(Spanned::into_inner) else { return Ok(Vec::new()) };
+        tables.into_iter().map(|table| self.fault(Reader::new(self, table)?)).collect()
+    }
+
+    fn fault(&self, mut reader: Reader<'_>) -> Result<Fault> {
+        let spanned = &Spanned::new(reader.span.clone(), reader.read::<FaultTable>()?);
         let table = spanned.get_ref();
-        let action = self.action(spanned)?;
+        let callers = CallerFields::read(table.kind, &mut reader)?;
+        let seed = match table.kind {
+            FaultKind::Corrupt | FaultKind::Http => reader.read::<SeedField>()?.seed,
+            _ => None,
+        };
+        let action = self.action(Common { table, callers: &callers }, &mut reader)?;
+        reader.finish(table.kind)?;
+        if table.kind != FaultKind::Partition {
+            self.forbid(span(&table.groups), "`groups` applies only to a partition fault")?;
+        }
         let (groups, pods) = match self.targets(spanned, &action)? {
             Written::Nodes(groups) => (groups, Vec::new()),
             Written::Pods(pods) => (Vec::new(), pods),
@@ -243,156 +188,14 @@ impl Source<'_> {
             groups,
             pods,
             except: value(&table.except),
-            from: self.callers(table)?,
-            required: value(&table.required).unwrap_or(true),
-            seed: value(&table.seed),
+            from: self.callers(&callers)?,
+            required: value(&callers.required).unwrap_or(true),
+            seed,
             timing,
             trigger: table.on.as_ref().map(|on| self.trigger(on)).transpose()?,
             duration: table.duration.unwrap_or_else(|| DurationRange::exactly(time_or(None, default))),
             origin: self.origin(spanned.span()),
             directory: self.directory.to_owned(),
-        })
-    }
-
-    /// Refuses the fields of other kinds.
-    fn refuse_foreign_fields(&self, table: &FaultTable) -> Result<()> {
-        const OF_PORTS: &[Kind] = &[Kind::Delay, Kind::Loss, Kind::Reset, Kind::Bandwidth, Kind::Http];
-        const OF_CALLERS: &[Kind] =
-            &[Kind::Delay, Kind::Loss, Kind::Reset, Kind::Bandwidth, Kind::Http, Kind::DnsFailure];
-        const OF_VOLUMES: &[Kind] = &[Kind::DiskError, Kind::DiskSlow, Kind::Corrupt];
-        let specific: &[(&str, _, &[Kind], &str)] = &[
-            ("daemon", span(&table.daemon), &[Kind::Crash], "crash"),
-            ("groups", span(&table.groups), &[Kind::Partition], "partition"),
-            ("one_way", span(&table.one_way), &[Kind::Partition], "partition"),
-            ("percent", span(&table.percent), &[Kind::Loss, Kind::DiskError, Kind::Http], "loss, disk-error or http"),
-            ("delay", span(&table.delay), &[Kind::Delay, Kind::DiskSlow, Kind::Http], "delay, disk-slow or http"),
-            ("container", span(&table.container), &[Kind::KillContainer, Kind::Rollout], "kill-container or rollout"),
-            ("workers", span(&table.workers), &[Kind::CpuPressure, Kind::IoPressure], "cpu-pressure or io-pressure"),
-            ("size", span(&table.size), &[Kind::MemoryPressure], "memory-pressure"),
-            ("workload", span(&table.workload), &[Kind::RollingRestart, Kind::Rollout], "rolling-restart or rollout"),
-            ("image", span(&table.image), &[Kind::Rollout], "rollout"),
-            ("rollback", span(&table.rollback), &[Kind::Rollout], "rollout"),
-            ("command", span(&table.command), &[Kind::Command], "command"),
-            ("undo", span(&table.undo), &[Kind::Command], "command"),
-            ("verify", span(&table.verify), &[Kind::Command], "command"),
-            ("offset", span(&table.offset), &[Kind::ClockJump], "clock-jump"),
-            ("service", span(&table.service), OF_PORTS, "delay, loss, reset, bandwidth or http"),
-            ("port", span(&table.port), OF_PORTS, "delay, loss, reset, bandwidth or http"),
-            ("rate", span(&table.rate), &[Kind::Bandwidth], "bandwidth"),
-            (
-                "replies_only",
-                span(&table.replies_only),
-                &[Kind::Delay, Kind::Loss, Kind::Bandwidth, Kind::Http],
-                "delay, loss, bandwidth or http",
-            ),
-            ("shape", span(&table.shape), &[Kind::Partition], "partition"),
-            ("flap", span(&table.flap), &[Kind::Partition], "partition"),
-            ("volume", span(&table.volume), OF_VOLUMES, "disk-error, disk-slow or corrupt"),
-            ("file", span(&table.file), OF_VOLUMES, "disk-error, disk-slow or corrupt"),
-            ("operations", span(&table.operations), &[Kind::DiskError], "disk-error"),
-            ("mode", span(&table.mode), &[Kind::Corrupt], "corrupt"),
-            ("restore", span(&table.restore), &[Kind::Corrupt], "corrupt"),
-            ("bytes", span(&table.bytes), &[Kind::Corrupt], "corrupt"),
-            ("seed", span(&table.seed), &[Kind::Corrupt, Kind::Http], "corrupt or http"),
-            ("from", span(&table.from), OF_CALLERS, "delay, loss, reset, bandwidth, http or dns-failure"),
-            ("path", span(&table.path), &[Kind::Http], "http"),
-            ("method", span(&table.method), &[Kind::Http], "http"),
-            ("status", span(&table.status), &[Kind::Http], "http"),
-            ("grpc_status", span(&table.grpc_status), &[Kind::Http], "http"),
-            ("abort", span(&table.abort), &[Kind::Http], "http"),
-            ("names", span(&table.names), &[Kind::DnsFailure], "dns-failure"),
-            ("answer", span(&table.answer), &[Kind::DnsFailure], "dns-failure"),
-            ("required", span(&table.required), OF_CALLERS, "delay, loss, reset, bandwidth, http or dns-failure"),
-        ];
-        for (field, span, kinds, names) in specific {
-            let why = format!("`{field}` applies only to {} {names} fault", article(names));
-            self.forbid(span.clone().filter(|_| !kinds.contains(&table.kind)), why)?;
-        }
-        Ok(())
-    }
-
-    fn action(&self, spanned: &Spanned<FaultTable>) -> Result<Action> {
-        let table = spanned.get_ref();
-        self.refuse_foreign_fields(table)?;
-        let missing = |field: &str| self.error(spanned.span(), format!("this fault needs `{field}`"));
-        let delay = || self.delay(table.delay.as_ref().ok_or_else(|| missing("delay"))?);
-        Ok(match table.kind {
-            Kind::Kill => Action::Kill,
-            Kind::Shutdown => Action::Shutdown,
-            Kind::Pause => Action::Pause,
-            Kind::Wipe => Action::Wipe,
-            Kind::DiskFull => Action::DiskFull,
-            Kind::KillPod => Action::KillPod,
-            Kind::RestartPod => Action::RestartPod,
-            Kind::FreezePod => Action::FreezePod,
-            Kind::PartitionPod => Action::PartitionPod,
-            Kind::Drain => Action::Drain,
-            Kind::CpuPressure => Action::Pressure(Load::Cpu { workers: self.workers(table, fields::MAX_CPU_WORKERS)? }),
-            Kind::IoPressure => Action::Pressure(Load::Io { workers: self.workers(table, fields::MAX_IO_WORKERS)? }),
-            Kind::MemoryPressure => {
-                let size = table.size.as_ref().ok_or_else(|| missing("size"))?;
-                Action::Pressure(Load::Memory { bytes: self.field(size, fields::size)? })
-            }
-            Kind::RollingRestart => match &table.workload {
-                Some(workload) => Action::RestartWorkload(self.field(workload, fields::workload)?),
-                None => Action::RestartNodes,
-            },
-            Kind::Rollout => Action::Rollout(ImageChange {
-                workload: self.field(table.workload.as_ref().ok_or_else(|| missing("workload"))?, fields::workload)?,
-                image: self.field(table.image.as_ref().ok_or_else(|| missing("image"))?, fields::image)?,
-                container: self.label("container", &table.container)?,
-                rollback: value(&table.rollback).unwrap_or(true),
-            }),
-            Kind::Command => {
-                let argv = |field: &Option<Spanned<Argv>>, name| value(field).ok_or_else(|| missing(name));
-                Action::Command(FaultCommands {
-                    inject: argv(&table.command, "command")?,
-                    undo: argv(&table.undo, "undo")?,
-                    verify: argv(&table.verify, "verify")?,
-                })
-            }
-            Kind::ClockJump => {
-                let offset = table.offset.as_ref().ok_or_else(|| missing("offset"))?;
-                let millis = self.field(offset, fields::offset)?;
-                if table.pod.is_some() || table.pods.is_some() {
-                    return Ok(Action::Intercept { fault: Interception::ClockJump { millis }, volume: None });
-                }
-                Action::ClockJump { millis }
-            }
-            Kind::KillContainer => Action::KillContainer { container: self.label("container", &table.container)? },
-            Kind::Partition => self.partition(spanned)?,
-            Kind::Crash => {
-                let is_known = |name: &String| ["control-plane", "node-agent", "netd"].contains(&name.as_str());
-                let daemon =
-                    self.validated(&table.daemon, is_known, "daemon must be control-plane, node-agent or netd")?;
-                Action::Crash { daemon: daemon.ok_or_else(|| missing("daemon"))? }
-            }
-            Kind::Loss => {
-                let share = self.share(table.percent.as_ref().ok_or_else(|| missing("percent"))?)?;
-                if table.names_ports() {
-                    return self.port_action(spanned, Effect::Shape(Shape::Loss(share)));
-                }
-                Action::Loss(share)
-            }
-            Kind::Delay => {
-                let delay = delay()?;
-                if table.names_ports() {
-                    return self.port_action(spanned, Effect::Shape(Shape::Delay(delay)));
-                }
-                Action::Delay(delay)
-            }
-            Kind::Reset => self.port_action(spanned, Effect::Reset)?,
-            Kind::Bandwidth => {
-                let rate = self.field(table.rate.as_ref().ok_or_else(|| missing("rate"))?, ports::rate)?;
-                self.port_action(spanned, Effect::Shape(Shape::BitsPerSecond(rate)))?
-            }
-            Kind::DeviceFailure => Action::DeviceFailure,
-            Kind::DnsFailure => self.dns_action(table)?,
-            Kind::Http => self.http_action(spanned)?,
-            Kind::Overload => Action::Overload,
-            Kind::DiskError => self.disk_error(table)?,
-            Kind::DiskSlow => self.disk_slow(table, delay()?)?,
-            Kind::Corrupt => self.corrupt(table)?,
         })
     }
 }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use serde::Deserialize;
+use serde::{Deserialize, de::IgnoredAny};
 use toml::Spanned;
 use trellis_lab_core::base::{text_file::LineIndex, toml_file};
 
@@ -16,7 +16,7 @@ use super::{
     check::CheckTable,
     data::DataTable,
     document::Document,
-    fault::{Fault, FaultTable, refuse_overlaps},
+    fault::{Fault, refuse_overlaps},
     source::{Source, Time, time_or},
     survival::MAX_ENTRIES,
 };
@@ -43,7 +43,9 @@ struct ScenarioTable {
     headers: BTreeMap<String, Variable>,
     check: Vec<Spanned<CheckTable>>,
     data: Vec<Spanned<DataTable>>,
-    fault: Vec<Spanned<FaultTable>>,
+    /// Their fields depend on their kinds, so they are decoded separately.
+    #[serde(rename = "fault")]
+    _faults: Vec<IgnoredAny>,
     expect: ExpectTable,
     survival: Option<Spanned<Survival>>,
 }
@@ -145,7 +147,7 @@ impl Scenario {
             headers: table.headers.clone(),
             checks: table.check.iter().map(|check| source.check(check, &table.expect)).collect::<Result<_>>()?,
             data: source.data_checks(&table.data)?,
-            faults: table.fault.iter().map(|fault| source.fault(fault)).collect::<Result<_>>()?,
+            faults: source.faults(toml_file::parse(text, &shown)?.into_inner())?,
             settle: time_or(table.settle, DEFAULT_SETTLE),
             converge_within: time_or(table.expect.converge_within, DEFAULT_CONVERGENCE),
             replacement_p99: table.expect.replacement_p99.map(|time| time.0),

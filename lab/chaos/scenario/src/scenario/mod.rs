@@ -20,7 +20,7 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use trellis_lab_history::guarantee;
 use trellis_lab_model::check::IN_FLIGHT_WINDOW;
-pub use trellis_lab_model::check::{CheckSpec, Sender};
+pub use trellis_lab_model::check::{CheckKind, CheckSpec, Sender};
 use trellis_proto::patience::stretched;
 
 pub use self::data::parse_data_check;

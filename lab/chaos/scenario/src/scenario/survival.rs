@@ -30,8 +30,9 @@ pub struct Survival {
     pub fixed_limit: bool,
     /// Whether a node stays off beyond its fault's duration, until the outcome is known.
     pub wait: bool,
-    /// Whether failed writes and a wiped database fail a kill, and with `wait`, any outage that its node's return ends.
-    pub strict: bool,
+    /// It has no effect. The reports of release 0.9.0 have it.
+    #[serde(rename = "strict")]
+    _strict: bool,
     /// The limit for the writes of data checks.
     #[serde(skip)]
     pub max_outage: Duration,
@@ -77,7 +78,6 @@ impl Survival {
         }
         table.insert("fixed_limit".to_owned(), self.fixed_limit.into());
         table.insert("wait".to_owned(), self.wait.into());
-        table.insert("strict".to_owned(), self.strict.into());
         table
     }
 }

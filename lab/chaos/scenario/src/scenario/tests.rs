@@ -22,7 +22,7 @@ fn the_shipped_scenarios_are_valid_and_use_every_fault() {
         if path.extension().is_some_and(|extension| extension == "toml") {
             let scenario = Scenario::load(&path, &topology()).unwrap();
             assert!(!scenario.description.is_empty() && scenario.checks.len() + scenario.data.len() > 0, "{path:?}");
-            kinds.extend(scenario.faults.iter().map(|fault| fault.action.kind()));
+            kinds.extend(scenario.faults.iter().map(|fault| fault.action.kind().to_string()));
         }
     }
     let expected = "kill pause wipe crash partition loss delay disk-full clock-jump kill-pod kill-container freeze-pod \
@@ -45,12 +45,12 @@ fn errors_name_the_line_and_the_cause() {
         (format!("{kill}duration = '2h'"), 4, "limit of 1h"),
         (format!("{kill}count = 0"), 4, "count must be"),
         (format!("{kill}at = '1s'\ncount = 2"), 5, "cannot have a count"),
-        (format!("{kill}percent = 5"), 4, "only to a loss, disk-error or http fault"),
+        (format!("{kill}percent = 5"), 4, "unknown field `percent` of a kill fault"),
         (format!("{kill}except = 'n0'"), 4, "no node \"n0\""),
         (format!("{kill}at = '1s'\n{kill}at = '5s'"), 5, "n1 is still under a kill fault (see s.toml:1)"),
         (format!("{kill}[[fault]]\nkind = 'pause'\nnode = 'n9'"), 6, "no node \"n9\""),
         (format!("{kill}[[fault]]\nkind = 'pause'"), 4, "exactly one of node"),
-        (format!("{kill}[[fault]]\nkind = 'loss'\nnode = 'any'"), 4, "needs `percent`"),
+        (format!("{kill}[[fault]]\nkind = 'loss'\nnode = 'any'"), 4, "missing field `percent`"),
         (format!("{kill}[[fault]]\nkind = 'loss'\nnode = 'any'\npercent = 101"), 7, "percent must be"),
         (format!("{kill}[[fault]]\nkind = 'kill'\nnode = 'pod:a=b,c'"), 6, "invalid target"),
         (format!("{kill}[[fault]]\nkind = 'wipe'\nnodes = ['n1', 'any']"), 6, "destroys the cluster"),
@@ -132,6 +132,15 @@ fn a_check_overrides_the_scenarios_expectations() {
                 [[fault]]\nkind = 'kill'\nnode = 'leader'";
     let limits: Vec<u64> = parse(text).unwrap().checks.iter().map(|check| check.max_outage.as_secs()).collect();
     assert_eq!(limits, [2, 90]);
+}
+
+#[test]
+fn the_survival_table_of_an_older_report_is_read() {
+    for strict in [true, false] {
+        let text =
+            format!("[survival]\nstrict = {strict}\n[[check]]\ntcp = 'a:1'\n[[fault]]\nkind = 'kill'\nnode = 'any'");
+        assert!(parse(&text).unwrap().survival.is_some());
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ use crate::{
     faults::{Context, site::LOOK_PERIOD},
     helper::{Helper, Request},
     objects::Workload,
-    record::{CallerRecord, Contact, FaultRecord, Lapse, Reason},
+    record::{CallerRecord, Contact, FaultKind, FaultRecord, Lapse, Reason},
     scenario::{Action, Fault},
 };
 
@@ -42,7 +42,7 @@ impl Tally {
             let usual = self.usual.get(workload).copied().unwrap_or_default();
             let mut caller = CallerRecord::new(workload.clone(), *during, usual);
             // A resolver multiplies a failed lookup by itself, with each search domain.
-            caller.retry_storm &= record.kind != "dns-failure";
+            caller.retry_storm &= record.kind != FaultKind::DnsFailure;
             dependency.callers.push(caller);
         }
     }

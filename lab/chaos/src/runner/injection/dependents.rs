@@ -13,7 +13,7 @@ use crate::{
     helper,
     job::Job,
     objects::{self, Metadata, Workload, items, text},
-    record::Contact,
+    record::{Contact, FaultKind},
     scenario::{Http, Request, request::Trust},
 };
 
@@ -50,7 +50,11 @@ impl Runner<'_> {
         let Some(mut dependency) = fault.dependency.clone() else { return Ok(true) };
         dependency.failed_liveness.retain(|(workload, _)| matches!(self.liveness(workload), Some(Liveness::Passed)));
         let (calls, mut stopped) = (Calls::of(&self.scenario.faults[fault.entry]), Vec::new());
-        if fault.kind == "reset" && calls.is_watched() && self.unconverged.is_empty() && self.unrecovered.is_empty() {
+        if fault.kind == FaultKind::Reset
+            && calls.is_watched()
+            && self.unconverged.is_empty()
+            && self.unrecovered.is_empty()
+        {
             let cx = self.context(&Batch::default(), 0);
             let _ = self.poll(self.scenario.converge_within, || {
                 stopped = self.callers.lock().silent(&cx, &calls);

@@ -447,7 +447,7 @@ impl<'a> Runner<'a> {
         let mut attempt = || {
             let (problems, now) = (self.problems(since), self.clock.now());
             if let Some(problem) = problems.first() {
-                self.announce_wait(problem);
+                self.announce_wait(&problem.message);
                 (stable_since, last) = (None, problems);
                 return Err(());
             }

@@ -7,7 +7,7 @@ use trellis_model::images::repository;
 use trellis_proto::{node_config::Role, patience::stretched};
 
 use super::{strategy::Strategy, survey::Component};
-use crate::{scenario::document::duration_value, topology::Topology};
+use crate::{record::FaultKind, scenario::document::duration_value, topology::Topology};
 
 /// Outlasts the election timeout of most stores, and leaves time for writes to both sides.
 const FAILOVER: f64 = 12.0;
@@ -82,16 +82,16 @@ pub(super) struct Aim<'a> {
 
 impl Aim<'_> {
     pub fn faults(&self, strategy: Strategy) -> Result<Vec<Table>, Unsuitable> {
-        let partition = |pod: &str| self.fault("partition", FAILOVER).on_node_of(pod);
+        let partition = |pod: &str| self.fault(FaultKind::Partition, FAILOVER).on_node_of(pod);
         let kind = strategy.kind();
         let is_http = self.component.calls.as_ref().is_some_and(|calls| calls.is_http);
-        let http = |seconds| self.on_calls("http", seconds);
+        let http = |seconds| self.on_calls(FaultKind::Http, seconds);
         let drafts = match strategy {
             Strategy::ResetCalls => vec![self.on_calls(kind, if is_http { GLITCH } else { OUTAGE })?],
             Strategy::FailCalls => vec![http(OUTAGE)?.with("status", 503)],
             // Without `abort`, all held requests would reach the server at once, which is a load test.
             Strategy::HangCalls if is_http => vec![http(OUTAGE)?.with("delay", "60s").with("abort", true)],
-            Strategy::HangCalls => vec![self.on_calls("loss", OUTAGE)?.with("percent", 100)],
+            Strategy::HangCalls => vec![self.on_calls(FaultKind::Loss, OUTAGE)?.with("percent", 100)],
             Strategy::AbortReplies => {
                 vec![http(GLITCH)?.with("method", "POST").with("abort", true).with("replies_only", true)]
             }
@@ -99,13 +99,13 @@ impl Aim<'_> {
             Strategy::Replace => return self.faults(Strategy::RestartPod),
             Strategy::Isolate => self.on_primary(|pod| self.isolate(pod, FAILOVER)),
             Strategy::OutlastLease => self.on_primary(|pod| self.isolate(pod, LEASE)),
-            Strategy::PowerCut => self.on_primary(|pod| self.fault("kill", FAILOVER).on_node_of(pod)),
-            Strategy::Freeze => self.on_primary(|pod| self.fault("freeze-pod", FAILOVER).with("pod", pod)),
+            Strategy::PowerCut => self.on_primary(|pod| self.fault(FaultKind::Kill, FAILOVER).on_node_of(pod)),
+            Strategy::Freeze => self.on_primary(|pod| self.fault(FaultKind::FreezePod, FAILOVER).with("pod", pod)),
             Strategy::Blackout => vec![self.blackout(LEAD_IN)],
             Strategy::BlackoutDuringSync => self.blackouts_during_syncs()?,
             Strategy::FaultDuringRecovery => self.during_recovery(),
             // Deleting the Pods would also delete their `emptyDir` volumes.
-            Strategy::CrashAll => vec![self.on_all("kill-container", RESTART)],
+            Strategy::CrashAll => vec![self.on_all(FaultKind::KillContainer, RESTART)],
             Strategy::LoseReplies => vec![self.on_service(kind)?.with("percent", 100).with("replies_only", true)],
             Strategy::ResetConnections => vec![self.on_service(kind)?],
             Strategy::Delay => vec![self.on_service(kind)?.with("delay", self.choose(&["300ms", "2s"]))],
@@ -152,7 +152,7 @@ impl Aim<'_> {
             }
             Strategy::SlowDiskBlackout => {
                 self.require_claims()?;
-                let slow = self.on_all("disk-slow", FAILOVER / 2.0 + RESTART / 2.0).with("delay", "2s");
+                let slow = self.on_all(FaultKind::DiskSlow, FAILOVER / 2.0 + RESTART / 2.0).with("delay", "2s");
                 // Slow syncs may fail a readiness probe, and a `pod:` target would then wait until they have ended.
                 vec![slow, self.blackout(LEAD_IN + FAILOVER / 2.0).with("nodes", self.workers())]
             }
@@ -163,7 +163,7 @@ impl Aim<'_> {
             }
             Strategy::Bridge => {
                 let nodes: Vec<String> = self.spread(3)?.iter().map(|pod| format!("pod:{pod}")).collect();
-                vec![self.fault("partition", FAILOVER).with("shape", "bridge").with("nodes", nodes)]
+                vec![self.fault(FaultKind::Partition, FAILOVER).with("shape", "bridge").with("nodes", nodes)]
             }
             Strategy::Flap => {
                 self.spread(2)?;
@@ -179,8 +179,9 @@ impl Aim<'_> {
             }
             Strategy::FailSyncs => {
                 let pod = self.minority()?;
-                let errors = self.fault("disk-error", FAILOVER / 2.0).with("pod", pod).with("operations", "sync");
-                vec![errors, self.fault("kill", RESTART).on_node_of(pod)]
+                let errors =
+                    self.fault(FaultKind::DiskError, FAILOVER / 2.0).with("pod", pod).with("operations", "sync");
+                vec![errors, self.fault(FaultKind::Kill, RESTART).on_node_of(pod)]
             }
         };
         Ok(drafts.into_iter().map(|draft| draft.0).collect())
@@ -194,15 +195,15 @@ impl Aim<'_> {
         options[self.variant % options.len()]
     }
 
-    fn fault(&self, kind: &str, seconds: f64) -> Draft {
-        Draft(Table::new()).with("kind", kind).with("duration", self.time(seconds))
+    fn fault(&self, kind: FaultKind, seconds: f64) -> Draft {
+        Draft(Table::new()).with("kind", kind.to_string()).with("duration", self.time(seconds))
     }
 
     /// Cutting off the whole node leaves a client on the replica's side.
     fn isolate(&self, pod: &str, seconds: f64) -> Draft {
         match self.topology.nodes.len() {
-            1 => self.fault("partition-pod", seconds).with("pod", pod),
-            _ => self.fault("partition", seconds).on_node_of(pod),
+            1 => self.fault(FaultKind::PartitionPod, seconds).with("pod", pod),
+            _ => self.fault(FaultKind::Partition, seconds).on_node_of(pod),
         }
     }
 
@@ -226,13 +227,13 @@ impl Aim<'_> {
         primary.as_deref().unwrap_or(&replicas[self.variant % replicas.len()].target)
     }
 
-    fn on_service(&self, kind: &str) -> Result<Draft, Unsuitable> {
+    fn on_service(&self, kind: FaultKind) -> Result<Draft, Unsuitable> {
         let service = self.component.service.as_deref().ok_or(Unsuitable::NoService)?;
         Ok(self.fault(kind, FAILOVER / 2.0).with("service", service))
     }
 
     /// These times are measured against the application's own timeouts, so `TRELLIS_PATIENCE` does not stretch them.
-    fn on_calls(&self, kind: &str, seconds: f64) -> Result<Draft, Unsuitable> {
+    fn on_calls(&self, kind: FaultKind, seconds: f64) -> Result<Draft, Unsuitable> {
         let calls = self.component.calls.as_ref().ok_or(Unsuitable::NoCallers)?;
         let duration = format!("{:.1}s", seconds * self.scale);
         Ok(self
@@ -242,7 +243,7 @@ impl Aim<'_> {
             .with("required", false))
     }
 
-    fn on_workload(&self, kind: &str) -> Result<Draft, Unsuitable> {
+    fn on_workload(&self, kind: FaultKind) -> Result<Draft, Unsuitable> {
         if !self.component.rolls_out {
             return Err(Unsuitable::NoRollingUpdates);
         }
@@ -251,7 +252,7 @@ impl Aim<'_> {
         Ok(self.fault(kind, FAILOVER / 2.0).with("workload", name))
     }
 
-    fn on_all(&self, kind: &str, seconds: f64) -> Draft {
+    fn on_all(&self, kind: FaultKind, seconds: f64) -> Draft {
         let pods: Vec<&str> = self.component.replicas.iter().map(|replica| replica.target.as_str()).collect();
         self.fault(kind, seconds).with("pods", pods).with("at", self.time(LEAD_IN))
     }
@@ -270,7 +271,7 @@ impl Aim<'_> {
         } else {
             self.workers()
         };
-        self.fault("kill", RESTART).with("nodes", nodes).with("at", self.time(at))
+        self.fault(FaultKind::Kill, RESTART).with("nodes", nodes).with("at", self.time(at))
     }
 
     /// The first sync may be of a file that stalls the server without endangering a write, so there are several cuts.
@@ -286,12 +287,12 @@ impl Aim<'_> {
 
     /// A replica returns from a partition, and another loses power. A lone replica loses it again once it is Ready.
     fn during_recovery(&self) -> Vec<Draft> {
-        let kill = |pod: &str| self.fault("kill", RESTART).on_node_of(pod);
+        let kill = |pod: &str| self.fault(FaultKind::Kill, RESTART).on_node_of(pod);
         let (first, second) = match self.spread(2) {
             Ok(pods) => (self.isolate(pods[0], FAILOVER), kill(pods[1])),
             Err(_) => {
                 let pod = &self.component.replicas[0].target;
-                (self.fault("kill", FAILOVER).on_node_of(pod), kill(pod))
+                (self.fault(FaultKind::Kill, FAILOVER).on_node_of(pod), kill(pod))
             }
         };
         vec![first.with("at", self.time(LEAD_IN)), second.with("at", self.time(LEAD_IN + FAILOVER + 0.5))]

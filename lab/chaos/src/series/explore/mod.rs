@@ -31,6 +31,7 @@ use crate::{
         console::say,
         report_directory::{ReportDirectory, write_file},
     },
+    record::FaultKind,
     report::{
         exploration::{Exploration, ExploredRun},
         printable,
@@ -74,7 +75,7 @@ struct Search<'a> {
     /// That of the latest run.
     schedule: Option<Schedule>,
     /// The kinds of fault that were injected.
-    tried: BTreeSet<&'static str>,
+    tried: BTreeSet<FaultKind>,
     first_failure: Option<FailedRun>,
     result: Exploration,
 }

@@ -17,6 +17,7 @@ use super::{
 use crate::{
     Error, Result,
     objects::Workload,
+    record::FaultKind,
     report::exploration::{ENDED_FIRST, Omission, UntriedKind},
     scenario::{
         Fault, Scenario, When,
@@ -43,7 +44,7 @@ pub(super) struct Planner<'a> {
     round: usize,
     taken_in_round: BTreeSet<Choice>,
     /// How many of this round's schedules have each kind of fault.
-    uses_in_round: BTreeMap<&'static str, usize>,
+    uses_in_round: BTreeMap<FaultKind, usize>,
     planned: BTreeSet<Choice>,
     omissions: BTreeMap<Choice, Omission>,
 }
@@ -66,7 +67,7 @@ impl<'a> Planner<'a> {
         for _ in 0..2 {
             let mut next = None;
             let mut candidates = ranked(components);
-            candidates.sort_by_key(|(strategy, _)| self.uses_in_round.get(strategy.kind()).copied());
+            candidates.sort_by_key(|(strategy, _)| self.uses_in_round.get(&strategy.kind()).copied());
             for (strategy, component) in candidates {
                 let (choice, name) = ((strategy, component.workload.clone()), strategy.describe(component));
                 if self.taken_in_round.contains(&choice) || (next.is_some() && self.omissions.contains_key(&choice)) {
@@ -116,8 +117,8 @@ impl<'a> Planner<'a> {
     }
 
     /// The kinds of fault that are not among the `tried` ones, each with the reason.
-    pub fn untried(&self, tried: &BTreeSet<&str>) -> Vec<UntriedKind> {
-        let reason = |kind: &str| {
+    pub fn untried(&self, tried: &BTreeSet<FaultKind>) -> Vec<UntriedKind> {
+        let reason = |kind: FaultKind| {
             if self.planned.iter().any(|(strategy, _)| strategy.kind() == kind) {
                 return "no schedule has injected it";
             }
@@ -125,8 +126,8 @@ impl<'a> Planner<'a> {
             let reasons = omitted.map(|(_, omission)| omission.reason.as_str());
             reasons.min_by_key(|reason| *reason != ENDED_FIRST).unwrap_or("it needs a scenario of your own")
         };
-        let kinds = Fault::kinds().filter(|kind| !tried.contains(kind.as_str()));
-        kinds.map(|kind| UntriedKind { reason: reason(&kind).to_owned(), kind }).collect()
+        let kinds = FaultKind::ALL.iter().filter(|kind| !tried.contains(kind));
+        kinds.map(|kind| UntriedKind { reason: reason(*kind).to_owned(), kind: kind.to_string() }).collect()
     }
 
     fn scenario(&mut self, strategy: Strategy, component: &Component) -> Result<Scenario> {

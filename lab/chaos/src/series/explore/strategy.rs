@@ -1,6 +1,7 @@
 //! The kinds of schedule that `explore` tries.
 
 use super::survey::Component;
+use crate::record::FaultKind;
 
 macro_rules! strategies {
     (search: [$($search:ident,)*] checklist: [$($checklist:ident,)*]) => {
@@ -63,37 +64,37 @@ strategies! {
 
 impl Strategy {
     /// The kind of fault that it is about.
-    pub fn kind(self) -> &'static str {
+    pub fn kind(self) -> FaultKind {
         match self {
-            Self::Isolate | Self::OutlastLease | Self::Bridge | Self::Flap | Self::OneWay => "partition",
-            Self::BlackoutDuringSync | Self::Blackout | Self::FaultDuringRecovery | Self::PowerCut => "kill",
-            Self::Corrupt => "corrupt",
-            Self::RestartPod => "restart-pod",
-            Self::FailSyncs => "disk-error",
-            Self::LoseReplies => "loss",
-            Self::Freeze => "freeze-pod",
-            Self::FillDisk => "disk-full",
-            Self::ClockJump => "clock-jump",
-            Self::CrashAll => "kill-container",
-            Self::SlowDiskBlackout => "disk-slow",
-            Self::Rollout => "rollout",
-            Self::Drain => "drain",
-            Self::RollingRestart | Self::Replace => "rolling-restart",
-            Self::KillPod => "kill-pod",
-            Self::ResetConnections | Self::ResetCalls => "reset",
-            Self::FailCalls | Self::HangCalls | Self::AbortReplies => "http",
-            Self::FailDevice => "device-failure",
-            Self::Pause => "pause",
-            Self::IsolatePod => "partition-pod",
-            Self::Delay => "delay",
-            Self::FailDns => "dns-failure",
-            Self::MemoryPressure => "memory-pressure",
-            Self::Throttle => "bandwidth",
-            Self::CpuPressure => "cpu-pressure",
-            Self::IoPressure => "io-pressure",
-            Self::CrashAgent => "crash",
-            Self::Overload => "overload",
-            Self::Wipe => "wipe",
+            Self::Isolate | Self::OutlastLease | Self::Bridge | Self::Flap | Self::OneWay => FaultKind::Partition,
+            Self::BlackoutDuringSync | Self::Blackout | Self::FaultDuringRecovery | Self::PowerCut => FaultKind::Kill,
+            Self::Corrupt => FaultKind::Corrupt,
+            Self::RestartPod => FaultKind::RestartPod,
+            Self::FailSyncs => FaultKind::DiskError,
+            Self::LoseReplies => FaultKind::Loss,
+            Self::Freeze => FaultKind::FreezePod,
+            Self::FillDisk => FaultKind::DiskFull,
+            Self::ClockJump => FaultKind::ClockJump,
+            Self::CrashAll => FaultKind::KillContainer,
+            Self::SlowDiskBlackout => FaultKind::DiskSlow,
+            Self::Rollout => FaultKind::Rollout,
+            Self::Drain => FaultKind::Drain,
+            Self::RollingRestart | Self::Replace => FaultKind::RollingRestart,
+            Self::KillPod => FaultKind::KillPod,
+            Self::ResetConnections | Self::ResetCalls => FaultKind::Reset,
+            Self::FailCalls | Self::HangCalls | Self::AbortReplies => FaultKind::Http,
+            Self::FailDevice => FaultKind::DeviceFailure,
+            Self::Pause => FaultKind::Pause,
+            Self::IsolatePod => FaultKind::PartitionPod,
+            Self::Delay => FaultKind::Delay,
+            Self::FailDns => FaultKind::DnsFailure,
+            Self::MemoryPressure => FaultKind::MemoryPressure,
+            Self::Throttle => FaultKind::Bandwidth,
+            Self::CpuPressure => FaultKind::CpuPressure,
+            Self::IoPressure => FaultKind::IoPressure,
+            Self::CrashAgent => FaultKind::Crash,
+            Self::Overload => FaultKind::Overload,
+            Self::Wipe => FaultKind::Wipe,
         }
     }
 

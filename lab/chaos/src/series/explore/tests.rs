@@ -6,6 +6,7 @@ use super::{strategy::Strategy, *};
 use crate::{
     Error,
     objects::{Objects, Workload, fixtures},
+    record::FaultKind,
     topology::Topology,
 };
 
@@ -81,8 +82,8 @@ fn every_strategy_gives_a_valid_scenario() {
 fn every_kind_of_fault_is_used_before_one_is_repeated() {
     let used = Vec::from_iter(Strategy::ALL.iter().map(|strategy| strategy.kind()));
     assert_eq!(
-        Vec::from_iter(crate::scenario::Fault::kinds().filter(|kind| !used.contains(&kind.as_str()))),
-        ["shutdown", "command", "http"]
+        Vec::from_iter(FaultKind::ALL.iter().filter(|kind| !used.contains(kind)).map(FaultKind::to_string)),
+        ["command", "http", "shutdown"]
     );
     let (schedules, _) = plan(database(&["n1", "n2", "n3"]), 3, true);
     let first_kinds = Vec::from_iter(schedules.iter().map(|schedule| field(schedule, "kind")[0]));
@@ -194,7 +195,7 @@ fn checklist(volume: &Value, existed: bool, read_only: bool) -> (checklist::Chec
 fn a_checklist_is_a_valid_scenario_and_names_what_it_leaves_out() {
     let (_, text) = checklist(&json!({}), true, false);
     let scenario = Scenario::parse(&text, "init".as_ref(), &Topology::simple("lab", 1, 1).unwrap()).unwrap();
-    let kinds = Vec::from_iter(scenario.faults.iter().map(|fault| fault.action.kind()));
+    let kinds = Vec::from_iter(scenario.faults.iter().map(|fault| fault.action.kind().to_string()));
     assert_eq!(kinds, ["reset", "http", "http", "http", "rolling-restart"]);
     assert!(text.contains("service = \"default/web\"") && !text.contains("headless"), "{text}");
     assert!(scenario.resilience && text.contains("# Not covered: StatefulSet default/db"), "{text}");

@@ -8,7 +8,7 @@ use crate::{
     Seconds,
     check::{CheckSpec, Sender},
     history::Readiness,
-    record::{FaultRecord, Sample},
+    record::{FaultKind, FaultRecord, Sample},
 };
 
 /// After a node is back and Ready, its own requests count again after this long.
@@ -71,7 +71,11 @@ impl Senders {
                 // A machine without an agent has no Node.
                 let ready = readiness.get(node).map_or(Some(healed), |changes| ready_after(changes, healed));
                 let back = ready.unwrap_or(f64::INFINITY) + (REJOIN_GRACE * timeout_scale).as_secs_f64();
-                let excuse = if matches!(fault.kind, "partition" | "loss") { Excuse::CutOff } else { Excuse::Stopped };
+                let excuse = if matches!(fault.kind, FaultKind::Partition | FaultKind::Loss) {
+                    Excuse::CutOff
+                } else {
+                    Excuse::Stopped
+                };
                 absences.push(Absence { during: fault.start..healed, excuse, erases_helper: fault.erases_helpers });
                 absences.push(Absence { during: healed..back, excuse: Excuse::Rejoining, erases_helper: false });
             }

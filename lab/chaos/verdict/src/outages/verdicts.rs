@@ -20,9 +20,10 @@ struct Case {
     unrecovered: Option<Unrecovered>,
 }
 
-fn case(kind: &'static str, nodes: &str) -> Case {
+fn case(kind: FaultKind, nodes: &str) -> Case {
     let impaired = nodes.split_whitespace().map(str::to_owned).collect();
-    let fault = FaultRecord { kind, label: kind.to_owned(), impaired, only_degrades: kind == "delay", ..kill() };
+    let fault =
+        FaultRecord { kind, label: kind.to_string(), impaired, only_degrades: kind == FaultKind::Delay, ..kill() };
     Case { check: check(), fault, samples: samples(|_| false), unrecovered: None }
 }
 
@@ -81,22 +82,22 @@ impl Case {
 
 #[test]
 fn requests_behind_a_bad_link_count() {
-    case("delay", ALL).is(Passed, "100 of 100 succeeded before, 100 of 100 during, 800 of 800 after");
-    case("delay", ALL).fails(ALL, 10.0..20.0).is(Failed, "failed for 10.0 s");
-    case("delay", "n2").fails("n2", 10.0..20.0).is(Failed, "slowed requests down");
+    case(FaultKind::Delay, ALL).is(Passed, "100 of 100 succeeded before, 100 of 100 during, 800 of 800 after");
+    case(FaultKind::Delay, ALL).fails(ALL, 10.0..20.0).is(Failed, "failed for 10.0 s");
+    case(FaultKind::Delay, "n2").fails("n2", 10.0..20.0).is(Failed, "slowed requests down");
 }
 
 #[test]
 fn a_cut_off_node_is_excused_only_while_another_counts() {
-    let minority = || case("partition", "n1").fails("n1", 10.0..21.0);
+    let minority = || case(FaultKind::Partition, "n1").fails("n1", 10.0..21.0);
     minority().is(Passed, "20 excused because their node was cut off from the cluster; 20 of them failed");
     minority().is(Passed, "was rejoining the cluster; 2 of them failed");
-    case("loss", ALL).fails(ALL, 10.0..20.0).is(Failed, "failed for 10.0 s");
+    case(FaultKind::Loss, ALL).fails(ALL, 10.0..20.0).is(Failed, "failed for 10.0 s");
 }
 
 #[test]
 fn a_blackout_is_an_outage_until_requests_succeed_again() {
-    let blackout = || case("kill", ALL).silent(ALL, 10.0..20.0).fails(ALL, 20.0..21.5);
+    let blackout = || case(FaultKind::Kill, ALL).silent(ALL, 10.0..20.0).fails(ALL, 20.0..21.5);
     blackout().is(Failed, "failed for 11.5 s");
     blackout().max_outage(12).is(Passed, "100 could not be sent");
     blackout().invariant().is(Passed, "no result from during 1 of 1 faults");
@@ -104,30 +105,30 @@ fn a_blackout_is_an_outage_until_requests_succeed_again() {
 
 #[test]
 fn a_wrong_answer_to_a_cut_off_node_breaks_an_invariant() {
-    let minority = || case("partition", "n1").fails("n1", 12.0..13.0).invariant();
+    let minority = || case(FaultKind::Partition, "n1").fails("n1", 12.0..13.0).invariant();
     minority().is(Passed, "excused");
     minority().with_wrong_answers().is(Failed, "The invariant failed after partition");
 }
 
 #[test]
 fn a_long_interval_hides_no_outage() {
-    case("crash", "").every(6).fails("n2", 10.0..20.0).is(Failed, "failed for 6.6 s");
-    case("crash", "").every(6).fails("n2", 10.0..13.0).is(Passed, "longest outage 0.6 s");
-    case("crash", "").every(211).is(NotRun, "no request was recorded during crash");
+    case(FaultKind::Crash, "").every(6).fails("n2", 10.0..20.0).is(Failed, "failed for 6.6 s");
+    case(FaultKind::Crash, "").every(6).fails("n2", 10.0..13.0).is(Passed, "longest outage 0.6 s");
+    case(FaultKind::Crash, "").every(211).is(NotRun, "no request was recorded during crash");
 }
 
 #[test]
 fn a_dead_client_is_no_pass() {
-    case("kill", "n1").silent("n1", 10.0..21.0).is(Passed, "80 of 80 during");
-    case("kill", "n1").silent("n1", 10.0..100.0).is(NotRun, "the client on n1 reported no request");
-    case("kill", "n1").silent("n3", 5.0..60.0).is(NotRun, "on n3 reported no request from 4.7 s to 60.2 s");
-    case("kill", "n1").silent("n3", 5.0..60.0).fails(ALL, 10.0..20.0).is(Failed, "Requests failed");
+    case(FaultKind::Kill, "n1").silent("n1", 10.0..21.0).is(Passed, "80 of 80 during");
+    case(FaultKind::Kill, "n1").silent("n1", 10.0..100.0).is(NotRun, "the client on n1 reported no request");
+    case(FaultKind::Kill, "n1").silent("n3", 5.0..60.0).is(NotRun, "on n3 reported no request from 4.7 s to 60.2 s");
+    case(FaultKind::Kill, "n1").silent("n3", 5.0..60.0).fails(ALL, 10.0..20.0).is(Failed, "Requests failed");
 }
 
 #[test]
 fn other_nodes_cover_for_one_that_waits_for_its_helper() {
     let rebooted = |nodes, until| {
-        let mut case = case("kill", nodes).silent(nodes, 10.0..until).max_outage(100);
+        let mut case = case(FaultKind::Kill, nodes).silent(nodes, 10.0..until).max_outage(100);
         case.fault.erases_helpers = true;
         case
     };
@@ -139,7 +140,7 @@ fn other_nodes_cover_for_one_that_waits_for_its_helper() {
 
 #[test]
 fn an_outage_without_an_end_is_no_pass() {
-    let open = || case("kill", "n1").fails(ALL, 99.0..100.0);
+    let open = || case(FaultKind::Kill, "n1").fails(ALL, 99.0..100.0);
     let failing = Unrecovered::Failing { sender: "n2".to_owned(), at: 99.6, error: "failed".to_owned() };
     open().ends(failing).is(Failed, "did not recover");
     open().ends(Unrecovered::NotAwaited).is(NotRun, "not seen to work after healing");

@@ -4,14 +4,14 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CallEffect, DependencyRecord, Gap, Impact};
+use super::{CallEffect, DependencyRecord, FaultKind, Gap, Impact};
 use crate::Seconds;
 
 /// A fault as it happened.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct FaultRecord {
-    pub kind: &'static str,
+    pub kind: FaultKind,
     /// Such as `kill n2 (Trellis' leader)`.
     pub label: String,
     /// The index of its `[[fault]]` table.
@@ -84,8 +84,15 @@ impl FaultRecord {
 
     /// Whether the impaired nodes are entirely out of the cluster's reach.
     pub fn removes_nodes(&self) -> bool {
-        matches!(self.kind, "kill" | "shutdown" | "wipe" | "pause" | "partition" | "rolling-restart")
-            && !self.impaired.is_empty()
+        matches!(
+            self.kind,
+            FaultKind::Kill
+                | FaultKind::Shutdown
+                | FaultKind::Wipe
+                | FaultKind::Pause
+                | FaultKind::Partition
+                | FaultKind::RollingRestart
+        ) && !self.impaired.is_empty()
     }
 }
 

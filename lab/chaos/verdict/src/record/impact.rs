@@ -1,6 +1,6 @@
 //! What the report keeps of a workload that a fault hit.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fmt};
 
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +25,7 @@ pub struct Impact {
     pub has_claim: bool,
     pub storage: Storage,
     /// What keeps the Pods from running on another node.
-    pub pinned_by: Option<&'static str>,
+    pub pinned_by: Option<PinnedBy>,
     pub fenced: bool,
     /// Whether a detach cuts the old node off from all of its writable volumes, so that they move with its Pods.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -42,6 +42,25 @@ pub struct Impact {
     /// With `[survival]`, its state just before the nodes returned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fate: Option<Fate>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PinnedBy {
+    #[serde(rename = "nodeName")]
+    NodeName,
+    #[serde(rename = "nodeSelector")]
+    NodeSelector,
+    #[serde(rename = "node affinity")]
+    NodeAffinity,
+    /// Any claim, also one that other nodes can mount.
+    #[serde(rename = "PersistentVolumeClaim")]
+    Claim,
+}
+
+impl fmt::Display for PinnedBy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
 /// Where a Pod writes, which decides what advice is safe. Of several volumes, the one that comes last here counts.
@@ -94,7 +113,7 @@ pub enum Anchor {
         other: String,
     },
     /// The field of the Pod that allows no other node.
-    Placement(String),
+    Placement(PinnedBy),
     NoController,
     DaemonSet,
     UnfencedStatefulSet,

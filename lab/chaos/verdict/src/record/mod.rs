@@ -8,12 +8,13 @@ mod impact;
 use std::{ops::Range, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
+pub use trellis_lab_model::fault::FaultKind;
 
 pub use self::{
     calls::{CallEffect, CallerRecord, CheckImpact, Contact, DependencyRecord},
     fault::{FaultRecord, Proof, TriggerRecord},
     gaps::{Gap, Lapse, Reason},
-    impact::{Anchor, Fate, Impact, Storage},
+    impact::{Anchor, Fate, Impact, PinnedBy, Storage},
 };
 use crate::{Durability, Seconds, objects::Workload};
 

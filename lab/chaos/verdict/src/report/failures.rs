@@ -2,7 +2,7 @@
 
 use super::{Report, data::DataResult};
 use crate::{
-    outcome::{Outcome, Status, Violation},
+    outcome::{Limit, Outcome, Status, Violation},
     recording::Failure,
 };
 
@@ -22,7 +22,7 @@ impl Report {
         }
         for (outcomes, cluster) in [(&self.application, false), (&self.cluster, true)] {
             for outcome in outcomes {
-                let mut limits: Vec<Option<&str>> = outcome.violations.iter().map(|found| found.limit).collect();
+                let mut limits: Vec<Option<Limit>> = outcome.violations.iter().map(|found| found.limit).collect();
                 limits.dedup();
                 for limit in limits {
                     let violations = outcome.violations.iter().filter(|violation| violation.limit == limit);

@@ -123,11 +123,10 @@ fn summary(kill: &Kill) -> String {
     }
 }
 
-/// The flags that check for lost writes: for the site at `page` if there is one, or else with the client of `workload`.
-pub fn write_flags(page: Option<&str>, workload: Option<&Workload>) -> String {
-    let authority = page.and_then(|url| url.strip_prefix("http://")?.split('/').next());
+/// The flags that check for lost writes: for the `site` if there is one, or else with the client of `workload`.
+pub fn write_flags(site: Option<&str>, workload: Option<&Workload>) -> String {
     let is_plain = |text: &&str| text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | ':'));
-    if let Some(site) = authority.filter(is_plain) {
+    if let Some(site) = site.filter(is_plain) {
         return format!(
             "--allow-writes --write 'wget -qO- --post-data \"FIELD=$VALUE\" http://{site}/SAVE' \
              --read 'wget -qO- http://{site}/LIST'"
@@ -248,9 +247,6 @@ impl Writer<'_> {
             KillOutcome::DownUntilReturned if kill.accepted => {
                 format!("This outage of {:.1} s is accepted.", kill.outage)
             }
-            KillOutcome::DownUntilReturned if kill.status == Status::Passed && !kill.is_limited => {
-                "Writes that only fail do not fail this test.".to_owned()
-            }
             KillOutcome::DownUntilReturned if kill.status == Status::Passed => {
                 format!("Its {:.1} s are within the limit, but a longer loss would not be.", kill.outage)
             }
@@ -273,11 +269,11 @@ impl Writer<'_> {
             return None;
         }
         let checks = &self.report.input.checks;
-        let page = checks.iter().map(|check| check.spec.name.as_str()).find(|name| name.starts_with("http://"));
+        let site = checks.iter().find_map(|check| check.spec.site.as_deref());
         let workload = checks.iter().find_map(|check| check.dependencies.direct.first());
         Some(format!(
             "To check that you can still save, and that nothing is lost, add: {}",
-            write_flags(page, workload)
+            write_flags(site, workload)
         ))
     }
 

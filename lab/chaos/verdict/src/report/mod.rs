@@ -42,7 +42,7 @@ use super::{
 use crate::{
     Seconds,
     outcome::{Outcome, Status},
-    record::{CommandRun, ContainerLog, Event, FaultRecord, OffDiskPath, Timing},
+    record::{CommandRun, ContainerLog, Event, FaultKind, FaultRecord, OffDiskPath, Timing},
 };
 
 /// The overall result.
@@ -156,12 +156,12 @@ struct Unchecked {
 #[serde(rename_all = "camelCase")]
 pub struct Figures {
     /// The number of faults of each kind.
-    pub faults: BTreeMap<&'static str, usize>,
+    pub faults: BTreeMap<FaultKind, usize>,
     pub leader_kills: usize,
     /// From a kill or wipe until the replacement Pods were Ready.
     pub replacement: Option<Percentiles>,
     /// For each kind of fault, how long the worst check failed per fault.
-    pub outage: BTreeMap<&'static str, Percentiles>,
+    pub outage: BTreeMap<FaultKind, Percentiles>,
     /// From the end of a fault, or of the last of several overlapping ones.
     pub convergence: Option<Percentiles>,
 }
@@ -169,10 +169,10 @@ pub struct Figures {
 impl Figures {
     pub fn of(faults: &[FaultRecord], availability: &[Availability], duration: Seconds) -> Self {
         let mut figures = Self::default();
-        let mut outages: BTreeMap<&'static str, Vec<Seconds>> = BTreeMap::new();
+        let mut outages: BTreeMap<FaultKind, Vec<Seconds>> = BTreeMap::new();
         for (index, fault) in faults.iter().enumerate() {
             *figures.faults.entry(fault.kind).or_default() += 1;
-            figures.leader_kills += usize::from(fault.kind == "kill" && fault.hit_leader);
+            figures.leader_kills += usize::from(fault.kind == FaultKind::Kill && fault.hit_leader);
             outages.entry(fault.kind).or_default().extend(worst_outage(availability, index));
         }
         figures.outage = outages.into_iter().filter_map(|(kind, all)| Some((kind, Percentiles::of(all)?))).collect();
@@ -195,8 +195,8 @@ impl Figures {
     }
 
     fn counts(&self) -> String {
-        let count = |(kind, count): (&&str, &usize)| match self.leader_kills {
-            leaders @ 1.. if *kind == "kill" => format!("{count} × kill ({leaders} of Trellis' leader)"),
+        let count = |(kind, count): (&FaultKind, &usize)| match self.leader_kills {
+            leaders @ 1.. if *kind == FaultKind::Kill => format!("{count} × kill ({leaders} of Trellis' leader)"),
             _ => format!("{count} × {kind}"),
         };
         if self.faults.is_empty() {

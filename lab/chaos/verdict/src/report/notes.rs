@@ -3,7 +3,7 @@
 use super::{Report, Verdict};
 use crate::{
     outcome::Status,
-    record::{FaultRecord, Gap, OffDiskPath, Timing},
+    record::{FaultKind, FaultRecord, Gap, OffDiskPath, Timing},
 };
 
 /// A note names this many faults, and counts the rest.
@@ -79,10 +79,10 @@ impl Report {
                 self.unsynced_writes_survived.join(", ")
             ));
         }
-        if self.faults.iter().any(|fault| fault.kind == "kill" || fault.kind == "wipe") {
+        if self.faults.iter().any(|fault| fault.kind == FaultKind::Kill || fault.kind == FaultKind::Wipe) {
             notes.extend(self.off_disk_paths.iter().map(OffDiskPath::note));
         }
-        if self.context.is_some() && self.faults.iter().any(|fault| fault.kind == "kill") {
+        if self.context.is_some() && self.faults.iter().any(|fault| fault.kind == FaultKind::Kill) {
             notes.push("Whether a kill loses unsynced writes depends on the power command.".to_owned());
         }
         let mut impacts = self.faults.iter().flat_map(|fault| &fault.impacts);

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use super::{Report, dependencies, printable};
 use crate::{
     outages::Percentiles,
-    outcome::{Outcome, Status, Violation},
+    outcome::{Limit, Outcome, Status, Violation},
 };
 
 /// The summary shows this many violations of each check.
@@ -63,7 +63,8 @@ impl Report {
 
     fn describe(&self, outcome: &Outcome, lines: &mut Vec<String>) {
         lines.push(format!("{:<8}{}: {}", outcome.status.word(), outcome.name, outcome.summary));
-        let is_unexplained = |violation: &&Violation| self.kills.is_empty() || violation.limit != Some("max_outage");
+        let is_unexplained =
+            |violation: &&Violation| self.kills.is_empty() || violation.limit != Some(Limit::MaxOutage);
         for violation in outcome.violations.iter().filter(is_unexplained).take(MAX_VIOLATIONS) {
             lines.push(format!("          {}", violation.message));
             lines.extend(violation.causes.iter().map(|cause| format!("            Likely cause: {cause}")));

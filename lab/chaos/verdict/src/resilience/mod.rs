@@ -19,8 +19,8 @@ use crate::{
     impact::Impact,
     objects::{PodState, Workload},
     outages::{Availability, recovery::Unrecovered},
-    outcome::{Outcome, Violation},
-    record::{CallerRecord, FaultRecord, Sample},
+    outcome::{Limit, Outcome, Violation},
+    record::{CallerRecord, FaultKind, FaultRecord, Sample},
     report::Report,
 };
 pub use crate::{report::Finding, run::Profile};
@@ -93,7 +93,7 @@ pub(crate) fn judge(report: &mut Report) {
 
 /// A slow machine also lengthens outages. It excuses no other violation.
 fn withhold_outages(report: &mut Report, fault: usize, why: &str) {
-    let is_outage = |violation: &Violation| violation.fault == Some(fault) && violation.limit == Some("max_outage");
+    let is_outage = |violation: &Violation| violation.fault == Some(fault) && violation.limit == Some(Limit::MaxOutage);
     for outcome in &mut report.application {
         if !outcome.violations.is_empty() && outcome.violations.iter().all(is_outage) {
             *outcome = Outcome::not_run(&outcome.name, why);
@@ -182,7 +182,7 @@ impl Episode<'_> {
         let mut callers: BTreeSet<Workload> =
             measured.filter(|caller| is_real(caller)).filter_map(|caller| caller.workload.clone()).collect();
         // A caller that only uses its open connections is not measured.
-        if self.fault.kind != "http" {
+        if self.fault.kind != FaultKind::Http {
             callers.extend(
                 self.report.workloads.iter().filter(|one| self.is(one, |own| own.names.contains(target))).cloned(),
             );

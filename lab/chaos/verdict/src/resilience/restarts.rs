@@ -1,7 +1,13 @@
 //! What happened while a workload's Pods were replaced gracefully.
 
 use super::{Episode, Finding, Weakness};
-use crate::{Seconds, history::PodRecord, impact::Storage, objects::PodState, record::Sample};
+use crate::{
+    Seconds,
+    history::PodRecord,
+    impact::Storage,
+    objects::PodState,
+    record::{FaultKind, Sample},
+};
 
 /// How much later than a request the test may see the change of a Pod that made it fail.
 const LAG: Seconds = 1.0;
@@ -14,11 +20,11 @@ fn entered(pod: &PodRecord, state: PodState) -> Option<Seconds> {
 
 impl Episode<'_> {
     pub(super) fn replaces_pods(&self) -> bool {
-        self.is_graceful() || self.fault.kind == "kill-pod"
+        self.is_graceful() || self.fault.kind == FaultKind::KillPod
     }
 
     fn is_graceful(&self) -> bool {
-        matches!(self.fault.kind, "rolling-restart" | "restart-pod" | "rollout")
+        matches!(self.fault.kind, FaultKind::RollingRestart | FaultKind::RestartPod | FaultKind::Rollout)
     }
 
     fn own_pods(&self) -> impl Iterator<Item = &PodRecord> {

@@ -13,7 +13,7 @@ use crate::{
     history::History,
     impact,
     objects::{Objects, fixtures},
-    record::{CallEffect, Contact, DependencyRecord, Event, Proof},
+    record::{CallEffect, Contact, DependencyRecord, Event, FaultKind, Proof},
     report::{
         Verdict,
         exploration::{Exploration, ExploredRun},
@@ -21,14 +21,14 @@ use crate::{
     run::{CheckRecord, Run},
 };
 
-type Fault = (&'static str, CallEffect);
+type Fault = (FaultKind, CallEffect);
 
-const RESET: Fault = ("reset", CallEffect::Resets);
-const LOSS: Fault = ("loss", CallEffect::Drops);
-const STATUS: Fault = ("http", CallEffect::Http { delay: None, replies_only: false });
-const DELAY: Fault = ("http", CallEffect::Http { delay: Some(Duration::from_secs(60)), replies_only: false });
-const LOST_REPLY: Fault = ("http", CallEffect::Http { delay: None, replies_only: true });
-const RESTART: Fault = ("rolling-restart", CallEffect::Other);
+const RESET: Fault = (FaultKind::Reset, CallEffect::Resets);
+const LOSS: Fault = (FaultKind::Loss, CallEffect::Drops);
+const STATUS: Fault = (FaultKind::Http, CallEffect::Http { delay: None, replies_only: false });
+const DELAY: Fault = (FaultKind::Http, CallEffect::Http { delay: Some(Duration::from_secs(60)), replies_only: false });
+const LOST_REPLY: Fault = (FaultKind::Http, CallEffect::Http { delay: None, replies_only: true });
+const RESTART: Fault = (FaultKind::RollingRestart, CallEffect::Other);
 const FRONT: usize = 0;
 const BACK: usize = 1;
 

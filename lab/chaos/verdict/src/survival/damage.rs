@@ -10,10 +10,9 @@ use crate::{
     dependencies::Dependencies,
     history::{Crash, PodRecord},
     impact::Impact,
-    objects::{PodState, Workload},
+    objects::PodState,
     outcome::{Status, Violation},
     record::FaultRecord,
-    run::Run,
 };
 
 /// A violation may seem to start this long before its kill, because it is dated by the last success.
@@ -30,11 +29,6 @@ pub fn kill_at(faults: &[FaultRecord], at: Seconds) -> usize {
 
 fn kill_of(faults: &[FaultRecord], violation: &Violation) -> usize {
     violation.fault.unwrap_or_else(|| kill_at(faults, violation.at.map_or(Seconds::INFINITY, |at| at + LEAD)))
-}
-
-/// The workload of the application that a problem of convergence is about.
-pub(crate) fn unconverged_workload<'r>(run: &'r Run, problem: &Violation) -> Option<&'r Workload> {
-    run.workloads.iter().find(|workload| problem.message.contains(&format!("{workload} ")))
 }
 
 impl<'a> Judge<'a> {
@@ -97,12 +91,9 @@ impl<'a> Judge<'a> {
         if self.fault.converged.is_some() || self.run.error.is_some() {
             return None;
         }
-        let mut problems = self.run.cluster.iter().flat_map(|outcome| &outcome.violations);
-        problems.find_map(|problem| {
-            let workload = unconverged_workload(self.run, problem)?;
-            let hit = select(&self.impacts, |impact| impact.workload == *workload);
-            Some(self.change(&hit, problem.message.clone()))
-        })
+        let unready = self.run.unready.first()?;
+        let hit = select(&self.impacts, |impact| impact.workload == unready.workload);
+        Some(self.change(&hit, unready.violation.message.clone()))
     }
 
     /// The store, if the kill has taken all of its Pods and no volume keeps their data.
@@ -122,7 +113,7 @@ impl<'a> Judge<'a> {
         if data.iter().any(has_read_it_back) {
             return None;
         }
-        let is_violation = self.rules.strict && store.is_database();
+        let is_violation = store.is_database();
         let accepted = is_violation && self.rules.accepted.contains(&impact.workload);
         let status = if is_violation && !accepted { Status::Failed } else { Status::Passed };
         let finding = Finding::new(KillOutcome::DataGone, status).blaming(vec![impact], Cause::of_wiped_store);

@@ -5,7 +5,7 @@ use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
 use super::Volumes;
 use crate::{
     history,
-    impact::{self, Impact},
+    impact::{Impact, PinnedBy},
     objects::{self, Metadata, Objects, PodState, Workload},
     record::{Anchor, Fate},
 };
@@ -59,7 +59,7 @@ impl Anchor {
         match (impact.workload.kind.as_str(), impact.pinned_by) {
             ("Pod", _) => Some(Self::NoController),
             ("DaemonSet", _) => Some(Self::DaemonSet),
-            (_, Some(field)) if field != impact::CLAIM => Some(Self::Placement(field.to_owned())),
+            (_, Some(field)) if field != PinnedBy::Claim => Some(Self::Placement(field)),
             _ => {
                 let attached = lost.find_map(|pod| volumes.attached_claim(pod, impact.fenced));
                 attached.or(impact.waits_for_its_node().then_some(Self::UnfencedStatefulSet))

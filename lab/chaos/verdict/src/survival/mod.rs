@@ -24,7 +24,6 @@ use std::{collections::BTreeSet, ops::Range};
 use serde::Serialize;
 use trellis_lab_history::result::DataResult;
 
-pub(crate) use self::damage::unconverged_workload;
 pub use self::{
     causes::Cause,
     damage::kill_at,
@@ -36,7 +35,7 @@ pub use crate::record::{Anchor, Fate};
 pub use crate::run::{DataRequests, Rules, Store};
 use crate::{
     Seconds,
-    check::CheckSpec,
+    check::{CheckKind, CheckSpec},
     impact::Impact,
     objects::Workload,
     outages::{Availability, senders::Senders},
@@ -44,9 +43,6 @@ use crate::{
     record::FaultRecord,
     run::{CheckRecord, Run},
 };
-
-/// How the name of a `tcp` check starts.
-const CONNECTION: &str = "tcp:";
 
 /// From the best to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -105,9 +101,6 @@ pub struct Kill {
     pub failures: Vec<FailedCheck>,
     /// The stores without a volume that lost all of their Pods.
     pub wiped: BTreeSet<Workload>,
-    /// Whether `max_outage` decided the status.
-    #[serde(skip)]
-    pub is_limited: bool,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -123,8 +116,6 @@ enum Role {
     Frontend,
     /// It addresses a database directly, whose clients may not notice a failover.
     Backend,
-    /// Its outages are reported, and fail nothing.
-    Informative,
 }
 
 /// A check, or the writes or reads of a data check.
@@ -164,7 +155,7 @@ struct Judge<'a> {
 pub(crate) fn judge(run: &Run, measured: &mut [Availability], data: &[DataResult]) -> Vec<Kill> {
     let Some(rules) = &run.survival else { return Vec::new() };
     let of_data: Vec<Availability> = run.data_requests.iter().map(|requests| measure(run, &requests.record)).collect();
-    let witnesses = witnesses(run, rules, measured, &of_data);
+    let witnesses = witnesses(run, measured, &of_data);
     let has_frontend = witnesses.iter().any(|witness| witness.role == Role::Frontend);
     let mut waived = vec![Vec::new(); measured.len()];
     let mut kills = Vec::new();
@@ -195,36 +186,25 @@ fn measure(run: &Run, check: &CheckRecord) -> Availability {
 }
 
 /// The checks that repeat come first, in their order.
-fn witnesses<'a>(
-    run: &'a Run,
-    rules: &Rules,
-    measured: &'a [Availability],
-    of_data: &'a [Availability],
-) -> Vec<Witness<'a>> {
+fn witnesses<'a>(run: &'a Run, measured: &'a [Availability], of_data: &'a [Availability]) -> Vec<Witness<'a>> {
     let checks = run.checks.iter().filter(|check| check.one_time.is_none());
-    let pages: Vec<&CheckRecord> = checks.clone().filter(|check| !is_connection(check)).collect();
-    let has_page = !pages.is_empty() || run.data_requests.iter().any(|requests| !requests.is_preset);
+    let has_commands = run.data_requests.iter().any(|requests| !requests.is_preset);
+    let has_page = has_commands || checks.clone().any(|check| !is_connection(check));
     let mut witnesses = Vec::new();
     for (check, measured) in checks.zip(measured) {
-        let is_behind = |page: &&CheckRecord| !check.dependencies.direct.is_disjoint(&page.dependencies.indirect);
-        let is_backend = is_connection(check) && if rules.strict { has_page } else { pages.iter().any(is_behind) };
-        let role = if is_backend { Role::Backend } else { Role::Frontend };
+        let role = if is_connection(check) && has_page { Role::Backend } else { Role::Frontend };
         witnesses.push(Witness { check, measured, role, may_be_silent: false });
     }
     for (requests, measured) in run.data_requests.iter().zip(of_data) {
-        let role = match (rules.strict, requests.is_preset) {
-            (false, _) => Role::Informative,
-            (true, true) => Role::Backend,
-            (true, false) => Role::Frontend,
-        };
-        let may_be_silent = requests.are_reads || role != Role::Frontend;
+        let role = if requests.is_preset { Role::Backend } else { Role::Frontend };
+        let may_be_silent = requests.record.spec.kind == CheckKind::Reads || role == Role::Backend;
         witnesses.push(Witness { check: &requests.record, measured, role, may_be_silent });
     }
     witnesses
 }
 
 fn is_connection(check: &CheckRecord) -> bool {
-    check.spec.name.starts_with(CONNECTION)
+    check.spec.kind == CheckKind::Connection
 }
 
 fn is_stuck(impact: &Impact) -> bool {
@@ -310,7 +290,6 @@ impl Judge<'_> {
             unobserved: unobserved.into_iter().map(Cause::of_outage).collect(),
             failures: failures.filter(|failure| failure.outage > 0.0).collect(),
             wiped: wipes.flat_map(|finding| &finding.causes).map(|cause| cause.workload.clone()).collect(),
-            is_limited: first.is_some_and(|finding| finding.is_limited),
         }
     }
 }

@@ -41,7 +41,7 @@ impl<'a> Judge<'a> {
             self.outage(&hit, &seen, outage, limit)
         };
         self.apply_limit(&mut finding, witness.role, outage > limit);
-        if self.rules.strict && finding.status != Status::Passed && self.is_accepted(&finding, &hit, &seen) {
+        if finding.status != Status::Passed && self.is_accepted(&finding, &hit, &seen) {
             finding.status = Status::Passed;
             finding.accepted = true;
         }
@@ -64,20 +64,17 @@ impl<'a> Judge<'a> {
     fn apply_limit(&self, finding: &mut Finding<'_>, role: Role, is_exceeded: bool) {
         let rules = self.rules;
         let is_failover = finding.outcome == KillOutcome::FailedOver;
-        let is_open_ended = rules.strict && rules.waits;
         finding.is_limited = match (role, finding.outcome) {
             _ if finding.accepted => false,
-            (Role::Informative, _) => false,
             // However large the limit is, a longer loss of the node would exceed it.
-            (_, KillOutcome::DownUntilReturned) if is_open_ended => false,
-            (_, KillOutcome::TooShort) if is_open_ended && !is_exceeded => false,
-            (Role::Backend, _) if rules.strict => rules.has_stated_limit,
-            (Role::Backend, _) => rules.fixed_limit && !is_failover,
+            (_, KillOutcome::DownUntilReturned) if rules.waits => false,
+            (_, KillOutcome::TooShort) if rules.waits && !is_exceeded => false,
+            (Role::Backend, _) => rules.has_stated_limit,
             (Role::Frontend, _) => rules.fixed_limit,
         };
         if finding.is_limited {
             finding.status = if is_exceeded { Status::Failed } else { Status::Passed };
-        } else if role == Role::Informative || (role == Role::Backend && is_failover) {
+        } else if role == Role::Backend && is_failover {
             finding.status = Status::Passed;
         }
         if is_failover && role != Role::Frontend {

@@ -9,6 +9,7 @@ use super::{
 };
 use crate::{
     Seconds,
+    check::CheckKind,
     dependencies::Dependencies,
     outages::tests::{check, kill, nodes, samples},
     preset::PresetKind,
@@ -84,7 +85,6 @@ impl Plan {
         let has_stated_limit = random.one_in(3);
         let rules = Rules {
             accepted: WORKLOADS.into_iter().filter(|_| random.one_in(4)).map(named).collect(),
-            strict: true,
             waits: !random.one_in(3),
             has_stated_limit,
             fixed_limit: has_stated_limit || random.one_in(5),
@@ -129,6 +129,9 @@ impl Plan {
         };
         let mut spec = check();
         name.clone_into(&mut spec.name);
+        if name.starts_with("tcp:") {
+            spec.kind = CheckKind::Connection;
+        }
         spec.max_outage = std::time::Duration::from_secs(self.limit);
         CheckRecord {
             spec,

@@ -29,6 +29,7 @@ use crate::{
     preset::PresetKind,
     record::{ContainerLog, Proof, Sample},
     report::{Report, Verdict, files, html, junit},
+    run::Unready,
 };
 
 pub(super) fn named(name: &str) -> Workload {
@@ -56,7 +57,7 @@ pub(super) fn impact_on(workload: &str, fate: Fate) -> Impact {
 
 /// The data check called `preset` is one.
 pub(super) fn requests(data_check: &str, record: CheckRecord) -> DataRequests {
-    DataRequests { data_check: data_check.to_owned(), record, is_preset: data_check == "preset", are_reads: false }
+    DataRequests { data_check: data_check.to_owned(), record, is_preset: data_check == "preset" }
 }
 
 pub(super) fn data_result(name: &str, losses: Vec<Seconds>) -> DataResult {
@@ -121,8 +122,8 @@ impl Case {
     }
 
     /// The rules of `kill-nodes` without `--down`.
-    fn strict(self) -> Self {
-        self.rules(|rules| rules.strict = true).rules(|rules| rules.waits = true)
+    fn waits(self) -> Self {
+        self.rules(|rules| rules.waits = true)
     }
 
     /// Adds a data check of `web`, whose writes fail `during` that time.
@@ -208,15 +209,24 @@ fn a_back_end_fails_a_kill_only_if_it_stays_down_or_exceeds_a_stated_limit() {
         case.with(|run| {
             let page = CheckRecord { samples: samples(|_| false), ..run.checks[0].clone() };
             run.checks[0].spec.name = "tcp://db:5432".to_owned();
+            run.checks[0].spec.kind = CheckKind::Connection;
             run.checks[0].dependencies = Dependencies { direct: [named("db")].into(), ..Dependencies::default() };
             run.checks.push(page);
         })
     };
     with_port(Fate::Reduced, 16.0).is(Verdict::Passed, &["n1  partly affected", "tcp://db:5432 for 5.9 s"]);
-    with_port(Fate::Reduced, 16.0).limit(5).is(Verdict::Passed, &["n1  partly affected"]);
-    with_port(Fate::Reduced, 16.0).strict().is(Verdict::Passed, &["failed for a while: tcp://db:5432"]);
-    with_port(Fate::Reduced, 16.0).strict().limit(5).is(Verdict::Failed, &["partly affected", "The limit is 5 s"]);
+    with_port(Fate::Reduced, 16.0).waits().is(Verdict::Passed, &["failed for a while: tcp://db:5432"]);
+    with_port(Fate::Reduced, 16.0).waits().limit(5).is(Verdict::Failed, &["partly affected", "The limit is 5 s"]);
     with_port(volume(), 24.0).is(Verdict::Failed, &["down until the node returned", "The pages worked meanwhile"]);
+}
+
+#[test]
+fn the_name_of_a_check_does_not_change_its_role() {
+    let slow = case().hits("web", Fate::Reduced).fails(10.0..16.0).with(|run| {
+        run.checks.push(CheckRecord { samples: samples(|_| false), ..run.checks[0].clone() });
+        run.checks[0].spec.name = "tcp: the shop's front page".to_owned();
+    });
+    slow.is(Verdict::Failed, &["fails over too slowly"]);
 }
 
 #[test]
@@ -399,7 +409,7 @@ fn a_verdict_says_how_to_get_network_disks_and_what_they_do_not_show() {
 
 #[test]
 fn no_limit_allows_an_outage_until_the_return_unless_the_time_was_fixed() {
-    let down = || case().hits("db", volume()).fails(10.0..24.0).strict().limit(600);
+    let down = || case().hits("db", volume()).fails(10.0..24.0).waits().limit(600);
     down().is(Verdict::Failed, &["down until the node returned", "--accept deployment/db"]);
     down().accepts("db").is(Verdict::Passed, &["DOWN without n1"]);
     down().rules(|rules| rules.waits = false).is(Verdict::Passed, &["within the limit"]);
@@ -408,28 +418,26 @@ fn no_limit_allows_an_outage_until_the_return_unless_the_time_was_fixed() {
 #[test]
 fn failed_writes_are_outages() {
     let failing = |name, until| case().hits("db", Fate::Reduced).writes(name, 10.0..until, &[]);
-    failing("preset", 16.0).strict().is(Verdict::Passed, &["partly affected", "writes to preset for "]);
+    failing("preset", 16.0).waits().is(Verdict::Passed, &["partly affected", "writes to preset for "]);
     failing("notes", 16.0)
-        .strict()
+        .waits()
         .is(Verdict::Failed, &["failed over in", "writes to notes failed", "The limit is 2 s"]);
     for name in ["preset", "notes"] {
-        failing(name, 24.0).strict().is(Verdict::Failed, &["down until the node returned", name]);
-        failing(name, 24.0).strict().accepts("db").is(Verdict::Passed, &["DOWN without n1"]);
-        // As with --data alone, and in a scenario file without `strict`.
-        failing(name, 24.0).is(Verdict::Passed, &["down until the node returned", "do not fail this test"]);
+        failing(name, 24.0).waits().is(Verdict::Failed, &["down until the node returned", name]);
+        failing(name, 24.0).waits().accepts("db").is(Verdict::Passed, &["DOWN without n1"]);
     }
 }
 
 #[test]
 fn nothing_excuses_a_lost_write() {
-    let lossy = case().hits("db", volume()).writes("notes", 10.0..24.0, &[24.5, 24.5]).strict().accepts("db");
+    let lossy = case().hits("db", volume()).writes("notes", 10.0..24.0, &[24.5, 24.5]).waits().accepts("db");
     lossy.is(Verdict::Failed, &["changed afterwards", "notes lost 2 acknowledged values", "Deployment db"]);
 }
 
 #[test]
 fn a_store_without_a_volume_loses_its_data_with_its_pods() {
     let wiped = |kind, fate, has_empty_dir| {
-        case().hits("db", fate).strict().with(|run| run.stores.push((named("db"), Store { kind, has_empty_dir })))
+        case().hits("db", fate).waits().with(|run| run.stores.push((named("db"), Store { kind, has_empty_dir })))
     };
     let texts = ["n1  data is gone", "the data of Deployment db is gone"];
     wiped(PresetKind::Postgres, Fate::Replaced, true).is(Verdict::Failed, &texts);
@@ -461,7 +469,7 @@ fn a_crash_is_named_first_and_is_not_the_clusters_failure() {
         run.stores.push((named("db"), Store { kind: PresetKind::Redis, has_empty_dir: false }));
         run.pods.push(pod);
         run.pod_logs.push((log, lines));
-        run.cluster.push(Outcome::new("Converged", String::new(), vec![problem]));
+        run.unready.push(Unready { workload: named("web"), violation: problem });
     });
     let line = "afterwards   Deployment web: its Pod web-1 crashes with exit code 3, after printing \"Error: stale lock\". Make it";
     let report = broken.is(Verdict::Failed, &[line, "logs. Deployment db: it has no persistent volume"]);
@@ -471,7 +479,7 @@ fn a_crash_is_named_first_and_is_not_the_clusters_failure() {
 
 #[test]
 fn a_pass_without_writes_shows_the_flags_for_this_site() {
-    let site = || case().with(|run| run.checks[0].spec.name = "http://web.blog/about".to_owned());
+    let site = || case().with(|run| run.checks[0].spec.site = Some("web.blog".to_owned()));
     site().is(Verdict::Passed, &["no write was checked", "--read 'wget -qO- http://web.blog/LIST'"]);
     case().is(Verdict::Passed, &["--image-of deployment/web --write"]);
     assert!(!site().writes("notes", 0.0..0.0, &[]).is(Verdict::Passed, &[]).summary().contains("--write"));

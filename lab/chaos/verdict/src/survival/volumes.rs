@@ -13,7 +13,7 @@ use trellis_model::{
 
 use super::Anchor;
 use crate::{
-    impact::{self, Impact},
+    impact::{self, Impact, PinnedBy},
     objects::{self, Metadata, Objects, text},
 };
 
@@ -30,7 +30,7 @@ impl Volumes {
     pub fn assess(&self, impact: &mut Impact, all: &Objects) {
         let may_move = matches!(impact.workload.kind.as_str(), "Deployment" | "StatefulSet");
         let mut lost = impact.hit.iter().filter_map(|uid| all.pod(uid));
-        if may_move && impact.pinned_by == Some(impact::CLAIM) && lost.all(|pod| self.are_all_cut_off(pod)) {
+        if may_move && impact.pinned_by == Some(PinnedBy::Claim) && lost.all(|pod| self.are_all_cut_off(pod)) {
             impact.has_network_disks = true;
             impact.pinned_by = None;
         }

@@ -22,7 +22,7 @@ use super::{Findings, count, ending::Ending, set};
 use crate::{
     guarantee::Isolation,
     history::{Completion, FinalRead, History, difference::Difference, transaction},
-    outcome::Violation,
+    outcome::{Limit, Violation},
     result::{Anomaly, Cycle},
 };
 
@@ -116,7 +116,7 @@ fn report_cycle(history: &History, name: Name, edges: &[Edge], findings: &mut Fi
     let (anomaly, anomaly_type, violation) = (name.anomaly, name.anomaly_type(), findings.violations.len());
     findings.cycles.push(Cycle { anomaly, anomaly_type, violation, length, steps });
     findings.anomalous_operations.extend(edges.iter().map(|edge| edge.from));
-    findings.fail(anomaly, Violation { limit: Some("isolation"), ..Violation::at(at, sentences.join(" ")) });
+    findings.fail(anomaly, Violation { limit: Some(Limit::Isolation), ..Violation::at(at, sentences.join(" ")) });
 }
 
 fn report_example(history: &History, name: Name, example: &Example, findings: &mut Findings) {

@@ -7,7 +7,12 @@ mod set;
 
 pub(super) use self::{register::check as check_registers, set::check as check_set};
 use super::{Findings, count};
-use crate::{Seconds, guarantee::Consistency, outcome::Violation, result::Anomaly};
+use crate::{
+    Seconds,
+    guarantee::Consistency,
+    outcome::{Limit, Violation},
+    result::Anomaly,
+};
 
 /// The reads that one guarantee applied to.
 #[derive(Default)]
@@ -51,7 +56,8 @@ fn report(guarantee: Guarantee, anomaly: Anomaly, name: &str, earlier: &str, fin
     if let Some((at, example)) = guarantee.first {
         let subject = count(guarantee.violated, "read violates", "reads violate");
         let violation = Violation::at(at, format!("{subject} {name}. {example}"));
-        findings.fail(anomaly, Violation { until: Some(guarantee.latest), limit: Some("consistency"), ..violation });
+        findings
+            .fail(anomaly, Violation { until: Some(guarantee.latest), limit: Some(Limit::Consistency), ..violation });
         findings.summary += &format!("; {name} violated");
     } else if guarantee.checked == 0 {
         findings.gaps.push(format!("no read followed {earlier} of the same session, so {name} was not tested"));

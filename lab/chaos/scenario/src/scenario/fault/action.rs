@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Layout, PortScope};
+use super::{FaultKind, Layout, PortScope};
 use crate::{
     fault::{
         calls::{DnsFault, HttpFault},
@@ -80,46 +80,47 @@ pub enum Action {
 }
 
 impl Action {
-    /// The `kind` in scenario files and reports.
-    pub fn kind(&self) -> &'static str {
+    pub fn kind(&self) -> FaultKind {
         match self {
-            Self::Kill => "kill",
-            Self::Shutdown => "shutdown",
-            Self::Pause => "pause",
-            Self::Wipe => "wipe",
-            Self::Crash { .. } => "crash",
-            Self::Partition { .. } => "partition",
-            Self::Loss(_) => "loss",
-            Self::Delay(_) => "delay",
-            Self::DiskFull => "disk-full",
-            Self::KillPod => "kill-pod",
-            Self::RestartPod => "restart-pod",
-            Self::KillContainer { .. } => "kill-container",
-            Self::FreezePod => "freeze-pod",
-            Self::PartitionPod => "partition-pod",
-            Self::Pressure(Load::Cpu { .. }) => "cpu-pressure",
-            Self::Pressure(Load::Memory { .. }) => "memory-pressure",
-            Self::Pressure(Load::Io { .. }) => "io-pressure",
+            Self::Kill => FaultKind::Kill,
+            Self::Shutdown => FaultKind::Shutdown,
+            Self::Pause => FaultKind::Pause,
+            Self::Wipe => FaultKind::Wipe,
+            Self::Crash { .. } => FaultKind::Crash,
+            Self::Partition { .. } => FaultKind::Partition,
+            Self::Loss(_) => FaultKind::Loss,
+            Self::Delay(_) => FaultKind::Delay,
+            Self::DiskFull => FaultKind::DiskFull,
+            Self::KillPod => FaultKind::KillPod,
+            Self::RestartPod => FaultKind::RestartPod,
+            Self::KillContainer { .. } => FaultKind::KillContainer,
+            Self::FreezePod => FaultKind::FreezePod,
+            Self::PartitionPod => FaultKind::PartitionPod,
+            Self::Pressure(Load::Cpu { .. }) => FaultKind::CpuPressure,
+            Self::Pressure(Load::Memory { .. }) => FaultKind::MemoryPressure,
+            Self::Pressure(Load::Io { .. }) => FaultKind::IoPressure,
             Self::Ports { effect: Effect::Shape(shape) | Effect::Replies(shape), .. } => match shape {
-                Shape::Delay(_) => "delay",
-                Shape::Loss(_) => "loss",
-                Shape::BitsPerSecond(_) => "bandwidth",
+                Shape::Delay(_) => FaultKind::Delay,
+                Shape::Loss(_) => FaultKind::Loss,
+                Shape::BitsPerSecond(_) => FaultKind::Bandwidth,
             },
-            Self::Ports { effect: Effect::Reset, .. } => "reset",
-            Self::DeviceFailure => "device-failure",
-            Self::Http { .. } => "http",
-            Self::DnsFailure | Self::Dns(_) => "dns-failure",
-            Self::Overload => "overload",
-            Self::Drain => "drain",
-            Self::RestartNodes | Self::RestartWorkload(_) => "rolling-restart",
-            Self::Rollout(_) => "rollout",
-            Self::Command(_) => "command",
-            Self::ClockJump { .. } | Self::Intercept { fault: Interception::ClockJump { .. }, .. } => "clock-jump",
-            Self::Intercept { fault: Interception::DiskError { .. }, .. } => "disk-error",
-            Self::Intercept { fault: Interception::DiskSlow { .. } | Interception::HoldSyncs { .. }, .. } => {
-                "disk-slow"
+            Self::Ports { effect: Effect::Reset, .. } => FaultKind::Reset,
+            Self::DeviceFailure => FaultKind::DeviceFailure,
+            Self::Http { .. } => FaultKind::Http,
+            Self::DnsFailure | Self::Dns(_) => FaultKind::DnsFailure,
+            Self::Overload => FaultKind::Overload,
+            Self::Drain => FaultKind::Drain,
+            Self::RestartNodes | Self::RestartWorkload(_) => FaultKind::RollingRestart,
+            Self::Rollout(_) => FaultKind::Rollout,
+            Self::Command(_) => FaultKind::Command,
+            Self::ClockJump { .. } | Self::Intercept { fault: Interception::ClockJump { .. }, .. } => {
+                FaultKind::ClockJump
             }
-            Self::Corrupt { .. } => "corrupt",
+            Self::Intercept { fault: Interception::DiskError { .. }, .. } => FaultKind::DiskError,
+            Self::Intercept { fault: Interception::DiskSlow { .. } | Interception::HoldSyncs { .. }, .. } => {
+                FaultKind::DiskSlow
+            }
+            Self::Corrupt { .. } => FaultKind::Corrupt,
         }
     }
 

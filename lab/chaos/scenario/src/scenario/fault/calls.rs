@@ -1,14 +1,15 @@
 //! The fields of HTTP and DNS faults, and `from`.
 
-use std::fmt;
+use std::{fmt, ops::Range};
 
 use serde::Deserialize;
 use toml::Spanned;
 
 use super::{
-    Action, FaultTable,
+    Action, FaultKind, Reader,
     fields::{self, Invalid},
-    span, value,
+    ports::PortFields,
+    span,
 };
 use crate::{
     Result,
@@ -17,7 +18,10 @@ use crate::{
         state::WHOLE,
     },
     objects::Workload,
-    scenario::{Target, source::Source},
+    scenario::{
+        Target,
+        source::{Source, Time},
+    },
 };
 
 const MAX_ITEMS: usize = 32;
@@ -52,7 +56,7 @@ pub(super) enum Strings {
 
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "grpc_status must be a number or a name")]
-pub(super) enum GrpcStatus {
+enum GrpcStatus {
     Number(i64),
     Name(String),
 }
@@ -68,35 +72,70 @@ impl GrpcStatus {
     }
 }
 
+/// Of the kinds that can be limited to some callers.
+#[derive(Default, Deserialize)]
+pub(super) struct CallerFields {
+    pub from: Option<Spanned<Strings>>,
+    pub required: Option<Spanned<bool>>,
+}
+
+impl CallerFields {
+    pub fn read(kind: FaultKind, reader: &mut Reader<'_>) -> Result<Self> {
+        use FaultKind::{Bandwidth, Delay, DnsFailure, Http, Loss, Reset};
+        match kind {
+            Bandwidth | Delay | DnsFailure | Http | Loss | Reset => reader.read(),
+            _ => Ok(Self::default()),
+        }
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct HttpFields {
+    path: Option<Spanned<String>>,
+    method: Option<Spanned<String>>,
+    percent: Option<Spanned<f64>>,
+    delay: Option<Spanned<Time>>,
+    status: Option<Spanned<i64>>,
+    grpc_status: Option<Spanned<GrpcStatus>>,
+    abort: bool,
+    replies_only: bool,
+}
+
+#[derive(Deserialize)]
+pub(super) struct DnsFields {
+    names: Option<Spanned<Strings>>,
+    answer: Option<DnsAnswer>,
+}
+
 impl Source<'_> {
-    pub(super) fn callers(&self, table: &FaultTable) -> Result<Vec<Caller>> {
-        self.strings(table.from.as_ref(), caller)
+    pub(super) fn callers(&self, fields: &CallerFields) -> Result<Vec<Caller>> {
+        self.strings(fields.from.as_ref(), caller)
     }
 
-    pub(super) fn http_action(&self, spanned: &Spanned<FaultTable>) -> Result<Action> {
-        let table = spanned.get_ref();
-        if table.service.is_none() {
-            return Err(self.error(spanned.span(), "this fault needs `service`"));
+    pub(super) fn http_action(&self, reader: &mut Reader<'_>) -> Result<Action> {
+        let ports: PortFields = reader.read()?;
+        let fields: HttpFields = reader.read()?;
+        let whole = reader.span.clone();
+        if ports.service.is_none() {
+            return Err(self.error(whole, "this fault needs `service`"));
         }
         let fault = HttpFault {
-            path: table.path.as_ref().map(|text| self.field(text, path)).transpose()?,
-            method: table.method.as_ref().map(|text| self.field(text, method)).transpose()?,
-            share: table.percent.as_ref().map_or(Ok(WHOLE), |percent| self.share(percent))?,
-            delay: table.delay.as_ref().map(|delay| self.delay(delay)).transpose()?,
-            failure: self.http_failure(spanned)?,
-            replies_only: value(&table.replies_only).unwrap_or(false),
+            path: fields.path.as_ref().map(|text| self.field(text, path)).transpose()?,
+            method: fields.method.as_ref().map(|text| self.field(text, method)).transpose()?,
+            share: fields.percent.as_ref().map_or(Ok(WHOLE), |percent| self.share(percent))?,
+            delay: fields.delay.as_ref().map(|delay| self.delay(delay)).transpose()?,
+            failure: self.http_failure(&fields, whole.clone())?,
+            replies_only: fields.replies_only,
         };
         if fault.delay.is_none() && fault.failure.is_none() {
-            return Err(
-                self.error(spanned.span(), "this fault needs `status`, `grpc_status`, `delay` or `abort = true`")
-            );
+            return Err(self.error(whole, "this fault needs `status`, `grpc_status`, `delay` or `abort = true`"));
         }
-        Ok(Action::Http { fault, scope: self.port_scope(spanned)? })
+        Ok(Action::Http { fault, scope: self.port_scope(ports, whole)? })
     }
 
-    fn http_failure(&self, spanned: &Spanned<FaultTable>) -> Result<Option<Failure>> {
-        let table = spanned.get_ref();
-        match (&table.status, &table.grpc_status, value(&table.abort).unwrap_or(false)) {
+    fn http_failure(&self, fields: &HttpFields, fault: Range<usize>) -> Result<Option<Failure>> {
+        match (&fields.status, &fields.grpc_status, fields.abort) {
             (None, None, abort) => Ok(abort.then_some(Failure::Abort)),
             (Some(status), None, false) => match u16::try_from(*status.get_ref()) {
                 Ok(status @ 200..600) => Ok(Some(Failure::Status(status))),
@@ -106,17 +145,17 @@ impl Source<'_> {
                 let why = "grpc_status must be from 1 to 16, or a name such as \"unavailable\"";
                 Ok(Some(Failure::GrpcStatus(status.get_ref().code().ok_or_else(|| self.error(status.span(), why))?)))
             }
-            _ => Err(self.error(spanned.span(), "this fault takes only one of `status`, `grpc_status` and `abort`")),
+            _ => Err(self.error(fault, "this fault takes only one of `status`, `grpc_status` and `abort`")),
         }
     }
 
-    pub(super) fn dns_action(&self, table: &FaultTable) -> Result<Action> {
-        if table.from.is_none() && table.names.is_none() && table.answer.is_none() {
-            self.forbid(span(&table.required), "`required` needs `from`, `names` or `answer`")?;
+    pub(super) fn dns_action(&self, fields: &DnsFields, callers: &CallerFields) -> Result<Action> {
+        if callers.from.is_none() && fields.names.is_none() && fields.answer.is_none() {
+            self.forbid(span(&callers.required), "`required` needs `from`, `names` or `answer`")?;
             return Ok(Action::DnsFailure);
         }
-        let names = self.strings(table.names.as_ref(), dns_name)?;
-        Ok(Action::Dns(DnsFault { names, answer: value(&table.answer).unwrap_or(DnsAnswer::Timeout) }))
+        let names = self.strings(fields.names.as_ref(), dns_name)?;
+        Ok(Action::Dns(DnsFault { names, answer: fields.answer.unwrap_or(DnsAnswer::Timeout) }))
     }
 
     fn strings<T>(&self, field: Option<&Spanned<Strings>>, parse: fn(&str) -> Result<T, Invalid>) -> Result<Vec<T>> {

@@ -4,7 +4,7 @@ use std::{ops::RangeInclusive, time::Duration};
 
 use toml::Spanned;
 
-use super::{FaultTable, is_label};
+use super::is_label;
 use crate::{
     Result,
     fault::state::parse_percent,
@@ -15,10 +15,7 @@ use crate::{
     },
 };
 
-pub(super) const MAX_CPU_WORKERS: u32 = 64;
-pub(super) const MAX_IO_WORKERS: u32 = 16;
 const MAX_IMAGE_BYTES: usize = 512;
-const DEFAULT_WORKERS: u32 = 2;
 const SIZES: RangeInclusive<u64> = 1 << 20..=64 << 30;
 
 #[derive(Debug, thiserror::Error)]
@@ -66,11 +63,6 @@ impl Source<'_> {
     pub(super) fn label(&self, name: &str, field: &Option<Spanned<String>>) -> Result<Option<String>> {
         let why = format!("{name} must be 1 to 63 lowercase letters, digits and dashes");
         self.validated(field, |label| is_label(label), why)
-    }
-
-    pub(super) fn workers(&self, table: &FaultTable, max: u32) -> Result<u32> {
-        let why = format!("workers must be from 1 to {max}");
-        Ok(self.validated(&table.workers, |workers| (1..=max).contains(workers), why)?.unwrap_or(DEFAULT_WORKERS))
     }
 }
 

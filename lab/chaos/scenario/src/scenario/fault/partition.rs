@@ -5,10 +5,13 @@ use std::{fmt, time::Duration};
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
-use super::{Action, DEFAULT_DURATION, FaultTable, value};
+use super::{Action, DEFAULT_DURATION, FaultTable};
 use crate::{
     Result,
-    scenario::{Target, source::Source},
+    scenario::{
+        Target,
+        source::{Source, Time},
+    },
 };
 
 const MIN_FLAP: Duration = Duration::from_millis(200);
@@ -67,15 +70,21 @@ impl fmt::Display for PartitionShape {
     }
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Partition {
+    one_way: bool,
+    shape: Option<Spanned<PartitionShape>>,
+    flap: Option<Spanned<Time>>,
+}
+
 impl Source<'_> {
-    pub(super) fn partition(&self, spanned: &Spanned<FaultTable>) -> Result<Action> {
-        let table = spanned.get_ref();
-        let is_one_way = value(&table.one_way) == Some(true);
-        let shape = self.validated(&table.shape, |_| !is_one_way, "a one-way partition cannot have a shape")?;
-        let layout = if is_one_way { Layout::OneWay } else { shape.map_or(Layout::Split, Layout::Partial) };
+    pub(super) fn partition(&self, fields: &Partition, table: &FaultTable) -> Result<Action> {
+        let shape = self.validated(&fields.shape, |_| !fields.one_way, "a one-way partition cannot have a shape")?;
+        let layout = if fields.one_way { Layout::OneWay } else { shape.map_or(Layout::Split, Layout::Partial) };
         let duration = table.duration.map_or(DEFAULT_DURATION, |duration| duration.min);
         let why = "flap must be at least 200ms, and shorter than the fault's duration";
-        let flap = self.validated(&table.flap, |flap| (MIN_FLAP..duration).contains(&flap.0), why)?;
+        let flap = self.validated(&fields.flap, |flap| (MIN_FLAP..duration).contains(&flap.0), why)?;
         Ok(Action::Partition { layout, flap: flap.map(|flap| flap.0) })
     }
 }

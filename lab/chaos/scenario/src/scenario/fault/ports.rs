@@ -1,12 +1,19 @@
 //! The fields of the faults of Services and ports.
 
-use std::{fmt, ops::RangeInclusive};
+use std::{
+    fmt,
+    ops::{Range, RangeInclusive},
+};
 
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::{Action, FaultTable, fields::Invalid, is_label, value};
-use crate::{Result, fault::ports::Effect, scenario::source::Source};
+use super::{Action, Reader, fields::Invalid, is_label, kinds::Common};
+use crate::{
+    Result,
+    fault::{ports::Effect, shaper::Shape},
+    scenario::source::{Source, Time},
+};
 
 const RATES: RangeInclusive<u64> = 8_000..=1_000_000_000;
 
@@ -58,37 +65,83 @@ impl fmt::Display for PortName {
     }
 }
 
-impl FaultTable {
-    pub(super) fn names_ports(&self) -> bool {
-        let names_pods = self.pod.is_some() || self.pods.is_some() || self.from.is_some();
-        names_pods || self.service.is_some() || self.port.is_some() || value(&self.replies_only) == Some(true)
+#[derive(Deserialize)]
+pub(super) struct PortFields {
+    pub service: Option<Spanned<String>>,
+    port: Option<PortName>,
+}
+
+#[derive(Deserialize)]
+struct Direction {
+    #[serde(default)]
+    replies_only: bool,
+}
+
+impl Direction {
+    fn effect(&self, shape: Shape) -> Effect {
+        if self.replies_only { Effect::Replies(shape) } else { Effect::Shape(shape) }
     }
 }
 
+#[derive(Deserialize)]
+struct Loss {
+    percent: Spanned<f64>,
+}
+
+#[derive(Deserialize)]
+struct Delay {
+    delay: Spanned<Time>,
+}
+
+#[derive(Deserialize)]
+struct Bandwidth {
+    rate: Spanned<String>,
+}
+
 impl Source<'_> {
-    pub(super) fn port_action(&self, spanned: &Spanned<FaultTable>, effect: Effect) -> Result<Action> {
-        let effect = match (effect, value(&spanned.get_ref().replies_only)) {
-            (Effect::Shape(shape), Some(true)) => Effect::Replies(shape),
-            _ => effect,
-        };
-        Ok(Action::Ports { effect, scope: self.port_scope(spanned)? })
+    pub(super) fn loss(&self, reader: &mut Reader<'_>, common: Common<'_>) -> Result<Action> {
+        let share = self.share(&reader.read::<Loss>()?.percent)?;
+        let of_ports = self.shape_of_ports(reader, common, Shape::Loss(share))?;
+        Ok(of_ports.unwrap_or(Action::Loss(share)))
     }
 
-    pub(super) fn port_scope(&self, spanned: &Spanned<FaultTable>) -> Result<PortScope> {
-        let table = spanned.get_ref();
-        let port = table.port.clone().map(Spanned::into_inner);
-        Ok(match (&table.service, port) {
+    pub(super) fn network_delay(&self, reader: &mut Reader<'_>, common: Common<'_>) -> Result<Action> {
+        let delay = self.delay(&reader.read::<Delay>()?.delay)?;
+        let of_ports = self.shape_of_ports(reader, common, Shape::Delay(delay))?;
+        Ok(of_ports.unwrap_or(Action::Delay(delay)))
+    }
+
+    pub(super) fn bandwidth(&self, reader: &mut Reader<'_>) -> Result<Action> {
+        let rate = self.field(&reader.read::<Bandwidth>()?.rate, rate)?;
+        let effect = reader.read::<Direction>()?.effect(Shape::BitsPerSecond(rate));
+        Ok(Action::Ports { effect, scope: self.port_scope(reader.read()?, reader.span.clone())? })
+    }
+
+    pub(super) fn reset(&self, reader: &mut Reader<'_>) -> Result<Action> {
+        Ok(Action::Ports { effect: Effect::Reset, scope: self.port_scope(reader.read()?, reader.span.clone())? })
+    }
+
+    /// `None` for a fault of whole nodes.
+    fn shape_of_ports(&self, reader: &mut Reader<'_>, common: Common<'_>, shape: Shape) -> Result<Option<Action>> {
+        let ports: PortFields = reader.read()?;
+        let direction: Direction = reader.read()?;
+        let names_pods = common.table.names_pods() || common.callers.from.is_some();
+        if !names_pods && ports.service.is_none() && ports.port.is_none() && !direction.replies_only {
+            return Ok(None);
+        }
+        let scope = self.port_scope(ports, reader.span.clone())?;
+        Ok(Some(Action::Ports { effect: direction.effect(shape), scope }))
+    }
+
+    pub(super) fn port_scope(&self, fields: PortFields, fault: Range<usize>) -> Result<PortScope> {
+        match (&fields.service, fields.port) {
             (_, Some(PortName::Name(name))) if !is_label(&name) => {
-                return Err(self.error(spanned.span(), "a port's name is 1 to 63 lowercase letters, digits and dashes"));
+                Err(self.error(fault, "a port's name is 1 to 63 lowercase letters, digits and dashes"))
             }
-            (Some(service), port) => PortScope::Service { service: self.field(service, service_name)?, port },
-            (None, Some(PortName::Number(port))) => PortScope::Pods { port: port.get() },
-            (None, _) => {
-                return Err(
-                    self.error(spanned.span(), "this fault needs `service`, or `pod` and the number of a `port`")
-                );
-            }
-        })
+            (Some(service), port) => Ok(PortScope::Service { service: self.field(service, service_name)?, port }),
+            (None, Some(PortName::Number(port))) => Ok(PortScope::Pods { port: port.get() }),
+            (None, _) => Err(self.error(fault, "this fault needs `service`, or `pod` and the number of a `port`")),
+        }
     }
 }
 
@@ -101,7 +154,7 @@ fn service_name(text: &str) -> Result<ServiceName, Invalid> {
 }
 
 /// In bits per second.
-pub(super) fn rate(text: &str) -> Result<u64, Invalid> {
+fn rate(text: &str) -> Result<u64, Invalid> {
     let units = [("kbit", 1_000), ("mbit", 1_000_000), ("gbit", 1_000_000_000)];
     let in_unit = |(suffix, factor): (&str, u64)| text.strip_suffix(suffix)?.parse::<u64>().ok()?.checked_mul(factor);
     units.into_iter().find_map(in_unit).filter(|rate| RATES.contains(rate)).ok_or(Invalid::Rate)

@@ -5,7 +5,7 @@ use std::ops::Range;
 use toml::Spanned;
 use trellis_model::message::shorten;
 
-use super::{Action, Fault, FaultTable, Layout, PortScope, Timing, article, is_label};
+use super::{Action, Fault, FaultTable, Layout, PortScope, Timing, is_label, with_article};
 use crate::{
     Error, Result,
     cluster::up::daemons_of,
@@ -78,9 +78,8 @@ impl FaultTable {
 impl Source<'_> {
     pub(super) fn targets(&self, spanned: &Spanned<FaultTable>, action: &Action) -> Result<Written> {
         let (scope, mut fields) = (Scope::of(action), spanned.get_ref().targets());
-        let misplaced = |span| {
-            self.error(span, format!("{} {} fault {}", article(action.kind()), action.kind(), scope.requirement()))
-        };
+        let misplaced =
+            |span| self.error(span, format!("{} fault {}", with_article(action.kind()), scope.requirement()));
         if let Action::Partition { layout: Layout::Partial(shape), .. } = action {
             if fields.is_empty() {
                 fields.push((Written::Nodes(Vec::new()), spanned.span()));
