@@ -43,8 +43,9 @@ pub struct KillNodes {
     /// Run --write and --read with the image and the variables of this workload [default: an image with sh and wget]
     #[arg(long, value_name = "WORKLOAD", requires = "write")]
     image_of: Option<String>,
-    /// Pass although this workload, such as deployment/db, is down for as long as its node is, or has no volume for its data (repeatable)
-    #[arg(long, value_name = "WORKLOAD", value_delimiter = ',')]
+    /// Pass although this workload, such as deployment/db, is down for as long as its node is, or has no volume for its data,
+    /// or although the page of this --url changes (repeatable)
+    #[arg(long, value_name = "WORKLOAD|URL")]
     accept: Vec<String>,
     /// Number of kills; each node is killed once before any repeats [default: the number of nodes]
     #[arg(long, value_parser = value_parser!(u32).range(1..=10_000))]
@@ -107,6 +108,19 @@ impl KillNodes {
         venue.with_lab(&self.common.run_options(place, false), |lab, options| self.test(lab, options, &subject, test))
     }
 
+    /// Commas separate workloads, but can be part of a URL.
+    fn accepted(&self) -> Vec<String> {
+        let mut accepted = Vec::new();
+        for value in &self.accept {
+            if value.contains("://") {
+                accepted.push(value.clone());
+            } else {
+                accepted.extend(value.split(',').map(str::to_owned));
+            }
+        }
+        accepted
+    }
+
     fn test(
         &self,
         lab: &dyn ChaosTarget,
@@ -123,7 +137,7 @@ impl KillNodes {
             Ok(run_once(&Venue::Existing(lab), &scenario, &Options { keep: false, ..options.clone() })?.verdict())
         };
         let survival = test.survival.insert(Survival::default());
-        survival.accept.clone_from(&self.accept);
+        survival.accept = self.accepted();
         if subject.namespace.is_none() && subject.manifests.is_empty() && subject.requests.is_empty() {
             survival.application = test.data.iter().find_map(|table| Some(table.get("service")?.as_str()?.to_owned()));
             survival.wait = self.down.is_none();

@@ -35,11 +35,13 @@ pub(crate) struct Problem {
     /// The one that lacks Ready Pods.
     pub workload: Option<Workload>,
     pub message: String,
+    /// It concerns the objects with which the test checks the cluster.
+    pub is_of_test: bool,
 }
 
 impl Problem {
     pub fn of_cluster(message: String) -> Self {
-        Self { workload: None, message }
+        Self { workload: None, message, is_of_test: false }
     }
 
     /// The workload, if it is one of the application's.
@@ -58,10 +60,12 @@ impl Problem {
 
 pub(crate) fn problems(all: &Objects, control_plane: ControlPlane<'_>, topology: &Topology) -> Vec<Problem> {
     let nodes = node_problems(all, control_plane, topology).into_iter().map(Problem::of_cluster);
-    let of_workload = |(workload, message)| Problem { workload: Some(workload), message };
+    let of_workload = |(workload, message): (Workload, String)| {
+        let is_of_test = workload.namespace == objects::CANARY_NAMESPACE;
+        Problem { workload: Some(workload), message, is_of_test }
+    };
     let workloads = workload_problems(all).into_iter().map(of_workload);
-    let endpoints = endpoint_problems(all).into_iter().map(Problem::of_cluster);
-    nodes.chain(workloads).chain(endpoints).collect()
+    nodes.chain(workloads).chain(endpoint_problems(all)).collect()
 }
 
 pub(crate) fn node_problems(all: &Objects, control_plane: ControlPlane<'_>, topology: &Topology) -> Vec<String> {
@@ -129,7 +133,7 @@ pub(crate) fn workload_problems(all: &Objects) -> Vec<(Workload, String)> {
 }
 
 /// Compares each Service's ready endpoints with its Ready Pods.
-fn endpoint_problems(all: &Objects) -> Vec<String> {
+fn endpoint_problems(all: &Objects) -> Vec<Problem> {
     let mismatch = |service: &&Service| {
         let pods = all.pods().filter(|pod| objects::selects(service, pod));
         let ready: BTreeSet<&str> =
@@ -150,8 +154,10 @@ fn endpoint_problems(all: &Objects) -> Vec<String> {
         let spec = objects::service_spec(service);
         spec.selector.is_some() && text(&spec.type_) != "ExternalName"
     });
-    let describe = |service: &Service| {
-        format!("the endpoints of Service {}/{} are not its Ready Pods", service.namespace(), service.name())
+    let describe = |service: &Service| Problem {
+        workload: None,
+        message: format!("the endpoints of Service {}/{} are not its Ready Pods", service.namespace(), service.name()),
+        is_of_test: service.namespace() == objects::CANARY_NAMESPACE,
     };
     managed.filter(mismatch).map(describe).collect()
 }

@@ -116,6 +116,9 @@ impl Subject {
             if candidate.key == "check" {
                 let longer = candidate.timeout(timeout).filter(|_| test.timeout.is_none());
                 candidate.table.extend(longer.map(|longer| ("timeout".to_owned(), duration_value(longer))));
+                if self.requests.iter().any(|request| request.to_string() == candidate.name()) {
+                    candidate.table.insert("same_body".to_owned(), true.into());
+                }
                 test.checks.push(candidate.table);
             } else {
                 test.data.push(candidate.table);

@@ -283,7 +283,8 @@ fn a_page_gets_the_host_that_it_needs_or_is_reported() {
 #[test]
 fn a_check_expects_only_what_was_stable() {
     let expected = |answers: [(u16, Option<&str>); 2]| {
-        let answer = |(status, path): (u16, Option<&str>)| Answer { status, redirect: path.map(str::to_owned) };
+        let answer =
+            |(status, path): (u16, Option<&str>)| Answer { status, redirect: path.map(str::to_owned), body: None };
         let trials = answers.map(|one| Trial { answer: Some(answer(one)), ..Trial::default() });
         let candidate = Candidate::check(String::new()).expecting(&trials);
         Vec::from_iter(Document(candidate.table).to_toml().lines()).join(", ")

@@ -116,6 +116,7 @@ impl Runner<'_> {
             data_requests,
             stores: self.stores(),
             unready,
+            pages: self.pages.record.clone(),
             ..Run::default()
         };
         let events = self.add_logs_and_events(&mut run);
@@ -134,6 +135,7 @@ impl Runner<'_> {
             operations,
             ..run.judge(data)
         };
+        report.run.extend(report.judge_power_cuts());
         match events {
             Err(error) if scenario.resilience => report.run.push(Outcome::not_run("Events", error.to_string())),
             Err(error) => self.progress.done(&format!("the report has no Events: {error}")),

@@ -6,6 +6,7 @@ mod inspection;
 mod judgement;
 mod leaks;
 mod outside;
+mod pages;
 mod phases;
 mod recovery;
 mod scope;
@@ -43,7 +44,7 @@ use super::{
     observer::{self, Observed, Visible},
     outages::recovery::Unrecovered,
     output::console::Console,
-    report::{Report, printable},
+    report::{Report, Verdict, printable},
     scenario::Scenario,
     traffic::Traffic,
 };
@@ -96,6 +97,7 @@ struct Runner<'a> {
     /// Why the search for leaks proves nothing.
     leaks_unchecked: Option<String>,
     scope: scope::Scope,
+    pages: pages::Pages,
     /// The Namespaces whose workloads must converge. Empty for all.
     namespaces: BTreeSet<String>,
     /// Of the checks that run before or after the faults.
@@ -162,7 +164,14 @@ pub(crate) fn run_planned(
         .write(&report, &logs, lab)
         .and_then(|()| directory.write_scenario(runner.scenario, &report, lab.topology()));
     runner.clean_up(options.keep);
-    written.map(|()| report)
+    match written {
+        // A violation that was proved must not look like a test that could not run.
+        Err(error) if report.verdict() == Verdict::Failed => {
+            runner.progress.done(&format!("cannot write the report: {error}"));
+            Ok(report)
+        }
+        written => written.map(|()| report),
+    }
 }
 
 /// Gives the lab its own timing back after a test that was killed. A test that is running keeps its timing.
@@ -208,6 +217,7 @@ impl<'a> Runner<'a> {
             unrecovered: BTreeMap::new(),
             leaks_unchecked: None,
             scope: scope::Scope::default(),
+            pages: pages::Pages::default(),
             namespaces: BTreeSet::new(),
             attempts: Vec::new(),
             pod_logs: None,
@@ -248,9 +258,17 @@ impl<'a> Runner<'a> {
 
     fn wait_until_healthy(&self) -> Result<()> {
         let since = Instant::now();
-        self.wait("a healthy cluster before the first fault", || {
-            let problems = Vec::from_iter(self.problems(since).into_iter().map(|problem| problem.message));
-            if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
-        })
+        let limit = self.scenario.converge_within;
+        let attempt = || {
+            let problems = self.problems(since);
+            if problems.is_empty() {
+                return Ok(());
+            }
+            self.announce_problems(&problems);
+            Err(Vec::from_iter(problems.into_iter().map(|problem| problem.message)).join("; "))
+        };
+        let timed_out =
+            |last: String| Error::deadline("a healthy cluster before the first fault", limit, printable(&last));
+        self.poll(limit, attempt)?.map_err(timed_out)
     }
 }

@@ -70,6 +70,7 @@ impl Runner<'_> {
         self.scope = self.find_scope()?;
         self.scope.survival = self.survival_rules()?;
         self.check_targets(&scenario.faults)?;
+        self.record_healthy_pages()?;
         let (reader, workloads) = (self.api.logs(), self.scope.application.clone());
         self.pod_logs = Some(PodLogs::follow(self.runtime.handle(), reader, self.observed.clone(), workloads));
         if scenario.cluster_checks {

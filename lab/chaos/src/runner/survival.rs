@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeSet, thread, time::Duration};
 
-use trellis_chaos_verdict::run::CheckRecord;
+use trellis_chaos_verdict::run::{CheckRecord, Moment};
 use trellis_proto::patience::{self, stretched};
 
-use super::Runner;
+use super::{Runner, pages};
 use crate::{
     Error, Result,
     clock::Seconds,
@@ -13,7 +13,7 @@ use crate::{
     interrupt,
     objects::Workload,
     report::printable,
-    scenario::{CheckKind, CheckSpec, DataClient, Sender, Survival, When},
+    scenario::{CheckKind, CheckSpec, DataClient, Model, Sender, Survival, When},
     survival::{DataRequests, Fate, Rules, Seen, Store, read_samples, write_samples},
 };
 
@@ -27,18 +27,25 @@ const LOOK_PERIOD: Duration = Duration::from_millis(200);
 const WINDOW: Seconds = 60.0;
 
 impl Runner<'_> {
-    /// Resolves the scenario's names of workloads. An accepted one must be exactly one of the application's.
+    /// Resolves the scenario's names of workloads. An accepted one must be exactly one of the application's, or a page.
     pub(super) fn survival_rules(&self) -> Result<Option<Rules>> {
         let Some(survival) = &self.scenario.survival else { return Ok(None) };
         let named = |name: &str| -> Vec<Workload> {
             self.scope.application.iter().filter(|workload| Survival::names(name, workload)).cloned().collect()
         };
         let mut accepted = BTreeSet::new();
+        let mut accepted_pages = BTreeSet::new();
         for name in &survival.accept {
+            if let Some(page) = self.scenario.checks.iter().position(|check| pages::is_named(check, name)) {
+                accepted_pages.insert(page);
+                continue;
+            }
             let found = named(name);
             if found.len() != 1 {
                 let all = Vec::from_iter(self.scope.application.iter().map(Survival::full_name)).join(", ");
-                let why = printable(&format!("it must name exactly one of the application's workloads: {all}"));
+                let why = printable(&format!(
+                    "it must be a --url, or name exactly one of the application's workloads: {all}"
+                ));
                 return Err(Error::Format { what: format!("cannot accept {name:?}"), why });
             }
             accepted.extend(found);
@@ -47,6 +54,7 @@ impl Runner<'_> {
         Ok(Some(Rules {
             application: survival.application.clone().unwrap_or_else(|| "the application".to_owned()),
             accepted,
+            accepted_pages,
             health_only: survival
                 .health_only
                 .iter()
@@ -57,7 +65,6 @@ impl Runner<'_> {
             fixed_limit: survival.fixed_limit,
             patience: self.scenario.converge_within.as_secs_f64(),
             reaction: (stretched(REACTION) + survival.reaction).as_secs_f64(),
-            waits: survival.wait,
             has_stated_limit: survival.has_stated_limit,
         }))
     }
@@ -71,10 +78,15 @@ impl Runner<'_> {
             self.record_fates(record);
             let deadline = self.faults[record].start + self.longest_kill(survival, record).as_secs_f64();
             let may_wait = survival.wait && !self.faults[record].lost_quorum && self.clock.now() < deadline;
-            let Some(awaited) = self.undecided(record).filter(|_| may_wait) else { return Ok(()) };
+            let Some(awaited) = self.undecided(record).filter(|_| may_wait) else { break };
             self.announce_wait(&format!("{} stays off for {awaited}", self.faults[record].nodes.join(", ")));
             thread::sleep(LOOK_PERIOD);
         }
+        if !self.faults[record].lost_quorum && !self.is_blocked(record) {
+            self.compare_pages(Moment::WhileOff)?;
+            self.record_fates(record);
+        }
+        Ok(())
     }
 
     /// A failover may take as long as its limit allows, unless a workload is known not to move.
@@ -102,16 +114,8 @@ impl Runner<'_> {
     /// What could still change the outcome.
     fn undecided(&self, record: usize) -> Option<String> {
         let fault = &self.faults[record];
-        let own = fault.impacts.iter().filter(|impact| self.scope.application.contains(&impact.workload));
-        // A replacement may never become Ready while something that it needs is down.
-        let is_blocked = self.is_blocked(record);
-        let reaction = self.scope.survival.as_ref().map_or(0.0, |rules| rules.reaction);
-        let is_on_its_way = |impact: &&Impact| match impact.fate {
-            Some(Fate::Starting) => true,
-            Some(Fate::Unnoticed | Fate::Awaited) => self.clock.now() < fault.start + reaction,
-            _ => false,
-        };
-        if let Some(starting) = own.clone().find(is_on_its_way).filter(|_| !is_blocked) {
+        let mut own = fault.impacts.iter().filter(|impact| self.scope.application.contains(&impact.workload));
+        if let Some(starting) = own.find(|impact| self.awaits_replacement(record, impact)) {
             return Some(format!("the replacement of {}", starting.workload));
         }
         let mut checks = self.checks_of(When::During).into_iter();
@@ -126,12 +130,28 @@ impl Runner<'_> {
         let is_open = |requests: &DataRequests| {
             let CheckRecord { spec, samples, dependencies, .. } = &requests.record;
             let others = samples.iter().filter(|one| one.node.is_none_or(|node| !off.contains(&node)));
-            let seen = Seen::of(spec, others, since..now);
-            let is_needed = spec.kind == CheckKind::Writes || seen.last_failure.is_some();
-            is_needed && !seen.is_decided(fault, dependencies)
+            !Seen::of(spec, others, since.max(Seen::start(spec, fault))..now).is_decided(fault, dependencies)
         };
         let open = self.data_requests(since).into_iter().find(is_open)?;
         Some(format!("the {} to work again", open.record.spec.name))
+    }
+
+    fn awaits_replacement(&self, record: usize, impact: &Impact) -> bool {
+        let Some(rules) = &self.scope.survival else { return false };
+        let is_blocked = self.is_blocked(record);
+        // A site may never become Ready while its database is down.
+        let is_checked = self.scope.checks.iter().chain(&self.scope.data).any(|one| one.contains(&impact.workload));
+        if is_blocked && is_checked && impact.has_unready_replacement() {
+            return false;
+        }
+        let is_needed = impact.is_absent() && !rules.accepted.contains(&impact.workload);
+        let is_early = self.clock.now() < self.faults[record].start + rules.reaction;
+        match impact.fate {
+            Some(Fate::Starting) => is_needed || !is_blocked,
+            Some(Fate::Failing(_)) => is_needed,
+            Some(Fate::Unnoticed | Fate::Awaited) => is_needed || (is_early && !is_blocked),
+            Some(Fate::Reduced | Fate::Replaced | Fate::Stuck(_)) | None => false,
+        }
     }
 
     /// The writes and the reads of each data check that started at or after `since`.
@@ -177,7 +197,10 @@ impl Runner<'_> {
                 }
             };
             all.push(requests(write_samples(history, &writes, &nodes, since), writes));
-            all.push(requests(read_samples(history, &nodes, since), reads));
+            // In the other models, a client reads in turn with its writes.
+            if check.model == Model::Set {
+                all.push(requests(read_samples(history, &self.faults, &nodes, since), reads));
+            }
         });
         all
     }
@@ -194,7 +217,7 @@ impl Runner<'_> {
     }
 
     /// Their indexes in the topology.
-    fn nodes_off(&self) -> Vec<usize> {
+    pub(super) fn nodes_off(&self) -> Vec<usize> {
         let active = self.faults.iter().filter(|fault| fault.end.is_none());
         active.flat_map(|fault| &fault.nodes).flat_map(|node| self.lab.topology().index(node)).collect()
     }

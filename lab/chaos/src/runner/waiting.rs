@@ -1,10 +1,20 @@
 //! Says what a test is waiting for.
 
-use std::time::{Duration, Instant};
+use std::{
+    net::Ipv4Addr,
+    time::{Duration, Instant},
+};
+
+use trellis_model::k8s_openapi::api::core::v1::Node;
 
 use super::Runner;
 use crate::{
-    checks::convergence, environment::host, job::Job, objects::Workload, record::FaultKind, report::printable,
+    checks::convergence::{self, Problem},
+    environment::host,
+    job::Job,
+    objects::{self, CANARY_NAMESPACE, Workload},
+    report::printable,
+    scenario::Probe,
 };
 
 /// A shorter wait prints nothing.
@@ -69,29 +79,58 @@ impl Runner<'_> {
         }
     }
 
+    /// Shows the first of the problems that concerns the user. Those of the test's own Pods are only summed up.
+    pub(super) fn announce_problems(&self, problems: &[Problem]) {
+        let problem = problems.iter().find(|problem| !problem.is_of_test);
+        self.announce_wait(problem.map_or("the test's own Pods", |problem| &problem.message));
+    }
+
+    /// Asks only about the application, because the test's own Pods have faults on purpose.
     fn ask_why(&self) -> Option<Job> {
-        // It would advise starting the node that the test keeps off.
-        let is_node_off = self.faults.iter().any(|fault| fault.kind == FaultKind::Kill && fault.end.is_none());
-        if self.lab.kubectl().is_some() || is_node_off {
+        if self.lab.kubectl().is_some() || self.has_faulty_node() {
             return None;
         }
         let unready = convergence::workload_problems(&self.watched(&self.observed.lock().history.objects));
-        let command = match unready.as_slice() {
-            // Examining everything probes healthy Pods too, which must not disturb a running test.
-            [] | [_, _, ..] if self.faults.is_empty() && (!unready.is_empty() || self.data.stages().is_empty()) => {
-                // The test's own Pods have faults on purpose.
-                let listed = self.scenario.survival.as_ref().and_then(|survival| survival.workloads.first());
-                match listed.and_then(|workload| workload.split_once('/')) {
-                    Some((namespace, _)) if unready.is_empty() => host::cli(self.lab, &["why", "-n", namespace]),
-                    _ => host::cli(self.lab, &["why", "-A"]),
-                }
-            }
-            [] => return None,
-            [(Workload { kind, namespace, name }, _), ..] => {
+        let is_relevant = |workload: &Workload| {
+            let application = &self.scope.application;
+            workload.namespace != CANARY_NAMESPACE && (application.is_empty() || application.contains(workload))
+        };
+        let command = match unready.iter().find(|(workload, _)| is_relevant(workload)) {
+            Some((Workload { kind, namespace, name }, _)) => {
                 host::cli(self.lab, &["why", "-n", namespace, &format!("{}/{name}", kind.to_lowercase())])
             }
+            // Examining a Namespace probes healthy Pods too, and the clients of data checks are among them.
+            None if self.faults.is_empty() && self.data.stages().is_empty() => {
+                host::cli(self.lab, &["why", "-n", &self.namespace_of_application()?])
+            }
+            None => return None,
         };
         Job::start(command).ok()
+    }
+
+    /// Whether `why` would advise repairing what the test has broken. A VM is not Ready until long after its start.
+    fn has_faulty_node(&self) -> bool {
+        let observed = self.observed.lock();
+        let is_ready = |name: &String| {
+            observed.history.objects.get::<Node>("", name).is_none_or(|node| objects::has_condition(node, "Ready"))
+        };
+        let mut unconverged = self.faults.iter().filter(|fault| fault.converged.is_none());
+        unconverged.any(|fault| !fault.nodes.is_empty() && (fault.end.is_none() || !fault.nodes.iter().all(is_ready)))
+    }
+
+    fn namespace_of_application(&self) -> Option<String> {
+        let listed = self.scenario.survival.as_ref().and_then(|survival| survival.workloads.first());
+        if let Some((namespace, _)) = listed.and_then(|workload| workload.split_once('/')) {
+            return Some(namespace.to_owned());
+        }
+        // A Service that leads to no Pod has no dependencies, so the host is all that is known.
+        let requested = self.scenario.checks.iter().find_map(|check| match &check.probe {
+            Probe::Request(request) if request.host.parse::<Ipv4Addr>().is_err() => {
+                Some(request.host.split('.').nth(1).unwrap_or("default"))
+            }
+            Probe::Request(_) | Probe::Command { .. } => None,
+        });
+        requested.map(str::to_owned).or_else(|| self.namespaces.first().cloned())
     }
 }
 

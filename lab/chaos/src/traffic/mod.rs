@@ -74,7 +74,16 @@ impl Recorded {
             }
             _ => {}
         }
-        self.samples.push(Sample { check, node, start, latency, error, wrong_answer, wrong_status });
+        self.samples.push(Sample {
+            check,
+            node,
+            start,
+            latency,
+            error,
+            wrong_answer,
+            wrong_status,
+            lacks_values: false,
+        });
     }
 
     /// A success from before a node's restart does not show that its requests work now.
@@ -213,6 +222,7 @@ impl<'a> Traffic<'a> {
                 timeout: check.timeout,
                 hang_limit: check.spec().hang_limit(nodes.len()),
                 max_in_flight: self.scenario.max_in_flight(check, nodes.len()),
+                reports_body: false,
             }),
             Probe::Command { .. } => None,
         };
@@ -248,6 +258,7 @@ impl<'a> Traffic<'a> {
                     timeout: check.timeout,
                     hang_limit: Duration::ZERO,
                     max_in_flight: None,
+                    reports_body: check.same_body,
                 };
                 let config = Config { streams: vec![stream], listen: None, ..self.config(None) };
                 let (node, command) = self.client(check.is_sent_by_nodes().then_some(node))?;

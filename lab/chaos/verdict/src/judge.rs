@@ -29,7 +29,7 @@ impl Run {
             outcome.notes.extend_from_slice(notes);
             application.push(outcome);
         }
-        application.extend(self.replacement_p99.map(|limit| outages::judge_replacements(faults, duration, limit)));
+        application.extend(self.judge_replacements());
         application.extend(self.judge_unready());
         let logs = self.pod_logs.iter().cloned().map(|(log, lines)| ContainerLog { lines, ..log });
         let mut report = Report {
@@ -52,9 +52,16 @@ impl Run {
             input: self,
             ..Report::default()
         };
+        report.run.extend(report.judge_untested());
         report.link_dependencies();
         resilience::judge(&mut report);
         report
+    }
+
+    fn judge_replacements(&self) -> Option<Outcome> {
+        let outcome = outages::judge_replacements(&self.faults, self.duration, self.replacement_p99?);
+        // A percentile of only some of the faults proves nothing.
+        Some(if self.error.is_some() { Outcome::not_run(&outcome.name, "the test ended early") } else { outcome })
     }
 
     fn judge_unready(&self) -> Option<Outcome> {

@@ -48,6 +48,32 @@ pub struct Run {
     /// With `survival`, the application's workloads that were not Ready again after the last kill.
     #[serde(default)]
     pub unready: Vec<Unready>,
+    #[serde(default)]
+    pub pages: Pages,
+}
+
+/// The checks with `same_body`, by their indexes.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Pages {
+    /// Their body was the same in all healthy requests.
+    pub compared: BTreeSet<usize>,
+    pub varying: BTreeSet<usize>,
+    pub changes: Vec<PageChange>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PageChange {
+    pub check: usize,
+    pub fault: usize,
+    pub moment: Moment,
+    /// A clause that quotes both versions.
+    pub difference: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Moment {
+    WhileOff,
+    AfterReturn,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -100,18 +126,18 @@ pub struct Rules {
     pub application: String,
     /// The workloads that may be down for as long as their node is.
     pub accepted: BTreeSet<Workload>,
-    /// Those of which the checks see only a health endpoint or a port.
+    /// The checks whose bodies may change, by their indexes.
+    #[serde(default)]
+    pub accepted_pages: BTreeSet<usize>,
+    /// The workloads of which the checks see only a health endpoint or a port.
     pub health_only: BTreeSet<Workload>,
     pub left_out: Vec<String>,
-    /// Whether `max_outage` alone judges the length of an outage.
+    /// Whether `max_outage` also limits the start of a single replica on another node.
     pub fixed_limit: bool,
     /// The longest that a node stays off for a replacement.
     pub patience: Seconds,
     /// How long the cluster may take to create a replacement.
     pub reaction: Seconds,
-    /// Whether the test chose how long each node was off.
-    #[serde(default)]
-    pub waits: bool,
     /// Whether the user chose `max_outage`.
     #[serde(default)]
     pub has_stated_limit: bool,

@@ -50,7 +50,7 @@ pub fn three_replicas(cluster: &mut Cluster) -> Outcome {
     cluster.api.apply(&web::service("survivor")).unwrap();
     cluster.api.apply(&web::deployment("survivor", 3)).unwrap();
     // The limits are generous, because the machine may be loaded.
-    let line = "kill-nodes --url http://survivor.default/ --rounds 3 --down 3s --timeout 3s --max-outage 20s";
+    let line = "kill-nodes --url http://survivor.default/ --rounds 3 --timeout 3s --max-outage 20s";
     let ran = chaos(cluster, &line.split(' ').collect::<Vec<_>>());
     assert_eq!(ran.code, 0, "{}{}", ran.stderr, ran.stdout);
     assert!(ran.stderr.contains("[3/3] kill n") && ran.stdout.contains("PASSED: kill-nodes, seed 7"), "{ran:?}");

@@ -162,7 +162,7 @@ fn replay(cluster: &mut Cluster) -> Outcome {
     cluster.import_web_image();
     cluster.api.apply(&web::service("replayed")).unwrap();
     cluster.api.apply(&web::deployment("replayed", 3)).unwrap();
-    let flags = "--rounds 3 --down 1500ms --timeout 3s --max-outage 20s --no-cluster-checks";
+    let flags = "--rounds 3 --timeout 3s --max-outage 20s --no-cluster-checks";
     chaos(cluster, &format!("kill-nodes --url http://replayed.default/ {flags} --report original"), 0);
     let ran = chaos(cluster, "replay original", 0);
     assert!(ran.stdout.contains("does not carry over"), "{}", ran.stdout);

@@ -163,23 +163,29 @@ fn commands(cluster: &mut Cluster) -> Outcome {
     images::import(cluster, &[images::redis("redis:7.0")]);
     cluster.apply("store.yaml", &STORE.replace("PASSWORD", PASSWORD));
     cluster.wait_ready("store", "app=db", 1);
-    let test = |write: &str, read: &str| {
+    let test = |rounds: &str, write: &str, read: &str| {
         let [write, read] = [write, read].map(|command| format!("redis-cli -e -h db -a {PASSWORD} {command}"));
-        let flags = "kill-nodes --namespace store --accept db --allow-writes --image-of db --rounds 1 --header Cookie:cookie-of-a-login";
-        chaos(cluster, &Vec::from_iter(flags.split(' ').chain(["--write", &write, "--read", &read])), &[])
+        let flags =
+            "kill-nodes --namespace store --accept db --allow-writes --image-of db --header Cookie:cookie-of-a-login";
+        chaos(
+            cluster,
+            &Vec::from_iter(flags.split(' ').chain(["--rounds", rounds, "--write", &write, "--read", &read])),
+            &[],
+        )
     };
     for (write, read, error) in [
         ("NOSUCH $VALUE", "SMEMBERS a", "unknown command"),
         ("SADD b $VALUE", "ECHO 'an empty page'", "it printed an empty page"),
         ("SADD c $VALUE", "SPOP c 1000", "it must print all of them each time"),
     ] {
-        let ran = test(write, read);
+        let ran = test("1", write, read);
         assert!(ran.code == 2 && ran.stderr.contains(error) && !ran.stderr.contains("[1/1]"), "{ran:?}");
     }
-    let paged = test("LPUSH d $VALUE", "LRANGE d 0 19");
+    let paged = test("1", "LPUSH d $VALUE", "LRANGE d 0 19");
     assert!(paged.code == 2 && paged.stdout.contains("cannot tell one page from lost data"), "{paged:?}");
 
-    let ran = test("SADD e $VALUE", "SMEMBERS e");
+    // A pass needs the kill of the store's node.
+    let ran = test("5", "SADD e $VALUE", "SMEMBERS e");
     assert_eq!(ran.code, 0, "{}{}", ran.stderr, ran.stdout);
     let report = cluster.folder().join("chaos-report");
     let found =

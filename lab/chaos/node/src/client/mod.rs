@@ -72,6 +72,8 @@ pub struct Stream {
     pub hang_limit: Duration,
     #[serde(default)]
     pub max_in_flight: Option<usize>,
+    #[serde(default)]
+    pub reports_body: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -167,7 +169,12 @@ async fn send_requests(stream: Stream, dns: Option<Ipv4Addr>, epoch: Option<Inst
             let (resolver, pool, stream) = &*shared;
             let start = Instant::now();
             pending.lock().insert(start);
-            let result = request::send(&stream.request, resolver, pool, stream.timeout).await;
+            let mut result = request::send(&stream.request, resolver, pool, stream.timeout).await;
+            if let Ok(Some(answer)) = &mut result
+                && !stream.reports_body
+            {
+                answer.body = None;
+            }
             let failure = result.as_ref().err();
             let mut pending = pending.lock();
             pending.remove(&start);

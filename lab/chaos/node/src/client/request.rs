@@ -23,12 +23,15 @@ use crate::{
 
 const MAX_PATH_CHARS: usize = 200;
 
-/// What a check can expect of an HTTP response, apart from its body.
+/// What a check can expect of an HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
     pub status: u16,
     /// The path to which it redirects, without the parameters and the query, which may hold credentials.
     pub redirect: Option<String>,
+    /// A client reports it only if its stream says so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub body: Option<String>,
 }
 
 impl Answer {
@@ -43,7 +46,7 @@ impl Answer {
             };
             path.chars().take(MAX_PATH_CHARS).collect()
         });
-        Self { status: response.status().as_u16(), redirect }
+        Self { status: response.status().as_u16(), redirect, body: None }
     }
 
     fn check(&self, http: &Http) -> Result<(), Failure> {
@@ -166,7 +169,7 @@ pub(super) async fn exchange(
     let body = client::text(response).await.map_err(no_answer)?;
     match &http.contains {
         Some(expected) if !body.contains(expected) => Err(Failure::Body(expected.clone())),
-        _ => Ok(answer),
+        _ => Ok(Answer { body: Some(body), ..answer }),
     }
 }
 

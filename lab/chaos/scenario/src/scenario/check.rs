@@ -44,6 +44,8 @@ pub struct Check {
     pub from: Origin,
     /// A single failure is a violation.
     pub invariant: bool,
+    /// Each kill must leave the response's body as it was.
+    pub same_body: bool,
     pub interval: Duration,
     pub timeout: Duration,
     pub max_outage: Duration,
@@ -141,6 +143,7 @@ pub(super) struct CheckTable {
     status: Option<Spanned<u16>>,
     redirect: Option<Spanned<Redirect>>,
     contains: Option<Spanned<String>>,
+    same_body: Option<Spanned<bool>>,
     keep_alive: Option<Spanned<bool>>,
     har: Option<Spanned<Recorded>>,
     tcp: Option<Spanned<String>>,
@@ -187,6 +190,7 @@ impl Source<'_> {
             when: table.when,
             from,
             invariant: table.invariant,
+            same_body: value(&table.same_body).unwrap_or(false),
             interval: time_or(table.interval, interval),
             timeout: table.timeout.map_or(time_or(None, timeout).min(max_timeout), |time| time.0),
             max_outage: time_or(value(&table.max_outage).or(expect.max_outage), DEFAULT_MAX_OUTAGE),
@@ -253,6 +257,7 @@ impl Source<'_> {
             ("har", span(&table.har), http),
             ("status", span(&table.status), http),
             ("redirect", span(&table.redirect), http),
+            ("same_body", span(&table.same_body), http),
             ("body", span(&table.body), with_body),
             ("contains", span(&table.contains), with_body),
             ("headers", span(&table.headers), any),

@@ -175,6 +175,10 @@ impl Scenario {
         let invalid = |why: String| Error::Format { what: path.display().to_string(), why };
         scenario.validate_size().map_err(invalid)?;
         for (index, check) in scenario.checks.iter().enumerate() {
+            if check.same_body && (scenario.survival.is_none() || check.when != When::During) {
+                let why = "`same_body` needs [survival], and a check with when = \"during\"";
+                return Err(source.error(table.check[index].span(), why));
+            }
             if scenario.checks[..index].iter().any(|earlier| earlier.name == check.name) {
                 return Err(source.error(table.check[index].span(), format!("duplicate check name {:?}", check.name)));
             }

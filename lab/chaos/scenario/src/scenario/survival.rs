@@ -20,13 +20,13 @@ pub struct Survival {
     pub application: Option<String>,
     /// They belong to the application even if no check depends on them.
     pub workloads: Vec<String>,
-    /// They may be down for as long as their node is.
+    /// They may be down for as long as their node is. A URL is that of a page whose body may change.
     pub accept: Vec<String>,
     /// The checks see only their health endpoint or port.
     pub health_only: Vec<String>,
     /// The checks that could not be used, each with the reason.
     pub left_out: Vec<String>,
-    /// Whether `max_outage` alone judges the length of an outage, as it does when `[expect]` states it.
+    /// Whether `max_outage` also limits the start of a single replica elsewhere, as it does when `[expect]` states it.
     pub fixed_limit: bool,
     /// Whether a node stays off beyond its fault's duration, until the outcome is known.
     pub wait: bool,

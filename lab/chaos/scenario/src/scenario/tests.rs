@@ -74,6 +74,7 @@ fn errors_name_the_line_and_the_cause() {
             7,
             "cannot be set with keep_alive",
         ),
+        (format!("{kill}[[check]]\nhttp = 'http://a/'\nsame_body = true"), 4, "`same_body` needs [survival]"),
         (format!("{kill}[[check]]\ncommand = []"), 5, "empty"),
         (format!("{kill}[[check]]\ntcp = 'db:1'\nwhen = 'later'"), 6, "expected one of `before`, `during`, `after`"),
         (format!("{kill}[[check]]\ntcp = 'db:1'\nbody = 'a'"), 6, "`body` applies only to an http or websocket"),

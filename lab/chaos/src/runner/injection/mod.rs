@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use trellis_chaos_verdict::run::Moment;
 use trellis_model::k8s_openapi::api::core::v1::Node;
 use trellis_proto::patience::stretched;
 
@@ -261,6 +262,7 @@ impl<'a> Runner<'a> {
                 self.callers.lock().forget(&node);
             }
         }
+        self.faults[record].injected = Some(self.clock.now());
         batch.running[index].phase = Phase::InEffect { until: self.clock.now() + self.faults[record].planned };
         batch.running[index].maintained = self.clock.now();
         Ok(())
@@ -446,8 +448,8 @@ impl<'a> Runner<'a> {
         let (mut stable_since, mut last) = (None, Vec::new());
         let mut attempt = || {
             let (problems, now) = (self.problems(since), self.clock.now());
-            if let Some(problem) = problems.first() {
-                self.announce_wait(&problem.message);
+            if !problems.is_empty() {
+                self.announce_problems(&problems);
                 (stable_since, last) = (None, problems);
                 return Err(());
             }
@@ -466,6 +468,7 @@ impl<'a> Runner<'a> {
         };
         self.wait_for_recovery()?;
         self.wait_for_writes()?;
+        self.compare_pages(Moment::AfterReturn)?;
         let first = self.faults.iter().find(|fault| fault.converged.is_none()).map_or(at, |fault| fault.start);
         let end = self.healed();
         self.faults.iter_mut().for_each(|fault| fault.converged = fault.converged.or(Some(at)));

@@ -51,6 +51,9 @@ pub struct FaultRecord {
     /// They appear among the report's notes.
     pub notes: Vec<String>,
     pub start: Seconds,
+    /// When its injection was complete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub injected: Option<Seconds>,
     /// When the test began to undo it, which can take long for a machine that boots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undo_started: Option<Seconds>,

@@ -32,12 +32,15 @@ pub struct Sample {
     /// That of an HTTP response which the check did not expect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wrong_status: Option<u16>,
+    /// A read of a data check was answered, but without some acknowledged values.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_values: bool,
 }
 
 impl Sample {
-    /// Whether it failed with a status that is not a server error, such as a redirect to a login page.
+    /// Whether it failed with an answer that is not a server error, such as a redirect to a login page.
     pub fn is_other_answer(&self) -> bool {
-        self.wrong_status.is_some_and(|status| status < 500)
+        self.lacks_values || self.wrong_status.is_some_and(|status| status < 500)
     }
 
     pub fn overlaps(&self, time: &Range<Seconds>) -> bool {

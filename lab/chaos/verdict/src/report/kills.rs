@@ -17,6 +17,8 @@ use crate::{
 
 /// A headline names this many nodes or workloads of one kind, and counts the rest.
 const MAX_NAMED: usize = 5;
+/// The report's page explains this many kills before it lists all.
+const MAX_OPENING_KILLS: usize = 3;
 const NETWORK_DISKS: &str =
     "To test with network disks, save its data, run `trellis-lab storage network`, and create the claim again.";
 
@@ -43,6 +45,9 @@ pub(super) struct Line<'a> {
     why: String,
     /// What the checks saw, and the flags that change the result.
     detail: String,
+    /// The same texts, as the report's page opens with them.
+    #[serde(skip)]
+    sections: [(&'static str, String); 3],
 }
 
 struct Writer<'a> {
@@ -53,11 +58,8 @@ struct Writer<'a> {
 impl Report {
     pub(super) fn answer(&self) -> Option<Answer<'_>> {
         let writer = Writer { report: self, rules: self.input.survival.as_ref()? };
-        let tested = self.kills.iter().filter(|kill| kill.outcome != KillOutcome::NoQuorum);
-        let tested: BTreeSet<&Workload> = tested.flat_map(|kill| &kill.workloads).collect();
-        let untested = self.workloads.iter().filter(|one| one.kind != "Job" && !tested.contains(one)).collect();
-        let line = |kill| Line { kill, summary: summary(kill), why: writer.why(kill), detail: writer.detail(kill) };
-        let kills = self.kills.iter().map(line).collect();
+        let untested = self.untested();
+        let kills = self.kills.iter().map(|kill| writer.line(kill)).collect();
         Some(Answer { headline: writer.headline(&untested), kills, untested, next_step: writer.next_step() })
     }
 }
@@ -67,7 +69,7 @@ impl Answer<'_> {
         let node_width = self.kills.iter().map(|line| line.kill.node.len()).max().unwrap_or(0);
         let summary_width = self.kills.iter().map(|line| line.summary.len()).max().unwrap_or(0);
         let mut lines = vec![format!("{}: {}", verdict.word(), self.headline)];
-        for Line { kill, summary, why, detail } in &self.kills {
+        for Line { kill, summary, why, detail, .. } in &self.kills {
             let (first, second) = if why.is_empty() { (detail, why) } else { (why, detail) };
             let line = format!("  {:node_width$}  {summary:summary_width$}   {first}", kill.node);
             lines.push(line.trim_end().to_owned());
@@ -90,7 +92,11 @@ impl Answer<'_> {
             format!("{}<td class=\"{class}\">{summary}</td>{}", cells(&[&kill.node]), cells(&[&line.explanation()]))
         };
         let next_step = self.next_step.as_deref().map(|text| format!("<p>{}</p>", escape(text)));
-        table("kills", &["Node", "Outcome", "Why"], self.kills.iter().map(row)) + &next_step.unwrap_or_default()
+        let with_status = |status| self.kills.iter().filter(move |line| line.kill.status == status);
+        let worst = with_status(Status::Failed).chain(with_status(Status::NotRun)).take(MAX_OPENING_KILLS);
+        let opening: String = worst.map(Line::html).collect();
+        let all = table("kills", &["Node", "Outcome", "Why"], self.kills.iter().map(row));
+        opening + &all + &next_step.unwrap_or_default()
     }
 
     pub fn outcomes(&self) -> Vec<Outcome> {
@@ -110,6 +116,13 @@ impl Answer<'_> {
 }
 
 impl Line<'_> {
+    fn html(&self) -> String {
+        let sections = self.sections.iter().filter(|(_, text)| !text.is_empty());
+        let paragraphs: String =
+            sections.map(|(title, text)| format!("<p><b>{title}:</b> {}</p>", escape(text))).collect();
+        format!("<div class=\"violation\"><b>{}: {}</b>{paragraphs}</div>\n", escape(&self.kill.node), self.summary)
+    }
+
     fn explanation(&self) -> String {
         format!("{} {}", self.why, self.detail).trim().to_owned()
     }
@@ -134,6 +147,10 @@ pub fn write_flags(site: Option<&str>, workload: Option<&Workload>) -> String {
     }
     let name = workload.map_or("WORKLOAD".to_owned(), |one| format!("{}/{}", one.kind.to_lowercase(), one.name));
     format!("--allow-writes --image-of {name} --write 'CLIENT SAVE $VALUE' --read 'CLIENT LIST'")
+}
+
+fn join(sentences: impl IntoIterator<Item = String>) -> String {
+    Vec::from_iter(sentences.into_iter().filter(|sentence| !sentence.is_empty())).join(" ")
 }
 
 /// Every check that failed.
@@ -173,34 +190,53 @@ impl Writer<'_> {
         list(workloads.into_iter().map(|workload| self.name(workload)))
     }
 
+    fn pages<'i>(&self, checks: impl IntoIterator<Item = &'i usize>) -> Option<String> {
+        list(checks.into_iter().map(|index| self.report.input.checks[*index].spec.name.clone()))
+    }
+
     fn nodes(&self, is_wanted: impl Fn(&Kill) -> bool) -> BTreeSet<String> {
         let kills = self.report.kills.iter().filter(|kill| is_wanted(kill));
         kills.flat_map(|kill| self.report.faults[kill.fault].nodes.clone()).collect()
     }
 
-    fn why(&self, kill: &Kill) -> String {
-        let explain = |Cause { workload, reason, remedy, .. }: &Cause| match kill.status {
-            Status::Failed => format!("{}: {reason}. {remedy}", self.name(workload)),
-            Status::Passed | Status::NotRun => format!("{}: {reason}.", self.name(workload)),
-        };
-        Vec::from_iter(kill.causes.iter().map(explain)).join(" ")
+    fn line<'k>(&self, kill: &'k Kill) -> Line<'k> {
+        let reason = |cause: &Cause| format!("{}: {}.", self.name(&cause.workload), cause.reason);
+        let remedy = |cause: &Cause| if kill.status == Status::Failed { cause.remedy.clone() } else { String::new() };
+        let why = join(kill.causes.iter().flat_map(|cause| [reason(cause), remedy(cause)]));
+        let seen = self.seen(kill);
+        let mut advice = vec![self.advice(kill), self.page_advice(kill)];
+        if self.could_use_network_disks(kill) {
+            advice.push(NETWORK_DISKS.to_owned());
+        }
+        let advice = join(advice);
+        let detail = join([seen.clone(), advice.clone()]);
+        let sections = [
+            ("Cause", join(kill.causes.iter().map(reason))),
+            ("Advice", join(kill.causes.iter().map(remedy).chain([advice]))),
+            ("Seen", seen),
+        ];
+        Line { kill, summary: summary(kill), why, detail, sections }
     }
 
-    fn detail(&self, kill: &Kill) -> String {
+    fn seen(&self, kill: &Kill) -> String {
         let mut sentences = Vec::new();
         if kill.outcome > KillOutcome::DataGone || kill.status == Status::Failed {
             sentences.push(kill.evidence.clone());
         }
         sentences.push(failures(kill));
-        sentences.push(self.advice(kill));
-        if self.could_use_network_disks(kill) {
-            sentences.push(NETWORK_DISKS.to_owned());
+        let unobserved = self.names(kill.unobserved.iter().map(|cause| &cause.workload));
+        sentences.extend(unobserved.map(|names| format!("No check noticed that {names} had no Ready Pod.")));
+        join(sentences)
+    }
+
+    fn page_advice(&self, kill: &Kill) -> String {
+        let unaccepted = kill.changed_pages.difference(&self.rules.accepted_pages);
+        let names = unaccepted.map(|index| &self.report.input.checks[*index].spec.name);
+        let flags = join(names.map(|name| format!("--accept '{}'", name.replace('\'', r"'\''"))));
+        if flags.is_empty() || kill.status != Status::Failed {
+            return String::new();
         }
-        for Cause { workload, reason, .. } in &kill.unobserved {
-            sentences.push(format!("{} was down meanwhile, which no check noticed: {reason}.", self.name(workload)));
-        }
-        sentences.retain(|sentence| !sentence.is_empty());
-        sentences.join(" ")
+        format!("To allow this change, pass {flags}.")
     }
 
     /// Whether a local volume has failed the kill, in a lab.
@@ -220,9 +256,12 @@ impl Writer<'_> {
         let flag = |one: &Workload| format!("--accept {}{}/{}", self.prefix(one), one.kind.to_lowercase(), one.name);
         let flags = Vec::from_iter(BTreeSet::from_iter(unaccepted.map(flag)));
         match kill.outcome {
-            KillOutcome::PartlyAffected | KillOutcome::FailedOver | KillOutcome::TooShort if kill.accepted => {
+            KillOutcome::PartlyAffected | KillOutcome::FailedOver | KillOutcome::TooShort | KillOutcome::NoQuorum
+                if kill.accepted =>
+            {
                 "This outage is accepted.".to_owned()
             }
+            KillOutcome::ChangedAfterwards if kill.accepted => "This change is accepted.".to_owned(),
             KillOutcome::DataGone if kill.accepted => "This loss is accepted.".to_owned(),
             KillOutcome::DataGone if kill.status == Status::Failed => {
                 format!("To allow this loss, pass {}.", flags.join(" "))
@@ -244,11 +283,11 @@ impl Writer<'_> {
             KillOutcome::TooShort if self.report.error.is_none() => {
                 "Keep the node off for longer, with --down or --converge-within.".to_owned()
             }
+            KillOutcome::DownUntilReturned if kill.accepted && kill.outage == 0.0 => {
+                "This outage is accepted.".to_owned()
+            }
             KillOutcome::DownUntilReturned if kill.accepted => {
                 format!("This outage of {:.1} s is accepted.", kill.outage)
-            }
-            KillOutcome::DownUntilReturned if kill.status == Status::Passed => {
-                format!("Its {:.1} s are within the limit, but a longer loss would not be.", kill.outage)
             }
             KillOutcome::DownUntilReturned if !flags.is_empty() => {
                 format!("To allow this outage, pass {}.", flags.join(" "))
@@ -321,6 +360,7 @@ impl Writer<'_> {
         let clauses = [
             self.names(wiped).map(|names| format!("the data of {names} is gone")),
             passed_as(KillOutcome::DownUntilReturned).map(|nodes| format!("it is DOWN without {nodes}")),
+            self.pages(kills.iter().flat_map(|kill| &kill.changed_pages)).map(|names| format!("changed: {names}")),
             slowest.map(|seconds| format!("requests fail for up to {seconds:.1} s")),
             list(partly).map(|names| format!("failed for a while: {names}")),
             passed_as(KillOutcome::TooShort).map(|nodes| format!("too short to tell: {nodes}")),
@@ -329,6 +369,8 @@ impl Writer<'_> {
             self.names(untested.iter().copied()).map(|names| format!("untested: {names}")),
             self.names(unobserved).map(|names| format!("down, but not checked: {names}")),
             self.names(&self.rules.health_only).map(health_only),
+            self.pages(&self.report.input.pages.varying)
+                .map(|names| format!("not compared, because it varies: {names}")),
             self.has_passed_without_writes().then(|| "no write was checked".to_owned()),
         ];
         clauses.into_iter().flatten().collect()

@@ -1,6 +1,7 @@
 //! The result of a test, as text, HTML, JSON and JUnit XML.
 
 mod calls;
+mod claims;
 mod cycle;
 mod dependencies;
 mod evidence;
@@ -51,9 +52,9 @@ use crate::{
 pub enum Verdict {
     /// Every expectation held.
     Passed,
-    /// An expectation was violated.
+    /// An expectation was violated, whatever failed later.
     Failed,
-    /// The test was interrupted, or a fault or a check could not run.
+    /// The test could not tell, as when it was interrupted, or a fault or a check could not run.
     Incomplete,
 }
 
@@ -215,12 +216,13 @@ impl Report {
     /// A check that could not run never lets the test pass.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
-        let statuses = || self.outcomes().map(|one| one.status).chain(self.kills.iter().map(|kill| kill.status));
-        let any = |status| statuses().any(|found| found == status);
-        match self.error {
-            None if any(Status::Failed) => Verdict::Failed,
-            None if !any(Status::NotRun) => Verdict::Passed,
-            _ => Verdict::Incomplete,
+        let mut statuses = self.outcomes().map(|one| one.status).chain(self.kills.iter().map(|kill| kill.status));
+        if self.has_proved_violation() {
+            Verdict::Failed
+        } else if self.error.is_none() && statuses.all(|status| status == Status::Passed) {
+            Verdict::Passed
+        } else {
+            Verdict::Incomplete
         }
     }
 

@@ -1,8 +1,8 @@
 //! What a verdict does not cover.
 
-use super::{Report, Verdict};
+use super::{Report, Verdict, kills::list};
 use crate::{
-    outcome::Status,
+    check::CheckKind,
     record::{FaultKind, FaultRecord, Gap, OffDiskPath, Timing},
 };
 
@@ -28,8 +28,8 @@ impl Report {
         if self.faults.iter().any(|fault| fault.intercepted_calls == Some(0)) {
             caveats.push("a fault affected no system call");
         }
-        if self.error.is_some() && self.outcomes().any(|outcome| outcome.status == Status::Failed) {
-            caveats.push("a check had already failed");
+        if self.error.is_some() && self.verdict() == Verdict::Failed {
+            caveats.push("the test ended early");
         }
         caveats
     }
@@ -37,6 +37,7 @@ impl Report {
     pub(super) fn notes(&self) -> Vec<String> {
         let left_out = self.input.survival.iter().flat_map(|rules| &rules.left_out);
         let mut notes: Vec<String> = left_out.map(|check| format!("Not checked: {check}")).collect();
+        notes.extend(self.uncompared_pages());
         for outcome in self.outcomes() {
             notes.extend(outcome.notes.iter().map(|note| format!("{}: {note}", outcome.name)));
         }
@@ -107,6 +108,18 @@ impl Report {
             Timing::Trellis => {}
         }
         notes
+    }
+
+    fn uncompared_pages(&self) -> Option<String> {
+        self.input.survival.as_ref()?;
+        let checks = self.input.checks.iter().enumerate();
+        let pages = checks.filter(|(_, check)| check.spec.kind == CheckKind::Request && check.one_time.is_none());
+        let uncompared = pages.filter(|(index, _)| !self.input.pages.compared.contains(index));
+        let names = list(uncompared.map(|(_, check)| check.spec.name.clone()))?;
+        Some(format!(
+            "These pages were not compared with their healthy content: {names}. Name a page that shows your data, and \
+             does not vary, with --url."
+        ))
     }
 
     /// The faults that touched none of the application's Pods, with their indexes.

@@ -21,6 +21,7 @@ use crate::{
     impact,
     objects::{Objects, fixtures},
     outages::tests::{check, kill, nodes, samples},
+    outcome::{Limit, Violation},
     record::{Gap, Proof, Reason},
 };
 
@@ -255,7 +256,21 @@ fn every_format_gives_the_real_duration_of_a_fault() {
         assert!(text.contains("for 3.0 s of 10.0 s. Gap on Pod shop/db-0 from 13.0 s to 20.0 s"), "{text}");
     }
     let interrupted = Report { error: Some("interrupted".to_owned()), ..report };
-    assert!(interrupted.verdict_line().ends_with("; a fault had gaps; a check had already failed"));
+    assert!(interrupted.verdict_line().ends_with("; a fault had gaps; the test ended early"));
+}
+
+#[test]
+fn a_later_error_hides_no_violation_that_it_cannot_have_caused() {
+    let verdict = |limit, failed_fault_at| {
+        let violation = Violation { limit, until: Some(20.0), ..Violation::at(10.0, String::new()) };
+        let failed = FaultRecord { start: failed_fault_at, undone: Proof::Failed(String::new()), ..kill() };
+        let application = vec![Outcome::new("web", String::new(), vec![violation])];
+        Report { application, faults: vec![failed], error: Some(String::new()), ..Report::default() }.verdict()
+    };
+    assert_eq!(verdict(Some(Limit::MaxOutage), 30.0), Verdict::Failed);
+    assert_eq!(verdict(None, 10.0), Verdict::Failed);
+    assert_eq!(verdict(Some(Limit::MaxOutage), 10.0), Verdict::Incomplete);
+    assert_eq!(verdict(Some(Limit::MinSuccess), 30.0), Verdict::Incomplete);
 }
 
 /// Loads the report in a frame, measures it, and parses the JUnit file with the browser's XML parser.

@@ -1,4 +1,7 @@
-//! The reason and the remedy for a bad kill. No remedy may lose data when it is followed literally.
+//! The reason and the remedy for a bad kill.
+//!
+//! A reason states what was seen. There is a remedy only if the evidence singles out the cause, and none may lose data
+//! when it is followed literally.
 
 use serde::Serialize;
 use trellis_model::storage::detach;
@@ -18,9 +21,11 @@ const KEEP_DATA: &str = "Keep its data on a PersistentVolumeClaim, and replicate
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Basis {
     Crash,
+    Probe,
     /// What has become of its Pods.
     Fate,
-    Guess,
+    /// Only that it had a Pod on the node.
+    Placement,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -30,6 +35,7 @@ pub struct Cause {
     basis: Basis,
     pub workload: Workload,
     pub reason: String,
+    /// Empty if the cause is unknown.
     pub remedy: String,
 }
 
@@ -38,8 +44,14 @@ impl Cause {
         Self { basis: Basis::Fate, workload: impact.workload.clone(), reason, remedy: remedy.into() }
     }
 
-    fn guess(impact: &Impact, reason: &str, remedy: &str) -> Self {
-        Self { basis: Basis::Guess, ..Self::new(impact, (reason.to_owned(), remedy)) }
+    /// All that is known is that the kill has hit the workload.
+    pub(super) fn of_hit(impact: &Impact) -> Self {
+        Self { basis: Basis::Placement, ..Self::new(impact, (placement(impact), "")) }
+    }
+
+    pub(super) fn of_failing_probe(pod: &PodRecord, message: &str) -> Self {
+        let reason = format!("its Pod {} is not Ready ({message})", pod.name);
+        Self { basis: Basis::Probe, workload: pod.workload.clone(), reason, remedy: String::new() }
     }
 
     pub(super) fn of_crash(pod: &PodRecord, crash: &Crash, last_error: Option<String>) -> Self {
@@ -56,17 +68,35 @@ impl Cause {
         Self::new(impact, ("it has no persistent volume, so its data is gone".to_owned(), KEEP_DATA))
     }
 
-    /// Why the workload may be the one that has lost acknowledged writes.
+    /// For the only workload that can have lost acknowledged writes in this kill.
     pub(super) fn of_lost_writes(impact: &Impact) -> Self {
         if !impact.lost_all() {
             let remedy = "Acknowledge a write only when it is synced and another replica has it.";
-            Self::guess(impact, "one of its Pods may have acknowledged writes that the others did not get", remedy)
+            Self::new(impact, (placement(impact), remedy))
         } else if impact.has_claim {
             let remedy = "Keep all of its data on its volume, and sync each write before it is acknowledged.";
-            Self::guess(impact, "it came back without some of its data", remedy)
+            Self::new(impact, ("it came back without some of its data".to_owned(), remedy))
         } else {
-            Self::of_change(impact)
+            Self::of_lost_content(impact)
         }
+    }
+
+    /// For the only workload behind a changed page that this kill has hit.
+    pub(super) fn of_lost_content(impact: &Impact) -> Self {
+        if !impact.lost_all() || impact.has_claim || impact.storage != Storage::Temporary {
+            return Self::of_hit(impact);
+        }
+        let reason = "it has no persistent volume, so it lost whatever its Pod had stored";
+        Self::new(impact, (reason.to_owned(), KEEP_DATA))
+    }
+
+    /// Reads were answered while the node was off, but lacked values.
+    pub(super) fn of_missing_values(impact: &Impact) -> Self {
+        if impact.lost_all() {
+            return Self::of_outage(impact);
+        }
+        let reason = format!("{}, and the others did not serve all values", placement(impact));
+        Self::new(impact, (reason, "Store each value on more than one node."))
     }
 
     /// Why the workload did not serve while its node was off.
@@ -79,8 +109,8 @@ impl Cause {
                 "Shorten its node monitor grace period, or let clients retry.",
             ),
             Fate::Reduced => (
-                format!("{hit} of its {ready} Pods ran on {nodes}, and the others did not take over in time"),
-                "Spread the Pods over the nodes, and shorten the application's own failover.",
+                format!("{hit} of its {ready} Pods ran on {nodes}, and requests failed although the others remained"),
+                if hit > 1 { "Spread the Pods over the nodes." } else { "" },
             ),
             Fate::Awaited if impact.storage == Storage::Shared && !impact.has_claim => {
                 (format!("it was not replaced, and may keep data in a hostPath on {nodes}"), REPLICATE)
@@ -93,13 +123,7 @@ impl Cause {
             Fate::Starting => {
                 ("its replacement was still starting".to_owned(), "Make it start sooner, or run more replicas.")
             }
-            Fate::Failing(why) => {
-                (format!("its replacement did not start ({why})"), "Make it work on any node; see the report's logs.")
-            }
-            Fate::Replaced if !impact.has_claim => (
-                "its replacement ran, but without any data that its lost Pod had".to_owned(),
-                "Keep that data in a replicated database; if it has none, see the report's logs.",
-            ),
+            Fate::Failing(why) => (format!("its replacement did not start ({why})"), "See the report's logs."),
             Fate::Replaced => ("its replacement ran, but requests still failed".to_owned(), "See the report's logs."),
         };
         Self::new(impact, explanation)
@@ -111,19 +135,17 @@ impl Cause {
                 "its replacement started slowly, and has no readiness probe".to_owned()
             }
             (Some(Fate::Replaced), Some(seconds)) => format!("its replacement was Ready after {seconds:.1} s"),
-            _ => format!("{} of its {} Pods ran on {}", impact.hit.len(), impact.ready, impact.nodes.join(", ")),
+            _ => placement(impact),
         };
         Self::new(impact, (reason, "Shorten its failover, or raise --max-outage."))
     }
+}
 
-    /// Why the workload is not the same after its node has returned.
-    pub(super) fn of_change(impact: &Impact) -> Self {
-        if impact.has_claim || !impact.lost_all() {
-            let remedy = "Keep all of its state on a volume, sync it, and make its callers reconnect.";
-            Self::guess(impact, "it did not come back as it was", remedy)
-        } else {
-            Self::guess(impact, "it has no persistent volume, so it lost whatever its Pod had stored", KEEP_DATA)
-        }
+fn placement(impact: &Impact) -> String {
+    let nodes = impact.nodes.join(", ");
+    match impact.ready {
+        1 => format!("its only Pod ran on {nodes}"),
+        ready => format!("{} of its {ready} Pods ran on {nodes}", impact.hit.len()),
     }
 }
 

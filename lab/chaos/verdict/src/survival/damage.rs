@@ -21,6 +21,16 @@ const LEAD: Seconds = 1.0;
 const LAST_LINES: usize = 20;
 const ERROR_WORDS: [&str; 7] = ["fatal", "panic", "error", "exception", "fail", "cannot", "refused"];
 const MAX_ERROR_CHARS: usize = 200;
+/// The reason of the Event for a probe that fails.
+const PROBE_FAILED: &str = "Unhealthy";
+
+/// How the application differs after a kill, which decides what can be concluded about the cause.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Symptom {
+    /// It works, but shows something else than before.
+    Content,
+    Other,
+}
 
 /// The index of the kill in whose time `at` lies. What precedes the first kill belongs to it too.
 pub fn kill_at(faults: &[FaultRecord], at: Seconds) -> usize {
@@ -40,20 +50,22 @@ impl<'a> Judge<'a> {
     }
 
     /// Something no longer works as it did before the kill. `hit` are the workloads that it depends on.
-    pub(super) fn change(&self, hit: &[&'a Impact], evidence: String) -> Finding<'a> {
+    pub(super) fn change(&self, hit: &[&'a Impact], symptom: Symptom, evidence: String) -> Finding<'a> {
         let finding = Finding { evidence, ..Finding::new(KillOutcome::ChangedAfterwards, Status::Failed) };
         let next = self.run.faults.get(self.index + 1).map_or(self.run.duration, |next| next.start);
-        let crashes = self.crashes(self.returned..next);
-        if !crashes.is_empty() {
-            return Finding { causes: crashes, ..finding };
+        let broken = self.broken_pods(self.returned..next, &[]);
+        if !broken.is_empty() {
+            return Finding { causes: broken, ..finding };
         }
         // A wiped store is blamed in any case, for the loss of its data.
         if hit.iter().any(|impact| self.wiped_store(impact).is_some()) {
             return finding;
         }
-        let volatile = select(hit, |impact| impact.lost_all() && !impact.has_claim);
-        let suspects = most_likely([volatile, select(hit, Impact::lost_all), hit.to_vec(), self.impacts.clone()]);
-        finding.blaming(suspects, Cause::of_change)
+        match hit {
+            [] => finding.blaming(self.impacts.clone(), Cause::of_hit),
+            [_] if symptom == Symptom::Content => finding.blaming(hit.to_vec(), Cause::of_lost_content),
+            _ => finding.blaming(hit.to_vec(), Cause::of_hit),
+        }
     }
 
     fn dependencies_of(&self, data: &DataResult) -> Option<&Dependencies> {
@@ -73,16 +85,17 @@ impl<'a> Judge<'a> {
             let evidence = format!("{} lost {lost} acknowledged {values}.", data.name);
             let is_explained = hit.iter().any(|impact| self.wiped_store(impact).is_some());
             let stores = most_likely([select(&hit, |impact| impact.has_claim), hit.clone()]);
+            let explain = if stores.len() == 1 { Cause::of_lost_writes } else { Cause::of_hit };
             let finding = Finding { evidence, ..Finding::new(KillOutcome::ChangedAfterwards, Status::Failed) };
-            findings.push(if is_explained { finding } else { finding.blaming(stores, Cause::of_lost_writes) });
+            findings.push(if is_explained { finding } else { finding.blaming(stores, explain) });
         }
         // The violation for a loss is dated by the writes, and the reads show better which kill has destroyed them.
         let has_only_losses = data.anomalies.iter().all(|one| matches!(one, Anomaly::Lost | Anomaly::LostInitial));
         if data.losses.is_empty() || !has_only_losses {
             let own = data.outcome.violations.iter().filter(|violation| kill_of(faults, violation) == self.index);
-            findings.extend(
-                own.map(|violation| self.change(&hit, format!("{}.", violation.message.trim_end_matches('.')))),
-            );
+            findings.extend(own.map(|violation| {
+                self.change(&hit, Symptom::Other, format!("{}.", violation.message.trim_end_matches('.')))
+            }));
         }
         findings
     }
@@ -93,7 +106,7 @@ impl<'a> Judge<'a> {
         }
         let unready = self.run.unready.first()?;
         let hit = select(&self.impacts, |impact| impact.workload == unready.workload);
-        Some(self.change(&hit, unready.violation.message.clone()))
+        Some(self.change(&hit, Symptom::Other, unready.violation.message.clone()))
     }
 
     /// The store, if the kill has taken all of its Pods and no volume keeps their data.
@@ -104,7 +117,7 @@ impl<'a> Judge<'a> {
     }
 
     fn data_gone(&self, impact: &Impact, data: &[DataResult]) -> Option<Finding<'a>> {
-        let store = self.wiped_store(impact)?;
+        self.wiped_store(impact)?;
         // It may have loaded its data from elsewhere.
         let has_read_it_back = |data: &DataResult| {
             let is_asked = self.dependencies_of(data).is_some_and(|all| all.direct.contains(&impact.workload));
@@ -113,26 +126,36 @@ impl<'a> Judge<'a> {
         if data.iter().any(has_read_it_back) {
             return None;
         }
-        let is_violation = store.is_database();
-        let accepted = is_violation && self.rules.accepted.contains(&impact.workload);
-        let status = if is_violation && !accepted { Status::Failed } else { Status::Passed };
-        let finding = Finding::new(KillOutcome::DataGone, status).blaming(vec![impact], Cause::of_wiped_store);
-        Some(Finding { accepted, ..finding })
+        let finding = Finding::new(KillOutcome::DataGone, Status::Failed).blaming(vec![impact], Cause::of_wiped_store);
+        Some(if self.rules.accepted.contains(&impact.workload) { finding.accept() } else { finding })
     }
 
-    /// The application's workloads with a Pod that crashed in this time, and crashed again or is not Ready at its end.
-    pub(super) fn crashes(&self, during: Range<Seconds>) -> Vec<Cause> {
-        let mut causes = Vec::new();
+    /// For each of the application's workloads, a Pod that crashes in this time, or whose probe fails at its end.
+    pub(super) fn broken_pods(&self, during: Range<Seconds>, nodes_off: &[String]) -> Vec<Cause> {
+        let is_own = |pod: &&PodRecord| self.run.workloads.contains(&pod.workload) && !nodes_off.contains(&pod.node);
+        let own = self.run.pods.iter().filter(is_own);
+        let crashes = own.clone().filter_map(|pod| self.crash_of(pod, &during));
+        let probes = own.filter_map(|pod| self.failing_probe_of(pod, &during));
         let mut named = BTreeSet::new();
-        for pod in self.run.pods.iter().filter(|pod| self.run.workloads.contains(&pod.workload)) {
-            let crashes: Vec<&Crash> = pod.crashes.iter().filter(|crash| during.contains(&crash.at)).collect();
-            let Some(last) = crashes.last() else { continue };
-            let is_broken = crashes.len() > 1 || pod.state_at(during.end) == PodState::NotReady;
-            if is_broken && named.insert(&pod.workload) {
-                causes.push(Cause::of_crash(pod, last, self.last_error(pod, last)));
-            }
+        crashes.chain(probes).filter(|cause| named.insert(cause.workload.clone())).collect()
+    }
+
+    /// One crash is a cause only if the Pod has not become Ready again.
+    fn crash_of(&self, pod: &PodRecord, during: &Range<Seconds>) -> Option<Cause> {
+        let crashes: Vec<&Crash> = pod.crashes.iter().filter(|crash| during.contains(&crash.at)).collect();
+        let last = crashes.last()?;
+        let is_broken = crashes.len() > 1 || pod.state_at(during.end) == PodState::NotReady;
+        is_broken.then(|| Cause::of_crash(pod, last, self.last_error(pod, last)))
+    }
+
+    fn failing_probe_of(&self, pod: &PodRecord, during: &Range<Seconds>) -> Option<Cause> {
+        if pod.state_at(during.end) != PodState::NotReady {
+            return None;
         }
-        causes
+        let object = format!("Pod {}/{}", pod.workload.namespace, pod.name);
+        let event = self.run.events.iter().rfind(|event| event.object == object && event.reason == PROBE_FAILED)?;
+        let message: String = event.message.trim().chars().take(MAX_ERROR_CHARS).collect();
+        (event.at + LEAD >= during.start).then(|| Cause::of_failing_probe(pod, &message))
     }
 
     fn last_error(&self, pod: &PodRecord, crash: &Crash) -> Option<String> {

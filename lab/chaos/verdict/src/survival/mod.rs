@@ -3,21 +3,25 @@
 //! The runner records each workload's [`Fate`] just before the node returns. Together with what the checks had
 //! [`Seen`] until then, that tells a failover from an outage that only the node's return has ended.
 //!
-//! Every observation becomes a `Finding`, and none is dropped: `outage` has those of requests, writes and reads, and
-//! `damage` those of lost data and broken Pods. The worst finding is the outcome, and the kill lists the others.
+//! Every observation becomes a `Finding`, and none is dropped: `outage` has those of requests, writes and reads,
+//! `workloads` those of missing Pods, `pages` those of changed bodies, and `damage` those of lost data and broken Pods.
+//! The worst finding is the outcome, and the kill lists the others.
 
 mod causes;
 mod damage;
 mod fate;
 mod outage;
+mod pages;
 #[cfg(test)]
 mod properties;
+mod reads;
 mod requests;
 mod seen;
 mod store;
 #[cfg(test)]
 mod tests;
 mod volumes;
+mod workloads;
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -25,10 +29,7 @@ use serde::Serialize;
 use trellis_lab_history::result::DataResult;
 
 pub use self::{
-    causes::Cause,
-    damage::kill_at,
-    requests::{read_samples, write_samples},
-    seen::Seen,
+    causes::Cause, damage::kill_at, pages::Comparison, reads::read_samples, requests::write_samples, seen::Seen,
     volumes::Volumes,
 };
 pub use crate::record::{Anchor, Fate};
@@ -54,9 +55,9 @@ pub enum KillOutcome {
     FailedOver,
     /// A store without a volume lost all of its Pods.
     DataGone,
-    /// The control plane had no quorum without the node, which is not the application's fault.
-    NoQuorum,
     TooShort,
+    /// The control plane had no quorum without the node, so no failover could be tested.
+    NoQuorum,
     DownUntilReturned,
     ChangedAfterwards,
 }
@@ -101,6 +102,9 @@ pub struct Kill {
     pub failures: Vec<FailedCheck>,
     /// The stores without a volume that lost all of their Pods.
     pub wiped: BTreeSet<Workload>,
+    /// The checks whose bodies changed, by their indexes.
+    #[serde(skip)]
+    pub changed_pages: BTreeSet<usize>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -135,7 +139,6 @@ struct Finding<'a> {
     status: Status,
     causes: Vec<Cause>,
     accepted: bool,
-    is_limited: bool,
     evidence: String,
 }
 
@@ -169,6 +172,8 @@ pub(crate) fn judge(run: &Run, measured: &mut [Availability], data: &[DataResult
                 waived.push(index);
             }
         }
+        findings.extend(judge.workloads(&witnesses));
+        findings.extend(judge.page_changes().map(|change| judge.page(change)));
         findings.extend(judge.damage(data));
         kills.push(judge.kill(&findings));
     }
@@ -197,7 +202,7 @@ fn witnesses<'a>(run: &'a Run, measured: &'a [Availability], of_data: &'a [Avail
     }
     for (requests, measured) in run.data_requests.iter().zip(of_data) {
         let role = if requests.is_preset { Role::Backend } else { Role::Frontend };
-        let may_be_silent = requests.record.spec.kind == CheckKind::Reads || role == Role::Backend;
+        let may_be_silent = requests.record.spec.kind == CheckKind::Writes && role == Role::Backend;
         witnesses.push(Witness { check: &requests.record, measured, role, may_be_silent });
     }
     witnesses
@@ -223,11 +228,15 @@ fn select<'a>(impacts: &[&'a Impact], is_wanted: impl Fn(&Impact) -> bool) -> Ve
 impl Finding<'_> {
     fn new(outcome: KillOutcome, status: Status) -> Self {
         let causes = Vec::new();
-        Self { witness: None, outcome, status, causes, accepted: false, is_limited: false, evidence: String::new() }
+        Self { witness: None, outcome, status, causes, accepted: false, evidence: String::new() }
     }
 
     fn blaming(self, impacts: Vec<&Impact>, explain: fn(&Impact) -> Cause) -> Self {
         Self { causes: impacts.into_iter().map(explain).collect(), ..self }
+    }
+
+    fn accept(self) -> Self {
+        Self { status: Status::Passed, accepted: true, ..self }
     }
 
     fn severity(&self) -> (u8, KillOutcome) {
@@ -240,7 +249,7 @@ impl Finding<'_> {
     }
 
     fn is_down(&self) -> bool {
-        self.outcome >= KillOutcome::NoQuorum
+        self.outcome >= KillOutcome::TooShort
     }
 
     fn is_of_page(&self) -> bool {
@@ -272,9 +281,8 @@ impl Judge<'_> {
             .iter()
             .filter_map(|finding| finding.witness)
             .map(|witness| FailedCheck { name: witness.check.spec.name.clone(), outage: self.outage_of(witness) });
-        let is_noticed = findings.iter().any(Finding::is_down);
-        let is_absent = |impact: &Impact| impact.lost_all() && impact.fate != Some(Fate::Replaced);
-        let unobserved = if is_noticed { Vec::new() } else { select(&self.impacts, is_absent) };
+        let is_noticed = findings.iter().any(|finding| finding.witness.is_some() && finding.is_down());
+        let unobserved = if is_noticed { Vec::new() } else { select(&self.impacts, Impact::is_absent) };
         Kill {
             node: self.fault.nodes.join(", "),
             fault: self.index,
@@ -290,6 +298,7 @@ impl Judge<'_> {
             unobserved: unobserved.into_iter().map(Cause::of_outage).collect(),
             failures: failures.filter(|failure| failure.outage > 0.0).collect(),
             wiped: wipes.flat_map(|finding| &finding.causes).map(|cause| cause.workload.clone()).collect(),
+            changed_pages: self.page_changes().map(|change| change.check).collect(),
         }
     }
 }
@@ -300,7 +309,8 @@ fn evidence(first: &Finding<'_>, findings: &[Finding<'_>]) -> String {
     let damage = findings.iter().filter(|finding| finding.witness.is_none());
     let mut sentences: Vec<&str> = of_check.into_iter().chain(damage).map(|one| one.evidence.trim()).collect();
     let mut pages = findings.iter().filter(|finding| finding.is_of_page()).peekable();
-    if first.outcome == KillOutcome::DownUntilReturned && pages.peek().is_some() && !pages.any(Finding::is_down) {
+    let is_down_behind = first.outcome == KillOutcome::DownUntilReturned && first.witness.is_some();
+    if is_down_behind && pages.peek().is_some() && !pages.any(Finding::is_down) {
         sentences.push("The pages worked meanwhile.");
     }
     sentences.retain(|sentence| !sentence.is_empty());

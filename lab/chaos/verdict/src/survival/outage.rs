@@ -1,6 +1,8 @@
 //! What the requests of one check say about a kill: a failover, or an outage that only the node's return has ended.
 
-use super::{Cause, Fate, Finding, Judge, KillOutcome, Role, Seen, Witness, is_stuck, most_likely, select};
+use super::{
+    Cause, Fate, Finding, Judge, KillOutcome, Role, Seen, Witness, damage::Symptom, is_stuck, most_likely, select,
+};
 use crate::{Seconds, impact::Impact, outages::recovery::Unrecovered, outcome::Status, record::Sample};
 
 /// Even a failure that the next request follows at once is an outage.
@@ -20,14 +22,19 @@ impl<'a> Judge<'a> {
     fn judge_requests(&self, witness: &Witness<'_>) -> Finding<'a> {
         let Witness { check, measured, .. } = witness;
         let hit = select(&self.impacts, |impact| check.dependencies.contains(&impact.workload));
+        let seen = Seen::of(&check.spec, measured.samples.iter(), Seen::start(&check.spec, self.fault)..self.returned);
         if self.fault.converged.is_none() && self.run.error.is_some() {
-            let finding = Finding::new(KillOutcome::TooShort, Status::NotRun);
-            return Finding { evidence: "The test ended early.".to_owned(), ..finding };
+            // A workload that could not leave its node has proved an outage, whatever failed later.
+            let is_proved = self.fault.undo_started.is_some() && hit.iter().any(|impact| is_stuck(impact));
+            if !is_proved || seen.last_failure.is_none() || seen.has_recovered(&hit) {
+                let finding = Finding::new(KillOutcome::TooShort, Status::NotRun);
+                return Finding { evidence: "The test ended early.".to_owned(), ..finding };
+            }
+        } else if let Some(error) = self.lasting_error(witness) {
+            let has_other_answer = measured.samples.last().is_some_and(Sample::is_other_answer);
+            let symptom = if has_other_answer { Symptom::Content } else { Symptom::Other };
+            return self.change(&hit, symptom, format!("{} worked before, and now gives: {error}.", check.spec.name));
         }
-        if let Some(error) = self.lasting_error(witness) {
-            return self.change(&hit, format!("{} worked before, and now gives: {error}.", check.spec.name));
-        }
-        let seen = Seen::of(&check.spec, measured.samples.iter(), self.fault.start..self.returned);
         let outage = self.outage_of(witness);
         let limit = check.spec.max_outage.as_secs_f64();
         // A page can outlast its database for a while, and then fail until that has started again.
@@ -42,8 +49,7 @@ impl<'a> Judge<'a> {
         };
         self.apply_limit(&mut finding, witness.role, outage > limit);
         if finding.status != Status::Passed && self.is_accepted(&finding, &hit, &seen) {
-            finding.status = Status::Passed;
-            finding.accepted = true;
+            finding = finding.accept();
         }
 
         let is_later_failure = |sample: &&Sample| sample.start >= self.fault.start && sample.error.is_some();
@@ -52,29 +58,27 @@ impl<'a> Judge<'a> {
             && outage > 0.0
         {
             finding.evidence = format!("{} failed: {}.", check.spec.name, error.trim_end_matches('.'));
+        } else if finding.outcome == KillOutcome::TooShort {
+            finding.evidence = format!("{} had no result while the node was off.", check.spec.name);
         }
-        let limit_applies = finding.is_limited || finding.outcome == KillOutcome::FailedOver;
-        if limit_applies && finding.status == Status::Failed {
+        if finding.status == Status::Failed && finding.outcome != KillOutcome::DownUntilReturned {
             finding.evidence += &format!(" The limit is {limit} s.");
         }
         finding
     }
 
     /// Corrects the status for the check's role, and for a limit that replaces the verdict's own judgement.
+    ///
+    /// No limit allows an outage that only the node's return has ended, because a longer loss would exceed it.
     fn apply_limit(&self, finding: &mut Finding<'_>, role: Role, is_exceeded: bool) {
-        let rules = self.rules;
         let is_failover = finding.outcome == KillOutcome::FailedOver;
-        finding.is_limited = match (role, finding.outcome) {
-            _ if finding.accepted => false,
-            // However large the limit is, a longer loss of the node would exceed it.
-            (_, KillOutcome::DownUntilReturned) if rules.waits => false,
-            (_, KillOutcome::TooShort) if rules.waits && !is_exceeded => false,
-            (Role::Backend, _) => rules.has_stated_limit,
-            (Role::Frontend, _) => rules.fixed_limit,
+        let has_limit = match role {
+            Role::Backend => self.rules.has_stated_limit,
+            Role::Frontend => self.rules.fixed_limit,
         };
-        if finding.is_limited {
-            finding.status = if is_exceeded { Status::Failed } else { Status::Passed };
-        } else if role == Role::Backend && is_failover {
+        if has_limit && is_exceeded && (is_failover || finding.outcome == KillOutcome::TooShort) {
+            finding.status = Status::Failed;
+        } else if is_failover && (has_limit || role == Role::Backend) {
             finding.status = Status::Passed;
         }
         if is_failover && role != Role::Frontend {
@@ -90,14 +94,14 @@ impl<'a> Judge<'a> {
     /// Whether the user has accepted an outage of this check until the node returns, and so also a shorter one.
     fn is_accepted(&self, finding: &Finding<'_>, hit: &[&'a Impact], seen: &Seen<'_>) -> bool {
         let is_shorter = match finding.outcome {
-            KillOutcome::PartlyAffected | KillOutcome::FailedOver => true,
+            KillOutcome::PartlyAffected | KillOutcome::FailedOver | KillOutcome::NoQuorum => true,
             KillOutcome::TooShort => !hit.iter().any(|impact| self.is_moving(impact, seen)),
             _ => false,
         };
         is_shorter && self.are_accepted(&self.suspects(hit))
     }
 
-    fn are_accepted(&self, culprits: &[&Impact]) -> bool {
+    pub(super) fn are_accepted(&self, culprits: &[&Impact]) -> bool {
         !culprits.is_empty() && culprits.iter().all(|impact| self.rules.accepted.contains(&impact.workload))
     }
 
@@ -128,7 +132,7 @@ impl<'a> Judge<'a> {
         let is_allowed = !restarted.is_empty() || outage <= limit + excused;
         let status = if is_allowed { Status::Passed } else { Status::Failed };
         if outage > limit && self.fault.lost_quorum {
-            return Finding::new(KillOutcome::NoQuorum, Status::Passed);
+            return Finding::new(KillOutcome::NoQuorum, Status::NotRun);
         }
         let slow = if outage > limit { most_likely([restarted, hit.to_vec(), others]) } else { Vec::new() };
         Finding::new(KillOutcome::FailedOver, status).blaming(slow, Cause::of_slow_failover)
@@ -140,10 +144,10 @@ impl<'a> Judge<'a> {
         if seen.last_failure.is_none() && (!is_explained || outage == 0.0) {
             return Finding::new(KillOutcome::TooShort, Status::NotRun);
         }
-        let mut crashes = Vec::new();
+        let mut broken = Vec::new();
         if !is_explained {
             if self.fault.lost_quorum {
-                return Finding::new(KillOutcome::NoQuorum, Status::Passed);
+                return Finding::new(KillOutcome::NoQuorum, Status::NotRun);
             }
             let moving = select(hit, |impact| self.is_moving(impact, seen));
             let stuck_elsewhere = self.impacts.iter().any(|impact| is_stuck(impact));
@@ -151,20 +155,22 @@ impl<'a> Judge<'a> {
                 return Finding::new(KillOutcome::TooShort, Status::NotRun).blaming(moving, Cause::of_outage);
             }
             if !stuck_elsewhere {
-                crashes = self.crashes(self.fault.start..self.returned);
+                broken = self.broken_pods(self.fault.start..self.returned, &self.fault.nodes);
             }
         }
         let mut culprits = self.suspects(hit);
         let accepted = self.are_accepted(&culprits);
         let status = if accepted { Status::Passed } else { Status::Failed };
-        culprits.retain(|impact| crashes.iter().all(|crash| crash.workload != impact.workload));
-        let mut finding = Finding::new(KillOutcome::DownUntilReturned, status).blaming(culprits, Cause::of_outage);
-        finding.causes.extend(crashes);
+        culprits.retain(|impact| broken.iter().all(|cause| cause.workload != impact.workload));
+        let lacks_values = seen.last_failure.is_some_and(|sample| sample.lacks_values);
+        let explain = if lacks_values { Cause::of_missing_values } else { Cause::of_outage };
+        let mut finding = Finding::new(KillOutcome::DownUntilReturned, status).blaming(culprits, explain);
+        finding.causes.extend(broken);
         Finding { accepted, ..finding }
     }
 
     /// The workloads to blame if the check fails until the node returns. They do not depend on its requests.
-    fn suspects(&self, hit: &[&'a Impact]) -> Vec<&'a Impact> {
+    pub(super) fn suspects(&self, hit: &[&'a Impact]) -> Vec<&'a Impact> {
         let is_quorum_member = |impact: &Impact| impact.workload.kind != "Deployment";
         most_likely([
             select(hit, is_stuck),
@@ -179,17 +185,8 @@ impl<'a> Judge<'a> {
 
     /// Whether the workload might have served if its node had stayed off for longer.
     fn is_moving(&self, impact: &Impact, seen: &Seen<'_>) -> bool {
-        let off = self.returned - self.fault.start;
-        let was_cut_short = off < self.rules.patience;
-        match &impact.fate {
-            Some(Fate::Starting) => true,
-            Some(Fate::Unnoticed) => was_cut_short,
-            Some(Fate::Awaited) => {
-                off < self.rules.reaction || ((impact.fenced || impact.has_network_disks) && was_cut_short)
-            }
-            // Without a readiness probe, a Pod is Ready before it listens.
-            Some(Fate::Replaced) => !impact.has_readiness_probe && was_cut_short && !seen.has_changed(),
-            Some(Fate::Reduced | Fate::Failing(_) | Fate::Stuck(_)) | None => false,
-        }
+        // Without a readiness probe, a Pod is Ready before it listens.
+        let may_be_starting = impact.fate == Some(Fate::Replaced) && !impact.has_readiness_probe && !seen.has_changed();
+        self.is_on_its_way(impact) || (may_be_starting && self.was_cut_short())
     }
 }

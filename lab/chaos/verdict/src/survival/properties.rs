@@ -85,7 +85,6 @@ impl Plan {
         let has_stated_limit = random.one_in(3);
         let rules = Rules {
             accepted: WORKLOADS.into_iter().filter(|_| random.one_in(4)).map(named).collect(),
-            waits: !random.one_in(3),
             has_stated_limit,
             fixed_limit: has_stated_limit || random.one_in(5),
             patience: 90.0,
@@ -146,7 +145,7 @@ impl Plan {
     /// What the command would print.
     fn summary(&self) -> String {
         let mut run = Run { duration: 100.0, nodes: nodes(), survival: Some(self.rules.clone()), ..Run::default() };
-        run.workloads = WORKLOADS.map(named).into();
+        run.workloads = self.hits.iter().flatten().map(|(workload, _)| named(workload)).collect();
         for ((node, start), hits) in KILLS.into_iter().zip(&self.hits) {
             run.faults.push(FaultRecord {
                 nodes: vec![node.to_owned()],
@@ -196,7 +195,7 @@ fn verdict_of(summary: &str) -> &str {
 
 #[test]
 fn every_failure_and_loss_is_in_the_line_of_its_kill() {
-    let mut seen = [0; 5];
+    let mut seen = [0; 6];
     for seed in 0..SEEDS {
         let plan = Plan::generate(&mut Random(seed));
         let summary = plan.summary();
@@ -205,16 +204,24 @@ fn every_failure_and_loss_is_in_the_line_of_its_kill() {
         for (index, (node, _)) in KILLS.into_iter().enumerate() {
             let line = line_of(&summary, node);
             let harms = Vec::from_iter(plan.harms.iter().filter(|(kill, _)| *kill == index));
-            assert_eq!(line.contains("not affected"), harms.is_empty(), "{context}");
-            seen[0] += usize::from(harms.is_empty());
+            let hits = &plan.hits[index];
+            let is_up = |(_, fate): &(&str, Fate)| matches!(fate, Fate::Reduced | Fate::Replaced | Fate::Unnoticed);
+            let is_unharmed = harms.is_empty() && hits.iter().all(is_up) && !plan.lost_quorum;
+            if is_unharmed || !harms.is_empty() {
+                assert_eq!(line.contains("not affected"), is_unharmed, "{context}");
+            }
+            seen[0] += usize::from(is_unharmed);
+            if plan.rules.accepted.is_empty() && (!hits.iter().all(is_up) || (plan.lost_quorum && !hits.is_empty())) {
+                assert!(!has_passed, "{context}");
+                seen[5] += 1;
+            }
             for (_, harm) in harms {
                 match harm {
                     Harm::Failure { check, during } => {
                         assert!(line.contains(&format!("{check} for ")), "{context}");
                         seen[1] += 1;
                         let lasts_until_return = during.start < 9.0 && during.end > 10.0;
-                        if lasts_until_return && plan.rules.waits && plan.rules.accepted.is_empty() && !plan.lost_quorum
-                        {
+                        if lasts_until_return && plan.rules.accepted.is_empty() {
                             assert!(!has_passed, "{context}");
                             seen[2] += 1;
                         }
@@ -224,9 +231,9 @@ fn every_failure_and_loss_is_in_the_line_of_its_kill() {
                         assert_eq!(verdict_of(&summary), "FAILED", "{context}");
                         seen[3] += 1;
                     }
-                    Harm::Wipe(kind) => {
+                    Harm::Wipe(_) => {
                         assert!(line.contains("cache: it has no persistent volume, so its data is gone"), "{context}");
-                        let may_pass = *kind == PresetKind::Redis || plan.rules.accepted.contains(&named("cache"));
+                        let may_pass = plan.rules.accepted.contains(&named("cache"));
                         assert!(may_pass || !has_passed, "{context}");
                         seen[4] += 1;
                     }

@@ -1,11 +1,8 @@
-//! The writes and reads of a data check, in the form of a check's requests, so that the same rules find their outages.
+//! The writes of a data check, in the form of a check's requests, so that the same rules find their outages.
 
 use std::collections::BTreeSet;
 
-use trellis_lab_history::{
-    guarantee::Model,
-    history::{Completion, History, Kind, Operation, Phase, Read},
-};
+use trellis_lab_history::history::{Completion, History, Kind, Operation};
 
 use crate::{Seconds, check::CheckSpec, record::Sample};
 
@@ -43,24 +40,4 @@ pub fn write_samples(history: &History, spec: &CheckSpec, nodes: &[String], sinc
         }
     }
     samples
-}
-
-/// The reads of a set. In the other models, a client reads in turn with its writes.
-pub fn read_samples(history: &History, nodes: &[String], since: Seconds) -> Vec<Sample> {
-    let counts = |read: &&Read| {
-        history.model == Model::Set && read.phase != Phase::Before && read.has_started() && read.start >= since
-    };
-    let sample = |read: &Read| Sample {
-        node: nodes.iter().position(|node| *node == read.node),
-        start: read.start,
-        latency: read.end - read.start,
-        error: match (&read.failure, read.shown) {
-            (Some(failure), _) => Some(failure.to_string()),
-            // An error page can have any status.
-            (None, Some(0)) => Some("the output has none of the saved values".to_owned()),
-            (None, _) => None,
-        },
-        ..Sample::default()
-    };
-    history.reads.iter().filter(counts).map(sample).collect()
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::Fate;
 use crate::{
     Seconds,
-    check::CheckSpec,
+    check::{CheckKind, CheckSpec},
     dependencies::Dependencies,
     impact::Impact,
     record::{FaultRecord, Sample},
@@ -17,6 +17,8 @@ const STEADY: Seconds = 1.0;
 const MARGIN: usize = 3;
 /// An application that gives another answer for this long is not just starting.
 const SETTLED: Seconds = 30.0;
+/// Missing values may also return within their limit, so the test waits for this much longer than that.
+const PAST_LIMIT: Seconds = 3.0;
 
 pub struct Seen<'a> {
     spec: &'a CheckSpec,
@@ -28,6 +30,15 @@ pub struct Seen<'a> {
 }
 
 impl<'a> Seen<'a> {
+    /// From when the check's requests show the application without the node. One read is enough, so it must not
+    /// precede the power cut.
+    pub fn start(spec: &CheckSpec, fault: &FaultRecord) -> Seconds {
+        match (spec.kind, fault.injected) {
+            (CheckKind::Reads, Some(injected)) => injected,
+            _ => fault.start,
+        }
+    }
+
     /// Uses the requests that ended in `span`.
     pub fn of(spec: &'a CheckSpec, samples: impl Iterator<Item = &'a Sample>, span: Range<Seconds>) -> Self {
         let mut newest_first: Vec<&Sample> = samples.filter(|one| span.contains(&(one.start + one.latency))).collect();
@@ -54,11 +65,18 @@ impl<'a> Seen<'a> {
 
     /// Whether the application runs, and keeps giving another answer, such as a redirect to its installer.
     pub fn has_changed(&self) -> bool {
-        self.other_answers >= SETTLED * f64::from(self.spec.timeout_scale)
+        let mut settled = SETTLED * f64::from(self.spec.timeout_scale);
+        if self.spec.kind == CheckKind::Reads {
+            settled = settled.max(self.spec.max_outage.as_secs_f64() + PAST_LIMIT);
+        }
+        self.other_answers >= settled
     }
 
     /// Whether a longer kill would show nothing new.
     pub fn is_decided(&self, fault: &FaultRecord, dependencies: &Dependencies) -> bool {
+        if self.spec.kind == CheckKind::Reads && self.last_failure.is_none() {
+            return self.streak > 0;
+        }
         let hit = fault.impacts.iter().filter(|impact| dependencies.contains(&impact.workload));
         let fates: Vec<&Fate> = hit.filter_map(|impact| impact.fate.as_ref()).collect();
         if self.streak >= MARGIN * self.needed() {

@@ -44,11 +44,6 @@ impl Store {
         let is_mounted = names.any(|name| items(&container.volume_mounts).any(|mount| mount.name == *name));
         Some(Self { kind, has_empty_dir: is_mounted || has_ephemeral_claim })
     }
-
-    /// The others are often used as a cache or a queue, whose contents may be lost.
-    pub(super) fn is_database(self) -> bool {
-        matches!(self.kind, PresetKind::Postgres | PresetKind::Mysql | PresetKind::Mongodb | PresetKind::Etcd)
-    }
 }
 
 /// A client may use the server's image, and a proxy its port, so it takes two of the image, the program and the port.

@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 
 use trellis_lab_history::result::Anomaly;
 use trellis_lab_history::{
-    difference::Difference,
     guarantee::Model,
     history::{Completion, History, Kind, Operation},
 };
@@ -27,9 +26,9 @@ use crate::{
     },
     outcome::{Outcome, Violation},
     preset::PresetKind,
-    record::{ContainerLog, Proof, Sample},
+    record::{ContainerLog, Event, Proof, Sample, Storage},
     report::{Report, Verdict, files, html, junit},
-    run::Unready,
+    run::{Moment, PageChange, Unready},
 };
 
 pub(super) fn named(name: &str) -> Workload {
@@ -121,11 +120,6 @@ impl Case {
         case.rules(|rules| rules.fixed_limit = true).rules(|rules| rules.has_stated_limit = true)
     }
 
-    /// The rules of `kill-nodes` without `--down`.
-    fn waits(self) -> Self {
-        self.rules(|rules| rules.waits = true)
-    }
-
     /// Adds a data check of `web`, whose writes fail `during` that time.
     fn writes(mut self, name: &str, during: Range<Seconds>, losses: &[Seconds]) -> Self {
         let samples = samples(|index| during.contains(&(index as f64 / 10.0)));
@@ -178,7 +172,7 @@ fn an_outage_until_the_return_needs_every_cause_accepted() {
     down().accepts("web").is(Verdict::Failed, &[line]);
     down().accepts("db").is(Verdict::Passed, &[line, "DOWN without n1", "13.9 s is accepted"]);
     down().accepts("db").limit(5).is(Verdict::Passed, &["DOWN without n1"]);
-    down().limit(60).is(Verdict::Passed, &["DOWN without n1", "within the limit"]);
+    down().limit(600).is(Verdict::Failed, &[line, "--accept deployment/db"]);
     let both = case().hits("db", volume()).hits("web", volume()).fails(10.0..24.0);
     both.accepts("db").is(Verdict::Failed, &["pass --accept deployment/web."]);
     let crashing = case().hits("cache", volume()).hits("web", Fate::Failing("exit 1".to_owned())).fails(10.0..24.0);
@@ -215,8 +209,8 @@ fn a_back_end_fails_a_kill_only_if_it_stays_down_or_exceeds_a_stated_limit() {
         })
     };
     with_port(Fate::Reduced, 16.0).is(Verdict::Passed, &["n1  partly affected", "tcp://db:5432 for 5.9 s"]);
-    with_port(Fate::Reduced, 16.0).waits().is(Verdict::Passed, &["failed for a while: tcp://db:5432"]);
-    with_port(Fate::Reduced, 16.0).waits().limit(5).is(Verdict::Failed, &["partly affected", "The limit is 5 s"]);
+    with_port(Fate::Reduced, 16.0).is(Verdict::Passed, &["failed for a while: tcp://db:5432"]);
+    with_port(Fate::Reduced, 16.0).limit(5).is(Verdict::Failed, &["partly affected", "The limit is 5 s"]);
     with_port(volume(), 24.0).is(Verdict::Failed, &["down until the node returned", "The pages worked meanwhile"]);
 }
 
@@ -235,6 +229,7 @@ fn a_kill_can_be_too_short_to_tell() {
     down(Fate::Starting).is(Verdict::Incomplete, &["too short to tell", "still starting", "--down"]);
     down(Fate::Starting).accepts("web").is(Verdict::Incomplete, &[]);
     down(Fate::Starting).limit(5).is(Verdict::Failed, &["too short to tell", "The limit is 5 s"]);
+    down(Fate::Starting).limit(600).is(Verdict::Incomplete, &["too short to tell"]);
     down(Fate::Awaited).is(Verdict::Failed, &["down until the node returned", "it was not replaced"]);
     down(Fate::Awaited).rules(|rules| rules.reaction = 355.0).is(Verdict::Incomplete, &["too short to tell"]);
     // Requests that still go to the lost Pod can miss it for a while.
@@ -242,10 +237,15 @@ fn a_kill_can_be_too_short_to_tell() {
 }
 
 #[test]
-fn the_only_member_qualifies_a_pass_and_hides_no_volume() {
+fn the_only_member_leaves_the_verdict_open_and_hides_no_volume() {
     let down = |fate| case().with(|run| run.faults[0].lost_quorum = true).hits("web", fate).fails(10.0..24.0);
     let texts = ["no Pod can fail over without n1", "untested: Deployment web", "no fault of the application"];
-    down(Fate::Unnoticed).is(Verdict::Passed, &texts);
+    down(Fate::Unnoticed).is(Verdict::Incomplete, &texts);
+    down(Fate::Unnoticed).limit(5).is(Verdict::Incomplete, &texts);
+    down(Fate::Unnoticed).accepts("web").is(Verdict::Passed, &["is accepted"]);
+    let without_quorum = || case().with(|run| run.faults[0].lost_quorum = true);
+    without_quorum().hits("worker", Fate::Unnoticed).is(Verdict::Incomplete, &["cannot fail over"]);
+    without_quorum().is(Verdict::Passed, &["not affected"]);
     down(volume()).is(Verdict::Failed, &["its volume data is on n1"]);
 }
 
@@ -263,16 +263,39 @@ fn a_site_must_come_back_the_same_also_after_an_accepted_outage() {
 }
 
 #[test]
+fn a_workload_that_no_check_needs_must_fail_over_too() {
+    let worker = |fate| case().hits("worker", fate);
+    let texts = ["down until the node returned", "its volume data is on n1", "No check noticed that Deployment worker"];
+    let report = worker(volume()).is(Verdict::Failed, &texts);
+    assert!(report.summary().contains("--accept deployment/worker"));
+    worker(volume()).accepts("worker").is(Verdict::Passed, &texts);
+    worker(Fate::Awaited).is(Verdict::Failed, &["it was not replaced"]);
+    worker(Fate::Starting).is(Verdict::Incomplete, &["still starting"]);
+    worker(Fate::Replaced).is(Verdict::Passed, &["not affected"]);
+    let beside_database = worker(Fate::Failing("exit 1".to_owned())).hits("db", volume()).fails(10.0..24.0);
+    beside_database.accepts("db").is(Verdict::Failed, &["--accept deployment/worker"]);
+}
+
+#[test]
+fn a_workload_that_lost_no_pod_leaves_the_verdict_open() {
+    let spared = || case().with(|run| run.workloads.extend([named("db")]));
+    spared().is(Verdict::Incomplete, &["cannot tell", "untested: Deployment db"]);
+    spared().accepts("db").is(Verdict::Passed, &["untested: Deployment db"]);
+    spared().accepts("db").writes("notes", 0.0..0.0, &[]).is(Verdict::Incomplete, &["untested: Deployment db"]);
+}
+
+#[test]
 fn a_pass_names_what_it_does_not_cover() {
-    let case = case().hits("worker", volume()).with(|run| run.workloads.extend([named("db")]));
-    let texts = [
-        "untested: Deployment db",
-        "down, but not checked: Deployment worker",
-        "its volume data is on n1",
-        "within this test's limits",
-        "health endpoint or port of",
-    ];
-    case.rules(|rules| rules.health_only.extend([named("web")])).is(Verdict::Passed, &texts);
+    case().rules(|rules| rules.health_only.extend([named("web")])).is(Verdict::Passed, &["health endpoint or port of"]);
+}
+
+#[test]
+fn the_page_opens_with_the_node_the_cause_and_the_advice() {
+    let page = html::render(&case().hits("db", volume()).fails(10.0..24.0).is(Verdict::Failed, &[]));
+    let opening = page.lines().skip_while(|line| !line.starts_with("<h1>")).nth(1).unwrap();
+    let expected = "<b>n1: down until the node returned</b><p><b>Cause:</b> Deployment db: its volume data is on n1.</p>\
+                    <p><b>Advice:</b> Set up its own replication";
+    assert!(opening.contains(expected), "{opening}");
 }
 
 #[test]
@@ -408,43 +431,141 @@ fn a_verdict_says_how_to_get_network_disks_and_what_they_do_not_show() {
 }
 
 #[test]
-fn no_limit_allows_an_outage_until_the_return_unless_the_time_was_fixed() {
-    let down = || case().hits("db", volume()).fails(10.0..24.0).waits().limit(600);
-    down().is(Verdict::Failed, &["down until the node returned", "--accept deployment/db"]);
-    down().accepts("db").is(Verdict::Passed, &["DOWN without n1"]);
-    down().rules(|rules| rules.waits = false).is(Verdict::Passed, &["within the limit"]);
+fn values_that_are_missing_while_the_node_is_off_are_an_outage() {
+    let reading = |change: fn(&mut Vec<Sample>)| {
+        case().hits("db", Fate::Reduced).writes("notes", 0.0..0.0, &[]).with(|run| {
+            let mut reads = run.data_requests[0].clone();
+            reads.record.spec.name = "reads of notes".to_owned();
+            reads.record.spec.kind = CheckKind::Reads;
+            change(&mut reads.record.samples);
+            run.data_requests.push(reads);
+        })
+    };
+    reading(|_| ()).is(Verdict::Passed, &["not affected"]);
+    let lacking = |samples: &mut Vec<Sample>| {
+        for sample in samples.iter_mut().filter(|sample| (10.0..22.0).contains(&sample.start)) {
+            sample.error = Some("7 acknowledged values were missing".to_owned());
+            sample.lacks_values = true;
+        }
+    };
+    let texts = ["down until the node returned", "7 acknowledged values were missing", "on more than one node"];
+    reading(lacking).is(Verdict::Failed, &texts);
+    reading(lacking).accepts("db").is(Verdict::Passed, &["DOWN without n1"]);
+    let silent = reading(|samples| samples.retain(|sample| !(10.0..20.0).contains(&sample.start)));
+    silent.is(Verdict::Incomplete, &["reads of notes had no result while the node was off"]);
+}
+
+#[test]
+fn a_changed_page_needs_its_url_accepted() {
+    let changed = |moment| {
+        case().hits("web", Fate::Replaced).with(|run| {
+            let difference = "where it had \"a post\", it has nothing".to_owned();
+            run.checks[0].spec.name = "http://web/posts?a&b".to_owned();
+            run.pages.compared.insert(0);
+            run.pages.changes.push(PageChange { check: 0, fault: 0, moment, difference });
+        })
+    };
+    let texts = ["changed afterwards", "\"a post\"", "no persistent volume", "--accept 'http://web/posts?a&b'"];
+    let report = changed(Moment::AfterReturn).is(Verdict::Failed, &texts);
+    assert!(!report.summary().contains("not compared"));
+    changed(Moment::AfterReturn).accepts("web").is(Verdict::Failed, &texts);
+    changed(Moment::WhileOff).is(Verdict::Failed, &["different while the node was off"]);
+    for moment in [Moment::WhileOff, Moment::AfterReturn] {
+        let accepted = changed(moment).rules(|rules| rules.accepted_pages.extend([0]));
+        accepted.is(Verdict::Passed, &["changed: http://web/posts", "is accepted"]);
+    }
+    let varying = case().with(|run| run.pages.varying.extend([0])).is(Verdict::Passed, &["not compared"]);
+    assert!(varying.summary().contains("These pages were not compared"));
+}
+
+#[test]
+fn a_later_error_does_not_hide_an_outage() {
+    let cut_short = |fate| {
+        case().hits("db", fate).fails(10.0..100.0).with(|run| {
+            run.faults[0].converged = None;
+            run.error = Some("the node does not start".to_owned());
+        })
+    };
+    cut_short(volume()).is(Verdict::Failed, &["its volume data is on n1"]);
+    cut_short(Fate::Reduced).is(Verdict::Incomplete, &["The test ended early"]);
+}
+
+#[test]
+fn an_unknown_cause_gets_what_was_seen_and_no_advice() {
+    let sealed = |events: Vec<Event>| {
+        case().hits("web", Fate::Replaced).with(|run| {
+            let states = vec![(0.0, PodState::NotReady)];
+            run.pods.push(PodRecord {
+                name: "web-1".to_owned(),
+                workload: named("web"),
+                states,
+                ..PodRecord::default()
+            });
+            run.faults[0].converged = None;
+            run.unready.push(Unready { workload: named("web"), violation: Violation::new("Not Ready.".to_owned()) });
+            run.events = events;
+        })
+    };
+    let event = Event {
+        at: 90.0,
+        warning: true,
+        object: "Pod default/web-1".to_owned(),
+        reason: "Unhealthy".to_owned(),
+        message: "Readiness probe failed: sealed".to_owned(),
+        count: 70,
+    };
+    for (events, seen) in
+        [(vec![event], "is not Ready (Readiness probe failed: sealed)"), (vec![], "only Pod ran on n1")]
+    {
+        let report = sealed(events).is(Verdict::Failed, &["changed afterwards", seen]);
+        assert_eq!(Vec::from_iter(report.kills[0].causes.iter().map(|cause| cause.remedy.as_str())), [""]);
+    }
+}
+
+#[test]
+fn a_data_check_needs_kills_that_lose_unsynced_writes() {
+    let power_cuts = |case: Case, storage| {
+        let case = case.hits("db", Fate::Reduced).with(|run| run.faults[0].impacts[0].storage = storage);
+        let report = Report { unsynced_writes_survived: vec!["n1".to_owned()], ..case.0.judge(case.1) };
+        report.judge_power_cuts().map(|outcome| outcome.status)
+    };
+    let writing = || case().writes("notes", 0.0..0.0, &[]);
+    assert_eq!(power_cuts(writing(), Storage::Own), Some(Status::NotRun));
+    assert_eq!(power_cuts(writing(), Storage::Temporary), None);
+    assert_eq!(power_cuts(case(), Storage::Own), None);
 }
 
 #[test]
 fn failed_writes_are_outages() {
     let failing = |name, until| case().hits("db", Fate::Reduced).writes(name, 10.0..until, &[]);
-    failing("preset", 16.0).waits().is(Verdict::Passed, &["partly affected", "writes to preset for "]);
-    failing("notes", 16.0)
-        .waits()
-        .is(Verdict::Failed, &["failed over in", "writes to notes failed", "The limit is 2 s"]);
+    failing("preset", 16.0).is(Verdict::Passed, &["partly affected", "writes to preset for "]);
+    failing("notes", 16.0).is(Verdict::Failed, &["failed over in", "writes to notes failed", "The limit is 2 s"]);
     for name in ["preset", "notes"] {
-        failing(name, 24.0).waits().is(Verdict::Failed, &["down until the node returned", name]);
-        failing(name, 24.0).waits().accepts("db").is(Verdict::Passed, &["DOWN without n1"]);
+        failing(name, 24.0).is(Verdict::Failed, &["down until the node returned", name]);
+        failing(name, 24.0).accepts("db").is(Verdict::Passed, &["DOWN without n1"]);
     }
 }
 
 #[test]
 fn nothing_excuses_a_lost_write() {
-    let lossy = case().hits("db", volume()).writes("notes", 10.0..24.0, &[24.5, 24.5]).waits().accepts("db");
+    let lossy = case().hits("db", volume()).writes("notes", 10.0..24.0, &[24.5, 24.5]).accepts("db");
     lossy.is(Verdict::Failed, &["changed afterwards", "notes lost 2 acknowledged values", "Deployment db"]);
 }
 
 #[test]
 fn a_store_without_a_volume_loses_its_data_with_its_pods() {
     let wiped = |kind, fate, has_empty_dir| {
-        case().hits("db", fate).waits().with(|run| run.stores.push((named("db"), Store { kind, has_empty_dir })))
+        case().hits("db", fate).with(|run| run.stores.push((named("db"), Store { kind, has_empty_dir })))
     };
     let texts = ["n1  data is gone", "the data of Deployment db is gone"];
     wiped(PresetKind::Postgres, Fate::Replaced, true).is(Verdict::Failed, &texts);
     wiped(PresetKind::Postgres, Fate::Replaced, false).accepts("db").is(Verdict::Passed, &texts);
-    wiped(PresetKind::Redis, Fate::Replaced, false).is(Verdict::Passed, &texts);
+    for kind in [PresetKind::Redis, PresetKind::Nats, PresetKind::Rabbitmq] {
+        wiped(kind, Fate::Replaced, false).is(Verdict::Failed, &texts);
+    }
     wiped(PresetKind::Postgres, Fate::Reduced, false).is(Verdict::Passed, &["not affected"]);
-    wiped(PresetKind::Postgres, Fate::Stuck(Anchor::UnfencedStatefulSet), true).is(Verdict::Passed, &["not affected"]);
+    let kept = wiped(PresetKind::Postgres, Fate::Stuck(Anchor::UnfencedStatefulSet), true).accepts("db");
+    assert!(kept.is(Verdict::Passed, &["DOWN without n1"]).kills[0].wiped.is_empty());
 }
 
 #[test]
@@ -497,16 +618,4 @@ fn thinning_out_the_writes_keeps_every_failure_and_its_end() {
     let samples = write_samples(&history, &check(), &nodes(), 0.0);
     assert_eq!(samples.iter().filter(|sample| sample.error.is_some()).count(), 5);
     assert!(samples.len() < 25 && samples.iter().any(|sample| sample.start == 0.305), "{samples:?}");
-}
-
-#[test]
-fn a_read_that_shows_none_of_the_values_has_failed() {
-    let mut history = History::new(Model::Set);
-    for shown in [3, 0] {
-        let read = json!({"node": "n2", "phase": "during", "called": 1, "start": 1.0, "end": 1.0, "pods": [],
-            "unreachable": [], "failure": null, "difference": Difference::default(), "shown": shown});
-        history.reads.push(serde_json::from_value(read).unwrap());
-    }
-    let failed = Vec::from_iter(read_samples(&history, &nodes(), 0.0).iter().map(|sample| sample.error.is_some()));
-    assert_eq!(failed, [false, true]);
 }
