@@ -8,7 +8,7 @@
 //! the history's events (naming versions by revision), system entries, remembered requests,
 //! End with the count of records. The history is in it because all members must be able to
 //! continue a watch from the same revision; each version is written once however many
-//! events mention it.
+//! events mention it. Further Ends, each with zeros after its count, may pad it.
 //!
 //! Taking a [`Capture`] copies pointers only; encoding happens without any lock.
 
@@ -30,6 +30,13 @@ const MAGIC: &[u8; 8] = b"TRLSTORE";
 const VERSION: u8 = 1;
 /// Largest record accepted on reading: an object at its limit with generous index keys.
 const MAX_RECORD: u32 = 16 * 1024 * 1024;
+/// A record's length and checksum.
+const PREFIX_BYTES: u64 = 8;
+/// The range of sizes of a record that pads a snapshot. The smallest holds any [`Record::End`].
+const MIN_PADDING_BYTES: u64 = 32;
+const MAX_PADDING_BYTES: u64 = 1024 * 1024;
+/// About what a system entry or a remembered request takes, besides its key and value.
+const SMALL_RECORD_BYTES: usize = 64;
 
 #[derive(Deserialize)]
 enum Record {
@@ -53,7 +60,7 @@ enum RecordRef<'a> {
     End { records: u64 },
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct Head {
     revision: u64,
     sys_revision: u64,
@@ -89,7 +96,7 @@ pub enum SnapshotError {
 }
 
 /// The state at one moment, by reference.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Capture {
     head: Head,
     live: Vec<Arc<Versioned>>,
@@ -119,6 +126,15 @@ impl Store {
             }
         })
     }
+
+    /// A generous estimate of what [`Capture::write_padded`] needs.
+    pub(crate) fn snapshot_bytes_without_history(&self) -> u64 {
+        self.read(|s| {
+            let system: usize = s.system.iter().map(|(key, entry)| key.len() + entry.value.len()).sum();
+            let small_records = (s.system.len() + s.requests.len()) * SMALL_RECORD_BYTES;
+            (s.objects().bytes() + system + small_records) as u64
+        })
+    }
 }
 
 impl Capture {
@@ -141,9 +157,22 @@ impl Capture {
 
     /// Writes it.
     pub fn write_to(&self, out: &mut impl Write) -> io::Result<()> {
+        self.write_records(out).map(drop)
+    }
+
+    /// Writes at least `bytes`, to fill a preallocated file. It leaves out the history, which grows with every write,
+    /// and on which no outcome depends.
+    pub(crate) fn write_padded(&self, out: &mut impl Write, bytes: u64) -> io::Result<()> {
+        let mut current = self.clone();
+        current.events.clear();
+        current.head.floor = current.head.revision;
+        current.write_records(out)?.pad_to(bytes)
+    }
+
+    fn write_records<'a, W: Write>(&self, out: &'a mut W) -> io::Result<Sink<'a, W>> {
         out.write_all(MAGIC)?;
         out.write_all(&[VERSION])?;
-        let mut sink = Sink { out, records: 0, buffer: Vec::new() };
+        let mut sink = Sink { out, records: 0, bytes: MAGIC.len() as u64 + 1, buffer: Vec::new() };
         sink.put(&RecordRef::Head(&self.head))?;
         for (version, live) in self.versions() {
             sink.put(&RecordRef::Version { live, version })?;
@@ -167,7 +196,8 @@ impl Capture {
             })?;
         }
         let records = sink.records;
-        sink.put(&RecordRef::End { records })
+        sink.put(&RecordRef::End { records })?;
+        Ok(sink)
     }
 
     /// Each version once, by revision, and whether it is live.
@@ -185,18 +215,37 @@ impl Capture {
 struct Sink<'a, W> {
     out: &'a mut W,
     records: u64,
+    bytes: u64,
     buffer: Vec<u8>,
 }
 
 impl<W: Write> Sink<'_, W> {
     fn put(&mut self, record: &RecordRef<'_>) -> io::Result<()> {
+        self.put_padded(record, 0)
+    }
+
+    /// Every release can read this: decoding stops at the first End and ignores the rest of a record, and [`check`]
+    /// looks at the last End.
+    fn pad_to(&mut self, bytes: u64) -> io::Result<()> {
+        while self.bytes < bytes {
+            let gap = bytes - self.bytes;
+            let record_bytes = if gap < MAX_PADDING_BYTES + MIN_PADDING_BYTES { gap } else { MAX_PADDING_BYTES };
+            let body_bytes = record_bytes.saturating_sub(PREFIX_BYTES);
+            self.put_padded(&RecordRef::End { records: self.records }, body_bytes as usize)?;
+        }
+        Ok(())
+    }
+
+    fn put_padded(&mut self, record: &RecordRef<'_>, min_body_bytes: usize) -> io::Result<()> {
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
-        let buffer = postcard::to_io(record, buffer).map_err(io::Error::other)?;
+        let mut buffer = postcard::to_io(record, buffer).map_err(io::Error::other)?;
+        buffer.resize(buffer.len().max(min_body_bytes), 0);
         let length = u32::try_from(buffer.len()).map_err(io::Error::other)?;
         self.out.write_all(&length.to_le_bytes())?;
         self.out.write_all(&crc32fast::hash(&buffer).to_le_bytes())?;
         self.out.write_all(&buffer)?;
+        self.bytes += PREFIX_BYTES + u64::from(length);
         self.buffer = buffer;
         self.records += 1;
         Ok(())

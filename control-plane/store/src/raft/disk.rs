@@ -22,7 +22,7 @@ pub enum SyncSite {
     Vote,
     /// The log's folder, after a segment was made in it.
     LogDir,
-    /// The cut behind a torn tail.
+    /// The cut behind a torn tail, or the erasing of a file that is used again.
     Repair,
     /// A snapshot's content.
     SnapshotData,
@@ -54,6 +54,17 @@ pub(super) fn gently(piece: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     Ok(())
 }
 
+/// Overwrites the start of a file with zeros, durably. Unlike truncating, it keeps the file's blocks.
+pub(super) fn erase(file: &mut dyn DiskFile, length: u64) -> io::Result<()> {
+    let zeros = vec![0; PIECE_BYTES as usize];
+    for at in (0..length).step_by(zeros.len()) {
+        let piece_bytes = PIECE_BYTES.min(length - at);
+        file.write_at(at, &zeros[..piece_bytes as usize])?;
+        file.sync(SyncSite::Repair)?;
+    }
+    Ok(())
+}
+
 /// Whether an operation failed for lack of space.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
@@ -73,6 +84,8 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     fn reader(&self, path: &Path) -> io::Result<Box<dyn Read + Send>>;
     /// Reads a part of a file.
     fn read_at(&self, path: &Path, offset: u64, length: usize) -> io::Result<Vec<u8>>;
+    /// The length of a file.
+    fn length(&self, path: &Path) -> io::Result<u64>;
     /// Renames a file within its file system.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
@@ -150,6 +163,10 @@ impl Disk for RealDisk {
         let mut bytes = vec![0; length];
         File::open(path)?.read_exact_at(&mut bytes, offset)?;
         Ok(bytes)
+    }
+
+    fn length(&self, path: &Path) -> io::Result<u64> {
+        Ok(fs::metadata(path)?.len())
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

@@ -4,16 +4,20 @@
 //! ```text
 //! "TRLSNAP" version:u8  length:u32le crc:u32le postcard(SnapshotMeta)  store snapshot
 //! ```
+//!
+//! On a full disk, the only member writes them into its preallocated [`Room`].
 
 mod arrival;
+mod room;
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+pub(super) use self::room::Room;
 use super::config::{LogId, SnapshotMeta};
-use super::disk::{Disk, DiskFile, PIECE_BYTES, SyncSite, gently};
+use super::disk::{Disk, DiskFile, PIECE_BYTES, SyncSite, gently, is_full};
 use super::format::Encoded;
 use crate::snapshot::{Capture, SnapshotError, check, read_from};
 use crate::{HistoryLimits, State};
@@ -24,6 +28,8 @@ const MAGIC: &[u8; 8] = b"TRLSNAP\x01";
 const MAX_META: u32 = 1024 * 1024;
 /// How the names of unfinished ones end.
 const DRAFT: &str = ".tmp";
+/// The unfinished one that has a file of the [`Room`].
+const ROOM_DRAFT: &str = "room.tmp";
 /// One write: large enough for the disk, small enough for memory.
 const WRITE_BYTES: usize = 256 * 1024;
 
@@ -47,6 +53,7 @@ pub struct Snapshots {
     dir: PathBuf,
     /// The snapshot in force; guards naming and removing.
     current: Mutex<Option<(SnapshotMeta, PathBuf)>>,
+    pub(super) room: Room,
 }
 
 /// A snapshot being written.
@@ -128,10 +135,16 @@ impl Snapshots {
         disk.create_dir(dir)?;
         let mut names = disk.list(dir)?;
         names.sort();
-        let remove = |name: &String| match disk.remove(&dir.join(name)) {
-            // Whoever wrote it in this process a moment ago has removed it.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            done => done,
+        let room = Room::new(disk.clone(), dir);
+        let remove = |name: &String| {
+            let path = dir.join(name);
+            let may_be_of_room = name == ROOM_DRAFT || !name.ends_with(DRAFT);
+            let removed = if may_be_of_room { room.recycle(&path) } else { disk.remove(&path) };
+            match removed {
+                // Whoever wrote it in this process a moment ago has removed it.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                done => done,
+            }
         };
         names.iter().filter(|n| n.ends_with(DRAFT)).try_for_each(remove)?;
         // Names sort by index. An older one beside it means a crash before its removal.
@@ -146,7 +159,7 @@ impl Snapshots {
             disk.sync_dir(dir, SyncSite::SnapshotDir)?;
         }
         names.iter().filter(|n| n.ends_with(".snap") && Some(*n) != newest).try_for_each(remove)?;
-        Ok(Arc::new(Self { disk, dir: dir.to_path_buf(), current: Mutex::new(current) }))
+        Ok(Arc::new(Self { disk, dir: dir.to_path_buf(), current: Mutex::new(current), room }))
     }
 
     /// The snapshot in force.
@@ -183,16 +196,44 @@ impl Snapshots {
 
     /// Writes a captured state and brings it into force. Takes three times as long as the disk does.
     pub fn write(&self, meta: &SnapshotMeta, capture: &Capture) -> io::Result<()> {
-        let mut out = BufWriter::with_capacity(WRITE_BYTES, Gentle { draft: self.draft()?, synced: 0 });
-        let described = postcard::to_stdvec(&meta.to_format()).map_err(io::Error::other)?;
-        let length = u32::try_from(described.len()).map_err(io::Error::other)?;
-        out.write_all(MAGIC)?;
-        out.write_all(&length.to_le_bytes())?;
-        out.write_all(&crc32fast::hash(&described).to_le_bytes())?;
-        out.write_all(&described)?;
-        capture.write_to(&mut out)?;
+        let _no_resize = self.room.lock();
+        let written = self.draft().and_then(|draft| self.write_draft(meta, draft, |out| capture.write_to(out)));
+        match written {
+            Err(error) if is_full(&error) && self.room.is_in_use() => self.write_into_room(meta, capture),
+            written => written,
+        }
+    }
+
+    fn write_into_room(&self, meta: &SnapshotMeta, capture: &Capture) -> io::Result<()> {
+        let path = self.dir.join(ROOM_DRAFT);
+        let written = self.room.take(&path).and_then(|length| {
+            let mut draft = self.draft_at(&path)?;
+            draft.kept = true;
+            let state_bytes = length.saturating_sub(header(meta)?.len() as u64);
+            self.write_draft(meta, draft, |out| capture.write_padded(out, state_bytes))
+        });
+        let was_not_adopted = self.disk.length(&path).is_ok();
+        if was_not_adopted {
+            self.room.recycle(&path)?;
+        }
+        written
+    }
+
+    fn write_draft(
+        &self,
+        meta: &SnapshotMeta,
+        draft: Draft,
+        write_state: impl FnOnce(&mut BufWriter<Gentle>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut out = BufWriter::with_capacity(WRITE_BYTES, Gentle { draft, synced: 0 });
+        out.write_all(&header(meta)?)?;
+        write_state(&mut out)?;
         let written = out.into_inner().map_err(|e| e.into_error())?;
         self.adopt(meta, written.draft)
+    }
+
+    fn retire(&self, old: &Path) -> io::Result<()> {
+        if self.room.is_in_use() { self.room.recycle(old) } else { self.disk.remove(old) }
     }
 
     /// Makes a whole draft durable and brings it into force, unless a newer one already is.
@@ -212,7 +253,7 @@ impl Snapshots {
         // Without the lock: the larger the file, the longer it takes.
         if let Some((_, old)) = old
             && old != path
-            && let Err(error) = self.disk.remove(&old)
+            && let Err(error) = self.retire(&old)
         {
             tracing::warn!(path = %old.display(), %error, "an old snapshot cannot be removed");
         }
@@ -250,6 +291,13 @@ impl Draft {
     pub(super) fn hand_over(mut self) {
         self.kept = true;
     }
+}
+
+fn header(meta: &SnapshotMeta) -> io::Result<Vec<u8>> {
+    let described = postcard::to_stdvec(&meta.to_format()).map_err(io::Error::other)?;
+    let length = u32::try_from(described.len()).map_err(io::Error::other)?;
+    let checksum = crc32fast::hash(&described);
+    Ok([&MAGIC[..], &length.to_le_bytes(), &checksum.to_le_bytes(), &described].concat())
 }
 
 fn read_meta(input: &mut dyn Read, path: &Path) -> io::Result<SnapshotMeta> {
@@ -302,6 +350,20 @@ mod tests {
     use super::*;
     use crate::raft::config::StoredMembership;
     use crate::raft::disk::RealDisk;
+
+    #[test]
+    fn a_snapshot_fills_its_room_exactly_and_can_be_read() {
+        for bytes in [4_096, (1 << 20) + 60, (1 << 20) + 100, 3 << 20] {
+            let root = tempfile::tempdir().unwrap();
+            let snapshots = Snapshots::open(Arc::new(RealDisk), &root.path().join("snapshots")).unwrap();
+            snapshots.room.resize(bytes, 0).unwrap();
+            snapshots.write_into_room(&SnapshotMeta::default(), &crate::Store::default().capture()).unwrap();
+            snapshots.verify().unwrap();
+            let (_, file) = snapshots.current().unwrap().unwrap();
+            assert_eq!(std::fs::metadata(&file.path).unwrap().len(), bytes);
+            check_snapshot(file).unwrap();
+        }
+    }
 
     #[test]
     fn a_draft_that_was_handed_over_in_vain_is_discarded_and_an_adopted_one_is_not() {

@@ -1,9 +1,13 @@
 //! A member whose disk is full.
 //!
-//! A member refuses to create or enlarge objects as soon as the next log segment would not fit. What is
-//! [essential] to recover continues in the rest of the current segment and then in the [`Reserve`]:
-//! updates may use its first half, deletions all of it. If that runs out too, the log's writer waits for space.
-//! No state stops the member, and freed space rebuilds the reserve before other writes resume.
+//! The disk counts as full as soon as the next log segment would not fit. The log continues in the rest of the current
+//! segment and then in the [`Reserve`]. The only member takes small writes of every kind in its first half, and wins that
+//! half back with snapshots in their own [room](super::snapshots::Room), for as long as the state fits there. A member
+//! that has others leaves such writes to them.
+//!
+//! The rest is for what is [essential] to recover: updates may use three quarters of the reserve, deletions all of it.
+//! If that runs out too, the log's writer waits for space. No state stops the member, and freed space rebuilds the
+//! reserve before other writes resume.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,9 +16,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::future::join_all;
+use openraft::async_runtime::watch::WatchReceiver as _;
 use trellis_proto::thread::tick;
 
-use super::consensus::{Consensus, Inner};
+use super::consensus::{Consensus, Inner, RaftHandle};
 use super::disk::Disk;
 use super::essential::{self, Need};
 use super::log::Reserve;
@@ -25,6 +30,10 @@ use crate::Command;
 pub(super) const CHECK_PERIOD: Duration = Duration::from_millis(250);
 /// How often a leader whose disk is full looks for a successor.
 const TRANSFER_PERIOD: Duration = Duration::from_secs(1);
+/// A small write is at most this fraction of a reserved file: 256 KiB.
+const SMALL_WRITES_PER_FILE: u64 = 8;
+/// How many reserved files the only member fills between two snapshots.
+const FILES_PER_SNAPSHOT: u64 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PeerProblem {
@@ -44,6 +53,8 @@ pub(super) struct Space {
     /// This member leads, and cannot commit without members whose disks are full.
     quorum_low: AtomicBool,
     low: AtomicBool,
+    /// A larger state might not fit the room for a snapshot.
+    outgrown: AtomicBool,
     /// The log's writer is waiting for space.
     stalled: AtomicBool,
     /// The member is shutting down, so the writer must not wait.
@@ -52,8 +63,28 @@ pub(super) struct Space {
 
 impl Space {
     pub(super) fn new(disk: Arc<dyn Disk>, dir: PathBuf, required_bytes: u64, reserve: Arc<Reserve>) -> Arc<Self> {
-        let [quorum_low, low, stalled, closed] = Default::default();
-        Arc::new(Self { disk, dir, required_bytes, reserve, peers: Mutex::default(), quorum_low, low, stalled, closed })
+        Arc::new(Self {
+            disk,
+            dir,
+            required_bytes,
+            reserve,
+            peers: Mutex::default(),
+            quorum_low: AtomicBool::new(false),
+            low: AtomicBool::new(false),
+            outgrown: AtomicBool::new(false),
+            stalled: AtomicBool::new(false),
+            closed: AtomicBool::new(false),
+        })
+    }
+
+    pub(super) fn set_outgrown(&self, outgrown: bool) {
+        self.outgrown.store(outgrown, Ordering::Relaxed);
+    }
+
+    /// While the log lives on its reserve, the size at which it is to be compacted.
+    pub(super) fn log_limit_bytes(&self) -> Option<u64> {
+        let uses_reserve = self.is_full() && self.reserve.missing_bytes() > 0;
+        uses_reserve.then(|| FILES_PER_SNAPSHOT * self.reserve.file_bytes())
     }
 
     pub(super) fn record_peer(&self, id: u64, problem: Option<PeerProblem>) {
@@ -69,7 +100,7 @@ impl Space {
     }
 
     /// The free space at which all writes are accepted.
-    fn wanted_bytes(&self) -> u64 {
+    pub(super) fn wanted_bytes(&self) -> u64 {
         self.required_bytes + self.reserve.missing_bytes()
     }
 
@@ -77,7 +108,7 @@ impl Space {
     pub(super) fn check(&self) {
         let low = self.disk.available(&self.dir).is_some_and(|bytes| bytes < self.wanted_bytes());
         match (self.low.swap(low, Ordering::Relaxed), low) {
-            (false, true) => tracing::error!(dir = %self.dir.display(), "the disk is full; refusing to create objects"),
+            (false, true) => tracing::error!(dir = %self.dir.display(), "the disk is full; restricting writes"),
             (true, false) => tracing::info!(dir = %self.dir.display(), "the disk has space again; accepting writes"),
             _ => {}
         }
@@ -133,6 +164,13 @@ impl Inner {
         self.space.is_full().then(|| self.disk_full_text())
     }
 
+    /// Whether this member creates and enlarges objects in its preallocated space.
+    fn has_room_for_small_writes(&self) -> bool {
+        let reserve = &self.space.reserve;
+        let has_log_room = reserve.bytes() > reserve.total_bytes() / 2 && !self.space.is_stalled();
+        has_log_room && !self.space.outgrown.load(Ordering::Relaxed) && is_alone(&self.raft)
+    }
+
     /// Whether some writes may be refused. It costs less than [`Inner::refusal`].
     pub(super) fn is_short_of_space(&self) -> bool {
         self.space.is_full() || self.space.quorum_low.load(Ordering::Relaxed)
@@ -150,21 +188,32 @@ impl Inner {
             return (need == Need::Growth).then(|| why.to_owned());
         }
         let reserve = &self.space.reserve;
+        let bytes = command.encode().map_or(u64::MAX, |encoded| encoded.len() as u64);
         let accepted = match need {
-            Need::Growth => false,
-            Need::Update => reserve.bytes() > reserve.missing_bytes(),
+            Need::Growth => bytes <= reserve.file_bytes() / SMALL_WRITES_PER_FILE && self.has_room_for_small_writes(),
+            Need::Update => reserve.bytes() > reserve.total_bytes() / 4,
             Need::Removal => true,
         };
         // The writer would wait for space for a larger entry, and every later deletion with it.
-        let fits = command.encode().is_ok_and(|bytes| bytes.len() as u64 <= reserve.file_bytes() * 7 / 8);
+        let fits = bytes <= reserve.file_bytes() * 7 / 8;
         (!accepted || !fits || self.space.is_stalled()).then(|| self.disk_full_text())
     }
 }
 
+/// Whether the cluster has one member, learners included.
+pub(super) fn is_alone(raft: &RaftHandle) -> bool {
+    raft.server_metrics().borrow_watched().membership_config.nodes().count() == 1
+}
+
 impl Consensus {
-    /// Why this member refuses writes, if its disk is full.
+    /// Why this member refuses some writes, if its disk is full.
     pub fn disk_full(&self) -> Option<String> {
         self.inner.disk_full()
+    }
+
+    /// Whether this member would create a small object even if its disk were full.
+    pub fn has_room_for_small_writes(&self) -> bool {
+        self.inner.has_room_for_small_writes()
     }
 
     /// Whether a member's disk is full. For another member, this is its answer of up to ten seconds ago.

@@ -185,7 +185,7 @@ async fn start_on_raft_thread(
     run(&stop, Box::pin(space::monitor_quorum(inner.clone())));
     run(&stop, Box::pin(progress::run(inner.clone())));
     run(&stop, Box::pin(round_trips::run(inner.clone())));
-    let upkeep = upkeep::run(raft.clone(), log, store, options.tuning, inner.peers.clone());
+    let upkeep = upkeep::run(raft.clone(), log, snapshots.clone(), store, options.tuning, inner.peers.clone());
     inner.runtimes.apply.spawn(stop.clone().run_until_cancelled_owned(upkeep));
     tokio::spawn(async move {
         following.await;

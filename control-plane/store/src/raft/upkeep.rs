@@ -1,5 +1,6 @@
 //! Keeps the log short: snapshots by entries and by bytes, purging behind them.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -8,6 +9,8 @@ use super::config::Tuning;
 use super::consensus::RaftHandle;
 use super::log::LogStore;
 use super::network::Peers;
+use super::snapshots::Snapshots;
+use super::space::{Space, is_alone};
 use crate::Store;
 
 /// How often it is looked: the log grows by some 10 MB in between at most.
@@ -40,6 +43,8 @@ struct Sizes {
     let_go: bool,
     /// Objects, events and remembered requests: what a snapshot writes one by one.
     state_records: u64,
+    /// A lower limit for the log of the only member, while its disk is full.
+    full_disk_limit: Option<u64>,
 }
 
 /// A snapshot may write this many records for each entry since the one before: as much work again
@@ -58,7 +63,7 @@ const LET_GO_PAUSE: Duration = Duration::from_secs(10);
 
 fn plan(tuning: &Tuning, now: &Sizes) -> Step {
     // Writing a state of 1 GB after every 32 MB of log would write far more than the log.
-    let limit = tuning.snapshot_bytes.max(now.state_bytes);
+    let limit = now.full_disk_limit.unwrap_or(tuning.snapshot_bytes.max(now.state_bytes));
     let since = now.applied.saturating_sub(now.snapshot);
     // No further one is asked for meanwhile: a slower follower would never get to an aim that moves on.
     let purging = now.asked > now.purged;
@@ -83,8 +88,32 @@ fn plan(tuning: &Tuning, now: &Sizes) -> Step {
     }
 }
 
+/// Keeps the room for a snapshot ahead of a state of this size.
+async fn reserve_room(snapshots: &Arc<Snapshots>, space: &Space, tuning: &Tuning, state_bytes: Option<u64>) {
+    let headroom = tuning.segment_bytes / 2;
+    let step = headroom.div_ceil(4);
+    let wanted = state_bytes.map_or(0, |bytes| (bytes + headroom).next_multiple_of(step));
+    if !snapshots.room.has_size(wanted) {
+        let snapshots = snapshots.clone();
+        let keep_free = space.wanted_bytes() + headroom;
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || snapshots.room.resize(wanted, keep_free)).await {
+            tracing::debug!(%error, "cannot reserve space for a snapshot; will retry");
+        }
+    }
+    // The last step is left to updates and Events. Without any room, only the log limits the writes.
+    let room_bytes = snapshots.room.bytes();
+    space.set_outgrown(room_bytes > 0 && state_bytes.is_some_and(|bytes| bytes + step > room_bytes));
+}
+
 /// `peers` tells what followers are sent, and when that is damaged.
-pub(super) async fn run(raft: RaftHandle, log: LogStore, store: Store, tuning: Tuning, peers: Peers) {
+pub(super) async fn run(
+    raft: RaftHandle,
+    log: LogStore,
+    snapshots: Arc<Snapshots>,
+    store: Store,
+    tuning: Tuning,
+    peers: Peers,
+) {
     let mut asked = 0;
     // The newest snapshot, and what the log held then.
     let mut covered = (0, 0);
@@ -100,6 +129,9 @@ pub(super) async fn run(raft: RaftHandle, log: LogStore, store: Store, tuning: T
             }
             () = trellis_proto::thread::tick(PERIOD) => {}
         }
+        let is_alone = is_alone(&raft);
+        let state_bytes = is_alone.then(|| store.snapshot_bytes_without_history());
+        reserve_room(&snapshots, log.space(), &tuning, state_bytes).await;
         let sizes = {
             let metrics = raft.data_metrics();
             let metrics = metrics.borrow_watched();
@@ -120,6 +152,7 @@ pub(super) async fn run(raft: RaftHandle, log: LogStore, store: Store, tuning: T
                 let_go: let_go.is_some_and(|at| at.elapsed() < LET_GO_PAUSE),
                 state_bytes: (state.object_bytes + state.history_bytes) as u64,
                 state_records: (state.objects + state.events + state.requests) as u64,
+                full_disk_limit: if is_alone { log.space().log_limit_bytes() } else { None },
             }
         };
         let done = match plan(&tuning, &sizes) {
@@ -153,7 +186,19 @@ mod tests {
         let (asked, covered_bytes) = (purged, 0);
         let (needed, state_bytes, state_records) = (None, 1_000, 100);
         let let_go = false;
-        Sizes { applied, snapshot, purged, asked, needed, log_bytes, covered_bytes, state_bytes, let_go, state_records }
+        Sizes {
+            applied,
+            snapshot,
+            purged,
+            asked,
+            needed,
+            log_bytes,
+            covered_bytes,
+            state_bytes,
+            let_go,
+            state_records,
+            full_disk_limit: None,
+        }
     }
 
     #[test]
@@ -170,6 +215,14 @@ mod tests {
         assert_eq!(plan(&tuning, &sizes(50, 40, 0, 1_000)), Step::Purge(30));
         assert_eq!(plan(&tuning, &sizes(50, 40, 30, 999)), Step::Nothing);
         assert_eq!(plan(&tuning, &sizes(50, 40, 30, 1_000)), Step::Purge(40));
+    }
+
+    #[test]
+    fn a_log_that_lives_on_its_reserve_is_compacted_early_and_entirely() {
+        let step = |sizes| plan(&Tuning::default(), &Sizes { full_disk_limit: Some(100), ..sizes });
+        assert_eq!(step(sizes(50, 0, 0, 99)), Step::Nothing);
+        assert_eq!(step(sizes(50, 0, 0, 100)), Step::Snapshot);
+        assert_eq!(step(sizes(50, 50, 0, 100)), Step::Purge(50));
     }
 
     #[test]

@@ -234,6 +234,13 @@ impl SimDisk {
             .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("no file {}", path.display())))
     }
 
+    fn check_room_for(&self, path: &Path) -> io::Result<()> {
+        if self.lock_state().full.as_deref().is_some_and(|full| path.parent() == Some(full)) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        Ok(())
+    }
+
     fn name(&self, naming: Naming) -> io::Result<()> {
         let mut state = self.alive()?;
         naming.clone().run(&mut state.current);
@@ -269,9 +276,7 @@ impl Disk for SimDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        if self.lock_state().full.as_deref().is_some_and(|full| path.parent() == Some(full)) {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
+        self.check_room_for(path)?;
         let inode = Inode::default();
         self.name(Naming::Link(path.to_path_buf(), inode.clone()))?;
         Ok(Box::new(SimFile { disk: self.clone(), inode }))
@@ -295,8 +300,15 @@ impl Disk for SimDisk {
         part.map(<[u8]>::to_vec).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 
+    fn length(&self, path: &Path) -> io::Result<u64> {
+        let inode = self.find(path)?;
+        let length = lock_content(&inode).current.len();
+        Ok(length as u64)
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.find(from)?;
+        self.check_room_for(to)?;
         self.name(Naming::Rename(from.to_path_buf(), to.to_path_buf()))
     }
 

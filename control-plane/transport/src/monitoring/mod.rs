@@ -20,7 +20,9 @@ const READY_WITHIN: Duration = Duration::from_secs(2);
 /// # Errors
 /// One line that says why it cannot.
 pub async fn ready(consensus: &Consensus) -> Result<(), String> {
-    if let Some(why) = consensus.disk_full() {
+    if let Some(why) = consensus.disk_full()
+        && !consensus.has_room_for_small_writes()
+    {
         return Err(why);
     }
     let limit = stretched(READY_WITHIN) + consensus.distance_allowance();

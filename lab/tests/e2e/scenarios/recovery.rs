@@ -159,7 +159,7 @@ pub fn full_disk(cluster: &mut Cluster) -> Outcome {
     let before = voters(&cluster.api);
     control_plane(cluster, "stop", "n2");
     let small =
-        format!("mv {DIR} {DIR}.old; mkdir {DIR}; mount -t tmpfs -o size=128m small {DIR}; cp -a {DIR}.old/. {DIR}");
+        format!("mv {DIR} {DIR}.old; mkdir {DIR}; mount -t tmpfs -o size=256m small {DIR}; cp -a {DIR}.old/. {DIR}");
     shell(cluster, "n2", &small).ok();
     control_plane(cluster, "start", "n2");
     until("n2 to lead", || {
@@ -181,6 +181,13 @@ pub fn full_disk(cluster: &mut Cluster) -> Outcome {
     let checked = trellis(cluster, &["n2"], &["cluster", "status", "--check"]);
     let expected = "the member that was asked refuses writes: the disk of control-plane member n2 is full";
     assert!(checked.code == 1 && format!("{}{}", checked.stdout, checked.stderr).contains(expected), "{checked:?}");
+
+    for command in [&["cluster", "status"][..], &["why", "-A"]] {
+        until("the other members to report the full disk", || {
+            let ran = trellis(cluster, &["n1"], command);
+            if ran.stdout.contains("the disk of member n2 is full") { Ok(()) } else { Err(format!("{ran:?}")) }
+        });
+    }
 
     shell(cluster, "n2", &format!("rm {DIR}/filler")).ok();
     until("n2 to accept writes", || create("after-full"));

@@ -63,10 +63,10 @@ impl LogStore {
     /// Opens the log in `dir`, or begins one. Reads all of it; starts the writer thread, which
     /// ends when the last clone is dropped.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, tuning: &Tuning) -> io::Result<Self> {
-        let found = recover::recover(&*disk, dir, tuning.segment_bytes)?;
+        let reserve = Arc::new(Reserve::open(disk.clone(), dir, tuning.segment_bytes));
+        let found = recover::recover(&*disk, dir, tuning.segment_bytes, &reserve)?;
         let memory: SharedMemory = Arc::new(std::sync::Mutex::new(found.memory));
         let sizes = (tuning.segment_bytes, tuning.cache_bytes);
-        let reserve = Arc::new(Reserve::open(disk.clone(), dir, tuning.segment_bytes));
         let spares = Spares::new(disk.clone(), dir, tuning.segment_bytes, reserve.clone())?;
         let start = Start { segments: found.segments, next_segment: found.next_segment, open_tail: found.open_tail };
         let writer = Writer::new(disk.clone(), dir.to_path_buf(), memory.clone(), sizes, start, spares)?;
@@ -162,10 +162,8 @@ impl LogStore {
             found.into_iter().map(load).collect()
         };
         match tokio::task::spawn_blocking(read).await.map_err(io::Error::other)? {
-            // Purged while it was read, with its segment: as if it had been purged before.
-            Err(error) if error.kind() == io::ErrorKind::NotFound && start < lock(&self.memory).first_index() => {
-                Ok(Vec::new())
-            }
+            // Purged while it was read, and its segment removed or erased: as if it had been purged before.
+            Err(_) if start < lock(&self.memory).first_index() => Ok(Vec::new()),
             read => read,
         }
     }

@@ -114,6 +114,14 @@ pub(super) fn encode(out: &mut Vec<u8>, segment: u64, record: &Record) -> io::Re
     }
 }
 
+/// A record of at least `bytes` that says nothing: [`Record::Synced`] up to 0. Every release ignores the zeros after it.
+pub(super) fn padding(segment: u64, bytes: usize) -> io::Result<Vec<u8>> {
+    let mut payload = vec![SYNCED, 0];
+    payload.resize(payload.len().max(bytes.saturating_sub(PREFIX)), 0);
+    let length = u32::try_from(payload.len()).map_err(io::Error::other)?;
+    Ok([&length.to_le_bytes()[..], &seeded(segment, &payload).to_le_bytes(), &payload].concat())
+}
+
 /// What lies at the start of some bytes of a segment.
 #[derive(Debug, PartialEq)]
 pub(super) enum Found {

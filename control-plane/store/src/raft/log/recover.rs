@@ -14,6 +14,7 @@ use openraft::EntryPayload;
 
 use super::memory::{Memory, Place};
 use super::record::{self, Found, Head, MAGIC, MAGIC_LEN, Record};
+use super::reserve::Reserve;
 use crate::raft::config::{LogId, Vote};
 use crate::raft::disk::{Disk, SyncSite};
 
@@ -49,7 +50,7 @@ fn corrupt(dir: &Path, number: u64, offset: u64, why: &str) -> io::Error {
 }
 
 /// If a new segment would not fit the disk, the last one keeps its space: another process could take what is freed.
-pub(super) fn recover(disk: &dyn Disk, dir: &Path, segment_bytes: u64) -> io::Result<Recovered> {
+pub(super) fn recover(disk: &dyn Disk, dir: &Path, segment_bytes: u64, reserve: &Reserve) -> io::Result<Recovered> {
     disk.create_dir(dir)?;
     let keep_space = disk.available(dir).is_some_and(|bytes| bytes < segment_bytes);
     let mut numbers: Vec<u64> = disk.list(dir)?.iter().filter_map(|n| record::parse_name(n)).collect();
@@ -68,7 +69,7 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path, segment_bytes: u64) -> io::Re
     let needed = segments.iter().map(|s| s.first_segment).max().unwrap_or(0);
     // Segments dropped before the crash may have come back with it.
     for old in numbers.iter().filter(|n| **n < needed) {
-        if let Err(error) = disk.remove(&dir.join(record::file_name(*old)))
+        if let Err(error) = reserve.recycle(&dir.join(record::file_name(*old)))
             && error.kind() != io::ErrorKind::NotFound
         {
             return Err(error);

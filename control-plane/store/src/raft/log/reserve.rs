@@ -1,7 +1,8 @@
 //! Disk space that only the log can use: preallocated files that become segments when the disk is full.
 //!
-//! A file is renamed into the log, never deleted to make room, so another process cannot take its blocks. The files
-//! hold no data, and a release that does not know them ignores their directory.
+//! A file is renamed into the log, never deleted to make room, so another process cannot take its blocks. For the same
+//! reason, a purged segment is renamed back and erased. The files hold no data, and a release that does not know them
+//! ignores them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,10 +10,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::record::MAGIC_LEN;
-use crate::raft::disk::{Disk, DiskFile, SyncSite};
+use crate::raft::disk::{Disk, DiskFile, SyncSite, erase};
 
-/// Together they are as large as a segment.
-const FILES: usize = 8;
+const FILES: usize = 16;
+const FILES_PER_SEGMENT: u64 = 8;
+/// The extension of a purged segment that is yet to be erased.
+const USED: &str = "used";
 const MIN_FILE_BYTES: u64 = 4096;
 
 #[derive(Debug)]
@@ -33,7 +36,7 @@ impl Reserve {
             disk,
             log_dir: log_dir.to_owned(),
             dir: log_dir.with_file_name("reserve"),
-            file_bytes: (segment_bytes / FILES as u64).max(MIN_FILE_BYTES),
+            file_bytes: (segment_bytes / FILES_PER_SEGMENT).max(MIN_FILE_BYTES),
             files: Mutex::default(),
             count: AtomicUsize::new(0),
         };
@@ -51,25 +54,66 @@ impl Reserve {
         self.count.load(Ordering::Relaxed) as u64 * self.file_bytes
     }
 
-    pub(in crate::raft) fn missing_bytes(&self) -> u64 {
-        FILES as u64 * self.file_bytes - self.bytes()
+    pub(in crate::raft) fn total_bytes(&self) -> u64 {
+        FILES as u64 * self.file_bytes
     }
 
-    /// Creates the missing files, as far as there is space. Blocking.
+    pub(in crate::raft) fn missing_bytes(&self) -> u64 {
+        self.total_bytes() - self.bytes()
+    }
+
+    /// Whether files are missing that the disk may have no space for.
+    pub(super) fn wants_segments(&self) -> bool {
+        self.missing_bytes() > 0 && self.disk.available(&self.log_dir).is_some_and(|bytes| bytes < self.total_bytes())
+    }
+
+    /// Replaces the missing files with purged segments, and with new files as far as there is space. Blocking.
     pub(in crate::raft) fn refill(&self) -> io::Result<()> {
+        let mut result = Ok(());
         for path in self.paths() {
             let mut files = self.lock();
             if files.contains(&path) {
                 continue;
             }
-            if self.disk.available(&self.log_dir).is_some_and(|bytes| bytes < self.file_bytes) {
-                break;
+            let used = path.with_extension(USED);
+            let made = if self.disk.length(&used).is_ok() {
+                self.reuse(&used, &path).inspect_err(|_| drop(self.disk.remove(&used)))
+            } else if self.disk.available(&self.log_dir).is_none_or(|bytes| bytes >= self.file_bytes) {
+                self.create(&path).inspect_err(|_| drop(self.disk.remove(&path)))
+            } else {
+                continue;
+            };
+            if made.is_ok() {
+                files.push(path);
+                self.count.store(files.len(), Ordering::Relaxed);
             }
-            self.create(&path).inspect_err(|_| drop(self.disk.remove(&path)))?;
-            files.push(path);
-            self.count.store(files.len(), Ordering::Relaxed);
+            result = result.and(made);
         }
-        Ok(())
+        result
+    }
+
+    /// Removes a purged segment from the log. On a full disk, its blocks are kept for [`Reserve::refill`].
+    pub(super) fn recycle(&self, segment: &Path) -> io::Result<()> {
+        if self.wants_segments() && self.disk.length(segment)? >= self.file_bytes {
+            let files = self.lock();
+            let missing = self.paths().filter(|path| !files.contains(path));
+            let vacant = missing.map(|path| path.with_extension(USED)).find(|used| self.disk.length(used).is_err());
+            if vacant.is_some_and(|used| self.disk.rename(segment, &used).is_ok()) {
+                return Ok(());
+            }
+        }
+        self.disk.remove(segment)
+    }
+
+    fn reuse(&self, used: &Path, path: &Path) -> io::Result<()> {
+        // A crash must not bring it back into the log without its content, which would look like damage.
+        self.disk.sync_dir(&self.dir, SyncSite::LogDir)?;
+        self.disk.sync_dir(&self.log_dir, SyncSite::LogDir)?;
+        let mut file = self.disk.open(used)?;
+        file.set_len(self.file_bytes)?;
+        erase(&mut *file, self.file_bytes)?;
+        self.disk.rename(used, path)?;
+        self.disk.sync_dir(&self.dir, SyncSite::LogDir)
     }
 
     /// Moves a file into the log as `segment`.
@@ -152,9 +196,9 @@ mod tests {
             assert!(fs::metadata(segment).unwrap().blocks() * 512 >= reserve.file_bytes());
         }
         assert!(reserve.take(&root.path().join("log/last")).is_err_and(|error| is_full(&error)));
-        assert_eq!((reserve.bytes(), reserve.missing_bytes()), (0, SEGMENT_BYTES));
+        assert_eq!((reserve.bytes(), reserve.missing_bytes()), (0, 2 * SEGMENT_BYTES));
         reserve.refill().unwrap();
-        assert_eq!(reserve.bytes(), SEGMENT_BYTES);
+        assert_eq!(reserve.bytes(), 2 * SEGMENT_BYTES);
     }
 
     #[test]

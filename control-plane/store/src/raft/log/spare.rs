@@ -94,8 +94,8 @@ impl Spares {
         Ok(Self { disk, dir: dir.to_path_buf(), size, making: None, reserve })
     }
 
-    pub(super) fn reserve_file_bytes(&self) -> u64 {
-        self.reserve.file_bytes()
+    pub(super) fn reserve(&self) -> &Arc<Reserve> {
+        &self.reserve
     }
 
     /// A file under the name of segment `number`: the spare, as far as it is filled, or one made now. On a full

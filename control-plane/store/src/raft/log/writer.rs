@@ -16,6 +16,7 @@ use super::SyncTimes;
 use super::memory::{Memory, Place};
 use super::record::{self, Head, MAGIC, MAGIC_LEN, Record};
 use super::recover::OpenTail;
+use super::reserve::Reserve;
 use super::spare::{Segment, Spares};
 use crate::raft::config::{Entry, LogId, TypeConfig, Vote};
 use crate::raft::disk::{Disk, DiskFile, SyncSite, gently, is_full};
@@ -216,7 +217,7 @@ impl Writer {
             self.buffer.clear();
             // Each part must fit a reserved file, in case the disk is full.
             if !self.fits(first.max_bytes())
-                && let Some(front) = first.split_front(max_job_bytes(self.spares.reserve_file_bytes()))
+                && let Some(front) = first.split_front(max_job_bytes(self.spares.reserve().file_bytes()))
             {
                 deferred = Some((std::mem::replace(&mut first, front), committed.take()));
             }
@@ -359,6 +360,7 @@ impl Writer {
 
     /// Begins the next segment. The finished one must be durable and end with its last record first.
     fn rotate(&mut self, job_bytes: u64, space: &Weak<Space>) -> io::Result<()> {
+        self.pad_for_reserve(space)?;
         wait_for_space(space, || self.file.set_len(self.offset))?;
         self.file.sync(SyncSite::Append)?;
         self.head.segment += 1;
@@ -372,12 +374,25 @@ impl Writer {
         Ok(())
     }
 
+    /// Keeps a segment as long as a reserved file, so that it can become one when it is purged.
+    fn pad_for_reserve(&mut self, space: &Weak<Space>) -> io::Result<()> {
+        let reserve = self.spares.reserve();
+        let file_bytes = reserve.file_bytes();
+        if self.offset >= file_bytes || self.allocated < file_bytes || !reserve.wants_segments() {
+            return Ok(());
+        }
+        let padding = record::padding(self.head.segment, (file_bytes - self.offset) as usize)?;
+        wait_for_space(space, || self.file.write_at(self.offset, &padding))?;
+        self.offset += padding.len() as u64;
+        Ok(())
+    }
+
     /// Removes segments that hold nothing live. Should a crash bring one back, the first
     /// segment named in a newer one voids it.
     fn drop_segments(&mut self) {
         let live = self.segments.partition_point(|s| *s < self.head.first_segment);
         let dead: Vec<_> = self.segments.drain(..live).map(|s| self.dir.join(record::file_name(s))).collect();
-        remove(&self.disk, dead);
+        remove(self.spares.reserve(), dead);
     }
 }
 
@@ -396,14 +411,14 @@ fn wait_for_space<T>(space: &Weak<Space>, mut write: impl FnMut() -> io::Result<
 }
 
 /// Removes files beside the log: the file system takes its time for each, and appends would wait.
-fn remove(disk: &Arc<dyn Disk>, files: Vec<PathBuf>) {
+fn remove(reserve: &Arc<Reserve>, files: Vec<PathBuf>) {
     if files.is_empty() {
         return;
     }
-    let disk = disk.clone();
+    let reserve = reserve.clone();
     let each = move || {
         for file in files {
-            if let Err(error) = gently(|| disk.remove(&file)) {
+            if let Err(error) = gently(|| reserve.recycle(&file)) {
                 tracing::warn!(file = %file.display(), %error, "a purged log segment cannot be removed");
             }
         }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::time::{sleep, timeout};
+use trellis_store::raft::disk::Disk as _;
 use trellis_store::raft::{ProposeError, Tuning};
 use trellis_store::{Command, Op, When};
 
@@ -79,20 +80,35 @@ async fn a_member_that_refuses_connections_is_not_dialled_without_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_only_member_refuses_writes_and_serves_reads_while_its_disk_is_full() {
-    let (mut cluster, disk) = (Cluster::prepare(1, calm()).await, SimDisk::new(1));
-    cluster.disk = Arc::new(disk.clone());
-    cluster.form(1).await;
-    let member = cluster.node(1);
+async fn the_only_member_takes_small_writes_on_a_full_disk_across_snapshots_and_power_cuts() {
+    let (mut cluster, mut disk) = only_member_with_room(1).await;
     disk.exhaust(true);
-    eventually("it notices", LIMIT, || member.disk_full()).await;
-    let refused = member.propose(put("a", "v")).await.unwrap_err();
+    eventually("it notices", LIMIT, || cluster.node(1).disk_full()).await;
+    let refused = cluster.node(1).propose(put("large", &"x".repeat(8 << 10))).await.unwrap_err();
     assert!(matches!(refused, ProposeError::DiskFull(_)), "{refused}");
     assert!(refused.to_string().starts_with("the disk of control-plane member n1 is full"), "{refused}");
-    within("a read", LIMIT, member.read_barrier()).await.unwrap();
+
+    // More than twice what the reserve holds.
+    for round in 0..6 {
+        for update in 0..12 {
+            let value = format!("{update:016000}");
+            write_when_there_is_room(&cluster, put("updated", &value)).await;
+        }
+        write_when_there_is_room(&cluster, put(&format!("k{round}"), "v")).await;
+        if round % 3 == 2 {
+            let after = disk.power_cut();
+            cluster.stop(1).await;
+            disk = after;
+            cluster.disk = Arc::new(disk.clone());
+            cluster.start(1).await;
+            within("a read", LIMIT, cluster.node(1).read_barrier()).await.unwrap();
+        }
+    }
+    let member = cluster.node(1);
+    assert!((0..6).all(|round| member.store().get(&key(&format!("k{round}"))).is_some()));
     disk.exhaust(false);
     eventually("it notices the space", LIMIT, || member.disk_full().is_none().then_some(())).await;
-    within("a write", LIMIT, member.propose(put("a", "v"))).await.unwrap();
+    within("a large write", LIMIT, member.propose(put("large", &"x".repeat(8 << 10)))).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -125,11 +141,58 @@ async fn a_leader_whose_disk_is_full_steps_down_and_waits_for_space() {
     eventually("it has everything", LIMIT, || cluster.node(1).store().get(&key("a"))).await;
 }
 
+/// A member with an object `updated` of 16 kB, whose reserve of 512 KiB and room for snapshots are complete.
+async fn only_member_with_room(seed: u64) -> (Cluster, SimDisk) {
+    let tuning = Tuning { segment_bytes: 256 << 10, snapshot_retry: Duration::from_millis(100), ..calm() };
+    let mut cluster = Cluster::prepare(1, tuning).await;
+    let disk = SimDisk::new(seed);
+    cluster.disk = Arc::new(disk.clone());
+    cluster.form(1).await;
+    within("a write", LIMIT, cluster.node(1).propose(put("updated", &"x".repeat(16_000)))).await.unwrap();
+    wait_for_reserve(&cluster, &disk).await;
+    (cluster, disk)
+}
+
+async fn wait_for_reserve(cluster: &Cluster, disk: &SimDisk) {
+    let reserve = cluster.nodes[&1].dir.join("reserve");
+    let exists = |name: &&str| disk.length(&reserve.join(name)).is_ok_and(|bytes| bytes > 0);
+    eventually("the reserve is complete", LIMIT, || ["15", "snapshot-1"].iter().all(exists).then_some(())).await;
+}
+
+/// This disk is so small that the test writes faster than the member compacts its log.
+async fn write_when_there_is_room(cluster: &Cluster, command: Command) {
+    let member = cluster.node(1);
+    loop {
+        eventually("there is room", LIMIT, || member.has_room_for_small_writes().then_some(())).await;
+        match within("a write", LIMIT, member.propose(command.clone())).await {
+            Err(ProposeError::DiskFull(_)) if !member.has_room_for_small_writes() => {}
+            outcome => return assert!(outcome.unwrap().done().is_some()),
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn creates_stop_when_the_state_outgrows_its_room_and_resume_after_deletes() {
+    let (cluster, disk) = only_member_with_room(5).await;
+    let member = cluster.node(1);
+    disk.exhaust(true);
+    eventually("it notices", LIMIT, || member.disk_full()).await;
+    let mut created = 0;
+    while within("a create", LIMIT, member.propose(put(&format!("k{created}"), &"x".repeat(3_000)))).await.is_ok() {
+        created += 1;
+    }
+    assert!(created > 20, "{created}");
+    for i in 0..created {
+        within("a delete", LIMIT, member.propose(delete(&format!("k{i}")))).await.unwrap();
+    }
+    write_when_there_is_room(&cluster, put("again", "v")).await;
+}
+
 fn delete(name: &str) -> Command {
     Command::new(0, vec![Op::Delete { key: key(name), when: When::Always }])
 }
 
-/// No file can grow, as if another process took every freed byte.
+/// No file can grow, as if another process took every freed byte, and no snapshot wins space back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn deletes_work_on_a_full_disk_across_restarts_and_the_reserve_is_rebuilt() {
     const OBJECTS: usize = 200;
@@ -142,7 +205,9 @@ async fn deletes_work_on_a_full_disk_across_restarts_and_the_reserve_is_rebuilt(
         for i in 0..OBJECTS {
             within("a write", LIMIT, cluster.node(1).propose(put(&format!("k{i}"), "v"))).await.unwrap();
         }
+        wait_for_reserve(&cluster, &disk).await;
         disk.exhaust(true);
+        disk.fill_up(Some(&cluster.nodes[&1].dir.join("snapshots")));
         eventually("it notices", LIMIT, || cluster.node(1).disk_full()).await;
         let mut updates = 0;
         let refused = loop {
@@ -169,6 +234,7 @@ async fn deletes_work_on_a_full_disk_across_restarts_and_the_reserve_is_rebuilt(
         }
         assert!(matches!(cluster.node(1).propose(put("new", "v")).await, Err(ProposeError::DiskFull(_))));
         disk.exhaust(false);
+        disk.fill_up(None);
         eventually("it notices the space", LIMIT, || cluster.node(1).disk_full().is_none().then_some(())).await;
     }
 }
