@@ -10,6 +10,7 @@ mod context;
 mod facts;
 pub mod gateway_api;
 mod gather;
+pub mod health;
 mod judge;
 pub mod key_pair;
 pub mod net;
@@ -29,7 +30,6 @@ use trellis_proto::client::Connection;
 
 use self::facts::{Extent, Facts};
 use self::judge::Subject;
-pub use self::judge::certificates;
 pub use self::report::{Finding, Origin, Report, shows_failure};
 pub use self::summary::{Problem, Survey};
 pub use self::survey::{Scope, survey};

@@ -64,6 +64,13 @@ pub(crate) enum Reason {
     UpdateHeld,
     NotScaling,
     MemberUnhealthy,
+    MemberDiskFull,
+    BackupFailed,
+    BackupOverdue,
+    BackupOnDataDisk,
+    UpgradeHeld,
+    UpgradeReadyToFinalize,
+    NotChecked,
     Forbidden,
     NoIngressController,
     DisruptionBlocked,
@@ -257,6 +264,11 @@ impl Report {
         Self { object: object.into(), symptom: symptom.into(), findings, warnings, checked, skipped, namespace }
     }
 
+    /// Whether it has neither a finding nor a warning.
+    pub fn is_clean(&self) -> bool {
+        self.findings.is_empty() && self.warnings.is_empty()
+    }
+
     /// The namespaces besides its own in which causes were found, and whose logs the findings may quote.
     pub fn other_namespaces(&self) -> BTreeSet<String> {
         let origins = self.findings.iter().map(|finding| finding.origin.namespace.clone());
@@ -299,7 +311,7 @@ impl fmt::Display for Report {
         }
         write_checks(f, &self.checked, &self.skipped)?;
         self.warnings.iter().try_for_each(|warning| write_line(f, &format!("Warning: {warning}")))?;
-        if self.findings.is_empty() {
+        if self.is_clean() {
             writeln!(f, "{NO_PROBLEM}.")?;
         } else if self.findings.iter().all(Finding::is_warning) {
             writeln!(f, "{NO_FAILURE}.")?;

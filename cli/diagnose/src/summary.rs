@@ -36,7 +36,7 @@ pub struct Problem {
 pub struct Survey {
     /// `None` for the whole cluster.
     pub namespace: Option<String>,
-    /// Nodes first, then those that affect the most objects.
+    /// The cluster's own first, then those that affect the most objects.
     pub problems: Vec<Problem>,
     /// Problems beyond the limit.
     pub omitted: usize,
@@ -88,8 +88,8 @@ impl Survey {
         self.warnings = named.take(MAX_PROBLEMS).collect();
         self.problems.sort_by_key(|problem| {
             let is_transient = problem.finding.is_transient();
-            let is_node = matches!(problem.finding.reason, Reason::NodeLost | Reason::NodeUnhealthy);
-            (problem.finding.is_warning(), is_transient, !is_node, std::cmp::Reverse(problem.affected_count))
+            let is_namespaced = !problem.namespace.is_empty();
+            (problem.finding.is_warning(), is_transient, is_namespaced, std::cmp::Reverse(problem.affected_count))
         });
         self.omitted = self.problems.len().saturating_sub(MAX_PROBLEMS);
         self.problems.truncate(MAX_PROBLEMS);
@@ -170,6 +170,7 @@ impl fmt::Display for Survey {
             writeln!(f, "The time ran out before {} objects were examined; name one, or use -n.", self.unexamined)?;
         }
         match self.problems.len() + self.omitted {
+            0 if !self.warnings.is_empty() => writeln!(f, "{NO_FAILURE} in {place}."),
             0 if self.checked.is_empty() => writeln!(f, "{NO_PROBLEM}: {place} has nothing to examine."),
             0 => writeln!(f, "{NO_PROBLEM}."),
             _ if self.problems.iter().all(|problem| problem.finding.is_warning()) => {
@@ -242,6 +243,19 @@ mod tests {
         let survey = fold(vec![report("a/pvc/data", [volume]), report("b/pod/web", node().into_causes()), node()]);
         assert_eq!(outline(&survey), ["/node/n4 a/persistentvolumeclaim/data,b/pod/web"]);
         assert!(survey.to_string().contains("the data of these claims: data"), "{survey}");
+    }
+
+    #[test]
+    fn no_problem_found_never_follows_a_warning() {
+        let clean = report("a/pod/web", []);
+        let warned = Report { warnings: vec!["a risk".to_owned()], ..clean.clone() };
+        for text in [clean.to_string(), fold(vec![clean]).to_string()] {
+            assert!(text.contains(NO_PROBLEM), "{text}");
+        }
+        for text in [warned.to_string(), fold(vec![warned]).to_string()] {
+            assert!(text.contains("a risk") && !text.contains(NO_PROBLEM), "{text}");
+            assert!(!crate::shows_failure(&text), "{text}");
+        }
     }
 
     #[test]

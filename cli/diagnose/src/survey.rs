@@ -9,14 +9,13 @@ use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_model::{AnyObject, Resource, storage};
 use trellis_proto::client::Connection;
 
-use crate::certificates::ControlPlane;
 use crate::facts::{Extent, Facts, Question};
 use crate::gather::gateway_api::{ListKind, Versions};
 use crate::gather::judge_all;
 use crate::gather::objects::{Get, List, Listed};
+use crate::health::Health;
 use crate::judge::{Subject, pod_info, workload};
 use crate::object::{Named, items};
-use crate::report::{Finding, Reason, Report};
 use crate::summary::Survey;
 use crate::{Error, gateway_api};
 
@@ -42,11 +41,8 @@ const OTHERS: [Resource; 7] = [
 pub enum Scope {
     /// The Namespace of this name, and what is in it.
     Namespace(String),
-    /// All namespaces, the nodes and the control plane.
-    Cluster {
-        /// What the caller has found wrong with the members.
-        member_problems: Vec<String>,
-    },
+    /// All namespaces, and the cluster itself.
+    Cluster(Health),
 }
 
 /// Finds everything that is wrong in a namespace or in the cluster.
@@ -55,10 +51,10 @@ pub async fn survey(conn: &Connection, scope: Scope) -> Result<Survey, Error> {
     let mut survey = Survey::default();
     let (mut reports, mut namespace) = (Vec::new(), None);
     let extent = match scope {
-        Scope::Cluster { member_problems } => {
+        Scope::Cluster(health) => {
             kinds.splice(0..0, CLUSTER_SCOPED);
-            reports.push(control_plane(member_problems, &ControlPlane::fetch(conn).await?, Timestamp::now()));
-            survey.checked.push("the members of the control plane".to_owned());
+            reports = health.reports;
+            survey.checked.push("the control plane and its backups".to_owned());
             Extent::Cluster
         }
         Scope::Namespace(name) => {
@@ -190,11 +186,4 @@ fn priority(object: &AnyObject) -> u8 {
         _ => workload::Replicas::of(object).is_some_and(|replicas| replicas.ready < replicas.wanted),
     };
     if looks_unhealthy { 1 } else { 2 }
-}
-
-fn control_plane(problems: Vec<String>, certificates: &ControlPlane, now: Timestamp) -> Report {
-    let fix = "start the member or repair its network; `trellis cluster status` shows the members";
-    let findings = problems.into_iter().map(|problem| Finding::new(Reason::MemberUnhealthy, problem, fix));
-    let findings = findings.chain(certificates.of_authorities(now)).chain(certificates.of_members(now));
-    Report::named("control plane", "degraded", findings)
 }

@@ -36,25 +36,57 @@ pub struct Args {
 
 /// Prints the diagnosis. Finding a problem is not a failure.
 pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
-    let problems = if args.all_namespaces { Vec::new() } else { cluster::write_problems(&session).await };
-    let outcome = diagnose(&session, &args).await;
-    if !problems.is_empty() {
-        eprintln!("Warning: the control plane has a problem, so the objects' status may be out of date:");
-        eprintln!("  {}", problems.join("\n  "));
+    if args.all_namespaces {
+        return cluster_wide(&session, &args).await;
+    }
+    let causes = cluster::write_problems(&session).await;
+    let stale = |cause| format!("the control plane has a problem, so the objects' status may be out of date: {cause}");
+    let warnings: Vec<String> = causes.iter().map(stale).collect();
+    let outcome = diagnose(&session, &args, &warnings).await;
+    if outcome.is_err() {
+        warnings.iter().for_each(|warning| output::print_message(&format!("Warning: {warning}")));
     }
     outcome
 }
 
-async fn diagnose(session: &Session, args: &Args) -> Result<(), CliError> {
-    if args.object.is_empty() {
-        return print(args, &survey(session, args.all_namespaces).await?);
+async fn cluster_wide(session: &Session, args: &Args) -> Result<(), CliError> {
+    let health = cluster::health(session).await?;
+    let problems = health.problems();
+    let found = survey(session, Scope::Cluster(health)).await;
+    if found.is_err() {
+        // They are likely to be the reason.
+        problems.iter().for_each(|problem| eprint!("{problem}"));
     }
+    print(args, &found?)
+}
+
+/// Adds `warnings` to each result.
+async fn diagnose(session: &Session, args: &Args, warnings: &[String]) -> Result<(), CliError> {
+    if args.object.is_empty() {
+        let mut found = survey(session, Scope::Namespace(session.namespace.clone())).await?;
+        found.warnings.extend_from_slice(warnings);
+        return print(args, &found);
+    }
+    let mut reports = examine_named(session, args).await?;
+    // "No problem found" must not read as the conclusion of another object's report.
+    reports.sort_by_key(|report| !report.is_clean());
+    for (index, report) in reports.iter_mut().enumerate() {
+        if index > 0 {
+            output::print("\n")?;
+        }
+        report.warnings.extend_from_slice(warnings);
+        print(args, report)?;
+    }
+    Ok(())
+}
+
+async fn examine_named(session: &Session, args: &Args) -> Result<Vec<Report>, CliError> {
     if let [word] = &args.object[..]
         && word.contains("://")
     {
         let url = word.parse::<Url>().map_err(|error| CliError::Usage(error.to_string()))?;
         let report = Box::pin(trellis_diagnose::examine_url(session.conn()?, &session.namespace, &url)).await;
-        return print(args, &report.map_err(failure)?);
+        return Ok(vec![report.map_err(failure)?]);
     }
     if let [name] = &args.object[..]
         && !name.contains('/')
@@ -66,7 +98,7 @@ async fn diagnose(session: &Session, args: &Args) -> Result<(), CliError> {
         _ => return Err(CliError::Usage("name one object, such as deployment/web".into())),
     };
     let object = session.get(kind, &session.namespace, &name).await?;
-    print(args, &examine(session, kind, &object).await?)
+    Ok(vec![examine(session, kind, &object).await?])
 }
 
 /// Whether the kind is completed, and searched for a name without a kind.
@@ -76,7 +108,7 @@ pub(super) fn is_usual_subject(kind: Kind) -> bool {
 }
 
 /// Diagnoses each object of this name that the user may read.
-async fn by_name(session: &Session, args: &Args, name: &str) -> Result<(), CliError> {
+async fn by_name(session: &Session, args: &Args, name: &str) -> Result<Vec<Report>, CliError> {
     let mut found = Vec::new();
     for kind in session.kinds().await?.iter().filter(|kind| is_usual_subject(*kind)) {
         match session.get(kind, &session.namespace, name).await {
@@ -95,13 +127,11 @@ async fn by_name(session: &Session, args: &Args, name: &str) -> Result<(), CliEr
         let names = found.iter().map(|(kind, _)| format!("{}/{name}", kind.qualified_singular()));
         return Err(CliError::Usage(format!("--output needs one object: {}", Vec::from_iter(names).join(" or "))));
     }
-    for (index, (kind, object)) in found.iter().enumerate() {
-        if index > 0 {
-            output::print("\n")?;
-        }
-        print(args, &examine(session, *kind, object).await?)?;
+    let mut reports = Vec::new();
+    for (kind, object) in &found {
+        reports.push(examine(session, *kind, object).await?);
     }
-    Ok(())
+    Ok(reports)
 }
 
 fn print(args: &Args, result: &(impl serde::Serialize + std::fmt::Display)) -> Result<(), CliError> {
@@ -129,15 +159,9 @@ pub(super) fn examine<'a>(
     })
 }
 
-/// Finds everything that is wrong in the session's namespace, or in the cluster.
-pub(super) fn survey(session: &Session, all_namespaces: bool) -> BoxFuture<'_, Result<Survey, CliError>> {
-    Box::pin(async move {
-        let scope = match all_namespaces {
-            true => Scope::Cluster { member_problems: cluster::member_problems(session).await? },
-            false => Scope::Namespace(session.namespace.clone()),
-        };
-        trellis_diagnose::survey(session.conn()?, scope).await.map_err(failure)
-    })
+/// Finds everything that is wrong in a namespace, or in the cluster.
+pub(super) fn survey(session: &Session, scope: Scope) -> BoxFuture<'_, Result<Survey, CliError>> {
+    Box::pin(async move { trellis_diagnose::survey(session.conn()?, scope).await.map_err(failure) })
 }
 
 fn failure(error: Error) -> CliError {

@@ -12,20 +12,15 @@ use trellis_proto::api::{
 };
 use trellis_proto::client::Connection;
 
-use crate::certificates::ControlPlane;
 use crate::facts::Question;
+use crate::judge::certificates::ControlPlane;
 
 const MAX_REMAINING_PER_KIND: u32 = 5;
 
 impl ControlPlane {
-    /// Empty if the user may not ask, or if the member is of an earlier release.
     pub async fn fetch(conn: &Connection) -> Result<Self, Status> {
         let list = |chan| async move { CertificatesClient::new(chan).list_validity(ListValidityRequest {}).await };
-        match conn.call(list).await {
-            Ok(reply) => Ok(Self(reply.into_inner())),
-            Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => Ok(Self::default()),
-            Err(status) => Err(status),
-        }
+        Ok(Self(conn.call(list).await?.into_inner()))
     }
 }
 
@@ -36,8 +31,14 @@ impl Question for Certificates {
     type Answer = ControlPlane;
     const TOPIC: &'static str = "the certificates of the control plane";
 
+    /// Empty if the user may not ask, or if the member is of an earlier release.
     async fn fetch(&self, conn: &Connection) -> Result<ControlPlane, Status> {
-        ControlPlane::fetch(conn).await
+        match ControlPlane::fetch(conn).await {
+            Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
+                Ok(ControlPlane::default())
+            }
+            listed => listed,
+        }
     }
 }
 

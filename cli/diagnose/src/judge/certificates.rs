@@ -1,4 +1,4 @@
-//! Certificates that have expired or soon will, for `why` and `cluster status --check`.
+//! Certificates that have expired or soon will.
 
 use std::collections::BTreeMap;
 

@@ -11,7 +11,7 @@ mod admission;
 mod autoscaler;
 mod binding;
 mod budget;
-pub mod certificates;
+pub(crate) mod certificates;
 mod claim;
 mod clone;
 mod cni;
@@ -38,7 +38,7 @@ mod localhost;
 mod logins;
 mod mounts;
 mod names;
-mod node;
+pub(crate) mod node;
 mod paths;
 mod placement;
 mod pod;
@@ -138,6 +138,10 @@ fn examine<'a>(cx: Context<'a>, object: &'a AnyObject) -> Result<Report, Error> 
         AnyObject::Node(node) => {
             cx.checked("it is Ready, has its network, is under no pressure and is not cordoned");
             let mut report = node::examine(node, cx.now());
+            if cx.is_survey() {
+                // It has these from the cluster's `Health`.
+                report.findings.clear();
+            }
             report.findings.extend(pod_network::of_node(cx, node));
             report.findings.extend(devices::of_node(cx, node));
             if !cx.is_survey() {

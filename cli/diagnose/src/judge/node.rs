@@ -18,7 +18,7 @@ pub(super) fn strands_pods(node: &Node) -> bool {
     Evacuation::of(node) == Some(Evacuation::DiskFailure) || node_loss::failover_pause(&node.metadata).is_some()
 }
 
-pub(super) fn examine(node: &Node, now: Timestamp) -> Report {
+pub(crate) fn examine(node: &Node, now: Timestamp) -> Report {
     let name = node.name();
     let ready = conditions::find(node.status().conditions.as_ref(), "Ready");
     let said = |condition: &NodeCondition| match &condition.last_transition_time {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tonic::Response;
+use trellis_diagnose::health::{ClusterProblem, Health};
 use trellis_proto::api::{
     AddMemberRequest, CreateTokenRequest, Member, RemoveMemberRequest, StatusReply, StatusRequest,
     TransferLeaderRequest, cluster_client::ClusterClient,
@@ -39,7 +40,7 @@ pub struct Status {
     /// Output format
     #[arg(short, long, value_enum)]
     output: Option<Format>,
-    /// Exit with 1 unless a write commits, every member is reachable, and every Node is Ready and healthy
+    /// Exit with 1 if the cluster has a problem, or a part of it cannot be checked; warnings do not count
     #[arg(long)]
     check: bool,
 }
@@ -149,6 +150,14 @@ fn status_table(members: &[Member], round_trips: &RoundTrips) -> String {
     table::render(COLUMNS.into_iter().chain(["ROUND-TRIP"]), &members.iter().map(with_round_trip).collect::<Vec<_>>())
 }
 
+fn problem_lines(problems: &[ClusterProblem]) -> String {
+    if problems.is_empty() {
+        return String::new();
+    }
+    let lines: String = problems.iter().map(ClusterProblem::to_string).collect();
+    format!("\n{lines}")
+}
+
 /// Why figures are missing, for a person.
 fn tell(note: &str) {
     if !note.is_empty() {
@@ -174,9 +183,10 @@ pub async fn status(global: &Global, args: &Status) -> Result<(), CliError> {
     let session = Session::open(global);
     let (r, round_trips) = ask_with_round_trips(&session).await?;
     tell(&r.note);
-    let rotations = super::rotate::Summary::get(session.conn()?).await;
-    let farthest = round_trips.values().max().copied().unwrap_or_default();
-    let pause = if r.leader_id == 0 { None } else { super::check::failover_pause(&session, farthest).await };
+    let conn = session.conn()?;
+    let (rotations, health) = tokio::join!(super::rotate::Summary::get(conn), Health::check(conn, &r));
+    let problems = health.problems();
+    let pause = super::check::failover_pause(health.nodes());
     let pause_line =
         pause.as_ref().map(|pause| format!("Failover:  paused for {}: {}\n", pause.nodes.join(", "), pause.reason));
     // A member that predates feature levels reports 0.
@@ -193,6 +203,7 @@ pub async fn status(global: &Global, args: &Status) -> Result<(), CliError> {
             "revision": r.revision, "lastLogIndex": r.last_log_index, "appliedLogIndex": r.applied_log_index,
             "featureLevel": feature_level, "keyRotation": rotations.to_json(),
             "failoverPause": pause.as_ref().map(|pause| json!({"nodes": pause.nodes, "reason": pause.reason})),
+            "problems": problems,
             "members": r.members.iter().map(member_value).collect::<Vec<_>>()})
     };
     let leader = r.members.iter().find(|m| m.id == r.leader_id).map_or("none", |m| m.name.as_str());
@@ -200,7 +211,7 @@ pub async fn status(global: &Global, args: &Status) -> Result<(), CliError> {
         Some(Format::Json) => output::json_text(&all()),
         Some(Format::Yaml) => yaml::write(&all()),
         _ => format!(
-            "Cluster:   {}\nVersion:   {} (feature level {feature_level})\nLeader:    {leader} (term {})\nRevision:  {}\nLog:       {} applied of {}\n{}{}\n{}",
+            "Cluster:   {}\nVersion:   {} (feature level {feature_level})\nLeader:    {leader} (term {})\nRevision:  {}\nLog:       {} applied of {}\n{}{}\n{}{}",
             r.cluster_name,
             r.version,
             r.term,
@@ -209,10 +220,11 @@ pub async fn status(global: &Global, args: &Status) -> Result<(), CliError> {
             r.last_log_index,
             pause_line.unwrap_or_default(),
             rotations.to_lines(),
-            status_table(&r.members, &round_trips)
+            status_table(&r.members, &round_trips),
+            problem_lines(&problems)
         ),
     })?;
-    if args.check { super::check::run(&session, &r).await } else { Ok(()) }
+    if args.check { super::check::verdict(&problems) } else { Ok(()) }
 }
 
 /// `cluster add`

@@ -23,7 +23,7 @@ mod source;
 mod support_bundle;
 pub(super) mod upgrade;
 
-pub(super) use self::check::{member_problems, write_problems};
+pub(super) use self::check::{health, write_problems};
 
 use std::net::IpAddr;
 use std::path::PathBuf;

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use trellis_diagnose::Problem;
+use trellis_diagnose::{Problem, Scope};
 
 use super::Dashboard;
 use super::response::{self, Response};
 use crate::error::CliError;
 use crate::kinds::builtin;
-use crate::verbs::why;
+use crate::verbs::{cluster, why};
 
 pub(super) async fn respond(dashboard: &Dashboard) -> Response {
     match read(dashboard).await {
@@ -30,7 +30,12 @@ async fn read(dashboard: &Dashboard) -> Result<Value, CliError> {
     let session = &dashboard.session;
     let sees_all_pods = |source: &Value| source["state"] == "live" && source["namespace"].is_null();
     let all_namespaces = dashboard.store.borrow().get("source/Pod").is_some_and(sees_all_pods);
-    let survey = why::survey(session, all_namespaces).await?;
+    let scope = if all_namespaces {
+        Scope::Cluster(cluster::health(session).await?)
+    } else {
+        Scope::Namespace(session.namespace.clone())
+    };
+    let survey = why::survey(session, scope).await?;
     let (mut problems, mut refreshed) = (Vec::new(), BTreeSet::new());
     // The page lists transient problems by itself while they last.
     for Problem { namespace, object, finding, affects, .. } in

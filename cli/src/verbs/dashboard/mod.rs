@@ -10,6 +10,7 @@ mod credentials;
 mod details;
 mod diagnosis;
 mod flows;
+mod health;
 mod lab;
 mod logs;
 mod redact;

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use trellis_proto::api::{EventType, SampleRequest, StatusReply};
 use trellis_proto::patience::stretched;
 
-use super::{Dashboard, connections, details, is_forbidden, message, summary};
+use super::{Dashboard, connections, details, health, is_forbidden, message, summary};
 use crate::error::CliError;
 use crate::kinds::{Kind, builtin};
 use crate::session::Query;
@@ -49,6 +49,7 @@ pub(super) fn start(dashboard: &Rc<Dashboard>) {
     }
     spawn_local(connections::evaluate(Rc::clone(dashboard)));
     spawn_local(poll_status(Rc::clone(dashboard)));
+    spawn_local(health::poll(Rc::clone(dashboard)));
     spawn_local(poll_usage(Rc::clone(dashboard)));
     let dashboard = Rc::clone(dashboard);
     spawn_local(async move {

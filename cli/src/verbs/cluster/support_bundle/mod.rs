@@ -19,6 +19,7 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
+use trellis_diagnose::health::{ClusterProblem, Health};
 use trellis_proto::api::cluster_settings_client::ClusterSettingsClient;
 use trellis_proto::api::support_client::SupportClient;
 use trellis_proto::api::{
@@ -30,7 +31,7 @@ use trellis_proto::patience::stretched;
 use self::bundle::Bundle;
 use super::destination::Destination;
 use super::location::Location;
-use super::{check, members};
+use super::members;
 use crate::error::CliError;
 use crate::global::Global;
 use crate::kinds::Kind;
@@ -175,8 +176,9 @@ fn silent_members<'a>(status: &'a StatusReply, answered: &[Member]) -> Vec<&'a s
 /// `silent` has the failures that the cluster's own state may not show yet.
 async fn add_cluster(bundle: &mut Bundle, member: &Member, nodes: Vec<Value>, silent: Vec<String>) {
     let status = &member.status;
-    let mut problems = check::of_members(status);
-    problems.extend(nodes.iter().filter_map(|node| check::of_node(&crate::object::typed(node).ok()?)).chain(silent));
+    let typed_nodes = nodes.iter().filter_map(|node| crate::object::typed(node).ok()).collect();
+    let found = Health::of_members_and_nodes(status, typed_nodes).problems();
+    let problems: Vec<String> = found.iter().map(shareable).chain(silent).collect();
     let summary = json!({
         "collected": jiff::Timestamp::now().to_string(),
         "clientVersion": trellis_proto::version::program(),
@@ -194,6 +196,14 @@ async fn add_cluster(bundle: &mut Bundle, member: &Member, nodes: Vec<Value>, si
         Ok(events) => bundle.add_json("events.json", allowed::EVENT.list(&events)),
         Err(error) => bundle.add_missing("events.json", &error.to_string()),
     }
+}
+
+/// A node's problem may quote its conditions and annotations.
+fn shareable(problem: &ClusterProblem) -> String {
+    if problem.object.starts_with("node/") {
+        return format!("{}: {}", problem.object, phrases::keep_known(&problem.cause));
+    }
+    problem.cause.clone()
 }
 
 fn add_members(bundle: &mut Bundle, members: &[Member]) {

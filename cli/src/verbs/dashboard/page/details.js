@@ -37,7 +37,8 @@ function open(subject, view) {
   const opened = { key, closed, summary: h('div.summary'), related: h('div'), faults: h('div.faults'), version: '' };
   const pod = kind === 'Pod' && state.entries.get(key);
   const inspect = canInspect(kind);
-  const found = state.diagnosis?.problems?.filter((problem) => problem.key === key) ?? [];
+  const source = kind === 'Cluster' ? state.entries.get('health') : state.diagnosis;
+  const found = source?.problems?.filter((problem) => problem.key === key) ?? [];
   const machine = kind === 'Node' && view.lab?.nodes.some((node) => node.name === name);
 
   const polled = (title, path, draw, pauseMillis = POLL_MILLIS, isDue = () => true) => {
@@ -143,19 +144,20 @@ function connections(view) {
 /** `why` puts commands between backticks. */
 const withCode = (text) => text.split('`').map((part, index) => (index % 2 ? h('code', {}, part) : part));
 
-function drawWhy({ findings, checked = [], skipped = [] }) {
+function drawWhy({ findings, warnings = [], checked = [], skipped = [] }) {
+  const risks = warnings.map((warning) => h('p', {}, h('strong', {}, 'Warning: '), withCode(warning)));
   const notChecked = skipped.length > 0 && h('p.empty', {}, `Not checked: ${skipped.join('; ')}`);
   if (!findings.length) {
     const list = checked.length > 0
       && h('details', {}, h('summary', {}, 'What was checked'), h('ul', {}, checked.map((what) => h('li', {}, what))));
-    return [h('p', {}, 'No problem found.'), list, notChecked];
+    return [risks, h('p', {}, risks.length ? 'No current failure found.' : 'No problem found.'), list, notChecked];
   }
   return [findings.map(({ path = [], cause, certainty, past, latent, details = [], changes = [], fix }) => h('div.finding', {},
     path.map((step) => h('p.sub', {}, `→ ${step}`)),
     h('p', {}, h('strong', {}, past ? 'Past cause: ' : latent ? 'Warning: ' : certainty === 'Likely' ? 'Likely cause: ' : 'Cause: '), withCode(cause)),
     details.length > 0 && h('pre', {}, details.join('\n')),
     changes.length > 0 && h('pre', {}, changes.join('\n')),
-    h('p', {}, h('strong', {}, 'Fix: '), withCode(fix || 'none; the underlying cause is unknown')))), notChecked];
+    h('p', {}, h('strong', {}, 'Fix: '), withCode(fix || 'none; the underlying cause is unknown')))), risks, notChecked];
 }
 
 function facts(pairs) {

@@ -1,4 +1,5 @@
-// The list of problems: one row for each cause, from the live statuses and the latest result of `why`. No DOM.
+// The list of problems: one row for each cause, from the cluster's own list, the latest result of `why` and the live
+// statuses. No DOM.
 
 import { byKey, looksHealthy, parseKey, push, state } from './model.js';
 
@@ -26,18 +27,29 @@ function listProblems({ objects, pods, inNamespace }) {
   const live = liveRows(objects, pods);
   const explained = new Set();
   const found = [];
-  for (const problem of currentFindings()) {
-    const { key, cause, past, affects, via } = problem;
+  for (const problem of withClusterProblems(currentFindings())) {
+    const { key, cause, past, latent, affects, via } = problem;
     if (![key, ...affects].map(parseKey).some(inNamespace)) continue;
     const own = past ? undefined : live.get(key);
     // A crash that is over does not explain what fails now.
-    if (!past) [key, ...affects, ...via].forEach((each) => explained.add(each));
-    const health = past ? 'done' : own?.health ?? 'bad';
-    found.push({ ...row(key, health, cause, cause), past, status: own?.status ?? '', affects });
+    if (!past && !(latent && own?.health === 'bad')) [key, ...affects, ...via].forEach((each) => explained.add(each));
+    const health = past ? 'done' : latent ? 'pending' : own?.health ?? 'bad';
+    const allAffected = [...new Set([...affects, ...own?.affects ?? []])];
+    found.push({ ...row(key, health, cause, cause), past, status: own?.status ?? '', affects: allAffected });
   }
   const rows = [...found, ...[...live.values()].filter(({ target }) => !explained.has(target))];
   const rank = (problem) => SEVERITY[problem.health] * 2 + Number(problem.kind !== 'Node');
   return rows.sort((a, b) => rank(a) - rank(b) || b.affects.length - a.affects.length || byKey(a, b));
+}
+
+/** The list of `cluster status`, followed by the other findings. `why` knows what a problem of that list affects. */
+function withClusterProblems(findings) {
+  const listed = state.entries.get('health')?.problems ?? [];
+  const isSame = (a) => (b) => a.key === b.key && a.cause === b.cause;
+  return [
+    ...listed.map((problem) => ({ affects: [], via: [], ...findings.find(isSame(problem)), ...problem })),
+    ...findings.filter((finding) => !listed.some(isSame(finding))),
+  ];
 }
 
 /** A finding is dropped as soon as its object recovers, fails or is deleted. */
@@ -54,12 +66,6 @@ function liveRows(objects, pods) {
   const rows = new Map();
   for (const object of objects) {
     if (object.problem && !isIdleClaim(object)) rows.set(object.key, row(object.key, object.health, object.problem));
-  }
-  for (const member of state.entries.get('cluster')?.members ?? []) {
-    const key = `Node//${member.name}`;
-    if (member.reachable === false && rows.get(key)?.health !== 'bad') {
-      rows.set(key, row(key, 'bad', 'Its control-plane member does not answer'));
-    }
   }
   const failing = new Map();
   for (const pod of pods) {

@@ -70,10 +70,12 @@ function renderProblems({ problems, pastProblems, isLoading, cluster }) {
   byId('more-problems').hidden = rows.length <= FIRST_PROBLEMS;
   setText(byId('more-problems'), showAll ? 'Show fewer' : `Show all ${count(rows.length)}`);
 
-  const isCurrent = !isLoading && !state.offline && (cluster.leader || cluster.forbidden);
+  const health = state.entries.get('health');
+  const isCurrent = !isLoading && !state.offline && cluster.leader && health && !health.error;
+  const verdict = pastProblems.length ? 'No current failure found.' : 'No problem found.';
   const { error, time, isComplete } = state.diagnosis ?? {};
   const notes = [
-    !problems.length && (isCurrent ? 'No problem found.' : 'The state of the cluster is not known.'),
+    !problems.length && (isCurrent ? verdict : 'The state of the cluster is not known.'),
     error ? `The check with why failed: ${error}` : time && `Last checked with why at ${clock(time)}.`,
     isComplete === false && 'That check did not cover everything: choose a namespace with -n.',
   ];
