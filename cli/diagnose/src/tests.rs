@@ -302,5 +302,7 @@ fn a_subject_in_another_namespace_is_wrong_only_if_it_is_missing() {
 fn a_node_without_a_pod_subnet_points_to_the_range() {
     let ready = json!({"type": "Ready", "status": "False", "message": "netd has no pod CIDR for this node yet"});
     let node = object(Resource::Node, "n2", json!({"status": {"conditions": [ready]}}));
-    assert_says(&Case::new(&[node]).first(), "no free subnet");
+    let mut case = Case::new(&[node]);
+    case.facts.extent = Extent::Object;
+    assert_says(&case.first(), "no free subnet");
 }

@@ -22,7 +22,7 @@ pub enum SyncSite {
     Vote,
     /// The log's folder, after a segment was made in it.
     LogDir,
-    /// The cut behind a torn tail, or the erasing of a file that is used again.
+    /// The cut behind a torn tail, or a file that is prepared for a full disk.
     Repair,
     /// A snapshot's content.
     SnapshotData,

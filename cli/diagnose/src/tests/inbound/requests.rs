@@ -1,6 +1,7 @@
 use super::*;
 use crate::gateway_api::{CLASS, GATEWAY, HTTP_ROUTE};
 use crate::gather::gateway_api::{ListKind, Versions};
+use crate::report::NO_FAILURE;
 
 const API: &str = "http://shop.test/api";
 
@@ -17,7 +18,7 @@ fn the_two_replies_tell_the_controller_from_the_application() {
         (403, 200, ROOT, "Warning: through the controller"),
         (404, 200, ROOT, "the controller gives status 404"),
         (404, 404, ROOT, "the application itself gives status 404"),
-        (404, 404, "Ingress/shop", HEALTHY),
+        (404, 404, "Ingress/shop", NO_FAILURE),
         (500, 500, "Ingress/shop", "the application itself gives status 500"),
     ] {
         Site::new(&[]).answering(8000, ROOT, front).answering(8080, ROOT, direct).says(subject, words);
@@ -41,7 +42,7 @@ fn a_prefix_or_a_middleware_explains_a_404() {
     let site = |patch| Site::new(&[path("/api", "Prefix"), patch]).answering(8000, API, 404);
     let only_root = site(json!({})).answering(8080, API, 404).answering(8080, ROOT, 200);
     only_root.says(API, "a stripPrefix Middleware");
-    only_root.says("Ingress/shop", HEALTHY);
+    only_root.says("Ingress/shop", NO_FAILURE);
     only_root.says("Ingress/shop", "Warning: the application gets the path with its prefix /api");
     let mut site = site(annotated(MIDDLEWARES, "strip")).answering(8080, API, 200);
     site.says(API, "fails after the rule's rewrite");
@@ -63,7 +64,7 @@ fn a_scheme_is_blamed_if_the_other_one_works() {
     {
         let site = Site::new(&[patch]).answering(8000, ROOT, 404).answering(8443, SECURE_ROOT, 200);
         site.says(ROOT, words);
-        site.says("Ingress/shop", HEALTHY);
+        site.says("Ingress/shop", NO_FAILURE);
     }
     Site::new(&[])
         .answering(8443, SECURE_ROOT, 404)
@@ -115,7 +116,7 @@ fn a_replica_that_gets_no_requests_is_only_a_warning() {
     let mut lost = running("shop", "web", "10.244.2.2");
     (lost["spec"]["nodeName"], lost["status"]["conditions"]) = ("n9".into(), json!([]));
     let node = json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
-    for (status, words) in [(200, HEALTHY), (404, "the application itself gives status 404")] {
+    for (status, words) in [(200, NO_FAILURE), (404, "the application itself gives status 404")] {
         let site = Site::new(&[json!({"Pod/lost": lost, "Node/n9": node})]);
         let site = site.answering(8000, ROOT, status).answering(8080, ROOT, status);
         site.says(ROOT, words);

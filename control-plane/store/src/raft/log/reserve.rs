@@ -149,6 +149,7 @@ impl Reserve {
             // The file system cannot preallocate.
             file.fill(0..self.file_bytes)?;
         }
+        file.sync(SyncSite::Repair)?;
         self.disk.sync_dir(&self.dir, SyncSite::LogDir)
     }
 

@@ -92,6 +92,7 @@ impl Room {
             // The file system cannot preallocate.
             file.fill(length..bytes)?;
         }
+        file.sync(SyncSite::Repair)?;
         self.disk.sync_dir(&self.dir, SyncSite::SnapshotDir)
     }
 
