@@ -25,6 +25,7 @@ use trellis_management::outbound::{Dialer, connect_webhooks};
 use trellis_management::pki::{close_on_revocation, signer, token_secrets};
 use trellis_management::volumes::{VolumeOps, cloner, mover};
 use trellis_proto::api::access_server::AccessServer;
+use trellis_proto::api::backup_copies_server::BackupCopiesServer;
 use trellis_proto::api::backups_server::BackupsServer;
 use trellis_proto::api::certificates_server::CertificatesServer;
 use trellis_proto::api::cluster_server::ClusterServer;
@@ -339,7 +340,7 @@ fn api_routes(
     let discovery = DiscoveryServer::new(DiscoveryService::new(ops.clone(), limits.clone(), resources.clone()));
     let backups = BackupsServer::new(cluster.clone()).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES);
     let scheduler = super::backup_scheduler(settings, consensus, ops, None);
-    let scheduled_backups = ScheduledBackupsServer::new(ScheduledBackupsService::new(cluster.clone(), scheduler));
+    let scheduled_backups = ScheduledBackupsService::new(cluster.clone(), scheduler);
     let recovery = RecoveryServer::new(cluster.clone()).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES);
     let namespace_restores = NamespaceRestoresServer::new(cluster.clone());
     let namespace_restore_operations = NamespaceRestoreOperationsServer::new(cluster.clone());
@@ -382,7 +383,8 @@ fn api_routes(
         .add_service(InterceptedService::new(InspectionsServer::new(evidence.clone()), require_identity))
         .add_service(InterceptedService::new(RefusalsServer::new(evidence), require_identity))
         .add_service(InterceptedService::new(backups, require_identity))
-        .add_service(InterceptedService::new(scheduled_backups, require_identity))
+        .add_service(InterceptedService::new(BackupCopiesServer::new(scheduled_backups.clone()), require_identity))
+        .add_service(InterceptedService::new(ScheduledBackupsServer::new(scheduled_backups), require_identity))
         .add_service(InterceptedService::new(restore_checks, require_identity))
         .add_service(InterceptedService::new(recovery, require_identity))
         .add_service(InterceptedService::new(namespace_restores, require_identity))

@@ -84,6 +84,19 @@ async fn only_an_administrator_makes_or_schedules_backups() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_a_member_stores_the_copy_of_a_backup() {
+    let bed = Bed::start().await;
+    let attempt = async |client: Connection| {
+        let mut copies = api::backup_copies_client::BackupCopiesClient::new(client.chan());
+        code(copies.store(tokio_stream::iter([api::BackupCopyPart::default()])).await.map(drop))
+    };
+    for other in [bed.admin(), bed.client(&Identity::Agent("n1".into())), bed.client(&Identity::Netd("n1".into()))] {
+        assert_eq!(attempt(other).await, Code::PermissionDenied);
+    }
+    assert_eq!(attempt(bed.client(&Identity::Member("n1".into()))).await, Code::InvalidArgument);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_restore_brings_objects_back_and_never_reuses_a_revision() {
     let mut bed = Bed::start().await;
     for other in [Identity::Member("n1".into()), Identity::Agent("n1".into()), Identity::Netd("n1".into())] {

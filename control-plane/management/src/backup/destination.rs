@@ -1,5 +1,6 @@
 //! Writes a scheduled backup to a directory, S3 or a restic repository, and applies the retention. Everything here blocks.
 
+use std::cell::Cell;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Write};
@@ -16,9 +17,10 @@ use trellis_restic::{Catalog, Repository, Upload, Verified};
 use trellis_s3::{Bucket, Listed};
 use zeroize::Zeroizing;
 
-use super::directory::{Directory, GuardedFile, check_space};
+use super::directory::Directory;
 use super::inventory::explain_unavailable;
 use super::retention::{Kind, Names, Retention, Stored};
+use super::room::{Content, GuardedFile, Room, check_space};
 use super::watchdog::Watchdog;
 
 #[derive(Clone)]
@@ -88,7 +90,7 @@ impl Destination {
     ) -> io::Result<()> {
         let Self::Restic { repository, .. } = self else { return Ok(()) };
         let did_not_fit = match (cause.map(io::Error::kind), cause.and_then(trellis_restic::Error::of)) {
-            (Some(io::ErrorKind::StorageFull), _) | (_, Some(trellis_restic::Error::Full(_))) => true,
+            _ if cause.is_some_and(is_lack_of_space) => true,
             (_, Some(trellis_restic::Error::Failed(_) | trellis_restic::Error::Killed(_))) => false,
             // The repository is damaged, locked or out of reach.
             (Some(io::ErrorKind::TimedOut), _) | (_, Some(_)) => return Ok(()),
@@ -108,6 +110,11 @@ impl Destination {
             Self::Restic { .. } => format!("{self}#{name}"),
         }
     }
+}
+
+pub(super) fn is_lack_of_space(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        || matches!(trellis_restic::Error::of(error), Some(trellis_restic::Error::Full(_)))
 }
 
 fn list_catalog(catalog: &Catalog, names: &Names) -> Vec<Stored> {
@@ -143,15 +150,20 @@ pub(super) struct Job {
     pub started: Timestamp,
     /// The retention. It says how often to read back from an object store.
     pub keep: usize,
+    /// `None` while no backup may be deleted to make room.
+    pub expiry: Option<Retention>,
     pub watchdog: Watchdog,
     pub with_volumes: bool,
     pub skip_unavailable: bool,
+    /// Replaces the measured room, after that has proved wrong.
+    pub room_bytes: Option<u64>,
 }
 
 /// The job's end of the backup stream.
 pub(super) struct Input {
-    /// Signalled once the destination is open and the key is derived, so that no Pod is frozen meanwhile.
-    pub ready: oneshot::Sender<()>,
+    /// Signalled once the destination is open and the key is derived, so that no Pod is frozen meanwhile. It carries
+    /// the room at the destination, if that is known.
+    pub ready: oneshot::Sender<Option<u64>>,
     pub parts: mpsc::Receiver<Part>,
 }
 
@@ -164,6 +176,13 @@ pub(super) struct Written {
     pub report: Option<ExportReport>,
     /// In a repository, retention needs this proof.
     pub verified: Option<Verified>,
+}
+
+impl Written {
+    /// The number of volumes whose data it has.
+    pub fn volumes(&self) -> u64 {
+        self.contents.volumes.iter().flatten().filter(|volume| volume.is_included()).count() as u64
+    }
 }
 
 impl Job {
@@ -191,9 +210,15 @@ impl Job {
         watchdog.watch(|| directory.prepare(&self.names))?;
         let partial = watchdog.watch(|| Partial::create(&directory.path.join(self.name(Kind::Complete))))?;
         let file = partial.file();
-        let contents = self.encrypt(input, watchdog.writer(GuardedFile::new(file)), |part| match &part {
-            Part::Head(head) => watchdog.watch(|| check_space(file, head.expected_bytes)).map(|()| vec![part]),
-            _ => Ok(vec![part]),
+        let room = watchdog.watch(|| Room::measure(directory, file, &self.names, self.expiry))?;
+        let capacity = room.capacity();
+        let content = Cell::new(Content::Objects);
+        let out = watchdog.writer(GuardedFile::new(file, room, &content));
+        let contents = self.encrypt(input, out, Some(capacity), |part| {
+            if matches!(part, Part::VolumeData(_)) {
+                content.set(Content::VolumeData);
+            }
+            Ok(vec![part])
         })?;
         let kind = if unavailable(&contents).is_some() { Kind::Incomplete } else { Kind::Complete };
         let name = self.name(kind);
@@ -206,7 +231,7 @@ impl Job {
     fn upload(&self, bucket: &Bucket, prefix: &Url, input: Input) -> Result<Written, Error> {
         let name = self.name(if self.skip_unavailable { Kind::Incomplete } else { Kind::Complete });
         let upload = bucket.upload(prefix.join(&name).key()).map_err(io::Error::from)?;
-        let contents = self.encrypt(input, &upload, |part| {
+        let contents = self.encrypt(input, &upload, None, |part| {
             if let Part::Head(head) = &part {
                 upload.expect_size(head.expected_bytes);
             }
@@ -223,9 +248,9 @@ impl Job {
         upload.read_back_one_in(self.keep);
         let local = self.watchdog.watch(|| repository.path().map(File::open)).transpose()?;
         let objects = tempfile::tempfile()?;
-        let contents = self.encrypt(input, &objects, |part| {
+        let contents = self.encrypt(input, &objects, None, |part| {
             if let Some(directory) = &local {
-                self.watchdog.watch(|| check_space(directory, 0))?;
+                self.watchdog.watch(|| check_space(directory))?;
             }
             upload.divert(part)
         })?;
@@ -238,11 +263,12 @@ impl Job {
         &self,
         mut input: Input,
         out: impl Write,
+        capacity: Option<u64>,
         mut prepare: impl FnMut(Part) -> io::Result<Vec<Part>>,
     ) -> Result<Contents, Error> {
         let mut writer = Writer::new(out, &self.passphrase, self.cost, self.with_volumes)?;
         // If the receiver is gone, `parts` is closed too.
-        let _ = input.ready.send(());
+        let _ = input.ready.send(capacity);
         while let Some(part) = input.parts.blocking_recv() {
             prepare(part)?.into_iter().try_for_each(|part| writer.append(part))?;
         }
@@ -263,7 +289,7 @@ pub(super) fn upload_file(path: &Path, bucket: &Bucket, url: &Url) -> io::Result
     Ok(())
 }
 
-/// Names the volumes that could not be read, if there are any.
+/// Names the volumes that could not be read or did not fit, if there are any.
 pub(super) fn unavailable(contents: &Contents) -> Option<String> {
     let volumes = contents.volumes.iter().flatten().filter(|volume| volume.end.state() == State::Unavailable);
     let volumes: Vec<_> = volumes.map(|volume| (volume.id.clone(), volume.end.clone())).collect();

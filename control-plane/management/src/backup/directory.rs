@@ -1,7 +1,7 @@
-//! The directory of scheduled backups, and the space that they must leave free.
+//! The directory of scheduled backups.
 
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write};
+use std::fs::{self, DirBuilder};
+use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 
@@ -9,18 +9,12 @@ use trellis_s3::Listed;
 
 use super::retention::{Kind, Names};
 
-/// A backup leaves 11% or 11 GiB free, whichever is less. By default, agents evict Pods at 10% or 10 GiB.
-const RESERVED_PERCENT: u64 = 11;
-const MAX_RESERVED_BYTES: u64 = 11 << 30;
-/// Raft's own reserve is far below this.
-const MIN_RESERVED_BYTES: u64 = 128 << 20;
-/// Raft's fsync may have to wait for all unwritten data of the filesystem.
-const SYNC_BYTES: usize = 8 << 20;
-
 /// It may hold other files.
 #[derive(Debug, Clone)]
 pub(super) struct Directory {
     pub path: PathBuf,
+    /// It is in the data directory, so it shares its disk with the log and the Pods.
+    pub is_default: bool,
 }
 
 impl Directory {
@@ -50,53 +44,6 @@ impl Directory {
     }
 }
 
-/// Fails unless `bytes` more leave the reserve of the file's filesystem free.
-pub(super) fn check_space(file: &File, bytes: u64) -> io::Result<()> {
-    let filesystem = rustix::fs::fstatvfs(file)?;
-    let size = filesystem.f_blocks.saturating_mul(filesystem.f_frsize);
-    let available = filesystem.f_bavail.saturating_mul(filesystem.f_frsize);
-    let reserved = (size / 100 * RESERVED_PERCENT).clamp(MIN_RESERVED_BYTES, MAX_RESERVED_BYTES);
-    if available >= reserved.saturating_add(bytes) {
-        return Ok(());
-    }
-    let [needed, available, reserved] = [bytes, available, reserved].map(|bytes| bytes.div_ceil(1 << 20));
-    let message = match needed {
-        0 => format!("not enough space: the disk is down to the {reserved} MiB that must stay free"),
-        _ => format!("not enough space: {needed} MiB needed, {available} MiB free, {reserved} MiB must stay free"),
-    };
-    Err(io::Error::new(io::ErrorKind::StorageFull, message))
-}
-
-/// A file that refuses to use the reserve, and is synced as it grows.
-pub(super) struct GuardedFile<'a> {
-    file: &'a File,
-    /// How much may be written before the next sync and check.
-    allowance: usize,
-}
-
-impl<'a> GuardedFile<'a> {
-    pub fn new(file: &'a File) -> Self {
-        Self { file, allowance: 0 }
-    }
-}
-
-impl Write for GuardedFile<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.allowance == 0 {
-            self.file.sync_data()?;
-            check_space(self.file, SYNC_BYTES as u64)?;
-            self.allowance = SYNC_BYTES;
-        }
-        let written = self.file.write(&bytes[..bytes.len().min(self.allowance)])?;
-        self.allowance -= written;
-        Ok(written)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -107,7 +54,7 @@ mod tests {
     #[test]
     fn only_this_clusters_partial_files_are_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let directory = Directory { path: dir.path().to_owned() };
+        let directory = Directory { path: dir.path().to_owned(), is_default: true };
         let (ours, theirs) = (Names::of_cluster("our CA"), Names::of_cluster("their CA"));
         let file = |names: &Names| dir.path().join(names.name(jiff::Timestamp::UNIX_EPOCH, Kind::Complete));
         fs::write(file(&ours), "").unwrap();
@@ -119,12 +66,5 @@ mod tests {
         assert_eq!(files().len(), 3);
         directory.prepare(&ours).unwrap();
         assert_eq!(files(), before);
-    }
-
-    #[test]
-    fn a_backup_that_cannot_fit_is_refused_with_the_figures() {
-        let refused = check_space(&tempfile::tempfile().unwrap(), 1 << 60).unwrap_err();
-        assert_eq!(refused.kind(), io::ErrorKind::StorageFull);
-        assert!(refused.to_string().contains("MiB must stay free"), "{refused}");
     }
 }

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_model::{backup, storage};
 use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::api::{BackupVolume, BackupVolumeEnd, VolumeUsage};
+use trellis_proto::backup::DOES_NOT_FIT;
 use trellis_store::Store;
 
 use crate::volumes::{MAX_VOLUMES_PER_EXPORT, snapshot};
@@ -65,6 +67,44 @@ pub(super) fn group_name(store: &Store, volume: &PersistentVolume) -> Option<Gro
     let claim = snapshot::get::<PersistentVolumeClaim>(store, &namespace, reference.name.as_deref()?);
     let name = claim.and_then(|claim| claim.object.metadata.annotations?.remove(backup::GROUP));
     Some(GroupName { namespace, name: name.unwrap_or_default() })
+}
+
+/// Why the volume is left out, if its claim or its Namespace asks for that.
+pub(super) fn opt_out(store: &Store, volume: &PersistentVolume) -> Option<BackupVolumeEnd> {
+    let reference = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    let namespace = reference.namespace.as_deref()?;
+    let claim = snapshot::get::<PersistentVolumeClaim>(store, namespace, reference.name.as_deref()?);
+    // A retained volume can have the same claim name as its successor.
+    let claim = claim.map(|claim| claim.object.metadata).filter(|claim| claim.uid == reference.uid);
+    let namespace = snapshot::get::<Namespace>(store, "", namespace).map(|namespace| namespace.object.metadata);
+    opt_out_of(&claim.unwrap_or_default(), &namespace.unwrap_or_default())
+}
+
+/// The claim overrules its Namespace. A value that is not exactly "false" never leaves data out.
+fn opt_out_of(claim: &ObjectMeta, namespace: &ObjectMeta) -> Option<BackupVolumeEnd> {
+    let choice = |meta: &ObjectMeta| {
+        meta.annotations.iter().chain(&meta.labels).find_map(|values| values.get(backup::INCLUDE)).cloned()
+    };
+    let owner = match (choice(claim).as_deref(), choice(namespace).as_deref()) {
+        (Some("false"), _) => "claim",
+        (None, Some("false")) => "Namespace",
+        _ => return None,
+    };
+    Some(end(State::Excluded, format!("its {owner} has {}=false", backup::INCLUDE)))
+}
+
+/// Leaves out the largest volumes, until the others fit into `room_bytes`.
+pub(super) fn fit<'a>(inspected: impl Iterator<Item = &'a mut Result<VolumeUsage, BackupVolumeEnd>>, room_bytes: u64) {
+    let mut with_data: Vec<_> = inspected.filter(|usage| usage.as_ref().is_ok_and(|usage| usage.exists)).collect();
+    let size = |usage: &Result<VolumeUsage, BackupVolumeEnd>| usage.as_ref().map_or(0, |usage| usage.used_bytes);
+    with_data.sort_by_key(|usage| size(usage));
+    let mut total: u64 = 0;
+    for usage in with_data {
+        total = total.saturating_add(size(usage));
+        if total >= room_bytes {
+            *usage = Err(end(State::Unavailable, DOES_NOT_FIT));
+        }
+    }
 }
 
 pub(super) fn identify(volume: &PersistentVolume) -> BackupVolume {
@@ -153,12 +193,13 @@ impl Inventory {
     }
 }
 
-/// Names volumes that cannot be read, in a message of bounded length.
+/// Names volumes that cannot be saved, in a message of bounded length.
 pub(super) fn explain_unavailable(volumes: &[(BackupVolume, BackupVolumeEnd)]) -> String {
     const LISTED: usize = 5;
     let line = |(id, end): &(BackupVolume, BackupVolumeEnd)| {
         let name = if id.claim.is_empty() { &id.name } else { &id.claim };
-        format!("cannot read the volume of {name} on node {}: {}", id.node, end.detail)
+        let verb = if end.detail == DOES_NOT_FIT { "save" } else { "read" };
+        format!("cannot {verb} the volume of {name} on node {}: {}", id.node, end.detail)
     };
     let mut lines: Vec<String> = volumes.iter().take(LISTED).map(line).collect();
     if volumes.len() > LISTED {
@@ -244,6 +285,37 @@ mod tests {
              cannot read the volume of shop/unknown on node n2: no answer"
         );
         assert_eq!(describe(inventory), ["recreated"]);
+    }
+
+    #[test]
+    fn the_largest_volumes_are_left_out_until_the_rest_fits() {
+        for (room_bytes, expected) in
+            [(0, vec![]), (31, vec![20, 0, 10]), (79, vec![20, 0, 10]), (81, vec![20, 50, 0, 10])]
+        {
+            let mut inspected = [20, 50, 0, 10].map(|used_bytes| Ok(VolumeUsage { used_bytes, ..used_by(&[]) }));
+            fit(inspected.iter_mut(), room_bytes);
+            assert_eq!(inspected.iter().flatten().map(|usage| usage.used_bytes).collect::<Vec<_>>(), expected);
+        }
+    }
+
+    #[test]
+    fn a_claim_or_else_its_namespace_can_opt_out() {
+        let meta = |field: &str, value: Option<&str>| -> ObjectMeta {
+            serde_json::from_value(json!({field: value.map(|value| json!({backup::INCLUDE: value}))})).unwrap()
+        };
+        for (claim, namespace, is_excluded) in [
+            (None, None, false),
+            (Some("false"), None, true),
+            (None, Some("false"), true),
+            (Some("false"), Some("true"), true),
+            (Some("true"), Some("false"), false),
+            (Some("flase"), None, false),
+        ] {
+            for field in ["annotations", "labels"] {
+                let end = opt_out_of(&meta(field, claim), &meta(field, namespace));
+                assert_eq!(end.is_some(), is_excluded, "{field}: {claim:?} in {namespace:?}");
+            }
+        }
     }
 
     #[test]

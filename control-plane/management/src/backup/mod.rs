@@ -2,6 +2,7 @@
 //! restore makes to old objects. [`trellis_proto::backup`] is the file format.
 
 mod catalog;
+pub mod copies;
 mod destination;
 mod directory;
 mod inventory;
@@ -11,6 +12,7 @@ mod requester;
 mod restic_tests;
 pub mod restored;
 mod retention;
+mod room;
 pub mod schedule;
 pub mod scheduled;
 mod secrets;

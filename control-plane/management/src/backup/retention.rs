@@ -13,7 +13,7 @@ const INCOMPLETE: &str = ".incomplete.backup";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Complete,
-    /// Lacks a volume that could not be read.
+    /// Lacks a volume that could not be read, or did not fit.
     Incomplete,
     /// Left by a member that crashed.
     Partial,
@@ -33,6 +33,16 @@ impl Retention {
 
     pub fn exempts(self, started: Timestamp) -> bool {
         self.exempt_until.is_some_and(|until| started.as_second() <= until)
+    }
+
+    /// The backups that may be deleted early to make room, oldest first. The last complete one is never among them.
+    pub fn expirable(self, mut listed: Vec<Stored>) -> Vec<Stored> {
+        listed.sort_by_key(|backup| backup.started);
+        if let Some(last_complete) = listed.iter().rposition(|backup| backup.kind == Kind::Complete) {
+            listed.remove(last_complete);
+        }
+        listed.retain(|backup| !self.exempts(backup.started));
+        listed
     }
 }
 
@@ -153,6 +163,16 @@ mod tests {
         assert_eq!(step(6, Kind::Complete), ["2Z", "4Z.incomplete", "5Z.incomplete", "6Z"]);
         assert_eq!(step(7, Kind::Complete), ["6Z", "7Z"]);
         assert_eq!(step(0, Kind::Complete), ["7Z", "0Z"], "the clock went back");
+    }
+
+    #[test]
+    fn neither_the_last_complete_backup_nor_an_exempt_one_makes_room() {
+        let names = Names::of_cluster("our CA");
+        let backup = |(second, kind)| names.stored(names.name(Timestamp::from_second(second).unwrap(), kind), 0);
+        let kinds = [(4, Kind::Incomplete), (3, Kind::Complete), (2, Kind::Complete), (1, Kind::Complete)];
+        let listed = kinds.into_iter().filter_map(backup).collect();
+        let expirable = Retention { keep: 7, exempt_until: Some(1) }.expirable(listed);
+        assert_eq!(expirable.iter().map(|backup| backup.started.as_second()).collect::<Vec<_>>(), [2, 4]);
     }
 
     #[test]

@@ -10,6 +10,9 @@ use trellis_model::batch::Schedule;
 use trellis_model::settings::{
     BACKUP_DESTINATION, BACKUP_RETENTION, BACKUP_S3_COPY, BACKUP_SCHEDULE, BackupDestination, Settings,
 };
+use trellis_proto::api::backup_volume_end::State;
+use trellis_proto::api::{BackupVolume, BackupVolumeEnd, OmittedVolume};
+use trellis_proto::backup::Volume;
 use trellis_proto::export::ExportReport;
 use trellis_store::{Op, Store, SysWhen};
 
@@ -22,6 +25,9 @@ const RETENTION_KEY: &str = "settings/backup-retention";
 /// Each attempt may freeze Pods, so a failure that lasts waits for the next scheduled time.
 const MAX_RETRIES: u32 = 2;
 const RETRY_SECONDS: i64 = 60;
+/// How many omitted volumes a run names.
+pub const MAX_OMITTED: usize = 20;
+const MAX_DETAIL_BYTES: usize = 256;
 
 /// One attempt.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,9 +47,64 @@ pub struct Run {
     /// The URL of its copy in S3.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copy: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub member_copy: Option<MemberCopy>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub omitted: Option<Omitted>,
     /// The last ticket that was issued before it started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ticket: Option<u64>,
+}
+
+/// Where another member has a run's file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberCopy {
+    pub member: String,
+    pub path: String,
+}
+
+/// The volumes that hold data which a backup is not meant to have.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Omitted {
+    pub count: u64,
+    first: Vec<OmittedEntry>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct OmittedEntry {
+    name: String,
+    claim: String,
+    node: String,
+    /// A [`State`], by its number.
+    state: i32,
+    detail: String,
+}
+
+impl Omitted {
+    pub(super) fn of(volumes: &[Volume]) -> Option<Self> {
+        let is_omitted =
+            |volume: &&Volume| matches!(volume.end.state(), State::NotRequested | State::Static | State::Excluded);
+        let omitted: Vec<&Volume> = volumes.iter().filter(is_omitted).collect();
+        if omitted.is_empty() {
+            return None;
+        }
+        let entry = |volume: &&Volume| {
+            let BackupVolume { name, claim, node } = volume.id.clone();
+            let detail = &volume.end.detail;
+            let detail = detail[..detail.floor_char_boundary(MAX_DETAIL_BYTES)].to_owned();
+            OmittedEntry { name, claim, node, state: volume.end.state, detail }
+        };
+        Some(Self { count: omitted.len() as u64, first: omitted.iter().take(MAX_OMITTED).map(entry).collect() })
+    }
+
+    /// At most [`MAX_OMITTED`] of them.
+    pub fn first(self) -> Vec<OmittedVolume> {
+        let volume = |OmittedEntry { name, claim, node, state, detail }| OmittedVolume {
+            volume: Some(BackupVolume { name, claim, node }),
+            end: Some(BackupVolumeEnd { state, detail }),
+        };
+        self.first.into_iter().map(volume).collect()
+    }
 }
 
 /// A restore may bring back a lower retention than the one under which the existing backups were kept. They are

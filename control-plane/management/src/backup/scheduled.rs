@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 use trellis_apiserver::audit::Auditor;
@@ -25,10 +25,10 @@ use trellis_s3::Bucket;
 use trellis_store::raft::Consensus;
 use trellis_store::{Command, Op, SysWhen};
 
-use super::destination::{Destination, Input, Job, Written, unavailable, upload_file};
+use super::destination::{Destination, Input, Job, Written, is_lack_of_space, unavailable, upload_file};
 use super::directory::Directory;
 use super::retention::{Names, Retention};
-use super::schedule::{self, Active, Record, Run, Step};
+use super::schedule::{self, Active, Omitted, Record, Run, Step};
 use super::watchdog::Watchdog;
 use super::{BackupError, FEATURE_LEVEL, Requester, Source, TRIGGER_AND_COPY_FEATURE_LEVEL, secrets};
 use crate::leader::while_leading;
@@ -48,6 +48,15 @@ const MAX_ERROR_BYTES: usize = 1024;
 struct WriteError {
     destination: String,
     error: trellis_proto::backup::Error,
+}
+
+impl WriteError {
+    fn io_cause(failure: &anyhow::Error) -> Option<&io::Error> {
+        match failure.downcast_ref() {
+            Some(Self { error: trellis_proto::backup::Error::Io(cause), .. }) => Some(cause),
+            _ => None,
+        }
+    }
 }
 
 /// This member's scheduled backups.
@@ -211,22 +220,36 @@ impl Scheduler {
     async fn back_up(&self, run: Run, record: &Record, settings: &Settings, started: Timestamp) -> Run {
         let primary = self.write(settings.get(&BACKUP_DESTINATION), record, settings, started).await;
         match (primary, settings.get(&BACKUP_S3_COPY)) {
-            (Ok(written), Some(prefix)) => {
-                let copied = self.copy(&written, &prefix, record, settings).await;
-                let mut run = conclude(run, Ok(written));
-                match copied {
-                    Ok(url) => run.copy = Some(url),
-                    Err(error) => add_error(&mut run, &format!("it is on disk, but not in {prefix}: {error:#}")),
-                }
-                run
-            }
+            (Ok(written), _) => self.distribute(run, written, record, settings).await,
             (Err(error), Some(prefix)) if error.is::<WriteError>() => {
                 let mut run = conclude(run, self.write(BackupDestination::S3(prefix), record, settings, started).await);
                 add_error(&mut run, &error.to_string());
                 run
             }
-            (result, _) => conclude(run, result),
+            (failed, _) => conclude(run, failed),
         }
+    }
+
+    /// Makes the copies of a file. A run that lacks one of them fails.
+    async fn distribute(&self, mut run: Run, written: Written, record: &Record, settings: &Settings) -> Run {
+        let mut errors = Vec::new();
+        if settings.get(&BACKUP_DESTINATION) == BackupDestination::Auto {
+            match self.copy_to_member(&written, settings.get(&BACKUP_STALL_TIMEOUT)).await {
+                Ok(copy) => run.member_copy = copy,
+                Err(error) => errors.push(error.to_string()),
+            }
+        }
+        if let Some(prefix) = settings.get(&BACKUP_S3_COPY) {
+            match self.copy(&written, &prefix, record, settings).await {
+                Ok(url) => run.copy = Some(url),
+                Err(error) => errors.push(format!("it is on disk, but not in {prefix}: {error:#}")),
+            }
+        }
+        let mut run = conclude(run, Ok(written));
+        for error in errors {
+            add_error(&mut run, &error);
+        }
+        run
     }
 
     async fn write(
@@ -243,14 +266,31 @@ impl Scheduler {
             cost: Cost::DEFAULT,
             started,
             keep: settings.get(&BACKUP_RETENTION),
+            expiry: self.active_retention(record),
             watchdog: Watchdog::default(),
             with_volumes: settings.get(&BACKUP_VOLUMES),
             // One dead node must not stop the backups of everything else.
             skip_unavailable: true,
+            room_bytes: None,
         };
+        let _cancel = job.destination.cancel_on_drop();
+        let stall_timeout = settings.get(&BACKUP_STALL_TIMEOUT);
+        match self.write_and_prune(job.clone(), record, stall_timeout).await {
+            // The volumes were larger than estimated, or the destination's room is unknown. The objects may still fit.
+            Err(error) if job.with_volumes && WriteError::io_cause(&error).is_some_and(is_lack_of_space) => {
+                tracing::warn!(%error, "the volumes do not fit; saving the objects");
+                // A repository may still hold snapshots under the first name.
+                let started = started + SignedDuration::from_secs(1);
+                self.write_and_prune(Job { started, room_bytes: Some(0), ..job }, record, stall_timeout).await
+            }
+            result => result,
+        }
+    }
+
+    async fn write_and_prune(&self, job: Job, record: &Record, stall_timeout: Duration) -> anyhow::Result<Written> {
         let destination = job.destination.clone();
-        let _cancel = destination.cancel_on_drop();
-        match self.write_job(job, settings.get(&BACKUP_STALL_TIMEOUT)).await {
+        let started = job.started;
+        match self.write_job(job, stall_timeout).await {
             Ok(mut written) => {
                 self.prune(destination, &written.name, written.verified.take(), record).await;
                 Ok(written)
@@ -288,6 +328,12 @@ impl Scheduler {
         record.retention(store, &settings::read(store))
     }
 
+    /// `None` while no backup may be deleted.
+    pub(super) fn active_retention(&self, record: &Record) -> Option<Retention> {
+        let retention = self.current_retention(record);
+        if retention.is_off() || self.retention_pause().is_some() { None } else { Some(retention) }
+    }
+
     /// Otherwise a backup that did not fit would block those that do. Returns `failure`.
     async fn clean_up(
         &self,
@@ -296,16 +342,10 @@ impl Scheduler {
         failure: anyhow::Error,
         record: &Record,
     ) -> anyhow::Result<anyhow::Error> {
-        let retention = self.current_retention(record);
-        if retention.is_off() || self.retention_pause().is_some() {
-            return Ok(failure);
-        }
+        let Some(retention) = self.active_retention(record) else { return Ok(failure) };
         let names = self.names();
         let cleaning = tokio::task::spawn_blocking(move || {
-            let cause = match failure.downcast_ref() {
-                Some(WriteError { error: trellis_proto::backup::Error::Io(cause), .. }) => Some(cause),
-                _ => None,
-            };
+            let cause = WriteError::io_cause(&failure);
             if let Err(error) = destination.clean_up(&names, started, cause, retention) {
                 tracing::warn!(%error, "cannot delete the data of a failed backup");
             }
@@ -314,7 +354,13 @@ impl Scheduler {
         Ok(cleaning.await?)
     }
 
-    async fn prune(&self, destination: Destination, written: &str, verified: Option<Verified>, record: &Record) {
+    pub(super) async fn prune(
+        &self,
+        destination: Destination,
+        written: &str,
+        verified: Option<Verified>,
+        record: &Record,
+    ) {
         let retention = self.current_retention(record);
         if retention.is_off() {
             return;
@@ -343,9 +389,13 @@ impl Scheduler {
                 repository.set_stall_timeout(settings.get(&BACKUP_STALL_TIMEOUT));
                 Destination::Restic { repository, location }
             }
-            BackupDestination::Directory(path) => Destination::Directory(Directory { path }),
-            _ => Destination::Directory(Directory { path: self.data_dir.join(DEFAULT_DIRECTORY) }),
+            BackupDestination::Directory(path) => Destination::Directory(Directory { path, is_default: false }),
+            _ => Destination::Directory(self.default_directory()),
         })
+    }
+
+    pub(super) fn default_directory(&self) -> Directory {
+        Directory { path: self.data_dir.join(DEFAULT_DIRECTORY), is_default: true }
     }
 
     async fn bucket(&self, prefix: &Url, settings: &Settings) -> anyhow::Result<Bucket> {
@@ -365,17 +415,18 @@ impl Scheduler {
 
     async fn stream(&self, job: Job) -> anyhow::Result<Written> {
         let destination = job.destination.to_string();
-        let request = CreateBackupRequest {
+        let mut request = CreateBackupRequest {
             stale: false,
             volumes: job.with_volumes,
             skip_unavailable: job.skip_unavailable,
-            room_bytes: None,
+            room_bytes: job.room_bytes,
         };
         let (sender, parts) = mpsc::channel(2);
         let (ready, is_ready) = oneshot::channel();
         let writing = tokio::task::spawn_blocking(move || job.write(Input { ready, parts }));
         let produced = async {
-            is_ready.await?;
+            let measured = is_ready.await?;
+            request.room_bytes = request.room_bytes.or(measured);
             let snapshot = self.source.snapshot(request).await?;
             let requester = Requester::internal(COMPONENT, self.auditor.clone());
             self.source.send(snapshot, request, requester, sender).await.map_err(anyhow::Error::from)
@@ -391,14 +442,16 @@ impl Scheduler {
 
 fn conclude(mut run: Run, result: anyhow::Result<Written>) -> Run {
     match result {
-        Ok(Written { path, bytes, contents, report, .. }) => {
+        Ok(written) => {
+            run.volumes = written.volumes();
+            let Written { path, bytes, contents, report, .. } = written;
             run.report = report;
             if let Some(report) = &mut run.report {
                 report.check_instants(contents.volumes.iter().flatten());
             }
             run.path = path;
             run.bytes = bytes;
-            run.volumes = contents.volumes.iter().flatten().filter(|volume| volume.is_included()).count() as u64;
+            run.omitted = contents.volumes.as_deref().and_then(Omitted::of);
             run.error = unavailable(&contents).map(|why| format!("it is incomplete: {why}")).unwrap_or_default();
         }
         Err(error) => run.error = format!("{error:#}"),

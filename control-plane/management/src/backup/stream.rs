@@ -174,7 +174,7 @@ impl Source {
         let Snapshot { manifest, capture, volumes } = snapshot;
         let restores_before = restore::commits(self.ops.store());
         let volume_ops = VolumeOps::new(Agents::new(self.ops.clone(), self.credentials.clone()));
-        let inventory = self.inventory(&volume_ops, &requester, volumes, request.volumes).await?;
+        let inventory = self.inventory(&volume_ops, &requester, volumes, request).await?;
         let unavailable = inventory.unavailable();
         if !unavailable.is_empty() && !request.skip_unavailable {
             return Err(BackupError::VolumesUnavailable(unavailable));
@@ -210,24 +210,29 @@ impl Source {
         volume_ops: &VolumeOps,
         requester: &Requester,
         stored: Vec<Arc<Versioned>>,
-        with_volumes: bool,
+        request: CreateBackupRequest,
     ) -> Result<Inventory, BackupError> {
         let decode = move || {
             let volumes = stored.iter().map(|volume| serde_json::from_slice(&volume.object.json));
             volumes.collect::<Result<Vec<PersistentVolume>, _>>()
         };
         let volumes = tokio::task::spawn_blocking(decode).await??;
+        let store = self.ops.store();
         let mut inventory = Inventory::default();
         let mut inspections = Vec::new();
         for volume in volumes {
-            match inventory::exclusion(&volume, with_volumes) {
+            match inventory::exclusion(&volume, request.volumes).or_else(|| inventory::opt_out(store, &volume)) {
                 Some(end) => inventory.left_out.push((inventory::identify(&volume), end)),
                 None => inspections.push(self.inspect(volume_ops, requester, volume)),
             }
         }
-        let mut inspected = futures::stream::iter(inspections).buffered(CONCURRENT_INSPECTIONS);
-        while let Some((volume, usage)) = inspected.next().await {
-            inventory.add(&volume, inventory::group_name(self.ops.store(), &volume), usage);
+        let mut inspected: Vec<_> = futures::stream::iter(inspections).buffered(CONCURRENT_INSPECTIONS).collect().await;
+        if let Some(room_bytes) = request.room_bytes {
+            let for_volumes = room_bytes.saturating_sub(store.stats().object_bytes as u64);
+            inventory::fit(inspected.iter_mut().map(|(_, usage)| usage), for_volumes);
+        }
+        for (volume, usage) in inspected {
+            inventory.add(&volume, inventory::group_name(store, &volume), usage);
         }
         Ok(inventory)
     }

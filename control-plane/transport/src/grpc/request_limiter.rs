@@ -89,6 +89,8 @@ fn access_of(path: &str) -> Option<Access> {
         ("KeyRotation", "Sync") => None,
         // It waits for other members and for S3.
         ("ScheduledBackups", "List") => None,
+        // It waits for the disk, and the leader could not send its input again.
+        ("BackupCopies", _) => None,
         // These only relay, and a client could not send its input again.
         ("Pods", _) | ("Images" | "Volumes", "Import") | ("Restores", "Stage") => None,
         ("Resources", "Get" | "List" | "Watch") | ("Watches" | "Discovery" | "Metrics", _) => Some(Access::Read),

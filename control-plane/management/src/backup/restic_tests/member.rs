@@ -93,10 +93,12 @@ impl Member {
             passphrase: PASSPHRASE.as_bytes().to_vec().into(),
             cost: Cost::MIN,
             keep,
+            expiry: None,
             watchdog: Watchdog::default(),
             started,
             with_volumes: exports.iter().all(|export| export.state != State::NotRequested),
             skip_unavailable: true,
+            room_bytes: None,
         };
         let written = job.write(stream(exports));
         let retention = Retention { keep, exempt_until: None };

@@ -1,21 +1,25 @@
-//! The Backups and ScheduledBackups services.
+//! The Backups, ScheduledBackups and BackupCopies services.
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 use trellis_apiserver::auth::Caller;
+use trellis_apiserver::ops::ApiError;
 use trellis_apiserver::settings;
 use trellis_management::backup::Requester;
-use trellis_management::backup::schedule::{Active, Record, Run};
+use trellis_management::backup::copies::StoreError;
+use trellis_management::backup::schedule::{Active, Omitted, Record, Run};
 use trellis_management::backup::scheduled::Scheduler;
+use trellis_proto::api::backup_copies_server::BackupCopies;
 use trellis_proto::api::scheduled_backups_server::ScheduledBackups;
 use trellis_proto::api::{self, backups_server::Backups};
 use trellis_proto::identity::Identity;
 
 use super::ClusterService;
 use crate::grpc::status::{backup_status, status};
+use crate::limits::forbidden;
 
 #[trellis_grpc_service::implement]
 impl Backups for ClusterService {
@@ -71,7 +75,8 @@ impl Backups for ClusterService {
     }
 }
 
-/// The ScheduledBackups service.
+/// The ScheduledBackups and BackupCopies services.
+#[derive(Clone)]
 pub struct ScheduledBackupsService {
     cluster: ClusterService,
     scheduler: Scheduler,
@@ -111,6 +116,39 @@ impl ScheduledBackups for ScheduledBackupsService {
     }
 }
 
-fn describe(Run { member, started, path, bytes, volumes, error, .. }: Run) -> api::BackupRun {
-    api::BackupRun { member, started_unix_seconds: started, path, bytes, volumes, error, ..Default::default() }
+#[trellis_grpc_service::implement]
+impl BackupCopies for ScheduledBackupsService {
+    async fn store(
+        &self,
+        request: Request<Streaming<api::BackupCopyPart>>,
+    ) -> Result<Response<api::StoreBackupCopyReply>, Status> {
+        let (caller, _permit) = self.cluster.limits.call(&request)?;
+        // A copy makes older backups expire.
+        if !matches!(caller, Caller::Peer(Identity::Member(_))) {
+            return Err(forbidden(&caller, "storing the copy of a backup"));
+        }
+        let path = self.scheduler.store_copy(request.into_inner()).await.map_err(|error| match error {
+            StoreError::Api(error) => status(error),
+            StoreError::Name | StoreError::Length(_) => status(ApiError::BadRequest(error.to_string())),
+            StoreError::Io(_) => status(ApiError::Precondition(error.to_string())),
+        })?;
+        tracing::info!(%caller, path, "stored the copy of a scheduled backup");
+        Ok(Response::new(api::StoreBackupCopyReply { path }))
+    }
+}
+
+fn describe(run: Run) -> api::BackupRun {
+    let (copy_member, copy_path) = run.member_copy.map(|copy| (copy.member, copy.path)).unwrap_or_default();
+    api::BackupRun {
+        member: run.member,
+        started_unix_seconds: run.started,
+        path: run.path,
+        bytes: run.bytes,
+        volumes: run.volumes,
+        error: run.error,
+        copy_member,
+        copy_path,
+        omitted_count: run.omitted.as_ref().map_or(0, |omitted| omitted.count),
+        omitted: run.omitted.map(Omitted::first).unwrap_or_default(),
+    }
 }
