@@ -1,5 +1,6 @@
 //! The commands that work on this machine as a node, which need Linux: `node`, and parts of `cluster`.
 
+mod backups;
 mod check;
 mod check_rollback;
 pub mod cluster;

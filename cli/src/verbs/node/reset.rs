@@ -11,8 +11,8 @@ use trellis_proto::recovery::{ACCEPTED_FILE, REPORT_FILE, REQUEST_FILE, SNAPSHOT
 use trellis_sandbox::cleanup::{empty_tree, remove_tree};
 use trellis_sandbox::mounts;
 
-use super::disks;
-use crate::error::CliError;
+use super::{backups, disks};
+use crate::error::{CliError, about};
 use crate::machine::{durable, lab_node, services};
 use crate::output;
 use crate::verbs::cluster::prompt;
@@ -29,7 +29,8 @@ const CONFIGURATION: &[&str] = &[
     REPORT_FILE,
     SNAPSHOT_FILE,
 ];
-const DATA: &[&str] = &["control-plane", "node-agent", "netd"];
+const MEMBER_DATA: &str = "control-plane";
+const DATA: &[&str] = &[MEMBER_DATA, "node-agent", "netd"];
 /// Directories that hold only a daemon's state. A disk that is mounted at one of them is emptied, or the machine would
 /// take that state into its next cluster. Any other mount is somebody else's.
 const DEDICATED: &[&str] = &[
@@ -77,7 +78,7 @@ pub fn run(args: &Args) -> Result<(), CliError> {
     let node = NodeConfig::load(&args.config_dir).ok();
     if node.is_none() && !anything_left(args) {
         eprintln!("This machine has no node configuration or data; nothing was changed.");
-        return Ok(());
+        return report_backups(&args.data_dir);
     }
     if !args.keep_data {
         list_volumes(args)?;
@@ -104,13 +105,14 @@ pub fn run(args: &Args) -> Result<(), CliError> {
         output::print(&format!("kept the data in {}\n", args.data_dir.display()))?;
     } else {
         disks::roots(&args.data_dir).iter().try_for_each(|root| remove_volumes(root))?;
-        report_kept(&remove(&args.data_dir, DATA, DEDICATED)?)?;
+        report_kept(&remove_data(&args.data_dir)?)?;
         // Or a power cut could bring it back, without the configuration that it belongs to.
         if let Ok(directory) = fs::File::open(&args.data_dir) {
             rustix::fs::syncfs(directory).map_err(|e| CliError::Local(format!("{}: {e}", args.data_dir.display())))?;
         }
         output::print(&format!("removed the data in {}\n", args.data_dir.display()))?;
     }
+    report_backups(&args.data_dir)?;
     if let Some(node) = node {
         eprintln!("{}", afterwards(&node));
         if lab_node::is_this_machine() {
@@ -158,8 +160,38 @@ fn remove_volumes(root: &Path) -> Result<(), CliError> {
     output::print(&format!("removed the volumes in {shown}\n"))
 }
 
+/// What a reset deletes in `data_dir`: the daemons' directories, or all that is in the member's except its backups.
+fn disposable(data_dir: &Path) -> Result<Vec<PathBuf>, CliError> {
+    let member = data_dir.join(MEMBER_DATA);
+    let entries = backups::classify(&member).map_err(about(&member))?;
+    let mut names: Vec<PathBuf> = DATA.iter().map(PathBuf::from).collect();
+    if !entries.with_backups.is_empty() {
+        names.retain(|name| name != Path::new(MEMBER_DATA));
+        names.extend(entries.others.iter().map(|name| Path::new(MEMBER_DATA).join(name)));
+    }
+    Ok(names)
+}
+
+/// Returns the mount points that are somebody else's.
+fn remove_data(data_dir: &Path) -> Result<Vec<PathBuf>, CliError> {
+    let names = disposable(data_dir)?;
+    let is_disposable = |path: &&str| names.iter().any(|name| Path::new(path).starts_with(name));
+    let dedicated: Vec<&str> = DEDICATED.iter().copied().filter(is_disposable).collect();
+    remove(data_dir, &names, &dedicated)
+}
+
+fn report_backups(data_dir: &Path) -> Result<(), CliError> {
+    let member = data_dir.join(MEMBER_DATA);
+    for name in backups::classify(&member).map_err(about(&member))?.with_backups {
+        let path = output::escaped(&member.join(name).to_string_lossy());
+        output::print(&format!("kept the backups in {path}; `trellis cluster restore` needs their passphrase\n"))?;
+    }
+    Ok(())
+}
+
 fn anything_left(args: &Args) -> bool {
-    let data = !args.keep_data && DATA.iter().any(|name| args.data_dir.join(name).exists());
+    let exists = |names: Vec<PathBuf>| names.iter().any(|name| args.data_dir.join(name).exists());
+    let data = !args.keep_data && disposable(&args.data_dir).map_or(true, exists);
     data || CONFIGURATION.iter().any(|name| args.config_dir.join(name).exists())
         || ["shims", "agent"]
             .iter()
@@ -171,7 +203,11 @@ fn confirm(args: &Args, node: Option<&NodeConfig>) -> Result<(), CliError> {
         || "The leftover node state on this machine".to_owned(),
         |n| format!("Node {:?} of cluster {:?}", n.node_name, n.cluster_name),
     );
-    let data = if args.keep_data { "" } else { ", and its data: images, logs, and on a member the Raft log" };
+    let data = if args.keep_data {
+        ""
+    } else {
+        ", and its data: images, logs, and on a member the Raft log, but not its backups"
+    };
     let question = format!("{who} will be removed: its Pods, network, configuration and keys{data}.");
     prompt::confirm(false, &question)
 }
@@ -213,7 +249,7 @@ fn told(mut command: Command) -> Result<(), CliError> {
 }
 
 /// Removes `names` in `base`, and empties the mounts at `dedicated`. Returns the other mount points, which are untouched.
-fn remove(base: &Path, names: &[&str], dedicated: &[&str]) -> Result<Vec<PathBuf>, CliError> {
+fn remove(base: &Path, names: &[impl AsRef<Path>], dedicated: &[&str]) -> Result<Vec<PathBuf>, CliError> {
     let check = |path: &Path, result: std::io::Result<()>| match result {
         Err(e) if !matches!(e.kind(), ErrorKind::NotFound | ErrorKind::CrossesDevices) => {
             Err(CliError::Local(format!("cannot remove {}: {e}", path.display())))
@@ -325,7 +361,24 @@ mod tests {
 
     #[test]
     fn a_reset_empties_only_dedicated_mounts() {
-        check_mounts_survive(|data| assert_eq!(remove(data, DATA, DEDICATED).unwrap().len(), 3));
+        check_mounts_survive(|data| assert_eq!(remove_data(data).unwrap().len(), 3));
+    }
+
+    #[test]
+    fn a_reset_keeps_backups_and_nothing_else() {
+        let kept =
+            ["backups/trellis-0-1.backup", "own/daily/x.backup", "home.backup", "repo/config", "repo/snapshots/1"];
+        let removed = ["raft/log/1.log", "member.json", "restic-cache/0/snapshots/1", "tmp/x.backup.7.partial"];
+        let data = tempfile::tempdir().unwrap();
+        let member = data.path().join(MEMBER_DATA);
+        for path in kept.iter().chain(&removed).map(|name| member.join(name)) {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "").unwrap();
+        }
+        remove_data(data.path()).unwrap();
+        assert_eq!(kept.map(|name| member.join(name).exists()), [true; 5]);
+        assert_eq!(removed.map(|name| member.join(name).exists()), [false; 4]);
+        assert!(disposable(data.path()).unwrap().iter().all(|name| !data.path().join(name).exists()));
     }
 
     #[test]
