@@ -7,11 +7,14 @@ use trellis_proto::api::{BackupRun, BackupStatus, GetBackupStatusRequest};
 use trellis_proto::export::ExportReport;
 
 use super::backup::explain;
-use super::left_out::count;
+use super::left_out::{self, count};
 use crate::error::CliError;
 use crate::output;
 use crate::session::Session;
 use crate::verbs::volume::report;
+
+const ON_DATA_DISK: &str = "the backups are on the same disk as the data, and are lost with it; add a member, or set \
+                            backup-s3-copy or backup-directory";
 
 /// Arguments of `cluster backup-status`.
 #[derive(clap::Args, Debug)]
@@ -53,6 +56,10 @@ fn describe(status: &BackupStatus, last: &ExportReport) -> String {
         if !run.path.is_empty() {
             lines.push(("  File:", format!("{} ({} bytes, {})", run.path, run.bytes, count(run.volumes as usize))));
         }
+        if !run.copy_member.is_empty() {
+            lines.push(("  Copy:", format!("{} on member {}", run.copy_path, run.copy_member)));
+        }
+        lines.extend(left_out::omitted(run).into_iter().map(|text| ("  Left out:", text)));
         if !run.error.is_empty() {
             lines.push(("  Error:", run.error.clone()));
         }
@@ -62,15 +69,19 @@ fn describe(status: &BackupStatus, last: &ExportReport) -> String {
     }
     lines.extend(report::freeze(last).map(|text| ("Last freeze:", text)));
     lines.extend(report::warnings(last).into_iter().map(|text| ("Warning:", text)));
+    if status.only_on_data_disk {
+        lines.push(("Warning:", ON_DATA_DISK.to_owned()));
+    }
     lines.iter().map(|(title, text)| format!("{title:<15}{}\n", output::escaped(text))).collect()
 }
 
 fn to_json(status: &BackupStatus, last: Option<&ExportReport>) -> Value {
     let run = |run: &BackupRun| {
         json!({"member": run.member, "started": time(run.started_unix_seconds), "path": run.path, "bytes": run.bytes,
-            "volumes": run.volumes, "error": run.error})
+            "volumes": run.volumes, "error": run.error, "copyMember": run.copy_member, "copyPath": run.copy_path,
+            "leftOut": left_out::omitted(run)})
     };
     json!({"schedule": status.schedule, "nextRun": next_run(status), "running": status.running.as_ref().map(run),
         "failure": status.failure.as_ref().map(run), "lastSuccess": status.last_success.as_ref().map(run),
-        "lastReport": last})
+        "lastReport": last, "onlyOnDataDisk": status.only_on_data_disk})
 }

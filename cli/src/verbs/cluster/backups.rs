@@ -14,7 +14,7 @@ use trellis_restic::{Catalog, Repository};
 
 use super::backup::explain;
 use super::backup_status::time;
-use super::left_out::count;
+use super::left_out::{self, bullets, count};
 use super::location::{InvalidUrl, Location};
 use super::prompt;
 
@@ -133,8 +133,22 @@ pub async fn run_now(session: Session) -> Result<(), CliError> {
         let contents = format!("{}, {}", size(run.bytes), count(run.volumes as usize));
         output::print(&escaped(&format!("member {} wrote {} ({contents})\n", run.member, run.path)))?;
     }
+    if !run.copy_member.is_empty() {
+        output::print(&escaped(&format!("member {} has a copy at {}\n", run.copy_member, run.copy_path)))?;
+    }
     if !copy.is_empty() {
         output::print(&escaped(&format!("uploaded a copy to {copy}\n")))?;
+    }
+    let omitted = left_out::omitted(&run);
+    if !omitted.is_empty() {
+        eprint!(
+            "Warning: the backup leaves out the data of {}:\n{}",
+            count(run.omitted_count as usize),
+            bullets(omitted)
+        );
+    }
+    if !run.path.is_empty() {
+        left_out::warn_inline(&session).await;
     }
     if run.error.is_empty() {
         Ok(())

@@ -1,4 +1,4 @@
-//! Where `cluster backup` writes. A file or an object gets its name only when the backup is complete.
+//! Where `cluster backup` writes. A file or an object gets its name only when all of it is written.
 
 use std::cell::RefCell;
 use std::fs::{self, File};
@@ -16,9 +16,12 @@ use super::location::{InvalidUrl, Location, bucket_of};
 use crate::error::{CliError, about};
 use crate::platform::{self, Writeback};
 
+/// Volume data leaves this much of a disk free, or a tenth of its free space if that is less.
+const SPARE_BYTES: u64 = 128 << 20;
+
 /// A location that may be written.
 pub enum Destination {
-    File(PathBuf),
+    File { path: PathBuf, force: bool },
     Stdout,
     S3 { bucket: Bucket, url: Url, force: bool },
     Restic(Box<Restic>),
@@ -51,26 +54,41 @@ impl Drop for Restic {
 impl Destination {
     /// Writes nothing.
     pub fn check(location: &Location, force: bool) -> Result<Self, CliError> {
-        match location {
-            Location::File(path) => match fs::symlink_metadata(path) {
-                Ok(found) if !found.is_file() => Err(about(path)("not a regular file")),
-                Ok(_) if !force => Err(about(path)("the file exists; pass --force to replace it")),
-                _ => Ok(Self::File(path.clone())),
-            },
+        let destination = match location {
+            Location::File(path) => Self::File { path: path.clone(), force },
             Location::Stdio if io::stdout().is_terminal() => {
-                Err(CliError::Usage("refusing to write a backup to a terminal; redirect standard output".into()))
+                return Err(CliError::Usage(
+                    "refusing to write a backup to a terminal; redirect standard output".into(),
+                ));
             }
-            Location::Stdio => Ok(Self::Stdout),
-            Location::S3(url) => {
-                let destination = Self::S3 { bucket: bucket_of(url)?, url: url.clone(), force };
-                destination.refuse_existing_object()?;
-                Ok(destination)
-            }
+            Location::Stdio => Self::Stdout,
+            Location::S3(url) => Self::S3 { bucket: bucket_of(url)?, url: url.clone(), force },
             Location::Restic(repository, None) => {
-                Ok(Self::Restic(Box::new(Restic::new(repository).map_err(location.about())?)))
+                Self::Restic(Box::new(Restic::new(repository).map_err(location.about())?))
             }
-            Location::Restic(..) => Err((&InvalidUrl::Repository).into()),
-            Location::Invalid(error) => Err(error.into()),
+            Location::Restic(..) => return Err((&InvalidUrl::Repository).into()),
+            Location::Invalid(error) => return Err(error.into()),
+        };
+        destination.refuse_existing()?;
+        Ok(destination)
+    }
+
+    /// Whether an earlier backup may be there, and `--force` would replace it.
+    pub fn may_replace(&self) -> bool {
+        match self {
+            Self::File { path, force } => *force && path.exists(),
+            // Credentials that can only write cannot tell.
+            Self::S3 { bucket, url, force } => *force && bucket.exists(url.key()).unwrap_or(true),
+            Self::Stdout | Self::Restic(_) => false,
+        }
+    }
+
+    fn refuse_existing(&self) -> Result<(), CliError> {
+        let Self::File { path, force } = self else { return self.refuse_existing_object() };
+        match fs::symlink_metadata(path) {
+            Ok(found) if !found.is_file() => Err(about(path)("not a regular file")),
+            Ok(_) if !force => Err(about(path)("the file exists; pass --force to replace it")),
+            _ => Ok(()),
         }
     }
 
@@ -99,7 +117,7 @@ impl Destination {
     pub fn interruption(&self) -> io::Result<impl Future + use<>> {
         let cancel: Option<Box<dyn Send>> = match self {
             Self::Stdout => return Ok(tokio::spawn(std::future::pending())),
-            Self::File(_) => None,
+            Self::File { .. } => None,
             Self::S3 { bucket, .. } => Some(Box::new(bucket.cancel_on_drop())),
             Self::Restic(restic) => Some(Box::new(restic.repository.cancel_on_drop())),
         };
@@ -112,7 +130,7 @@ impl Destination {
 
     pub fn create(&self) -> Result<Output, CliError> {
         let output = match self {
-            Self::File(path) => {
+            Self::File { path, .. } => {
                 let writeback = Writeback::with_background_syncs();
                 Partial::create(path).map(|partial| Output::File(partial, path.clone(), writeback))
             }
@@ -131,8 +149,8 @@ impl Destination {
 
     /// Makes the backup durable under its name.
     pub fn commit(&self, output: Output) -> Result<(), CliError> {
-        // An upload can take hours.
-        self.refuse_existing_object()?;
+        // A backup can take hours.
+        self.refuse_existing()?;
         let committed = match output {
             Output::File(partial, path, writeback) => writeback.wait_for_sync().and_then(|()| partial.persist(&path)),
             Output::Stdout(file) if file.metadata().is_ok_and(|found| found.is_file()) => {
@@ -150,7 +168,7 @@ impl Destination {
 
     pub fn failed(&self, error: backup::Error) -> CliError {
         match (self, error) {
-            (Self::File(path), error) => about(path)(error),
+            (Self::File { path, .. }, error) => about(path)(error),
             (Self::Stdout, backup::Error::Io(error)) => CliError::unwritten(&error),
             (Self::Stdout, error) => CliError::local(error),
             (Self::S3 { url, .. }, error) => CliError::Local(format!("cannot upload {url}: {error}")),
@@ -171,6 +189,14 @@ pub enum Output {
 }
 
 impl Output {
+    /// How large the backup may be, if that is known.
+    pub fn room_bytes(&self) -> Option<u64> {
+        let Self::File(partial, ..) = self else { return None };
+        // Some network file systems report no free space at all.
+        let available = platform::available_bytes(partial.file()).ok().filter(|bytes| *bytes > 0)?;
+        Some(available - SPARE_BYTES.min(available / 10))
+    }
+
     pub fn append(&self, writer: &mut Writer<&Self>, part: Part) -> Result<(), backup::Error> {
         match (self, &part) {
             (Self::Restic(_, upload), _) => {
@@ -197,5 +223,26 @@ impl Write for &Output {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_file_that_appears_during_the_backup_is_replaced_only_with_force() {
+        for (force, expected) in [(false, "other"), (true, "")] {
+            let directory = tempfile::tempdir().unwrap();
+            let path = directory.path().join("home.backup");
+            let destination = Destination::check(&Location::File(path.clone()), force).unwrap();
+            assert!(!destination.may_replace());
+            let output = destination.create().unwrap();
+            fs::write(&path, "other").unwrap();
+            assert_eq!(destination.may_replace(), force);
+            assert_eq!(destination.commit(output).is_ok(), force);
+            assert_eq!(fs::read_to_string(path).unwrap(), expected);
+        }
     }
 }

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use trellis_client::object::{Parts, items};
 use trellis_model::k8s_openapi::api::core::v1::{PersistentVolume, Pod};
-use trellis_model::storage;
+use trellis_model::{host_data, storage};
 use trellis_proto::api::backup_volume_end::State;
-use trellis_proto::api::{BackupVolume, BackupVolumeEnd};
-use trellis_proto::backup::Volume;
+use trellis_proto::api::{BackupRun, BackupVolume, BackupVolumeEnd};
+use trellis_proto::backup::{DOES_NOT_FIT, Volume};
 
 use crate::error::CliError;
 use crate::output;
@@ -34,7 +34,7 @@ pub fn bullets(lines: impl IntoIterator<Item = String>) -> String {
 pub fn reason(end: &BackupVolumeEnd) -> Option<String> {
     Some(match end.state() {
         State::Included => return None,
-        State::NotRequested => "backed up without --volumes".to_owned(),
+        State::NotRequested => "the backup has objects only".to_owned(),
         State::Static if end.detail.starts_with("CSI driver ") => {
             format!("Trellis does not back up CSI volumes; use the snapshots or tools of {}", end.detail)
         }
@@ -46,13 +46,17 @@ pub fn reason(end: &BackupVolumeEnd) -> Option<String> {
         State::Excluded => end.detail.clone(),
         State::Unused => "no Pod had used it yet".to_owned(),
         State::Deleted => "it was being deleted".to_owned(),
+        State::Unavailable if end.detail == DOES_NOT_FIT => end.detail.clone(),
         State::Unavailable | State::Unspecified => format!("it could not be read: {}", end.detail),
     })
 }
 
+fn line(id: &BackupVolume, end: &BackupVolumeEnd) -> Option<String> {
+    Some(format!("{}: {}", label(id), reason(end)?))
+}
+
 fn warning<'a>(volumes: impl IntoIterator<Item = (&'a BackupVolume, &'a BackupVolumeEnd)>) -> Option<String> {
-    let lines = volumes.into_iter().filter_map(|(id, end)| Some(format!("{}: {}", label(id), reason(end)?)));
-    let lines: Vec<String> = lines.collect();
+    let lines: Vec<String> = volumes.into_iter().filter_map(|(id, end)| line(id, end)).collect();
     if lines.is_empty() {
         return None;
     }
@@ -63,6 +67,17 @@ pub fn warn(volumes: &[Volume]) {
     if let Some(warning) = warning(volumes.iter().map(|volume| (&volume.id, &volume.end))) {
         eprintln!("{warning}");
     }
+}
+
+/// The volumes that a scheduled backup was not meant to save, each with the reason.
+pub fn omitted(run: &BackupRun) -> Vec<String> {
+    let named = run.omitted.iter().filter_map(|omitted| omitted.volume.as_ref().zip(omitted.end.as_ref()));
+    let mut lines: Vec<String> = named.filter_map(|(id, end)| line(id, end)).collect();
+    let unnamed = run.omitted_count.saturating_sub(lines.len() as u64);
+    if unnamed > 0 {
+        lines.push(format!("and {unnamed} more"));
+    }
+    lines
 }
 
 /// For a backup that has no list of volumes.
@@ -94,13 +109,18 @@ pub async fn warn_from_cluster(session: &Session) {
     }
 }
 
-/// Names the exports that Pods mount without a PersistentVolume.
-pub async fn warn_inline_nfs(session: &Session) {
+/// Names the data that Pods mount without a PersistentVolume.
+pub async fn warn_inline(session: &Session) {
     let Ok(pods) = session.list_typed::<Pod>(&Query::default()).await else { return };
     let sources = pods.iter().flat_map(|pod| items(&pod.spec().volumes)).filter_map(|volume| volume.nfs.as_ref());
     let exports: BTreeSet<String> = sources.map(storage::nfs_export).collect();
     if !exports.is_empty() {
         eprintln!("Warning: the backup leaves out the NFS exports that Pods mount:\n{}", bullets(exports).trim_end());
+    }
+    let sources = pods.iter().flat_map(|pod| host_data::volumes(pod.spec()));
+    let paths: BTreeSet<String> = sources.filter_map(|volume| Some(volume.host_path.as_ref()?.path.clone())).collect();
+    if !paths.is_empty() {
+        eprintln!("Warning: the backup leaves out the host paths that Pods write:\n{}", bullets(paths).trim_end());
     }
 }
 

@@ -17,6 +17,7 @@ AWS_REGION for AWS, and AWS_ENDPOINT_URL for any other server.
 
 restic:REPOSITORY takes what restic's --repo does, and restic reads its own variables. The repository's password is \
 RESTIC_PASSWORD if that is set, or else the passphrase.";
+const INCOMPLETE_EXTENSION: &str = "incomplete";
 const MAX_REPOSITORY_BYTES: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,6 +93,15 @@ impl Location {
         }
     }
 
+    /// Where an incomplete backup goes, so that it does not replace the one here.
+    pub fn for_incomplete_backup(&self) -> Self {
+        match self {
+            Self::File(path) => Self::File(path.with_added_extension(INCOMPLETE_EXTENSION)),
+            Self::S3(url) => object_url(&format!("{url}.{INCOMPLETE_EXTENSION}")).map_or_else(Self::Invalid, Self::S3),
+            Self::Stdio | Self::Restic(..) | Self::Invalid(_) => self.clone(),
+        }
+    }
+
     /// As one word of a shell command.
     pub fn argument(&self) -> String {
         let mut text = self.to_string();
@@ -147,6 +157,13 @@ mod tests {
         assert_eq!(location("restic:/r#x.backup").argument(), "'restic:/r#x.backup'");
         assert_eq!(location("restic:rest:https://me:pw@host/"), Location::Invalid(InvalidAddress::Credentials.into()));
         assert_eq!(location("restic:"), Location::Invalid(InvalidUrl::Repository));
+    }
+
+    #[test]
+    fn an_incomplete_backup_goes_next_to_the_one_that_it_spares() {
+        for name in ["home.backup", "daily/home", "s3://abc/home.backup"] {
+            assert_eq!(location(name).for_incomplete_backup(), location(&format!("{name}.incomplete")));
+        }
     }
 
     #[test]

@@ -49,7 +49,7 @@ pub const EXAMPLES: &str = "Examples:
   trellis cluster remove n3            # then stop its control plane and delete its data
   trellis cluster add n3               # a machine that was unreachable when it joined
   trellis cluster transfer-leader n2
-  trellis cluster backup home.backup --volumes
+  trellis cluster backup home.backup
   sudo trellis cluster restore home.backup
   trellis cluster restore home.backup --volumes-only    # once the other nodes have joined
   trellis cluster restore home.backup --only-namespace shop

@@ -74,7 +74,7 @@ impl Args {
     /// Refuses arguments that name nothing in the backup.
     pub fn check(&self, included: &[&Volume]) -> Result<(), CliError> {
         if self.volumes_only && included.is_empty() {
-            return Err(CliError::local("the backup has no volume data; that needs `cluster backup --volumes`"));
+            return Err(CliError::local("the backup has no volume data; `--dry-run` alone says why"));
         }
         if let Some(claim) = self.claim.iter().find(|claim| included.iter().all(|volume| volume.id.claim != **claim)) {
             let hint = "`--dry-run -o json` lists its claims as NAMESPACE/NAME";

@@ -1,7 +1,9 @@
 //! Backups that include volumes, and scheduled backups.
 
 mod instant;
+mod lost_machine;
 mod operation;
+mod room;
 mod safeguards;
 mod under_load;
 
@@ -25,6 +27,8 @@ use crate::{
 
 pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("scheduled_backups_are_pruned_and_reported_by_every_member", scheduled).long().faults(),
+    Scenario::new("a_backup_outlives_the_leaders_machine", lost_machine::restore_from_the_copy),
+    Scenario::new("a_backup_leaves_a_quarter_of_the_disk_free", room::quarter).long(),
     Scenario::new("a_backup_shows_replicas_at_one_instant", instant::with_local_copies),
     Scenario::new("a_backup_without_room_shows_one_instant_and_always_thaws", instant::without_room).long(),
     Scenario::new("twenty_backups_and_a_move_under_load_are_consistent", under_load::backups_and_moves).long(),
@@ -113,14 +117,26 @@ pub(super) fn pod(name: &str) -> String {
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": pod_spec()}).to_string()
 }
 
-/// Starts the Pod `name` from `manifest` on the worker, fills its volumes, and returns the output of [`DESCRIBE`].
-pub(super) fn start_application(cluster: &Cluster, name: &str, manifest: &str) -> String {
-    images::import(cluster, &[Builder::new("busybox")]);
+/// Its Pod is `app-0`.
+fn stateful_set() -> String {
+    let labels = json!({"app": "app"});
+    let set = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "app"},
+        "spec": {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod_spec()}}});
+    set.to_string()
+}
+
+fn create_claims(cluster: &Cluster) {
     for claim in CLAIMS {
         let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": claim},
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
         cluster.apply("claim.json", &claim.to_string());
     }
+}
+
+/// Starts the Pod `name` from `manifest` on the worker, fills its volumes, and returns the output of [`DESCRIBE`].
+pub(super) fn start_application(cluster: &Cluster, name: &str, manifest: &str) -> String {
+    images::import(cluster, &[Builder::new("busybox")]);
+    create_claims(cluster);
     cluster.apply("application.json", manifest);
     let running = cluster.wait_pod(name, "to run", |pod| pod["status"]["phase"] == "Running");
     assert_eq!(running["spec"]["nodeName"], WORKER);
@@ -196,10 +212,11 @@ fn scheduled(cluster: &mut Cluster) -> Outcome {
 
     let listed = listed_backups(cluster);
     assert!(listed.iter().any(|backup| backup["member"] == first["member"]), "{listed:?}");
-    assert!(
-        ["path", "member", "bytes", "started"].iter().all(|key| listed.last().unwrap()[key] == last[key]),
-        "{listed:?}"
-    );
+    let newest = &listed[listed.len() - 2..];
+    for member in [&last["member"], &last["copyMember"]] {
+        let file = newest.iter().find(|backup| backup["member"] == *member).unwrap();
+        assert!(["path", "bytes", "started"].iter().all(|key| file[key] == last[key]), "{listed:?}");
+    }
 
     cluster.lab_command(&["daemon", "restart", successor, "control-plane"]).ok();
     let started: jiff::Timestamp = last["started"].as_str().unwrap().parse().unwrap();
@@ -219,32 +236,41 @@ fn left_out(_: &mut Cluster) -> Outcome {
     start_application(cluster, "app", &pod("app"));
     cluster.apply("static.yaml", STATIC_VOLUME);
     let file = backup_file(cluster);
-    let named = ["default/data", "default/wal", "without --volumes", "disk: static", "/mnt/disk"];
-    assert_says(&with_file(cluster, "backup", &file, &[]), 0, &named);
+    let named = ["default/data", "default/wal", "objects only", "disk: static", "/mnt/disk"];
+    assert_says(&with_file(cluster, "backup", &file, &["--objects-only"]), 0, &named);
     assert_says(&with_file(cluster, "restore", &file, &["--dry-run"]), 0, &named);
     assert_says(&with_file(cluster, "restore", &file, &["--volumes-only"]), 1, &["no volume data"]);
     fs::remove_file(&file).unwrap();
 
     create_passphrase(cluster);
-    let settings = ["backup-schedule=@every 1s", "backup-volumes=true", "backup-retention=1"];
+    let settings = ["backup-schedule=@every 1s", "backup-retention=1"];
     cluster.trellis(&[&["cluster", "settings", "set"], &settings[..]].concat()).ok();
-    wait_status(cluster, "a backup with volumes", |status| status["lastSuccess"]["volumes"] == 2);
+    let status = wait_status(cluster, "a backup with volumes", |status| status["lastSuccess"]["volumes"] == 2);
+    assert!(status["lastSuccess"]["leftOut"].to_string().contains("disk: static"), "{status}");
+    assert!(cluster.trellis(&["cluster", "backup-status"]).ok().contains("same disk as the data"));
+    let earlier = file.with_file_name("earlier.backup");
+    until("a manual backup between the scheduled ones", || {
+        let ran = with_file(cluster, "backup", &earlier, &["--force"]);
+        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+    });
 
     agent(cluster, "stop");
-    assert_says(
-        &with_file(cluster, "backup", &file, &["--volumes"]),
-        1,
-        &["default/data", WORKER, "--skip-unavailable"],
-    );
-    assert!(!file.exists());
     let named = ["default/data", "default/wal", "could not be read"];
-    assert_says(&with_file(cluster, "backup", &file, &["--volumes", "--skip-unavailable"]), 0, &named);
+    assert_says(&with_file(cluster, "backup", &file, &[]), 1, &[&named[..], &[WORKER, "--skip-unavailable"]].concat());
+    assert_says(&with_file(cluster, "restore", &file, &["--dry-run"]), 0, &named);
+    assert_says(&with_file(cluster, "backup", &earlier, &["--force"]), 1, &["earlier.backup.incomplete"]);
+    assert!(with_file(cluster, "restore", &earlier, &["--dry-run"]).ok().contains("2 volumes"));
+    assert_says(&with_file(cluster, "restore", &earlier.with_added_extension("incomplete"), &["--dry-run"]), 0, &named);
+    assert_says(&with_file(cluster, "backup", &file, &["--force", "--skip-unavailable"]), 0, &named);
     assert_says(&with_file(cluster, "restore", &file, &["--dry-run"]), 0, &named);
 
     let status = wait_status(cluster, "an incomplete backup", |status| status["failure"]["volumes"] == 0);
     assert!(status["failure"]["path"].as_str().unwrap().ends_with(".incomplete.backup"), "{status}");
     let complete = with_file(cluster, "restore", &file_of(cluster, &status["lastSuccess"]), &["--dry-run"]);
     assert!(complete.ok().contains("2 volumes"), "retention must keep the last complete backup");
+
+    cluster.trellis(&["annotate", "namespace", "default", "trellis.dev/backup=false"]).ok();
+    assert_says(&with_file(cluster, "backup", &file, &["--force"]), 0, &["default/data", "trellis.dev/backup=false"]);
     Outcome::Passed
 }
 
@@ -293,10 +319,7 @@ fn same_cluster(_: &mut Cluster) -> Outcome {
 fn other_nodes(shared: &mut Cluster) -> Outcome {
     let file = shared.folder().join("other-nodes.backup");
     let source = small_lab();
-    let labels = json!({"app": "app"});
-    let set = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "app"},
-        "spec": {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod_spec()}}});
-    let saved = start_application(&source, "app-0", &set.to_string());
+    let saved = start_application(&source, "app-0", &stateful_set());
     with_file(&source, "backup", &file, &["--volumes"]).ok();
     drop(source);
 

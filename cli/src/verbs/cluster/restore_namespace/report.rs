@@ -8,6 +8,7 @@ use trellis_proto::api::{NamespaceRestoreClaim, NamespaceRestorePlan};
 use trellis_proto::backup::Volume;
 
 use crate::error::CliError;
+use crate::output::escaped;
 use crate::verbs::cluster::left_out::{self, bullets};
 
 pub(super) struct Report<'a> {
@@ -137,11 +138,13 @@ impl Report<'_> {
             Some(original) => format!("become a running copy of {original} as of {taken}"),
             None => format!("be put back to {taken}"),
         };
+        let claims: Vec<&str> = self.claims(Data::Restored).map(|claim| claim.name.as_str()).collect();
+        let names = if claims.is_empty() { String::new() } else { escaped(&format!(" ({})", claims.join(", "))) };
         format!(
-            "Namespace {} will {outcome}. This replaces {} and the data of {}, deletes {}, and stops {}.",
+            "Namespace {} will {outcome}. This replaces {} and the data of {}{names}, deletes {}, and stops {}.",
             self.namespace,
             count(self.objects(Action::Replace).len(), "object"),
-            count(self.claims(Data::Restored).count(), "volume"),
+            count(claims.len(), "volume"),
             count(self.objects(Action::Delete).len(), "object"),
             count(self.plan.stopping_pods.len(), "Pod"),
         )

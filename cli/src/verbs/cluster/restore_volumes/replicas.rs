@@ -15,13 +15,14 @@ pub(super) fn refuse_mixed_ages(restored: &[&str], kept: &[&str], command: &str)
     )))
 }
 
-/// For a restore of all of a backup's volumes. Those that it could not read keep their current data.
+/// For a restore of all of a backup's volumes. Those that it could not read, or that opted out, keep their current data.
 pub(in crate::verbs::cluster) fn check_left_out(volumes: &[Volume], allow_partial: bool) -> Result<(), CliError> {
     let claims = |state: State| -> Vec<&str> {
         let matching = volumes.iter().filter(|volume| volume.end.state() == state);
         matching.map(|volume| volume.id.claim.as_str()).collect()
     };
-    check_partial(&claims(State::Included), &claims(State::Unavailable), allow_partial)
+    let kept = [claims(State::Unavailable), claims(State::Excluded)].concat();
+    check_partial(&claims(State::Included), &kept, allow_partial)
 }
 
 fn check_partial(restored: &[&str], kept: &[&str], allow_partial: bool) -> Result<(), CliError> {

@@ -202,7 +202,7 @@ impl<'a> State<'a> {
         for member in members {
             self.backup(old, member, &[]).ok();
             self.verify(new).ok();
-            let ran = self.backup(new, member, &[]);
+            let ran = self.backup(new, member, &["--objects-only"]);
             assert!(ran.code == 0 && ran.stderr.contains("default/notes"), "{ran:?}");
             self.verify(old).ok();
             let refused = self.backup(new, member, &["--volumes"]);

@@ -26,7 +26,7 @@ pub fn all(_: &mut Cluster) -> Outcome {
     shell(cluster, "app", "mkdir -p /data/small; cd /data/small; for i in $(seq 12000); do echo $i >$i; done");
     assert_says(&cluster.trellis(&["cluster", "backup", "--now"]), 1, &["backup-passphrase does not exist"]);
     create_passphrase(cluster);
-    let settings = ["backup-volumes=true", "backup-retention=1", "backup-schedule=@yearly"];
+    let settings = ["backup-retention=1", "backup-schedule=@yearly"];
     cluster.trellis(&[&["cluster", "settings", "set"], &settings[..]].concat()).ok();
     let first = file_of(cluster, &back_up_now(cluster)[0]);
     fs::copy(&first, backup_file(cluster)).unwrap();
@@ -91,7 +91,7 @@ fn whole_cluster(cluster: &Cluster) {
     assert_eq!(back_up_now(cluster).len(), 1);
 
     // This backup's revision is close to the clock.
-    with_file(cluster, "backup", &backup_file(cluster), &["--force"]).ok();
+    with_file(cluster, "backup", &backup_file(cluster), &["--force", "--objects-only"]).ok();
     for _ in 0..2 {
         shell(cluster, "app", "true");
         let before = cluster.api.status().unwrap().revision;

@@ -1,0 +1,44 @@
+//! With default settings, a scheduled backup has the data, and is still there when the machine that wrote it is not.
+
+use super::*;
+
+pub fn restore_from_the_copy(_: &mut Cluster) -> Outcome {
+    let cluster = &Cluster::up_named("a", &["--control-planes", "3", "--workers", "0"], &[]).unwrap();
+    let members = cluster.api.status().unwrap().members;
+    let leader = members.iter().find(|member| member.role == "leader").unwrap().name.as_str();
+    let others: Vec<&str> = members.iter().map(|member| member.name.as_str()).filter(|name| *name != leader).collect();
+    start_on(cluster, leader, &others);
+    create_passphrase(cluster);
+    assert!(cluster.trellis(&["cluster", "backup", "--now"]).ok().contains("has a copy"));
+    let status = backup_status(cluster);
+    assert!(status["lastSuccess"]["volumes"] == 2 && status["onlyOnDataDisk"] == false, "{status}");
+    let survivor = status["lastSuccess"]["copyMember"].as_str().unwrap();
+
+    cluster.lab.kill(leader).unwrap();
+    let listed = listed_backups(cluster);
+    let [copy] = &listed[..] else { panic!("{listed:?}") };
+    assert!(copy["member"] == survivor && copy["complete"] == true, "{copy}");
+    let env = BTreeMap::from([(PASSPHRASE.0.to_owned(), PASSPHRASE.1.to_owned())]);
+    let program = format!("{NODE_BIN}/trellis");
+    let mapping = format!("--map-node={leader}={survivor}");
+    let argv = [&program, "cluster", "restore", copy["path"].as_str().unwrap(), "--yes", &mapping, "--node-timeout=2m"];
+    let restored = cluster.lab.run(survivor, &argv, &env).unwrap();
+    assert_eq!(restored.code, 0, "{}", restored.stderr);
+    assert_eq!(shell(cluster, "app-0", "cat /data/note /wal/note"), "old\nold\n");
+
+    let reset = cluster.lab_command(&["exec", survivor, "--", "trellis", "node", "reset", "--yes", "--grace-period=0"]);
+    assert!(reset.ok().contains("kept the backups in /var/lib/trellis/control-plane/backups"));
+    assert!(file_of(cluster, copy).exists());
+    Outcome::Passed
+}
+
+/// Starts a StatefulSet whose volumes are on `node`.
+fn start_on(cluster: &Cluster, node: &str, others: &[&str]) {
+    images::import(cluster, &[Builder::new("busybox")]);
+    create_claims(cluster);
+    cluster.trellis(&[&["cordon"], others].concat()).ok();
+    cluster.apply("application.json", &stateful_set());
+    assert_eq!(cluster.wait_ready("default", "app=app", 1)[0].node, node);
+    cluster.trellis(&[&["uncordon"], others].concat()).ok();
+    shell(cluster, "app-0", FILL);
+}
