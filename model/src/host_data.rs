@@ -49,13 +49,17 @@ pub fn is_unpinned(volume: &PersistentVolume) -> bool {
 
 fn is_data(source: &HostPathVolumeSource) -> bool {
     let path = Path::new(&source.path);
-    let is_below = |parents: &[&str]| parents.iter().any(|parent| path.starts_with(parent));
     match source.type_.as_deref() {
         Some("Socket" | "CharDevice") => false,
         Some("BlockDevice") => true,
         _ if path.extension().is_some_and(|extension| extension == "sock") => false,
-        _ => is_below(DISK_PATHS) || !is_below(SYSTEM_PATHS),
+        _ => !is_system_path(path),
     }
+}
+
+pub(crate) fn is_system_path(path: &Path) -> bool {
+    let is_below = |parents: &[&str]| parents.iter().any(|parent| path.starts_with(parent));
+    is_below(SYSTEM_PATHS) && !is_below(DISK_PATHS)
 }
 
 #[cfg(test)]

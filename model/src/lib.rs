@@ -27,6 +27,7 @@ pub mod dual_stack;
 pub mod duration;
 pub mod ephemeral;
 pub mod evacuation;
+pub mod failover;
 pub mod field;
 pub mod forwarding;
 pub mod hash;

@@ -6,8 +6,16 @@
 //! [`STALE_START_AFTER`]), and nothing is removed. After it, Pods that are not in it are ended,
 //! and what belongs to no Pod (shims, folders, netd's attachments) is cleaned up.
 //!
-//! A StatefulSet Pod is never started from disk: it may have been replaced while this node was off.
-use super::{backoff::Backoff, claims::Claims, event::Event, identity::Identities, steps::sandbox, worker::Worker};
+//! A Pod of a StatefulSet or Job is never started from disk, nor is an exclusive Pod that another node could run: it may
+//! have been replaced while this node was off.
+use super::{
+    backoff::Backoff,
+    claims::{Claims, Use},
+    event::Event,
+    identity::Identities,
+    steps::sandbox,
+    worker::Worker,
+};
 use crate::{
     api::{self, watch::Item},
     context::Context,
@@ -32,6 +40,7 @@ use tokio::{
     task::JoinHandle,
 };
 use trellis_model::evacuation::must_withdraw_stop;
+use trellis_model::failover::must_confirm_start;
 use trellis_proto::netd::StatusReply;
 use trellis_proto::service::{ALIVE, Watchdog, notify};
 
@@ -168,8 +177,8 @@ impl Manager {
             let pod = Arc::new(pod);
             if sandbox::listens(&self.ctx.shim_dir(&uid)).await {
                 self.start(pod);
-            } else if must_withdraw_stop(&pod.metadata) {
-                tracing::info!(uid, "Job or StatefulSet Pod waits for the control plane to confirm it");
+            } else if must_withdraw_stop(&pod.metadata) || must_confirm_start(&pod.metadata) {
+                tracing::info!(uid, "a Pod that must not run twice waits for the control plane to confirm it");
             } else {
                 self.stale.push(pod);
             }
@@ -190,7 +199,7 @@ impl Manager {
 
     fn start_or_wait(&mut self, pod: Arc<Pod>) {
         if self.claims.must_wait(&pod, blocks_its_claims(&self.seen, &self.gone, &self.ctx.registry)) {
-            tracing::info!(uid = pod.metadata.uid, "Pod waits for a removed Pod with the same claim to stop");
+            tracing::info!(uid = pod.metadata.uid, "Pod waits for a deleted Pod with the same claim to stop");
         } else {
             self.start(pod);
         }
@@ -293,7 +302,10 @@ impl Manager {
                 match self.workers.get(&uid) {
                     // A worker that has just ended takes no more mail: the object is as good as gone,
                     // or it comes again with the next event.
-                    Some(mailbox) => drop(mailbox.send(Message::Pod(pod)).await),
+                    Some(mailbox) => {
+                        self.claims.acquire(&pod);
+                        drop(mailbox.send(Message::Pod(pod)).await);
+                    }
                     None => self.start_or_wait(pod),
                 }
             }
@@ -363,18 +375,20 @@ impl Manager {
     }
 }
 
-/// Whether the Pod with a UID may have left the API, and may still write. During a list, any Pod that has not been
-/// listed yet may have left.
+/// Whether the Pod with a UID may have left the API or is ending its use of a claim, and may still write. During a
+/// list, any Pod that has not been listed yet may have left.
 fn blocks_its_claims<'a>(
     seen: &'a BTreeSet<String>,
     gone: &'a HashMap<String, Option<Arc<Pod>>>,
     registry: &'a Registry,
-) -> impl Fn(&str) -> bool + 'a {
-    move |uid| {
+) -> impl Fn(&str, Use) -> bool + 'a {
+    move |uid, use_| {
         let is_idle =
             || registry.get(uid).is_some_and(|view| view.containers.iter().all(|c| !c.running && !c.starting));
-        let has_stopped = gone.contains_key(uid) && is_idle();
-        !seen.contains(uid) && !has_stopped
+        if seen.contains(uid) {
+            return use_ == Use::Ending && !is_idle();
+        }
+        !(gone.contains_key(uid) && is_idle())
     }
 }
 

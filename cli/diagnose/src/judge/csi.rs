@@ -54,7 +54,7 @@ pub(super) fn on_lost_node(cx: Context<'_>, pod: &Pod, node: &Node) -> Option<Fi
     node_loss::is_lost(pod).then(|| held_by(cx, pod, volume, node.name()))
 }
 
-fn volumes_of<'a>(cx: Context<'a>, pod: &Pod) -> Vec<&'a PersistentVolume> {
+pub(super) fn volumes_of<'a>(cx: Context<'a>, pod: &Pod) -> Vec<&'a PersistentVolume> {
     storage::claims_of(pod).filter_map(|(_, claim)| volume_of(cx, &claim)).collect()
 }
 

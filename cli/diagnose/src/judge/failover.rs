@@ -1,15 +1,19 @@
 //! Explains the Pods of a failover, and warns of a healthy workload that would take a node's failure badly.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
-use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
+use trellis_model::failover::{self, Replica};
+use trellis_model::k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Taint};
 use trellis_model::resources::is_finished;
-use trellis_model::{AnyObject, conditions, images, node_affinity, node_loss, taints};
+use trellis_model::taints::{Eviction, OUT_OF_SERVICE};
+use trellis_model::{AnyObject, Resource, conditions, images, node_affinity, node_loss, storage, taints};
 
-use super::{node, pod_info};
+use super::{csi, node, pod_info};
 use crate::context::Context;
 use crate::object::{Named, Parts, items, template, text};
 use crate::report::{Finding, Reason};
+use crate::text::quoted;
 
 /// A replacement that became unready within this time of its creation has never worked.
 const STARTUP_SECONDS: i64 = 60;
@@ -17,6 +21,51 @@ const STARTUP_SECONDS: i64 = 60;
 const RETURN_SECONDS: i64 = 20;
 /// Without a probe, a crashing replacement is Ready now and then. For this long, the failover may still be the cause.
 const RECENT_SECONDS: i64 = 3600;
+/// With the default toleration of 300 s or a longer one, a Pod also waits for Kubernetes' grace period.
+const PATIENT_SECONDS: RangeInclusive<u64> = 300..=350;
+
+/// For a lost replica: why it has no replacement yet, and what gives it one.
+pub(super) fn waiting(cx: Context<'_>, pod: &Pod, node: &Node) -> Option<Finding> {
+    let is_fenced = node_loss::fence_after(&pod.metadata).is_some();
+    if !node_loss::is_lost(pod) || node_loss::is_replaced(pod) || is_fenced {
+        return None;
+    }
+    let mut replica = Replica::of(pod.spec(), workload(cx, pod)?, &csi::volumes_of(cx, pod))?;
+    let named = storage::claims_of(pod).filter(|(volume, _)| volume.ephemeral.is_none());
+    let mut claims = named.filter_map(|(_, name)| cx.get::<PersistentVolumeClaim>(&name).object());
+    replica.has_single_node_claim = claims.any(failover::is_single_node);
+    let reason = replica.wait_reason()?;
+
+    let lost: Vec<Taint> = items(&node.spec().taints).filter(|taint| taints::is_node_loss(taint)).cloned().collect();
+    let without_data = if reason.is_about_data() { ", without that data," } else { "" };
+    let when = match taints::eviction(&lost, items(&pod.spec().tolerations).as_slice()) {
+        Eviction::Stay => "only".to_owned(),
+        Eviction::AfterSeconds(seconds) => {
+            let seconds = if PATIENT_SECONDS.contains(&seconds) { *PATIENT_SECONDS.end() } else { seconds };
+            format!("{seconds} s after the node was lost, or")
+        }
+    };
+    let name = node.name();
+    let cause = format!("the Pod waits for node {name} and is not replaced yet, because {}", reason.explanation());
+    let fix = format!(
+        "start the node, or repair its network. Otherwise the Pod moves{without_data} {when} once you have made sure \
+         that the node is off and run `trellis taint node {} {OUT_OF_SERVICE}=nodeshutdown:NoExecute`. {}",
+        quoted(name),
+        reason.advice()
+    );
+    Some(Finding::new(Reason::NodeLost, cause, fix))
+}
+
+/// The Pod's Deployment, or else its ReplicaSet or ReplicationController.
+fn workload<'a>(cx: Context<'a>, pod: &Pod) -> Option<&'a AnyObject> {
+    let owner = pod.controller()?;
+    let kind = [Resource::ReplicaSet, Resource::ReplicationController].into_iter().find(|k| k.name() == owner.kind)?;
+    let set = cx.get_any(kind, &owner.name).object()?;
+    match items(&set.meta().owner_references).find(|owner| owner.kind == Resource::Deployment.name()) {
+        Some(deployment) => cx.get_any(Resource::Deployment, &deployment.name).object(),
+        None => Some(set),
+    }
+}
 
 /// A replaced Pod whose node is back, unless it fails for a reason of its own.
 pub(super) fn returning(cx: Context<'_>, pod: &Pod) -> Option<Finding> {

@@ -13,6 +13,38 @@ fn a_pod_that_looks_ready_on_a_failed_node_names_the_pause() {
 }
 
 #[test]
+fn a_lost_replica_says_why_it_waits_and_what_moves_it() {
+    let unreachable = json!({"key": "node.kubernetes.io/unreachable", "effect": "NoExecute"});
+    for (strategy, replicas, path, expected) in [
+        ("Recreate", 1, "/tmp", Some("it has the Recreate strategy")),
+        ("RollingUpdate", 1, "/data", Some("keeps data in an emptyDir")),
+        ("RollingUpdate", 2, "/data", None),
+        ("RollingUpdate", 1, "/tmp", None),
+    ] {
+        let mut pod = pod(json!({"volumeMounts": [{"name": "v", "mountPath": path}]}), json!({"running": {}}));
+        pod["metadata"] = json!({"ownerReferences": owner("ReplicaSet", "web-1")});
+        pod["spec"]["nodeName"] = "n2".into();
+        pod["spec"]["volumes"] = json!([{"name": "v", "emptyDir": {}}]);
+        pod["spec"]["tolerations"] = json!([{"operator": "Exists", "tolerationSeconds": 300}]);
+        pod["status"]["conditions"] = json!([{"type": CONDITION, "status": "True"}]);
+        let spec = json!({"replicas": replicas, "selector": {}, "strategy": {"type": strategy}});
+        let others = [
+            object(Resource::Deployment, "web", json!({"spec": spec})),
+            object(Resource::ReplicaSet, "web-1", json!({"metadata": {"ownerReferences": owner("Deployment", "web")}})),
+            object(Resource::Node, "n2", json!({"spec": {"taints": [unreachable]}})),
+        ];
+        let finding = Case::of_pod(pod, &others).first();
+        let Some(reason) = expected else {
+            assert!(!finding.cause.contains("waits"), "{finding}");
+            continue;
+        };
+        for part in [reason, "350 s after the node was lost", "out-of-service", "tolerationSeconds below 300"] {
+            assert_says(&finding, part);
+        }
+    }
+}
+
+#[test]
 fn replicas_on_one_node_get_a_warning_if_another_could_run_them() {
     let ready = json!([{"type": "Ready", "status": "True"}]);
     let tainted = json!({"taints": [{"key": "a", "effect": "NoSchedule"}]});

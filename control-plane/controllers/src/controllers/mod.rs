@@ -52,6 +52,7 @@ pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
     vec![
         Box::new(node::NodeController::default()),
         Box::new(lost_connections::LostConnectionsController::default()),
+        Box::new(node::ExclusivePodController::default()),
         Box::new(replicaset::ReplicaSetController::default()),
         Box::new(replicaset::ReplicationManager::default()),
         Box::new(deployment::DeploymentController::default()),

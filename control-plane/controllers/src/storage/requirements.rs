@@ -13,6 +13,7 @@ use super::{
     Claim, DriverClaim, DriverClaims, Host, Unbound, Volume, bind, clone, provision, request_provisioning, users,
     volume_of, was_bound,
 };
+use crate::controllers::node::situation::Subject;
 use crate::reconcile::cache::summary::PodClaim;
 use crate::reconcile::{Cache, Item, PodSummary, Write};
 
@@ -83,6 +84,12 @@ impl Requirements {
         }
         if ephemeral && claim.controller().is_none_or(|owner| owner.uid != pod.uid()) {
             return Err("was not created for this Pod".to_owned());
+        }
+        let is_previous_writer = |other: &&Arc<Item<PodSummary>>| {
+            other.uid() != pod.uid() && Subject { pod: other, cache }.keeps_claim(name)
+        };
+        if let Some(writer) = users(cache, claim).into_iter().find(is_previous_writer) {
+            return Err(format!("is still used by Pod {} of a deleted Recreate Deployment", writer.name()));
         }
         self.rivals.extend(rivals(cache, pod, claim));
         if let Some(volume) = volume_of(cache, claim) {

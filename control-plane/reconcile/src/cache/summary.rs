@@ -12,10 +12,9 @@ use trellis_apiserver::raw_spec::RawSpec;
 use trellis_model::apply::LAST_APPLIED;
 use trellis_model::capabilities::Capabilities;
 use trellis_model::evacuation::{self, Evacuation};
+use trellis_model::failover::LocalData;
 use trellis_model::resources::is_finished;
-use trellis_model::{
-    AnyObject, ObjectError, Typed as _, conditions, host_data, node_loss, pod_resources, storage, workload,
-};
+use trellis_model::{AnyObject, ObjectError, Typed as _, conditions, node_loss, pod_resources, storage, workload};
 
 use super::templates::Templates;
 use crate::Cached;
@@ -61,11 +60,11 @@ pub struct PodSummary {
     pub serving: bool,
     /// See [`evacuation::is_stopped`].
     pub stopped_by_shutdown: bool,
-    /// It has [`host_data::volumes`].
-    pub has_host_data: bool,
+    /// See [`LocalData::of`].
+    pub local_data: Option<LocalData>,
     /// See [`storage::detach::is_awaited_by`].
     pub awaits_detach: bool,
-    /// See [`workload::awaits_stop`]. Also while a live node stops a Pod that was evicted from its failed disk, and
+    /// See [`workload::awaits_stop`]. Also for a Pod that was evicted from a failed disk, until it is `replaced`, and
     /// while it `awaits_detach`.
     pub awaits_stop: bool,
     /// The address of an unfinished Pod; a finished Pod's may already belong to another. One that endpoint validation
@@ -129,12 +128,12 @@ impl PodSummary {
         }
         pod.spec = Some(PodSpec { node_name: spec.node, hostname: self.hostname.clone(), ..PodSpec::default() });
         let next = Self::new(pod, json.clone(), &mut |_| self.template.clone());
-        let Self { capabilities, has_host_data, .. } = *self;
+        let Self { capabilities, local_data, .. } = *self;
         // Annotations can require or waive capabilities.
         (next.metadata.annotations == self.metadata.annotations).then(|| Self {
             claims: self.claims.clone(),
             capabilities,
-            has_host_data,
+            local_data,
             ..next
         })
     }
@@ -152,7 +151,9 @@ impl PodSummary {
             storage::claims_of(&pod).map(|(volume, name)| PodClaim { name, ephemeral: volume.ephemeral.is_some() });
         let lost = node_loss::is_lost(&pod);
         let disruption = condition("DisruptionTarget").and_then(|c| c.reason.as_deref());
-        let leaves_failed_disk = disruption == Some(Evacuation::DiskFailure.reason()) && !lost && !is_finished(&pod);
+        let replaced = node_loss::is_replaced(&pod);
+        let leaves_failed_disk =
+            disruption == Some(Evacuation::DiskFailure.reason()) && !replaced && !is_finished(&pod);
         let awaits_detach = storage::detach::is_awaited_by(&pod) && !is_finished(&pod);
         Self {
             node: spec.and_then(|s| s.node_name.clone()).filter(|name| !name.is_empty()),
@@ -172,14 +173,14 @@ impl PodSummary {
             start_time: status.and_then(|s| s.start_time.clone()),
             last_exit: exits.max(),
             lost,
-            replaced: node_loss::is_replaced(&pod),
+            replaced,
             start_allowed: node_loss::start_allowed(&pod),
             reported: status.and_then(|s| s.reason.as_deref()) != Some(node_loss::NODE_LOST),
             failover_paused: !lost && condition(node_loss::CONDITION).is_some(),
             serving: condition("Ready")
                 .is_some_and(|c| c.status == "True" || c.reason.as_deref() == Some(node_loss::AGENT_SILENT)),
             stopped_by_shutdown: evacuation::is_stopped(&pod),
-            has_host_data: spec.is_some_and(|spec| host_data::volumes(spec).next().is_some()),
+            local_data: spec.and_then(LocalData::of),
             awaits_detach,
             awaits_stop: workload::awaits_stop(&pod) || leaves_failed_disk || awaits_detach,
             ip: routable_ip(&pod),

@@ -99,6 +99,7 @@ fn assess_where(all: &Objects, nodes: &[String], is_hit: impl Fn(&Pod) -> bool) 
             },
             fenced: pod.annotation("trellis.dev/fence-after").is_some(),
             has_network_disks: false,
+            wait_reason: None,
             has_readiness_probe: objects::pod_spec(pod).containers.iter().any(|c| c.readiness_probe.is_some()),
             replaced_after: None,
             detected_after: None,

@@ -70,7 +70,7 @@ pub fn pause_keeps_pods(cluster: &mut Cluster) -> Outcome {
     Outcome::Passed
 }
 
-/// The deleted Pod leaves the API at once, while its process is frozen with the node.
+/// The first deleted Pod leaves the API at once, while its process is frozen with the node. The second is Terminating.
 pub fn reapplied_deployment_waits(cluster: &mut Cluster) -> Outcome {
     cluster.wait_all_nodes_ready();
     cluster.import_web_image();
@@ -96,13 +96,20 @@ pub fn reapplied_deployment_waits(cluster: &mut Cluster) -> Outcome {
     cluster.apply("workload.json", &manifest);
     cluster.lab.resume(NODE).unwrap();
 
+    let second = cluster.wait_settled("app=writer", 1).remove(0);
+    let read_log = |pod: &Pod| cluster.trellis(&["exec", &pod.name, "--", "cat", "/data/log"]).stdout;
+    eventually("a line of the second Pod", || read_log(&second).contains(&second.name));
+    cluster.trellis(&["delete", "deployment", "writer"]).ok();
+    cluster.apply("workload.json", &manifest);
+    eventually("its removal", || cluster.trellis(&["get", "pod", &second.name]).stderr.contains("not found"));
+
     let new = cluster.wait_settled("app=writer", 1).remove(0);
-    let log = || cluster.trellis(&["exec", &new.name, "--", "cat", "/data/log"]).stdout;
+    let log = || read_log(&new);
     eventually("twenty lines of the new Pod", || log().matches(&new.name).count() >= 20);
     let log = log();
     let mut writers: Vec<&str> = log.lines().collect();
     writers.dedup();
-    assert_eq!(writers, [&old.name, &new.name]);
+    assert_eq!(writers, [&old.name, &second.name, &new.name]);
     cluster.api.delete("PersistentVolumeClaim", "default", "log", None).unwrap();
     cluster.wait_all_nodes_ready();
     Outcome::Passed

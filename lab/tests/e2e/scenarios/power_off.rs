@@ -20,6 +20,8 @@ const EXCLUSIVE: [(&str, &str, &str); 3] =
     [("db", "StatefulSet", "Always"), ("retried", "Job", "OnFailure"), ("once", "Job", "Never")];
 /// Earlier agents start it again without the API.
 const RECREATE: (&str, &str, &str) = ("single", "Deployment", "Always");
+/// It has data in an `emptyDir`, so the shutdown does not hand it over, and it is evicted while its node is off.
+const EVICTED: (&str, &str, &str) = ("notes", "Deployment", "Always");
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Agent {
@@ -30,14 +32,19 @@ pub(super) enum Agent {
 
 fn deploy(cluster: &Cluster, (name, kind, restart_policy): (&str, &str, &str)) {
     let host = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [NODE]}]});
+    let is_evicted = name == EVICTED.0;
+    let seconds = if is_evicted { 5 } else { 2 };
+    let path = if is_evicted { "/data" } else { "/tmp" };
     let tolerations = ["unreachable", "not-ready"].map(|taint| {
         let key = format!("node.kubernetes.io/{taint}");
-        json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 2})
+        json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds})
     });
     let template = json!({"metadata": {"labels": {"app": name}}, "spec": {
         "restartPolicy": restart_policy, "terminationGracePeriodSeconds": 1, "tolerations": tolerations,
         "affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": host}]}},
-        "containers": [{"name": "c", "image": web::IMAGE, "command": ["sh", "-c", "sleep 9000; exit", format!("workload={name}")]}]}});
+        "volumes": [{"name": "files", "emptyDir": {}}],
+        "containers": [{"name": "c", "image": web::IMAGE, "command": ["sh", "-c", "sleep 9000; exit", format!("workload={name}")],
+            "volumeMounts": [{"name": "files", "mountPath": path}]}]}});
     let (version, spec) = match kind {
         "Job" => ("batch/v1", json!({"podReplacementPolicy": "Failed", "template": template})),
         "Deployment" => {
@@ -61,7 +68,7 @@ fn hosts(cluster: &Cluster, name: &str) -> Vec<String> {
 fn watch(cluster: &Cluster, what: &str, seconds: u64, holds: impl Fn() -> bool) {
     let mut since = Instant::now();
     let is_done = || {
-        for (name, ..) in EXCLUSIVE.into_iter().chain([RECREATE]) {
+        for (name, ..) in EXCLUSIVE.into_iter().chain([RECREATE, EVICTED]) {
             let nodes = hosts(cluster, name);
             assert!(nodes.len() <= 1, "{name} runs on {nodes:?}");
         }
@@ -78,6 +85,7 @@ pub(super) fn run(cluster: &Cluster, agent: Agent) -> Outcome {
     EXCLUSIVE.into_iter().for_each(|workload| deploy(cluster, workload));
     if agent == Agent::Current {
         deploy(cluster, RECREATE);
+        deploy(cluster, EVICTED);
     }
     // It shows when the agent has given up waiting for the API.
     let witness =
@@ -94,7 +102,8 @@ pub(super) fn run(cluster: &Cluster, agent: Agent) -> Outcome {
     cluster.lab.shut_down(NODE, LIMIT).unwrap();
     match agent {
         Agent::Current => watch(cluster, "the Pods to move", 1, || {
-            running() == EXCLUSIVE.len() && !hosts(cluster, RECREATE.0).is_empty()
+            running() == EXCLUSIVE.len()
+                && [RECREATE, EVICTED].iter().all(|(name, ..)| !hosts(cluster, name).is_empty())
         }),
         Agent::Level6 => watch(cluster, "the Pods to wait for their node", 25, || running() == 0),
     }

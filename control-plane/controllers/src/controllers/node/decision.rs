@@ -17,11 +17,11 @@ pub(crate) enum Cause {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Workload {
-    /// A ReplicaSet's Pod that may run beside its replacement.
+    /// A ReplicaSet's Pod that may run beside its replacement, or is known to have stopped.
     Replica,
-    /// One that should not: it has the `Recreate` strategy or a volume for one writer.
+    /// One that must not before its toleration ends: it has the `Recreate` strategy or a volume for one writer.
     Exclusive,
-    /// One that must not.
+    /// One that must not at any time.
     Fenced,
     /// Any other Pod. Nothing replaces it before it is deleted.
     Other,
@@ -94,7 +94,7 @@ pub(crate) fn decide(cause: Cause, workload: Workload, successor: Successor, ela
         (FailedDisk, Other) if is_expired && can_move => Action::Evict,
         (_, Stopped) if is_expired && can_move => Action::Remove,
         (Dead | NotReady | ShuttingDown, _) if is_expired => Action::Evict,
-        (_, Replica) | (Dead | NotReady, Exclusive) => Action::Replace,
+        (_, Replica) => Action::Replace,
         _ => Action::Wait,
     };
     let traffic = match cause {
@@ -113,8 +113,8 @@ mod tests {
     fn the_table() {
         // After the failover delay, the disk's grace and the toleration: without a successor, and with one.
         for (causes, workloads, alone, succeeded) in [
-            (&[Dead, NotReady][..], &[Replica, Exclusive][..], [Replace, Replace, Evict], [Replace, Replace, Evict]),
-            (&[Dead, NotReady], &[Fenced, Other], [Wait, Wait, Evict], [Wait, Wait, Evict]),
+            (&[Dead, NotReady][..], &[Replica][..], [Replace, Replace, Evict], [Replace, Replace, Evict]),
+            (&[Dead, NotReady], &[Exclusive, Fenced, Other], [Wait, Wait, Evict], [Wait, Wait, Evict]),
             (&[ShutdownPending], &[Replica], [Replace; 3], [Replace; 3]),
             (&[ShutdownPending], &[Exclusive, Fenced, Other], [Wait; 3], [Wait; 3]),
             (&[ShuttingDown], &[Replica], [Replace, Replace, Evict], [Replace, Replace, Evict]),

@@ -8,7 +8,7 @@
 //! The node limits its own wait for that answer.
 //!
 //! An exclusive Pod that another node can run is *handed over*: it gets `StartAllowed=False`, which its node saves before
-//! it reports the stop. Any other starts again after the boot, also without the control plane, and so is not replaced.
+//! it reports the stop. Any other may start again after the boot, and so waits for its toleration.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +21,8 @@ use super::decision::{Cause, Successor, Workload};
 use super::evict::toleration;
 use super::lost_pods::Planner;
 use super::release::{Order, remove_condition};
-use super::situation::{Subject, progress};
-use super::{READY, SHUT_DOWN_MESSAGE, set_condition};
+use super::situation::progress;
+use super::{READY, set_condition};
 use crate::controllers::pods;
 use crate::reconcile::{Item, Plan, PodSummary};
 use crate::scheduler::machine::Vacancies;
@@ -53,7 +53,7 @@ impl Planner<'_> {
     pub(super) fn may_hand_over(&self, pod: &Item<PodSummary>) -> bool {
         let is_stopping = is_shutting_down(&self.input.node.object) && !self.lease_expired();
         let is_replica = pods::active(pod) && self.subject(pod).workload() == Workload::Exclusive;
-        is_stopping && is_replica && self.agent_obeys()
+        is_stopping && is_replica && !pod.object.stopped_by_shutdown && self.agent_obeys()
     }
 
     pub(super) fn hand_over(&self, pod: &Arc<Item<PodSummary>>, vacancies: &mut Vacancies<'_>, plan: &mut Plan) {
@@ -62,7 +62,7 @@ impl Planner<'_> {
         let subject = self.subject(pod);
         let fails_over =
             !self.input.suspended && self.loss_taint().is_some_and(|taint| toleration(pod, taint).is_some());
-        let may_move = fails_over && !subject.has_host_data() && subject.is_rescheduled();
+        let may_move = fails_over && !subject.has_local_data() && subject.is_rescheduled();
         // A replacement's original may start again while this node is off.
         if subject.original().is_some() || (may_move && vacancies.reserve(pod)) {
             self.tell(pod, Order::Hold, plan);
@@ -71,16 +71,6 @@ impl Planner<'_> {
             remove_condition(&mut kept, START_ALLOWED);
             plan.writes.push(pod.update(kept));
         }
-    }
-
-    /// Whether a shutdown has stopped an exclusive Pod without handing it over.
-    pub(super) fn starts_after_boot(&self, subject: Subject<'_>) -> bool {
-        let pod = &subject.pod.object;
-        // After the boot, the Pod's next report can arrive while its node still counts as dead.
-        let is_off = self.ready_condition().is_some_and(|ready| ready.message.as_deref() == Some(SHUT_DOWN_MESSAGE));
-        let is_kept = (pod.stopped_by_shutdown || is_off) && pod.start_allowed.is_none();
-        let is_replaceable = || matches!(subject.workload(), Workload::Replica | Workload::Exclusive);
-        is_kept && self.agent_obeys() && is_replaceable() && subject.is_exclusive()
     }
 
     fn awaits_replacement(&self, pod: &Item<PodSummary>) -> bool {

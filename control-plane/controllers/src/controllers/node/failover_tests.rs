@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod evacuation;
+mod exclusive;
 mod handback;
 
 use std::collections::BTreeSet;
@@ -32,12 +33,16 @@ fn declare(sim: &mut Sim, node: &str, capabilities: Capabilities) {
     sim.update("", node, |n: &mut Node| n.status.as_mut().unwrap().declared_features = Some(capabilities.names()));
 }
 
-/// Runs the workload `web`, with `patch` merged into its spec.
-fn run(sim: &mut Sim, kind: &str, replicas: u32, patch: Value) {
+/// The workload `web`, with `patch` merged into its spec.
+fn manifest(kind: &str, replicas: u32, patch: &Value) -> Value {
     let mut spec = json!({"replicas": replicas, "selector": {"matchLabels": {"app": "web"}}, "template": {
         "metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "c", "image": "v1"}]}}});
-    merge::rfc7386(&mut spec, &patch);
-    sim.apply(json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"namespace": "default", "name": "web"}, "spec": spec}));
+    merge::rfc7386(&mut spec, patch);
+    json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"namespace": "default", "name": "web"}, "spec": spec})
+}
+
+fn run(sim: &mut Sim, kind: &str, replicas: u32, patch: Value) {
+    sim.apply(manifest(kind, replicas, &patch));
     sim.run();
 }
 
@@ -181,7 +186,10 @@ fn a_lost_pod_blocks_neither_anti_affinity_nor_quota_nor_a_rollout() {
         run(&mut sim, "Deployment", 1, patch);
         let node = first_node(&sim);
         kill(&mut sim, &node);
-        assert_eq!(statuses(&sim), ["NodeLost", "Running"], "{strategy}");
+        if strategy == "Recreate" {
+            wait(&mut sim, 351);
+        }
+        assert_eq!(sim.pods().into_iter().filter(pods::ready).count(), 1, "{strategy}");
         set_image(&mut sim);
         wait(&mut sim, 5);
         let status = sim.get_deployment("web").status.unwrap();

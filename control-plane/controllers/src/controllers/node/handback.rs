@@ -1,5 +1,7 @@
 //! Who keeps the place when the node of a replaced Pod returns. A replacement is provisional: it gives way once the
 //! original is available. `docs/decisions/0060-replace-early-delete-late.md` has the reasons.
+//!
+//! An exclusive Pod has a provisional replacement only after a shutdown has handed it over.
 
 /// How far the original has come, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,8 +49,6 @@ pub(super) struct Facts {
     pub serves_on_node_address: bool,
     /// The original's agent obeys `StartAllowed`. Any other starts it after a timeout.
     pub agent_obeys: bool,
-    /// That timeout is not over yet.
-    pub has_just_returned: bool,
     /// The original's node can do its work, and it is this original's turn.
     pub may_take_over: bool,
     /// The time for a start is over.
@@ -128,24 +128,15 @@ fn decide_exclusive(facts: Facts) -> Step {
 
 /// Whether even a working replacement is stopped for an exclusive original that has yet to start.
 fn must_move_back(facts: Facts) -> bool {
-    facts.serves_on_node_address && facts.agent_obeys && facts.protection == Protection::None
+    facts.serves_on_node_address && facts.protection == Protection::None
 }
 
-/// An exclusive original runs already, or is about to, so there is little time to wait for either Pod.
+/// An exclusive original runs already, or is about to: release 0.9.0 replaced it early, or its node returned between
+/// the end of its toleration and its eviction. One of the two stops at once.
 fn end_overlap(facts: Facts) -> Step {
-    let Facts { original, replacement, .. } = facts;
-    let is_ready = replacement >= Replacement::Ready;
-    let is_unproven = matches!(replacement, Replacement::Starting | Replacement::Ready);
-    match facts.protection {
-        Protection::Lasting(why) if is_ready => Step::KeepReplacement(why),
-        // The replacement may yet crash, and the agent still holds the original back.
-        _ if is_unproven && original == Original::Stopped && facts.has_just_returned => Step::Wait,
-        _ if must_move_back(facts) && facts.may_take_over => Step::Restore,
-        _ if is_ready && original < Original::Available => Step::KeepReplacement(EXCLUSIVE),
-        _ if replacement == Replacement::Starting && original == Original::Stopped => Step::KeepReplacement(EXCLUSIVE),
-        _ if facts.may_take_over => Step::Restore,
-        _ if !facts.is_overdue => Step::Wait,
-        _ if is_ready => Step::KeepReplacement("the original's node is not usable"),
-        _ => Step::Restore,
+    if facts.replacement >= Replacement::Ready && facts.original < Original::Ready {
+        Step::KeepReplacement(EXCLUSIVE)
+    } else {
+        Step::Restore
     }
 }

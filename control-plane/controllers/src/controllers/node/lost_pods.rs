@@ -18,7 +18,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{NodeCondition, PodCondition, Taint};
+use k8s_openapi::api::core::v1::{PodCondition, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_model::capabilities::{Capabilities, Capability};
 use trellis_model::evacuation::{Evacuation, is_shutting_down, must_withdraw_stop};
@@ -41,7 +41,7 @@ use crate::scheduler::machine::Vacancies;
 pub(super) const RECHECK: Duration = Duration::from_secs(1);
 /// How often a Pod without a successor looks for one.
 pub(super) const RECHECK_SUCCESSOR: Duration = Duration::from_secs(5);
-/// Kubernetes' default. With a shorter one, a Pod agrees to leave its host data behind.
+/// Kubernetes' default. With a shorter one, a Pod agrees to leave its data behind, or to overlap with its successor.
 const DEFAULT_TOLERATION: Duration = Duration::from_secs(300);
 
 /// Plans for one node.
@@ -102,7 +102,7 @@ impl<'a> Planner<'a> {
                 self.action(pod, &mut vacancies, &mut plan)
             };
             let writes = plan.writes.len();
-            evictor.plan(pod, action, &|| self.subject(pod).stays_listed(self.input.node), &mut plan);
+            evictor.plan(pod, action, &|| self.subject(pod).stays_listed(self.input.node, action), &mut plan);
             if plan.writes.len() > writes {
                 continue;
             }
@@ -163,10 +163,11 @@ impl<'a> Planner<'a> {
         let subject = self.subject(pod);
         // Also a Pod that is due for eviction is replaced first: only a replacement starts without its registry.
         let at_first = decide(cause, workload, Successor::Impossible, elapsed.min(Elapsed::FailoverDelay)).action;
-        if at_first == Action::Replace && !pod.object.replaced {
-            return at_first;
-        }
         let action = |successor| decide(cause, workload, successor, elapsed).action;
+        let is_given_up = workload == Workload::Exclusive && action(Successor::Impossible) == Action::Evict;
+        if (at_first == Action::Replace || is_given_up) && !pod.object.replaced {
+            return Action::Replace;
+        }
         if action(Successor::Impossible) == action(Successor::Complete) {
             return action(Successor::Impossible);
         }
@@ -188,23 +189,26 @@ impl<'a> Planner<'a> {
         };
         let subject = self.subject(pod);
         let is_patient = toleration(pod, taint).is_none_or(|t| t >= DEFAULT_TOLERATION);
-        let keeps_data = subject.has_host_data() && is_patient;
-        let may_return = pod.object.replaced && is_patient && cause != Cause::FailedDisk && !pod.deleting();
+        let has_data = subject.has_local_data();
+        let keeps_data = has_data && is_patient;
         let workload = match subject.workload() {
             Workload::Other if !keeps_data && self.is_known_stopped(pod) => Workload::Stopped,
             workload => workload,
         };
-        let is_back_soon = cause == Cause::NotReady && subject.is_exclusive() && self.has_just_returned(plan);
+        let may_run = if pod.object.replaced { !pod.deleting() } else { workload == Workload::Exclusive };
+        let outlasts_toleration = may_run && is_patient && cause != Cause::FailedDisk;
         // A further replacement would take the place that the original is about to get back.
         let gives_way = subject.is_exclusive() && subject.original().is_some_and(|first| self.has_ready_node(&first));
-        let waits_for_node = subject.has_host_data() || self.starts_after_boot(subject) || is_back_soon || gives_way;
+        let waits_for_node = (has_data || gives_way) && !pod.deleting() && !pod.object.replaced;
         let elapsed = match self.elapsed(pod, cause, taint, plan) {
             _ if workload == Workload::Stopped && pod.deleting() => Elapsed::Toleration,
-            Elapsed::Toleration if may_return && !self.has_kubernetes_evicted(plan) => Elapsed::FailoverDelay,
-            elapsed if !waits_for_node || pod.deleting() || pod.object.replaced => elapsed,
-            Elapsed::Toleration if keeps_data && !self.has_kubernetes_evicted(plan) => Elapsed::Nothing,
+            Elapsed::Toleration if waits_for_node && keeps_data && !self.has_kubernetes_evicted(plan) => {
+                Elapsed::Nothing
+            }
+            Elapsed::Toleration if outlasts_toleration && !self.has_kubernetes_evicted(plan) => Elapsed::FailoverDelay,
             Elapsed::Toleration => Elapsed::Toleration,
-            _ => Elapsed::Nothing,
+            _ if waits_for_node => Elapsed::Nothing,
+            elapsed => elapsed,
         };
         Some(Timer { cause, workload, elapsed })
     }
@@ -231,19 +235,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Whether a dead node is heard again, and has not had the grace period to become Ready. Its taint stays meanwhile.
-    fn has_just_returned(&self, plan: &mut Plan) -> bool {
-        let age = self.ready_changed().map(|at| self.now.since(at));
-        let left = age.and_then(|age| self.settings.get(&NODE_NOT_READY_GRACE).checked_sub(age));
-        left.is_some_and(|left| !self.is_due(self.now.mono + left, plan))
-    }
-
     pub(super) fn ready_changed(&self) -> Option<&'a Time> {
-        self.ready_condition()?.last_transition_time.as_ref()
-    }
-
-    pub(super) fn ready_condition(&self) -> Option<&'a NodeCondition> {
-        conditions::find(self.input.node.object.status.as_ref()?.conditions.as_ref(), READY)
+        let conditions = self.input.node.object.status.as_ref()?.conditions.as_ref();
+        conditions::find(conditions, READY)?.last_transition_time.as_ref()
     }
 
     fn has_kubernetes_evicted(&self, plan: &mut Plan) -> bool {

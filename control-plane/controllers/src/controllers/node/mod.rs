@@ -26,6 +26,7 @@ mod disks;
 mod dual_stack;
 mod evacuation;
 pub mod evict;
+mod exclusive;
 #[cfg(test)]
 mod failover_tests;
 mod flapping;
@@ -43,6 +44,7 @@ mod tests;
 use std::time::{Duration, Instant};
 
 pub use controller::{NodeController, PodRanges};
+pub use exclusive::ExclusivePodController;
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use trellis_model::Typed as _;
 use trellis_model::evacuation::{Evacuation, is_shutting_down};

@@ -17,8 +17,8 @@ use super::evict::toleration;
 use super::handback::{Facts, Original, Protection, Replacement, Step, decide};
 use super::lost_pods::{Planner, RECHECK, event, is_written};
 use super::protection::Swap;
+use super::ready_status;
 use super::situation::{Subject, cause};
-use super::{READY, prior_health, ready_status};
 use crate::controllers::pods;
 use crate::controllers::replicaset::replacement::{Chains, NEXT_TO_START};
 use crate::nodes::NodeHealth;
@@ -29,10 +29,6 @@ use crate::reconcile::{Item, Phase, Plan, PodSummary, pod_deletion};
 const START_ALLOWED_LEVEL: u32 = 8;
 /// A container without a probe is Ready before it listens or crashes, so it must first run for this long.
 const UNPROBED_UPTIME: Duration = Duration::from_secs(20);
-/// An agent that does not obey [`START_ALLOWED`] starts a marked Pod after 15 s. The rest is for stopping one of the two.
-const OLD_AGENT_WAITS: Duration = Duration::from_secs(10);
-/// How long a workload stays down for a silent agent to stop a replacement that is not Ready. It outlasts a restart.
-const SILENT_STOP_WAIT: Duration = Duration::from_secs(15);
 
 type Replica = Arc<Item<PodSummary>>;
 
@@ -102,9 +98,8 @@ impl Planner<'_> {
         let successor = subject.successor();
         let is_usable = self.input.health == NodeHealth::Healthy && self.has_ready_node(subject.pod);
         let must_be_alone = is_exclusive && original == Original::Stopped;
-        // An unreliable replica is better than none, and two exclusive Pods must not run on together.
-        let can_wait = successor >= Successor::Ready && (!is_exclusive || must_be_alone);
-        let is_held_back = self.held_until.is_some() && can_wait;
+        // An unreliable replica is better than none.
+        let is_held_back = self.held_until.is_some() && successor >= Successor::Ready;
         // In a chain, the first original wins.
         let is_back = |earlier: &&Replica| earlier.object.reported && self.has_ready_node(earlier);
         let defers = must_be_alone && chains.originals(subject.pod).iter().any(is_back);
@@ -119,7 +114,6 @@ impl Planner<'_> {
             is_exclusive,
             serves_on_node_address: subject.serves_on_node_address(),
             agent_obeys: self.agent_obeys(),
-            has_just_returned: self.ready_changed().is_some_and(|at| self.now.since(at) < OLD_AGENT_WAITS),
             may_take_over: is_usable && !is_held_back && !defers,
             is_overdue: !defers && !is_held_back && self.is_overdue(subject),
             is_full: has_enough && subject.pod.controller().is_some(),
@@ -171,14 +165,12 @@ impl Planner<'_> {
         unprobed.all(|container| started_at(&pod, &container.name).is_none_or(is_old))
     }
 
-    /// Whether a Pod that is no replica may still have a process. As in a failover, one on a lost node does not count.
+    /// Whether a Pod that is no replica may still have a process. One that a failover has given up does not count.
     fn may_run(&self, pod: &Item<PodSummary>) -> bool {
         let Some(node) = self.host(pod) else { return false };
         let is_lost = matches!(cause(node), Some(Cause::Dead | Cause::NotReady));
-        let is_abandoned =
-            !pod.object.serving && silent_since(node).is_some_and(|at| self.now.since(at) >= SILENT_STOP_WAIT);
         let has_stopped = pod.object.is_finished() || pod.object.stopped_by_shutdown;
-        if is_lost || is_abandoned || has_stopped {
+        if (is_lost && pod.object.replaced) || has_stopped {
             return false;
         }
         pod.deleting() || (pod.object.reported && has_sandbox(pod))
@@ -256,13 +248,6 @@ pub(super) fn remove_condition(pod: &mut Pod, type_: &str) {
     if let Some(all) = pod.status.as_mut().and_then(|status| status.conditions.as_mut()) {
         all.retain(|condition| condition.type_ != type_);
     }
-}
-
-fn silent_since(node: &Node) -> Option<&Time> {
-    if prior_health(node) != NodeHealth::Silent {
-        return None;
-    }
-    conditions::find(node.status.as_ref()?.conditions.as_ref(), READY)?.last_transition_time.as_ref()
 }
 
 /// An agent restarts the containers of such a Pod without asking.

@@ -6,14 +6,16 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, ReplicationController, Taint};
 use trellis_model::evacuation::{Evacuation, is_shutting_down};
-use trellis_model::{Resource, Typed, host_data, node_loss, taints};
+use trellis_model::failover::{self, LocalData, Replica, WaitReason};
+use trellis_model::storage::csi;
+use trellis_model::{Resource, Typed, host_data, node_loss, taints, workload};
 
-use super::decision::{Cause, Decision, Elapsed, Successor, Workload, decide};
+use super::decision::{Action, Cause, Decision, Elapsed, Successor, Workload, decide};
 use super::{is_dead, ready_status};
 use crate::controllers::{pods, volume};
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Cache, Item, Phase, PodSummary};
-use crate::storage::volume_of;
+use crate::storage::{Volume, volume_of};
 
 pub(super) fn loss_taint(node: &Node) -> Option<&Taint> {
     node.spec.as_ref()?.taints.as_ref()?.iter().find(|taint| taints::is_node_loss(taint))
@@ -52,11 +54,15 @@ impl<'a> Subject<'a> {
 
     /// Never [`Workload::Stopped`], which depends on the node.
     pub(super) fn workload(self) -> Workload {
+        let pod = &self.pod.object;
+        let has_fence = pod.awaits_detach || node_loss::fence_after(&pod.metadata).is_some();
+        // Its node may start any other stopped Pod again before the control plane hears of that.
+        let stays_stopped = pod.stopped_by_shutdown && (pod.start_allowed == Some(false) || self.pod.deleting());
         if self.replica_spec().is_none() {
             Workload::Other
-        } else if self.pod.object.awaits_stop {
+        } else if pod.awaits_stop && (has_fence || workload::has_stable_identity(&pod.metadata)) {
             Workload::Fenced
-        } else if self.is_exclusive() && !self.pod.object.stopped_by_shutdown {
+        } else if self.is_exclusive() && !stays_stopped {
             Workload::Exclusive
         } else {
             Workload::Replica
@@ -122,28 +128,83 @@ impl<'a> Subject<'a> {
         self.pod.controller().is_some() && node_name.is_none_or(str::is_empty)
     }
 
-    pub(super) fn is_exclusive(self) -> bool {
-        let has_one_writer = |claim: Option<&Arc<Item<PersistentVolumeClaim>>>| {
-            let modes = claim.and_then(|claim| claim.object.spec.as_ref()?.access_modes.as_ref());
-            !modes.into_iter().flatten().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany")
-        };
-        self.is_recreated() || self.claims().any(has_one_writer)
+    fn replica(self) -> Replica {
+        let of_deployment = self.deployment().and_then(|deployment| deployment.spec.as_ref()?.replicas);
+        let replicas = of_deployment.or_else(|| Some(self.replica_spec()?.replicas));
+        let has_host_volume = self.volumes().any(|volume| host_data::is_unpinned(&volume.object));
+        Replica {
+            // No other Pod is replaced early, so its `emptyDir` needs no protection.
+            replicas: replicas.unwrap_or(i32::MAX),
+            is_recreated: self.is_recreated(),
+            has_single_node_claim: self.claims().any(|claim| claim.is_none_or(|c| failover::is_single_node(&c.object))),
+            local_data: if has_host_volume { Some(LocalData::HostPath) } else { self.pod.object.local_data },
+        }
     }
 
-    /// Whether it would find an empty directory on another node.
-    pub(super) fn has_host_data(self) -> bool {
-        let mut volumes = self.claims().filter_map(|claim| volume_of(self.cache, claim?));
-        self.pod.object.has_host_data || volumes.any(|volume| host_data::is_unpinned(&volume.object))
+    pub(super) fn is_exclusive(self) -> bool {
+        self.replica().is_exclusive()
+    }
+
+    /// Whether it waits for the node that has its data.
+    pub(super) fn has_local_data(self) -> bool {
+        self.replica().wait_reason().is_some_and(WaitReason::is_about_data)
+    }
+
+    /// The names for [`failover::EXCLUSIVE_CLAIMS`].
+    pub(super) fn recreated_claims(self) -> Vec<&'a str> {
+        if !self.is_recreated() {
+            return Vec::new();
+        }
+        self.claims()
+            .flatten()
+            .filter(|claim| failover::is_single_node(&claim.object))
+            .map(|claim| claim.name())
+            .collect()
+    }
+
+    /// Whether its ReplicaSet or Deployment has been deleted. The garbage collector may not have reached the Pod yet.
+    pub(super) fn has_lost_its_workload(self) -> bool {
+        if self.pod.controller().is_none_or(|owner| owner.kind != Resource::ReplicaSet.name()) {
+            return false;
+        }
+        let Some(set) = self.owner::<ReplicaSet>() else { return true };
+        let had_deployment = set.controller().is_some_and(|owner| owner.kind == Resource::Deployment.name());
+        set.deleting() || (had_deployment && self.deployment().is_none())
+    }
+
+    /// Whether it is the Pod of a deleted `Recreate` Deployment, and may still write to this claim.
+    pub(crate) fn keeps_claim(self, claim: &str) -> bool {
+        let pod = &self.pod.object;
+        if !failover::exclusive_claims(&pod.metadata).any(|name| name == claim) {
+            return false;
+        }
+        // Only finalizers keep a Pod whose grace period is 0.
+        let is_removed = pod.metadata.deletion_grace_period_seconds == Some(0);
+        let has_stopped = is_removed || pod.is_finished() || pod.stopped_by_shutdown || pod.replaced;
+        !has_stopped && self.has_lost_its_workload()
+    }
+
+    /// Whether it has a single-node claim on shared storage, where nothing would keep a second node out.
+    fn has_unguarded_claim(self) -> bool {
+        let is_shared = |volume: &Volume| match csi::source(&volume.object) {
+            Some(_) => !csi::is_single_node(&volume.object),
+            None => volume.object.spec.as_ref().is_some_and(|spec| spec.nfs.is_some()),
+        };
+        let single_node = self.claims().flatten().filter(|claim| failover::is_single_node(&claim.object));
+        single_node.filter_map(|claim| volume_of(self.cache, claim)).any(is_shared)
     }
 
     /// Whether removing the Pod could start a successor that must not overlap with it, or strand its volume.
-    pub(super) fn stays_listed(self, node: &Item<Node>) -> bool {
+    pub(super) fn stays_listed(self, node: &Item<Node>, action: Action) -> bool {
         // A terminating Namespace starts no successor, and deletes a workload only after its Pods.
         if self.cache.active_namespace(self.pod.namespace()).is_none() {
             return false;
         }
         // Longhorn detaches a dead node's volumes only for Pods that it sees terminating.
         if volume::holds_attachment(self.pod, node, self.cache) {
+            return true;
+        }
+        if action != Action::Evict && self.has_unguarded_claim() {
             return true;
         }
         // Whatever created a Pod without a controller may create it again as soon as its name is free.
@@ -162,8 +223,7 @@ impl<'a> Subject<'a> {
     /// The UID of the Pod's Deployment, if that has the `Recreate` strategy.
     pub(crate) fn recreated_by(self) -> Option<&'a str> {
         let deployment = self.deployment()?;
-        let strategy = deployment.spec.as_ref()?.strategy.as_ref()?.type_.as_deref();
-        if strategy == Some("Recreate") { deployment.metadata.uid.as_deref() } else { None }
+        if failover::is_recreated(deployment) { deployment.metadata.uid.as_deref() } else { None }
     }
 
     fn is_recreated(self) -> bool {
@@ -186,7 +246,12 @@ impl<'a> Subject<'a> {
     fn deployment(self) -> Option<&'a Deployment> {
         let owner = self.owner::<ReplicaSet>()?.controller().filter(|o| o.kind == Resource::Deployment.name())?;
         let deployment = self.cache.get::<Deployment>(self.pod.namespace(), &owner.name)?;
-        (!deployment.deleting()).then_some(&deployment.object)
+        (deployment.uid() == owner.uid && !deployment.deleting()).then_some(&deployment.object)
+    }
+
+    /// The volumes of [`Self::claims`].
+    pub(super) fn volumes(self) -> impl Iterator<Item = &'a Volume> {
+        self.claims().filter_map(move |claim| volume_of(self.cache, claim?))
     }
 
     /// Those that outlive the Pod; `None` for one that does not exist.

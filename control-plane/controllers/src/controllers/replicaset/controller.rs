@@ -187,6 +187,16 @@ impl RelatedPods for Siblings<'_> {
     }
 
     fn has_predecessor_on(&self, node: &str) -> bool {
+        let template = self.set.object.spec.as_ref().and_then(|spec| spec.template.as_ref()?.spec.as_ref());
+        let volumes = template.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        let mut claims = volumes.filter_map(|volume| volume.persistent_volume_claim.as_ref());
+        let is_kept = |claim: &str| {
+            let mut neighbors = self.cache.pods_on(node).filter(|pod| pod.namespace() == self.set.namespace());
+            neighbors.any(|pod| Subject { pod, cache: self.cache }.keeps_claim(claim))
+        };
+        if claims.any(|claim| is_kept(&claim.claim_name)) {
+            return true;
+        }
         let Some(deployment) = self.set.controller() else { return false };
         let mut leaving = self.cache.pods_on(node).filter(|pod| pods::is_leaving(pod));
         leaving.any(|pod| Subject { pod, cache: self.cache }.recreated_by() == Some(&deployment.uid))

@@ -74,7 +74,8 @@ pub trait RelatedPods: std::fmt::Debug {
     fn can_stay(&self, node: &str, tolerations: &[Toleration]) -> bool;
     /// They.
     fn related(&self) -> Vec<Arc<Item<PodSummary>>>;
-    /// Whether the Deployment has the `Recreate` strategy, and a Pod on this node that is replaced or still stopping.
+    /// Whether this node has a replaced or stopping Pod of the same `Recreate` Deployment, or one of a deleted
+    /// `Recreate` Deployment with one of the template's claims.
     fn has_predecessor_on(&self, _node: &str) -> bool {
         false
     }

@@ -277,7 +277,7 @@ fn an_unfenced_volume_stays_on_a_lost_node_until_that_is_declared_down() {
         let (mut sim, mut nodes) = deploy("ReadWriteOnce", needs_attach, false);
         let first = nodes.writers(&sim)[0];
         nodes.cut_off(&mut sim, first);
-        assert_eq!((nodes.wait(&mut sim, 1), sim.pods().len()), (vec![first], 2), "replaced early");
+        assert_eq!((nodes.wait(&mut sim, 1), sim.pods().len()), (vec![first], 1), "it is exclusive");
         sim.pass(Duration::from_secs(3600));
         let listed = if needs_attach { 2 } else { 1 };
         assert_eq!((nodes.wait(&mut sim, 2), sim.pods().len()), (vec![first], listed), "kept only while attached");

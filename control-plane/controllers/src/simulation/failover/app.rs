@@ -32,6 +32,10 @@ pub(super) enum App {
     NetworkDatabase,
     /// A StatefulSet with such a volume.
     NetworkSet,
+    /// One replica that stores what it acknowledges in an `emptyDir`. The others use theirs for temporary files.
+    Notes,
+    /// One replica with a `ReadWriteOnce` claim on an NFS server.
+    NfsDatabase,
     Replicated,
     Quorum,
     /// It fills every node but n0.
@@ -66,6 +70,15 @@ impl App {
         matches!(self, Self::Recreate | Self::HostPort | Self::LocalDatabase | Self::NetworkDatabase)
     }
 
+    /// Whether a second process of it does harm, and no detach prevents that.
+    pub fn is_singleton(self) -> bool {
+        matches!(self, Self::Recreate | Self::HostPort | Self::LocalDatabase | Self::NfsDatabase)
+    }
+
+    fn has_claim(self) -> bool {
+        self.has_local_volume() || self.has_network_disk() || self == Self::NfsDatabase
+    }
+
     pub fn has_local_volume(self) -> bool {
         matches!(self, Self::LocalVolume | Self::LocalDatabase)
     }
@@ -91,13 +104,15 @@ impl App {
             all.push(json!({"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass",
                 "metadata": {"name": name}, "value": 1000}));
         }
-        if self.has_local_volume() || self.has_network_disk() {
+        if self.has_claim() {
             let (modes, size) = (["ReadWriteOnce"], json!({"storage": "1Gi"}));
             let on_n0 = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["n0"]});
             let mut volume = json!({"accessModes": modes, "capacity": size});
             if self.has_network_disk() {
                 volume["csi"] = disk::source();
                 all.extend(disk::driver(history.nodes));
+            } else if self == Self::NfsDatabase {
+                volume["nfs"] = json!({"server": "nas", "path": "/db"});
             } else {
                 volume["local"] = json!({"path": "/srv"});
                 volume["nodeAffinity"] = json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [on_n0]}]}});
@@ -107,16 +122,17 @@ impl App {
             all.extend([object("v1", "PersistentVolumeClaim", claim), object("v1", "PersistentVolume", volume)]);
         }
         let mut spec = json!({"selector": selector,
-            "template": {"metadata": {"labels": {"app": name}}, "spec": self.pod_spec(traits)}});
+            "template": {"metadata": {"labels": {"app": name}}, "spec": self.pod_spec(history)}});
         let (kind, patch) = self.workload(history);
         merge::rfc7386(&mut spec, &patch);
         all.push(object(if kind == "Job" { "batch/v1" } else { "apps/v1" }, kind, spec));
         all
     }
 
-    fn pod_spec(self, traits: Traits) -> Value {
-        let mut container = json!({"name": "c", "image": "v1", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});
-        if !traits.lacks_probe {
+    fn pod_spec(self, history: &History) -> Value {
+        let path = if self == Self::Notes && !history.is_disguised { "/data" } else { "/tmp" };
+        let mut container = json!({"name": "c", "image": "v1", "volumeMounts": [{"name": "v", "mountPath": path}]});
+        if !history.traits(self).lacks_probe {
             container["readinessProbe"] = json!({"tcpSocket": {"port": 80}});
         }
         if matches!(self, Self::Important | Self::Filler) {
@@ -126,7 +142,7 @@ impl App {
             container["ports"] = json!([{"containerPort": 80, "hostPort": 80}]);
         }
         let volume = match self {
-            _ if self.has_local_volume() || self.has_network_disk() => {
+            _ if self.has_claim() => {
                 json!({"name": "v", "persistentVolumeClaim": {"claimName": self.name()}})
             }
             Self::HostData => json!({"name": "v", "hostPath": {"path": "/srv"}}),
@@ -139,10 +155,13 @@ impl App {
     fn workload(self, history: &History) -> (&'static str, Value) {
         let pod = |spec: Value| json!({"template": {"spec": spec}});
         match self {
-            Self::Single | Self::LocalVolume | Self::HostData => ("ReplicaSet", json!({})),
+            Self::Single | Self::LocalVolume | Self::HostData | Self::Notes | Self::NfsDatabase => {
+                ("ReplicaSet", json!({}))
+            }
             Self::Replicated => ("ReplicaSet", json!({"replicas": history.nodes.min(3)})),
             Self::Filler => ("ReplicaSet", json!({"replicas": history.nodes - 1})),
             Self::Rolling => ("Deployment", json!({})),
+            Self::Recreate if history.is_disguised => ("Deployment", json!({})),
             Self::Recreate | Self::HostPort | Self::LocalDatabase | Self::NetworkDatabase => {
                 ("Deployment", json!({"strategy": {"type": "Recreate"}}))
             }

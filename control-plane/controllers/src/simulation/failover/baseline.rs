@@ -117,9 +117,11 @@ pub(super) fn evicts(history: &History, at: Duration) -> bool {
 
 /// Whether a drain has begun, or a toleration may have ended. Until then no Pod is deleted, and so none is preempted.
 pub(super) fn may_have_evicted(history: &History, at: Duration) -> bool {
-    (0..history.nodes).any(|node| {
-        let begun = || history.on(node).filter(|incident| incident.during.start <= at);
-        let total: Duration = begun().map(|incident| incident.during.end.min(at) - incident.during.start).sum();
-        total >= TOLERATION || begun().any(|incident| incident.fault == Fault::Drain)
-    })
+    (0..history.nodes).any(|node| may_have_evicted_from(history, node, at))
+}
+
+pub(super) fn may_have_evicted_from(history: &History, node: usize, at: Duration) -> bool {
+    let begun = || history.on(node).filter(|incident| incident.during.start <= at);
+    let total: Duration = begun().map(|incident| incident.during.end.min(at) - incident.during.start).sum();
+    total >= TOLERATION || begun().any(|incident| incident.fault == Fault::Drain)
 }

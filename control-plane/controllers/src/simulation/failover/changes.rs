@@ -55,6 +55,11 @@ impl Change {
         changes
     }
 
+    /// A scale-up or an undo, for which Kubernetes does not wait for the same ReplicaSet's terminating Pod either.
+    pub fn may_overlap(&self) -> bool {
+        matches!(self.edit, Edit::Scale(1..) | Edit::Image(FIRST_IMAGE))
+    }
+
     pub fn apply(&self, sim: &mut Sim) {
         sim.update("default", &self.app.name(), |deployment: &mut Deployment| {
             let spec = deployment.spec.as_mut().unwrap();

@@ -10,6 +10,7 @@ use trellis_model::lost_pods::LostPods;
 
 use super::app::{App, Behavior};
 use super::baseline;
+use super::changes::Change;
 use super::history::{Fault, Versions};
 use super::machine::{Local, Machine};
 use super::run::Run;
@@ -32,8 +33,8 @@ pub(super) enum Violation {
     DataLeftBehind,
     OriginalNotBack,
     BystanderStopped,
-    ExclusiveRanTwice,
-    RanTwiceAfterShutdown,
+    SecondSingleton,
+    AcknowledgedWriteLost,
     AffinityBroken,
     TwoWriters,
     PodWithoutDisk,
@@ -55,8 +56,8 @@ impl Violation {
         Self::DataLeftBehind,
         Self::OriginalNotBack,
         Self::BystanderStopped,
-        Self::ExclusiveRanTwice,
-        Self::RanTwiceAfterShutdown,
+        Self::SecondSingleton,
+        Self::AcknowledgedWriteLost,
         Self::AffinityBroken,
         Self::TwoWriters,
         Self::PodWithoutDisk,
@@ -86,6 +87,8 @@ pub(super) struct Observer {
     /// UIDs, so that each deletion and reset is judged when it happens.
     deleted: BTreeSet<String>,
     reset: BTreeSet<String>,
+    /// By UID: the Pods of `Notes` that have acknowledged a write, and their nodes.
+    writers: BTreeMap<String, usize>,
     /// A line for each change of the Pods, to explain a failure.
     pub trace: Vec<(Duration, String)>,
 }
@@ -126,10 +129,17 @@ impl Run<'_> {
         if ready.is_empty() { (others, false) } else { (ready, true) }
     }
 
-    pub(super) fn is_available(&self, app: App) -> bool {
+    /// The processes that answer requests to the app's Service.
+    fn servers(&self, app: App) -> impl Iterator<Item = (&Machine, &String, &Local)> {
         let (endpoints, _) = self.endpoints(app);
-        let is_used = |uid| endpoints.iter().any(|e| e.target_ref.as_ref().unwrap().uid.as_ref() == Some(uid));
-        self.processes(app).any(|(machine, uid, pod)| machine.is_reachable && pod.serves(self.at) && is_used(uid))
+        self.processes(app).filter(move |(machine, uid, pod)| {
+            let is_used = endpoints.iter().any(|e| e.target_ref.as_ref().unwrap().uid.as_ref() == Some(uid));
+            machine.is_reachable && pod.serves(self.at) && is_used
+        })
+    }
+
+    pub(super) fn is_available(&self, app: App) -> bool {
+        self.servers(app).next().is_some()
     }
 
     fn is_troubled(&self, node: usize) -> bool {
@@ -165,7 +175,10 @@ impl Observer {
                 let has_successor = match app {
                     App::Fenced | App::Filler => continue,
                     _ if app.is_recreated()
-                        || matches!(app, App::Stateful | App::Quorum | App::Job | App::NetworkSet) =>
+                        || matches!(
+                            app,
+                            App::Stateful | App::Quorum | App::Job | App::NetworkSet | App::NfsDatabase
+                        ) =>
                     {
                         run.machines.iter().any(|other| ready_status(run.node(other)) == Some("True"))
                     }
@@ -198,6 +211,7 @@ impl Observer {
         for &app in run.history.apps.keys() {
             let pods = run.pods(app);
             self.check_processes(run, app);
+            self.check_singleton(run, app);
             self.check_resets(run, app, &pods);
             self.check_endpoints(run, app, &pods, quiet);
             self.check_writers(run, app, &pods);
@@ -210,7 +224,7 @@ impl Observer {
                 self.require(run.is_available(app), Violation::NotRecovered, app, run);
             }
         }
-        self.check_exclusive(run);
+        self.check_acknowledged_writes(run);
         self.check_scaling(run, span);
         if std::env::var_os(super::SEED).is_some() {
             self.trace.push((run.at, describe(run)));
@@ -299,38 +313,43 @@ impl Observer {
         }
     }
 
-    /// A `Recreate` Pod overlaps only with one on a node that is not heard, or, as in Kubernetes, with an evicted one.
-    fn check_exclusive(&mut self, run: &Run<'_>) {
-        let (history, app) = (run.history, App::Recreate);
-        if !history.apps.contains_key(&app) || history.versions != Versions::Current || !history.are_all_brief() {
+    /// A singleton overlaps only as under Kubernetes: with an evicted Pod that has not stopped yet.
+    fn check_singleton(&mut self, run: &Run<'_>, app: App) {
+        let history = run.history;
+        let mut applied = history.changes.iter().filter(|change| change.app == app && change.at <= run.at);
+        if !app.is_singleton() || applied.any(Change::may_overlap) {
             return;
         }
-        let copies = run.processes(app).count();
-        if !history.includes(Fault::Partition) && !history.includes(Fault::Silence) {
-            self.require(copies <= 1, Violation::ExclusiveRanTwice, app, run);
+        let pods = run.pods(app);
+        let is_excused = |(machine, uid, process): &(&Machine, &String, &Local)| {
+            let is_deleted = !pods.iter().any(|pod| pod.uid() == *uid && !pod.deleting());
+            let is_evicted = is_deleted && baseline::may_have_evicted_from(history, machine.index, run.at);
+            // A kubelet starts nothing without the control plane. Agents of earlier releases do.
+            is_evicted && (!process.is_started_offline || history.versions == Versions::OldAgents)
+        };
+        let copies = run.processes(app).filter(|process| !is_excused(process)).count();
+        self.require(copies <= 1, Violation::SecondSingleton, app, run);
+    }
+
+    /// Clients write all the time. A Pod that has answered one is deleted only when Kubernetes could have evicted it.
+    fn check_acknowledged_writes(&mut self, run: &Run<'_>) {
+        let app = App::Notes;
+        if !run.history.apps.contains_key(&app) {
+            return;
         }
-        let mut known = run.machines.iter().flat_map(|machine| machine.pods.values());
-        if known.any(|pod| pod.app == app && pod.follows_shutdown) {
-            let has_restarted = run.processes(app).any(|(.., pod)| pod.follows_shutdown);
-            // A copy on a node that was cut off is out of the control plane's reach, and then needs time to stop.
-            let is_stopping = |uid: &str| run.pods(app).iter().any(|pod| pod.uid() == uid && pod.deleting());
-            let was_cut_off = |machine: &Machine| {
-                let mut begun = history.on(machine.index).filter(|incident| incident.during.start <= run.at);
-                begun.any(|incident| matches!(incident.fault, Fault::Partition | Fault::Silence))
-            };
-            let is_accountable = |(machine, uid, pod): &(&Machine, &String, &Local)| {
-                pod.follows_shutdown || (machine.silent_since.is_none() && !(was_cut_off(machine) && is_stopping(uid)))
-            };
-            let accountable = run.processes(app).filter(is_accountable).count();
-            self.require(!has_restarted || accountable <= 1, Violation::RanTwiceAfterShutdown, app, run);
+        self.writers.extend(run.servers(app).map(|(machine, uid, _)| (uid.clone(), machine.index)));
+        let pods = run.pods(app);
+        for (uid, node) in self.writers.clone() {
+            let exists = pods.iter().any(|pod| pod.uid() == uid && !pod.deleting());
+            let may_be_evicted = baseline::may_have_evicted_from(run.history, node, run.at);
+            self.require(exists || may_be_evicted, Violation::AcknowledgedWriteLost, app, run);
         }
     }
 }
 
 /// Whether a replacement serves within seconds.
 fn is_quick(run: &Run<'_>, app: App) -> bool {
-    matches!(app, App::Single | App::Replicated | App::Recreate | App::Fenced)
-        && run.history.traits(app).elsewhere == Behavior::Works
+    matches!(app, App::Single | App::Replicated | App::Fenced) && run.history.traits(app).elsewhere == Behavior::Works
 }
 
 fn can_move(run: &Run<'_>, app: App, pods: &[&Item<PodSummary>]) -> bool {
@@ -341,6 +360,7 @@ fn can_move(run: &Run<'_>, app: App, pods: &[&Item<PodSummary>]) -> bool {
         App::Job => has_reported_stop,
         // It preempts once it is evicted, and a failed disk evicts no Pod without a successor.
         App::Important => !run.history.includes(Fault::FailedDisk),
+        App::Recreate => run.history.traits(app).elsewhere == Behavior::Works,
         _ => is_quick(run, app),
     }
 }

@@ -53,6 +53,9 @@ pub(super) struct History {
     pub start_delay: Duration,
     /// What a user does to one of the apps meanwhile.
     pub changes: Vec<Change>,
+    /// The manifests hide the `Recreate` strategy and the data in an `emptyDir`, so every replica is replaced early, as
+    /// in release 0.9.0. This tests the checks.
+    pub is_disguised: bool,
 }
 
 fn about(rng: &mut StdRng, seconds: &[u64]) -> Duration {
@@ -128,7 +131,19 @@ impl History {
             apps.insert(app, Traits::default());
             changes = Change::generate(app, &incidents, rng);
         }
-        Self { nodes, apps, faults, incidents, versions, start_delay, changes }
+        if rng.random_bool(0.4) {
+            apps.insert(*[App::Notes, App::NfsDatabase].choose(rng).unwrap(), Traits::default());
+        }
+        // A node whose Pods have been evicted boots before its link to the control plane is up.
+        let is_long = |cut: &&Incident| cut.fault == PowerCut && cut.during.end - cut.during.start > BRIEF;
+        if let Some(cut) = incidents.iter().find(is_long)
+            && rng.random_bool(0.5)
+        {
+            let during = cut.during.end..cut.during.end + about(rng, &[30]);
+            incidents.push(Incident { fault: Partition, node: cut.node, during });
+            faults += 1;
+        }
+        Self { nodes, apps, faults, incidents, versions, start_delay, changes, is_disguised: false }
     }
 
     pub fn traits(&self, app: App) -> Traits {

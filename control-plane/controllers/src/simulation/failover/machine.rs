@@ -10,6 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 use trellis_model::conditions;
 use trellis_model::evacuation::{Evacuation, STOPPED_BY_SHUTDOWN};
+use trellis_model::failover::must_confirm_start;
 
 use super::app::{App, Behavior};
 use super::disk::Mount;
@@ -41,8 +42,8 @@ pub(super) struct Local {
     pub name: String,
     /// `Some` while it has a sandbox.
     pub started: Option<Duration>,
-    /// A shutdown has reported it as stopped, and no other fault has hit it since it started again.
-    pub follows_shutdown: bool,
+    /// Its process was started from the node's disk, without the control plane.
+    pub is_started_offline: bool,
     behavior: Behavior,
     lacks_probe: bool,
     serves_at: Duration,
@@ -50,6 +51,8 @@ pub(super) struct Local {
     reported: Option<Report>,
     /// Its copy on disk says that it must not start.
     is_forbidden: bool,
+    /// That copy says that it must not start without the control plane.
+    must_confirm_start: bool,
     fence_at: Option<Duration>,
     stops_at: Option<Duration>,
 }
@@ -61,13 +64,14 @@ impl Local {
             app,
             name: pod.name().to_owned(),
             started: None,
-            follows_shutdown: false,
+            is_started_offline: false,
             behavior: if node == 0 { Behavior::Works } else { traits.elsewhere },
             lacks_probe: traits.lacks_probe,
             serves_at: Duration::ZERO,
             starts: 0,
             reported: None,
             is_forbidden: false,
+            must_confirm_start: false,
             fence_at: None,
             stops_at: None,
         }
@@ -86,6 +90,7 @@ impl Local {
             self.started = Some(at);
             self.serves_at = at + history.start_delay;
             self.starts += 1;
+            self.is_started_offline = false;
         }
     }
 
@@ -104,6 +109,7 @@ impl Local {
     fn read_condition(&mut self, pod: &Item<PodSummary>, history: &History) {
         let is_held = pod.deleting() || pod.object.start_allowed == Some(false);
         self.is_forbidden = history.versions != Versions::OldAgents && is_held;
+        self.must_confirm_start = history.versions != Versions::OldAgents && must_confirm_start(&pod.object.metadata);
     }
 
     fn report(&mut self, report: Report, sim: &mut Sim, pod: &Item<PodSummary>, at: Duration) {
@@ -182,15 +188,12 @@ impl Machine {
         self.is_reachable = !is_off && !has(Fault::Partition);
         self.silent_since = (is_off || !is_heard).then(|| self.silent_since.unwrap_or(at));
         let starts_offline = has(Fault::Partition) && !has(Fault::Silence) && at >= self.booted + BOOT_DELAY;
-        let falls_silent = before.1.is_none() && self.silent_since.is_some();
         for pod in self.pods.values_mut() {
-            if pod.started.is_some() && (falls_silent || is_off) {
-                pod.follows_shutdown = false;
-            }
             if pod.app == App::Fenced && self.silent_since.is_some() {
                 pod.fence_at.get_or_insert(at + FENCE);
             }
             let needs_control_plane = match pod.app {
+                _ if pod.must_confirm_start => true,
                 App::Stateful | App::Quorum | App::Fenced | App::NetworkSet => true,
                 App::NetworkDatabase => !self.disk.exists(),
                 App::Job => pod.reported == Some(Report::StoppedByShutdown) && history.versions != Versions::OldAgents,
@@ -199,7 +202,9 @@ impl Machine {
             if is_off || [pod.fence_at, pod.stops_at].into_iter().flatten().any(|deadline| deadline <= at) {
                 pod.started = None;
             } else if starts_offline && !needs_control_plane && !has(Fault::FailedDisk) && pod.stops_at.is_none() {
+                let was_stopped = pod.started.is_none();
                 pod.start(history, at);
+                pod.is_started_offline |= was_stopped;
             }
         }
         before != (self.is_reachable, self.silent_since)
@@ -280,7 +285,7 @@ impl Machine {
     fn power_off(&mut self, sim: &mut Sim, bound: &[Arc<Item<PodSummary>>], history: &History, at: Duration) {
         for pod in bound {
             if let Some(local) = self.pods.get_mut(pod.uid()).filter(|local| local.started.is_some()) {
-                (local.started, local.follows_shutdown) = (None, true);
+                local.started = None;
                 local.read_condition(pod, history);
                 local.report(Report::StoppedByShutdown, sim, pod, at);
             }

@@ -12,9 +12,11 @@ mod outcome;
 mod run;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use self::app::{App, Traits};
 use self::checks::{Observer, Violation};
-use self::history::History;
+use self::history::{Fault, History, Incident, Versions};
 use self::run::Run;
 use super::rounds;
 
@@ -39,9 +41,32 @@ fn judge(seed: u64) -> Observer {
     observer
 }
 
-/// An agent of release 0.7.0 returns while an exclusive replacement without a probe is Ready, and about to crash.
 #[test]
-fn a_replacement_that_has_just_started_does_not_displace_an_old_agents_pod() {
+fn the_checks_reject_an_early_replacement_of_a_singleton_or_its_data() {
+    let play = |is_disguised| {
+        let during = Duration::from_secs(1)..Duration::from_secs(30);
+        let history = History {
+            nodes: 3,
+            apps: [App::Recreate, App::Notes].map(|app| (app, Traits::default())).into(),
+            faults: 1,
+            incidents: vec![Incident { fault: Fault::Partition, node: 0, during }],
+            versions: Versions::Current,
+            start_delay: Duration::ZERO,
+            changes: Vec::new(),
+            is_disguised,
+        };
+        Vec::from_iter(Run::play(&history).violations.into_keys())
+    };
+    assert_eq!(play(false), []);
+    assert_eq!(
+        play(true),
+        [(Violation::SecondSingleton, App::Recreate), (Violation::AcknowledgedWriteLost, App::Notes)]
+    );
+}
+
+/// An agent of release 0.7.0 returns, and a replacement without a probe would be Ready and about to crash.
+#[test]
+fn an_old_agents_exclusive_pod_keeps_its_place() {
     assert_eq!(judge(1902).violations, BTreeMap::new());
 }
 
@@ -69,9 +94,9 @@ fn an_original_is_not_evicted_sooner_than_under_kubernetes() {
     assert_eq!(judge(5380).violations, BTreeMap::new());
 }
 
-/// The original's node returns while the replacement's agent is silent, and cannot confirm the stop.
+/// The original's node returns while another node's agent is silent, and could not confirm a stop.
 #[test]
-fn an_exclusive_original_waits_only_briefly_for_a_silent_replacement_that_is_not_ready() {
+fn an_exclusive_original_does_not_start_beside_a_silent_replacement() {
     assert_eq!(judge(11877).violations, BTreeMap::new());
 }
 

@@ -53,7 +53,7 @@ impl Observer {
         let second_move = if app == App::HostPort { HANDBACK + history.start_delay } else { Duration::ZERO };
         let allowance = (FAILOVER + history.start_delay + fence + second_move) * history.faults;
         // An exclusive original starts only after its replacement has stopped, and the next fault can fall in between.
-        let handback = if app.is_recreated() { HANDBACK } else { Duration::ZERO };
+        let handback = if app.is_recreated() || app.is_singleton() { HANDBACK } else { Duration::ZERO };
         let waiting = |extra_delay, placement| {
             let start = Start { delay: history.start_delay + extra_delay, placement };
             baseline::downtime(history, app, &homes, start, run.at)
@@ -74,7 +74,8 @@ fn must_return(history: &History, app: App) -> bool {
     let traits = history.traits(app);
     // Without a probe, a replacement that is about to crash looks Ready for a moment.
     let may_be_ready = traits.elsewhere == Behavior::Works || (traits.lacks_probe && app == App::Recreate);
-    let is_stopped_early = history.includes(Fault::FailedDisk) || history.versions != Versions::Current;
+    let is_stopped_early = history.includes(Fault::FailedDisk);
+    let is_handed_over = history.includes(Fault::Reboot) && history.versions == Versions::Current;
     let may_stay = match app {
         _ if history.is_changed(app) => true,
         App::Fenced | App::NetworkDatabase | App::NetworkSet => true,
@@ -82,10 +83,11 @@ fn must_return(history: &History, app: App) -> bool {
         | App::LocalVolume
         | App::LocalDatabase
         | App::HostData
+        | App::Notes
         | App::Stateful
         | App::Quorum
         | App::Job => false,
-        App::Recreate => may_be_ready || is_stopped_early,
+        App::Recreate | App::NfsDatabase => (is_handed_over && may_be_ready) || is_stopped_early,
         App::HostPort => is_stopped_early,
         App::Companion => !must_return(history, history.partner()),
         App::Single | App::Replicated | App::Important | App::Filler | App::Rolling => false,
@@ -97,8 +99,8 @@ fn must_return(history: &History, app: App) -> bool {
 fn is_comparable(history: &History, app: App) -> bool {
     match (app, history.traits(app).elsewhere) {
         _ if history.is_changed(app) => false,
-        // It may take until the end of the original's toleration.
-        (App::Recreate, Behavior::Hangs) => false,
+        // After a shutdown, it may take until the end of the original's toleration.
+        (App::Recreate, Behavior::Hangs) if history.includes(Fault::Reboot) => false,
         (_, Behavior::Crashes | Behavior::Hangs) => must_return(history, app),
         (App::Companion | App::Important | App::Filler, _) => history.are_all_brief(),
         _ => true,

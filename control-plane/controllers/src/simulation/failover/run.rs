@@ -18,8 +18,9 @@ use crate::reconcile::Written;
 use crate::simulation::{Sim, latest_level, node};
 
 /// Parts of the names of the controllers that take part in a failover.
-const CONTROLLERS: [&str; 10] = [
+const CONTROLLERS: [&str; 11] = [
     "node",
+    "exclusive",
     "lost",
     "replicaset",
     "deployment",

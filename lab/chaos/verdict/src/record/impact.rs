@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, fmt};
 
 use serde::{Deserialize, Serialize};
+use trellis_model::failover::WaitReason;
 
 use crate::{Seconds, objects::Workload};
 
@@ -30,6 +31,9 @@ pub struct Impact {
     /// Whether a detach cuts the old node off from all of its writable volumes, so that they move with its Pods.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_network_disks: bool,
+    /// Why Trellis lets its Pods wait for a lost node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait_reason: Option<WaitReason>,
     pub has_readiness_probe: bool,
     /// Seconds from the start of the fault until as many Pods were Ready on other nodes.
     pub replaced_after: Option<Seconds>,

@@ -102,6 +102,10 @@ impl Cause {
     /// Why the workload did not serve while its node was off.
     pub(super) fn of_outage(impact: &Impact) -> Self {
         let (nodes, hit, ready) = (impact.nodes.join(", "), impact.hit.len(), impact.ready);
+        if let (Some(Fate::Awaited), Some(why)) = (&impact.fate, impact.wait_reason) {
+            let reason = format!("it waits for {nodes} until its toleration ends, because {}", why.explanation());
+            return Self::new(impact, (reason, format!("{}.", why.advice())));
+        }
         let explanation = match impact.fate.as_ref().unwrap_or(&Fate::Unnoticed) {
             Fate::Stuck(anchor) => return Self::new(impact, anchor.explain(&nodes)),
             Fate::Unnoticed => (

@@ -422,6 +422,24 @@ fn a_csi_volume_holds_its_pod_unless_the_driver_fences() {
 }
 
 #[test]
+fn a_pod_that_waits_for_its_node_says_why_and_what_moves_it() {
+    let mut dead = node("n1");
+    dead["status"] = json!({});
+    let deployment = json!({"kind": "Deployment", "metadata": {"name": "web", "namespace": "default", "uid": "d"},
+        "spec": {"selector": {}, "strategy": {"type": "Recreate"}, "template": {}}});
+    let all = Objects::with([dead, node("n2"), deployment, pod("a", "n1")]);
+    for (drivers, is_trellis) in [(Some(Vec::new()), true), (None, false)] {
+        let volumes = Volumes { persistent: Vec::new(), drivers };
+        let mut impact = impact::assess(&all, &["n1".to_owned()]).remove(0);
+        volumes.assess(&mut impact, &all);
+        impact.fate = Some(Fate::of(&impact, &all, &volumes));
+        let cause = Cause::of_outage(&impact);
+        assert_eq!(cause.reason.contains("because it has the Recreate strategy"), is_trellis, "{cause:?}");
+        assert_eq!(cause.remedy.contains("tolerationSeconds below 300"), is_trellis, "{cause:?}");
+    }
+}
+
+#[test]
 fn a_verdict_says_how_to_get_network_disks_and_what_they_do_not_show() {
     case().hits("db", volume()).fails(10.0..24.0).is(Verdict::Failed, &["run `trellis-lab storage network`"]);
     let moving = |fate| case().hits("db", fate).with(|run| run.faults[0].impacts[0].has_network_disks = true);

@@ -1,6 +1,7 @@
 //! Whether a Pod's persistent volumes let it leave a dead node.
 
 use trellis_model::{
+    failover::{Replica, WaitReason},
     k8s_openapi::api::{
         core::v1::{Node, PersistentVolume, Pod, Volume},
         storage::v1::CSIDriver,
@@ -34,6 +35,19 @@ impl Volumes {
             impact.has_network_disks = true;
             impact.pinned_by = None;
         }
+        impact.wait_reason = self.wait_reason(impact, all);
+    }
+
+    /// Why Trellis does not replace the workload's Pods at once.
+    fn wait_reason(&self, impact: &Impact, all: &Objects) -> Option<WaitReason> {
+        if self.drivers.is_none() || impact.fenced {
+            return None;
+        }
+        let pod = impact.hit.iter().find_map(|uid| all.pod(uid))?;
+        let bound: Vec<_> = objects::volumes(pod).filter_map(|volume| Some(self.bound_to(pod, volume)?.1)).collect();
+        let reason = Replica::of(objects::pod_spec(pod), all.workload(&impact.workload)?, &bound)?.wait_reason()?;
+        // A detach stops an exclusive Pod.
+        (reason.is_about_data() || !impact.has_network_disks).then_some(reason)
     }
 
     /// A claim of the Pod whose volume is bound to the `lost` nodes.

@@ -7,7 +7,7 @@ use trellis_model::evacuation::STOPPED_BY_SHUTDOWN;
 use super::*;
 use crate::controllers::node::{READY, set_condition, taints};
 
-fn announce(sim: &mut Sim, node: &str, evacuation: Option<Evacuation>) {
+pub(super) fn announce(sim: &mut Sim, node: &str, evacuation: Option<Evacuation>) {
     let (status, reason) = evacuation.map_or(("True", "NodeAgentReady"), |why| ("False", why.reason()));
     let now = sim.now;
     sim.update("", node, |node: &mut Node| set_condition(node, READY, status, reason, "", &now));
@@ -21,7 +21,7 @@ fn next_state(sim: &mut Sim, node: &str) -> Option<Evacuation> {
     Evacuation::of(&sim.get_node(node))
 }
 
-fn report_stopped(sim: &mut Sim, pod: &Pod) {
+pub(super) fn report_stopped(sim: &mut Sim, pod: &Pod) {
     sim.report(&ObjectKey::of(Resource::Pod, &pod.metadata), "Running", |pod| {
         let status = pod.status.as_mut().unwrap();
         status.conditions.iter_mut().flatten().find(|c| c.type_ == "Ready").unwrap().status = "False".into();
@@ -38,7 +38,7 @@ fn expose(sim: &mut Sim) {
 }
 
 /// Binds the claim `data` to a volume with this source.
-fn claim(sim: &mut Sim, mode: &str, mut source: Value) {
+pub(super) fn claim(sim: &mut Sim, mode: &str, mut source: Value) {
     merge::rfc7386(&mut source, &json!({"accessModes": [mode], "capacity": {"storage": "1Gi"}}));
     sim.apply(json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "data"}, "spec": source}));
     sim.apply(json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
@@ -156,8 +156,8 @@ fn an_exclusive_pod_that_was_not_handed_over_is_not_replaced_while_its_node_boot
     revive(&mut sim, &node);
     wait(&mut sim, 30);
     assert_eq!(sim.pods().len(), 1);
-    wait(&mut sim, 15);
-    assert_eq!(sim.pods().len(), 2, "the node has not become Ready within the grace period");
+    wait(&mut sim, 300);
+    assert_ne!(first_node(&sim), node, "the node has not become Ready within the Pod's toleration");
 }
 
 #[test]
@@ -221,6 +221,9 @@ fn an_exclusive_pod_leaves_a_failed_disk_only_once_it_has_stopped() {
         assert_eq!(statuses(&sim), ["Terminating"]);
         if node_dies {
             kill(&mut sim, &node);
+            wait(&mut sim, 340);
+            assert_eq!(sim.pods().len(), 1, "the node may only be cut off");
+            wait(&mut sim, 15);
         } else {
             // The agent cannot remove the Pod's files, so it does not delete the Pod.
             sim.report(&ObjectKey::of(Resource::Pod, &original.metadata), "Failed", |_| {});
@@ -232,13 +235,18 @@ fn an_exclusive_pod_leaves_a_failed_disk_only_once_it_has_stopped() {
 }
 
 #[test]
-fn host_data_waits_as_under_kubernetes_unless_its_toleration_is_short() {
+fn local_data_waits_as_under_kubernetes_unless_its_toleration_is_short() {
     let short = json!([{"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 20}]);
     let direct = json!({"name": "v", "hostPath": {"path": "/data"}});
     let claimed = json!({"name": "v", "persistentVolumeClaim": {"claimName": "data"}});
-    for (volume, tolerations, seconds) in
-        [(&direct, Value::Null, 350), (&claimed, Value::Null, 350), (&direct, short, 20)]
-    {
+    let empty_dir = json!({"name": "v", "emptyDir": {}});
+    for (volume, tolerations, seconds) in [
+        (&direct, Value::Null, 350),
+        (&claimed, Value::Null, 350),
+        (&empty_dir, Value::Null, 350),
+        (&direct, short.clone(), 20),
+        (&empty_dir, short, 20),
+    ] {
         let mut sim = cluster();
         claim(&mut sim, "ReadWriteOnce", json!({"hostPath": {"path": "/data"}}));
         let container = json!({"name": "c", "image": "v1", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});

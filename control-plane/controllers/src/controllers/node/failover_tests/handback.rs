@@ -1,13 +1,26 @@
 //! Who keeps the place when a node returns, in the cases that the simulation's histories lack.
 
 use k8s_openapi::api::core::v1::Event;
+use trellis_model::evacuation::Evacuation;
 
+use super::evacuation::{announce, report_stopped};
 use super::*;
 
 const COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 fn key(pod: &Pod) -> ObjectKey {
     ObjectKey::of(Resource::Pod, &pod.metadata)
+}
+
+/// Shuts down the node of the only Pod, which is how an exclusive one gets a provisional replacement.
+fn hand_over(sim: &mut Sim) -> (String, Pod, Pod) {
+    let node = first_node(sim);
+    let original = sim.pods().remove(0);
+    announce(sim, &node, Some(Evacuation::ShutdownPending));
+    report_stopped(sim, &original);
+    kill(sim, &node);
+    let replacement = sim.pods().into_iter().find(pods::ready).unwrap();
+    (node, original, replacement)
 }
 
 /// Kills the node of the only Pod. Returns that node, the Pod and its replacement.
@@ -22,7 +35,10 @@ fn fail_over(sim: &mut Sim) -> (String, Pod, Pod) {
 fn boot(sim: &mut Sim, node: &str, original: &Pod) {
     sim.stuck = |pod| node_loss::is_replaced(pod) || node_loss::replaces(&pod.metadata).is_some();
     sim.revive_node(node);
-    sim.report(&key(original), "Pending", |_| {});
+    sim.settle();
+    announce(sim, node, None);
+    sim.report(&key(original), "Pending", |pod| pod.status.as_mut().unwrap().container_statuses = None);
+    sim.pass(Duration::from_secs(1));
     sim.settle();
 }
 
@@ -78,15 +94,28 @@ fn a_backoff_that_outlasts_the_toleration_only_delays_the_move_back() {
     assert_eq!(uids(&sim), before);
 }
 
+/// Release 0.9.0 replaced an exclusive Pod early, as this one does while the strategy is `RollingUpdate`.
 #[test]
-fn a_flapping_node_does_not_prolong_the_overlap_of_exclusive_pods() {
-    let mut sim = cluster();
-    run(&mut sim, "Deployment", 1, json!({"strategy": {"type": "Recreate"}}));
-    let before = uids(&sim);
-    for _ in 0..3 {
-        let (node, ..) = fail_over(&mut sim);
-        revive(&mut sim, &node);
-        assert_eq!(uids(&sim), before);
+fn an_early_exclusive_replacement_from_before_an_upgrade_ends_with_one_pod() {
+    for has_rebooted in [false, true] {
+        let mut sim = cluster();
+        run(&mut sim, "Deployment", 1, json!({}));
+        let (node, original, replacement) = fail_over(&mut sim);
+        sim.update("default", "web", |deployment: &mut Deployment| {
+            deployment.spec.as_mut().unwrap().strategy = serde_json::from_value(json!({"type": "Recreate"})).unwrap();
+        });
+        sim.restart_leader();
+        wait(&mut sim, 10);
+        assert_eq!(statuses(&sim), ["NodeLost", "Running"]);
+        let survivor = if has_rebooted {
+            boot(&mut sim, &node, &original);
+            replacement
+        } else {
+            revive(&mut sim, &node);
+            original
+        };
+        wait(&mut sim, 2);
+        assert_eq!(uids(&sim), BTreeSet::from_iter(survivor.metadata.uid), "{has_rebooted}");
     }
 }
 
@@ -95,12 +124,13 @@ fn a_pod_that_was_scaled_away_does_not_return() {
     for strategy in ["RollingUpdate", "Recreate"] {
         let mut sim = cluster();
         run(&mut sim, "Deployment", 1, json!({"strategy": {"type": strategy}}));
-        let (node, original, _) = fail_over(&mut sim);
+        let (node, original, _) = if strategy == "Recreate" { hand_over(&mut sim) } else { fail_over(&mut sim) };
         for replicas in [0, 1] {
             sim.update("default", "web", |d: &mut Deployment| d.spec.as_mut().unwrap().replicas = Some(replicas));
             sim.run();
         }
         revive(&mut sim, &node);
+        announce(&mut sim, &node, None);
         wait(&mut sim, 2);
         assert_eq!(statuses(&sim), ["Running"], "{strategy}");
         assert!(!uids(&sim).contains(&original.metadata.uid.unwrap()), "{strategy}");
@@ -141,7 +171,7 @@ fn an_exclusive_pod_with_a_host_port_moves_back_after_a_reboot() {
         let mut patch = pod_spec(spec.clone());
         patch["strategy"] = json!({"type": "Recreate"});
         run(&mut sim, "Deployment", 1, patch);
-        let (node, original, _) = fail_over(&mut sim);
+        let (node, original, _) = hand_over(&mut sim);
         boot(&mut sim, &node, &original);
         assert_eq!(statuses(&sim), ["NodeLost", "Terminating"], "{spec}");
         wait(&mut sim, 3);
@@ -186,7 +216,7 @@ fn an_exclusive_original_starts_only_after_its_unready_replacement_has_stopped()
     for seed in 0..rounds(3, 20) {
         let mut sim = cluster();
         run(&mut sim, "Deployment", 1, json!({"strategy": {"type": "Recreate"}}));
-        let (node, original, replacement) = fail_over(&mut sim);
+        let (node, original, replacement) = hand_over(&mut sim);
         sim.report(&key(&replacement), "Pending", |_| {});
         boot(&mut sim, &node, &original);
         sim.chaos(seed, 60, |sim| {
@@ -202,7 +232,7 @@ fn an_exclusive_original_starts_only_after_its_unready_replacement_has_stopped()
 fn deleting_an_exclusive_replacement_that_hangs_starts_the_original() {
     let mut sim = cluster();
     run(&mut sim, "Deployment", 1, json!({"strategy": {"type": "Recreate"}}));
-    let (node, original, replacement) = fail_over(&mut sim);
+    let (node, original, replacement) = hand_over(&mut sim);
     sim.report(&key(&replacement), "Pending", |pod| pod.status.as_mut().unwrap().phase = Some("Running".into()));
     boot(&mut sim, &node, &original);
     wait(&mut sim, 10);
@@ -219,7 +249,7 @@ fn deleting_an_exclusive_replacement_that_hangs_starts_the_original() {
 fn an_event_says_that_an_exclusive_replacement_stays() {
     let mut sim = cluster();
     run(&mut sim, "Deployment", 1, json!({"strategy": {"type": "Recreate"}}));
-    let (node, original, replacement) = fail_over(&mut sim);
+    let (node, original, replacement) = hand_over(&mut sim);
     boot(&mut sim, &node, &original);
     assert!(kept_because(&mut sim).contains("must not run together"));
     assert_eq!(uids(&sim), BTreeSet::from_iter(replacement.metadata.uid));
