@@ -19,7 +19,8 @@ Usage: get-trellis.sh [OPTION...] [demo [FLAG...] | init [FLAG...] | join FLAG..
   --prefix DIR      install into DIR/bin and DIR/lib/trellis (default: a node's prefix, else /usr/local)
   --programs-only   install no systemd units; the default where systemd is not running
   --role ROLE       control-plane or worker (repeatable): the roles for install.sh, and for init or join
-  --force, --hold   passed to the release's install.sh
+  --force, --hold, --no-hold
+                    passed to the release's install.sh, which holds an upgrade by default
 END
 }
 
@@ -130,7 +131,7 @@ while [ $# -gt 0 ] && [ -z "$action" ]; do
         case $value in control-plane | worker) ;; *) fail "--role must be control-plane or worker" 2 ;; esac
         node=$option role_flags="$role_flags --role $value"
         ;;
-    --force | --hold) node=$option node_flags="$node_flags $option" ;;
+    --force | --hold | --no-hold) node=$option node_flags="$node_flags $option" ;;
     init | join) action=$option node=$option ;;
     demo) action=$option programs_only=$option ;;
     -h | --help) usage; exit 0 ;;

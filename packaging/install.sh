@@ -1,5 +1,6 @@
 #!/bin/sh
-# install.sh [--prefix DIR] [--role ROLE] [--check | --force] [--hold | --rollback] [--confirm-within SECONDS | --confirm]
+# install.sh [--prefix DIR] [--role ROLE] [--check | --force] [--hold | --no-hold | --rollback]
+#            [--confirm-within SECONDS | --confirm]
 # Installs Trellis from the unpacked release that contains this script, or updates an installation.
 # Pods keep running; the daemons that changed are restarted. It fails unless they run, and is safe to repeat.
 #   --prefix DIR   install into DIR/bin and DIR/lib/trellis (default: as before, else /usr/local)
@@ -7,8 +8,10 @@
 #                  its next steps. On a node, the roles must be the ones that it has.
 #   --check        only run the checks, of the machine or of a rollback
 #   --force        continue although a check of the machine failed
-#   --hold         keep the feature level until `trellis cluster upgrade finalize`. A worker cannot set the hold,
-#                  and reports whether the upgrade can be rolled back.
+#   --no-hold      let the feature level rise once all members are upgraded, which ends any rollback. By default,
+#                  upgrading a member holds the level until `trellis cluster upgrade finalize`.
+#   --hold         hold the level even if this is no upgrade, and fail unless the cluster records that. A worker
+#                  cannot set the hold, and reports whether the upgrade can be rolled back.
 #   --rollback     return to the programs that the last update replaced, unless that is unsafe; with --force,
 #                  also if the cluster cannot confirm it
 #   --confirm-within SECONDS
@@ -29,6 +32,7 @@ force=
 as_member=
 as_worker=
 hold=
+no_hold=
 rollback=
 confirm_within=
 confirm=
@@ -58,6 +62,7 @@ while [ $# -gt 0 ]; do
     --check) check_only=1 ;;
     --force) force=1 ;;
     --hold) hold=1 ;;
+    --no-hold) no_hold=1 ;;
     --rollback) rollback=1 ;;
     --confirm-within)
         case $value in 0* | *[!0-9]* | ??????*) usage_error "--confirm-within must be between 1 and 99999 seconds" ;; esac
@@ -72,11 +77,13 @@ done
 roles="${as_member:+ --role control-plane}${as_worker:+ --role worker}"
 [ "$hold$rollback" != 11 ] || usage_error "--hold cannot be combined with --rollback"
 [ "$hold$check_only" != 11 ] || usage_error "--hold cannot be combined with --check"
+[ -z "$no_hold" ] || [ -z "$hold$rollback$check_only" ] ||
+    usage_error "--no-hold cannot be combined with --hold, --rollback or --check"
 [ "$force$check_only" != 11 ] || usage_error "--force cannot be combined with --check"
 [ -z "$roles" ] || [ -z "$rollback" ] || usage_error "--role cannot be combined with --rollback"
 [ -z "$confirm_within" ] || [ -z "$rollback$check_only" ] ||
     usage_error "--confirm-within cannot be combined with --rollback or --check"
-[ -z "$confirm" ] || [ -z "$confirm_within$rollback$check_only$hold$force$roles" ] ||
+[ -z "$confirm" ] || [ -z "$confirm_within$rollback$check_only$hold$no_hold$force$roles" ] ||
     usage_error "--confirm cannot be combined with other flags"
 
 # The prefix of this machine's installation, if there is one.
@@ -413,6 +420,13 @@ keep_previous() {
     echo "  kept    the previous programs in $previous"
 }
 
+# Whether the staged programs could raise this member's feature level.
+is_member_upgrade() {
+    [ -z "$rollback" ] && [ -e "$member/member.json" ] && [ -e "$lib/trellis-control-plane.new" ] || return 1
+    level=$(member_level)
+    [ -z "$level" ] || [ -z "$to_level" ] || [ "$level" -lt "$to_level" ]
+}
+
 request_hold() {
     if [ ! -e "$member/member.json" ]; then
         [ ! -e /etc/trellis/pki/member.crt ] || fail "--hold: this member has no data in $member; nothing was changed"
@@ -431,15 +445,19 @@ await_hold() {
         "$prefix/bin/trellis" node check-rollback || warn "only a control-plane member can hold the feature level"
         return 0
     fi
-    for _ in $(seq 120); do
+    if [ -n "$hold" ]; then seconds=120; else seconds=20; fi
+    for _ in $(seq "$seconds"); do
         if [ ! -e "$member/upgrade-hold" ]; then
-            echo "The feature level is held. See \`trellis cluster upgrade status\`."
+            echo "The feature level is held, so the upgrade can be rolled back. When all nodes are upgraded and tested, run:"
+            echo "  trellis cluster upgrade finalize"
             [ "$(member_level)" != "$to_level" ] || warn "this upgrade was already final, so the hold only affects the next one"
             return 0
         fi
         sleep 1
     done
-    fail "the programs are installed, but the cluster has not recorded the hold yet; this member keeps the feature level from rising meanwhile. See journalctl -u trellis-control-plane"
+    unrecorded="the programs are installed, but the cluster has not recorded the hold yet; this member keeps the feature level from rising meanwhile. See journalctl -u trellis-control-plane"
+    # An upgrade may be what repairs a cluster without quorum.
+    if [ -n "$hold" ]; then fail "$unrecorded"; else warn "$unrecorded"; fi
 }
 
 state_of() { systemctl is-active "$1" || true; }
@@ -526,7 +544,9 @@ trap 'exit 1' HUP INT TERM
 for file in $unit_files; do sed "s|@LIBDIR@|$lib|g" "$here/systemd/$file" >"$rendered/$file"; done
 each_file stage
 label_programs
-[ -z "$hold" ] || request_hold
+is_held=$hold
+if [ -z "$no_hold" ] && is_member_upgrade; then is_held=1; fi
+[ -z "$is_held" ] || request_hold
 [ -z "$is_downgrade" ] || stop_for_downgrade
 chmod 755 "$lib"
 is_kept=
@@ -575,7 +595,7 @@ if [ -e "$node" ]; then
     await_running $services
     is_unfinished=''
     echo "This machine is a node already: its Pods run on."
-    [ -z "$hold" ] || await_hold
+    [ -z "$is_held" ] || await_hold
 else
     join_flags=${as_member:+ --control-plane}
     [ -z "$as_member" ] || [ -n "$as_worker" ] || join_flags="$join_flags --no-worker"

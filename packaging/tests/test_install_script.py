@@ -323,11 +323,41 @@ class InstallScript(unittest.TestCase):
         self.become_node()
         self.assertIn("only a control-plane member", self.run_script(install, "--hold", VERDICT="4"))
 
+    def take_hold_request(self):
+        request = self.root / "var/lib/trellis/control-plane/upgrade-hold"
+        exists = request.exists()
+        request.unlink(missing_ok=True)
+        return exists
+
+    def test_only_an_upgrade_of_a_member_is_held_by_default(self):
+        self.run_script(self.release("0.9.0"))
+        self.assertFalse(self.take_hold_request())
+        self.become_node(level=9)
+        for command, is_held in [
+            ([self.release("0.9.1")], False),
+            ([self.release("0.10.0")], True),
+            ([self.release("0.10.0")], False),
+            ([INSTALLED, "--rollback"], False),
+            ([self.release("0.10.0"), "--no-hold"], False),
+        ]:
+            self.run_script(*command)
+            self.assertEqual(self.take_hold_request(), is_held, command)
+        self.assert_refused("has not recorded the hold", self.release("0.10.0"), "--hold")
+
+    def test_the_package_holds_only_an_upgrade_of_a_member(self):
+        preinst = "sh", shutil.copy(PACKAGING / "debian/trellis-node.preinst", self.root)
+        self.run_script(*preinst, "install")
+        self.assertFalse(self.take_hold_request())
+        self.become_node(level=9)
+        for version, is_held in [("0.9.1", False), ("0.10.0", True)]:
+            self.run_script(*preinst, "upgrade", "0.9.0", version)
+            self.assertEqual(self.take_hold_request(), is_held, version)
+
     def test_refuses_flags_that_would_have_no_effect(self):
         install = self.release("0.5.0")
         for flags in ["--hold --rollback", "--hold --check", "--force --check", "--rollback --role worker"]:
             self.assert_refused("cannot be combined", install, *flags.split(), code=2)
-        for flags in ["--confirm --force", "--confirm-within 5 --rollback"]:
+        for flags in ["--confirm --force", "--confirm-within 5 --rollback", "--hold --no-hold", "--no-hold --rollback"]:
             self.assert_refused("cannot be combined", install, *flags.split(), code=2)
         self.assert_refused("must be between", install, "--confirm-within", "10m", code=2)
         self.assert_refused("must be control-plane or worker", install, "--force", "--role", "master", code=2)

@@ -1,4 +1,4 @@
-//! The holds that a member sets by itself: for the file that `install.sh --hold` leaves, and in a restore.
+//! The holds that a member sets by itself: for the file that `install.sh` or the package leaves, and in a restore.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;

@@ -67,7 +67,7 @@ pub const EXAMPLES: &str = "Examples:
   trellis cluster admin revoke admin   # after a certificate was lost; replaces your own
   trellis cluster rotate ca            # or gossip-key, encryption-key, token-key
   trellis cluster upgrade run trellis-0.10.0-x86_64-linux.tar.gz
-  trellis cluster upgrade hold         # before the last member is upgraded
+  trellis cluster upgrade hold         # before you replace the programs without an installer
   trellis cluster upgrade status
   trellis cluster upgrade finalize
   sudo trellis cluster context         # on a member, to recover administrator access";

@@ -77,7 +77,7 @@ pub async fn run(global: &Global, command: Command) -> Result<(), CliError> {
     let Some(status) = status else {
         return Err(CliError::Local(format!(
             "no reachable member runs release 0.4.0 or later, and the cluster is at feature level {}; upgrade a member \
-             with `install.sh --hold` first",
+             with `install.sh` first",
             cluster.feature_level.max(1)
         )));
     };

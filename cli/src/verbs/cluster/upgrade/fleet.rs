@@ -123,7 +123,7 @@ fn version_text(machine: &Machine) -> String {
 }
 
 fn too_old() -> CliError {
-    CliError::local("no reachable member runs release 0.4.0 or later; upgrade a member with `install.sh --hold` first")
+    CliError::local("no reachable member runs release 0.4.0 or later; upgrade a member with `install.sh` first")
 }
 
 async fn await_plan(session: &Session, goal: &Goal) -> Result<Vec<Machine>, CliError> {

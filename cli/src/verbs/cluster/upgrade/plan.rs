@@ -96,7 +96,7 @@ pub(super) enum Obstacle {
     Lagging(String),
     #[error("node {node} already runs {version}; to go back, run `install.sh --rollback` on it")]
     Newer { node: String, version: Version },
-    #[error("member {0} has no node agent to run the upgrade; run `install.sh --hold` on it first")]
+    #[error("member {0} has no node agent to run the upgrade; run `install.sh` on it first")]
     NoAgent(String),
     #[error("node {node} needs a tarball for {architecture}; name one for each architecture")]
     NoTarball { node: String, architecture: String },

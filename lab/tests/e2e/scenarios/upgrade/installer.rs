@@ -61,7 +61,7 @@ pub fn whole_cluster(cluster: &mut Cluster) -> Outcome {
     Outcome::Passed
 }
 
-/// Without `--hold`, the only member would raise the level before anyone could ask it not to.
+/// Without the hold that `install.sh` requests, the only member would raise the level before anyone could ask it not to.
 pub fn one_member(cluster: &mut Cluster) -> Outcome {
     let mut upgrade = Upgrade::installed(cluster, &["n1"]);
     upgrade.check_with_leader("n1");
@@ -72,7 +72,7 @@ pub fn one_member(cluster: &mut Cluster) -> Outcome {
     let file = upgrade.cluster.lab.layout().node("n1").path("lab").join("before.backup");
     let mut backup = upgrade.cluster.trellis_command(&["cluster", "backup", file.to_str().unwrap()]);
     run(backup.env(PASSPHRASE.0, PASSPHRASE.1), LIMIT).ok();
-    upgrade.install("n1", &["--hold"]);
+    upgrade.install("n1", &[]);
     // A second run must not keep the new programs as the previous ones.
     upgrade.install("n1", &[]);
     upgrade.wait_status(upgrade.released_level, "possible", 6);
