@@ -117,6 +117,14 @@ pub fn private_directory() -> DirBuilder {
     builder
 }
 
+/// A temporary directory for copies of the user's files, which may be keys. `tempfile` alone lets others read it.
+pub fn private_temporary_directory() -> io::Result<tempfile::TempDir> {
+    cfg_select! {
+        unix => tempfile::Builder::new().permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700)).tempdir(),
+        windows => tempfile::tempdir(),
+    }
+}
+
 /// On Windows, this needs Developer Mode.
 pub fn symlink(original: &Path, link: &Path) -> io::Result<()> {
     cfg_select! {
@@ -181,4 +189,16 @@ pub fn stop_requested() -> io::Result<impl Future<Output = ()>> {
             _ = terminate.recv() => {}
         }
     })
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    #[test]
+    fn only_its_owner_can_enter_a_temporary_directory() -> std::io::Result<()> {
+        let directory = super::private_temporary_directory()?;
+        assert_eq!(directory.path().metadata()?.permissions().mode() & 0o777, 0o700);
+        Ok(())
+    }
 }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use trellis_cli_core::manifest::program::RunError;
+use trellis_cli_core::platform;
 
 use super::budget::Budget;
 use super::kustomization::{Kustomization, folder_of};
@@ -219,7 +220,7 @@ impl Reader<'_> {
 
     /// Builds a copy that has only local entries, and the output of the charts that can be rendered.
     fn build_copy(&mut self, root: &Kustomization, parts: &[&Kustomization]) -> Result<String, BuildError> {
-        let scratch = tempfile::tempdir()?;
+        let scratch = platform::private_temporary_directory()?;
         let root_of = |path: &Path| path.ancestors().last().map(Path::to_owned).unwrap_or_default();
         let copy_of = |path: &Path| scratch.path().join(path.strip_prefix(root_of(path)).unwrap_or(path));
         for file in parts.iter().flat_map(|part| part.files()).collect::<BTreeSet<_>>() {

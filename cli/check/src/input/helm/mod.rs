@@ -8,6 +8,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use trellis_cli_core::platform;
 use trellis_model::Resource;
 use trellis_model::resource::is_custom_group;
 
@@ -158,7 +159,7 @@ impl Reader<'_> {
 
     fn template(&mut self, release: &Release, parts: &mut Vec<PathBuf>) -> Result<String, BuildError> {
         self.inputs.budget.keep(&release.name, &serde_json::Value::Null).ok_or(BuildError::Budget)?;
-        let scratch = tempfile::tempdir()?;
+        let scratch = platform::private_temporary_directory()?;
         let chart = self.assemble(&release.chart, scratch.path(), parts)?;
         let namespace = if release.namespace.is_empty() { self.namespace } else { release.namespace.as_str() };
         let mut arguments: Vec<OsString> = TEMPLATE.map(OsString::from).into();
