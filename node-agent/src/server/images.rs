@@ -94,10 +94,14 @@ pub async fn remove(ctx: &Arc<Context>, asked: String) -> Result<api::RemoveImag
         let (store, node, as_of) = (&own.images, &own.node_name, Instant::now());
         let internal = |e: ImageError| Status::internal(e.to_string());
         let named = store.get(&asked).ok().flatten().map(|image| (*image).clone());
-        let is =
-            |image: &Image| image.id.trim_start_matches("sha256:").starts_with(asked.trim_start_matches("sha256:"));
-        let by_id = || Ok(store.list()?.into_iter().find(|image| asked.len() >= ID_MIN && is(image)));
-        let found = named.map_or_else(by_id, |image| Ok(Some(image))).map_err(internal)?;
+        let found = match named {
+            Some(image) => Some(image),
+            None => {
+                let images = store.list().map_err(internal)?;
+                let id = complete_id(images.iter().map(|image| image.id.as_str()), &asked)?;
+                images.iter().find(|image| Some(image.id.as_str()) == id).cloned()
+            }
+        };
         let image = found.ok_or_else(|| {
             Status::not_found(format!(
                 "node {node} has no image {asked:?}: `trellis image list --node {node}` shows them"
@@ -130,6 +134,20 @@ pub async fn remove(ctx: &Arc<Context>, asked: String) -> Result<api::RemoveImag
     let reply = removed.await.map_err(|_| Status::unavailable("the node agent is shutting down"))??;
     ctx.sharing.override_imports(reply.image.as_ref().map_or(&[][..], |image| &image.names)).await;
     Ok(reply)
+}
+
+/// The one ID that begins with `prefix`.
+fn complete_id<'a>(ids: impl Iterator<Item = &'a str>, prefix: &str) -> Result<Option<&'a str>, Status> {
+    let digits = prefix.trim_start_matches("sha256:");
+    if digits.len() < ID_MIN {
+        return Ok(None);
+    }
+    let mut matching = ids.filter(|id| id.trim_start_matches("sha256:").starts_with(digits));
+    let first = matching.next();
+    if matching.next().is_some() {
+        return Err(Status::invalid_argument(format!("several image IDs begin with {prefix:?}; give more of the ID")));
+    }
+    Ok(first)
 }
 
 /// Removes the images that neither a Pod of this node nor the request refers to.
@@ -173,6 +191,18 @@ fn describe(ctx: &Context, image: &Image) -> api::Image {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn a_part_of_an_id_must_name_one_image() {
+        let complete = |prefix| complete_id(["sha256:abcdef01", "sha256:abcdef23"].into_iter(), prefix);
+        for unique in ["abcdef2", "sha256:abcdef23"] {
+            assert_eq!(complete(unique).unwrap(), Some("sha256:abcdef23"));
+        }
+        for unknown in ["sha256:", "sha256:a", "", "012345"] {
+            assert_eq!(complete(unknown).unwrap(), None, "{unknown}");
+        }
+        assert_eq!(complete("abcdef").unwrap_err().code(), tonic::Code::InvalidArgument);
+    }
 
     #[tokio::test]
     async fn what_a_killed_agent_left_of_an_import_goes() {

@@ -134,7 +134,9 @@ impl ClusterOps {
     /// The member that a person means by name or id.
     pub(crate) fn find_member(&self, text: &str) -> Result<MemberStatus, ApiError> {
         let all = self.consensus.members();
-        let found = all.iter().find(|m| m.member.name == text || m.member.id.to_string() == text);
+        // One member's name can be another's ID.
+        let named = all.iter().find(|m| m.member.name == text);
+        let found = named.or_else(|| all.iter().find(|m| m.member.id.to_string() == text));
         found.cloned().ok_or_else(|| {
             let names: Vec<_> = all.iter().map(|m| m.member.name.as_str()).collect();
             ApiError::Precondition(format!("there is no member {text:?}: members are {}", names.join(", ")))
