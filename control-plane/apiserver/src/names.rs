@@ -27,6 +27,7 @@
 //! | `locked-out/<name>` | the record of a member that a recovery or restore left out |
 //! | `replaceable/<node>` | empty; the next machine to join under the name takes over its Node |
 //! | `administrators/<name>` | when an administrator was revoked and the keys issued since, JSON |
+//! | `users/<name>` | when the last of a user's certificates expires, in Unix seconds, decimal |
 //! | `revoked-users/<name>` | the digests of the keys or certificates issued to a user since the last revocation, one per line |
 
 use trellis_model::Resource;
@@ -117,6 +118,11 @@ pub fn replaceable(node: &str) -> String {
 /// An administrator.
 pub fn administrator(name: &str) -> String {
     format!("administrators/{name}")
+}
+
+/// A user who has a certificate.
+pub fn user(name: &str) -> String {
+    format!("users/{name}")
 }
 
 /// A user whose certificates were revoked.

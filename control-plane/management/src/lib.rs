@@ -16,6 +16,7 @@ pub mod membership;
 pub mod outbound;
 pub mod pki;
 pub mod refusals;
+pub mod revocations;
 pub mod rotation;
 pub mod upgrade;
 pub mod volumes;

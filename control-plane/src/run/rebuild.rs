@@ -17,6 +17,7 @@ use trellis_apiserver::names;
 use trellis_apiserver::ops::now_millis;
 use trellis_management::backup::restored;
 use trellis_management::membership::make_sole_member;
+use trellis_management::revocations::{Extent, Revocations};
 use trellis_management::rotation::saved;
 use trellis_proto::file::{self, FileError};
 use trellis_proto::node_config::{MemberAddress, NodeConfig};
@@ -85,15 +86,19 @@ fn refuse(settings: &Settings, id: String, why: String) -> Result<bool, RunError
 async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
     let request = &file.request;
     let (data, tuning) = (&settings.data_dir, &settings.tuning);
-    let replaced = if request.source == Source::Backup { read_replaced(settings).await } else { None };
-    let replaced = replaced.unwrap_or_default();
+    let (replaced, revocations) = match request.source {
+        Source::Backup => read_replaced(settings).await.unwrap_or_default(),
+        Source::LocalData => Default::default(),
+    };
     let (old, term, loss) = match request.source {
         Source::LocalData => read_local(settings, file).await.context("cannot read this member's data")?,
         Source::Backup => (read_backup(settings).context("cannot read the backup's snapshot")?, 0, None),
     };
     let sealer = super::keys::sealer(settings)?;
+    let revocations = revocations.since(&old);
     // A salvaged state is older than the nodes' data, as a backup is.
-    if request.source == Source::Backup || loss.is_some() {
+    let goes_back = request.source == Source::Backup || loss.is_some();
+    if goes_back {
         let backup_key = read_keys(&settings.config_dir.join(SNAPSHOT_KEY_FILE))?.pop();
         saved::adopt(&settings.config_dir, &old, &sealer, backup_key)?;
         restored::prepare(&old, &sealer, &file.pending_volumes)?;
@@ -102,6 +107,7 @@ async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
     }
     let store = old.renumbered(now_millis() * 1_000, replaced.revision);
     drop(old);
+    let access = if goes_back { Some(revocations.carry_over(&store, &sealer)?) } else { None };
     let me = settings.me()?.clone();
     let highest_id = settings.node.members.iter().map(|member| member.id).max().unwrap_or(me.id);
     let mut member =
@@ -122,7 +128,7 @@ async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
         file::write(&building.join(LOSS_FILE), loss)?;
     }
     let previous_data = data.join(RAFT).exists().then(|| aside_path(data, BEFORE_RECOVERY).display().to_string());
-    let rebuilt = Rebuilt { member_id, objects: store.stats().objects as u64, locked_out, previous_data, access: None };
+    let rebuilt = Rebuilt { member_id, objects: store.stats().objects as u64, locked_out, previous_data, access };
     file::write(
         &building.join(REPORT_FILE),
         &Report { version: VERSION, id: request.id.clone(), result: Ok(rebuilt) },
@@ -144,14 +150,18 @@ async fn read_local(settings: &Settings, request: &RequestFile) -> anyhow::Resul
     }
 }
 
-/// `None` on a new machine, and if the files are damaged, which must not prevent a restore.
-async fn read_replaced(settings: &Settings) -> Option<restored::Replaced> {
+/// `None` on a new machine, and if nothing can be read, which must not prevent a restore.
+async fn read_replaced(settings: &Settings) -> Option<(restored::Replaced, Revocations)> {
     let dir = settings.data_dir.join(RAFT);
     if !dir.exists() {
         return None;
     }
-    let (store, _) = offline::read(Arc::new(RealDisk), &dir, &settings.tuning).await.ok()?;
-    Some(restored::Replaced::of(&store))
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+    if let Ok((store, _)) = offline::read(disk.clone(), &dir, &settings.tuning).await {
+        return Some((restored::Replaced::of(&store), Revocations::of(&store, Extent::Complete)));
+    }
+    let salvaged = salvage::read(&disk, &dir).ok()?;
+    Some((restored::Replaced::default(), Revocations::of(&salvaged.store, Extent::Partial)))
 }
 
 fn read_backup(settings: &Settings) -> anyhow::Result<Store> {

@@ -41,7 +41,9 @@ impl Store {
             }
             new.history = History::beginning_at(limits, new.revision);
             new.system.clone_from(&old.system);
-            (new.sys_revision, new.logged_millis) = (old.sys_revision, old.logged_millis);
+            // System records keep their revisions, so a later change outranks them in every earlier state and backup.
+            new.sys_revision = old.sys_revision.max(new.revision);
+            new.logged_millis = old.logged_millis;
             new.feature_level = old.feature_level;
             new
         });

@@ -234,6 +234,33 @@ async fn a_revoked_certificate_is_refused_on_new_and_open_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restore_keeps_the_members_revocations() {
+    let mut bed = Bed::start().await;
+    let lost = issue(&bed.admin(), "alice").await.unwrap();
+    let unrecorded = bed.ca.issue(&Identity::Admin("bob".into())).unwrap();
+    let (_, snapshot) = backup(&bed.admin()).await.unwrap();
+    revoke(&bed.admin(), "alice").await.unwrap();
+    let replacement = issue(&bed.admin(), "alice").await.unwrap();
+    let forced = api::RevokeAdministratorRequest { name: "bob".into(), force: true };
+    recovery(&bed.admin()).revoke_administrator(forced).await.unwrap();
+
+    let access = rebuild(&mut bed, Some(&snapshot)).await.unwrap().access.unwrap();
+    assert!(access.kept_revocations && access.readmitted.is_empty(), "{access:?}");
+    for holder in [&lost, &unrecorded] {
+        assert_eq!(code(read(&connect(&bed, holder)).await), Code::Unauthenticated);
+    }
+    read(&connect(&bed, &replacement)).await.unwrap();
+
+    bed.stop().await;
+    fs::remove_dir_all(bed.data().join("raft")).unwrap();
+    submit(&bed, Some(&snapshot));
+    bed.run().await;
+    let report = file::read::<Report>(&bed.dir.path().join("etc").join(REPORT_FILE), 1).unwrap().unwrap();
+    let access = report.result.unwrap().access.unwrap();
+    assert!(!access.kept_revocations && access.readmitted.contains(&"administrator \"alice\"".into()), "{access:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn two_administrators_who_revoke_each_other_leave_one() {
     let bed = Bed::start().await;
     let admin = bed.admin();

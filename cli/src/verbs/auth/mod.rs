@@ -3,14 +3,14 @@
 mod can_i;
 mod create_user;
 mod login;
+mod revoke_user;
 mod tokens;
 
 use serde_json::{Value, json};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Extensions, Request, Status};
 use trellis_proto::api::access_client::AccessClient;
-use trellis_proto::api::recovery_client::RecoveryClient;
-use trellis_proto::api::{AccessReply, ReviewRequest, RevokeUserRequest};
+use trellis_proto::api::{AccessReply, ReviewRequest};
 
 use crate::error::CliError;
 use crate::global::Global;
@@ -52,10 +52,7 @@ pub enum Action {
     /// Issue a certificate for a user who has only the rights that RBAC grants, and save it as a context
     CreateUser(create_user::Args),
     /// Revoke all certificates issued for a user so far
-    RevokeUser {
-        /// Name of the user
-        name: String,
-    },
+    RevokeUser(revoke_user::Args),
 }
 
 /// Whom to impersonate.
@@ -129,15 +126,7 @@ pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
         Action::Logout => tokens::log_out(global).await,
         Action::Credential => tokens::print_credential(global).await,
         Action::CreateUser(args) => create_user::run(global, args).await,
-        Action::RevokeUser { name } => {
-            let session = Session::open(global);
-            let request = RevokeUserRequest { name: name.clone(), force: false };
-            let call = session
-                .conn()?
-                .call(|channel| async { RecoveryClient::new(channel).revoke_user(request.clone()).await });
-            call.await.map_err(explain)?;
-            output::print(&format!("earlier certificates of user {name:?} revoked\n"))
-        }
+        Action::RevokeUser(args) => revoke_user::run(&Session::open(global), &args).await,
         Action::Whoami { subject, output } => {
             let review = subject.review(&Session::open(global), "SelfSubjectReview", json!({})).await?;
             let user = &review["status"]["userInfo"];

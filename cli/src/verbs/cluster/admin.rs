@@ -33,6 +33,9 @@ pub enum Action {
     Revoke {
         /// Name of the administrator; `cluster init` creates "admin"
         name: String,
+        /// Revoke a name that is not listed, as for a certificate that is newer than a restored backup
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -49,7 +52,7 @@ pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
     match action {
         Action::List => output::print(&render(&current.administrators().await?)),
         Action::Create { name, context_out } => current.create(&name, &context_out).await,
-        Action::Revoke { name } => current.revoke(&name).await,
+        Action::Revoke { name, force } => current.revoke(RevokeAdministratorRequest { name, force }).await,
     }
 }
 
@@ -121,7 +124,8 @@ impl Current {
         Ok(())
     }
 
-    async fn revoke(mut self, administrator: &str) -> Result<(), CliError> {
+    async fn revoke(mut self, request: RevokeAdministratorRequest) -> Result<(), CliError> {
+        let administrator = request.name.as_str();
         if self.administrators().await?.iter().any(|admin| admin.caller && admin.name == administrator) {
             // The key that asks stays valid, and the lost copy may be of this very context. The new key is saved before
             // the old one is revoked, so no failure locks the caller out.
@@ -133,7 +137,6 @@ impl Current {
             );
         }
         let conn = self.connect()?;
-        let request = RevokeAdministratorRequest { name: administrator.to_owned(), force: false };
         let call = conn.call(|c| async { RecoveryClient::new(c).revoke_administrator(request.clone()).await });
         call.await.map_err(explain)?;
         output::print(&format!("earlier certificates of administrator {administrator:?} revoked\n"))

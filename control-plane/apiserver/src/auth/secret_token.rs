@@ -21,7 +21,7 @@ pub const FEATURE_LEVEL: u32 = 4;
 pub const TOKEN_KEY: &str = "token";
 const ISSUER: &str = "kubernetes/serviceaccount";
 /// A label that suspends the token.
-const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
+pub const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
 
 /// Kubernetes' legacy claims, from which clients read the names of the account and the Secret.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,6 +14,8 @@ use trellis_proto::api;
 use trellis_proto::identity::Identity;
 use trellis_store::{Command, Op, Outcome, Store, SysWhen};
 
+use super::UnknownName;
+
 const MAX_NAMES: usize = 256;
 /// Keys issued for one name since its last revocation. The oldest makes way, so that issuing always works.
 const MAX_KEYS: usize = 64;
@@ -88,11 +90,26 @@ pub(crate) fn enrollment(store: &Store, holder: Holder<'_>) -> Result<Option<Op>
             record.keys.push(key.to_owned());
             record.put(name, when).map(Some)
         }
-        (None, _) if store.sys_list(&names::administrator("")).len() >= MAX_NAMES => Err(ApiError::Precondition(
-            format!("the cluster has {MAX_NAMES} administrator names, which is the limit; reuse a revoked one"),
-        )),
-        (None, when) => Record::default().put(name, when).map(Some),
+        (None, when) => {
+            check_room_for_name(store)?;
+            Record::default().put(name, when).map(Some)
+        }
     }
+}
+
+fn check_room_for_name(store: &Store) -> Result<(), ApiError> {
+    if store.sys_list(&names::administrator("")).len() >= MAX_NAMES {
+        return Err(ApiError::Precondition(format!(
+            "the cluster has {MAX_NAMES} administrator names, which is the limit; reuse a revoked one"
+        )));
+    }
+    Ok(())
+}
+
+/// Whether `name` was revoked in `store`, and never according to `replacement`, which is another state's record.
+pub(crate) fn would_readmit(store: &Store, name: &str, replacement: &[u8]) -> bool {
+    let was_revoked = Record::read(store, name).0.is_some_and(|record| record.revoked_millis.is_some());
+    was_revoked && serde_json::from_slice::<Record>(replacement).is_ok_and(|record| record.revoked_millis.is_none())
 }
 
 /// Commits the write to `name`'s record that `plan` returns, provided that `caller` has not been revoked.
@@ -135,15 +152,26 @@ pub(crate) async fn enroll(ops: &Ops, caller: Option<Holder<'_>>, new: Holder<'_
 }
 
 /// Revokes every key of `name` except the caller's.
-pub(crate) async fn revoke(ops: &Ops, caller: Holder<'_>, name: &str) -> Result<(), ApiError> {
+pub(crate) async fn revoke(ops: &Ops, caller: Holder<'_>, name: &str, unknown: UnknownName) -> Result<(), ApiError> {
     let plan = |store: &Store| {
-        let (Some(_), when) = Record::read(store, name) else {
-            return Err(ApiError::NotFound { plural: "administrators".into(), name: name.to_owned() });
-        };
+        let (record, when) = Record::read(store, name);
+        if record.is_none() {
+            if unknown == UnknownName::Refuse && caller.name != name {
+                return Err(ApiError::NotFound { plural: "administrators".into(), name: name.to_owned() });
+            }
+            check_room_for_name(store)?;
+        }
         let keys = if caller.name == name { vec![caller.key.to_owned()] } else { Vec::new() };
         Record { revoked_millis: Some(now_millis()), keys }.put(name, when).map(Some)
     };
     change(ops, Some(caller), name, plan).await
+}
+
+/// The names that have a valid certificate.
+pub(crate) fn active(store: &Store) -> Vec<String> {
+    let first = Identity::admin();
+    let all = list(store, Holder { name: first.name(), key: "" });
+    all.into_iter().filter(|administrator| administrator.active).map(|administrator| administrator.name).collect()
 }
 
 /// All administrators, by name.

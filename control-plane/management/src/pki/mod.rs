@@ -7,6 +7,7 @@ mod renewal;
 mod revoked;
 pub mod signer;
 pub mod token_secrets;
+pub(crate) mod users;
 
 use trellis_apiserver::keys;
 use trellis_apiserver::ops::{ApiError, Ops};
@@ -14,8 +15,9 @@ use trellis_proto::pki::CertificateAuthority;
 use trellis_proto::tls::Credentials;
 
 pub use self::administrators::Holder;
-pub use self::people::issue_user;
+pub use self::people::{UnknownName, issue_user};
 pub use self::revoked::{close_on_revocation, refuse_revoked};
+pub use self::users::Evidence;
 use crate::ClusterOps;
 
 /// The CA that signs now, its key opened with the key-encryption key.

@@ -2,25 +2,29 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use trellis_apiserver::cluster_config::ClusterConfig;
-use trellis_apiserver::names;
-use trellis_apiserver::ops::{ApiError, Ops, now_millis};
+use trellis_apiserver::ops::{ApiError, Ops};
 use trellis_model::Resource;
 use trellis_proto::api;
 use trellis_proto::identity::Identity;
 use trellis_proto::pki::{self, CERTIFICATE_LIFETIME, UserSubject};
 use trellis_proto::tls::Credentials;
-use trellis_store::{Command, Op, Outcome, SysWhen};
 
-use super::revoked::enroll_user;
-use super::{Holder, administrators, authority};
+use super::{Evidence, Holder, administrators, authority, users};
 use crate::ClusterOps;
 
 /// The first level whose members all refuse revoked certificates.
 const REVOCATION_LEVEL: u32 = 2;
 /// X.509's limit for a common name.
 const MAX_NAME_BYTES: usize = 64;
+
+/// What a revocation does with a name that the cluster does not know.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnknownName {
+    Refuse,
+    /// Its certificate may be from an earlier release, or newer than a backup that was restored.
+    Revoke,
+}
 
 /// Signs a user's certificate, which is valid even if earlier ones were revoked.
 pub async fn issue_user(
@@ -38,8 +42,18 @@ pub async fn issue_user(
     }
     let signed = authority(ops, credentials)?.sign_user(csr, user, lifetime);
     let certificate = signed.map_err(|error| ApiError::BadRequest(error.to_string()))?;
-    enroll_user(ops, &user.name, csr).await?;
+    let key = pki::request_key(csr).map_err(|error| ApiError::BadRequest(error.to_string()))?;
+    users::enroll(ops, &user.name, &certificate, &key).await?;
     Ok(certificate)
+}
+
+fn check_administrator_name(name: &str) -> Result<(), ApiError> {
+    if name.is_empty() || name.len() > MAX_NAME_BYTES || !name.bytes().all(|b| b.is_ascii_graphic()) {
+        return Err(ApiError::BadRequest(format!(
+            "an administrator's name must have 1 to {MAX_NAME_BYTES} printable ASCII characters and no spaces"
+        )));
+    }
+    Ok(())
 }
 
 impl ClusterOps {
@@ -58,11 +72,7 @@ impl ClusterOps {
     pub async fn issue_administrator(&self, caller: Holder<'_>, csr: &str) -> Result<String, ApiError> {
         let bad = |error: pki::PkiError| ApiError::BadRequest(error.to_string());
         let (name, _) = pki::request_subject(csr).map_err(bad)?;
-        if name.is_empty() || name.len() > MAX_NAME_BYTES || !name.bytes().all(|b| b.is_ascii_graphic()) {
-            return Err(ApiError::BadRequest(format!(
-                "an administrator's name must have 1 to {MAX_NAME_BYTES} printable ASCII characters and no spaces"
-            )));
-        }
+        check_administrator_name(&name)?;
         self.require_revocation_level("issuing an administrator's certificate").await?;
         let identity = Identity::Admin(name.clone());
         let lifetime = pki::lifetime_of(&identity, ClusterConfig::certificate_lifetime(self.ops.store()));
@@ -78,19 +88,28 @@ impl ClusterOps {
         Ok(administrators::list(self.ops.store(), caller))
     }
 
-    pub async fn revoke_administrator(&self, caller: Holder<'_>, name: &str) -> Result<(), ApiError> {
+    pub async fn revoke_administrator(
+        &self,
+        caller: Holder<'_>,
+        name: &str,
+        unknown: UnknownName,
+    ) -> Result<(), ApiError> {
+        if unknown == UnknownName::Revoke {
+            check_administrator_name(name)?;
+        }
         self.require_revocation_level("revocation").await?;
-        administrators::revoke(&self.ops, caller, name).await
+        administrators::revoke(&self.ops, caller, name, unknown).await
     }
 
-    pub async fn revoke_user(&self, name: &str) -> Result<(), ApiError> {
+    pub async fn revoke_user(&self, name: &str, unknown: UnknownName) -> Result<Evidence, ApiError> {
         let user = UserSubject { name: name.to_owned(), groups: Vec::new() };
         user.validate().map_err(|error| ApiError::BadRequest(error.to_string()))?;
         self.require_revocation_level("revocation").await?;
-        let put = Op::SysPut { key: names::revoked_user(name), when: SysWhen::Always, value: Bytes::new() };
-        match self.ops.backend().propose(Command::new(now_millis(), vec![put])).await? {
-            Outcome::Done { .. } => Ok(()),
-            other => Err(ApiError::Internal(format!("cannot store the revocation: {other:?}"))),
+        let evidence = users::evidence(self.ops.store(), name)?;
+        if evidence == Evidence::None && unknown == UnknownName::Refuse {
+            return Err(ApiError::NotFound { plural: "users".into(), name: name.to_owned() });
         }
+        users::revoke(&self.ops, name).await?;
+        Ok(evidence)
     }
 }

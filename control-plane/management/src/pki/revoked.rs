@@ -5,18 +5,16 @@ use std::time::Duration;
 use sha2::{Digest as _, Sha256};
 use trellis_apiserver::keys::KeyState;
 use trellis_apiserver::names;
-use trellis_apiserver::ops::{ApiError, Ops, now_millis};
+use trellis_apiserver::ops::{ApiError, Ops};
 use trellis_proto::identity::Identity;
 use trellis_proto::pki::{self, UserSubject};
 use trellis_proto::server::{Connection, PeerInfo};
-use trellis_store::{Command, Op, Outcome, Store, SysWhen};
+use trellis_store::Store;
 
 use super::administrators::Holder;
 
 /// While system keys change, the certificate of an administrator's or user's open connection is checked this often.
 const CHECK_PERIOD: Duration = Duration::from_millis(500);
-/// Keys that are valid for a user after a revocation. The oldest is dropped first.
-const MAX_USER_KEYS: usize = 64;
 
 /// Refuses a revoked administrator or user, and a member that a recovery or restore locked out. Call it for every request.
 ///
@@ -30,35 +28,6 @@ pub async fn refuse_revoked(ops: &Ops, peer: &PeerInfo) -> Result<(), ApiError> 
     // Another member may have issued the certificate a moment ago.
     ops.backend().read_barrier().await?;
     refusal(ops.store(), peer).map_or(Ok(()), Err)
-}
-
-/// Makes the key of a certificate request valid for a user whose earlier certificates were revoked.
-pub(crate) async fn enroll_user(ops: &Ops, name: &str, csr: &str) -> Result<(), ApiError> {
-    enroll(ops, name, &pki::request_key(csr).map_err(|error| ApiError::BadRequest(error.to_string()))?).await
-}
-
-/// Makes one certificate valid for such a user. Where the user chooses the key, it may be that of a revoked certificate.
-pub(crate) async fn enroll_certificate(ops: &Ops, name: &str, pem: &str) -> Result<(), ApiError> {
-    enroll(ops, name, &pki::fingerprint(pem).map_err(|error| ApiError::Internal(error.to_string()))?).await
-}
-
-async fn enroll(ops: &Ops, name: &str, digest: &str) -> Result<(), ApiError> {
-    ops.backend().read_barrier().await?;
-    let key = names::revoked_user(name);
-    let Some(record) = ops.store().sys_get(&key) else { return Ok(()) };
-    let known = String::from_utf8_lossy(&record.value).into_owned();
-    if known.lines().any(|line| line == digest) {
-        return Ok(());
-    }
-    let keys: Vec<&str> = std::iter::once(digest).chain(known.lines()).take(MAX_USER_KEYS).collect();
-    let put = Op::SysPut { key, when: SysWhen::Revision(record.revision), value: keys.join("\n").into() };
-    match ops.backend().propose(Command::new(now_millis(), vec![put])).await? {
-        Outcome::Done { .. } => Ok(()),
-        _ => Err(ApiError::Unavailable {
-            why: format!("user {name:?} was changed concurrently; try again"),
-            leader: None,
-        }),
-    }
 }
 
 fn user_refusal(store: &Store, peer: &PeerInfo) -> Option<ApiError> {

@@ -2,7 +2,7 @@
 //!
 //! A certificate's organization is its role, so the subject is never copied: the request's common name becomes the user,
 //! and its organizations become the user's groups. It is not a controller because it needs the CA's key, and must record
-//! the certificate of a user who was revoked before.
+//! the certificate.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,8 +21,7 @@ use trellis_proto::pki::{self, CERTIFICATE_LIFETIME, CertificateAuthority, PkiEr
 use trellis_proto::tls::Credentials;
 use trellis_store::raft::Leadership;
 
-use super::authority;
-use super::revoked::enroll_certificate;
+use super::{authority, users};
 use crate::leader::while_leading;
 use crate::volumes::snapshot::next_change;
 
@@ -142,7 +141,8 @@ impl Signer {
         let status = match signed {
             Ok(issued) => {
                 let Issued { user, pem } = self.undelivered.entry(uid).or_insert(issued);
-                enroll_certificate(&self.ops, &user.name, pem).await?;
+                let digest = pki::fingerprint(pem).map_err(|error| ApiError::Internal(error.to_string()))?;
+                users::enroll(&self.ops, &user.name, pem, &digest).await?;
                 tracing::info!(request = name, user = user.name, groups = ?user.groups, "issuing a user certificate");
                 json!({"certificate": pki::base64(pem.as_bytes())})
             }

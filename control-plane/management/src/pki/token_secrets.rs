@@ -24,7 +24,7 @@ use trellis_model::service_account::ROOT_CA_KEY;
 use trellis_model::{Resource, Typed};
 use trellis_proto::tls::Credentials;
 use trellis_store::raft::Leadership;
-use trellis_store::{Command, Compacted, Op, Versioned, WatchFilter, When};
+use trellis_store::{Command, Compacted, Op, Store, Versioned, WatchFilter, When};
 
 use crate::leader::while_leading;
 use crate::volumes::snapshot;
@@ -60,6 +60,12 @@ pub async fn run(
 ) {
     let task = |ops| TokenSecrets { ops, credentials: Arc::clone(&credentials) }.run();
     stop.run_until_cancelled(while_leading(&ops, leadership, task)).await;
+}
+
+pub(crate) fn all(store: &Store) -> Vec<Arc<Versioned>> {
+    let mut secrets = snapshot::all(store, Resource::Secret);
+    secrets.retain(|stored| stored.object.index.field("type") == Some(TYPE));
+    secrets
 }
 
 pub(crate) fn annotation<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
@@ -101,10 +107,8 @@ impl TokenSecrets {
     }
 
     async fn reconcile_all(&self) -> Progress {
-        let mut secrets = snapshot::all(self.ops.store(), Resource::Secret);
-        secrets.retain(|stored| stored.object.index.field("type") == Some(TYPE));
         let mut progress = Progress::Done;
-        for stored in secrets {
+        for stored in all(self.ops.store()) {
             match self.reconcile(&stored).await {
                 Ok(Progress::Done) => {}
                 Ok(Progress::Retry) => progress = Progress::Retry,

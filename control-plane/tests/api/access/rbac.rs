@@ -262,10 +262,20 @@ async fn deleting_a_secret_does_not_reveal_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn revoking_a_user_refuses_only_its_earlier_certificates() {
-    let (bed, _admin) = start().await;
+    let (bed, admin) = start().await;
     let ((old, _), (other, _)) = (user(&bed, "jane", &[]).await, user(&bed, "joe", &[]).await);
-    let request = api::RevokeUserRequest { name: "jane".into(), force: false };
-    api::recovery_client::RecoveryClient::new(bed.admin().chan()).revoke_user(request).await.unwrap();
+    let revoke = async |name: &str, force| {
+        let request = api::RevokeUserRequest { name: name.into(), force };
+        let reply = api::recovery_client::RecoveryClient::new(bed.admin().chan()).revoke_user(request).await;
+        reply.map(|reply| reply.into_inner().unrecorded).map_err(|status| status.code())
+    };
+    assert_eq!(revoke("Jane", false).await, Err(Code::NotFound));
+    assert_eq!(revoke("unrecorded", true).await, Ok(true));
+    assert_eq!(revoke("unrecorded", false).await, Ok(true));
+    grant(&admin, "bound", false, json!([rule(&["get"], "", &["pods"])])).await;
+    assert_eq!(revoke("bound", false).await, Ok(true));
+    whoami(&old).await.expect(201);
+    assert_eq!(revoke("jane", false).await, Ok(false));
     whoami(&old).await.expect(401);
     let (new, _) = user(&bed, "jane", &[]).await;
     whoami(&new).await.expect(201);

@@ -37,7 +37,7 @@ impl Place {
     ) -> Result<(String, PathBuf), CliError> {
         let path = self.context_out.clone().or_else(|| global.config.clone()).unwrap_or_else(Contexts::default_path);
         let name = self.context_name.clone().unwrap_or_else(|| config.cluster_name.clone());
-        let context = ClusterContext {
+        let mut context = ClusterContext {
             endpoints: endpoints(config),
             ca: ca.to_owned(),
             certificate: admin.pem,
@@ -45,18 +45,34 @@ impl Place {
             namespace: "default".to_owned(),
         };
         Contexts::change(&path, |all| -> Result<(), CliError> {
-            if let Some(other) = all.contexts.remove(&name).filter(|before| before.ca != context.ca) {
-                // It may be all that its administrator has.
-                let free = (1..).map(|n| format!("{name}-old{n}")).find(|n| !all.contexts.contains_key(n));
-                let free = free.unwrap_or_default();
-                eprintln!("Context {name:?} trusted another CA and was renamed to {free:?}.");
-                all.contexts.insert(free, other);
+            if let Some(earlier) = all.contexts.remove(&name) {
+                if let Some(difference) = difference(&earlier, &context) {
+                    // It may be all that its holder has.
+                    let free = (1..).map(|n| format!("{name}-old{n}")).find(|n| !all.contexts.contains_key(n));
+                    let free = free.unwrap_or_default();
+                    eprintln!("Context {name:?} {difference} and was renamed to {free:?}.");
+                    all.contexts.insert(free, earlier);
+                } else {
+                    context.namespace = earlier.namespace;
+                }
             }
             all.contexts.insert(name.clone(), context);
             all.current.clone_from(&name);
             Ok(())
         })?;
         Ok((name, path))
+    }
+}
+
+/// Why `new` is more than a renewal of `earlier`.
+fn difference(earlier: &ClusterContext, new: &ClusterContext) -> Option<&'static str> {
+    let holder = |context: &ClusterContext| Identity::from_der(&pki::first_der(&context.certificate)?).ok();
+    if earlier.ca != new.ca {
+        Some("trusted another CA")
+    } else if holder(earlier) != holder(new) {
+        Some("belonged to another user")
+    } else {
+        None
     }
 }
 

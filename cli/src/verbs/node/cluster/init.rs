@@ -188,6 +188,7 @@ fn secrets(
         write(dir, &format!("pki/{name}.key"), made.key_pem.as_bytes())?;
         write(dir, &format!("pki/{name}.crt"), made.pem.as_bytes())?;
     }
+    super::set_encryption_key_aside(dir)?;
     write(dir, "keys/kek", kek.to_hex().as_bytes())?;
     write(dir, "keys/gossip", Key::generate().to_hex().as_bytes())?;
     let mut bootstrap = json!({

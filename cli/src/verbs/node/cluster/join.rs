@@ -258,6 +258,7 @@ fn store(args: &Args, node: &str, pending: &Pending, reply: &JoinReply) -> Resul
     let key = |bytes: &[u8]| Key::from_bytes(bytes).map_err(CliError::local);
     write(dir, "keys/gossip", key(&reply.gossip_key)?.to_hex().as_bytes())?;
     if args.control_plane {
+        super::set_encryption_key_aside(dir)?;
         write(dir, "keys/kek", key(&reply.key_encryption_key)?.to_hex().as_bytes())?;
     }
     let ip = m.address(&args.server)?;

@@ -1,5 +1,6 @@
 //! The subcommands of `cluster` that work on this machine.
 
+mod access;
 pub mod context;
 pub mod init;
 pub mod join;
@@ -18,7 +19,7 @@ use std::path::Path;
 use trellis_model::names;
 use trellis_proto::node_config::{MemberAddress, NodeConfig, Role, VERSION, write_private};
 
-use crate::error::CliError;
+use crate::error::{CliError, about};
 use crate::machine::{ports, services};
 use crate::verbs::cluster::{Machine, Place, prompt, upgrade};
 
@@ -170,6 +171,19 @@ fn start(machine: &Machine) -> Result<bool, CliError> {
 fn write(dir: &Path, name: &str, content: &[u8]) -> Result<(), CliError> {
     let path = dir.join(name);
     write_private(&path, content).map_err(|e| CliError::Local(format!("{}: {e}", path.display())))
+}
+
+/// Renames the encryption key of an earlier setup whose node.json is gone. Nothing else opens that member's Secrets.
+fn set_encryption_key_aside(dir: &Path) -> Result<(), CliError> {
+    let key = dir.join("keys/kek");
+    if !key.is_file() {
+        return Ok(());
+    }
+    let mut candidates = (1..=u32::MAX).map(|n| dir.join(format!("keys/kek-old{n}")));
+    let free = candidates.find(|path| path.symlink_metadata().is_err()).unwrap_or_default();
+    std::fs::rename(&key, &free).map_err(about(&key))?;
+    eprintln!("The encryption key of an earlier setup was renamed to {}.", free.display());
+    Ok(())
 }
 
 fn roles(control_plane: bool, worker: bool) -> Vec<Role> {

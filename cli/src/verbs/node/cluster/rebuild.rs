@@ -20,7 +20,7 @@ use trellis_proto::recovery::{
 use trellis_proto::tls::{ClientTls, Credentials};
 use zeroize::Zeroizing;
 
-use super::upgrade;
+use super::{access, upgrade};
 use crate::error::{CliError, about};
 use crate::machine::durable;
 use crate::platform::terminal;
@@ -143,6 +143,10 @@ pub async fn finish(
     rebuilt: &Rebuilt,
     done: &str,
 ) -> Result<(), CliError> {
+    // First, because the wait may fail.
+    if let Some(restored) = &rebuilt.access {
+        eprint!("{}", access::describe(restored));
+    }
     let own = config.members.iter().find(|member| member.name == config.node_name);
     let address = own.map(|member| member.api_address.as_str()).unwrap_or_default();
     let leads = async {

@@ -149,6 +149,7 @@ fn prepare_new_machine(
         staging.write(&format!("pki/{name}.key"), issued.key_pem.as_bytes())?;
         staging.write(&format!("pki/{name}.crt"), issued.pem.as_bytes())?;
     }
+    super::set_encryption_key_aside(dir)?;
     staging.write("keys/kek", manifest.key_encryption_key.as_bytes())?;
     staging.write("keys/gossip", manifest.gossip_key.as_bytes())?;
     let admin = issue(&Identity::admin())?;

@@ -39,6 +39,5 @@ fn describe(loss: &Loss, path: &Path) -> Vec<String> {
         lines.push(format!("  and {hidden} more"));
     }
     lines.push(format!("This list is in {}.", path.display()));
-    lines.push("Repeat any revocation or change of access rights that was made after that time.".to_owned());
     lines
 }

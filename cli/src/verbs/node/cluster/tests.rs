@@ -119,6 +119,43 @@ fn the_context_of_another_cluster_stays_under_another_name() {
 }
 
 #[test]
+fn a_new_context_replaces_only_that_of_the_same_administrator() {
+    trellis_proto::tls::install_crypto();
+    let dir = tempfile::tempdir().unwrap();
+    init::run(&Global::default(), &init_line(dir.path(), &[])).unwrap();
+    let config = NodeConfig::load(&dir.path().join("etc")).unwrap();
+    let ca = CertificateAuthority::create("home").unwrap();
+    let path = dir.path().join("shared.json");
+    let place = Place { context_out: Some(path.clone()), context_name: None };
+    let keep = |name: &str| {
+        let issued = ca.issue(&trellis_proto::identity::Identity::Admin(name.to_owned())).unwrap();
+        place.keep(&Global::default(), &config, ca.certificate_pem(), issued).unwrap();
+        Contexts::load(&path).unwrap()
+    };
+    let alice = keep("alice").contexts["home"].clone();
+    let mut all = keep("admin");
+    assert_eq!(all.contexts["home-old1"], alice);
+    all.contexts.get_mut("home").unwrap().namespace = "shop".to_owned();
+    all.store(&path).unwrap();
+    let renewed = keep("admin").contexts;
+    assert_eq!((renewed.len(), renewed["home"].namespace.as_str()), (2, "shop"));
+}
+
+#[test]
+fn init_keeps_the_encryption_key_of_an_earlier_setup() {
+    trellis_proto::tls::install_crypto();
+    let dir = tempfile::tempdir().unwrap();
+    let read = |name: &str| std::fs::read_to_string(dir.path().join("etc/keys").join(name)).unwrap();
+    let mut keys = Vec::new();
+    for _ in 0..3 {
+        init::run(&Global::default(), &init_line(dir.path(), &[])).unwrap();
+        keys.push(read("kek"));
+        std::fs::remove_file(dir.path().join("etc/node.json")).unwrap();
+    }
+    assert_eq!(keys, ["kek-old1", "kek-old2", "kek"].map(read));
+}
+
+#[test]
 fn init_refuses_nonsense() {
     trellis_proto::tls::install_crypto();
     for bad in [

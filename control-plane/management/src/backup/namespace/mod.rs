@@ -19,7 +19,7 @@ mod selection;
 mod supervisor;
 #[cfg(test)]
 mod tests;
-mod tokens;
+pub(crate) mod tokens;
 mod upload;
 mod verify;
 mod writes;

@@ -19,7 +19,7 @@ pub(super) fn is_token(secret: &Secret) -> bool {
 
 /// The keys may have been rotated since the backup, so an issued token is not put back. Returns whether the control
 /// plane has to issue a new one.
-pub(super) fn keep_current(secret: &mut Secret, current: Option<&Secret>) -> bool {
+pub(crate) fn keep_current(secret: &mut Secret, current: Option<&Secret>) -> bool {
     if !is_issued(secret) {
         return false;
     }

@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::ApiError;
 use trellis_management::backup::Chunks;
-use trellis_management::pki::Holder;
+use trellis_management::pki::{Evidence, Holder, UnknownName};
 use trellis_proto::api::{self, recovery_server::Recovery};
 use trellis_proto::identity::Identity;
 use trellis_proto::recovery::Manifest;
@@ -38,6 +38,10 @@ impl AdminCall {
 }
 
 /// Blocks while the client does not read.
+fn unknown_name(force: bool) -> UnknownName {
+    if force { UnknownName::Revoke } else { UnknownName::Refuse }
+}
+
 fn send_backup(
     sender: &mpsc::Sender<Result<api::BackupChunk, Status>>,
     manifest: &Manifest,
@@ -124,7 +128,8 @@ impl Recovery for ClusterService {
     ) -> Result<Response<api::RevokeAdministratorReply>, Status> {
         let call = self.admin_call(&request, "revoking an administrator")?;
         let name = &request.get_ref().name;
-        self.cluster.revoke_administrator(call.holder(), name).await.map_err(status)?;
+        let unknown = unknown_name(request.get_ref().force);
+        self.cluster.revoke_administrator(call.holder(), name, unknown).await.map_err(status)?;
         tracing::warn!(caller = call.name, name, "revoked an administrator's certificates");
         Ok(Response::new(api::RevokeAdministratorReply {}))
     }
@@ -135,8 +140,8 @@ impl Recovery for ClusterService {
     ) -> Result<Response<api::RevokeUserReply>, Status> {
         let call = self.admin_call(&request, "revoking a user")?;
         let user = &request.get_ref().name;
-        self.cluster.revoke_user(user).await.map_err(status)?;
+        let evidence = self.cluster.revoke_user(user, unknown_name(request.get_ref().force)).await.map_err(status)?;
         tracing::warn!(caller = call.name, user, "revoked a user's certificates");
-        Ok(Response::new(api::RevokeUserReply::default()))
+        Ok(Response::new(api::RevokeUserReply { unrecorded: evidence != Evidence::Certificate }))
     }
 }
