@@ -87,7 +87,7 @@ const GLOBAL: &[Rule] = &[
     Rule::accept(SETS_UP_MACHINE, "--config"),
     Rule::warn(SETS_UP_MACHINE, "--config", "the context is written to --context-out").when("--context-out"),
     Rule::warn(SETS_UP_MACHINE, "--context", "use --context-name to name the new context"),
-    Rule::warn(SETS_UP_MACHINE, "--namespace", "the new context uses the Namespace \"default\""),
+    Rule::warn(SETS_UP_MACHINE, "--namespace", "it does not change the context's Namespace"),
     Rule::warn(LOCAL, ALL, THIS_MACHINE),
     Rule::warn(LOCAL_AND_DISRUPTIVE, "--config", THIS_MACHINE),
     Rule::refuse(
@@ -188,7 +188,7 @@ const MODES: &[Rule] = &[
         .when("--cancel --dry-run --no-wait"),
     Rule::warn("auth login", "--context", "--server creates a context; use --context-name to name it").when("--server"),
     Rule::warn("config kubeconfig", "--namespace", "--remove removes the whole context").when("--remove"),
-    Rule::warn("cluster backup", "--force", "standard output replaces no file").when("file=-"),
+    Rule::warn("cluster backup, volume export", "--force", "standard output replaces no file").when("file=-"),
     Rule::warn("cluster join, cluster restore", "--labels --taints --insecure-registries", NO_NODE).when("--no-worker"),
     Rule::warn("cluster init", "--labels --taints --insecure-registries", NO_NODE).only_if(has_no_worker_role),
 ];

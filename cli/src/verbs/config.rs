@@ -17,7 +17,7 @@ pub const EXAMPLES: &str = "Examples:
   trellis config delete-context lab-x
   trellis config view
   trellis config kubeconfig --merge
-  (umask 077; trellis config kubeconfig >kubeconfig.yaml)";
+  trellis config kubeconfig >kubeconfig.yaml";
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Action {
@@ -161,7 +161,7 @@ pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
                 }
                 return output::print(&format!("context {:?} is current in {}\n", merged.name, merged.file.display()));
             }
-            output::print(&match output {
+            output::print_secret(&match output {
                 Some(Format::Json) => output::json_text(&document),
                 _ => yaml::write(&document),
             })
@@ -175,18 +175,24 @@ pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
                     c["ca"] = json!("DATA+OMITTED");
                 }
             }
-            output::print(&match output {
+            let text = match output {
                 Some(Format::Json) => output::json_text(&value),
                 _ => yaml::write(&value),
-            })
+            };
+            if raw { output::print_secret(&text) } else { output::print(&text) }
         }
     }
 }
 
 fn remove_merged(config: &std::path::Path, context: &str) -> Result<(), CliError> {
     let mut merges = Merges::open(config)?;
+    let files = merges.files_of(context);
+    if files.is_empty() {
+        Contexts::load(config)?.pick(Some(context), config)?;
+        eprintln!("Context {context:?} is not merged into a kubeconfig; nothing was changed.");
+    }
     let mut failures = super::Failures::new();
-    for file in merges.files_of(context) {
+    for file in files {
         match merges.remove(context, &file) {
             Ok(Some(name)) => output::print(&format!("context {name:?} removed from {}\n", file.display()))?,
             Ok(None) => {}

@@ -98,7 +98,13 @@ pub fn print(text: &str) -> Result<(), CliError> {
     write(text.as_bytes())
 }
 
-/// The same for bytes as they come.
+/// As [`print()`], for a key or a token. If the shell has redirected stdout to a file, only its owner can read that.
+pub fn print_secret(text: &str) -> Result<(), CliError> {
+    trellis_atomic_file::make_private(io::stdout()).map_err(CliError::local)?;
+    print(text)
+}
+
+/// As [`print()`], for bytes as they come.
 pub fn write(data: &[u8]) -> Result<(), CliError> {
     static STREAM: Mutex<Utf8Stream> = Mutex::new(Utf8Stream::new());
     at_the_readers_pace(|| write_chunk(io::stdout().lock(), &STREAM, data)).map_err(|e| CliError::unwritten(&e))

@@ -126,18 +126,26 @@ impl TokenSource for NewToken {
     }
 }
 
+/// A login replaces only an earlier login to the same cluster, whose CA or addresses may have changed since.
+fn check_replaceable(all: &Contexts, name: &str, new: &ClusterContext) -> Result<(), CliError> {
+    let Some(existing) = all.contexts.get(name) else { return Ok(()) };
+    let shares_endpoint = existing.endpoints.iter().any(|endpoint| new.endpoints.contains(endpoint));
+    let obstacle = if !login::is_used_by(existing) {
+        "has a certificate"
+    } else if existing.ca.trim() != new.ca.trim() && !shares_endpoint {
+        "belongs to another cluster"
+    } else {
+        return Ok(());
+    };
+    Err(CliError::Local(format!("context {name:?} {obstacle}; pass another --context-name")))
+}
+
 /// Stores nothing unless the cluster accepts the token.
 pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     let path = global.config.clone().unwrap_or_else(Contexts::default_path);
-    let (name, context) = args.context(global, &path)?;
+    let (name, mut context) = args.context(global, &path)?;
     let login = args.login(global)?;
-    let keep_certificate = |all: &Contexts| match all.contexts.get(&name) {
-        Some(existing) if !login::is_used_by(existing) => {
-            Err(CliError::Local(format!("context {name:?} has a certificate; pass another --context-name")))
-        }
-        _ => Ok(()),
-    };
-    keep_certificate(&Contexts::load(&path)?)?;
+    check_replaceable(&Contexts::load(&path)?, &name, &context)?;
 
     let tokens = login.flow.run(&login.registration).await.map_err(CliError::local)?;
     let session = Session::with_connection(login::connect_with(&name, &context, NewToken(tokens.id_token.clone()))?);
@@ -146,7 +154,12 @@ pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     })?;
 
     Contexts::change(&path, |all| -> Result<(), CliError> {
-        keep_certificate(all)?;
+        check_replaceable(all, &name, &context)?;
+        if global.namespace.as_ref().is_none_or(String::is_empty)
+            && let Some(existing) = all.contexts.get(&name)
+        {
+            context.namespace.clone_from(&existing.namespace);
+        }
         all.contexts.insert(name.clone(), context);
         if args.issuer_url.is_some() {
             all.current.clone_from(&name);
@@ -160,4 +173,29 @@ pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     Slot::new(&path, &name).lock().await?.write(Some(Login { tokens: Some(tokens), ..login }))?;
     let user = review["status"]["userInfo"]["username"].as_str().unwrap_or_default();
     output::print(&format!("Logged in as {user:?} in context {name:?}.\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn context(ca: &str, endpoint: &str) -> ClusterContext {
+        ClusterContext {
+            endpoints: vec![endpoint.to_owned()],
+            ca: ca.to_owned(),
+            certificate: String::new(),
+            key: String::new(),
+            namespace: "default".to_owned(),
+        }
+    }
+
+    #[test]
+    fn a_login_does_not_replace_the_context_of_another_cluster() {
+        let mut all = Contexts::default();
+        all.contexts.insert("work".to_owned(), context("a", "https://a"));
+        let is_allowed = |name, ca, endpoint| check_replaceable(&all, name, &context(ca, endpoint)).is_ok();
+        assert!(is_allowed("work", "a", "https://moved") && is_allowed("work", "rotated", "https://a"));
+        assert!(is_allowed("home", "b", "https://b"));
+        assert!(!is_allowed("work", "b", "https://b"));
+    }
 }

@@ -38,7 +38,7 @@ pub(super) async fn print_credential(global: &Global) -> Result<(), CliError> {
         result => result?,
     };
     let renew_at = Timestamp::from_second(tokens.expires_at - REFRESH_MARGIN.as_secs().cast_signed()).ok();
-    output::print(&output::json_text(&json!({
+    output::print_secret(&output::json_text(&json!({
         "apiVersion": EXEC_API_VERSION,
         "kind": "ExecCredential",
         "status": {"token": tokens.id_token, "expirationTimestamp": renew_at},

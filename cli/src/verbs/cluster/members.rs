@@ -279,7 +279,7 @@ pub async fn token(global: &Global, action: Token) -> Result<(), CliError> {
     let request = CreateTokenRequest { ttl_seconds: ttl, control_plane };
     let reply =
         session.conn()?.call(|c| async move { ClusterClient::new(c).create_token(request).await }).await?.into_inner();
-    output::print(&format!("{}\n", reply.token))?;
+    output::print_secret(&format!("{}\n", reply.token))?;
     let until = i64::try_from(reply.expires_unix_seconds).ok().and_then(|s| Timestamp::from_second(s).ok());
     let until = until.map_or_else(String::new, |t| format!(" until {t}"));
     let member = session.conn()?.endpoints().into_iter().find_map(|e| e.strip_prefix("https://").map(str::to_owned));

@@ -80,7 +80,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
         secrets: redact::Secrets::default(),
         lab,
     });
-    output::print(&format!("{}\n", dashboard.access.url()))?;
+    output::print_secret(&format!("{}\n", dashboard.access.url()))?;
     eprintln!("Open this URL in a browser. Anyone on this machine who knows it acts with your rights. Ctrl-C stops.");
 
     let serve = async {

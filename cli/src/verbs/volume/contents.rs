@@ -9,7 +9,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use trellis_atomic_file::AtomicFile;
-use trellis_model::k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use trellis_model::k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use trellis_model::storage::data_source::source_claim;
 use trellis_model::storage::{self, SELECTED_NODE};
 use trellis_proto::api::volumes_client::VolumesClient;
@@ -17,7 +17,7 @@ use trellis_proto::api::{ExportVolumesRequest, ImportVolumeRequest, VolumeSummar
 use trellis_proto::export::ExportReport;
 
 use super::progress::{Progress, size};
-use super::{bound_volume, call, explain, inspect, volume_of};
+use super::{bound_volume, call, explain, get_volume, inspect, volume_of};
 use crate::error::{CliError, about};
 use crate::kinds::Kind;
 use crate::output;
@@ -28,16 +28,23 @@ const CHUNK_BYTES: usize = 256 << 10;
 const EXPORT_MAGIC: &[u8] = b"trellis-volume-";
 const BIND_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// What an export does with a file that has its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Existing {
+    Keep,
+    Replace,
+}
+
 fn is_standard_stream(path: &Path) -> bool {
     path == Path::new("-")
 }
 
-pub(super) async fn export(session: &Session, claim: &str, path: &Path) -> Result<(), CliError> {
+pub(super) async fn export(session: &Session, claim: &str, path: &Path, existing: Existing) -> Result<(), CliError> {
     if is_standard_stream(path) && io::stdout().is_terminal() {
         return Err(CliError::Usage("refusing to write an archive to a terminal".into()));
     }
     let volume = bound_volume(session, claim).await?;
-    let mut destination = Destination::open(path).map_err(about(path))?;
+    let mut destination = Destination::open(path, existing).map_err(about(path))?;
     let summary = tokio::select! {
         summary = download(session, claim, volume, &mut destination) => summary?,
         _ = tokio::signal::ctrl_c() => return Err(CliError::local("interrupted")),
@@ -83,34 +90,45 @@ struct Destination {
 enum Output {
     /// Standard output, a pipe or a device.
     Direct(File),
-    Replacement(AtomicFile),
+    File(AtomicFile, Existing),
 }
 
 impl Destination {
-    fn open(path: &Path) -> io::Result<Self> {
+    fn open(path: &Path, mut existing: Existing) -> io::Result<Self> {
         let direct = |file| Ok(Self { output: Output::Direct(file), path: path.to_owned() });
         if is_standard_stream(path) {
+            trellis_atomic_file::make_private(io::stdout())?;
             return direct(crate::platform::duplicate(io::stdout())?);
         }
-        if path.metadata().is_ok_and(|found| !found.is_file()) {
-            return direct(OpenOptions::new().write(true).open(path)?);
+        match path.metadata() {
+            Ok(found) if !found.is_file() => return direct(OpenOptions::new().write(true).open(path)?),
+            // An empty file, as from `mktemp`, has nothing to lose.
+            Ok(found) if found.len() == 0 => existing = Existing::Replace,
+            Ok(_) if existing == Existing::Keep => {
+                return Err(io::Error::new(
+                    io::ErrorKind::AlreadyExists,
+                    "the file exists; pass --force to replace it",
+                ));
+            }
+            _ => {}
         }
         let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
         let temporary = path.with_file_name(format!(".trellis-export-{}", trellis_proto::client::request_id()));
-        Ok(Self { output: Output::Replacement(AtomicFile::create(temporary, 0o600)?), path })
+        Ok(Self { output: Output::File(AtomicFile::create(temporary, 0o600)?, existing), path })
     }
 
     fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.output {
             Output::Direct(file) => file.write_all(bytes),
-            Output::Replacement(file) => file.write_all(bytes),
+            Output::File(file, _) => file.write_all(bytes),
         }
     }
 
     fn finish(self) -> io::Result<()> {
         match self.output {
             Output::Direct(_) => Ok(()),
-            Output::Replacement(file) => file.persist(&self.path),
+            Output::File(file, Existing::Keep) => file.persist_new(&self.path),
+            Output::File(file, Existing::Replace) => file.persist(&self.path),
         }
     }
 }
@@ -139,7 +157,13 @@ pub(super) async fn import(
     let input = io::Cursor::new(head).chain(input);
     refuse_pending_clone(session, claim).await?;
     let (volume, node) = match (volume_of(session, claim).await?, node) {
-        (Some(volume), node) => (volume, node.unwrap_or_default()),
+        (Some(volume), None) => (volume, String::new()),
+        (Some(volume), Some(node)) => {
+            if !replace {
+                refuse_other_node(claim, &get_volume(session, &volume).await?, &node)?;
+            }
+            (volume, node)
+        }
         (None, Some(node)) => (provision(session, claim, &node).await?, String::new()),
         (None, None) => {
             return Err(CliError::Usage(format!("claim {claim} has no volume yet; choose its node with --node")));
@@ -157,6 +181,16 @@ pub(super) async fn import(
         super::trash::print_undo(session, &[format!("{}/{claim}", session.namespace)], started).await;
     }
     Ok(())
+}
+
+/// An import to another node gives up the data on the volume's own.
+fn refuse_other_node(claim: &str, volume: &PersistentVolume, node: &str) -> Result<(), CliError> {
+    match storage::provisioned_on(volume) {
+        Some(own) if own != node => Err(CliError::Local(format!(
+            "the data of claim {claim} is on node {own}; if that is lost, pass --replace to give the data up"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// Provisioning such a claim would copy its source, or wait for one that is gone.
@@ -250,6 +284,33 @@ fn describe(summary: &VolumeSummary) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn an_export_replaces_a_file_with_data_only_if_forced() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("db.tar");
+        let export = |content: &str, existing| {
+            let mut destination = Destination::open(&path, existing)?;
+            destination.write_all(content.as_bytes())?;
+            destination.finish()
+        };
+        let slow = Destination::open(&path, Existing::Keep).unwrap();
+        export("", Existing::Keep).unwrap();
+        export("first", Existing::Keep).unwrap();
+        assert_eq!(export("second", Existing::Keep).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!(slow.finish().unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "first");
+        export("third", Existing::Replace).unwrap();
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "third");
+    }
+
+    #[test]
+    fn an_import_without_replace_stays_on_the_volumes_node() {
+        let annotations = json!({storage::PROVISIONED_BY: storage::LOCAL_PROVISIONER, SELECTED_NODE: "n1"});
+        let volume = serde_json::from_value(json!({"metadata": {"annotations": annotations}})).unwrap();
+        refuse_other_node("db", &volume, "n1").unwrap();
+        assert!(refuse_other_node("db", &volume, "n2").unwrap_err().to_string().contains("--replace"));
+    }
 
     #[test]
     fn only_an_unbound_claim_with_a_source_is_a_pending_clone() {

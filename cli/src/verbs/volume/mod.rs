@@ -17,6 +17,7 @@ use trellis_proto::api::volumes_client::VolumesClient;
 use trellis_proto::api::{InspectVolumeRequest, VolumeUsage};
 use trellis_proto::client::Chan;
 
+use self::contents::Existing;
 pub use self::contents::{send_archive, upload};
 use crate::duration;
 use crate::error::CliError;
@@ -42,6 +43,9 @@ pub enum Action {
         claim: String,
         /// Archive file, or - for stdout
         file: PathBuf,
+        /// Replace the file if it exists
+        #[arg(long)]
+        force: bool,
     },
     /// Fill a volume from a tar archive
     Import {
@@ -52,7 +56,7 @@ pub enum Action {
         /// Overwrite a volume that holds data or is in use; its containers are killed and restart
         #[arg(long)]
         replace: bool,
-        /// Node for a claim that has no volume yet, or whose node is lost
+        /// Node for a claim that has no volume yet, or with --replace for one whose node is lost
         #[arg(long)]
         node: Option<String>,
     },
@@ -100,7 +104,10 @@ pub enum Action {
 
 pub async fn run(session: Session, action: Action) -> Result<(), CliError> {
     match action {
-        Action::Export { claim, file } => contents::export(&session, claim_name(&claim), &file).await,
+        Action::Export { claim, file, force } => {
+            let existing = if force { Existing::Replace } else { Existing::Keep };
+            contents::export(&session, claim_name(&claim), &file, existing).await
+        }
         Action::Import { claim, file, replace, node } => {
             contents::import(&session, claim_name(&claim), &file, replace, node).await
         }

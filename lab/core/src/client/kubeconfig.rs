@@ -17,7 +17,11 @@ pub fn remove_merged(context: &str, cli: &Path) {
     let beside = std::env::current_exe().ok().map(|exe| exe.with_file_name("trellis"));
     let program = beside.as_deref().into_iter().chain([cli]).find(|path| path.is_file());
     for config in contexts::callers_file().into_iter().chain([Contexts::default_path()]) {
-        let Ok(record) = fs::metadata(config.with_added_extension("kubeconfigs")) else { continue };
+        let path = config.with_added_extension("kubeconfigs");
+        let Ok(record) = fs::metadata(&path) else { continue };
+        if !may_list(&path, context) {
+            continue;
+        }
         let mut command = Command::new(program.unwrap_or(Path::new("trellis")));
         command.args(["config", "kubeconfig", "--remove", "--context", context]).env("TRELLIS_CONFIG", &config);
         if nix::unistd::geteuid().is_root() {
@@ -30,4 +34,10 @@ pub fn remove_merged(context: &str, cli: &Path) {
             );
         }
     }
+}
+
+/// `--remove` fails for a context that it does not know. It also reports a record that cannot be read.
+fn may_list(record: &Path, context: &str) -> bool {
+    let Ok(Some(record)) = trellis_proto::file::read::<serde_json::Value>(record, 1) else { return true };
+    record["merges"].as_array().is_none_or(|merges| merges.iter().any(|merge| merge["context"] == context))
 }

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs,
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -375,5 +376,16 @@ pub fn revocation(cluster: &mut Cluster) -> Outcome {
     refused(run(&mut with(&own, &["get", "nodes"]), LIMIT), "was revoked");
     let listed = cluster.trellis(&["cluster", "admin", "list"]).ok();
     assert!(listed.lines().any(|line| line.contains("ops") && line.contains("Revoked")), "{listed}");
+
+    refused(cluster.trellis(&["auth", "revoke-user", "ops"]), "cluster admin revoke");
+    refused(cluster.trellis(&["config", "kubeconfig", "--remove", "--context=typo"]), "typo");
+    for args in [&["config", "kubeconfig"][..], &["config", "view", "--raw"], &["cluster", "token", "create"]] {
+        let path = cluster.folder().join("redirected");
+        let file = fs::File::create(&path).unwrap();
+        file.set_permissions(fs::Permissions::from_mode(0o644)).unwrap();
+        let mut child = cluster.trellis_command(args).stdout(file).spawn().unwrap();
+        assert_eq!(wait_for(&mut child, LIMIT), 0, "{args:?}");
+        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600, "{args:?}");
+    }
     Outcome::Passed
 }

@@ -155,7 +155,7 @@ impl Operator<'_> {
                 Exit { outcome: Outcome::Succeeded, .. } => volume("move", claim, "--cancel"),
                 not_started => not_started,
             },
-            Action::Export { claim, archive } => volume("export", claim, &file(archive)),
+            Action::Export { claim, archive } => volume("export", claim, &format!("{} --force", file(archive))),
             Action::Import { claim, archive } => volume("import", claim, &format!("{} --replace", file(archive))),
             Action::DamagedImport { claim, archive, damage } => {
                 let copy = self.damaged_copy(archive, damage)?;
