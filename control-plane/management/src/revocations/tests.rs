@@ -173,6 +173,7 @@ fn a_newer_backup_keeps_its_own_revocations() {
     cluster.record(&names::revoked_user("jane"), "");
     cluster.record(&names::revoked_user("joe"), "key");
     cluster.record(&names::administrator("alice"), REVOKED_ADMINISTRATOR);
+    cluster.bind("team", &["joe"]);
     let newer = cluster.backup();
 
     cluster.restore_with(Revocations::default(), &older);
