@@ -14,11 +14,12 @@ fn released_backups_expire_once_their_volume_is_backed_up_again() {
     if restic::directories().is_empty() {
         eprintln!("SKIPPED: {}", restic::NOT_INSTALLED);
     }
-    assert_backups_expire("level-8-restic");
-    assert_backups_expire("level-9-restic");
+    // Release 0.8.0 recorded only the claim.
+    assert_backups_expire("level-8-restic", "data");
+    assert_backups_expire("level-9-restic", "pvc-2aea21bd-f7ec-4685-a620-e70e18c3787c");
 }
 
-fn assert_backups_expire(fixture: &str) {
+fn assert_backups_expire(fixture: &str, volume: &str) {
     for bin in restic::directories() {
         let repository = files::copy_of(&files::fixture(fixture));
         let location = repository.path().to_str().unwrap();
@@ -33,7 +34,7 @@ fn assert_backups_expire(fixture: &str) {
         let mut back_up = |data: &[u8], state, keep| {
             now += SignedDuration::from_hours(1);
             let outcome =
-                member.back_up(now, &[Export { name: "data".to_owned(), data: data.to_vec(), state }], keep, None);
+                member.back_up(now, &[Export { name: volume.to_owned(), data: data.to_vec(), state }], keep, None);
             outcome.retention.unwrap();
             outcome.written.unwrap()
         };
