@@ -200,7 +200,14 @@ async fn negotiate_feature_level(
         let recording = identity::record_feature_level(&s, identity, c.store());
         stop.run_until_cancelled(async { tokio::join!(c.negotiate_feature_level(), recording) }).await;
     });
-    if consensus.members().iter().map(|m| m.member.id).eq([identity.id]) && !consensus.is_held() {
+    if !consensus.members().iter().map(|m| m.member.id).eq([identity.id]) {
+        return;
+    }
+    // A hold is known only once the log has been applied.
+    if let Err(error) = consensus.read_barrier().await {
+        tracing::debug!(%error, "the log has not been applied yet");
+    }
+    if !consensus.is_held() {
         let mut levels = consensus.store().watch_feature_level();
         let raised = levels.wait_for(|level| *level >= settings.tuning.feature_level);
         if tokio::time::timeout(RAISE_WITHIN, raised).await.is_err() {
