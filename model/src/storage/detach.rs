@@ -3,7 +3,7 @@
 //! Only the storage can cut a node off from a disk. Killing the Pod's processes is not enough, because the node keeps
 //! its mount, and writes its cached pages when it returns. So the administrator declares what each driver does.
 
-use k8s_openapi::api::core::v1::{PersistentVolume, Pod, PodSpec, Volume};
+use k8s_openapi::api::core::v1::{Pod, PodSpec, Volume};
 use k8s_openapi::api::storage::v1::CSIDriver;
 
 use super::csi;
@@ -43,10 +43,42 @@ impl Fencing {
     }
 }
 
-/// Whether a detach keeps the old node from writing to the volume. `driver` is the CSIDriver of its source.
-pub fn is_cut_off(volume: &PersistentVolume, driver: Option<&CSIDriver>) -> bool {
-    let fencing = csi::source(volume).map(|source| Fencing::of(&source.driver, driver));
-    fencing == Some(Fencing::Detach) && csi::is_single_node(volume)
+/// A Pod's claim that is bound to a single-node CSI volume, and that its successor would use too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Disk<'a> {
+    /// The name of the claim.
+    pub claim: &'a str,
+    /// The name of the volume's driver.
+    pub driver: &'a str,
+    /// That of the driver.
+    pub fencing: Fencing,
+}
+
+/// Why a detach does not let a Pod leave a dead node with its disks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Obstacle<'a> {
+    /// This disk stays, even if the Pod has `fence-after`.
+    UnfencedDriver(Disk<'a>),
+    /// This disk moves only with a Pod that has `fence-after`.
+    NeedsFenceAfter(Disk<'a>),
+    /// The name of a volume to which the old node could still write after the detach.
+    WritableVolume(&'a str),
+}
+
+/// `None` if detaching the Pod's `disks` frees each of them, and leaves it no volume that it could write to.
+pub fn obstacle<'a>(spec: &'a PodSpec, disks: &[Disk<'a>]) -> Option<Obstacle<'a>> {
+    let weakest = disks.iter().copied().min_by_key(|disk| disk.fencing);
+    match weakest {
+        Some(disk) if disk.fencing == Fencing::None => return Some(Obstacle::UnfencedDriver(disk)),
+        Some(disk) if disk.fencing == Fencing::Timer => return Some(Obstacle::NeedsFenceAfter(disk)),
+        _ => {}
+    }
+    let is_disk = |volume: &Volume| {
+        let source = volume.persistent_volume_claim.as_ref();
+        source.is_some_and(|source| disks.iter().any(|disk| disk.claim == source.claim_name))
+    };
+    let other = writable_volumes(spec).find(|volume| !is_disk(volume))?;
+    Some(Obstacle::WritableVolume(&other.name))
 }
 
 /// Whether the Pod has been evicted from a dead node, and only waits for the detach of its volumes.
@@ -57,7 +89,7 @@ pub fn is_awaited_by(pod: &Pod) -> bool {
 }
 
 /// The Pod's writable volumes whose data another Pod would share or continue with: claims, and inline volumes of remote
-/// storage. A Pod follows its volumes only if each of these is a claim whose volume [`is_cut_off`].
+/// storage.
 pub fn writable_volumes(spec: &PodSpec) -> impl Iterator<Item = &Volume> {
     spec.volumes.iter().flatten().filter(|volume| is_writable_storage(volume) && is_written(spec, volume))
 }
@@ -115,6 +147,23 @@ mod tests {
         }
         assert_eq!(Fencing::of("disk.test", None), Fencing::None);
         assert_eq!(Fencing::of(LONGHORN, None), Fencing::Timer);
+        Ok(())
+    }
+
+    #[test]
+    fn the_weakest_disk_is_the_obstacle_and_then_any_other_writable_volume() -> serde_json::Result<()> {
+        let mounts = ["a", "b"].map(|name| json!({"name": name, "mountPath": format!("/{name}")}));
+        let volumes = ["a", "b"].map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+        let spec = json!({"containers": [{"name": "c", "volumeMounts": mounts}], "volumes": volumes});
+        let spec = serde_json::from_value(spec)?;
+        let disk = |claim, fencing| Disk { claim, driver: "disk.test", fencing };
+        let detached = disk("a", Fencing::Detach);
+        let timed = disk("a", Fencing::Timer);
+        let unfenced = disk("b", Fencing::None);
+        assert_eq!(obstacle(&spec, &[detached, disk("b", Fencing::Detach)]), None);
+        assert_eq!(obstacle(&spec, &[detached]), Some(Obstacle::WritableVolume("b")));
+        assert_eq!(obstacle(&spec, &[timed]), Some(Obstacle::NeedsFenceAfter(timed)));
+        assert_eq!(obstacle(&spec, &[timed, unfenced]), Some(Obstacle::UnfencedDriver(unfenced)));
         Ok(())
     }
 

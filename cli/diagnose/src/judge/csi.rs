@@ -4,7 +4,7 @@ use trellis_model::host_data;
 use trellis_model::k8s_openapi::api::core::v1::{Container, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use trellis_model::k8s_openapi::api::storage::v1::{CSIDriver, CSINode, VolumeAttachment};
 use trellis_model::node_loss::{self, FENCE_AFTER};
-use trellis_model::storage::detach::{self, DETACH_FENCES, Fencing};
+use trellis_model::storage::detach::{self, DETACH_FENCES, Disk, Fencing, Obstacle};
 use trellis_model::storage::{self, csi};
 use trellis_model::taints::OUT_OF_SERVICE;
 use trellis_proto::csi::attachment_name;
@@ -111,36 +111,47 @@ fn held_by(cx: Context<'_>, pod: &Pod, volume: &PersistentVolume, holder: &str) 
         "start the node, or make sure that it is off and run `trellis taint node {} {OUT_OF_SERVICE}=nodeshutdown:NoExecute`",
         quoted(holder)
     );
-    let driver = csi::source(volume).map_or("", |source| &source.driver);
-    let obstacle = match fencing(cx, volume) {
-        Some(Fencing::None) => {
+    // Nothing is concluded about a driver that cannot be read.
+    let disks = fencing(cx, volume).map(|_| disks_of(cx, pod));
+    let explanation = disks.map(|disks| match detach::obstacle(pod.spec(), &disks) {
+        Some(Obstacle::UnfencedDriver(Disk { driver, .. })) => {
             fix += &format!(". {}", detach::advice(&quoted(driver)));
-            Some(format!("CSI driver {driver} lacks {DETACH_FENCES}, so not even {FENCE_AFTER} moves its volumes"))
+            format!("CSI driver {driver} lacks {DETACH_FENCES}, so not even {FENCE_AFTER} moves its volumes")
         }
-        Some(_) if node_loss::fence_after(&pod.metadata).is_some() => {
-            Some(format!("it moves once every Pod that uses it there has been lost for its {FENCE_AFTER}"))
+        _ if node_loss::fence_after(&pod.metadata).is_some() => {
+            format!("it moves once every Pod that uses it there has been lost for its {FENCE_AFTER}")
         }
-        Some(Fencing::Timer) => Some(format!("this driver's volumes move only with Pods that have {FENCE_AFTER}")),
-        Some(_) => Some(obstacle_to_detach(cx, pod)),
-        None => None,
-    };
-    Finding::new(Reason::WaitingForAttachment, cause, fix).with(obstacle)
+        Some(Obstacle::NeedsFenceAfter(_)) => {
+            format!("this driver's volumes move only with Pods that have {FENCE_AFTER}")
+        }
+        Some(Obstacle::WritableVolume(name)) => {
+            format!("a detach would not keep the Pod from writing to its volume {name:?}")
+        }
+        None => obstacle_to_leaving(cx, pod),
+    });
+    Finding::new(Reason::WaitingForAttachment, cause, fix).with(explanation)
 }
 
-/// For a Pod with a volume whose detach would cut its node off.
-fn obstacle_to_detach(cx: Context<'_>, pod: &Pod) -> String {
-    let is_not_cut_off = |claim: &str| {
-        let is_weaker = |volume| fencing(cx, volume).is_some_and(|fencing| fencing != Fencing::Detach);
-        volume_of(cx, claim).is_some_and(|v| csi::source(v).is_none() || !csi::is_single_node(v) || is_weaker(v))
+/// A claim whose volume or driver cannot be read is taken for a disk that a detach cuts off, so it is not blamed.
+fn disks_of<'a>(cx: Context<'a>, pod: &'a Pod) -> Vec<Disk<'a>> {
+    let disk = |claim: &'a str| {
+        let Some(volume) = volume_of(cx, claim) else {
+            return Some(Disk { claim, driver: "", fencing: Fencing::Detach });
+        };
+        let driver = &csi::source(volume)?.driver;
+        let fencing = fencing(cx, volume).unwrap_or(Fencing::Detach);
+        csi::is_single_node(volume).then_some(Disk { claim, driver, fencing })
     };
-    let mut writable = detach::writable_volumes(pod.spec());
-    let shared = writable.find(|volume| storage::claim_name(pod, volume).is_none_or(|claim| is_not_cut_off(&claim)));
+    let claims = items(&pod.spec().volumes).filter_map(|volume| volume.persistent_volume_claim.as_ref());
+    claims.filter_map(|source| disk(&source.claim_name)).collect()
+}
+
+/// For a Pod whose disks could follow it.
+fn obstacle_to_leaving(cx: Context<'_>, pod: &Pod) -> String {
     let is_replica = pod.controller().is_some_and(|owner| REPLICA_OWNERS.contains(&owner.kind.as_str()));
     let takes_pods = |node: &&Node| node::is_ready(node) && node.spec().unschedulable != Some(true);
     if !is_replica {
         "only the Pods of Deployments and StatefulSets leave a dead node with their volumes".to_owned()
-    } else if let Some(volume) = shared {
-        format!("a detach would not keep the Pod from writing to its volume {:?}", volume.name)
     } else if let Some(volume) = host_data::volumes(pod.spec()).next() {
         format!("the Pod waits for its node, which has the data of its hostPath volume {:?}", volume.name)
     } else if cx.list::<Node>().is_some_and(|nodes| !nodes.iter().any(takes_pods)) {

@@ -11,8 +11,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
+use trellis_model::node_loss;
 use trellis_model::storage::detach::{self, Fencing};
-use trellis_model::{node_loss, storage};
 
 use super::decision::{Cause, Elapsed};
 use super::lost_pods::{Planner, RECHECK_SUCCESSOR, event};
@@ -84,14 +84,11 @@ impl<'a> Planner<'a> {
 
     /// Whether detaching frees every volume that a successor needs, and leaves the Pod none that it could write to.
     fn is_cut_off_by_detach(&self, pod: &'a Item<PodSummary>) -> bool {
-        if self.disks(pod).any(|disk| disk.fencing() != Fencing::Detach) {
-            return false;
-        }
-        let decoded = pod.object.decode();
-        decoded.spec.iter().flat_map(detach::writable_volumes).all(|volume| {
-            let claim = storage::claim_name(&decoded, volume);
-            self.disks(pod).any(|disk| claim.as_deref() == Some(disk.claim))
-        })
+        let describe =
+            |disk: Disk<'a>| detach::Disk { claim: disk.claim, driver: disk.driver(), fencing: disk.fencing() };
+        let disks = Vec::from_iter(self.disks(pod).map(describe));
+        let spec = pod.object.decode().spec.unwrap_or_default();
+        detach::obstacle(&spec, &disks).is_none()
     }
 
     fn has_bound_replacement(&self, pod: &'a Item<PodSummary>) -> bool {

@@ -8,7 +8,7 @@ use trellis_model::{
     },
     storage::{
         csi,
-        detach::{self, Fencing},
+        detach::{self, Disk, Fencing, Obstacle},
     },
 };
 
@@ -65,39 +65,35 @@ impl Volumes {
     /// Why one of the Pod's CSI volumes stays on its dead node.
     pub(super) fn attached_claim(&self, pod: &Pod, has_fence_after: bool) -> Option<Anchor> {
         self.drivers.as_ref()?;
-        objects::volumes(pod).find_map(|volume| {
-            let (claim, bound) = self.bound_to(pod, volume)?;
-            let driver = &csi::source(bound)?.driver;
-            if !csi::is_single_node(bound) {
-                return None;
+        let disks = self.disks(pod);
+        let first = disks.first()?;
+        match detach::obstacle(objects::pod_spec(pod), &disks)? {
+            Obstacle::UnfencedDriver(Disk { claim, driver, .. }) => Some(Anchor::UnfencedDriver {
+                claim: claim.to_owned(),
+                driver: driver.to_owned(),
+                needs_fence_after: !has_fence_after && !csi::requires_attach(self.driver(driver)),
+            }),
+            _ if has_fence_after => None,
+            Obstacle::NeedsFenceAfter(disk) => Some(Anchor::NoFenceAfter(disk.claim.to_owned())),
+            Obstacle::WritableVolume(other) => {
+                Some(Anchor::OtherVolume { claim: first.claim.to_owned(), other: other.to_owned() })
             }
-            let object = self.driver_of(bound);
-            let claim = claim.to_owned();
-            match Fencing::of(driver, object) {
-                Fencing::None => {
-                    let needs_fence_after = !has_fence_after && !csi::requires_attach(object);
-                    Some(Anchor::UnfencedDriver { claim, driver: driver.clone(), needs_fence_after })
-                }
-                _ if has_fence_after => None,
-                Fencing::Detach => {
-                    let other = self.still_writable(pod)?.name.clone();
-                    Some(Anchor::OtherVolume { claim, other })
-                }
-                _ => Some(Anchor::NoFenceAfter(claim)),
-            }
-        })
+        }
     }
 
     fn are_all_cut_off(&self, pod: &Pod) -> bool {
-        detach::writable_volumes(objects::pod_spec(pod)).next().is_some() && self.still_writable(pod).is_none()
+        let disks = self.disks(pod);
+        !disks.is_empty() && detach::obstacle(objects::pod_spec(pod), &disks).is_none()
     }
 
-    /// A volume to which the old node could still write after a detach.
-    fn still_writable<'p>(&self, pod: &'p Pod) -> Option<&'p Volume> {
-        let is_cut_off = |volume: &Volume| {
-            self.bound_to(pod, volume).is_some_and(|(_, bound)| detach::is_cut_off(bound, self.driver_of(bound)))
+    fn disks<'a>(&'a self, pod: &'a Pod) -> Vec<Disk<'a>> {
+        let disk = |volume: &'a Volume| {
+            let (claim, bound) = self.bound_to(pod, volume)?;
+            let driver = &csi::source(bound)?.driver;
+            let fencing = Fencing::of(driver, self.driver(driver));
+            csi::is_single_node(bound).then_some(Disk { claim, driver, fencing })
         };
-        detach::writable_volumes(objects::pod_spec(pod)).find(|volume| !is_cut_off(volume))
+        objects::volumes(pod).filter_map(disk).collect()
     }
 
     /// The name of the volume's claim, and what that is bound to.
@@ -112,8 +108,7 @@ impl Volumes {
         Some((claim, self.persistent.iter().find(is_bound)?))
     }
 
-    fn driver_of(&self, volume: &PersistentVolume) -> Option<&CSIDriver> {
-        let name = &csi::source(volume)?.driver;
+    fn driver(&self, name: &str) -> Option<&CSIDriver> {
         self.drivers.iter().flatten().find(|driver| driver.name() == name)
     }
 }
