@@ -29,6 +29,7 @@ use trellis_model::warnings::rules::{Finding, Impact};
 
 use charts::Coverage;
 use input::Gap;
+pub use input::deployable::{Deployable, Undeployable};
 #[expect(deprecated)]
 pub use input::deprecated::Kustomize;
 pub use input::{Inputs, Sources};

@@ -29,6 +29,7 @@ pub mod object;
 pub mod output;
 #[doc(hidden)]
 pub mod platform;
+pub mod redact;
 pub mod selector;
 pub mod session;
 pub mod target;

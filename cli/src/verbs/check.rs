@@ -17,7 +17,7 @@ use crate::session::{Query, Session};
 pub const EXAMPLES: &str = "Examples:
   trellis check -f homelab/                  # with its subfolders, kustomizations and charts
   trellis check -f homelab/ --fetch-charts --fail-on not-checked
-  helm template web ./chart | trellis check -f -
+  trellis check -f chart/ --values production.yaml
   kubectl get all,pvc,pv,ingress,networkpolicy -A -o yaml | trellis check --offline -f -
   trellis check -f apps/ --fail-on cannot-run -o json
 
@@ -32,6 +32,9 @@ pub struct Args {
     /// Build this kustomization directory, even if it has remote resources (needs kustomize or kubectl)
     #[arg(short, long, value_name = "DIR")]
     kustomize: Option<PathBuf>,
+    /// Values for the charts that nothing in the input installs, as for helm (repeatable)
+    #[arg(long, value_name = "FILE")]
+    values: Vec<PathBuf>,
     /// Let helm download the charts that the input installs but does not contain
     #[arg(long)]
     fetch_charts: bool,
@@ -122,7 +125,14 @@ fn read(args: &Args, namespace: &str) -> Result<Inputs, CliError> {
         args.filename.iter().cloned().partition(|path| path.as_os_str() == "-");
     let stdin = if stdin.is_empty() { None } else { Some(read_stdin()?) };
     let kustomization = args.kustomize.as_deref();
-    Inputs::read(&Sources { paths, stdin, kustomization, fetch_charts: args.fetch_charts, namespace })
+    Inputs::read(&Sources {
+        paths,
+        stdin,
+        kustomization,
+        fetch_charts: args.fetch_charts,
+        values: &args.values,
+        namespace,
+    })
 }
 
 /// Also returns the kinds that the user may not list.

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
 use serde_json::Value;
+use trellis_cli_core::manifest::Budget;
 use trellis_cli_core::manifest::read_file;
 
-use super::budget::Budget;
 use super::{Document, Gap, Inputs, kustomization};
 use crate::charts::elements;
 

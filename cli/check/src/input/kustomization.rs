@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
+use trellis_cli_core::manifest::Budget;
 
-use super::budget::Budget;
 use super::canonical;
 use super::helm::Release;
 use crate::charts::elements;

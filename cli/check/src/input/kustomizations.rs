@@ -10,10 +10,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
+use trellis_cli_core::manifest::Budget;
 use trellis_cli_core::manifest::program::RunError;
 use trellis_cli_core::platform;
 
-use super::budget::Budget;
 use super::kustomization::{Kustomization, folder_of};
 use super::tools::BuildError;
 use super::{Gap, Reader, canonical};

@@ -1,7 +1,7 @@
 //! Reads files and folders. Every file ends up as documents, in a built kustomization or rendered chart, skipped, or as
 //! an error.
 
-mod budget;
+pub(crate) mod deployable;
 pub(crate) mod deprecated;
 mod documents;
 mod gitops;
@@ -17,10 +17,9 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use trellis_cli_core::error::CliError;
-use trellis_cli_core::manifest::{Input, build_kustomization, read_file};
+use trellis_cli_core::manifest::{Budget, Input, build_kustomization, read_file};
 use trellis_model::yaml::compose::ComposeFile;
 
-use self::budget::Budget;
 use self::gitops::{Documents, text};
 use self::helm::Library;
 use self::kustomizations::{Bases, Role};
@@ -49,12 +48,14 @@ pub struct Sources<'a> {
     pub kustomization: Option<&'a Path>,
     /// Whether helm may download the charts that are not among the files.
     pub fetch_charts: bool,
+    /// Files with values for the charts that nothing in the input installs. Later ones take precedence.
+    pub values: &'a [PathBuf],
     /// For charts that name none.
     pub namespace: &'a str,
 }
 
 /// Why an object may differ from the one that is applied, or may apply more than was read.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Gap {
     Patches,
     /// It comes from a chart whose values are incomplete.
@@ -102,6 +103,10 @@ struct Reader<'a> {
     namespace: &'a str,
     /// The custom APIs that the input uses. Charts look for them in `.Capabilities`.
     api_versions: BTreeSet<String>,
+    /// From [`Sources::values`].
+    values: Vec<Value>,
+    /// Whether a chart has been given them.
+    has_used_values: bool,
     /// How many of the documents have had their charts rendered.
     expanded: usize,
 }
@@ -147,6 +152,9 @@ impl Reader<'_> {
         for (folder, file) in charts {
             self.render_unused(file, &folder);
         }
+        for file in &sources.paths {
+            self.render_archive(file);
+        }
         for file in templates {
             let path = canonical(file);
             if !helm::owners(&path).chain([path.as_path()]).any(|owner| self.library.rendered.contains(owner)) {
@@ -178,7 +186,10 @@ impl Inputs {
     fn add_sources(&mut self, sources: &Sources<'_>, tools: &mut dyn Tools) -> Result<(), CliError> {
         let files = self.list(&sources.paths)?;
         let library = Library::among(&files, sources.fetch_charts, &mut self.budget);
+        let values = sources.values.iter().map(|file| self.read_values(file)).collect::<Result<_, _>>()?;
         let mut reader = Reader {
+            values,
+            has_used_values: false,
             expanded: self.documents.all.len(),
             inputs: self,
             tools,
@@ -188,11 +199,27 @@ impl Inputs {
             api_versions: BTreeSet::new(),
         };
         reader.read(&files, sources)?;
+        if !sources.values.is_empty() && !reader.has_used_values {
+            let why = "--values has no effect: the input has no chart, or only charts that its objects install";
+            return Err(CliError::Usage(why.to_owned()));
+        }
         self.report_compose_files();
         if let Some((origin, limit)) = self.budget.exceeded.take() {
             self.errors.push(Unreadable { origin, message: format!("{limit}; the rest was not read") });
         }
         Ok(())
+    }
+
+    fn read_values(&mut self, file: &Path) -> Result<Value, CliError> {
+        let Input { origin, text } = read_file(file)?;
+        let documents = self.budget.parse(&origin, &text).unwrap_or_default();
+        self.budget.check()?;
+        match &documents[..] {
+            [] => Ok(Value::Object(serde_json::Map::new())),
+            [Ok(document)] if document.value.is_object() => Ok(document.value.clone()),
+            [Err(why), ..] => Err(CliError::Local(format!("{origin}: {why}"))),
+            _ => Err(CliError::Local(format!("{origin}: a values file must have one mapping"))),
+        }
     }
 
     fn list(&mut self, paths: &[PathBuf]) -> Result<Vec<PathBuf>, CliError> {

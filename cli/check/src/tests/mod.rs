@@ -2,6 +2,7 @@
 
 mod charts;
 mod cluster;
+mod deployable;
 mod inputs;
 mod verdicts;
 

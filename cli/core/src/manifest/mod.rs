@@ -2,9 +2,11 @@
 //!
 //! Every non-empty document yields objects or an error; none is dropped.
 
+mod budget;
 pub mod program;
 mod source;
 
+pub use budget::{Budget, Exceeded};
 use serde_json::{Value, json};
 #[expect(deprecated)]
 pub use source::can_kustomize;
@@ -43,10 +45,11 @@ pub async fn load(verb: &str, source: &Source, session: &Session, validate: Vali
     let inputs = source.read(verb)?;
     let drops_nulls = matches!(verb, "apply" | "diff");
     let mut loader = Loader { kinds: session.kinds().await?, session, validate, drops_nulls, out: Loaded::default() };
-    let mut alias_bytes = 0;
+    let mut budget = Budget::default();
     for input in inputs {
-        loader.text(&input.origin, &input.text, &mut alias_bytes);
+        loader.text(&input.origin, &input.text, &mut budget);
     }
+    budget.check()?;
     let out = loader.out;
     // Piping an empty list into `delete` or `get` is fine.
     let writes = matches!(verb, "apply" | "create" | "replace");
@@ -88,11 +91,14 @@ struct Loader<'a> {
 }
 
 impl Loader<'_> {
-    fn text(&mut self, file: &str, text: &str, alias_bytes: &mut usize) {
-        for (i, document) in yaml::Reader::default().documents_counting(text, alias_bytes).into_iter().enumerate() {
+    fn text(&mut self, file: &str, text: &str, budget: &mut Budget) {
+        for (i, document) in budget.parse(file, text).into_iter().flatten().enumerate() {
             let origin = if i == 0 { file.to_owned() } else { format!("{file}, document {}", i + 1) };
             match document {
                 Ok(document) => {
+                    if budget.keep(&origin, &document.value).is_none() {
+                        return;
+                    }
                     if self.validate != Validate::Ignore {
                         document.duplicates.iter().for_each(|w| eprintln!("Warning: {origin}: {w}"));
                     }
@@ -223,7 +229,9 @@ mod tests {
             drops_nulls: true,
             out: Loaded::default(),
         };
-        loader.text("f", text, &mut 0);
+        let mut budget = Budget::default();
+        loader.text("f", text, &mut budget);
+        loader.out.unusable.extend(budget.check().err());
         loader.out
     }
 
@@ -263,12 +271,13 @@ mod tests {
             ("{kind: Pod}", "apiVersion not set"),
             ("services: {web: {image: a}}", "f: this is a Docker Compose file, not a Kubernetes manifest"),
             ("{version: '3', services: {web: {build: .}}}", "kompose convert"),
+            (&"{},".repeat(3_500_000), "f: the input needs more than 1024 MiB of memory"),
             ("[a]", "found a sequence"),
             ("text", "found a scalar"),
         ] {
             let loaded = read(text);
             let errors: Vec<String> = loaded.unusable.iter().map(ToString::to_string).collect();
-            assert!(loaded.manifests.is_empty() && errors.len() == 1 && errors[0].contains(want), "{text}: {errors:?}");
+            assert!(loaded.manifests.is_empty() && errors.len() == 1 && errors[0].contains(want), "{want}: {errors:?}");
         }
     }
 

@@ -8,6 +8,8 @@ use serde_json::Value;
 use trellis_model::yaml::Document;
 pub use write::{sorted, write};
 
+use crate::manifest::Budget;
+
 /// Decodes UTF-8, or UTF-16 with a byte order mark (which Windows PowerShell writes).
 pub fn decode(bytes: Vec<u8>) -> Result<String, String> {
     trellis_proto::text::read(bytes.as_slice(), u64::MAX).map_err(|error| error.to_string())
@@ -24,6 +26,9 @@ pub fn parse(text: &str) -> Result<Vec<Value>, String> {
 
 /// Parses each document independently. Empty documents are skipped.
 pub fn documents(text: &str) -> Vec<Result<Document, String>> {
-    let all = trellis_model::yaml::Reader::default().documents(text);
-    all.into_iter().map(|document| document.map_err(|error| error.to_string())).collect()
+    let mut budget = Budget::default();
+    let parsed = budget.parse("", text).into_iter().flatten();
+    let mut documents = Vec::from_iter(parsed.map(|document| document.map_err(|error| error.to_string())));
+    documents.extend(budget.exceeded.map(|(_, limit)| Err(limit.to_string())));
+    documents
 }

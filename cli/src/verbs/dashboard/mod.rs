@@ -6,7 +6,6 @@
 mod access;
 mod activity;
 mod connections;
-mod credentials;
 mod details;
 mod diagnosis;
 mod flows;

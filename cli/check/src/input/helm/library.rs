@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 
 use semver::{Version, VersionReq};
 use tempfile::TempDir;
+use trellis_cli_core::manifest::Budget;
 use trellis_cli_core::platform::symlink;
 
 use super::CHART_FILE;
 use crate::charts::elements;
-use crate::input::budget::Budget;
 use crate::input::gitops::text;
 use crate::input::tools::BuildError;
 use crate::input::{Reader, canonical};

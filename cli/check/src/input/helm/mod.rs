@@ -99,7 +99,7 @@ impl Reader<'_> {
         chart
     }
 
-    /// Renders the chart of a `Chart.yaml` with its default values, unless something else uses it.
+    /// Renders the chart of a `Chart.yaml` with the user's values, unless something else uses it.
     pub(super) fn render_unused(&mut self, file: &Path, folder: &Path) {
         let is_rendered = owners(folder).chain([folder]).any(|owner| self.library.rendered.contains(owner));
         if is_rendered || self.library.installed.contains(folder) {
@@ -111,16 +111,41 @@ impl Reader<'_> {
             self.library.rendered.insert(folder.to_owned());
             return self.inputs.skip(origin, Reason::NotKubernetes, "a library chart");
         }
-        let (text, chart) = self.render(Release::new(Reference::at(name, Some(folder.to_owned())), name, ""));
+        let (text, chart) = self.render_alone(Reference::at(name, Some(folder.to_owned())));
         let values = self.inputs.budget.first_in(&file.with_file_name("values.yaml"));
         let is_partial = chart.coverage != Coverage::Complete;
         for chart in chart.or_dependencies(&content, values) {
             self.inputs.charts.push((origin.clone(), chart));
         }
+        self.add_rendered(&origin, &text, folder, is_partial.then_some(Gap::Values));
+    }
+
+    /// The same for a packaged chart. Any other file is left alone.
+    pub(super) fn render_archive(&mut self, file: &Path) {
+        let Some((name, version)) = archived(file) else { return };
+        let path = canonical(file);
+        if self.library.installed.contains(&path) || self.library.rendered.contains(&path) {
+            return;
+        }
+        let origin = file.display().to_string();
+        let (text, chart) = self.render_alone(Reference::published("", name, &version.to_string()));
+        let gap = (chart.coverage != Coverage::Complete).then_some(Gap::Values);
+        self.inputs.charts.push((origin.clone(), chart));
+        self.add_rendered(&origin, &text, &path, gap);
+    }
+
+    /// The release has the chart's name.
+    fn render_alone(&mut self, chart: Reference) -> (String, Chart) {
+        let name = chart.name.clone();
+        self.has_used_values = true;
+        self.render(Release { values: self.values.clone(), ..Release::new(chart, &name, "") })
+    }
+
+    fn add_rendered(&mut self, origin: &str, text: &str, source: &Path, gap: Option<Gap>) {
         if !text.trim().is_empty() {
-            for document in self.inputs.add_documents(&origin, &text) {
-                document.source = Some(folder.to_owned());
-                document.gap = is_partial.then_some(Gap::Values);
+            for document in self.inputs.add_documents(origin, text) {
+                document.source = Some(source.to_owned());
+                document.gap.clone_from(&gap);
             }
         }
         self.render_releases();

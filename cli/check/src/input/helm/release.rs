@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
+use trellis_cli_core::manifest::Budget;
 use trellis_model::Typed;
 use trellis_model::k8s_openapi::api::core::v1::Secret;
 
 use super::library::Reference;
 use crate::charts::{Chart, Coverage, elements};
 use crate::input::Document;
-use crate::input::budget::Budget;
 use crate::input::gitops::{Documents, argo_sources, has_argo_override, in_repository, text};
 
 /// An argument of `--set` or `--set-string`.

@@ -1,10 +1,12 @@
-//! The limits that all files, kustomizations and charts of one check share.
+//! The parser of manifests, with the limits that all files, kustomizations and charts of one command share.
 
 use std::path::Path;
 
 use serde_json::Value;
-use trellis_cli_core::manifest::read_file;
 use trellis_model::yaml::{self, Document, Reader};
+
+use super::read_file;
+use crate::error::CliError;
 
 const MAX_ALIAS_BYTES: usize = 128 << 20;
 const MAX_TEXT_BYTES: usize = 1 << 30;
@@ -14,8 +16,10 @@ const VALUE_BYTES: usize = 160;
 /// That of a document, or of a mapping in a list, which may be decoded into a struct as large as a container.
 const STRUCT_BYTES: usize = 1024;
 
+/// The limit that an input has exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Exceeded {
+#[allow(missing_docs)]
+pub enum Exceeded {
     #[error("aliases expand to more than {} MiB in total", MAX_ALIAS_BYTES >> 20)]
     Aliases,
     #[error("the input has more than {} MiB of text", MAX_TEXT_BYTES >> 20)]
@@ -26,7 +30,7 @@ pub(super) enum Exceeded {
 
 /// Once a limit is exceeded, every further request fails.
 #[derive(Debug, Default)]
-pub(super) struct Budget {
+pub struct Budget {
     alias_bytes: usize,
     text_bytes: usize,
     memory_bytes: usize,
@@ -42,6 +46,15 @@ impl Budget {
         self.exceeded.is_none().then_some(())
     }
 
+    /// Fails if a limit was exceeded.
+    pub fn check(&self) -> Result<(), CliError> {
+        match &self.exceeded {
+            Some((origin, limit)) => Err(CliError::Local(format!("{origin}: {limit}"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Accounts for text that was read.
     pub fn charge_text(&mut self, origin: &str, bytes: usize) -> Option<()> {
         self.text_bytes = self.text_bytes.saturating_add(bytes);
         self.require(self.text_bytes <= MAX_TEXT_BYTES, origin, Exceeded::Text)
@@ -53,6 +66,7 @@ impl Budget {
         self.require(self.memory_bytes <= MAX_MEMORY_BYTES, origin, Exceeded::Memory)
     }
 
+    /// Parses each document independently. A text that would exceed the memory limit is refused unparsed.
     pub fn parse(&mut self, origin: &str, text: &str) -> Option<Vec<Result<Document, yaml::Error>>> {
         self.charge_text(origin, text.len())?;
         let needed = text.len() + most_values(text) * VALUE_BYTES;
