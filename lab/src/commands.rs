@@ -67,7 +67,7 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         return Err(sudo::reexec(&own_exe()?));
     }
     // A hardened machine's mask would shut a lab's folders to the daemons that are not root, and to who asks the API.
-    umask(Mode::from_bits_truncate(0o022));
+    chaos::set_report_umask(umask(Mode::from_bits_truncate(0o022)).bits());
     let name = args.name.as_deref().unwrap_or(DEFAULT_NAME);
     let warn_about_host = |added_nodes| {
         if let Ok(lab) = Layout::of(name).load() {

@@ -42,12 +42,14 @@ use trellis_lab_core::{
     faults as fault, lifecycle,
 };
 
+pub use application::sources::check_manifests;
 pub use data::generated::GeneratedHistory;
 pub use environment::credentials::set_headers;
 pub use helper::roles::HelperRole;
 pub use helper::serve as serve_faults;
 pub use output::recording::Targeting;
+pub use output::report_directory::set_report_umask;
 pub use record::Timing;
 pub use report::{Report, Verdict};
-pub use runner::restore_timing;
 pub use runner::{Options, run};
+pub use runner::{report_error, restore_timing};

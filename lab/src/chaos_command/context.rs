@@ -21,7 +21,7 @@ pub struct Cluster {
     /// An image with a static /bin/busybox, for the test's own Pods [default: busybox, from Docker Hub]
     #[arg(long, value_name = "IMAGE", requires = "context", help_heading = HEADING)]
     #[arg(value_parser = NonEmptyStringValueParser::new())]
-    helper_image: Option<String>,
+    pub(super) helper_image: Option<String>,
     /// Kill nodes by running `PROGRAM off|on|status NODE`; see examples/chaos/power
     #[arg(long, value_name = "PROGRAM", requires = "context", help_heading = HEADING)]
     power_command: Option<PathBuf>,

@@ -18,12 +18,15 @@ use crate::{
 #[derive(Args, Debug)]
 #[allow(rustdoc::broken_intra_doc_links, rustdoc::bare_urls, reason = "the comments are help text")]
 pub struct Application {
-    /// Derive the checks from the application in this namespace
+    /// Derive the checks from the application in this namespace; the manifests' objects that name none are deployed there
     #[arg(long, value_name = "NAME", required_unless_present = "files")]
     namespace: Option<String>,
     /// A page to check: http://SERVICE.NAMESPACE[:PORT]/PATH (repeatable)
     #[arg(long, value_parser = Request::http)]
     url: Vec<Request>,
+    /// Values for a Helm chart (repeatable)
+    #[arg(long, value_name = "FILE", requires = "files")]
+    values: Vec<PathBuf>,
     /// An image archive to import before the manifests are applied (repeatable)
     #[arg(long, value_name = "ARCHIVE", requires = "files")]
     image: Vec<PathBuf>,
@@ -33,7 +36,7 @@ pub struct Application {
     /// Send the recorded requests for this host to this Service, as in localhost:3000=web (repeatable)
     #[arg(long, value_name = "HOST=SERVICE", requires = "har", value_parser = host_and_service)]
     har_host: Vec<(String, String)>,
-    /// Send no writes. `explore` also skips the faults that could delete an existing container's files
+    /// Send no writes
     #[arg(long)]
     read_only: bool,
     /// Time between two requests of a check [default: what the application's latency allows]
@@ -51,6 +54,7 @@ impl Application {
         self.namespace.is_some()
             || !self.url.is_empty()
             || !self.image.is_empty()
+            || !self.values.is_empty()
             || self.read_only
             || self.har.is_some()
             || self.interval.is_some()
@@ -60,6 +64,7 @@ impl Application {
         Subject {
             namespace: self.namespace.clone(),
             manifests: manifests.to_vec(),
+            values: self.values.clone(),
             images: self.image.clone(),
             requests: self.url.clone(),
             read_only: self.read_only,
@@ -74,11 +79,14 @@ impl Application {
 
 #[derive(Args, Debug)]
 pub struct Init {
-    /// Manifests, or directories of them, to deploy and remove again
+    /// Manifests, directories of them, Helm charts, kustomizations, or - for standard input, to deploy and remove again
     #[arg(value_name = "MANIFEST")]
     files: Vec<PathBuf>,
     #[command(flatten)]
     application: Application,
+    /// Also print the faults that replace the Pods of an existing application, which deletes their containers' files
+    #[arg(long)]
+    destructive: bool,
     #[command(flatten)]
     pub(super) cluster: Cluster,
 }
@@ -92,7 +100,9 @@ impl Init {
             println!("`chaos init` injects no fault.");
             return Ok(ExitCode::SUCCESS);
         }
-        let text = series::Explore::new(Duration::ZERO, PathBuf::new()).describe(lab, &subject, &without_report())?;
+        let mut search = series::Explore::new(Duration::ZERO, PathBuf::new());
+        search.destructive = self.destructive;
+        let text = search.describe(lab, &subject, &without_report())?;
         std::io::stdout().write_all(text.as_bytes()).map_err(Error::io("print the scenario"))?;
         Ok(ExitCode::SUCCESS)
     }

@@ -17,7 +17,7 @@ use super::{Common, Fresh, Place, derive::Application};
 
 #[derive(Args, Debug)]
 pub struct Explore {
-    /// Manifests (.yaml, .yml, .json, or directories of them), or one scenario with checks but no faults
+    /// Manifests, directories of them, Helm charts, kustomizations or - for standard input; or one scenario with checks but no faults
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
     #[command(flatten)]
@@ -26,7 +26,8 @@ pub struct Explore {
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
     budget: Duration,
     /// Allow the faults that can destroy data: corrupt files or fail syncs on one replica of three or more, erase a
-    /// node that has no volumes, and replace Pods that have no persistent volume or would share one
+    /// node that has no volumes, replace Pods that have no persistent volume or would share one, and delete the files in
+    /// the containers of an application that the test did not deploy
     #[arg(long)]
     destructive: bool,
     /// Pass although this workload, or this CALLER:CALLEE pair, was not tested (repeatable)
@@ -74,7 +75,7 @@ impl Explore {
         match self.files.iter().find(|file| !is_manifest(file)) {
             Some(file) if self.files.len() > 1 || self.application.has_flags() => refuse(
                 file.display().to_string(),
-                "a scenario cannot be combined with other files, --namespace, --url, --har, --image, --interval or --read-only",
+                "a scenario cannot be combined with other files, --namespace, --url, --har, --image, --values, --interval or --read-only",
             ),
             Some(_) if self.common.cluster.dry_run && !matches!(place, Place::DryRun(_)) => {
                 refuse("--dry-run".to_owned(), "with a scenario, it needs --context")

@@ -10,9 +10,9 @@ use crate::{
     backend::ChaosTarget,
     chaos::{
         Options, Verdict,
-        derive::{Subject, WriteCommands, is_manifest},
+        derive::{CommandImage, Subject, WriteCommands, is_manifest},
         remote,
-        scenario::{self, Scenario, Survival, data_table, parse_duration},
+        scenario::{self, HookTime, Survival, data_table, parse_duration},
         series::Venue,
     },
 };
@@ -22,8 +22,9 @@ use crate::{
 #[command(group(ArgGroup::new("application").args(["files", "namespace"]).multiple(true)))]
 #[command(group(ArgGroup::new("requests").args(["files", "namespace", "url"]).multiple(true)))]
 #[command(group(ArgGroup::new("subject").args(["files", "namespace", "url", "data"]).multiple(true).required(true)))]
+#[command(group(ArgGroup::new("commands").args(["write", "before", "after_return"]).multiple(true)))]
 pub struct KillNodes {
-    /// Manifests, or directories of them, to deploy and remove again
+    /// Manifests, directories of them, Helm charts, kustomizations, or - for standard input, to deploy and remove again
     #[arg(value_name = "MANIFEST")]
     files: Vec<PathBuf>,
     #[command(flatten)]
@@ -37,11 +38,22 @@ pub struct KillNodes {
     #[arg(long, value_name = "COMMAND", requires_all = ["read", "requests"], conflicts_with = "read_only")]
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     write: Option<String>,
-    /// A shell command that prints all saved values, in any text such as JSON or HTML
+    /// A shell command that prints all saved values, in any text such as JSON or HTML. If it contains $VALUE, it looks up
+    /// and prints that one value
     #[arg(long, value_name = "COMMAND", requires = "write", value_parser = NonEmptyStringValueParser::new())]
     read: Option<String>,
-    /// Run --write and --read with the image and the variables of this workload [default: an image with sh and wget]
-    #[arg(long, value_name = "WORKLOAD", requires = "write")]
+    /// A shell command that sets the application up, such as an installer. It runs before the Pods have to be Ready
+    #[arg(long, value_name = "COMMAND", requires = "requests", value_parser = NonEmptyStringValueParser::new())]
+    before: Option<String>,
+    /// A shell command to run each time that a node is back, such as an unseal
+    #[arg(long, value_name = "COMMAND", requires = "requests", value_parser = NonEmptyStringValueParser::new())]
+    after_return: Option<String>,
+    /// Run the commands with this image [default: an image with sh and wget]
+    #[arg(long, value_name = "IMAGE", requires = "commands", conflicts_with = "image_of")]
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    run_image: Option<String>,
+    /// Run the commands with the image and the variables of this workload
+    #[arg(long, value_name = "WORKLOAD", requires = "commands")]
     image_of: Option<String>,
     /// Pass although this workload, such as deployment/db, is down for as long as its node is, or has no volume for its data,
     /// or although the page of this --url changes (repeatable)
@@ -72,7 +84,8 @@ pub struct KillNodes {
 impl KillNodes {
     pub(super) fn run(&self, place: Place<'_>) -> Result<Verdict> {
         if let Some(file) = self.files.iter().find(|file| file.exists() && !is_manifest(file)) {
-            let why = "expected a .yaml, .yml or .json file, or a directory; `chaos run` takes a scenario".to_owned();
+            let why =
+                "expected a .yaml, .yml or .json file, a chart or a directory; `chaos run` takes a scenario".to_owned();
             return Err(Error::Format { what: file.display().to_string(), why });
         }
         if self.fresh.fresh && self.files.is_empty() {
@@ -81,8 +94,16 @@ impl KillNodes {
         let mut subject = place.restrict(self.application.subject(&self.files, &self.common.cluster))?;
         subject.can_write = true;
         if let (Some(write), Some(read)) = (self.write.clone(), self.read.clone()) {
-            subject.writes = Some(WriteCommands { write, read, image_of: self.image_of.clone() });
+            subject.writes = Some(WriteCommands { write, read });
         }
+        subject.hooks.extend(self.before.clone().map(|command| (HookTime::Before, command)));
+        subject.hooks.extend(self.after_return.clone().map(|command| (HookTime::AfterReturn, command)));
+        subject.command_image = match (&self.run_image, &self.image_of) {
+            (Some(image), _) => CommandImage::Named(image.clone()),
+            (None, Some(workload)) => CommandImage::Of(workload.clone()),
+            (None, None) => CommandImage::Default,
+        };
+        subject.check_commands(self.common.cluster.helper_image.is_some())?;
         let is_derived = subject.namespace.is_some() || !self.files.is_empty();
         let mut test = scenario::KillNodes {
             requests: subject.requests.clone(),
@@ -130,7 +151,7 @@ impl KillNodes {
     ) -> Result<Verdict> {
         let run = |test: scenario::KillNodes| {
             // The application is deployed already. The report still names its files, for a replay.
-            let mut scenario = Scenario { manifests: Vec::new(), images: Vec::new(), ..test.scenario(lab.topology())? };
+            let mut scenario = test.scenario(lab.topology())?.already_deployed();
             if self.common.no_cluster_checks {
                 scenario.disable_cluster_checks();
             }

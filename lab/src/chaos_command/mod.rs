@@ -7,7 +7,11 @@ mod judge;
 mod kill_nodes;
 mod repeat;
 
-use std::{io::Write, path::PathBuf, process::ExitCode};
+use std::{
+    io::Write,
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
 
 use crate::{
     Error, Result,
@@ -38,6 +42,7 @@ pub enum Chaos {
     ///
     /// It needs manifests, --namespace, --url or --data. TRELLIS_PATIENCE multiplies the default durations.
     #[command(after_help = "Examples:\n  trellis-lab chaos kill-nodes k8s/\n  \
+                            trellis-lab chaos kill-nodes chart/ --values test.yaml --before 'wget -qO- http://blog/install'\n  \
                             trellis-lab chaos kill-nodes --namespace blog --accept deployment/db\n  \
                             trellis-lab chaos kill-nodes k8s/ --fresh --write 'wget -qO- \"http://web/add?$VALUE\"' --read 'wget -qO- http://web/list'\n  \
                             trellis-lab chaos kill-nodes --url http://web.default/ --rounds 5 --max-outage 5s")]
@@ -221,7 +226,7 @@ impl Chaos {
         if let Self::Run { scenario, fresh, .. } = self {
             let own = Topology::load(fresh.topology.as_deref(), &fresh.lab_options())?;
             let topology = lab.filter(|_| !fresh.fresh).unwrap_or(&own);
-            Scenario::load(scenario, topology)?.check_manifests()?;
+            crate::chaos::check_manifests(&Scenario::load(scenario, topology)?)?;
             println!("{} is valid for a lab of {} nodes", scenario.display(), topology.nodes.len());
         }
         Ok(ExitCode::SUCCESS)
@@ -229,9 +234,26 @@ impl Chaos {
 
     /// `lab` is `None` only if the command [is fresh](Self::is_fresh), or needs no lab.
     pub fn run(&self, lab: Option<&dyn Lifecycle>) -> Result<ExitCode> {
-        match self.cluster() {
+        let result = match self.cluster() {
             Some(cluster) => cluster.run(lab, |place| self.run_in(place)),
             None => self.run_in(Place::FreshLabs),
+        };
+        if let (Err(error), Some(directory)) = (&result, self.report_directory()) {
+            crate::chaos::report_error(directory, error);
+        }
+        result
+    }
+
+    fn report_directory(&self) -> Option<&Path> {
+        match self {
+            Self::KillNodes(KillNodes { common, .. })
+            | Self::Run { common, .. }
+            | Self::Explore(Explore { common, .. })
+                if !common.cluster.dry_run =>
+            {
+                Some(&common.report)
+            }
+            _ => None,
         }
     }
 

@@ -13,7 +13,7 @@ use serde_json::Value;
 /// What replaces a value.
 pub const MASK: &str = "***";
 /// Masking a shorter value would garble all text, and reveal the value by its context.
-const MIN_VALUE_BYTES: usize = 4;
+pub const MIN_VALUE_BYTES: usize = 4;
 /// For one line of a value, and for the start of a value at the end of a truncated text.
 const MIN_PART_BYTES: usize = 8;
 /// Fields that are made of object names. A Secret with the user name `postgres` must not garble them.
@@ -42,7 +42,7 @@ pub struct Redactor {
 }
 
 /// The value, its lines and the passwords in it: a program that reads a URL or a file may print only those.
-pub fn parts(value: &str) -> BTreeSet<&str> {
+fn parts(value: &str) -> BTreeSet<&str> {
     let value = value.trim();
     let mut parts = BTreeSet::from([value]);
     parts.extend(value.lines().map(str::trim).filter(|line| line.len() >= MIN_PART_BYTES));
@@ -80,7 +80,8 @@ impl Redactor {
         }
     }
 
-    /// Adds those [`parts`] of a value that `is_secret` accepts, each also in base64 and with the usual escapes.
+    /// Adds the value, its lines and the passwords in it, as far as `is_secret` accepts them. Each is also
+    /// masked in base64 and with the usual escapes.
     pub fn add_value(&mut self, value: &[u8], is_secret: impl Fn(&str) -> bool) {
         let text = String::from_utf8_lossy(value);
         if text.trim().len() >= MIN_VALUE_BYTES && is_secret(text.trim()) {

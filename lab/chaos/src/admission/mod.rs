@@ -6,8 +6,12 @@ pub(crate) mod limits;
 pub(crate) use self::limits::adapt;
 use crate::{
     Result,
-    application::manifests::{Manifests, at},
+    application::{
+        manifests::{Manifests, at},
+        sources,
+    },
     backend::{ChaosTarget, KubeContext, context::guard::Allowed},
+    cluster::Client,
     faults,
     output::console::say,
     reversal,
@@ -34,9 +38,9 @@ pub(crate) fn review(context: &KubeContext, scenario: &Scenario) -> Result<(Allo
         faults::on_context::check_support(context, fault).map_err(at(&fault.origin))?;
     }
     let mut allowed = Allowed::read(context.api())?;
-    let manifests = Manifests::read(context.api(), &scenario.manifests)?;
+    let manifests = Manifests::read(context, &sources::objects(scenario)?)?;
     manifests.admit(&mut allowed)?;
-    manifests.refuse_adoptions(context.api())?;
+    manifests.refuse_adoptions(&Client::open(context)?)?;
     guard::check_scenario(scenario, &allowed, context.settings())?;
     for fault in scenario.faults.iter().filter(|fault| matches!(fault.action, Action::Drain | Action::RestartNodes)) {
         let named = fault.targets().filter_map(|target| match target {

@@ -1,4 +1,4 @@
-//! A scenario's manifests on the user's cluster. Only new objects are created, so deleting those restores the cluster.
+//! A scenario's manifests in a cluster. Only new objects are created, so deleting those restores the cluster.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,21 +18,24 @@ use trellis_model::{
 };
 use trellis_proto::{file, patience::stretched};
 
+use super::run_cli;
 use crate::{
     Error, Result,
     backend::{
         ChaosTarget, KubeContext,
         context::guard::{self, Allowed},
     },
-    cluster::Kubectl,
+    cluster::Client,
     objects::{items, text},
     output::console::say,
-    scenario::manifest,
+    wait,
 };
 
 /// Tells the test's object from a later one of the same name.
 pub(crate) const CREATED_BY: &str = "trellis.dev/chaos-test";
 const CALL_LIMIT: Duration = Duration::from_secs(120);
+/// For all members to serve a new kind.
+const DEFINITION_LIMIT: Duration = Duration::from_secs(10);
 const RECORD_VERSION: u32 = 1;
 
 /// An object of any kind, also a custom one.
@@ -65,6 +68,16 @@ impl Object {
 
     fn key(&self) -> [&str; 4] {
         [self.group(), &self.kind, &self.metadata.namespace, &self.metadata.name]
+    }
+
+    /// Whether the cluster returns `stored` for it. An object of a cluster-scoped kind loses its Namespace there.
+    fn is(&self, stored: &Self) -> bool {
+        let [group, kind, namespace, name] = self.key();
+        [namespace, ""].into_iter().any(|namespace| stored.key() == [group, kind, namespace, name])
+    }
+
+    fn is_definition(&self) -> bool {
+        self.group() == "apiextensions.k8s.io" && self.kind == "CustomResourceDefinition"
     }
 
     fn is_namespace(&self) -> bool {
@@ -113,20 +126,20 @@ pub(crate) fn flatten(mut document: Value, objects: &mut Vec<Object>) -> serde_j
     Ok(())
 }
 
-fn list_of(objects: &[Object]) -> String {
+pub(super) fn list_of(objects: &[Object]) -> String {
     json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string()
 }
 
-fn call(kubectl: &Kubectl, args: &[&str], objects: &[Object]) -> Result<Vec<Object>> {
+fn call(lab: &dyn ChaosTarget, args: &[&str], objects: &[Object]) -> Result<Vec<Object>> {
     let mut returned = Vec::new();
     if objects.is_empty() {
         return Ok(returned);
     }
     let args = [args, &["--filename=-", "--output=json"]].concat();
-    let printed = kubectl.run_within(&args, list_of(objects).as_bytes(), stretched(CALL_LIMIT))?;
+    let printed = run_cli(lab, &args, &list_of(objects), stretched(CALL_LIMIT))?;
     let mut documents = serde_json::Deserializer::from_str(&printed).into_iter();
     let read = documents.try_for_each(|document| flatten(document?, &mut returned));
-    read.map_err(|error| Error::Format { what: "the output of kubectl".to_owned(), why: error.to_string() })?;
+    read.map_err(|error| Error::Format { what: format!("the output of `{}`", args[0]), why: error.to_string() })?;
     Ok(returned)
 }
 
@@ -136,32 +149,62 @@ pub(crate) struct Manifests {
     pub existing: Vec<Object>,
 }
 
+fn decode(manifests: &[Value]) -> Result<Vec<Object>> {
+    let mut objects = Vec::new();
+    for manifest in manifests {
+        let name = crate::scenario::manifest::name_of(manifest);
+        flatten(manifest.clone(), &mut objects).map_err(|error| Error::format(name, error))?;
+    }
+    // A scenario's names do not depend on the context's namespace.
+    for object in objects.iter_mut().filter(|object| object.metadata.namespace.is_empty()) {
+        "default".clone_into(&mut object.metadata.namespace);
+    }
+    Ok(objects)
+}
+
+/// Creates the objects that the lab lacks, and adds them to `created` first.
+pub(super) fn create_in_lab(lab: &dyn ChaosTarget, manifests: &[Value], created: &mut Vec<Object>) -> Result<()> {
+    let (definitions, others): (Vec<Object>, Vec<Object>) =
+        decode(manifests)?.into_iter().partition(Object::is_definition);
+    for objects in [definitions, others] {
+        if !created.is_empty() {
+            let are_served = || Manifests::sort(lab, objects.clone()).map(drop).map_err(|error| error.to_string());
+            wait::until("the kinds of the manifests", stretched(DEFINITION_LIMIT), are_served)?;
+        }
+        let manifests = Manifests::sort(lab, objects)?;
+        manifests.refuse_adoptions(&Client::open(lab)?)?;
+        manifests.announce_existing();
+        created.extend(manifests.new.iter().map(Object::reference));
+        call(lab, &["apply"], &manifests.new)?;
+    }
+    Ok(())
+}
+
 impl Manifests {
-    pub fn read(kubectl: &Kubectl, paths: &[PathBuf]) -> Result<Self> {
-        let mut objects = Vec::new();
-        for path in paths {
-            for object in manifest::read(path)? {
-                flatten(object, &mut objects).map_err(|error| Error::format(path.display(), error))?;
-            }
-        }
-        // A scenario's names do not depend on the context's namespace.
-        for object in objects.iter_mut().filter(|object| object.metadata.namespace.is_empty()) {
-            "default".clone_into(&mut object.metadata.namespace);
-        }
-        let objects = call(kubectl, &["create", "--dry-run=client", "--validate=false"], &objects)?;
-        let found = call(kubectl, &["get", "--ignore-not-found"], &objects)?;
-        let (existing, new) = objects.into_iter().partition(|object| found.iter().any(|one| one.key() == object.key()));
+    pub fn read(context: &KubeContext, manifests: &[Value]) -> Result<Self> {
+        Self::sort(context, call(context, &["create", "--dry-run=client", "--validate=false"], &decode(manifests)?)?)
+    }
+
+    fn sort(lab: &dyn ChaosTarget, objects: Vec<Object>) -> Result<Self> {
+        let found = call(lab, &["get", "--ignore-not-found"], &objects)?;
+        let (existing, new) = objects.into_iter().partition(|object| found.iter().any(|one| object.is(one)));
         Ok(Self { new, existing })
     }
 
+    fn announce_existing(&self) {
+        for object in &self.existing {
+            say(&format!("{object} exists, and is used as it is"));
+        }
+    }
+
     /// What a new workload adopts would be deleted with it.
-    pub fn refuse_adoptions(&self, kubectl: &Kubectl) -> Result<()> {
+    pub fn refuse_adoptions(&self, api: &Client) -> Result<()> {
         let owners = Vec::from_iter(self.new.iter().filter(|object| object.adopting_selector().is_some()));
         if owners.is_empty() {
             return Ok(());
         }
-        let pods = Vec::from_iter(kubectl.list::<Pod>("", "")?.into_iter().map(|pod| pod.metadata));
-        let sets = Vec::from_iter(kubectl.list::<ReplicaSet>("", "")?.into_iter().map(|set| set.metadata));
+        let pods = Vec::from_iter(api.list::<Pod>("", "")?.into_iter().map(|pod| pod.metadata));
+        let sets = Vec::from_iter(api.list::<ReplicaSet>("", "")?.into_iter().map(|set| set.metadata));
         for owner in owners {
             let (kind, others) = if owner.kind == "Deployment" { ("ReplicaSet", &sets) } else { ("Pod", &pods) };
             if let Some(other) = others.iter().find(|other| owner.would_adopt(other)) {
@@ -199,12 +242,10 @@ pub(crate) struct Record {
 
 impl Record {
     /// Creates the new objects of the manifests.
-    pub fn create(context: &KubeContext, paths: &[PathBuf], older: BTreeSet<String>) -> Result<()> {
-        let mut manifests = Manifests::read(context.api(), paths)?;
+    pub fn create(context: &KubeContext, manifests: &[Value], older: BTreeSet<String>) -> Result<()> {
+        let mut manifests = Manifests::read(context, manifests)?;
         manifests.admit(&mut Allowed::read(context.api())?)?;
-        for object in &manifests.existing {
-            say(&format!("{object} exists, and is used as it is"));
-        }
+        manifests.announce_existing();
         let token = format!("{:08x}", rand::random::<u32>());
         for object in &mut manifests.new {
             object.metadata.annotations.get_or_insert_default().insert(CREATED_BY.to_owned(), token.clone());
@@ -215,25 +256,22 @@ impl Record {
         let objects = manifests.new.iter().map(Object::reference).collect();
         let record = Self { version: RECORD_VERSION, token, objects, older };
         file::write_compact(&Self::path(context), &record).map_err(|error| unusable(&error))?;
-        call(context.api(), &["apply"], &manifests.new).map(drop)
+        call(context, &["apply"], &manifests.new).map(drop)
     }
 
     /// The record, with those of its objects that exist and are the test's.
     pub fn load(context: &KubeContext) -> Result<Option<Self>> {
         let record = file::read::<Self>(&Self::path(context), RECORD_VERSION).map_err(|error| unusable(&error))?;
         let Some(mut record) = record else { return Ok(None) };
-        let mut found = call(context.api(), &["get", "--ignore-not-found"], &record.objects)?;
+        let mut found = call(context, &["get", "--ignore-not-found"], &record.objects)?;
         found
             .retain(|one| one.metadata.annotations.as_ref().and_then(|all| all.get(CREATED_BY)) == Some(&record.token));
         record.objects = found.iter().map(Object::reference).collect();
         Ok(Some(record))
     }
 
-    /// A file for `kubectl delete`, unless nothing is left.
-    pub fn write_manifest(&self, context: &KubeContext) -> Result<Option<PathBuf>> {
-        let path = context.lab_layout().root.join("to-delete.json");
-        fs::write(&path, list_of(&self.objects)).map_err(Error::io(path.display().to_string()))?;
-        Ok((!self.objects.is_empty()).then_some(path))
+    pub fn objects(&self) -> &[Object] {
+        &self.objects
     }
 
     pub fn has_stateful_set(&self, namespace: &str, name: &str) -> bool {

@@ -1,15 +1,9 @@
 //! Deploys a scenario's images and manifests with `trellis` or `kubectl`, and removes them afterwards.
 
 pub(crate) mod manifests;
+pub(crate) mod sources;
 
-use std::{
-    collections::BTreeSet,
-    ffi::OsStr,
-    fs,
-    path::{Path, PathBuf},
-    process::Stdio,
-    time::Duration,
-};
+use std::{collections::BTreeSet, ffi::OsStr, io::Write, path::PathBuf, process::Stdio, thread, time::Duration};
 
 use serde_json::json;
 use trellis_model::{
@@ -20,7 +14,7 @@ use trellis_model::{
     },
 };
 
-use self::manifests::Record;
+use self::manifests::{Object, Record};
 use super::{
     objects::{Metadata, items, text},
     scenario::Scenario,
@@ -41,13 +35,13 @@ const REMOVAL_LIMIT: Duration = Duration::from_secs(300);
 
 pub(crate) struct Application<'a> {
     lab: &'a dyn ChaosTarget,
-    manifests: &'a [PathBuf],
-    has_own_pods: bool,
+    /// `None` for the cleanup after another process.
+    scenario: Option<&'a Scenario>,
     /// Of each wait.
     limit: Duration,
     archives: Vec<PathBuf>,
-    /// The manifests of which no object existed before.
-    created: Vec<&'a Path>,
+    /// Only the test's own objects. Those that existed before are never changed.
+    created: Vec<Object>,
     /// The UIDs of the claims and StatefulSets that existed before.
     older: BTreeSet<String>,
 }
@@ -56,8 +50,7 @@ impl<'a> Application<'a> {
     pub fn new(lab: &'a dyn ChaosTarget, scenario: &'a Scenario) -> Self {
         Self {
             lab,
-            manifests: &scenario.manifests,
-            has_own_pods: scenario.cluster_checks || !scenario.data.is_empty(),
+            scenario: Some(scenario),
             limit: scenario.converge_within,
             archives: scenario.images.clone(),
             created: Vec::new(),
@@ -66,28 +59,26 @@ impl<'a> Application<'a> {
     }
 
     pub fn deploy(&mut self) -> Result<()> {
-        let uses_demo = |path: &PathBuf| fs::read_to_string(path).is_ok_and(|text| text.contains(web::IMAGE));
-        if self.lab.kubectl().is_none() && (self.has_own_pods || self.manifests.iter().any(uses_demo)) {
+        let Some(scenario) = self.scenario else { return Ok(()) };
+        let objects = sources::objects(scenario)?;
+        let has_own_pods = scenario.cluster_checks || !scenario.data.is_empty() || !scenario.hooks.is_empty();
+        let uses_demo = sources::strings(&objects).iter().any(|text| text.contains(web::IMAGE));
+        if self.lab.kubectl().is_none() && (has_own_pods || uses_demo) {
             self.archives.push(web::write_archive(&self.lab.lab_layout().root)?);
         }
         self.import(&["--all-nodes"])?;
-        if !self.manifests.is_empty() {
-            let api = Client::open(self.lab)?;
-            for kind in [Resource::PersistentVolumeClaim, Resource::StatefulSet] {
-                self.older.extend(api.list_any(kind, "", "")?.iter().map(|object| object.uid().to_owned()));
-            }
+        if objects.is_empty() {
+            return Ok(());
+        }
+        let api = Client::open(self.lab)?;
+        for kind in [Resource::PersistentVolumeClaim, Resource::StatefulSet] {
+            self.older.extend(api.list_any(kind, "", "")?.iter().map(|object| object.uid().to_owned()));
         }
         if let Some(context) = self.context() {
             Self::remove_recorded(context)?;
-            return Record::create(context, self.manifests, self.older.clone());
+            return Record::create(context, &objects, self.older.clone());
         }
-        for manifest in self.manifests {
-            let printed = self.cli(&["apply", "-f"], manifest)?;
-            if printed.lines().all(|line| line.ends_with(" created")) {
-                self.created.push(manifest);
-            }
-        }
-        Ok(())
+        manifests::create_in_lab(self.lab, &objects, &mut self.created)
     }
 
     /// Gives a wiped node its images again.
@@ -96,7 +87,6 @@ impl<'a> Application<'a> {
     }
 
     /// Deletes what the test created, with the claims that its StatefulSets made, and waits until all of it is gone.
-    /// A manifest that also describes older objects is left alone.
     pub fn remove(&self) -> Result<()> {
         self.context().map_or_else(|| self.delete(|_| true), Self::remove_recorded)
     }
@@ -109,14 +99,12 @@ impl<'a> Application<'a> {
     /// Removes what this test, or a killed one, has created on the user's own cluster.
     pub fn remove_recorded(context: &KubeContext) -> Result<()> {
         let Some(record) = Record::load(context)? else { return Ok(()) };
-        let manifest = record.write_manifest(context)?;
         let application = Application {
             lab: context,
-            manifests: &[],
-            has_own_pods: false,
+            scenario: None,
             limit: REMOVAL_LIMIT,
             archives: Vec::new(),
-            created: Vec::from_iter(manifest.as_deref()),
+            created: record.objects().to_vec(),
             older: record.older.clone(),
         };
         // Other people may have created StatefulSets meanwhile.
@@ -127,26 +115,28 @@ impl<'a> Application<'a> {
 
     /// The context, if its [`Record`] belongs to this application.
     fn context(&self) -> Option<&'a KubeContext> {
-        self.lab.remote().filter(|_| !self.manifests.is_empty())
+        let has_manifests = self.scenario.is_some_and(|scenario| !scenario.manifests.is_empty());
+        if has_manifests { self.lab.remote() } else { None }
     }
 
     fn delete(&self, is_own: impl Fn(&StatefulSet) -> bool) -> Result<()> {
-        let Some((first, others)) = self.created.split_first() else { return Ok(()) };
+        if self.created.is_empty() {
+            return Ok(());
+        }
         let api = Client::open(self.lab)?;
         let mut sets = api.list::<StatefulSet>("", "")?;
         sets.retain(|set| !self.is_older(set) && is_own(set));
         let mut claims = api.list::<PersistentVolumeClaim>("", "")?;
         sets.iter().try_for_each(|set| self.disown_older_claims(&api, set, &claims))?;
 
-        // One command for all files, because a claim in one cannot go before the Pod that another describes.
+        // One command for all, because a claim cannot go before its Pod. A custom resource goes before its definition.
         let timeout = self.timeout();
-        let mut args =
-            ["delete", "--ignore-not-found", "--cascade=foreground", &timeout, "-f"].map(OsStr::new).to_vec();
+        let mut args = vec!["delete", "--ignore-not-found", "--cascade=foreground", &timeout, "--filename=-"];
         if self.lab.kubectl().is_some_and(|kubectl| !kubectl.can_delete_namespaces()) {
-            args.insert(1, OsStr::new("--wait=false"));
+            args.push("--wait=false");
         }
-        others.iter().rev().for_each(|manifest| args.extend([manifest.as_os_str(), OsStr::new("-f")]));
-        let deleted = self.cli(&args, first);
+        let latest_first = Vec::from_iter(self.created.iter().rev().cloned());
+        let deleted = run_cli(self.lab, &args, &manifests::list_of(&latest_first), self.limit + KUBECTL_MARGIN);
 
         let remaining = api.list::<StatefulSet>("", "")?;
         let stays = |set: &StatefulSet| set.metadata.deletion_timestamp.is_none();
@@ -217,18 +207,29 @@ impl<'a> Application<'a> {
     }
 
     fn cli(&self, args: &[impl AsRef<OsStr>], last: impl AsRef<OsStr>) -> Result<String> {
-        if let Some(kubectl) = self.lab.kubectl() {
-            let args: Vec<&OsStr> = args.iter().map(AsRef::as_ref).chain([last.as_ref()]).collect();
-            return kubectl.run_within(&args, &[], self.limit + KUBECTL_MARGIN);
-        }
-        let mut command = self.lab.lab_layout().cli_command(&self.lab.cli());
-        command.args(args).arg(last);
-        let words: Vec<_> = command.get_args().map(OsStr::to_string_lossy).collect();
-        let what = format!("trellis {}", words.join(" "));
-        let output = command.stdin(Stdio::null()).output().map_err(Error::io(what.clone()))?;
-        let output = require_success(what, output, |stderr| indented(stderr.lines()))?;
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        let args: Vec<&OsStr> = args.iter().map(AsRef::as_ref).chain([last.as_ref()]).collect();
+        run_cli(self.lab, &args, "", self.limit + KUBECTL_MARGIN)
     }
+}
+
+/// Returns the output of `kubectl`, or in a lab of `trellis`, which has deadlines of its own.
+fn run_cli(lab: &dyn ChaosTarget, args: &[impl AsRef<OsStr>], input: &str, limit: Duration) -> Result<String> {
+    if let Some(kubectl) = lab.kubectl() {
+        return kubectl.run_within(args, input.as_bytes(), limit);
+    }
+    let mut command = lab.lab_layout().cli_command(&lab.cli());
+    command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let words: Vec<_> = command.get_args().map(OsStr::to_string_lossy).collect();
+    let what = format!("trellis {}", words.join(" "));
+    let mut child = command.spawn().map_err(Error::io(what.clone()))?;
+    let stdin = child.stdin.take();
+    let output = thread::scope(|scope| {
+        // A command that stops reading reports why.
+        scope.spawn(|| stdin.map(|mut stdin| stdin.write_all(input.as_bytes())));
+        child.wait_with_output()
+    });
+    let output = require_success(what.clone(), output.map_err(Error::io(what))?, |stderr| indented(stderr.lines()))?;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Whether the claim is called `TEMPLATE-SET-ORDINAL` after one of the StatefulSet's templates.

@@ -19,6 +19,7 @@ use super::{
     history::{Kind, Phase, quoted},
     keys::Keys,
     link::Link,
+    load::{self, Overload},
     queue,
 };
 use crate::{relay::Failure, scenario::Model};
@@ -38,6 +39,8 @@ pub(super) enum Obstacle {
     NotOneValue { node: String, printed: String },
     #[error("read showed {before} values, and then only {after}; it must print all of them each time")]
     Forgets { before: usize, after: usize },
+    #[error(transparent)]
+    Overload(#[from] Overload),
 }
 
 impl Obstacle {
@@ -82,6 +85,7 @@ pub(super) async fn establish(clients: &Clients) -> Result<Keys, Obstacle> {
     if clients.check.searches_text() {
         retry(clients, || read_again(clients, first)).await?;
     }
+    load::probe(clients, first).await?;
     Ok(Keys::new(clients.check.workload.keys, &shards))
 }
 

@@ -7,7 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::{sync::SetOnce, time::sleep};
+use tokio::{
+    sync::{Mutex, SetOnce},
+    time::sleep,
+};
 use trellis_lab_core::faults::connections::Destination;
 use trellis_proto::patience::stretched;
 
@@ -15,7 +18,10 @@ use super::{
     difference::Difference,
     history::{Completion, History, Kind, Operation, Phase, Read, Rules},
     link::Link,
-    lists, queue, registers,
+    lists,
+    load::{self, Load},
+    lookup::{self, Lookups},
+    queue, registers,
     replicas::{self, Pods},
     secrets::Redactor,
     text::TextValues,
@@ -63,6 +69,8 @@ pub(super) struct Record {
     pub latest_key: u32,
     /// With `search`, the end of the latest read's output that had none of the values.
     pub unmatched_output: Option<String>,
+    pub load: Load,
+    pub lookups: Lookups,
     text: Option<TextValues>,
     /// How often each client has connected.
     sessions: HashMap<u32, u32>,
@@ -89,6 +97,11 @@ impl Record {
 
     fn payload(&self, number: u64) -> Payload {
         self.text.as_ref().map_or(Payload::Number(number), |text| Payload::Large(text.value(number)))
+    }
+
+    pub fn next_payload(&mut self) -> Payload {
+        let number = self.next_value();
+        self.payload(number)
     }
 
     pub fn has_ours(&self, values: &[String]) -> bool {
@@ -143,6 +156,8 @@ pub(super) struct Clients {
     token: String,
     observed: Shared<Observed>,
     redactor: Redactor,
+    /// Held during a read that must not overlap with another.
+    reading: Mutex<()>,
 }
 
 impl Clients {
@@ -158,7 +173,7 @@ impl Clients {
             delivery: check.delivery,
             order: check.order,
             consistency: check.workload.consistency,
-            may_be_paged: check.searches_text(),
+            may_be_paged: check.searches_text() && !check.looks_up_values(),
         };
         let record = Record {
             history: History { rules, ..History::new(check.model) },
@@ -167,6 +182,8 @@ impl Clients {
             backlog: 0,
             latest_key: 0,
             unmatched_output: None,
+            load: Load::default(),
+            lookups: Lookups::default(),
             text: check.searches_text().then(|| TextValues::new(token)),
             sessions: HashMap::new(),
             position: 0,
@@ -183,6 +200,7 @@ impl Clients {
             clock: test.clock.clone(),
             observed: test.observed.clone(),
             redactor,
+            reading: Mutex::default(),
         }
     }
 
@@ -259,11 +277,7 @@ impl Clients {
     pub async fn write_unrecorded(&self, link: &Link) -> Result<(), Failure> {
         let action = match self.check.model {
             Model::ListAppend => Action::Txn { steps: self.record.lock().transactions.append() },
-            _ => {
-                let mut record = self.record.lock();
-                let number = record.next_value();
-                Action::Write { value: record.payload(number) }
-            }
+            _ => Action::Write { value: self.record.lock().next_payload() },
         };
         let client = self.first_writer(link);
         self.call(client, self.order(client, action)).await.reply.map(drop)
@@ -288,12 +302,16 @@ impl Clients {
     /// Reads all that the store has, and records the result.
     pub async fn read_as(&self, reader: Client<'_>, phase: Phase) -> Result<Vec<String>, Failure> {
         let (link, model) = (reader.link, self.check.model);
+        let is_paced = model == Model::Set && load::is_paced(self);
+        let takes_turns = is_paced && phase != Phase::During && self.record.lock().load.is_contended();
+        let _turn = if takes_turns { Some(self.reading.lock().await) } else { None };
         let called = self.record.lock().tick();
         let (start, began) = (self.clock.now(), Instant::now());
         let Answer { reply, mut destinations, .. } = match model {
             Model::ListAppend => lists::read_all(self, reader).await,
             Model::Queue => queue::drain(self, reader).await,
             Model::Register => registers::read_all(self, reader, phase).await,
+            Model::Set if self.check.looks_up_values() => lookup::read_all(self, reader).await,
             Model::Set => self.call(reader, self.read_order(reader, phase)).await,
         };
         if !destinations.is_empty() && mesh::hides_reads(&self.observed.lock().history.objects, &link.node) {
@@ -314,6 +332,9 @@ impl Clients {
         };
         if values.is_ok() {
             record.read_time = began.elapsed();
+        }
+        if is_paced && values.is_ok() {
+            record.load.add_read(began.elapsed());
         }
         let (node, end, failure) = (link.node.clone(), self.clock.now(), values.as_ref().err().cloned());
         let (client, session) = (reader.number, record.session_of(reader.number));
@@ -376,7 +397,7 @@ impl Clients {
 
     /// The answer is free of secrets.
     pub async fn call(&self, client: Client<'_>, order: Order) -> Answer {
-        let is_read = order.action == Action::Read;
+        let is_read = matches!(order.action, Action::Read | Action::Lookup { .. });
         let mut answer = client.link.call(order).await;
         if answer.starts_session {
             *self.record.lock().sessions.entry(client.number).or_default() += 1;
@@ -441,7 +462,7 @@ impl Clients {
 }
 
 /// The end of a command's output, on one line.
-fn last_words(output: &str) -> String {
+pub(super) fn last_words(output: &str) -> String {
     let line = output.split_whitespace().collect::<Vec<_>>().join(" ");
     match line.chars().count().checked_sub(MAX_ERROR_CHARS) {
         Some(excess) => "...".chars().chain(line.chars().skip(excess)).collect(),

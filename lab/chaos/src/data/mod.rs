@@ -17,6 +17,9 @@ pub(crate) mod generated;
 mod keys;
 mod link;
 mod lists;
+mod load;
+mod lookup;
+mod once;
 
 mod pods;
 mod presets;
@@ -26,6 +29,7 @@ mod registers;
 
 mod replicas;
 mod secrets;
+pub(crate) mod shell;
 mod text;
 mod turns;
 mod workload;
@@ -52,6 +56,7 @@ use self::{
 };
 pub(crate) use self::{
     clients::{Stage, Surroundings},
+    once::run_setup,
     pods::remove_all,
 };
 use super::{
@@ -141,6 +146,7 @@ impl<'a> DataChecks<'a> {
         if self.running.is_empty() || self.relays.contains_key(node) {
             return Ok(());
         }
+        self.expect_changes();
         let config = relay::Config {
             relay: (self.lab.topology().node(node)?.address, relay::PORT).into(),
             drivers: self.running.iter().map(|running| (running.token.clone(), running.driver.clone())).collect(),
@@ -155,6 +161,16 @@ impl<'a> DataChecks<'a> {
     /// For a node that has lost power. Its unanswered writes become unknown.
     pub fn stop_relay(&mut self, node: &str) {
         self.relays.remove(node);
+        self.expect_changes();
+    }
+
+    /// What was looked up so far may no longer be there.
+    fn expect_changes(&self) {
+        for running in &self.running {
+            let mut record = running.clients.record.lock();
+            let now = record.tick();
+            record.lookups.invalidate(now);
+        }
     }
 
     pub fn stages(&self) -> Vec<(&DataCheck, Stage)> {
@@ -221,6 +237,7 @@ impl<'a> DataChecks<'a> {
             record.history.faults_until = record.tick();
             record.history.final_read = FinalRead::Missing("the commands did not finish".to_owned());
         }
+        self.expect_changes();
         self.healed.send_replace(true);
         let rounds =
             self.running.iter().map(|running| running.clients.check.settle + 2 * running.clients.round_limit());

@@ -58,6 +58,18 @@ pub(super) fn daemon_set(check: &DataCheck, token: &str, pod: Pod) -> DaemonSet 
     DaemonSet { metadata: metadata(check, token, ""), spec: Some(spec), status: None }
 }
 
+/// A client Pod that runs only the `setup` command. The end of its output is in its status if it fails.
+pub(super) fn single_run(check: &DataCheck, token: &str, mut pod: Pod) -> Pod {
+    pod.metadata = ObjectMeta { labels: pod.metadata.labels, ..metadata(check, token, "") };
+    let spec = pod.spec.get_or_insert_default();
+    spec.restart_policy = Some("Never".to_owned());
+    for container in &mut spec.containers {
+        container.command.get_or_insert_default().push("setup".to_owned());
+        container.termination_message_policy = Some("FallbackToLogsOnError".to_owned());
+    }
+    pod
+}
+
 /// On the user's own cluster, a client runs only on the allowed Nodes, and preempts no Pod.
 pub(super) fn confine(pod: &mut Pod, busybox: &str) {
     let spec = pod.spec.get_or_insert_default();
@@ -210,14 +222,23 @@ pub(super) fn policies(check: &DataCheck, token: &str, existing: &[NetworkPolicy
     specs.into_iter().enumerate().map(policy).collect()
 }
 
-/// Deletes the objects of all data checks, also those of a test that was killed.
+/// Deletes the objects of all data checks and hooks, also those of a test that was killed.
 pub(crate) fn remove_all(api: &Client) -> Result<()> {
-    remove::<DaemonSet>(api)?;
-    remove::<NetworkPolicy>(api)
+    remove::<DaemonSet>(api, CLIENT_LABEL)?;
+    remove::<Pod>(api, CLIENT_LABEL)?;
+    remove::<NetworkPolicy>(api, CLIENT_LABEL)
 }
 
-fn remove<T: Typed>(api: &Client) -> Result<()> {
-    let objects = api.list::<T>("", CLIENT_LABEL)?;
+pub(super) fn remove_single_run(api: &Client, token: &str) -> Result<()> {
+    let selector = format!("{CLIENT_LABEL}={token}");
+    remove::<Pod>(api, &selector)?;
+    remove::<NetworkPolicy>(api, &selector)
+}
+
+/// A DaemonSet's Pods go with it.
+fn remove<T: Typed>(api: &Client, selector: &str) -> Result<()> {
+    let mut objects = api.list::<T>("", selector)?;
+    objects.retain(|object| items(&object.meta().owner_references).next().is_none());
     objects.iter().try_for_each(|object| api.delete::<T>(object.namespace(), object.name(), None))
 }
 

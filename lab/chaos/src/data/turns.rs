@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::{
     clients::{Client, Clients},
     history::{Completion, Kind, Operation, Phase},
-    lists,
+    lists, load,
     queue::{self, Mode},
     registers,
 };
@@ -69,6 +69,7 @@ impl<'a> Turns<'a> {
     pub async fn read(&mut self) -> Result<(), Failure> {
         let clients = self.clients;
         match clients.check.model {
+            Model::Set if load::is_paced(clients) => self.read_paced().await,
             Model::Set => clients.read_as(self.client, Phase::During).await.map(drop),
             Model::Register => registers::read(clients, self.choose_register(), false).await.reply.map(drop),
             Model::ListAppend => {
@@ -77,6 +78,18 @@ impl<'a> Turns<'a> {
             }
             Model::Queue => Ok(()),
         }
+    }
+
+    async fn read_paced(&self) -> Result<(), Failure> {
+        let clients = self.clients;
+        if !clients.record.lock().load.admits_read(Instant::now()) {
+            return Ok(());
+        }
+        clients.read_as(self.client, Phase::During).await.inspect_err(|_| clients.record.lock().load.hurry())?;
+        if let Err(overload) = load::check(clients) {
+            let _ = clients.broken.set(overload.to_string());
+        }
+        Ok(())
     }
 
     fn on_random_key(&self) -> Client<'a> {

@@ -9,10 +9,11 @@ use tokio::{
 };
 
 use super::{
-    baseline,
+    baseline::{self, Obstacle},
     clients::{Clients, RETRY_DELAY, Stage},
     final_read,
     history::MAX_OPERATIONS,
+    load,
     turns::{self, Turns},
 };
 use crate::{
@@ -37,6 +38,7 @@ pub(super) async fn run(clients: Arc<Clients>, healed: watch::Receiver<bool>) {
 async fn run_phases(clients: &Clients, healed: watch::Receiver<bool>) -> Stage {
     let keys = match baseline::establish(clients).await {
         Ok(keys) => keys,
+        Err(Obstacle::Overload(overload)) => return Stage::Broken(overload.to_string()),
         Err(obstacle) if clients.check.searches_text() => return Stage::Broken(obstacle.to_string()),
         Err(obstacle) => return Stage::Broken(format!("{obstacle}; check the command and `image`")),
     };
@@ -100,7 +102,7 @@ async fn keep_working(clients: &Clients, mut turns: Turns<'_>, count: u32, mut p
             }
             _ => (check.interval, Duration::ZERO),
         };
-        let period = period.max(turns::least_write_interval(clients) * count);
+        let period = period.max(turns::least_write_interval(clients) * count).max(load::write_period(clients));
         if done >= MAX_OPERATIONS || !pace.turn(period, catch_up).await {
             return;
         }

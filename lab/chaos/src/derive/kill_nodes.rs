@@ -9,6 +9,7 @@ use super::{
     checks::Permission,
     healthy::{self, MAX_TIMEOUT},
     ports, require_writes,
+    writes::Site,
 };
 use crate::{
     Options, Result,
@@ -50,6 +51,9 @@ impl Subject {
             require_writes(Permission::Reads)?;
         }
         let mut deployment = self.deployment(lab.topology())?;
+        let mut document = deployment.document.clone();
+        document.set("hook", self.first_hooks(&deployment)?);
+        deployment.hooks = document.generated(lab.topology())?.hooks;
         deployment.converge_within = test.converge_within.unwrap_or(deployment.converge_within);
         let inspect = |inspector: &Inspector<'_>| {
             self.complete(&mut test, &deployment, inspector, lab)?;
@@ -92,9 +96,15 @@ impl Subject {
             workloads = derived.workloads;
             derived.candidates
         };
+        let has_commands = self.writes.is_some() || !self.hooks.is_empty();
+        let secrets = if has_commands { inspector.secrets(&workloads) } else { Vec::new() };
+        let home = self.home(&graph, &workloads);
+        let site = Site { image: &self.command_image, namespace: &home, workloads: &workloads, secrets: &secrets };
+        for (when, command) in &self.hooks {
+            test.hooks.push(site.hook_table(*when, command)?);
+        }
         if let Some(commands) = &self.writes {
-            let mut table =
-                commands.table(&self.home(&graph, &workloads), &workloads, &inspector.secrets(&workloads))?;
+            let mut table = site.data_table(commands)?;
             let name = survival.application.iter().flat_map(|name| name.chars()).take(MAX_NAME_CHARS);
             // A preset is named after its Service, as the application may be.
             let name = if test.data.is_empty() { name.collect() } else { "the application".to_owned() };

@@ -1,6 +1,7 @@
 //! Derives a scenario's checks from a running application, for the commands that take `--namespace` or manifests.
 
 mod checks;
+mod commands;
 mod healthy;
 mod kill_nodes;
 mod live;
@@ -23,7 +24,7 @@ use std::{
 use toml::{Table, Value};
 use trellis_proto::patience::stretched;
 
-pub use self::writes::WriteCommands;
+pub use self::writes::{CommandImage, WriteCommands};
 use self::{
     checks::{Chooser, Permission, Prober, Refusal},
     live::Live,
@@ -31,6 +32,7 @@ use self::{
 };
 use crate::{
     Error, Result,
+    application::sources,
     backend::ChaosTarget,
     call_graph::Reach,
     dependencies::{Graph, belongs_to_test},
@@ -38,7 +40,7 @@ use crate::{
     objects::{Objects, PodState, Workload},
     report::{printable, write_flags},
     runner::{Inspector, Trial},
-    scenario::{RESILIENCE_INTERVAL, Request, Scenario, document::Document, har, manifest},
+    scenario::{HookTime, RESILIENCE_INTERVAL, Request, Scenario, document::Document, har, manifest},
     topology::Topology,
 };
 
@@ -50,13 +52,15 @@ const START_LIMIT: Duration = Duration::from_secs(60);
 pub struct Subject {
     /// Without it, the application is what the manifests describe or cause to be created.
     pub namespace: Option<String>,
-    /// Files or directories to deploy first.
+    /// Files, directories, charts or kustomizations to deploy first, or `-` for standard input.
     pub manifests: Vec<PathBuf>,
+    /// Files with values for the charts.
+    pub values: Vec<PathBuf>,
     /// Image archives to import first.
     pub images: Vec<PathBuf>,
     /// Checks in addition to the derived ones.
     pub requests: Vec<Request>,
-    /// Whether to leave out the checks that write, and the faults that delete a container's files.
+    /// Whether to leave out the checks that write.
     pub read_only: bool,
     /// Whether to send writes, and the links that pages offer, also to an application that existed before.
     pub allow_writes: bool,
@@ -68,6 +72,10 @@ pub struct Subject {
     pub interval: Option<Duration>,
     /// For `kill-nodes`: a data check through the application's own interface.
     pub writes: Option<WriteCommands>,
+    /// For `kill-nodes`: shell commands that the application needs.
+    pub hooks: Vec<(HookTime, String)>,
+    /// For `writes` and `hooks`.
+    pub command_image: CommandImage,
     /// For `kill-nodes`, whose errors can suggest `writes`.
     pub can_write: bool,
 }
@@ -158,11 +166,19 @@ impl Subject {
     /// A scenario that only deploys.
     pub fn deployment(&self, topology: &Topology) -> Result<Scenario> {
         self.har.as_deref().map(har::read).transpose()?;
-        let stem = self.manifests.first().and_then(|path| path.file_stem()?.to_str());
+        let stem =
+            self.manifests.iter().filter_map(|path| path.file_stem()?.to_str()).find(|stem| *stem != manifest::STDIN);
         let mut document = Document::default();
         document.set("name", self.namespace.as_deref().or(stem).unwrap_or("application"));
-        let manifests = self.manifests.iter().map(|path| files(path)).collect::<Result<Vec<_>>>()?.concat();
-        for (key, paths) in [("manifests", &manifests), ("images", &self.images)] {
+        for path in self.manifests.iter().filter(|path| *path != Path::new(manifest::STDIN)).chain(&self.values) {
+            fs::metadata(path).map_err(Error::io(path.display().to_string()))?;
+        }
+        if let Some(namespace) = &self.namespace
+            && !self.manifests.is_empty()
+        {
+            document.set("namespace", namespace.as_str());
+        }
+        for (key, paths) in [("manifests", &self.manifests), ("values", &self.values), ("images", &self.images)] {
             if !paths.is_empty() {
                 document.set(key, Vec::from_iter(paths.iter().map(|path| path.display().to_string())));
             }
@@ -170,7 +186,7 @@ impl Subject {
         document.expect("resilience", true);
         document.expect("cluster_checks", false);
         let scenario = document.generated(topology)?;
-        scenario.check_manifests().map(|()| scenario)
+        sources::check_manifests(&scenario).map(|()| scenario)
     }
 
     /// The checks for `explore`.
@@ -286,10 +302,7 @@ impl Subject {
         all: &Objects,
         older: &Objects,
     ) -> Result<BTreeSet<Workload>> {
-        let mut described = BTreeSet::new();
-        for path in &deployment.manifests {
-            described.extend(manifest::read(path)?.iter().map(manifest::name_of));
-        }
+        let described = BTreeSet::from_iter(sources::objects(deployment)?.iter().map(manifest::name_of));
         let older: BTreeSet<Workload> = older.pods().map(Workload::of).collect();
         let is_included = |workload: &Workload| match &self.namespace {
             Some(namespace) => workload.namespace == *namespace,
@@ -314,25 +327,12 @@ fn require_writes(permission: Permission) -> Result<()> {
     Ok(())
 }
 
-/// The file itself, or the manifests directly in a directory.
-fn files(path: &Path) -> Result<Vec<PathBuf>> {
-    let what = path.display().to_string();
-    if !fs::metadata(path).map_err(Error::io(what.clone()))?.is_dir() {
-        return Ok(vec![path.to_owned()]);
-    }
-    let entries = fs::read_dir(path).map_err(Error::io(what.clone()))?.flatten().map(|entry| entry.path());
-    let mut found: BTreeSet<PathBuf> = entries.filter(|path| path.is_file() && is_manifest(path)).collect();
-    // A rendered chart has files with only comments.
-    found.retain(|path| !manifest::read(path).is_ok_and(|objects| objects.is_empty()));
-    if found.is_empty() {
-        return Err(Error::Format { what, why: "the directory has no .yaml, .yml or .json file".to_owned() });
-    }
-    Ok(found.into_iter().collect())
-}
-
-/// Tells manifests, and directories of them, from a scenario file.
+/// Tells manifests, charts, directories and standard input from a scenario file.
 #[must_use]
 pub fn is_manifest(path: &Path) -> bool {
     path.is_dir()
-        || path.extension().is_some_and(|end| ["yaml", "yml", "json"].iter().any(|own| end.eq_ignore_ascii_case(own)))
+        || path == Path::new(manifest::STDIN)
+        || path
+            .extension()
+            .is_some_and(|end| ["yaml", "yml", "json", "tgz"].iter().any(|own| end.eq_ignore_ascii_case(own)))
 }

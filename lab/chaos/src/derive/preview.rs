@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     Result,
+    application::sources,
     backend::ChaosTarget,
     client::Fetched,
     cluster::Client,
@@ -48,6 +49,10 @@ impl Subject {
             let unused = candidate.omitted.as_ref().map(|why| format!("; not a check: {why}")).unwrap_or_default();
             lines.push(printable(&format!("{}: {}{unused}", candidate.name(), candidate.reason)));
         }
+        self.command_image.workload(&workloads)?;
+        for (when, _) in &self.hooks {
+            lines.push(format!("the command of --{when}, from one Pod"));
+        }
         if self.writes.is_some() {
             require_writes(permission)?;
             lines.push("the commands of --write and --read, from a Pod on each node".to_owned());
@@ -66,33 +71,31 @@ pub(crate) fn with_manifests(older: &Objects, scenario: &Scenario) -> Result<Obj
     let decode = |kind: &str, object: &Value| {
         AnyObject::decode(Resource::from_resource_name(kind)?, object.to_string().as_bytes()).ok()
     };
-    for path in &scenario.manifests {
-        for mut object in manifest::read(path)? {
-            let workload = manifest::name_of(&object);
-            let Workload { kind, namespace, name } = &workload;
-            if name.is_empty() || older.workload(&workload).is_some() {
-                continue;
-            }
-            object["metadata"]["namespace"] = json!(namespace);
-            object["metadata"]["uid"] = json!(workload.to_string());
-            if kind == "Service"
-                && let Some(Value::Object(spec)) = object.get_mut("spec")
-            {
-                spec.entry("clusterIP").or_insert(json!("192.0.2.2"));
-            }
-            all.extend(decode(kind, &object).filter(|_| kind != "Pod"));
-            let Some(template) = object.pointer(if kind == "Pod" { "" } else { "/spec/template" }) else { continue };
-            let pod = json!({
-                "metadata": {
-                    "name": name, "namespace": namespace, "uid": format!("Pod of {workload}"),
-                    "labels": template["metadata"]["labels"],
-                    "ownerReferences": [{"kind": kind, "name": name, "controller": true}],
-                },
-                "spec": template["spec"],
-                "status": {"podIP": "192.0.2.1", "conditions": [{"type": "Ready", "status": "True"}]},
-            });
-            all.extend(decode("Pod", &pod));
+    for mut object in sources::objects(scenario)?.iter().cloned() {
+        let workload = manifest::name_of(&object);
+        let Workload { kind, namespace, name } = &workload;
+        if name.is_empty() || older.workload(&workload).is_some() {
+            continue;
         }
+        object["metadata"]["namespace"] = json!(namespace);
+        object["metadata"]["uid"] = json!(workload.to_string());
+        if kind == "Service"
+            && let Some(Value::Object(spec)) = object.get_mut("spec")
+        {
+            spec.entry("clusterIP").or_insert(json!("192.0.2.2"));
+        }
+        all.extend(decode(kind, &object).filter(|_| kind != "Pod"));
+        let Some(template) = object.pointer(if kind == "Pod" { "" } else { "/spec/template" }) else { continue };
+        let pod = json!({
+            "metadata": {
+                "name": name, "namespace": namespace, "uid": format!("Pod of {workload}"),
+                "labels": template["metadata"]["labels"],
+                "ownerReferences": [{"kind": kind, "name": name, "controller": true}],
+            },
+            "spec": template["spec"],
+            "status": {"podIP": "192.0.2.1", "conditions": [{"type": "Ready", "status": "True"}]},
+        });
+        all.extend(decode("Pod", &pod));
     }
     Ok(all)
 }

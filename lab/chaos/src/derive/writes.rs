@@ -1,17 +1,18 @@
-//! `--write` and `--read`, as a `[[data]]` table without passwords.
+//! The user's commands, as `[[data]]` and `[[hook]]` tables without passwords.
 
 use std::{cmp::Reverse, collections::BTreeSet, sync::LazyLock};
 
 use regex::{Captures, Regex};
 use toml::{Table, Value};
+use trellis_cli_core::redact::MIN_VALUE_BYTES;
 use trellis_model::{AnyObject, k8s_openapi::api::core::v1::Secret};
 
 use crate::{
     Error, Result,
-    environment::credentials,
+    environment::{credentials, redaction},
     objects::{Metadata, Workload},
     report::printable,
-    scenario::{Survival, Variable},
+    scenario::{HookTime, Survival, Variable},
     workload::web,
 };
 
@@ -28,6 +29,7 @@ static CREDENTIAL: LazyLock<Regex> = LazyLock::new(|| {
         "--(?:password|pass|pw|token) +WORD",
         r#"(?: -u|--user)[ =]["']?[^\s:"']+:WORD"#,
         "(?:redis|valkey)-cli[^;|&]*? -a +WORD",
+        "operator unseal +(?:-[^ ]+ +)*WORD",
         "mosquitto_[a-z]+[^;|&]*? -P +WORD",
         "(?:mysql|mariadb) (?:[^;|&]*? )?-pWORD",
     ];
@@ -40,45 +42,79 @@ static CREDENTIAL: LazyLock<Regex> = LazyLock::new(|| {
 pub struct WriteCommands {
     /// Exits with 0 once the application has acknowledged the value.
     pub write: String,
-    /// Prints any text that has the saved values in it.
+    /// Prints any text that has the saved values in it, or only `$VALUE`.
     pub read: String,
-    /// The workload in whose image they run.
-    pub image_of: Option<String>,
 }
 
-impl WriteCommands {
-    /// `secrets` are those of the application, whose `workloads` are in `namespace` unless one is named.
-    pub(super) fn table(
-        &self,
-        namespace: &str,
-        workloads: &BTreeSet<Workload>,
-        secrets: &[AnyObject],
-    ) -> Result<Table> {
+/// What the user's commands run in.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum CommandImage {
+    /// It has busybox.
+    #[default]
+    Default,
+    /// The image of this name.
+    Named(String),
+    /// The image and the variables of this workload.
+    Of(String),
+}
+
+/// The surroundings of the user's commands.
+pub(super) struct Site<'a> {
+    pub image: &'a CommandImage,
+    /// Where they run, unless they take the image of a workload.
+    pub namespace: &'a str,
+    pub workloads: &'a BTreeSet<Workload>,
+    /// Those of the application.
+    pub secrets: &'a [AnyObject],
+}
+
+impl CommandImage {
+    /// The workload that it names.
+    pub(super) fn workload<'w>(&self, workloads: &'w BTreeSet<Workload>) -> Result<Option<&'w Workload>> {
+        let Self::Of(name) = self else { return Ok(None) };
+        let named: Vec<&Workload> = workloads.iter().filter(|one| Survival::names(name, one)).collect();
+        let [workload] = named[..] else {
+            let all = Vec::from_iter(workloads.iter().map(Survival::full_name)).join(", ");
+            let why = format!("{name:?} must name exactly one of the application's workloads: {all}");
+            return Err(Error::format("--image-of", printable(&why)));
+        };
+        Ok(Some(workload))
+    }
+}
+
+impl Site<'_> {
+    pub fn data_table(&self, commands: &WriteCommands) -> Result<Table> {
+        let mut table = self.table("", &[("write", &commands.write), ("read", &commands.read)])?;
+        table.insert("search".to_owned(), true.into());
+        Ok(table)
+    }
+
+    pub fn hook_table(&self, when: HookTime, command: &str) -> Result<Table> {
+        let mut table = self.table(&format!("{when} "), &[("command", command)])?;
+        table.insert("when".to_owned(), when.to_string().into());
+        Ok(table)
+    }
+
+    /// `prefix` keeps its variables apart from those of other tables.
+    fn table(&self, prefix: &str, commands: &[(&str, &str)]) -> Result<Table> {
         let mut table = Table::new();
-        let mut namespace = namespace;
-        if let Some(name) = &self.image_of {
-            let named: Vec<&Workload> = workloads.iter().filter(|one| Survival::names(name, one)).collect();
-            let [workload] = named[..] else {
-                let all = Vec::from_iter(workloads.iter().map(Survival::full_name)).join(", ");
-                let why = format!("{name:?} must name exactly one of the application's workloads: {all}");
-                return Err(Error::format("--image-of", printable(&why)));
-            };
-            namespace = &workload.namespace;
-            table.insert("image_of".to_owned(), Survival::full_name(workload).into());
-        } else {
-            table.insert("image".to_owned(), web::IMAGE.into());
-        }
-        let own =
-            secrets.iter().filter_map(AnyObject::downcast_ref::<Secret>).filter(|one| one.namespace() == namespace);
-        let mut references = References::new(own);
-        for (key, command) in [("write", &self.write), ("read", &self.read)] {
-            table.insert(key.to_owned(), vec!["sh".to_owned(), "-c".to_owned(), references.hide(command)].into());
+        let workload = self.image.workload(self.workloads)?;
+        let namespace = workload.map_or(self.namespace, |workload| &workload.namespace);
+        match (workload, self.image) {
+            (Some(workload), _) => table.insert("image_of".to_owned(), Survival::full_name(workload).into()),
+            (None, CommandImage::Named(image)) => table.insert("image".to_owned(), image.as_str().into()),
+            (None, _) => table.insert("image".to_owned(), web::IMAGE.into()),
+        };
+        let secrets = self.secrets.iter().filter_map(AnyObject::downcast_ref::<Secret>);
+        let mut references = References::new(secrets.filter(|one| one.namespace() == namespace));
+        prefix.clone_into(&mut references.prefix);
+        for (key, command) in commands {
+            table.insert((*key).to_owned(), vec!["sh".to_owned(), "-c".to_owned(), references.hide(command)].into());
         }
         if !references.env.is_empty() {
             table.insert("env".to_owned(), references.env.into());
         }
         table.insert("namespace".to_owned(), namespace.into());
-        table.insert("search".to_owned(), true.into());
         Ok(table)
     }
 }
@@ -90,6 +126,8 @@ struct References {
     /// In the order of their variables' numbers.
     hidden: Vec<String>,
     env: Table,
+    /// Of the names of the variables that the user must set for a repetition.
+    prefix: String,
 }
 
 impl References {
@@ -98,16 +136,19 @@ impl References {
         for secret in secrets {
             for (key, value) in secret.data.iter().flatten() {
                 let is_sensitive = SENSITIVE_KEYS.iter().any(|word| key.to_lowercase().contains(word));
-                if is_sensitive && value.0.len() >= MIN_SECRET_BYTES {
+                let text = String::from_utf8_lossy(&value.0);
+                // A mask in the report's scenario would break the command.
+                let is_masked = text.len() >= MIN_VALUE_BYTES && redaction::is_secret(&text);
+                if is_masked || (is_sensitive && text.len() >= MIN_SECRET_BYTES) {
                     let fields = [("secret", secret.name()), ("key", key)];
                     let reference = Table::from_iter(fields.map(|(field, text)| (field.to_owned(), text.into())));
-                    known.push((String::from_utf8_lossy(&value.0).into_owned(), Some(reference.into())));
+                    known.push((text.into_owned(), Some(reference.into())));
                 }
             }
         }
         known.extend(credentials::secrets(&[]).into_iter().map(|word| (word.to_owned(), None)));
         known.sort_by_key(|(value, _)| Reverse(value.len()));
-        Self { known, hidden: Vec::new(), env: Table::new() }
+        Self { known, hidden: Vec::new(), env: Table::new(), prefix: String::new() }
     }
 
     fn hide(&mut self, command: &str) -> String {
@@ -145,7 +186,7 @@ impl References {
             let source = of_secret.unwrap_or_else(|| {
                 let variable = match credentials::headers().find(|(_, own)| *own == value) {
                     Some((header, _)) => credentials::variable_for_header(header),
-                    None => Variable::for_words(&name),
+                    None => Variable::for_words(&format!("{}{name}", self.prefix)),
                 };
                 credentials::define(variable.clone(), value.to_owned());
                 variable.to_value()
@@ -176,6 +217,7 @@ mod tests {
             ),
             (r#"post '{"password": "hunter2"}'"#, r#"post '{"password": "$(SECRET_1)"}'"#),
             ("redis-cli -h db -a hunter2 SADD s $VALUE", "redis-cli -h db -a $(SECRET_1) SADD s $VALUE"),
+            ("vault operator unseal -address=x hunter2", "vault operator unseal -address=x $(SECRET_1)"),
             ("mosquitto_pub -P 'hunter2' -t $VALUE", "mosquitto_pub -P '$(SECRET_1)' -t $VALUE"),
             ("mysql -phunter2; curl -u ann:hunter2", "mysql -p$(SECRET_1); curl -u ann:$(SECRET_1)"),
             ("PGPASSWORD=$POSTGRES_PASSWORD psql é", "PGPASSWORD=$POSTGRES_PASSWORD psql é"),

@@ -11,7 +11,7 @@ use hyper::header::{self, HeaderName, HeaderValue};
 
 use crate::{
     Error, Result,
-    scenario::{Check, EnvValue, Probe, Request, Scenario, Variable},
+    scenario::{Check, EnvValue, Hook, Probe, Request, Scenario, Variable},
 };
 
 const MAX_HEADERS: usize = 32;
@@ -52,17 +52,26 @@ pub(crate) fn values_of_variables() -> Vec<String> {
     variables().values().cloned().collect()
 }
 
-/// The variables of the scenario's data checks.
-fn variables_of(scenario: &Scenario) -> impl Iterator<Item = &Variable> {
-    scenario.data.iter().flat_map(|check| check.env.values()).filter_map(|value| match value {
-        EnvValue::Variable(variable) => Some(variable),
-        EnvValue::Text(_) | EnvValue::Secret { .. } => None,
-    })
+/// The variables of the scenario's checks, data checks and hooks.
+fn variables_of(scenario: &Scenario) -> Vec<&Variable> {
+    let environments = scenario.data.iter().map(|check| &check.env).chain(scenario.hooks.iter().map(Hook::env));
+    let mut variables = Vec::new();
+    for value in environments.flat_map(BTreeMap::values) {
+        if let EnvValue::Variable(variable) = value {
+            variables.push(variable);
+        }
+    }
+    for check in &scenario.checks {
+        if let Probe::Request(Request { http: Some(http), .. }) = &check.probe {
+            variables.extend(http.variable_headers.iter().map(|(_, variable)| variable));
+        }
+    }
+    variables
 }
 
 /// Reads the variables that the scenario refers to. The first scenario with `[headers]` sets them for the process.
 pub(crate) fn load(scenario: &Scenario) -> Result<()> {
-    variables_of(scenario).try_for_each(|variable| value_of(variable).map(drop))?;
+    variables_of(scenario).into_iter().try_for_each(|variable| value_of(variable).map(drop))?;
     let is_given = |name: &str| HEADERS.get().is_some_and(|given| given.contains_key(&name.to_ascii_lowercase()));
     let mut lines = Vec::new();
     for (name, variable) in scenario.headers.iter().filter(|(name, _)| !is_given(name)) {
@@ -120,6 +129,10 @@ pub(crate) fn are_set() -> bool {
 pub(crate) fn add_to(request: &Request) -> Request {
     let mut request = request.clone();
     if let Some(http) = &mut request.http {
+        for (name, variable) in &http.variable_headers {
+            // `load` has refused a scenario whose variables are not set.
+            http.headers.insert(name.clone(), value_of(variable).unwrap_or_default());
+        }
         for (name, value) in headers() {
             http.headers.retain(|own, _| !own.eq_ignore_ascii_case(name));
             http.headers.insert(name.clone(), value.clone());

@@ -6,4 +6,5 @@ pub(crate) mod host_paths;
 pub(crate) mod ingress;
 pub(crate) mod members;
 pub(crate) mod mesh;
+pub(crate) mod redaction;
 pub(crate) mod timing;

@@ -4,15 +4,20 @@ use std::{
     collections::BTreeMap,
     fs,
     io::{self, BufWriter, Write},
-    os::unix::fs::lchown,
+    os::unix::fs::{DirBuilderExt, OpenOptionsExt, lchown},
     path::{Path, PathBuf},
+    sync::atomic::{AtomicU32, Ordering},
 };
 
+use super::masked::Masked;
 use crate::{
     Error, Result, Timing,
     backend::ChaosTarget,
     cluster::up::daemons_of,
-    environment::credentials,
+    environment::{
+        credentials,
+        redaction::{self, Shareable},
+    },
     report::{
         Report, SeedResult, Verdict,
         exploration::Exploration,
@@ -20,7 +25,11 @@ use crate::{
         html::{self, GENERATOR},
         junit, printable,
     },
-    scenario::{DataCheck, DataClient, EnvValue, Scenario, Variable, document::Document},
+    scenario::{
+        DataCheck, DataClient, EnvValue, Scenario, Variable,
+        document::{self, Document},
+        manifest,
+    },
     topology::Topology,
 };
 
@@ -32,6 +41,17 @@ const SCENARIO_HEADER: &str = "# The scenario of this report. Edit a copy, becau
 /// How much of a command shows what a variable in it stands for.
 const CONTEXT_BYTES: usize = 30;
 const POD_LOGS: &str = "logs/pods";
+
+static UMASK: AtomicU32 = AtomicU32::new(0);
+
+/// For a process that has replaced its user's umask. Reports still get that.
+pub fn set_report_umask(mask: u32) {
+    UMASK.store(mask, Ordering::Relaxed);
+}
+
+fn without_umask(mode: u32) -> u32 {
+    mode & !UMASK.load(Ordering::Relaxed)
+}
 
 /// Where each daemon's log ended when the test started.
 pub(crate) struct Logs(Vec<(String, String, u64)>);
@@ -50,6 +70,8 @@ impl Logs {
     }
 }
 
+type ReportFile = Masked<BufWriter<fs::File>>;
+
 pub(crate) struct ReportDirectory(PathBuf);
 
 impl ReportDirectory {
@@ -61,7 +83,11 @@ impl ReportDirectory {
         }
         let logs = path.join(POD_LOGS);
         let missing: Vec<&Path> = logs.ancestors().take_while(|p| !p.as_os_str().is_empty() && !p.exists()).collect();
-        fs::create_dir_all(&logs).map_err(Error::io(what.clone()))?;
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(without_umask(0o777))
+            .create(&logs)
+            .map_err(Error::io(what.clone()))?;
         missing.into_iter().for_each(give_to_caller);
         for file in [PAGE, JSON, JUNIT] {
             remove(&path.join(file)).map_err(Error::io(what.clone()))?;
@@ -74,6 +100,12 @@ impl ReportDirectory {
             }
         }
         Ok(Self(path.to_owned()))
+    }
+
+    /// The directory, if it was created for a report and has none.
+    pub fn unfinished(path: &Path) -> Option<Self> {
+        let was_created = !path.as_os_str().is_empty() && path.join(POD_LOGS).is_dir();
+        (was_created && !path.join(PAGE).exists()).then(|| Self(path.to_owned()))
     }
 
     pub fn write_seeds(&self, scenario: &str, verdict: Verdict, tally: &str, results: &[SeedResult]) -> Result<()> {
@@ -118,7 +150,7 @@ impl ReportDirectory {
 
     /// Saves the scenario that repeats the test. A file of the user's stays, and so does one that has this scenario already.
     pub fn write_scenario(&self, scenario: &Scenario, report: &Report, topology: &Topology) -> Result<()> {
-        let mut document = scenario.document.clone();
+        let Shareable { mut document, variables: new_variables } = Shareable::of(&scenario.document);
         if let Ok(seed) = i64::try_from(report.seed) {
             document.set("seed", seed);
         }
@@ -146,8 +178,13 @@ impl ReportDirectory {
         if report.context.is_none() && document.0.contains_key("manifests") {
             text += &format!("# In a new lab like this one, add: {}\n", fresh_flags(topology));
         }
+        if scenario.document.0.get("manifests").is_some_and(|all| document::strings(all).contains(&manifest::STDIN)) {
+            text += "# Pipe the same manifests to it.\n";
+        }
         let of_headers = headers.iter().map(|(name, variable)| (variable, format!("the value of the header {name}")));
-        let mut variables = BTreeMap::from_iter(scenario.data.iter().flat_map(describe_variables));
+        let hooks = Vec::from_iter(scenario.hooks.iter().map(|hook| hook.client(&hook.command)));
+        let mut variables = BTreeMap::from_iter(scenario.data.iter().chain(&hooks).flat_map(describe_variables));
+        variables.extend(new_variables.iter().map(|(variable, meaning)| (variable, meaning.clone())));
         variables.extend(of_headers);
         if !variables.is_empty() {
             text += "# First set these variables:\n";
@@ -173,7 +210,9 @@ fn fresh_flags(topology: &Topology) -> String {
 /// The variables of a data check, each with its place in the commands.
 fn describe_variables(check: &DataCheck) -> Vec<(&Variable, String)> {
     let commands = match &check.client {
-        DataClient::Commands(commands) => [&commands.write[..], &commands.read].concat().join(" "),
+        DataClient::Commands(commands) => {
+            [commands.setup.as_deref().unwrap_or_default(), &commands.write, &commands.read].concat().join(" ")
+        }
         DataClient::Process(_) | DataClient::Preset(_) => String::new(),
     };
     let mut described = Vec::new();
@@ -191,16 +230,20 @@ fn describe_variables(check: &DataCheck) -> Vec<(&Variable, String)> {
     described
 }
 
-/// Replaces a file, which then belongs to the user who ran the command.
+/// Replaces a file, which then belongs to the user who ran the command. Secrets' values are masked.
 pub(crate) fn write_file(path: &Path, content: impl AsRef<[u8]>) -> Result<()> {
     stream_file(path, |file| file.write_all(content.as_ref()))
 }
 
 /// For content that is too large to hold in memory a second time.
-pub(crate) fn stream_file(path: &Path, write: impl FnOnce(&mut BufWriter<fs::File>) -> io::Result<()>) -> Result<()> {
+pub(crate) fn stream_file(path: &Path, write: impl FnOnce(&mut ReportFile) -> io::Result<()>) -> Result<()> {
     // This runs as root, and must not write through a link.
-    let created = remove(path).and_then(|()| fs::File::create_new(path));
-    let written = created.map(BufWriter::new).and_then(|mut file| write(&mut file).and_then(|()| file.flush()));
+    let create = |()| fs::File::options().write(true).create_new(true).mode(without_umask(0o666)).open(path);
+    let written = remove(path).and_then(create).and_then(|file| {
+        let mut file = Masked::new(BufWriter::new(file), path, redaction::redactor());
+        write(&mut file)?;
+        file.finish()
+    });
     written.map_err(Error::io(path.display().to_string()))?;
     give_to_caller(path);
     Ok(())

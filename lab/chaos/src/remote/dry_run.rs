@@ -70,6 +70,9 @@ pub fn dry_run(
     let mut checks = checks(&adapt(context, scenario)?);
     if let Some(subject) = subject {
         checks.extend(subject.preview(context)?);
+        if !subject.hooks.is_empty() {
+            namespaces.iter().for_each(|namespace| needed.add_hooks(namespace));
+        }
         if subject.allow_writes && !subject.read_only {
             namespaces.iter().for_each(|namespace| needed.add_data_checks(namespace));
         }
@@ -133,6 +136,9 @@ fn checks(scenario: &Scenario) -> Vec<String> {
     }
     for check in &scenario.data {
         lines.push(format!("{:?}, which writes test data from a DaemonSet in {}", check.name, check.namespace));
+    }
+    for hook in &scenario.hooks {
+        lines.push(format!("the {} command, in a Pod in {}", hook.when, hook.namespace()));
     }
     lines
 }

@@ -81,7 +81,13 @@ impl Permissions {
             }
         }
         scenario.data.iter().for_each(|check| needed.add_data_checks(&check.namespace));
+        scenario.hooks.iter().for_each(|hook| needed.add_hooks(hook.namespace()));
         needed
+    }
+
+    pub fn add_hooks(&mut self, namespace: &str) {
+        self.add_data_checks(namespace);
+        self.add(namespace, "create delete", "pods");
     }
 
     pub fn add_data_checks(&mut self, namespace: &str) {

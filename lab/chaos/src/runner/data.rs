@@ -45,7 +45,7 @@ impl Runner<'_> {
         self.refuse_broken_clients()
     }
 
-    fn refuse_broken_clients(&self) -> Result<()> {
+    pub(super) fn refuse_broken_clients(&self) -> Result<()> {
         self.data.stages().into_iter().try_for_each(|(check, stage)| match stage {
             Stage::Broken(why) => Err(Error::format(format!("data check {:?}", check.name), printable(&why))),
             _ => Ok(()),

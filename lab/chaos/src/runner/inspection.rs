@@ -59,6 +59,20 @@ pub(crate) fn with_application<I, T>(
     result
 }
 
+impl Runner<'_> {
+    /// Returns the objects from before the deployment.
+    fn bring_up(&mut self, application: &mut Application<'_>) -> Result<Objects> {
+        faults::heal_all(self.lab)?;
+        self.wait_for_nodes()?;
+        let older = self.observed.lock().history.objects.clone();
+        application.deploy()?;
+        self.find_namespaces()?;
+        self.run_before_hooks()?;
+        self.wait_until_healthy()?;
+        Ok(older)
+    }
+}
+
 impl<'a> Inspector<'a> {
     fn deploy(
         lab: &'a dyn ChaosTarget,
@@ -69,14 +83,10 @@ impl<'a> Inspector<'a> {
     ) -> Result<Self> {
         let mut runner = Runner::new(lab, scenario, options)?;
         runner.progress.done("examining the application");
-        faults::heal_all(lab)?;
-        runner.wait_for_nodes()?;
-        let older = runner.observed.lock().history.objects.clone();
-        application.deploy()?;
         runner.namespaces.extend(namespace.map(str::to_owned));
-        runner.find_namespaces()?;
-        runner.wait_until_healthy()?;
+        let older = runner.bring_up(application).inspect_err(|error| runner.report_failed_setup(error, options))?;
         let objects = list_objects(lab, &runner.api)?;
+        runner.learn_secrets();
         runner.progress.finish();
         Ok(Self { runner, options, objects, older })
     }
@@ -96,9 +106,14 @@ impl<'a> Inspector<'a> {
         calls
     }
 
-    /// The Secrets that the workloads' variables come from.
+    /// The Secrets of the workloads' Namespaces, or at least those that their variables come from.
     pub fn secrets(&self, workloads: &BTreeSet<Workload>) -> Vec<AnyObject> {
-        self.runner.secrets_of(workloads.iter().filter_map(|one| objects::ready_pods(&self.objects, one).next()))
+        let pods = workloads.iter().filter_map(|one| objects::ready_pods(&self.objects, one).next());
+        let mut secrets = self.runner.secrets_of(pods);
+        for namespace in BTreeSet::from_iter(workloads.iter().map(|one| &one.namespace)) {
+            secrets.extend(self.runner.api.list_any(Resource::Secret, namespace, "").unwrap_or_default());
+        }
+        secrets
     }
 
     /// Sends the request from the first node.

@@ -14,7 +14,10 @@ use crate::{
     },
     clock::Seconds,
     diagnostics::{Origin, events, unready},
-    environment::{credentials, mesh},
+    environment::{
+        mesh,
+        redaction::{self, Shareable},
+    },
     history::History,
     impact::Impact,
     objects::PodState,
@@ -238,17 +241,27 @@ impl Runner<'_> {
             let is_suspect = failed.iter().any(|dependencies| dependencies.contains(&impact.workload));
             self.scope.application.contains(&impact.workload).then_some(u8::from(!is_suspect))
         };
-        let recording = recording::of_run(&self.scenario.document, &report.faults, self.lab.topology(), rank);
+        let recording = recording::of_run(
+            &Shareable::of(&self.scenario.document).document,
+            &report.faults,
+            self.lab.topology(),
+            rank,
+        );
         Recording { failures: report.failures(), ..recording }
     }
 
     fn add_logs_and_events(&mut self, run: &mut Run) -> Result<()> {
         self.progress.now("collecting Events and logs");
-        let (origin, mut secrets) = (Origin::of(&self.clock), credentials::secrets(&self.scenario.checks));
-        let passwords = credentials::values_of_variables();
-        secrets.extend(passwords.iter().map(String::as_str).filter(|one| one.len() >= credentials::MIN_SECRET_BYTES));
+        self.learn_secrets();
+        let origin = Origin::of(&self.clock);
+        let redactor = redaction::redactor();
         for mut log in self.pod_logs.take().into_iter().flat_map(|logs| logs.finish(self.runtime.handle(), origin)) {
-            let lines = log.lines.drain(..).map(|(at, line)| (at, credentials::redact(&line, &secrets))).collect();
+            // A line may have been cut short within a value, which the writer of the files could not tell.
+            let mut lines = Vec::from_iter(log.lines.drain(..).map(|(at, line)| (at, redactor.redact(&line).into())));
+            if let Some(name) = redaction::unread_secret(&log.namespace) {
+                lines =
+                    vec![(0.0, format!("The log is left out, because Secret {name} could not be read to mask it."))];
+            }
             run.pod_logs.push((log, lines));
         }
         let all = self.api.list("", "")?;
@@ -256,7 +269,7 @@ impl Runner<'_> {
         Ok(())
     }
 
-    fn diagnose(&self) -> Vec<Diagnosis> {
+    pub(super) fn diagnose(&self) -> Vec<Diagnosis> {
         let problems = convergence::workload_problems(&self.watched(&self.observed.lock().history.objects));
         let workloads: Vec<_> = problems.into_iter().map(|(workload, _)| workload).collect();
         let Ok(api) = self.api.lab_api() else { return Vec::new() };

@@ -1,6 +1,8 @@
 //! Runs one test: set up, inject the faults, heal, judge, clean up.
 
 mod data;
+mod failed_setup;
+mod hooks;
 mod injection;
 mod inspection;
 mod judgement;
@@ -25,6 +27,7 @@ use std::{
 use tokio::runtime::Runtime;
 use trellis_lab_core::base::concurrency::threaded_runtime;
 
+pub use self::failed_setup::report_error;
 pub(crate) use self::inspection::Trial;
 pub(crate) use self::{
     inspection::{Inspector, list_objects, with_application},
@@ -141,6 +144,7 @@ pub(crate) fn run_planned(
         runner.callers.lock().finish();
         runner.traffic.stop();
         runner.data.stop();
+        runner.report_failed_setup(&error, options);
         // Setup restarts nodes to give them disks.
         let _ = faults::heal_all(lab);
         runner.clean_up(options.keep);

@@ -14,6 +14,7 @@ use super::Runner;
 use crate::{
     Result,
     admission::guard,
+    application::sources,
     data,
     dependencies::{self, Dependencies, Graph},
     environment::{host_paths, ingress},
@@ -24,7 +25,7 @@ use crate::{
     survival::{Rules, Volumes},
 };
 
-/// Only the start of a manifest or a script is searched for names.
+/// Only the start of a script is searched for names.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
 #[derive(Default)]
@@ -74,9 +75,8 @@ impl Runner<'_> {
         if !scenario.resilience || scenario.cluster_checks {
             return Ok(());
         }
-        for path in &scenario.manifests {
-            let names = manifest::read(path)?.into_iter().map(|object| manifest::name_of(&object));
-            self.namespaces.extend(names.map(|one| if one.kind == "Namespace" { one.name } else { one.namespace }));
+        for object in sources::objects(scenario)?.iter().map(manifest::name_of) {
+            self.namespaces.insert(if object.kind == "Namespace" { object.name } else { object.namespace });
         }
         let graph = Graph(self.observed.lock().history.objects.clone());
         let tables = ["check", "data"].into_iter().filter_map(|key| scenario.document.0.get(key));
@@ -118,9 +118,9 @@ impl Runner<'_> {
         };
         let checks: Vec<Dependencies> = scenario.checks.iter().map(|check| of_probe(&check.probe)).collect();
 
-        let manifests: Vec<String> = scenario.manifests.iter().filter_map(|path| read_text(path)).collect();
+        let manifests = sources::objects(scenario)?;
         let data = scenario.document.0.get("data").map(document::strings).unwrap_or_default();
-        let mut application = graph.of_texts(manifests.iter().map(String::as_str).chain(data)).into_all();
+        let mut application = graph.of_texts(sources::strings(&manifests).into_iter().chain(data)).into_all();
         application.extend(checks.iter().cloned().flat_map(Dependencies::into_all));
         if let Some(survival) = scenario.survival.as_ref().filter(|survival| !survival.workloads.is_empty()) {
             // A word of a manifest may be the name of an unrelated workload.

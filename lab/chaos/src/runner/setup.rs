@@ -48,6 +48,7 @@ impl Runner<'_> {
             Ok(_) => Ok(()),
             Err(error) => Err(error.to_string()),
         })?;
+        self.run_before_hooks()?;
         if scenario.cluster_checks {
             self.api.apply(decode::<Namespace>(&json!({"metadata": {"name": NAMESPACE}}))?)?;
             canary::deploy(&self.api)?;
@@ -65,6 +66,8 @@ impl Runner<'_> {
             self.traffic.all_pass()?;
             if scenario.cluster_checks { self.traffic.recorded.lock().canaries.working() } else { Ok(()) }
         })?;
+        self.learn_secrets();
+        self.check_return_hooks()?;
         self.start_data_checks()?;
         self.wait_until_healthy()?;
         self.scope = self.find_scope()?;

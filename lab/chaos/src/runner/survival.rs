@@ -75,6 +75,7 @@ impl Runner<'_> {
         self.begin_wait();
         loop {
             interrupt::check()?;
+            self.refuse_broken_clients()?;
             self.record_fates(record);
             let deadline = self.faults[record].start + self.longest_kill(survival, record).as_secs_f64();
             let may_wait = survival.wait && !self.faults[record].lost_quorum && self.clock.now() < deadline;

@@ -11,6 +11,7 @@ mod chaos;
 mod chaos_context;
 mod chaos_data;
 mod chaos_faults;
+mod chaos_inputs;
 mod chaos_network;
 mod chaos_reports;
 mod chaos_writes;
@@ -151,6 +152,7 @@ const MODULES: &[&[Scenario]] = &[
     chaos_faults::SCENARIOS,
     chaos_network::SCENARIOS,
     chaos_data::SCENARIOS,
+    chaos_inputs::SCENARIOS,
     chaos_writes::SCENARIOS,
     node_timing::SCENARIOS,
     rejoin::SCENARIOS,

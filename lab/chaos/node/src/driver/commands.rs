@@ -12,6 +12,7 @@ pub(super) async fn execute(pipe: &mut Pipe, action: &Action, key: Option<u32>) 
         Action::Setup => format!("setup {key}\n"),
         Action::Write { value } => format!("write {key} {value}\n"),
         Action::Read => format!("read {key}\n"),
+        Action::Lookup { value } => format!("read {key} {value}\n"),
         Action::Delete { value } => format!("delete {key} {value}\n"),
         other => return Err(unsupported(other)),
     };

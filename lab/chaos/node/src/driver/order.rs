@@ -30,6 +30,10 @@ pub enum Action {
         value: Payload,
     },
     Read,
+    /// Of one value. Only commands get it.
+    Lookup {
+        value: Payload,
+    },
     Delete {
         value: Payload,
     },
@@ -51,7 +55,7 @@ pub enum Action {
 impl Action {
     pub fn enlarge(&mut self, size: usize) {
         match self {
-            Self::Write { value } | Self::Delete { value } => value.enlarge(size),
+            Self::Write { value } | Self::Lookup { value } | Self::Delete { value } => value.enlarge(size),
             Self::CompareAndSet { expected, value } => {
                 expected.enlarge(size);
                 value.enlarge(size);

@@ -108,7 +108,7 @@ impl Redis {
                 }
                 Ok(Output::default())
             }
-            (Action::Txn { .. } | Action::Abandon, _) => Err(unsupported(action)),
+            (Action::Txn { .. } | Action::Lookup { .. } | Action::Abandon, _) => Err(unsupported(action)),
         }
     }
 

@@ -138,7 +138,7 @@ pub(super) struct CheckTable {
     ca: Option<Spanned<PathBuf>>,
     insecure: Option<Spanned<bool>>,
     method: Option<Spanned<String>>,
-    headers: Option<Spanned<BTreeMap<String, String>>>,
+    headers: Option<Spanned<BTreeMap<String, Header>>>,
     body: Option<Spanned<String>>,
     status: Option<Spanned<u16>>,
     redirect: Option<Spanned<Redirect>>,
@@ -158,6 +158,13 @@ pub(super) struct CheckTable {
     max_outage: Option<Spanned<Time>>,
     min_success: Option<Spanned<f64>>,
     latency_p99: Option<Spanned<Time>>,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "a string or { variable = \"TRELLIS_NAME\" }")]
+enum Header {
+    Text(String),
+    Variable(super::Variable),
 }
 
 #[derive(Deserialize)]
@@ -310,7 +317,15 @@ impl Source<'_> {
             if headers.get_ref().len() > MAX_HEADERS {
                 return Err(self.error(headers.span(), format!("a request can have at most {MAX_HEADERS} headers")));
             }
-            for (name, value) in headers.get_ref() {
+            let mut variables = Vec::new();
+            for (name, header) in headers.get_ref() {
+                let value = match header {
+                    Header::Text(text) => http.headers.entry(name.clone()).or_insert(text.clone()).as_str(),
+                    Header::Variable(variable) => {
+                        variables.push((name.clone(), variable.clone()));
+                        ""
+                    }
+                };
                 let (Ok(parsed), Ok(_)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) else {
                     return Err(self.error(headers.span(), format!("header {name:?} has an invalid name or value")));
                 };
@@ -321,7 +336,7 @@ impl Source<'_> {
                     return Err(self.error(headers.span(), format!("header {name:?} is set from the body")));
                 }
             }
-            http.headers = headers.get_ref().clone();
+            http.variable_headers = variables.into();
         }
         http.redirect = value(&table.redirect);
         http.contains = value(&table.contains);

@@ -1,5 +1,6 @@
 //! The `[[data]]` table.
 
+pub(super) mod hook;
 pub(super) mod preset;
 pub(super) mod url;
 mod workload;
@@ -156,13 +157,19 @@ impl DataCheck {
         matches!(self.client, DataClient::Commands(Commands { search: true, .. }))
     }
 
+    /// Whether `read` looks up one value, instead of listing all.
+    pub fn looks_up_values(&self) -> bool {
+        let DataClient::Commands(Commands { search: true, read, .. }) = &self.client else { return false };
+        read.iter().any(|word| ["$VALUE", "${VALUE", "$(VALUE)"].iter().any(|form| word.contains(form)))
+    }
+
     /// The name as it appears in file names and in the presets' keys.
     pub fn slug(&self) -> String {
         self.name.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-")
     }
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct DataTable {
     name: Option<Spanned<String>>,

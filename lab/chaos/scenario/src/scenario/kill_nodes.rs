@@ -7,6 +7,7 @@ use toml::{Table, Value};
 use super::{
     DEFAULT_CONVERGENCE, DEFAULT_DURATION, MAX_FAULTS, Request, Scenario, Survival,
     document::{Document, duration_value},
+    manifest::DEPLOYMENT_KEYS,
     or_default,
 };
 use crate::{Error, Result, topology::Topology};
@@ -24,6 +25,8 @@ pub struct KillNodes {
     pub checks: Vec<Table>,
     /// One `[[data]]` table each.
     pub data: Vec<Table>,
+    /// One `[[hook]]` table each.
+    pub hooks: Vec<Table>,
     /// The number of kills.
     pub rounds: Option<u32>,
     /// How long a node stays off.
@@ -85,7 +88,7 @@ impl KillNodes {
         fault.insert("count".to_owned(), Value::Integer(rounds.into()));
 
         let mut document = self.deployment;
-        document.0.retain(|key, _| matches!(key, "manifests" | "images"));
+        document.0.retain(|key, _| DEPLOYMENT_KEYS.contains(&key));
         let at_least = if waits { "at least " } else { "" };
         document.set("description", format!("Kills one node at a time, for {at_least}{down:?} each."));
         if let Some(survival) = self.survival
@@ -96,7 +99,7 @@ impl KillNodes {
         document.set("fault", vec![fault]);
         document
             .set("expect", durations(&[("max_outage", self.max_outage), ("converge_within", self.converge_within)]));
-        for (key, tables) in [("check", checks), ("data", self.data)] {
+        for (key, tables) in [("check", checks), ("data", self.data), ("hook", self.hooks)] {
             if !tables.is_empty() {
                 document.set(key, tables);
             }

@@ -1,30 +1,30 @@
-//! Reads manifests with the encodings and limits of `trellis apply`.
+//! Where a scenario's objects come from.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
-use trellis_lab_core::base::text_file;
-use trellis_model::yaml::{Reader, compose};
+use toml::Spanned;
 
-use crate::{Error, Result, objects::Workload};
+use super::source::Source;
+use crate::{Result, objects::Workload};
 
-const MAX_MEBIBYTES: u64 = 64;
+/// Among a scenario's `manifests`, it stands for standard input.
+pub const STDIN: &str = "-";
+/// The fields of a scenario that say what to deploy.
+pub const DEPLOYMENT_KEYS: [&str; 4] = ["manifests", "values", "namespace", "images"];
 
-/// The file's objects, with lists replaced by their items.
-pub fn read(path: &Path) -> Result<Vec<Value>> {
-    let mut objects = Vec::new();
-    for document in Reader::default().documents(&text_file::read_up_to(path, MAX_MEBIBYTES)?) {
-        let document = document.map_err(|error| Error::format(path.display(), error))?;
-        compose::reject(&document.value).map_err(|error| Error::format(path.display(), error))?;
-        flatten(document.value, &mut objects);
-    }
-    Ok(objects)
-}
-
-fn flatten(mut document: Value, objects: &mut Vec<Value>) {
-    match document.get_mut("items") {
-        Some(Value::Array(items)) => items.drain(..).for_each(|item| flatten(item, objects)),
-        _ => objects.push(document),
+impl Source<'_> {
+    /// A file, a directory, or standard input.
+    pub(super) fn manifest(&self, name: &Spanned<PathBuf>) -> Result<PathBuf> {
+        if name.get_ref() == Path::new(STDIN) {
+            return Ok(STDIN.into());
+        }
+        let path = self.directory.join(name.get_ref());
+        if path.exists() {
+            Ok(path)
+        } else {
+            Err(self.error(name.span(), format!("{path:?} is not a file or directory")))
+        }
     }
 }
 

@@ -23,6 +23,7 @@ use trellis_lab_model::check::IN_FLIGHT_WINDOW;
 pub use trellis_lab_model::check::{CheckKind, CheckSpec, Sender};
 use trellis_proto::patience::stretched;
 
+pub use self::data::hook::{Hook, HookTime};
 pub use self::data::parse_data_check;
 pub use self::data::url::data_table;
 pub use self::data::{
@@ -71,7 +72,12 @@ pub struct Scenario {
     pub description: String,
     pub seed: Option<u64>,
     pub manifests: Vec<PathBuf>,
+    /// For the charts among the manifests.
+    pub values: Vec<PathBuf>,
+    /// For the manifests' objects that name none.
+    pub namespace: Option<String>,
     pub images: Vec<PathBuf>,
+    pub hooks: Vec<Hook>,
     /// For the requests of all checks, by their names.
     pub headers: BTreeMap<String, Variable>,
     pub checks: Vec<Check>,
@@ -100,22 +106,21 @@ impl Scenario {
         self.document.expect("cluster_checks", false);
     }
 
+    /// Without what only a deployment needs. The document keeps that, for a later run.
+    #[must_use]
+    pub fn already_deployed(mut self) -> Self {
+        self.manifests.clear();
+        self.images.clear();
+        self.hooks.retain(|hook| hook.when != HookTime::Before);
+        self
+    }
+
     /// For each sender, so that a test of resilience is no load test. Retries of an error are measured at the full rate.
     pub fn max_in_flight(&self, check: &Check, nodes: usize) -> Option<usize> {
         let counts_retries = |one: &Fault| matches!(&one.action, Action::Http { fault, .. } if fault.delay.is_none());
         let limit = IN_FLIGHT_WINDOW.as_millis().div_ceil(check.spec().round(nodes).as_millis());
         let limit = limit.max(MIN_IN_FLIGHT.div_ceil(nodes.max(1) as u128));
         limit.try_into().ok().filter(|_| self.resilience && !self.faults.iter().any(counts_retries))
-    }
-
-    /// Checks the syntax of the manifests, which a test reads only when it applies them.
-    pub fn check_manifests(&self) -> crate::Result<()> {
-        for path in &self.manifests {
-            if manifest::read(path)?.is_empty() {
-                return Err(crate::Error::format(path.display(), "it has no object"));
-            }
-        }
-        Ok(())
     }
 
     fn validate_size(&self) -> Result<(), String> {

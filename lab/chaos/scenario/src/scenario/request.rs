@@ -23,6 +23,9 @@ pub struct Http {
     /// Without it, GET.
     pub method: Option<String>,
     pub headers: BTreeMap<String, String>,
+    /// The runner adds them to `headers`.
+    #[serde(skip)]
+    pub variable_headers: Box<[(String, super::Variable)]>,
     pub body: Option<String>,
     /// Without it, 200 to 399 are successes.
     pub status: Option<u16>,

@@ -70,6 +70,9 @@ supervise() {
 }
 
 case $1 in
+setup)
+    do_setup </dev/null
+    ;;
 offer)
     exec 3<&0
     echo "$_token"

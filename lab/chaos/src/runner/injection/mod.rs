@@ -107,7 +107,9 @@ impl<'a> Runner<'a> {
             self.sleep_until(stretched(LEAD_IN).as_secs_f64(), &mut Batch::default())?;
         }
         for overlapping in [timed].into_iter().filter(|timed| !timed.is_empty()).chain(random.chunks(1)) {
+            let departure = self.departure();
             let mut batch = self.run_batch(overlapping, &mut selector, steps.len())?;
+            self.run_return_hooks(&departure)?;
             self.converge()?;
             // Proving only now keeps the proofs out of the measured time until convergence.
             (0..batch.running.len()).try_for_each(|index| self.require_proof(&mut batch, index))?;

@@ -82,13 +82,11 @@ pub(super) struct Surroundings<'a> {
     pub older: &'a Objects,
     pub topology: &'a Topology,
     pub seed: u64,
-    pub read_only: bool,
 }
 
 impl Checklist {
     pub fn plan(derived: &Derived, surroundings: &Surroundings<'_>, settings: &Explore) -> Self {
-        let (Surroundings { graph, older, topology, seed, read_only, .. }, scenario) =
-            (surroundings, &derived.scenario);
+        let (Surroundings { graph, older, topology, seed, .. }, scenario) = (surroundings, &derived.scenario);
         let (mut list, mut rng) = (Self::default(), StdRng::seed_from_u64(*seed));
         let mut components = Component::all(&graph.0, &derived.workloads, &BTreeSet::new());
         components.shuffle(&mut rng);
@@ -108,14 +106,14 @@ impl Checklist {
         for mut component in components.clone() {
             let workload = component.workload.clone();
             let is_protected = !settings.destructive && older.pods().any(|pod| Workload::of(pod) == workload);
-            if is_protected && *read_only {
+            if is_protected {
                 list.protected.extend(objects::ready_pods(&graph.0, &workload).cloned());
             }
             let shares_volume = !settings.destructive && component.shares_volume_with_replacement(&graph.0);
             let risk = if shares_volume && !component.is_recreated(&graph.0) {
                 Some("the old and the new Pod would write to one volume")
-            } else if is_protected && *read_only && component.has_writable_files(&graph.0) {
-                Some("--read-only keeps the files in its containers")
+            } else if is_protected && component.has_writable_files(&graph.0) {
+                Some("the files in its containers would be deleted with the Pods")
             } else {
                 (is_protected && component.has_volatile_data(&graph.0))
                     .then_some("its data would be deleted with the Pods")

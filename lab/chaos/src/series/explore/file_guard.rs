@@ -1,6 +1,8 @@
-//! `--read-only`: a fault can make any container crash or fail its liveness probe, which discards its own files.
+//! Protects an application that the test did not deploy. A fault can make any container crash or fail its liveness
+//! probe, which discards its own files.
 
 use std::{
+    collections::BTreeSet,
     fs::{DirBuilder, File},
     io::{self, Write},
     os::unix::fs::DirBuilderExt,
@@ -13,8 +15,9 @@ use trellis_model::{conditions, k8s_openapi::api::core::v1::Pod};
 use crate::{
     Error, Result,
     backend::ChaosTarget,
+    dependencies::belongs_to_test,
     helper::{Helper, Request},
-    objects::{self, Metadata},
+    objects::{self, Metadata, Objects, Workload},
 };
 
 /// A Pod that became Ready later than this may have served before.
@@ -31,7 +34,7 @@ impl<'a> FileGuard<'a> {
         let mut helper = Helper::start(lab, objects::node_of(pod))?;
         let request = Request::WatchFiles { pod_uid: pod.uid().to_owned(), since: end_of_startup(pod) };
         let Some(file) = helper.call::<Option<String>>(&request)? else { return Ok(Self { pod, helper }) };
-        let how = "move the file to a volume, or leave out --read-only";
+        let how = "move the file to a volume, or pass --destructive";
         Err(Error::lacking(format!("Pod {} would lose {file:?} if the fault made it restart", pod.name()), how))
     }
 
@@ -47,6 +50,13 @@ impl<'a> FileGuard<'a> {
         }
         result
     }
+}
+
+/// For a search whose schedules cut the power of any node. Fails if a Pod of these workloads has a file to lose.
+pub(super) fn refuse_losses(lab: &dyn ChaosTarget, all: &Objects, protected: &BTreeSet<Workload>) -> Result<()> {
+    let is_in_reach = |pod: &&Pod| lab.topology().node(objects::node_of(pod)).is_ok() && !belongs_to_test(pod);
+    let mut pods = protected.iter().flat_map(|workload| objects::ready_pods(all, workload)).filter(is_in_reach);
+    pods.try_for_each(|pod| FileGuard::start(lab, pod).map(drop))
 }
 
 fn append(directory: &Path, relative: &Path, chunk: &str) -> io::Result<()> {

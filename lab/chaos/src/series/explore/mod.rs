@@ -20,13 +20,19 @@ use std::{
     time::{Duration, Instant},
 };
 
+use trellis_model::k8s_openapi::api::core::v1::Pod;
+
 use self::{
     planner::{Planner, Schedule},
     survey::Component,
 };
 use super::{EarlierRun, Shrink, Venue, shrink};
 use crate::{
-    Options, Report, Result, Verdict, interrupt,
+    Options, Report, Result, Verdict,
+    cluster::Client,
+    environment::redaction::Shareable,
+    interrupt,
+    objects::Workload,
     output::{
         console::say,
         report_directory::{ReportDirectory, write_file},
@@ -77,6 +83,9 @@ struct Search<'a> {
     /// The kinds of fault that were injected.
     tried: BTreeSet<FaultKind>,
     first_failure: Option<FailedRun>,
+    /// The workloads that must not lose a file, because they were there before the search. Only the first run
+    /// looks for such files: later ones are the test's.
+    protected: BTreeSet<Workload>,
     result: Exploration,
 }
 
@@ -137,7 +146,13 @@ impl Explore {
         let (directory, result) = self.prepare(base, options)?;
         let planner = Planner::new(base, venue.topology(), result.seed, self);
         let (schedule, tried, first_failure) = Default::default();
-        let mut search = Search { venue, base, options, planner, schedule, tried, first_failure, result };
+        let protected = match venue {
+            Venue::Existing(lab) if !self.destructive => {
+                Client::open(*lab)?.list::<Pod>("", "")?.iter().map(Workload::of).collect()
+            }
+            _ => BTreeSet::new(),
+        };
+        let mut search = Search { venue, base, options, planner, schedule, tried, first_failure, protected, result };
         search.run(self)?;
         let (not_covered, never_tried) = (search.planner.omissions(), search.planner.untried(&search.tried));
         let mut result = Exploration { not_covered, never_tried, ..search.result };
@@ -196,6 +211,7 @@ impl Search<'_> {
         let mut name = String::new();
         let report = self.venue.with_lab(&options, |lab, options| {
             runner::run_planned(lab, self.base, options, |Deployed { objects, application, checked, accepts }| {
+                file_guard::refuse_losses(lab, objects, &std::mem::take(&mut self.protected))?;
                 let schedule = match &self.schedule {
                     Some(repeated) => repeated.clone(),
                     None => {
@@ -223,7 +239,7 @@ impl Search<'_> {
 }
 
 fn write_schedule(path: &Path, schedule: &Schedule, seed: u64) -> Result<()> {
-    let mut document = schedule.scenario.document.clone();
+    let mut document = Shareable::of(&schedule.scenario.document).document;
     // TOML has no larger integers.
     if let Ok(seed) = i64::try_from(seed) {
         document.set("seed", seed);

@@ -157,7 +157,7 @@ fn a_scenario_needs_checks_and_pods_and_no_faults() {
 }
 
 /// The checklist for `web`, which the scenario checks, and `db`, which nothing does. Also its text for `chaos init`.
-fn checklist(volume: &Value, existed: bool, read_only: bool) -> (checklist::Checklist, String) {
+fn checklist(volume: &Value, existed: bool) -> (checklist::Checklist, String) {
     let (mut web, mut db, mut service) =
         (fixtures::pod("web-1", "n1"), database(&["n2"]).remove(0), fixtures::service());
     web["spec"]["volumes"] = json!([volume]);
@@ -178,14 +178,8 @@ fn checklist(volume: &Value, existed: bool, read_only: bool) -> (checklist::Chec
         health_only: [].into(),
     };
     let older = if existed { graph.0.clone() } else { Objects::default() };
-    let surroundings = checklist::Surroundings {
-        graph,
-        calls: Default::default(),
-        older: &older,
-        topology: &topology,
-        seed: 1,
-        read_only,
-    };
+    let surroundings =
+        checklist::Surroundings { graph, calls: Default::default(), older: &older, topology: &topology, seed: 1 };
     let list = checklist::Checklist::plan(&derived, &surroundings, &Explore::new(Duration::ZERO, PathBuf::new()));
     let text = tour::scenario_text(&derived, &list);
     (list, text)
@@ -193,7 +187,7 @@ fn checklist(volume: &Value, existed: bool, read_only: bool) -> (checklist::Chec
 
 #[test]
 fn a_checklist_is_a_valid_scenario_and_names_what_it_leaves_out() {
-    let (_, text) = checklist(&json!({}), true, false);
+    let (_, text) = checklist(&json!({}), false);
     let scenario = Scenario::parse(&text, "init".as_ref(), &Topology::simple("lab", 1, 1).unwrap()).unwrap();
     let kinds = Vec::from_iter(scenario.faults.iter().map(|fault| fault.action.kind().to_string()));
     assert_eq!(kinds, ["reset", "http", "http", "http", "rolling-restart"]);
@@ -204,11 +198,11 @@ fn a_checklist_is_a_valid_scenario_and_names_what_it_leaves_out() {
 #[test]
 fn a_checklist_replaces_no_pod_whose_data_is_at_risk() {
     let replaces = |source: &str, existed| {
-        let (list, text) = checklist(&json!({"name": "data", source: {}}), existed, false);
+        let (list, text) = checklist(&json!({"name": "data", source: {}}), existed);
         text.contains("rolling-restart") || list.replaceable.iter().any(|workload| workload.name == "web")
     };
-    let (list, text) = checklist(&json!({}), true, true);
+    let (list, text) = checklist(&json!({}), true);
     assert!(list.replaceable.is_empty() && !text.contains("rolling-restart"), "{text}");
-    assert!(replaces("configMap", true) && replaces("emptyDir", false));
+    assert!(replaces("configMap", false) && replaces("emptyDir", false));
     assert!(!replaces("emptyDir", true) && !replaces("persistentVolumeClaim", false));
 }

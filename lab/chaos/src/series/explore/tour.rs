@@ -29,7 +29,7 @@ use crate::{
     environment::credentials,
     faults, interrupt,
     objects::{Metadata, Workload},
-    output::console::say,
+    output::{console::say, report_directory::ReportDirectory},
     record::Contact,
     report::{
         exploration::{Exploration, ExploredRun, Omission},
@@ -37,7 +37,7 @@ use crate::{
     },
     resilience::{self, Attempts, Weakness},
     runner::{self, Inspector},
-    scenario::{Scenario, document::Document},
+    scenario::{Scenario, document::Document, manifest::DEPLOYMENT_KEYS},
     series::Venue,
 };
 
@@ -54,6 +54,8 @@ impl Explore {
         options: &Options,
         out: &mut dyn Write,
     ) -> Result<Verdict> {
+        // If the manifests cannot be read, no earlier verdict may remain.
+        ReportDirectory::create(&options.report)?;
         self.tour(venue, &subject.deployment(venue.topology())?, Some(subject), options, out)
     }
 
@@ -129,9 +131,8 @@ impl Explore {
                 }
             }
         };
-        let read_only = subject.is_some_and(|subject| subject.read_only);
         let calls = inspector.call_graph(if subject.is_some() { &derived.workloads } else { &covered });
-        let surroundings = Surroundings { graph, calls, older: &inspector.older, topology, seed, read_only };
+        let surroundings = Surroundings { graph, calls, older: &inspector.older, topology, seed };
         let list = Checklist::plan(&derived, &surroundings, self);
         if list.items.is_empty() {
             let reasons: String =
@@ -252,8 +253,7 @@ impl Tour<'_> {
         document.set("fault", faults);
         document.set("data", item.data.clone());
         // The application is deployed already. The document still names its files, for a later run.
-        let scenario =
-            Scenario { manifests: Vec::new(), images: Vec::new(), ..document.generated(self.lab.topology())? };
+        let scenario = document.generated(self.lab.topology())?.already_deployed();
         Ok(Schedule { name: item.name.clone(), scenario })
     }
 
@@ -399,7 +399,7 @@ pub(super) fn scenario_text(derived: &Derived, list: &Checklist) -> String {
         document.to_toml().trim_start().to_owned()
     };
     let mut head = derived.scenario.document.clone();
-    head.0.retain(|key, _| matches!(key, "name" | "manifests" | "images"));
+    head.0.retain(|key, _| key == "name" || DEPLOYMENT_KEYS.contains(&key));
     head.set("shuffle", false);
     let mut text =
         comment("`trellis-lab chaos run FILE` injects the faults below. `chaos explore FILE` chooses them again.");
