@@ -23,7 +23,7 @@ use std::cell::RefCell;
 use std::net::Ipv4Addr;
 use std::rc::Rc;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::task::{LocalSet, spawn_local};
 
@@ -97,10 +97,6 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
         }
     };
     LocalSet::new().run_until(serve).await
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }
 
 fn is_forbidden(error: &CliError) -> bool {
