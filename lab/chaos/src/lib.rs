@@ -52,4 +52,4 @@ pub use output::report_directory::set_report_umask;
 pub use record::Timing;
 pub use report::{Report, Verdict};
 pub use runner::{Options, run};
-pub use runner::{report_error, restore_timing};
+pub use runner::{prepare_report, report_error, restore_timing};

@@ -91,6 +91,9 @@ impl KillNodes {
         if self.fresh.fresh && self.files.is_empty() {
             return Err(Error::format("--fresh", "a new lab is empty; name the manifests to deploy"));
         }
+        if !self.common.cluster.dry_run {
+            crate::chaos::prepare_report(&self.common.report)?;
+        }
         let mut subject = place.restrict(self.application.subject(&self.files, &self.common.cluster))?;
         subject.can_write = true;
         if let (Some(write), Some(read)) = (self.write.clone(), self.read.clone()) {

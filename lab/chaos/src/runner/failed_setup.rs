@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::{Options, Runner};
 use crate::{
-    Error,
+    Error, Result,
     environment::redaction,
     output::{console::say, report_directory::ReportDirectory},
     report::Report,
@@ -36,6 +36,11 @@ impl Runner<'_> {
         redaction::learn_scenario(self.scenario);
         redaction::learn_cluster(&self.api, &objects);
     }
+}
+
+/// Removes an earlier verdict. From then on, an error ends in a report.
+pub fn prepare_report(path: &Path) -> Result<()> {
+    ReportDirectory::create(path).map(drop)
 }
 
 /// Writes a report with only the error, if a test has prepared the directory and has left no report in it.

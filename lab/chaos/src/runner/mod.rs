@@ -27,7 +27,7 @@ use std::{
 use tokio::runtime::Runtime;
 use trellis_lab_core::base::concurrency::threaded_runtime;
 
-pub use self::failed_setup::report_error;
+pub use self::failed_setup::{prepare_report, report_error};
 pub(crate) use self::inspection::Trial;
 pub(crate) use self::{
     inspection::{Inspector, list_objects, with_application},

@@ -15,7 +15,7 @@ use trellis_model::{conditions, k8s_openapi::api::core::v1::Pod};
 use crate::{
     Error, Result,
     backend::ChaosTarget,
-    dependencies::belongs_to_test,
+    dependencies::Graph,
     helper::{Helper, Request},
     objects::{self, Metadata, Objects, Workload},
 };
@@ -54,8 +54,10 @@ impl<'a> FileGuard<'a> {
 
 /// For a search whose schedules cut the power of any node. Fails if a Pod of these workloads has a file to lose.
 pub(super) fn refuse_losses(lab: &dyn ChaosTarget, all: &Objects, protected: &BTreeSet<Workload>) -> Result<()> {
-    let is_in_reach = |pod: &&Pod| lab.topology().node(objects::node_of(pod)).is_ok() && !belongs_to_test(pod);
-    let mut pods = protected.iter().flat_map(|workload| objects::ready_pods(all, workload)).filter(is_in_reach);
+    let is_in_reach = |pod: &&Pod| lab.topology().node(objects::node_of(pod)).is_ok();
+    let of_users = Graph(all.clone()).user_workloads();
+    let mut pods =
+        protected.intersection(&of_users).flat_map(|workload| objects::ready_pods(all, workload)).filter(is_in_reach);
     pods.try_for_each(|pod| FileGuard::start(lab, pod).map(drop))
 }
 
