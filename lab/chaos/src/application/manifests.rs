@@ -187,8 +187,8 @@ impl Manifests {
 
     fn sort(lab: &dyn ChaosTarget, objects: Vec<Object>) -> Result<Self> {
         let found = call(lab, &["get", "--ignore-not-found"], &objects)?;
-        let (existing, new) = objects.into_iter().partition(|object| found.iter().any(|one| object.is(one)));
-        Ok(Self { new, existing })
+        let new = objects.into_iter().filter(|object| !found.iter().any(|one| object.is(one))).collect();
+        Ok(Self { new, existing: found.iter().map(Object::reference).collect() })
     }
 
     fn announce_existing(&self) {
