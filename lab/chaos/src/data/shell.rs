@@ -106,7 +106,8 @@ pub(crate) fn quotes_value(script: &str) -> bool {
     }
     let expanded: String =
         characters(script).into_iter().filter(|(_, quoting)| *quoting != Quoting::Single).map(|(c, _)| c).collect();
-    (script.contains("$VALUE") || script.contains("${VALUE}")) && !expanded.contains("VALUE")
+    let has_value = |text: &str| text.contains("$VALUE") || text.contains("${VALUE");
+    has_value(script) && !has_value(&expanded)
 }
 
 #[cfg(test)]
