@@ -12,10 +12,8 @@ const SCRATCH_DIRECTORIES: &[&str] = &["istio", "log", "logs", "pids", "run", "s
 /// So is one with a component such as `.cache` or `nginx-tmp`.
 const SCRATCH_WORDS: &[&str] = &["cache", "caches", "scratch", "temp", "tmp"];
 const SCRATCH_EXTENSIONS: &[&str] = &["log", "pid", "sock"];
-/// An init container that runs one of these, and none of [`WRITING_PROGRAMS`], only prepares directories.
-const PREPARING_PROGRAMS: &[&str] = &["chgrp", "chmod", "chown", "mkdir"];
-const WRITING_PROGRAMS: &[&str] =
-    &["cat", "cp", "curl", "echo", "envsubst", "git", "mv", "printf", "rsync", "sed", "tar", "tee", "unzip", "wget"];
+/// These put files at a path that they are given. An unknown program may instead create a database there.
+const COPYING_PROGRAMS: &[&str] = &["cp", "curl", "git", "mv", "rsync", "tar", "tee", "unzip", "wget"];
 
 pub(super) fn holds_data(spec: &PodSpec) -> bool {
     let volumes = spec.volumes.as_deref().unwrap_or_default();
@@ -43,8 +41,7 @@ fn is_used_for_data(spec: &PodSpec, volume: &Volume) -> bool {
 fn is_refilled(spec: &PodSpec, volume: &Volume) -> bool {
     spec.init_containers.iter().flatten().any(|container| {
         let is_sidecar = container.restart_policy.as_deref() == Some("Always");
-        let can_write = writable_mounts(container, volume).next().is_some();
-        can_write && !is_sidecar && !only_prepares(container)
+        !is_sidecar && writable_mounts(container, volume).any(|mount| fills(container, &mount.mount_path))
     })
 }
 
@@ -53,11 +50,20 @@ fn writable_mounts<'a>(container: &'a Container, volume: &'a Volume) -> impl Ite
     mounts.filter(|mount| mount.name == volume.name && mount.read_only != Some(true))
 }
 
-fn only_prepares(container: &Container) -> bool {
-    let arguments = container.command.iter().chain(&container.args).flatten();
-    let words: Vec<&str> = arguments.flat_map(|text| text.split(|c: char| !c.is_alphanumeric())).collect();
-    let runs_any = |programs: &[&str]| words.iter().any(|word| programs.contains(word));
-    runs_any(PREPARING_PROGRAMS) && !runs_any(WRITING_PROGRAMS)
+/// Whether one of the container's commands copies or redirects something into that directory.
+fn fills(container: &Container, directory: &str) -> bool {
+    let arguments: Vec<&str> = container.command.iter().chain(&container.args).flatten().map(String::as_str).collect();
+    let is_inside = |word: &str| Path::new(word).starts_with(directory);
+    let is_copier = |word: &str| word.rsplit('/').next().is_some_and(|name| COPYING_PROGRAMS.contains(&name));
+    arguments.join(" ").split([';', '&', '|', '\n']).any(|command| {
+        let copies = words(command).any(is_copier) && words(command).any(is_inside);
+        let mut redirections = command.split('>').skip(1).filter_map(|target| words(target).next());
+        copies || redirections.any(is_inside)
+    })
+}
+
+fn words(command: &str) -> impl Iterator<Item = &str> {
+    command.split([' ', '\t', '"', '\'', '=']).filter(|word| !word.is_empty())
 }
 
 fn is_scratch(path: &Path) -> bool {
@@ -110,10 +116,15 @@ mod tests {
             (json!({"volumes": [{"name": "v", "emptyDir": {}}, claim]}), false),
             (json!({"volumes": [{"name": "v", "ephemeral": {}}]}), true),
             (json!({"containers": [{"name": "c", "volumeMounts": [read_only]}]}), false),
-            (init("/app/render /v", None), false),
+            (init("/app/render >\"/v/index.html\"", None), false),
+            (init("/usr/bin/wget --output-document=/v/index.html http://site", None), false),
+            (init("initdb -D /v", None), true),
+            (init("rm -rf /v/lost+found", None), true),
+            (init("echo fixing /v >/dev/stderr; cp /a /var/a; chown -R 1000 /v", None), true),
+            (init("until wget -q http://db; do sleep 1; done; mkdir /v/db", None), true),
             (init("cp -r /site /v && chmod -R a+r /v", None), false),
             (init("mkdir -p /v/db && /bin/chown -R 1001 /v", None), true),
-            (init("/app/ship /v", Some("Always")), true),
+            (init("cp /v/log /archive", Some("Always")), true),
         ] {
             assert_eq!(holds("/data", &patch)?, expected, "{patch}");
         }
