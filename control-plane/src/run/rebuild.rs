@@ -17,7 +17,7 @@ use trellis_apiserver::names;
 use trellis_apiserver::ops::now_millis;
 use trellis_management::backup::restored;
 use trellis_management::membership::make_sole_member;
-use trellis_management::revocations::{Extent, Revocations};
+use trellis_management::revocations::{Extent, Revocations, has_peers};
 use trellis_management::rotation::saved;
 use trellis_proto::file::{self, FileError};
 use trellis_proto::node_config::{MemberAddress, NodeConfig};
@@ -107,7 +107,8 @@ async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
     }
     let store = old.renumbered(now_millis() * 1_000, replaced.revision);
     drop(old);
-    let access = if goes_back { Some(revocations.carry_over(&store, &sealer)?) } else { None };
+    let may_lack_revocations = goes_back || has_peers(&store);
+    let access = if may_lack_revocations { Some(revocations.carry_over(&store, &sealer)?) } else { None };
     let me = settings.me()?.clone();
     let highest_id = settings.node.members.iter().map(|member| member.id).max().unwrap_or(me.id);
     let mut member =

@@ -1,7 +1,7 @@
 //! Keeps a restore from readmitting those whom the member refused before it.
 //!
 //! [`records`] keeps the revocations of certificates and join tokens, and [`accounts`] those of ServiceAccount tokens.
-//! [`readmitted`] names whoever they cannot keep out: everyone, if the member's own state is lost or older than the backup.
+//! [`readmitted`] names whoever they cannot keep out: everyone, unless the member's state is known to be the latest.
 
 mod accounts;
 mod readmitted;
@@ -13,6 +13,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use anyhow::ensure;
+use trellis_apiserver::names;
 use trellis_apiserver::ops::encode::key_of;
 use trellis_apiserver::ops::{Sealer, now_millis};
 use trellis_model::Resource;
@@ -45,6 +46,8 @@ pub struct Revocations {
     revision: u64,
     records: Records,
     objects: Objects,
+    /// Its peers may have committed revocations that it never received.
+    may_lag: bool,
 }
 
 impl Revocations {
@@ -56,6 +59,7 @@ impl Revocations {
             cluster_uid: cluster_uid(member),
             revision: member.revision(),
             records: Records::of(member),
+            may_lag: has_peers(member),
             objects: found.map(|object| (object.key.clone(), object)).collect(),
         }
     }
@@ -77,23 +81,28 @@ impl Revocations {
     /// Rewrites a store that is renumbered, but not replicated yet.
     pub fn carry_over(&self, restored: &Store, sealer: &Sealer) -> anyhow::Result<RestoredAccess> {
         apply(restored, self.records.of_people(restored))?;
-        let mut readmitted = match self.extent {
-            Extent::Complete => {
-                apply(restored, self.records.of_machines(restored, &self.objects))?;
-                apply(restored, self.records.of_join_tokens(restored))?;
-                apply(restored, accounts::renew_accounts(restored, &self.objects, sealer)?)?;
-                apply(restored, accounts::renew_secrets(restored, &self.objects, sealer)?)?;
-                readmitted::by_objects(restored, &self.objects)?
-            }
-            Extent::Partial => {
-                apply(restored, Records::default().of_join_tokens(restored))?;
-                readmitted::everyone(restored)?
-            }
-        };
+        let mut readmitted = Vec::new();
+        if self.extent == Extent::Complete {
+            apply(restored, self.records.of_machines(restored, &self.objects))?;
+            apply(restored, self.records.of_join_tokens(restored))?;
+            apply(restored, accounts::renew_accounts(restored, &self.objects, sealer)?)?;
+            apply(restored, accounts::renew_secrets(restored, &self.objects, sealer)?)?;
+            readmitted.extend(readmitted::by_objects(restored, &self.objects)?);
+        }
+        let is_latest = self.extent == Extent::Complete && !self.may_lag;
+        if !is_latest {
+            apply(restored, Records::default().of_join_tokens(restored))?;
+            readmitted.extend(readmitted::everyone(restored)?);
+        }
         let unlisted = readmitted.len().saturating_sub(MAX_LISTED);
         readmitted.truncate(MAX_LISTED);
-        Ok(RestoredAccess { kept_revocations: self.extent == Extent::Complete, readmitted, unlisted })
+        Ok(RestoredAccess { kept_revocations: is_latest, readmitted, unlisted })
     }
+}
+
+/// Whether the state is that of a cluster with several members.
+pub fn has_peers(store: &Store) -> bool {
+    store.sys_list(&names::member("")).len() > 1
 }
 
 fn cluster_uid(store: &Store) -> Option<String> {

@@ -255,3 +255,21 @@ fn without_the_members_state_everyone_is_listed() {
     let access = cluster.restore_with(Revocations::of(&cluster.store, Extent::Partial), &backup);
     assert!(!access.kept_revocations && !access.readmitted.contains(&"user \"jane\"".to_owned()), "{access:?}");
 }
+
+#[test]
+fn a_member_with_peers_keeps_its_revocations_and_lists_everyone_else() {
+    let mut cluster = Cluster::new("a");
+    for member in ["n1", "n2"] {
+        cluster.record(&names::member(member), "{}");
+    }
+    cluster.bind("staff", &["jane", "omar"]);
+    cluster.record(&names::token("id"), "{}");
+    let backup = cluster.backup();
+    cluster.record(&names::revoked_user("jane"), "");
+
+    let access = cluster.restore(&backup);
+    assert!(!access.kept_revocations);
+    assert!(access.readmitted.contains(&"user \"omar\"".to_owned()), "{access:?}");
+    assert!(!access.readmitted.contains(&"user \"jane\"".to_owned()), "{access:?}");
+    assert_eq!(cluster.read(&names::token("id")), None);
+}

@@ -1,4 +1,4 @@
-//! Tells the user who can log in again after a restore or a salvage.
+//! Tells the user who can log in again after a restore or a recovery.
 
 use trellis_proto::recovery::RestoredAccess;
 
@@ -9,8 +9,8 @@ pub fn describe(access: &RestoredAccess) -> String {
         (true, true) => "This member's revocations were kept.\n",
         (true, false) => "This member's revocations were kept, but restored objects give access back to:\n",
         (false, _) => {
-            "Warning: this machine does not have the cluster's latest revocations. These can log in again, as can \
-             anyone who got a certificate later, and any unexpired token of a restored ServiceAccount:\n"
+            "Warning: this machine may lack the cluster's latest revocations; it kept those that it had. These can log \
+             in, as can anyone who got a certificate later, and any unexpired token of a restored ServiceAccount:\n"
         }
     }
     .to_owned();
