@@ -134,7 +134,9 @@ impl Destination {
                 let writeback = Writeback::with_background_syncs();
                 Partial::create(path).map(|partial| Output::File(partial, path.clone(), writeback))
             }
-            Self::Stdout => platform::duplicate(io::stdout()).map(Output::Stdout),
+            Self::Stdout => trellis_atomic_file::make_private(io::stdout())
+                .and_then(|()| platform::duplicate(io::stdout()))
+                .map(Output::Stdout),
             Self::S3 { bucket, url, .. } => {
                 bucket.upload(url.key()).map(|upload| Output::S3(Box::new(upload))).map_err(io::Error::from)
             }
