@@ -254,8 +254,8 @@ pub async fn remove(global: &Global, member: String) -> Result<(), CliError> {
     let send = |chan| async { ClusterClient::new(chan).remove_member(request.clone()).await };
     let reply = session.conn()?.call_within(CHANGE_LIMIT, send).await?.into_inner();
     eprintln!(
-        "{member:?} removed; stop trellis-control-plane there if it runs. The machine can rejoin once its directories are \
-         empty and its Node, if there is one, is deleted (`trellis delete node {member}`) or kept for it \
+        "{member:?} removed; stop trellis-control-plane there if it runs. The machine can rejoin after `trellis node \
+         reset`, which keeps its backups, once its Node, if there is one, is deleted (`trellis delete node {member}`) or kept for it \
          (`trellis cluster replace {member}`)"
     );
     tell(&reply.note);

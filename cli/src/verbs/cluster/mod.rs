@@ -46,7 +46,7 @@ pub const EXAMPLES: &str = "Examples:
   trellis cluster settings set ipv6=auto
   trellis cluster ipv6                 # what still lacks IPv6
   trellis cluster members -o json
-  trellis cluster remove n3            # then stop its control plane and delete its data
+  trellis cluster remove n3            # then run `trellis node reset` there
   trellis cluster add n3               # a machine that was unreachable when it joined
   trellis cluster transfer-leader n2
   trellis cluster backup home.backup
