@@ -13,8 +13,8 @@ use crate::output;
 use crate::session::Session;
 use crate::verbs::volume::report;
 
-const ON_DATA_DISK: &str = "the backups are on the same disk as the data, and are lost with it; add a member, or set \
-                            backup-s3-copy or backup-directory";
+const ON_DATA_DISK: &str = "the backups are on the same disk as the data, and are lost with it; set \
+                            backup-s3-copy, or backup-directory to another disk";
 
 /// Arguments of `cluster backup-status`.
 #[derive(clap::Args, Debug)]

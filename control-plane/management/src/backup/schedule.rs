@@ -51,6 +51,9 @@ pub struct Run {
     pub member_copy: Option<MemberCopy>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub omitted: Option<Omitted>,
+    /// Its `backup-directory` is on the same file system as the member's data.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub shares_data_disk: bool,
     /// The last ticket that was issued before it started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ticket: Option<u64>,
@@ -194,12 +197,18 @@ impl Record {
         (last.ticket >= Some(ticket)).then_some(last)
     }
 
-    /// Whether backups are in use, and none of them leaves the data directory of the only member.
+    /// Whether backups are in use, and none of them leaves the disk that has its member's data.
     pub fn is_only_on_data_disk(&self, settings: &Settings, voters: usize) -> bool {
         let is_in_use = Active::of(settings).is_some() || self.last_success.is_some();
-        let is_default_directory = settings.get(&BACKUP_DESTINATION) == BackupDestination::Auto;
-        let has_copy = voters > 1 || settings.get(&BACKUP_S3_COPY).is_some();
-        is_in_use && is_default_directory && !has_copy
+        let stays_on_disk = match settings.get(&BACKUP_DESTINATION) {
+            BackupDestination::Auto => voters <= 1,
+            BackupDestination::Directory(directory) => {
+                let last = self.last_success.as_ref();
+                last.is_some_and(|run| run.shares_data_disk && std::path::Path::new(&run.path).starts_with(directory))
+            }
+            _ => false,
+        };
+        is_in_use && stays_on_disk && settings.get(&BACKUP_S3_COPY).is_none()
     }
 
     pub(super) fn retention(&self, store: &Store, settings: &Settings) -> Retention {
@@ -353,6 +362,12 @@ mod tests {
         ] {
             let settings = set.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
             assert_eq!(Record::default().is_only_on_data_disk(&settings, voters), expected, "{set:?}");
+        }
+        let last = Run { shares_data_disk: true, ..run("/srv/backups/a.backup", "") };
+        let record = Record { last_success: Some(last), ..Record::default() };
+        for (directory, expected) in [("/srv/backups", true), ("/mnt/backups", false)] {
+            let settings = [("backup-directory".to_owned(), directory.to_owned())].into_iter().collect();
+            assert_eq!(record.is_only_on_data_disk(&settings, 3), expected, "{directory}");
         }
     }
 

@@ -1,6 +1,7 @@
 //! Writes scheduled backups while this member leads. Key derivation, encryption and I/O run on a blocking thread.
 
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -239,6 +240,11 @@ impl Scheduler {
                 Err(error) => errors.push(error.to_string()),
             }
         }
+        if let BackupDestination::Directory(directory) = settings.get(&BACKUP_DESTINATION) {
+            let comparing = self.is_on_data_disk(directory);
+            run.shares_data_disk =
+                tokio::time::timeout(settings.get(&BACKUP_STALL_TIMEOUT), comparing).await == Ok(true);
+        }
         if let Some(prefix) = settings.get(&BACKUP_S3_COPY) {
             match self.copy(&written, &prefix, record, settings).await {
                 Ok(url) => run.copy = Some(url),
@@ -250,6 +256,13 @@ impl Scheduler {
             add_error(&mut run, &error);
         }
         run
+    }
+
+    async fn is_on_data_disk(&self, directory: PathBuf) -> bool {
+        match tokio::try_join!(tokio::fs::metadata(directory), tokio::fs::metadata(&self.data_dir)) {
+            Ok((backups, data)) => backups.dev() == data.dev(),
+            Err(_) => false,
+        }
     }
 
     async fn write(
