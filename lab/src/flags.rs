@@ -33,6 +33,7 @@ pub const RULES: &[Rule] = &[
     .when("--context"),
     Rule::refuse("chaos kill-nodes, chaos run, chaos explore", "--timing", ONLY_LABS).when("--context"),
     Rule::refuse("chaos kill-nodes, chaos explore, chaos init", "--image", ONLY_LABS).when("--context"),
+    Rule::refuse("chaos kill-nodes", "--wipe", ONLY_LABS).when("--context"),
     Rule::refuse("chaos run", "--check", "use --dry-run with --context").when("--context"),
     Rule::refuse("chaos run, chaos replay, chaos shrink", "--dry-run", "it needs --context").unless("--context"),
     Rule::refuse("chaos kill-nodes", "--dry-run", "it needs manifests, --namespace or --context")

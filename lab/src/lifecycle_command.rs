@@ -45,7 +45,7 @@ pub enum Command {
     Add(Add),
     /// Drain a node, take it out of the cluster and delete it
     ///
-    /// It refuses to break the control plane's quorum, and to delete a volume's data without --delete-volumes.
+    /// It refuses to break the control plane's quorum, and to delete volumes, hostPath data or backups without --delete-volumes.
     #[command(after_help = "Examples:\n  trellis-lab remove n5\n  trellis-lab remove n4 --move-volumes")]
     Remove(Remove),
     /// Choose what new claims get: network disks, which follow a Pod to another node, or local volumes
@@ -97,7 +97,7 @@ pub struct Remove {
     /// Move its provisioned volumes to other nodes first
     #[arg(long)]
     move_volumes: bool,
-    /// Delete the data of the volumes that remain on it
+    /// Delete the volumes, hostPath data and backups that remain on it
     #[arg(long)]
     delete_volumes: bool,
     /// Also delete Pods that have no controller, and go on if the drain fails or times out

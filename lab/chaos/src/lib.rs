@@ -8,7 +8,7 @@
 //! ```
 #![forbid(unsafe_code)]
 
-mod admission;
+pub mod admission;
 mod application;
 mod checks;
 mod data;

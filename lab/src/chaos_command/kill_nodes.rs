@@ -59,6 +59,12 @@ pub struct KillNodes {
     /// or although the page of this --url changes (repeatable)
     #[arg(long, value_name = "WORKLOAD|URL")]
     accept: Vec<String>,
+    /// Bring each node back with an empty disk, as a replaced machine
+    #[arg(long)]
+    wipe: bool,
+    /// Let --wipe also erase volumes, host data and backups that the test did not create
+    #[arg(long, requires = "wipe")]
+    destructive: bool,
     /// Number of kills; each node is killed once before any repeats [default: the number of nodes]
     #[arg(long, value_parser = value_parser!(u32).range(1..=10_000))]
     rounds: Option<u32>,
@@ -111,6 +117,7 @@ impl KillNodes {
         let mut test = scenario::KillNodes {
             requests: subject.requests.clone(),
             data: self.data.iter().map(|url| data_table(url)).collect::<Result<_>>()?,
+            disk: if self.wipe { scenario::Disk::Wiped } else { scenario::Disk::Kept },
             rounds: self.rounds,
             down: self.down,
             max_outage: self.max_outage,
@@ -127,6 +134,11 @@ impl KillNodes {
             return Ok(Verdict::Passed);
         }
         if self.common.cluster.dry_run {
+            if let Venue::Existing(lab) = &venue
+                && self.protects_data()
+            {
+                crate::chaos::admission::wipe::refuse_to_wipe_visible_data(*lab)?;
+            }
             return place.preview(&subject).map(|()| Verdict::Passed);
         }
         venue.with_lab(&self.common.run_options(place, false), |lab, options| self.test(lab, options, &subject, test))
@@ -145,6 +157,10 @@ impl KillNodes {
         accepted
     }
 
+    fn protects_data(&self) -> bool {
+        self.wipe && !self.destructive
+    }
+
     fn test(
         &self,
         lab: &dyn ChaosTarget,
@@ -152,6 +168,9 @@ impl KillNodes {
         subject: &Subject,
         mut test: scenario::KillNodes,
     ) -> Result<Verdict> {
+        if self.protects_data() {
+            crate::chaos::admission::wipe::refuse_to_wipe_data(lab)?;
+        }
         let run = |test: scenario::KillNodes| {
             // The application is deployed already. The report still names its files, for a replay.
             let mut scenario = test.scenario(lab.topology())?.already_deployed();

@@ -106,6 +106,10 @@ pub enum Bug {
     QuarantineOnFlap,
     /// A replica whose call gets no reply sends its forwarded writes again.
     ResendOnLostReply,
+    /// The store has one copy, because it runs as the standalone server on a node's own disk.
+    OneCopy,
+    /// A follower with an empty disk continues at the leader's position, without the earlier values.
+    NeverRefills,
 }
 
 /// The value of `--bug`.

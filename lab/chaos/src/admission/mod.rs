@@ -2,6 +2,7 @@
 
 pub(crate) mod guard;
 pub(crate) mod limits;
+pub mod wipe;
 
 pub(crate) use self::limits::adapt;
 use crate::{

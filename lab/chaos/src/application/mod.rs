@@ -66,7 +66,7 @@ impl<'a> Application<'a> {
         if self.lab.kubectl().is_none() && (has_own_pods || uses_demo) {
             self.archives.push(web::write_archive(&self.lab.lab_layout().root)?);
         }
-        self.import(&["--all-nodes"])?;
+        self.import()?;
         if objects.is_empty() {
             return Ok(());
         }
@@ -79,11 +79,6 @@ impl<'a> Application<'a> {
             return Record::create(context, &objects, self.older.clone());
         }
         manifests::create_in_lab(self.lab, &objects, &mut self.created)
-    }
-
-    /// Gives a wiped node its images again.
-    pub fn import_to(&self, node: &str) -> Result<()> {
-        self.import(&["--node", node])
     }
 
     /// Deletes what the test created, with the claims that its StatefulSets made, and waits until all of it is gone.
@@ -198,11 +193,11 @@ impl<'a> Application<'a> {
     }
 
     /// The nodes of a context pull their images.
-    fn import(&self, nodes: &[&str]) -> Result<()> {
+    fn import(&self) -> Result<()> {
         if self.lab.kubectl().is_some() {
             return Ok(());
         }
-        let args = [&["image", "import"], nodes].concat();
+        let args = ["image", "import", "--all-nodes"];
         self.archives.iter().try_for_each(|archive| self.cli(&args, archive).map(drop))
     }
 

@@ -11,6 +11,7 @@ use crate::{
     backend::{ChaosTarget, Power},
     cluster::up,
     helper::{self, Helper, Request},
+    lifecycle::Replacement,
     record::FaultRecord,
     wait,
 };
@@ -94,18 +95,26 @@ pub(super) struct Outage {
     nodes: Vec<String>,
     how: Stop,
     witnesses: Vec<Witness>,
+    /// Of the wiped nodes.
+    replacements: Vec<Replacement>,
 }
 
 impl Outage {
     pub fn new(nodes: Vec<String>, how: Stop) -> Self {
-        Self { nodes, how, witnesses: Vec::new() }
+        Self { nodes, how, witnesses: Vec::new(), replacements: Vec::new() }
     }
 }
 
 impl Injector for Outage {
+    fn check_support(&self, lab: &dyn ChaosTarget) -> Result<()> {
+        if self.how == Stop::Wipe { lab.require_lab("wiping a node")?.check_wipe() } else { Ok(()) }
+    }
+
     fn prepare(&mut self, cx: &Context<'_>) -> Result<()> {
         if self.how == Stop::Wipe {
+            let lab = cx.lab.require_lab("wiping a node")?;
             for node in &self.nodes {
+                self.replacements.push(Replacement::prepare(lab, cx.api.lab_api()?, node)?);
                 shell(cx.lab, node, &format!("touch {WIPE_MARKER}; sync {WIPE_MARKER} /var/lib/trellis"))?;
             }
         }
@@ -136,7 +145,11 @@ impl Injector for Outage {
         self.nodes.iter().try_for_each(|node| match self.how {
             Stop::PowerCut | Stop::Shutdown | Stop::Wipe => cx.lab.restart(node),
             Stop::Pause => cx.lab.require_lab("resuming a node")?.resume(node),
-        })
+        })?;
+        for replacement in &self.replacements {
+            replacement.finish(cx.lab.require_lab("wiping a node")?, cx.api.lab_api()?)?;
+        }
+        Ok(())
     }
 
     fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {

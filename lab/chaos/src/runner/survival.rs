@@ -13,7 +13,7 @@ use crate::{
     interrupt,
     objects::Workload,
     report::printable,
-    scenario::{CheckKind, CheckSpec, DataClient, Model, Sender, Survival, When},
+    scenario::{Action, CheckKind, CheckSpec, DataClient, Model, Sender, Survival, When, irreplaceable_members},
     survival::{DataRequests, Fate, Rules, Seen, Store, read_samples, write_samples},
 };
 
@@ -51,7 +51,9 @@ impl Runner<'_> {
             accepted.extend(found);
         }
         let has_data_check = |workload: &Workload| self.scope.data.iter().any(|check| check.contains(workload));
+        let wipes = self.scenario.faults.iter().any(|fault| fault.action == Action::Wipe);
         Ok(Some(Rules {
+            skipped_members: if wipes { irreplaceable_members(self.lab.topology()) } else { Vec::new() },
             application: survival.application.clone().unwrap_or_else(|| "the application".to_owned()),
             accepted,
             accepted_pages,

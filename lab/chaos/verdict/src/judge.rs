@@ -53,6 +53,7 @@ impl Run {
             ..Report::default()
         };
         report.run.extend(report.judge_untested());
+        report.run.extend(report.judge_skipped_members());
         report.link_dependencies();
         resilience::judge(&mut report);
         report

@@ -132,6 +132,9 @@ pub struct Rules {
     /// The workloads of which the checks see only a health endpoint or a port.
     pub health_only: BTreeSet<Workload>,
     pub left_out: Vec<String>,
+    /// The members that a test with wipes must leave out.
+    #[serde(default)]
+    pub skipped_members: Vec<String>,
     /// Whether `max_outage` also limits the start of a single replica on another node.
     pub fixed_limit: bool,
     /// The longest that a node stays off for a replacement.

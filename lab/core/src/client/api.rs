@@ -11,10 +11,11 @@ use trellis_client::{Deletion, Write, key_of};
 use trellis_model::{AnyObject, Resource, Typed};
 use trellis_proto::{
     api::{
-        CreateTokenRequest, ListImagesRequest, ListSettingsRequest, ObjectKey, RemoveMemberRequest,
-        ReplaceMachineRequest, ServiceAccountTokenRequest, SettingChange, StatusReply, StatusRequest,
-        UpdateSettingsRequest, access_client::AccessClient, cluster_client::ClusterClient,
-        cluster_settings_client::ClusterSettingsClient, images_client::ImagesClient, recovery_client::RecoveryClient,
+        AbandonVolumeRequest, CreateTokenRequest, Image, ListImagesRequest, ListSettingsRequest, ObjectKey,
+        PublishImagesRequest, RemoveMemberRequest, ReplaceMachineRequest, ServiceAccountTokenRequest, SettingChange,
+        StatusReply, StatusRequest, UpdateSettingsRequest, access_client::AccessClient, cluster_client::ClusterClient,
+        cluster_settings_client::ClusterSettingsClient, image_catalog_client::ImageCatalogClient,
+        images_client::ImagesClient, recovery_client::RecoveryClient, volumes_client::VolumesClient,
     },
     client::{Chan, Connection},
     patience::stretched,
@@ -176,9 +177,27 @@ impl Api {
 
     /// Succeeds if the node's agent answers.
     pub fn reach_agent(&self, node: &str) -> Result<()> {
+        self.images(node).map(drop)
+    }
+
+    pub(crate) fn images(&self, node: &str) -> Result<Vec<Image>> {
         let request = ListImagesRequest { node: node.to_owned() };
         let reply = self.call(LIMIT, request, |c, q| async move { ImagesClient::new(c).list(q).await });
-        reply.map(drop).map_err(Error::api(format!("reach the agent of {node}")))
+        Ok(reply.map_err(Error::api(format!("reach the agent of {node}")))?.images)
+    }
+
+    /// Makes every node copy these images from the nodes that have them, also one that joins later.
+    pub(crate) fn import_to_all_nodes(&self, images: Vec<Image>) -> Result<()> {
+        let request = PublishImagesRequest { images, all_nodes: true };
+        let reply = self.call(CHANGE_LIMIT, request, |c, q| async move { ImageCatalogClient::new(c).publish(q).await });
+        reply.map(drop).map_err(Error::api("import the images to all nodes"))
+    }
+
+    /// Gives a volume whose data is lost empty contents.
+    pub fn abandon_volume(&self, volume: &str) -> Result<()> {
+        let request = AbandonVolumeRequest { volume: volume.to_owned(), ..AbandonVolumeRequest::default() };
+        let reply = self.call(CHANGE_LIMIT, request, |c, q| async move { VolumesClient::new(c).abandon(q).await });
+        reply.map(drop).map_err(Error::api(format!("abandon volume {volume}")))
     }
 
     /// Names of the Nodes that are Ready.

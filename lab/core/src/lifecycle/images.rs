@@ -55,6 +55,13 @@ pub(super) fn copy_imported(lab: &Namespaces, node: &str, progress: &Progress) {
     }
 }
 
+/// `records` are the files of a node's `images`, one after another.
+pub(super) fn imported_ids(records: &str) -> Result<BTreeSet<String>> {
+    let records = serde_json::Deserializer::from_str(records).into_iter::<Record>();
+    let records: Vec<Record> = records.collect::<Result<_, _>>().map_err(|e| Error::format("an image's record", e))?;
+    Ok(records.into_iter().filter(|record| record.imported).map(|record| record.id).collect())
+}
+
 fn imported(store: &Path) -> Vec<Image> {
     let entries = fs::read_dir(store.join("images")).into_iter().flatten().flatten();
     let paths = entries.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|end| end == "json"));

@@ -5,8 +5,10 @@
 mod add;
 mod images;
 pub mod list;
+mod node_data;
 mod readiness;
 mod remove;
+mod replacement;
 pub mod snapshot;
 pub mod status;
 mod storage;
@@ -21,8 +23,11 @@ use nix::fcntl::Flock;
 
 pub use self::{
     add::add_node,
+    node_data::stored_on,
     remove::{Removal, remove_node},
+    replacement::Replacement,
     storage::set_storage,
+    volumes::is_only_on,
 };
 pub use crate::machines::nodes_with;
 use crate::{

@@ -6,7 +6,7 @@ use serde_json::json;
 use trellis_model::Resource;
 use trellis_proto::{api::Member, patience::stretched};
 
-use super::{Exclusive, open_cluster, readiness, update_contexts, volumes};
+use super::{Exclusive, node_data, open_cluster, readiness, update_contexts, volumes};
 use crate::{
     Error, Result,
     backend::{Backend, ChaosBackend, Namespaces, Power},
@@ -28,7 +28,7 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Removal {
     /// Move the node's provisioned volumes to other nodes.
     pub move_volumes: bool,
-    /// Delete the data of the volumes that remain on it.
+    /// Delete the volumes, host data and backups that remain on it.
     pub delete_volumes: bool,
     /// Evict Pods without a controller, and go on if the drain fails.
     pub force: bool,
@@ -91,6 +91,7 @@ impl Remover<'_> {
     fn evacuate(&self) -> Result<Vec<String>> {
         let name = &self.node.name;
         self.check_quorum()?;
+        self.check_files()?;
         let object = self.api.wait(self.api.objects(Resource::Node, "").get_opt(name))?;
         let Some(object) = object.filter(|_| self.has_running_agent()) else { return self.check_volumes() };
         if !self.removal.move_volumes {
@@ -134,7 +135,8 @@ impl Remover<'_> {
 
     fn check_volumes(&self) -> Result<Vec<String>> {
         let name = &self.node.name;
-        let volumes = volumes::on_node(self.api, &self.lab.layout().node(name), name)?;
+        let directories = volumes::directories(&self.lab.layout().node(name))?;
+        let volumes = volumes::on_node(self.api, &directories, name)?;
         if volumes.is_empty() || self.removal.delete_volumes {
             return Ok(volumes);
         }
@@ -147,6 +149,33 @@ impl Remover<'_> {
         };
         let why = format!("it has the data of {}", volumes.join(", "));
         Err(refusal(name, &why, format!("{keep}, or pass --delete-volumes to lose it")))
+    }
+
+    /// Host data and backups.
+    fn check_files(&self) -> Result<()> {
+        if self.removal.delete_volumes {
+            return Ok(());
+        }
+        let name = &self.node.name;
+        let before = self.lab.power(name)?;
+        match before {
+            Power::On => {}
+            // Its daemons stay off.
+            Power::Off => self.lab.start(name)?,
+            Power::Paused => self.lab.resume(name)?,
+        }
+        let files = node_data::files_on(self.lab, self.api, name);
+        match before {
+            Power::On => {}
+            Power::Off => self.lab.power_off(name)?,
+            Power::Paused => self.lab.pause(name)?,
+        }
+        let how = "copy that elsewhere and delete it, or pass --delete-volumes to lose it".to_owned();
+        match files {
+            Ok(files) if files.is_empty() => Ok(()),
+            Ok(files) => Err(refusal(name, &format!("it has {}", files.join(", ")), how)),
+            Err(error) => Err(refusal(name, &format!("it may have data ({error})"), how)),
+        }
     }
 
     fn drain(&self) -> Result<()> {

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Describes each volume that only this node has, and each retained directory whose volume object is gone.
-pub(super) fn on_node(api: &Api, layout: &NodeLayout, node: &str) -> Result<Vec<String>> {
+pub(super) fn on_node(api: &Api, directories: &[String], node: &str) -> Result<Vec<String>> {
     let volumes: Vec<PersistentVolume> = api.list_typed()?;
     let nodes: Vec<Node> = api.list_typed()?;
     let mut found = Vec::new();
@@ -25,16 +25,18 @@ pub(super) fn on_node(api: &Api, layout: &NodeLayout, node: &str) -> Result<Vec<
             found.push(describe(volume));
         }
     }
-    for directory in directories(layout)? {
+    for directory in directories {
         // One that belongs to another node's volume is the stale copy of a move.
-        if !volumes.iter().any(|volume| volume.metadata.name.as_ref() == Some(&directory)) {
+        if !volumes.iter().any(|volume| volume.metadata.name.as_ref() == Some(directory)) {
             found.push(format!("the retained directory {}", directory.escape_debug()));
         }
     }
     Ok(found)
 }
 
-fn is_only_on(volume: &PersistentVolume, node: &str, nodes: &[Node]) -> bool {
+/// Whether the volume's data is on this node, and no other can reach it.
+#[must_use]
+pub fn is_only_on(volume: &PersistentVolume, node: &str, nodes: &[Node]) -> bool {
     if let Some(owner) = storage::provisioned_on(volume) {
         return owner == node;
     }
@@ -77,7 +79,7 @@ fn describe(volume: &PersistentVolume) -> String {
 }
 
 /// The entries of the provisioner's directory, without its own hidden ones.
-fn directories(node: &NodeLayout) -> Result<Vec<String>> {
+pub(super) fn directories(node: &NodeLayout) -> Result<Vec<String>> {
     let path = node.path("data").join("node-agent").join(storage::LOCAL_DIRECTORY);
     let entries = if_exists(fs::read_dir(&path)).map_err(Error::io(path.display().to_string()))?;
     let names = entries.into_iter().flatten().flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());

@@ -206,9 +206,12 @@ fn faults_and_ports(_: &mut Cluster) -> Outcome {
     let mut lab = OwnLab::up("ports", "control_planes = 1\nworkers = 2");
     let address = publish_web(&mut lab);
     wait_for_page(address);
+    lab.on_node("n2", "echo mine >/mnt/note; sync -f /mnt");
     lab.run("loss n2 100").ok();
     lab.run("kill n2").ok();
-    lab.run("remove n2").ok();
+    lab.assert_refused("remove n2", "it has the file /mnt/note");
+    assert_eq!(lab.lab.power("n2").unwrap(), Power::Off);
+    lab.run("remove n2 --delete-volumes").ok();
     // It takes the port of n2, but not its fault.
     lab.run("add --control-plane").ok();
     lab.import_web_image();

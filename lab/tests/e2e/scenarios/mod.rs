@@ -14,6 +14,7 @@ mod chaos_faults;
 mod chaos_inputs;
 mod chaos_network;
 mod chaos_reports;
+mod chaos_wipe;
 mod chaos_writes;
 mod check;
 mod cli;
@@ -149,6 +150,7 @@ const MODULES: &[&[Scenario]] = &[
     salvage::SCENARIOS,
     pressure::SCENARIOS,
     chaos_reports::SCENARIOS,
+    chaos_wipe::SCENARIOS,
     chaos_faults::SCENARIOS,
     chaos_network::SCENARIOS,
     chaos_data::SCENARIOS,

@@ -46,7 +46,10 @@ impl Batch<'_> {
     pub fn run(&self, lab_suffix: &str, image: &Path, directory: &Path) -> Vec<Verdict> {
         let (scenario, report) = (self.write(image, directory, &self.cases[0].faults), directory.join("report"));
         let missing = |why: &str| self.cases.iter().map(|_| Verdict::Missing(why.to_owned())).collect();
-        let cluster = match Cluster::up_named(lab_suffix, &["--control-planes", "1", "--workers", "2"], &[]) {
+        // The only member could not join again.
+        let wipes = self.cases[0].faults.contains(&Fault::Special(Trigger::Wipe));
+        let nodes = if wipes { ["--control-planes=3", "--workers=0"] } else { ["--control-planes=1", "--workers=2"] };
+        let cluster = match Cluster::up_named(lab_suffix, &nodes, &[]) {
             Ok(cluster) if cluster.lab.loses_unsynced_writes(NODES[0]) => cluster,
             Ok(_) => return missing("the nodes have no disks of their own, which need loop devices"),
             Err(why) => return missing(&why),

@@ -177,6 +177,11 @@ pub fn all() -> Vec<Case> {
         cases.push(planted(bug, Special(trigger), Log, Set, required, &[]));
         cases.push(Case { faults: vec![Special(trigger)], recovery: Log, ..correct(name, Set) });
     }
+    cases.extend([
+        planted(OneCopy, Special(Trigger::Wipe), Log, LargeValues, &[Lost], &[LostInitial]),
+        planted(NeverRefills, Special(Trigger::Wipe), Log, Set, &[Lost], &[Diverged]),
+        Case { faults: vec![Special(Trigger::Wipe)], ..correct("correct-wipe", Set) },
+    ]);
     for &bug in Bug::value_variants() {
         assert!(cases.iter().any(|case| case.bug == Some(bug)), "the bug {bug} has no case");
     }

@@ -21,6 +21,8 @@ pub enum Trigger {
     RestartPod,
     Drain,
     Rollout,
+    /// Of every node in turn.
+    Wipe,
 }
 
 impl Trigger {
@@ -66,6 +68,11 @@ impl Trigger {
             }
             Self::RestartPod => table("restart-pod", 2, 1, &[&one]),
             Self::Drain => table("drain", 2, 13, &[&format!("node = {:?}", nodes[0])]),
+            Self::Wipe => {
+                let fault = format!("kind = 'wipe'\nnode = 'any'\ncount = {}\nduration = {}", nodes.len(), time(5));
+                // With this table, the test replaces the lost volumes.
+                format!("\n[survival]\naccept = {stores:?}\n\n[[fault]]\n{fault}\n")
+            }
             Self::Rollout => {
                 let image = format!("image = {SECOND_IMAGE:?}");
                 let rollout = |store: &&str| {

@@ -16,6 +16,9 @@ impl Replica {
         }
         self.follow(leader);
         let Append { snapshot, previous, entries, commit, round } = append;
+        if self.config.has(Bug::NeverRefills) && self.storage.last().index == 0 && previous.index > 0 {
+            self.install(Snapshot { last: previous, values: self.state.values.clone() })?;
+        }
         if !self.storage.contains(previous) {
             let Some(snapshot) = snapshot else {
                 self.send(leader, Body::Rejected { retry_after: self.commit.min(previous.index - 1) });

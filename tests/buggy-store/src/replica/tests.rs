@@ -127,6 +127,24 @@ fn no_bug_does_harm_without_a_fault() {
 }
 
 #[test]
+fn a_wiped_replica_is_refilled_unless_that_is_the_bug() {
+    for bug in [None, Some(Bug::NeverRefills)] {
+        let mut sim = Simulation::new(&Config { bug, snapshot_every: 3, ..Config::default() }, 1);
+        sim.assert_available();
+        for id in 0..REPLICAS {
+            sim.isolated = Some(id);
+            sim.run(40, 0.0);
+            let config = sim.replicas[id].config.clone();
+            std::fs::remove_file(config.directory.join("vote")).unwrap();
+            sim.replicas[id] = Replica::open(config, 1).unwrap();
+            sim.isolated = None;
+            sim.assert_available();
+        }
+        assert_eq!(sim.wrong_reads > 0, bug.is_some());
+    }
+}
+
+#[test]
 fn lagging_followers_are_stale_and_catch_up() {
     let mut sim = Simulation::new(&Config { lag_ms: 1000, snapshot_every: 3, ..Config::default() }, 1);
     sim.assert_available();

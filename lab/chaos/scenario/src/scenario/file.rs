@@ -110,9 +110,13 @@ impl Scenario {
     }
 
     fn obstacle_to(&self, survival: &Survival) -> Option<String> {
-        let is_single_kill = |fault: &Fault| fault.action == Action::Kill && !matches!(fault.timing, Timing::At(_));
+        let is_single_kill = |fault: &Fault| {
+            matches!(fault.action, Action::Kill | Action::Wipe) && !matches!(fault.timing, Timing::At(_))
+        };
         if self.faults.is_empty() || self.resilience || !self.faults.iter().all(is_single_kill) {
-            return Some("[survival] needs faults of the kind `kill` without `at`, and no `resilience`".to_owned());
+            return Some(
+                "[survival] needs faults of the kind `kill` or `wipe` without `at`, and no `resilience`".to_owned(),
+            );
         }
         if self.data.is_empty() && !self.checks.iter().any(|check| check.when == When::During) {
             return Some("[survival] needs a check that runs during the faults".to_owned());

@@ -42,7 +42,7 @@ pub use self::{
     values::{Argv, DurationRange, Target, TargetCommand},
 };
 pub use self::{
-    kill_nodes::KillNodes,
+    kill_nodes::{Disk, KillNodes, irreplaceable_members},
     request::{AddressError, Request},
     survival::Survival,
     values::parse_duration,

@@ -2,6 +2,7 @@
 
 mod callers;
 mod dependents;
+mod lost_volumes;
 mod targets;
 mod triggers;
 
@@ -204,6 +205,7 @@ impl<'a> Runner<'a> {
             impact::assess_fault(objects, &mut record);
             record.impacts.iter_mut().for_each(|impact| self.scope.volumes.assess(impact, objects));
         }
+        self.record_erased_data(&mut record)?;
         record.lost_quorum = self.loses_quorum(batch, &record);
         let label = printable(&record.label);
         let may_last = self.scenario.survival.as_ref().is_some_and(|survival| survival.wait);
@@ -319,12 +321,7 @@ impl<'a> Runner<'a> {
                 self.data.start_relay(node)?;
             }
         }
-        if fault.action == Action::Wipe {
-            for node in &nodes {
-                self.wait("the import of images", || self.application.import_to(node).map_err(|e| e.to_string()))?;
-            }
-        }
-        Ok(())
+        self.replace_lost_volumes(record)
     }
 
     /// The proof that belongs to the fault's phase.

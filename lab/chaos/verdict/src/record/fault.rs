@@ -5,7 +5,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use super::{CallEffect, DependencyRecord, FaultKind, Gap, Impact};
-use crate::Seconds;
+use crate::{Seconds, objects::Workload};
 
 /// A fault as it happened.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -64,6 +64,9 @@ pub struct FaultRecord {
     pub effect: Proof,
     pub undone: Proof,
     pub impacts: Vec<Impact>,
+    /// For a wipe with `[survival]`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub erased: Vec<ErasedData>,
     /// The workloads on its nodes, whether or not it removes them. A repeated fault may follow one.
     #[serde(skip)]
     pub residents: Vec<Impact>,
@@ -97,6 +100,14 @@ impl FaultRecord {
                 | FaultKind::RollingRestart
         ) && !self.impaired.is_empty()
     }
+}
+
+/// Data that a Ready Pod had on a wiped disk.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ErasedData {
+    pub workload: Workload,
+    /// Such as `volume data-db-0`.
+    pub name: String,
 }
 
 /// Whether a fault started on its event.

@@ -12,7 +12,7 @@ pub use trellis_lab_model::fault::FaultKind;
 
 pub use self::{
     calls::{CallEffect, CallerRecord, CheckImpact, Contact, DependencyRecord},
-    fault::{FaultRecord, Proof, TriggerRecord},
+    fault::{ErasedData, FaultRecord, Proof, TriggerRecord},
     gaps::{Gap, Lapse, Reason},
     impact::{Anchor, Fate, Impact, PinnedBy, Storage},
 };

@@ -13,6 +13,7 @@ use crate::{
 };
 
 const LOST_A_POD: &str = "Every workload lost a Pod";
+const MEMBERS_WIPED: &str = "Members could be wiped";
 const POWER_CUTS: &str = "Kills lost unsynced writes";
 
 impl Report {
@@ -53,6 +54,12 @@ impl Report {
             .iter()
             .filter(|one| one.kind != "Job" && !tested.contains(one) && !was_never_ready(one))
             .collect()
+    }
+
+    pub(crate) fn judge_skipped_members(&self) -> Option<Outcome> {
+        let names = list(self.input.survival.as_ref()?.skipped_members.clone())?;
+        let why = format!("skipped {names}, which the quorum needs; test with three control-plane nodes");
+        Some(Outcome::not_run(MEMBERS_WIPED, why))
     }
 
     /// An accepted workload may be down, but must still keep the writes of a data check.

@@ -263,6 +263,12 @@ impl Writer<'_> {
             }
             KillOutcome::ChangedAfterwards if kill.accepted => "This change is accepted.".to_owned(),
             KillOutcome::DataGone if kill.accepted => "This loss is accepted.".to_owned(),
+            KillOutcome::DataUnchecked => "Add --data, or --write and --read.".to_owned(),
+            KillOutcome::DataGone
+                if kill.status == Status::Failed && !self.report.faults[kill.fault].erased.is_empty() =>
+            {
+                String::new()
+            }
             KillOutcome::DataGone if kill.status == Status::Failed => {
                 format!("To allow this loss, pass {}.", flags.join(" "))
             }

@@ -68,6 +68,11 @@ impl Cause {
         Self::new(impact, ("it has no persistent volume, so its data is gone".to_owned(), KEEP_DATA))
     }
 
+    pub(super) fn of_erased_data(impact: &Impact, names: &str) -> Self {
+        let reason = format!("its {names} was only on {}, so its data is lost", impact.nodes.join(", "));
+        Self::new(impact, (reason, "Replicate it, with a volume for each replica, or put it on a network disk."))
+    }
+
     /// For the only workload that can have lost acknowledged writes in this kill.
     pub(super) fn of_lost_writes(impact: &Impact) -> Self {
         if !impact.lost_all() {

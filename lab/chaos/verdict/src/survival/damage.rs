@@ -12,7 +12,7 @@ use crate::{
     impact::Impact,
     objects::PodState,
     outcome::{Status, Violation},
-    record::FaultRecord,
+    record::{FaultKind, FaultRecord},
 };
 
 /// A violation may seem to start this long before its kill, because it is dated by the last success.
@@ -46,6 +46,7 @@ impl<'a> Judge<'a> {
         let mut findings: Vec<Finding<'a>> = data.iter().flat_map(|data| self.of_data_check(data)).collect();
         findings.extend(self.unconverged());
         findings.extend(self.impacts.iter().filter_map(|impact| self.data_gone(impact, data)));
+        findings.extend(self.impacts.iter().filter_map(|impact| self.erased(impact, data)));
         findings
     }
 
@@ -58,7 +59,7 @@ impl<'a> Judge<'a> {
             return Finding { causes: broken, ..finding };
         }
         // A wiped store is blamed in any case, for the loss of its data.
-        if hit.iter().any(|impact| self.wiped_store(impact).is_some()) {
+        if hit.iter().any(|impact| self.has_lost_its_data(impact)) {
             return finding;
         }
         match hit {
@@ -68,7 +69,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    fn dependencies_of(&self, data: &DataResult) -> Option<&Dependencies> {
+    pub(super) fn dependencies_of(&self, data: &DataResult) -> Option<&Dependencies> {
         let own = self.run.data_requests.iter().find(|requests| requests.data_check == data.name)?;
         Some(&own.record.dependencies)
     }
@@ -83,7 +84,7 @@ impl<'a> Judge<'a> {
         if lost > 0 {
             let values = if lost == 1 { "value" } else { "values" };
             let evidence = format!("{} lost {lost} acknowledged {values}.", data.name);
-            let is_explained = hit.iter().any(|impact| self.wiped_store(impact).is_some());
+            let is_explained = hit.iter().any(|impact| self.has_lost_its_data(impact));
             let stores = most_likely([select(&hit, |impact| impact.has_claim), hit.clone()]);
             let explain = if stores.len() == 1 { Cause::of_lost_writes } else { Cause::of_hit };
             let finding = Finding { evidence, ..Finding::new(KillOutcome::ChangedAfterwards, Status::Failed) };
@@ -112,18 +113,25 @@ impl<'a> Judge<'a> {
     /// The store, if the kill has taken all of its Pods and no volume keeps their data.
     pub(super) fn wiped_store(&self, impact: &Impact) -> Option<Store> {
         let store = *self.run.stores.iter().find_map(|(own, store)| (*own == impact.workload).then_some(store))?;
-        let is_kept = store.has_empty_dir && is_stuck(impact);
+        let is_kept = store.has_empty_dir && is_stuck(impact) && self.fault.kind != FaultKind::Wipe;
         (impact.lost_all() && !is_kept).then_some(store)
+    }
+
+    fn has_lost_its_data(&self, impact: &Impact) -> bool {
+        self.wiped_store(impact).is_some() || self.has_lost_only_copy(impact)
+    }
+
+    /// A workload may have loaded its data from elsewhere.
+    pub(super) fn has_read_back(&self, impact: &Impact, data: &[DataResult]) -> bool {
+        data.iter().any(|data| {
+            let is_asked = self.dependencies_of(data).is_some_and(|all| all.direct.contains(&impact.workload));
+            is_asked && data.outcome.status == Status::Passed
+        })
     }
 
     fn data_gone(&self, impact: &Impact, data: &[DataResult]) -> Option<Finding<'a>> {
         self.wiped_store(impact)?;
-        // It may have loaded its data from elsewhere.
-        let has_read_it_back = |data: &DataResult| {
-            let is_asked = self.dependencies_of(data).is_some_and(|all| all.direct.contains(&impact.workload));
-            is_asked && data.outcome.status == Status::Passed
-        };
-        if data.iter().any(has_read_it_back) {
+        if self.has_read_back(impact, data) {
             return None;
         }
         let finding = Finding::new(KillOutcome::DataGone, Status::Failed).blaming(vec![impact], Cause::of_wiped_store);

@@ -9,6 +9,7 @@
 
 mod causes;
 mod damage;
+mod erased;
 mod fate;
 mod outage;
 mod pages;
@@ -53,8 +54,10 @@ pub enum KillOutcome {
     /// A database's port or a preset's writes failed for a while, and the pages did not.
     PartlyAffected,
     FailedOver,
-    /// A store without a volume lost all of its Pods.
+    /// A store without a volume lost all of its Pods, or a wipe erased the only copy.
     DataGone,
+    /// A wipe erased a replica's data, and nothing has looked for it.
+    DataUnchecked,
     TooShort,
     /// The control plane had no quorum without the node, so no failover could be tested.
     NoQuorum,
@@ -69,6 +72,7 @@ impl KillOutcome {
             Self::PartlyAffected => "partly affected",
             Self::FailedOver => "failed over",
             Self::DataGone => "data is gone",
+            Self::DataUnchecked => "data not checked",
             Self::NoQuorum => "cannot fail over",
             Self::TooShort => "too short to tell",
             Self::DownUntilReturned => "down until the node returned",

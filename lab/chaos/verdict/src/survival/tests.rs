@@ -26,7 +26,7 @@ use crate::{
     },
     outcome::{Outcome, Violation},
     preset::PresetKind,
-    record::{ContainerLog, Event, Proof, Sample, Storage},
+    record::{ContainerLog, ErasedData, Event, FaultKind, Proof, Sample, Storage},
     report::{Report, Verdict, files, html, junit},
     run::{Moment, PageChange, Unready},
 };
@@ -153,6 +153,29 @@ fn a_failover_passes_within_the_limit() {
     replicated()
         .fails(30.1..30.5)
         .is(Verdict::Passed, &["disturbed by the return", "failed for 0.4 s after the node had returned"]);
+}
+
+#[test]
+fn a_wipe_passes_only_with_evidence_that_the_erased_data_is_back() {
+    let wiped = |fate| {
+        case().hits("web", fate).with(|run| {
+            run.faults[0].kind = FaultKind::Wipe;
+            run.faults[0].erased = vec![ErasedData { workload: named("web"), name: "volume data".to_owned() }];
+        })
+    };
+    let only_copy = || wiped(volume()).fails(10.0..24.0).accepts("web");
+    let report = only_copy().is(Verdict::Failed, &["data is gone", "its volume data was only on n1"]);
+    assert!(!report.summary().contains("--accept"));
+    only_copy().writes("notes", 10.0..24.0, &[25.0]).is(Verdict::Failed, &["lost 1 acknowledged value", "only on n1"]);
+    only_copy().writes("notes", 10.0..24.0, &[]).is(Verdict::Passed, &["DOWN without n1"]);
+
+    let replica = || wiped(Fate::Reduced);
+    replica().is(Verdict::Incomplete, &["data not checked", "no data check shows whether it was refilled"]);
+    replica().writes("notes", 0.0..0.0, &[25.0]).is(Verdict::Failed, &["lost 1 acknowledged value"]);
+    let refilled = || replica().writes("notes", 0.0..0.0, &[]);
+    refilled().is(Verdict::Passed, &["not affected"]);
+    let report = refilled().rules(|rules| rules.skipped_members = vec!["n2".to_owned()]).is(Verdict::Incomplete, &[]);
+    assert!(report.summary().contains("skipped n2, which the quorum needs"));
 }
 
 #[test]

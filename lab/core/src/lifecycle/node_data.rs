@@ -1,0 +1,116 @@
+//! What would be lost with a node's disk. It asks the node, so it works on VMs too.
+
+use std::{collections::BTreeMap, path::Path};
+
+use trellis_client::object::{Named, Parts};
+use trellis_model::{failover::LocalData, host_data, k8s_openapi::api::core::v1::Pod, storage};
+
+use super::volumes;
+use crate::{
+    Result,
+    backend::{ChaosBackend, Durability},
+    base::process::succeeded,
+    client::Api,
+};
+
+/// What is in these is no data: it is in memory, or comes with the system or with Trellis. They are patterns of `find`.
+const SYSTEM_PATHS: &[&str] = &[
+    "/bin",
+    "/boot",
+    "/dev",
+    "/etc",
+    "/lib",
+    "/lib32",
+    "/lib64",
+    "/libx32",
+    "/nix",
+    "/opt/cni",
+    "/opt/trellis",
+    "/proc",
+    "/root/.*",
+    "/run",
+    "/sbin",
+    "/sys",
+    "/tmp",
+    "/usr",
+    "/var/lib/cni",
+    "/var/lib/kubelet",
+    "/var/lib/trellis/chaos-*",
+    "/var/lib/trellis/control-plane",
+    "/var/lib/trellis/netd",
+    "/var/lib/trellis/node-agent",
+    "/var/log",
+];
+/// An installed operating system has files of its own here too.
+const INSTALLED_PATHS: &[&str] = &["/home/vagrant/.*", "/opt/VBox*", "/swap*", "/vagrant", "/var"];
+const DATA: &str = "/var/lib/trellis";
+const BACKUPS: &str = "/var/lib/trellis/control-plane/backups";
+/// Prints the first file that is not empty. Its arguments are a directory, and tests for what to leave out.
+const FIND_FILE: &str = r#"top=$1; shift
+test ! -e "$top" || find -H "$top" -ignore_readdir_race "$@" -type f -size +0 -print -quit"#;
+
+/// Describes the node's volumes, host data and backups. The node must be on.
+pub fn stored_on(lab: &dyn ChaosBackend, api: &Api, node: &str) -> Result<Vec<String>> {
+    let directory = format!("{}/{}", storage::AGENT_DATA_DIRECTORY, storage::LOCAL_DIRECTORY);
+    let listing = shell(lab, node, r#"test ! -d "$1" || ls "$1""#, &[&directory])?;
+    let directories = Vec::from_iter(listing.lines().map(str::to_owned));
+    let mut found = volumes::on_node(api, &directories, node)?;
+    found.extend(files_on(lab, api, node)?);
+    for pod in pods_on(api, node)?.iter().filter(|pod| LocalData::of(pod.spec()) == Some(LocalData::EmptyDir)) {
+        found.push(format!("the emptyDir of Pod {}/{}", pod.namespace(), pod.name()));
+    }
+    Ok(found)
+}
+
+/// Like [`stored_on`], without the volumes of claims and Pods. It names one file of each place.
+pub(super) fn files_on(lab: &dyn ChaosBackend, api: &Api, node: &str) -> Result<Vec<String>> {
+    let shared = lab.topology().mounts.iter().map(|mount| mount.node.to_string_lossy().into_owned());
+    let mut left_out = Vec::from_iter(SYSTEM_PATHS.iter().map(|path| (*path).to_owned()).chain(shared));
+    if lab.daemons_start_themselves() {
+        left_out.extend(INSTALLED_PATHS.iter().map(|path| (*path).to_owned()));
+    }
+    let mut found = Vec::new();
+    let setting = api.settings()?.remove("backup-directory").flatten();
+    for directory in [BACKUPS].into_iter().chain(setting.as_deref()) {
+        found.extend(first_file(lab, node, directory, &[])?.map(|_| format!("the backups in {directory}")));
+    }
+    let mut files = Vec::new();
+    for top in ["/", DATA] {
+        files.extend(first_file(lab, node, top, &left_out)?);
+    }
+    // A Pod may keep its data among the system's files.
+    for pod in pods_on(api, node)? {
+        for source in host_data::volumes(pod.spec()).filter_map(|volume| volume.host_path.as_ref()) {
+            if Path::new(&source.path) != Path::new("/") {
+                files.extend(first_file(lab, node, &source.path, &[])?);
+            }
+        }
+    }
+    files.sort();
+    files.dedup();
+    found.extend(files.iter().map(|file| format!("the file {}", file.escape_debug())));
+    found.dedup();
+    Ok(found)
+}
+
+fn pods_on(api: &Api, node: &str) -> Result<Vec<Pod>> {
+    let mut pods: Vec<Pod> = api.list_typed()?;
+    pods.retain(|pod| pod.spec().node_name.as_deref() == Some(node) && pod.metadata.deletion_timestamp.is_none());
+    Ok(pods)
+}
+
+fn first_file(lab: &dyn ChaosBackend, node: &str, top: &str, left_out: &[String]) -> Result<Option<String>> {
+    let path = Path::new(top);
+    if !path.is_absolute() || matches!(lab.durability(node, path), Durability::Shared | Durability::Erased) {
+        return Ok(None);
+    }
+    let mut arguments = vec![top];
+    arguments.extend(left_out.iter().flat_map(|pattern| ["-path", pattern, "-prune", "-o"]));
+    Ok(shell(lab, node, FIND_FILE, &arguments)?.lines().next().map(str::to_owned))
+}
+
+pub(super) fn shell(lab: &dyn ChaosBackend, node: &str, script: &str, arguments: &[&str]) -> Result<String> {
+    let argv = [&["sh", "-ec", script, "sh"], arguments].concat();
+    let output = lab.run(node, &argv, &BTreeMap::new())?;
+    succeeded(&format!("listing the files of {node}"), &output).map(|()| output.stdout)
+}

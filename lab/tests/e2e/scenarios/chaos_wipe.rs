@@ -1,0 +1,93 @@
+//! `chaos kill-nodes --wipe`.
+
+use std::fs;
+
+use trellis_lab::workload::web;
+
+use crate::{
+    cluster::{self, Cluster, LIMIT, Ran},
+    harness::{Outcome, Scenario},
+    images::Builder,
+    own_lab::OwnLab,
+};
+
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario::new("kill_nodes_wipe_refuses_to_erase_the_users_data", refusals),
+    Scenario::new("kill_nodes_wipe_finds_a_single_copy_and_passes_a_network_disk", single_copy).long(),
+];
+
+/// It syncs each value before it answers.
+const STORE: &str = r#"
+{apiVersion: v1, kind: Service, metadata: {name: store}, spec: {selector: {app: store}, ports: [{name: http, port: 8080}]}}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: store}
+spec:
+  selector: {matchLabels: {app: store}}
+  volumeClaimTemplates: [{metadata: {name: data}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 64Mi}}}}]
+  template:
+    metadata: {labels: {app: store}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers:
+      - name: store
+        image: IMAGE
+        volumeMounts: [{name: data, mountPath: /data}]
+        readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}
+        command:
+        - sh
+        - -c
+        - |
+          busybox mkdir -p /www/cgi-bin; touch /data/values; busybox ln -sf /data/values /www/values
+          busybox printf '#!/bin/sh\necho "$QUERY_STRING" >>/data/values && busybox sync /data/values /data && echo && echo saved\n' >/www/cgi-bin/save
+          busybox chmod +x /www/cgi-bin/save; exec /app/start
+"#;
+
+fn wipe(lab: &OwnLab, flags: &[&str]) -> Ran {
+    fs::write(lab.folder().join("store.yaml"), STORE.replace("IMAGE", web::IMAGE)).unwrap();
+    let mut command = lab.command("chaos kill-nodes store.yaml --wipe --no-cluster-checks");
+    command.args(["--write", "wget -qO- http://store:8080/cgi-bin/save?$VALUE"]);
+    command.args(["--read", "wget -qO- http://store:8080/values"]);
+    let ran = cluster::run(command.args(flags).current_dir(lab.folder()), LIMIT * 12);
+    eprintln!("{}{}", ran.stderr, ran.stdout);
+    ran
+}
+
+fn refusals(_: &mut Cluster) -> Outcome {
+    let lab = OwnLab::up("keep", "control_planes = 3\nworkers = 0");
+    lab.import_web_image();
+    lab.start_with_volume("db", "n1", None);
+    lab.on_node("n2", "mkdir /data; echo mine >/data/note");
+    lab.on_node("n3", "cd /var/lib/trellis/control-plane; mkdir -p backups; echo mine >backups/nightly");
+    for flags in [&[][..], &["--dry-run"]] {
+        let ran = wipe(&lab, flags);
+        for data in ["n1: claim default/data-db-0", "n2: the file /data/note", "n3: the backups in"] {
+            assert!(ran.code == 2 && ran.stderr.contains(data), "{data}: {ran:?}");
+        }
+    }
+    assert_eq!(lab.on_node("n2", "cat /data/note"), "mine\n");
+    assert_eq!(lab.api.get("StatefulSet", "default", "store").unwrap(), None);
+    Outcome::Passed
+}
+
+fn single_copy(_: &mut Cluster) -> Outcome {
+    let mut lab = OwnLab::up("wipe", "control_planes = 3\nworkers = 0");
+    let archive = Builder::new("only-here:1").write(lab.folder());
+    lab.trellis(&["image", "import", archive.to_str().unwrap(), "--node", "n2"]).ok();
+    lab.trellis(&["label", "node", "n2", "disk=fast"]).ok();
+    lab.on_node("n3", "echo mine >/mnt/note");
+
+    let local = wipe(&lab, &["--accept", "statefulset/store", "--destructive"]);
+    assert!(local.code == 1 && local.stdout.contains("its volume data-store-0 was only on"), "{local:?}");
+    assert!(local.stdout.contains("acknowledged values") && local.stderr.contains("gave it an empty one"), "{local:?}");
+    assert!(lab.trellis(&["image", "list", "--node", "n2"]).ok().contains("only-here:1"));
+    assert_eq!(lab.trellis(&["get", "nodes", "-l", "disk=fast", "-o", "name"]).ok(), "node/n2\n");
+
+    if !trellis_lab::backend::ChaosBackend::has_own_disk(&lab.lab, "n1") {
+        return Outcome::Skipped("network disks need loop devices".to_owned());
+    }
+    lab.run("storage network").ok();
+    wipe(&lab, &[]).ok();
+    Outcome::Passed
+}
