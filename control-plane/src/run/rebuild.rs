@@ -99,6 +99,7 @@ async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
     // A salvaged state is older than the nodes' data, as a backup is.
     let goes_back = request.source == Source::Backup || loss.is_some();
     if goes_back {
+        replaced.attachments.carry_over(&old, &sealer)?;
         let backup_key = read_keys(&settings.config_dir.join(SNAPSHOT_KEY_FILE))?.pop();
         saved::adopt(&settings.config_dir, &old, &sealer, backup_key)?;
         restored::prepare(&old, &sealer, &file.pending_volumes)?;

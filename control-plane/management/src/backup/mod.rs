@@ -1,6 +1,7 @@
 //! Backups: the stream of a cluster's objects and volumes, the leader's scheduled backups, and the changes that a
 //! restore makes to old objects. [`trellis_proto::backup`] is the file format.
 
+pub mod attachments;
 mod catalog;
 pub mod copies;
 mod destination;

@@ -18,6 +18,7 @@ use trellis_model::settings::VOLUME_TRASH_TTL;
 use trellis_model::{AnyObject, Resource, storage, volume_move};
 use trellis_store::{Command, Key, Op, Store, SysWhen, When};
 
+use super::attachments::Attachments;
 use super::schedule::{self, Record};
 use crate::volumes::restore::Obsolete;
 
@@ -29,6 +30,7 @@ const TRASH_FEATURE_LEVEL: u32 = 5;
 #[derive(Debug, Default)]
 pub struct Replaced {
     pub revision: u64,
+    pub attachments: Attachments,
     /// An older, shorter value would make the nodes empty their trash.
     trash_ttl: Option<String>,
 }
@@ -37,7 +39,9 @@ impl Replaced {
     pub fn of(store: &Store) -> Self {
         let settings = settings::read(store);
         let trash_ttl = settings.text(VOLUME_TRASH_TTL.name).unwrap_or(VOLUME_TRASH_TTL.default);
-        Self { revision: store.revision(), trash_ttl: Some(trash_ttl.to_owned()) }
+        // A restore must also work if these objects are what is damaged.
+        let attachments = Attachments::of(store).unwrap_or_default();
+        Self { revision: store.revision(), attachments, trash_ttl: Some(trash_ttl.to_owned()) }
     }
 
     pub fn carry_over(&self, restored: &Store) -> anyhow::Result<()> {

@@ -215,6 +215,12 @@ impl Images {
         fs::hard_link(&image, links.join(file_name(handle)?)).map_err(Error::io(format!("attach {handle} to {node}")))
     }
 
+    /// Whether a node can write to the disk.
+    pub(crate) fn is_in_use(&self, handle: &str) -> Result<bool> {
+        let image = self.path(handle)?;
+        Ok(image.exists() && LoopDevice::find(&image)?.is_some())
+    }
+
     /// Takes the disk from the node, which can then write no more. Does nothing if the node does not have it.
     pub(crate) fn detach(&self, handle: &str, node: &str) -> Result<()> {
         let _lock = self.lock()?;

@@ -35,7 +35,11 @@ pub(super) async fn reconcile(connection: &Connection, images: &Images) -> Resul
     let mut in_effect = BTreeSet::new();
     for (handle, node) in images.attachments()? {
         let name = attachment_name(DRIVER, &handle, &node);
-        if wanted.iter().all(|attachment| attachment.name() != name) {
+        // A restore can lose a VolumeAttachment. Nobody has then asked to cut the node off.
+        let is_unrecorded = attachments.iter().all(|attachment| attachment.name() != name);
+        if is_unrecorded && images.is_in_use(&handle).unwrap_or(true) {
+            outcome = Err(Error::format(format!("disk {handle}"), format!("node {node} has yet to unmount it")));
+        } else if wanted.iter().all(|attachment| attachment.name() != name) {
             match images.detach(&handle, &node) {
                 Ok(()) => {
                     log(&format!("detached {handle} from {node}"));
