@@ -16,7 +16,9 @@ use anyhow::ensure;
 use trellis_apiserver::names;
 use trellis_apiserver::ops::encode::key_of;
 use trellis_apiserver::ops::{Sealer, now_millis};
+use trellis_apiserver::settings;
 use trellis_model::Resource;
+use trellis_model::settings::oidc::ISSUER_URL;
 use trellis_proto::recovery::RestoredAccess;
 use trellis_store::{Command, Key, Op, Store, Versioned};
 
@@ -48,11 +50,19 @@ pub struct Revocations {
     objects: Objects,
     /// Its peers may have committed revocations that it never received.
     may_lag: bool,
+    oidc_issuer: String,
 }
 
 impl Revocations {
     pub fn of(member: &Store, extent: Extent) -> Self {
-        let kinds = [Resource::ServiceAccount, Resource::RoleBinding, Resource::ClusterRoleBinding, Resource::Node];
+        let kinds = [
+            Resource::ServiceAccount,
+            Resource::Role,
+            Resource::ClusterRole,
+            Resource::RoleBinding,
+            Resource::ClusterRoleBinding,
+            Resource::Node,
+        ];
         let found = kinds.into_iter().flat_map(|kind| snapshot::all(member, kind)).chain(token_secrets::all(member));
         Self {
             extent,
@@ -60,6 +70,7 @@ impl Revocations {
             revision: member.revision(),
             records: Records::of(member),
             may_lag: has_peers(member),
+            oidc_issuer: settings::read(member).get(&ISSUER_URL),
             objects: found.map(|object| (object.key.clone(), object)).collect(),
         }
     }
@@ -93,6 +104,10 @@ impl Revocations {
         if !is_latest {
             apply(restored, Records::default().of_join_tokens(restored))?;
             readmitted.extend(readmitted::everyone(restored)?);
+        }
+        let issuer = settings::read(restored).get(&ISSUER_URL);
+        if !issuer.is_empty() && (!is_latest || issuer != self.oidc_issuer) {
+            readmitted.insert(0, format!("the users of the OpenID Connect provider {issuer}"));
         }
         let unlisted = readmitted.len().saturating_sub(MAX_LISTED);
         readmitted.truncate(MAX_LISTED);

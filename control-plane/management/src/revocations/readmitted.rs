@@ -1,6 +1,6 @@
 //! Lists who has access after a restore, although it may have been revoked since the backup.
 
-use k8s_openapi::api::rbac::v1::{RoleRef, Subject};
+use k8s_openapi::api::rbac::v1::{PolicyRule, RoleRef, Subject};
 use serde::Deserialize;
 use trellis_apiserver::names;
 use trellis_model::Resource;
@@ -16,6 +16,12 @@ use crate::volumes::snapshot;
 struct Binding {
     role_ref: RoleRef,
     subjects: Option<Vec<Subject>>,
+}
+
+/// What both kinds of role have.
+#[derive(Default, Deserialize)]
+struct Role {
+    rules: Option<Vec<PolicyRule>>,
 }
 
 /// Every holder of a credential that the backup knows.
@@ -41,6 +47,13 @@ pub(super) fn by_objects(restored: &Store, member: &Objects) -> anyhow::Result<V
             }
         }
     }
+    for kind in [Resource::ClusterRole, Resource::Role] {
+        for role in snapshot::all(restored, kind) {
+            if regains_rules(&role, member)? {
+                all.push(format!("whoever is bound to {}, which has its earlier rules", label(&role)));
+            }
+        }
+    }
     for account in snapshot::all(restored, Resource::ServiceAccount) {
         let uid = &account.object.index.uid;
         let was_deleted = member.get(&account.key).is_none_or(|own| own.object.index.uid != *uid);
@@ -58,6 +71,16 @@ pub(super) fn by_objects(restored: &Store, member: &Objects) -> anyhow::Result<V
         }
     }
     Ok(all)
+}
+
+fn regains_rules(restored: &Versioned, member: &Objects) -> anyhow::Result<bool> {
+    let role: Role = serde_json::from_slice(&restored.object.json)?;
+    let own: Role = match member.get(&restored.key) {
+        Some(own) => serde_json::from_slice(&own.object.json)?,
+        None => Role::default(),
+    };
+    let kept = own.rules.unwrap_or_default();
+    Ok(role.rules.iter().flatten().any(|rule| !kept.contains(rule)))
 }
 
 fn returning_subjects(restored: &Versioned, member: &Objects) -> anyhow::Result<Vec<Subject>> {

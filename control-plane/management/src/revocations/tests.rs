@@ -273,3 +273,25 @@ fn a_member_with_peers_keeps_its_revocations_and_lists_everyone_else() {
     assert!(!access.readmitted.contains(&"user \"jane\"".to_owned()), "{access:?}");
     assert_eq!(cluster.read(&names::token("id")), None);
 }
+
+#[test]
+fn a_narrowed_role_and_a_removed_login_provider_are_listed() {
+    let mut cluster = Cluster::new("a");
+    let role = |name: &str, resources: &[&str]| {
+        let rule = json!({"apiGroups": [""], "resources": resources, "verbs": ["get"]});
+        json!({"metadata": {"namespace": "shop", "name": name}, "rules": [rule]})
+    };
+    let issuer = |url| settings::update([(ISSUER_URL.name, url)]).unwrap();
+    cluster.put(Resource::Role, role("narrowed", &["pods", "secrets"]));
+    cluster.put(Resource::Role, role("unchanged", &["pods"]));
+    apply(&cluster.store, issuer(Some("https://login.example"))).unwrap();
+    let backup = cluster.backup();
+    cluster.put(Resource::Role, role("narrowed", &["pods"]));
+    apply(&cluster.store, issuer(None)).unwrap();
+
+    let expected = [
+        "the users of the OpenID Connect provider https://login.example",
+        "whoever is bound to Role shop/narrowed, which has its earlier rules",
+    ];
+    assert_eq!(cluster.restore(&backup).readmitted, expected);
+}
