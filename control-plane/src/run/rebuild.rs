@@ -41,6 +41,9 @@ pub(super) const BEFORE_RECOVERY: &str = "before-recovery";
 const BUILDING: &str = "rebuilding";
 const BUILT: &str = "rebuilt";
 const RAFT: &str = "raft";
+/// What a new member writes or preallocates, in log segments and in snapshots.
+const NEW_SEGMENTS: u64 = 6;
+const NEW_SNAPSHOTS: u64 = 3;
 const POLL: Duration = Duration::from_millis(500);
 
 /// Returns once the CLI has left a request.
@@ -83,9 +86,27 @@ fn refuse(settings: &Settings, id: String, why: String) -> Result<bool, RunError
     Ok(false)
 }
 
+/// The old data stays, with its preallocated files. Without room for new ones, the restored member would refuse writes.
+fn check_room(available: Option<u64>, segment_bytes: u64, snapshot_bytes: u64) -> anyhow::Result<()> {
+    let needed = NEW_SEGMENTS * segment_bytes + NEW_SNAPSHOTS * snapshot_bytes;
+    match available {
+        Some(available) if available < needed => anyhow::bail!(
+            "the data directory's disk has {} MiB free, and a restore needs {} MiB; free some space first",
+            available >> 20,
+            needed.div_ceil(1 << 20)
+        ),
+        _ => Ok(()),
+    }
+}
+
 async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
     let request = &file.request;
     let (data, tuning) = (&settings.data_dir, &settings.tuning);
+    if request.source == Source::Backup {
+        let snapshot = fs::metadata(settings.config_dir.join(SNAPSHOT_FILE));
+        let snapshot_bytes = snapshot.context("cannot read the backup's snapshot")?.len();
+        check_room(RealDisk.available(data), tuning.segment_bytes, snapshot_bytes)?;
+    }
     let (replaced, revocations) = match request.source {
         Source::Backup => read_replaced(settings).await.unwrap_or_default(),
         Source::LocalData => Default::default(),
@@ -253,4 +274,17 @@ fn missing_is_fine(result: io::Result<()>) -> io::Result<()> {
 
 pub(super) fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_needs_room_for_a_new_log_beside_the_old_one() {
+        let check = |available| check_room(available, 16 << 20, 1 << 20).map_err(|error| error.to_string());
+        assert_eq!(check(Some(99 << 20)), Ok(()));
+        assert_eq!(check(None), Ok(()));
+        assert!(check(Some(2 << 20)).is_err_and(|why| why.contains("has 2 MiB free, and a restore needs 99 MiB")));
+    }
 }
