@@ -37,6 +37,11 @@ pub async fn run(global: &Global, args: &Args, backup: &mut Backup) -> Result<Op
     staging.hand_over();
     if !wait {
         eprintln!("The cluster is restored when trellis-control-plane next runs here. Start this machine's daemons.");
+        eprintln!(
+            "Warning: whoever was revoked since the backup may be able to log in again. The control plane lists them \
+             in {}.",
+            dir.join(trellis_proto::recovery::REPORT_FILE).display()
+        );
         return Ok(None);
     }
     let rebuilt = rebuild::wait_for_report(dir, &id).await?;
