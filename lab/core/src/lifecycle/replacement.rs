@@ -7,8 +7,14 @@ use trellis_client::object::Parts;
 use trellis_model::{Resource, Typed, k8s_openapi::api::core::v1::Node, storage};
 use trellis_proto::{api::Image, node_config::Role, patience::stretched};
 
-use super::{images, node_data::shell};
-use crate::{Error, Result, backend::ChaosBackend, base::wait, client::Api, cluster::voters::wait_for_voters};
+use super::{images, node_data::shell, nodes_with};
+use crate::{
+    Error, Result,
+    backend::{ChaosBackend, Power},
+    base::wait,
+    client::Api,
+    cluster::voters::wait_for_voters,
+};
 
 /// For the new node to register, and for a node to copy all images.
 const LIMIT: Duration = Duration::from_secs(300);
@@ -51,13 +57,14 @@ impl Replacement {
         if self.imported.is_empty() {
             return Ok(());
         }
-        let workers = lab.topology().nodes.iter().filter(|node| node.roles.contains(&Role::Worker));
+        let running = nodes_with(lab, Power::On)?;
+        let workers = running.iter().filter(|node| node.roles.contains(&Role::Worker));
         let others = Vec::from_iter(workers.map(|node| node.name.as_str()).filter(|other| *other != self.name));
         let refusal = |why: String| Error::format(format!("cannot keep the images of node {}", self.name), why);
         if others.is_empty() {
             return Err(refusal("no other node runs Pods".to_owned()));
         }
-        // A node that is off counts only in a test of overlapping faults.
+        // An overlapping fault may keep a node from answering.
         for theirs in others.iter().filter_map(|other| imported_images(lab, api, other).ok()).flatten() {
             let mut different = self.imported.iter().filter(|own| own.id != theirs.id).flat_map(|own| &own.names);
             if let Some(name) = different.find(|name| theirs.names.contains(name)) {
