@@ -24,6 +24,8 @@ struct Clocks {
     disk: Option<Instant>,
     /// `None` while the reason is a failed disk, which Kubernetes does not notice.
     other: Option<Instant>,
+    /// The lease has expired while the Node still reports only a failed disk. Kubernetes does notice that.
+    unheard: Option<Instant>,
     /// An earlier leader tainted the node, and `other` has run since this one took over.
     is_inherited: bool,
 }
@@ -60,13 +62,27 @@ impl Absences {
             self.clocks.remove(name);
             return;
         };
-        let new = Clocks { not_ready: now, disk: None, other: None, is_inherited: false };
+        let new = Clocks { not_ready: now, disk: None, other: None, unheard: None, is_inherited: false };
         let clocks = self.clocks.entry(name.into()).or_insert(new);
         if Evacuation::of(node) == Some(Evacuation::DiskFailure) {
             *clocks = Clocks { disk: clocks.disk.or(Some(now)), other: None, is_inherited: false, ..*clocks };
         } else {
-            clocks.other.get_or_insert(now);
+            let since = clocks.unheard.take().unwrap_or(now);
+            clocks.other.get_or_insert(since);
         }
+    }
+
+    pub fn set_health(&mut self, node: &str, health: NodeHealth, now: Instant) {
+        let Some(clocks) = self.clocks.get_mut(node).filter(|clocks| clocks.other.is_none()) else { return };
+        if matches!(health, NodeHealth::Silent | NodeHealth::Dead) {
+            clocks.unheard.get_or_insert(now);
+        } else {
+            clocks.unheard = None;
+        }
+    }
+
+    pub fn is_unheard_after_disk_failure(&self, node: &str) -> bool {
+        self.clocks.get(node).is_some_and(|clocks| clocks.unheard.is_some())
     }
 
     /// The node was tainted as lost when this leader first saw it.
@@ -107,7 +123,7 @@ impl Absences {
     pub fn kubernetes_taints_at(&self, node: &str, lead: Duration) -> Option<Instant> {
         let clocks = self.clocks.get(node).filter(|_| !self.is_disruption_lasting)?;
         let lead = if clocks.is_inherited { Duration::ZERO } else { lead };
-        Some(clocks.other? + lead).max(self.recovered_at)
+        Some(clocks.other.or(clocks.unheard)? + lead).max(self.recovered_at)
     }
 
     /// The latest start of the tolerations. A pause may delay the taint, but no eviction beyond Kubernetes' time.

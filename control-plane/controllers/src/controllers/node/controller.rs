@@ -206,7 +206,8 @@ impl NodeController {
         let still_unheard = old.filter(|old| is_unheard(old) && is_unheard(node));
         let former_loss = still_unheard.and_then(|old| loss_taint(&old.object));
         let grace = self.settings.get(&NODE_NOT_READY_GRACE);
-        let taint_due = still_unheard.and_then(|_| self.absences.taint_due(name, grace, self.monitor.lead()));
+        let was_unheard = still_unheard.is_some() || self.absences.is_unheard_after_disk_failure(name);
+        let taint_due = if was_unheard { self.absences.taint_due(name, grace, self.monitor.lead()) } else { None };
         let first_seen = |taint: &Taint| {
             let continued = former_loss.filter(|_| is_node_loss(taint)).unwrap_or(taint);
             let overdue_since = taint_due.filter(|due| is_node_loss(taint) && *due < now);
@@ -319,6 +320,7 @@ impl NodeController {
             cidrs = dual_stack::cidrs(&node.object, &cidrs, ranges).unwrap_or(cidrs);
         }
         let health = self.health(name);
+        self.absences.set_health(name, health, now.mono);
         let reach = reach::find(name, &self.reach, || {
             let created = |n: &Node| n.metadata.creation_timestamp.as_ref().map_or(i64::MAX, |t| t.0.as_second());
             cache.all::<Node>().map(|n| (n.name().to_owned(), created(&n.object))).collect()

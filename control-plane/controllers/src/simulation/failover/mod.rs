@@ -94,6 +94,12 @@ fn an_original_is_not_evicted_sooner_than_under_kubernetes() {
     assert_eq!(judge(5380).violations, BTreeMap::new());
 }
 
+/// A node's disk fails, then its agent falls silent, and it loses power 72 s later.
+#[test]
+fn a_waiting_pod_counts_the_silence_of_a_node_with_a_failed_disk() {
+    assert_eq!(judge(9205).violations, BTreeMap::new());
+}
+
 /// The original's node returns while another node's agent is silent, and could not confirm a stop.
 #[test]
 fn an_exclusive_original_does_not_start_beside_a_silent_replacement() {
