@@ -118,7 +118,7 @@ pub fn without_control_plane(cluster: &mut Cluster) -> Outcome {
     assert!(!text.contains(&format!("default/{}", "torn")), "nobody can start it without its object: {text}");
     let ask_stateful = |cluster: &Cluster| cluster.ask("n4", &address(&pods, &stateful.uid)?, web::PORT);
     assert!(ask_stateful(cluster).is_err(), "a StatefulSet Pod may have been replaced, so it waits");
-    assert!(text.contains("StatefulSet Pod waits for the control plane"), "{text}");
+    assert!(text.contains("must not run twice waits for the control plane"), "{text}");
 
     for member in &members {
         let node = cluster.lab.topology().node(member).unwrap();
