@@ -175,7 +175,20 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
     let obsolete: Vec<Write> = unscheduled.filter_map(|pod| pods::delete(pod, now)).take(BURST).collect();
     let chains = Chains::new(&owned);
     let is_back = |pod: &Item<PodSummary>| node_of(pod).is_some_and(|node| !input.related.is_lost(node));
-    let present = present + owned.iter().filter(|pod| chains.awaits_stop(pod) && is_back(pod)).count();
+    // If the original's node is lost again, a new Pod must still not run beside the replacement that is stopping.
+    let is_stopping = |pod: &Item<PodSummary>| {
+        let has_grace = pod.object.metadata.deletion_grace_period_seconds.is_some_and(|seconds| seconds > 0);
+        has_grace && !pod.object.is_finished() && is_back(pod)
+    };
+    let keeps_place = |pod: &Item<PodSummary>| {
+        if is_back(pod) {
+            return chains.awaits_stop(pod);
+        }
+        let is_held = pod.object.replaced && !pod.deleting() && pod.object.start_allowed == Some(false);
+        let replacements = if is_held { chains.replacements(pod) } else { Vec::new() };
+        replacements.iter().any(|other| is_stopping(other)) && !replacements.iter().any(|other| pods::active(other))
+    };
+    let present = present + owned.iter().filter(|pod| keeps_place(pod)).count();
     if !obsolete.is_empty() {
         plan.writes.extend(obsolete);
         tell(input, plan, "SuccessfulDelete", "Deleted pod");

@@ -94,6 +94,12 @@ fn an_original_is_not_evicted_sooner_than_under_kubernetes() {
     assert_eq!(judge(5380).violations, BTreeMap::new());
 }
 
+/// The original's node loses power just as its hanging replacement is stopped for it.
+#[test]
+fn a_new_exclusive_pod_waits_for_a_stopping_replacement() {
+    assert_eq!(judge(14466).violations, BTreeMap::new());
+}
+
 /// A node's disk fails, then its agent falls silent, and it loses power 72 s later.
 #[test]
 fn a_waiting_pod_counts_the_silence_of_a_node_with_a_failed_disk() {
