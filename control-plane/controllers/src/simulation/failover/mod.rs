@@ -100,6 +100,14 @@ fn a_new_exclusive_pod_waits_for_a_stopping_replacement() {
     assert_eq!(judge(14466).violations, BTreeMap::new());
 }
 
+/// A companion's replacement is replaced in turn, on the node where its original waits for the partner.
+#[test]
+fn an_original_gets_its_place_back_from_a_second_replacement() {
+    for seed in [11505, 15612] {
+        assert_eq!(judge(seed).violations, BTreeMap::new());
+    }
+}
+
 /// A node's disk fails, then its agent falls silent, and it loses power 72 s later.
 #[test]
 fn a_waiting_pod_counts_the_silence_of_a_node_with_a_failed_disk() {
