@@ -338,6 +338,7 @@ impl Consensus {
             tracing::warn!(%error, "Raft did not shut down cleanly");
         }
         self.inner.stopped.cancel();
+        self.inner.space.finish_allocations().await;
         let files = self.inner.files.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
         if let Some((log, _lock)) = files
             && let Err(error) = log.finish_purge().await

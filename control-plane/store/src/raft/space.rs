@@ -10,6 +10,7 @@
 //! reserve before other writes resume.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,6 +18,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver as _;
+use tokio_util::task::TaskTracker;
 use trellis_proto::thread::tick;
 
 use super::consensus::{Consensus, Inner, RaftHandle};
@@ -30,6 +32,8 @@ use crate::Command;
 pub(super) const CHECK_PERIOD: Duration = Duration::from_millis(250);
 /// How often a leader whose disk is full looks for a successor.
 const TRANSFER_PERIOD: Duration = Duration::from_secs(1);
+/// How long a shutdown waits for space that is being reserved. The disk may hang.
+const ALLOCATION_WAIT: Duration = Duration::from_secs(5);
 /// A small write is at most this fraction of a reserved file: 256 KiB.
 const SMALL_WRITES_PER_FILE: u64 = 8;
 /// How many reserved files the only member fills between two snapshots.
@@ -59,6 +63,7 @@ pub(super) struct Space {
     stalled: AtomicBool,
     /// The member is shutting down, so the writer must not wait.
     closed: AtomicBool,
+    allocations: TaskTracker,
 }
 
 impl Space {
@@ -74,6 +79,7 @@ impl Space {
             outgrown: AtomicBool::new(false),
             stalled: AtomicBool::new(false),
             closed: AtomicBool::new(false),
+            allocations: TaskTracker::new(),
         })
     }
 
@@ -141,11 +147,29 @@ impl Space {
     }
 
     pub(super) fn close(&self) {
-        self.closed.store(true, Ordering::Relaxed);
+        self.closed.store(true, Ordering::SeqCst);
+        self.allocations.close();
+    }
+
+    /// Runs blocking work that reserves space, unless the member is shutting down.
+    pub(super) async fn allocate(
+        self: &Arc<Self>,
+        work: impl FnOnce() -> io::Result<()> + Send + 'static,
+    ) -> io::Result<()> {
+        let space = self.clone();
+        let work = move || if space.is_closed() { Ok(()) } else { work() };
+        self.allocations.spawn_blocking(work).await.map_err(io::Error::other)?
+    }
+
+    /// After [`Space::close`], waits until no file is being reserved, so that the next owner has the directory alone.
+    pub(super) async fn finish_allocations(&self) {
+        if tokio::time::timeout(ALLOCATION_WAIT, self.allocations.wait()).await.is_err() {
+            tracing::warn!(dir = %self.dir.display(), "space is still being reserved at shutdown");
+        }
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.closed.load(Ordering::Relaxed)
+        self.closed.load(Ordering::SeqCst)
     }
 }
 
@@ -237,7 +261,7 @@ pub(super) async fn monitor(space: Arc<Space>) {
     loop {
         if space.reserve.missing_bytes() > 0 {
             let reserve = space.reserve.clone();
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || reserve.refill()).await {
+            if let Err(error) = space.allocate(move || reserve.refill()).await {
                 tracing::debug!(%error, "cannot reserve space for the Raft log; will retry");
             }
         }
@@ -293,8 +317,36 @@ pub(super) async fn step_down_when_full(inner: Arc<Inner>) {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::PeerProblem::{DiskFull, Unreachable};
-    use super::needs_full_peer;
+    use super::*;
+    use crate::raft::disk::RealDisk;
+
+    #[tokio::test]
+    async fn no_space_is_reserved_after_a_shutdown() {
+        let dir = tempfile::tempdir().unwrap();
+        let reserve = Reserve::open(Arc::new(RealDisk), &dir.path().join("log"), 4096);
+        let space = Space::new(Arc::new(RealDisk), dir.path().to_owned(), 4096, Arc::new(reserve));
+        let (started, has_started) = tokio::sync::oneshot::channel();
+        let (resume, resumed) = std::sync::mpsc::channel();
+        let file = dir.path().join("reserved");
+        let work = move || {
+            started.send(()).unwrap();
+            resumed.recv().unwrap();
+            std::fs::write(file, "")
+        };
+        // A shutdown cancels the task that waits for the work, but not the work.
+        tokio::select! {
+            _ = space.allocate(work) => panic!("the work has not been resumed"),
+            _ = has_started => space.close(),
+        }
+        let mut finished = std::pin::pin!(space.finish_allocations());
+        assert!(futures::poll!(&mut finished).is_pending());
+        resume.send(()).unwrap();
+        finished.await;
+        assert!(dir.path().join("reserved").exists());
+        space.allocate(|| Err(io::Error::other("it ran"))).await.unwrap();
+    }
 
     #[test]
     fn a_leader_restricts_writes_only_if_its_quorum_needs_a_full_disk() {

@@ -89,14 +89,14 @@ fn plan(tuning: &Tuning, now: &Sizes) -> Step {
 }
 
 /// Keeps the room for a snapshot ahead of a state of this size.
-async fn reserve_room(snapshots: &Arc<Snapshots>, space: &Space, tuning: &Tuning, state_bytes: Option<u64>) {
+async fn reserve_room(snapshots: &Arc<Snapshots>, space: &Arc<Space>, tuning: &Tuning, state_bytes: Option<u64>) {
     let headroom = tuning.segment_bytes / 2;
     let step = headroom.div_ceil(4);
     let wanted = state_bytes.map_or(0, |bytes| (bytes + headroom).next_multiple_of(step));
     if !snapshots.room.has_size(wanted) {
         let snapshots = snapshots.clone();
         let keep_free = space.wanted_bytes() + headroom;
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || snapshots.room.resize(wanted, keep_free)).await {
+        if let Err(error) = space.allocate(move || snapshots.room.resize(wanted, keep_free)).await {
             tracing::debug!(%error, "cannot reserve space for a snapshot; will retry");
         }
     }

@@ -31,7 +31,7 @@ pub(in crate::raft) struct Reserve {
 
 impl Reserve {
     /// Finds the files of an earlier run, and creates none.
-    pub(super) fn open(disk: Arc<dyn Disk>, log_dir: &Path, segment_bytes: u64) -> Self {
+    pub(in crate::raft) fn open(disk: Arc<dyn Disk>, log_dir: &Path, segment_bytes: u64) -> Self {
         let reserve = Self {
             disk,
             log_dir: log_dir.to_owned(),
