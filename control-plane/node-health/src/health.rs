@@ -188,9 +188,9 @@ impl HealthMonitor {
         self.mass_failure.pause
     }
 
-    /// How much sooner than Kubernetes this monitor notices a failure.
+    /// How much sooner than Kubernetes this monitor notices a failure. Both count from the last heartbeat.
     pub fn lead(&self) -> Duration {
-        KUBERNETES_GRACE_PERIOD.saturating_sub(self.grace_period)
+        KUBERNETES_GRACE_PERIOD.saturating_sub(self.grace_period.max(lease_ttl()))
     }
 
     /// `None` for a Ready node. An excused node stays so until then. Returns whether an assessment is needed.

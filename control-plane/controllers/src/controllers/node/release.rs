@@ -61,8 +61,8 @@ impl Planner<'_> {
             return;
         }
         let facts = self.facts(subject, best, &chains);
-        // Deleting the middle of a chain would leave a returning original without a replacement to take over from.
-        let links_original = !facts.is_exclusive && subject.original().is_some_and(|first| self.has_ready_node(&first));
+        // Deleting the middle of a chain would leave its original without a replacement to take over from.
+        let links_original = !facts.is_exclusive && subject.original().is_some();
         match decide(facts) {
             Step::KeepReplacement(_) if links_original => {}
             Step::Wait if facts.is_exclusive && facts.may_take_over => self.tell(pod, Order::HoldAsNext, plan),

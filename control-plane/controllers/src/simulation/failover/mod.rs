@@ -100,10 +100,17 @@ fn a_new_exclusive_pod_waits_for_a_stopping_replacement() {
     assert_eq!(judge(14466).violations, BTreeMap::new());
 }
 
-/// A companion's replacement is replaced in turn, on the node where its original waits for the partner.
+/// The leader changes one second after Kubernetes would have evicted an exclusive Pod.
+#[test]
+fn the_wait_of_an_exclusive_pod_counts_from_the_last_heartbeat() {
+    assert_eq!(judge(19894).violations, BTreeMap::new());
+}
+
+/// A companion's replacement is replaced in turn, on the node where its original waits for the partner. In the last
+/// history, that node is then lost again.
 #[test]
 fn an_original_gets_its_place_back_from_a_second_replacement() {
-    for seed in [11505, 15612] {
+    for seed in [11505, 15612, 19729] {
         assert_eq!(judge(seed).violations, BTreeMap::new());
     }
 }
