@@ -60,12 +60,6 @@ fn files_survive_stop_are_in_snapshots_and_go_with_a_wipe() {
         bare.assert_notes("");
         bare.command("snapshot restore a");
         bare.assert_notes("saved");
-        if !flags.is_empty() && Path::new("/dev/loop-control").exists() {
-            bare.command("kill n1");
-            bare.lab.add_disk("n1").unwrap();
-            bare.command("start n1");
-            bare.assert_notes("saved");
-        }
     }
 }
 

@@ -264,7 +264,8 @@ fn require_own_disk(lab: &dyn ChaosTarget, node: &str) -> Result<()> {
     if lab.as_lab().is_some_and(|lab| lab.has_own_disk(node)) {
         return Ok(());
     }
-    Err(Error::format(format!("cannot fill the disk of {node}"), "its data directory is on this machine's own disk"))
+    let what = format!("cannot fill the disk of {node}: its data directory is on this machine's own disk");
+    Err(Error::lacking(what, "create the lab without --no-disks, on a machine with loop devices"))
 }
 
 impl Injector for DiskFull {

@@ -13,14 +13,14 @@ use crate::{
         canary::{self, NAMESPACE},
         convergence,
     },
-    cluster::{decode, up},
+    cluster::decode,
     data,
     diagnostics::logs::PodLogs,
     environment::{host, timing},
     faults,
     objects::Objects,
     report::printable,
-    scenario::{Action, When},
+    scenario::When,
 };
 
 impl Runner<'_> {
@@ -34,9 +34,6 @@ impl Runner<'_> {
             faults::check_support(lab, fault).map_err(|error| Error::format(&fault.origin, error))?;
         }
         self.wait_for_nodes()?;
-        if scenario.faults.iter().any(|fault| fault.action == Action::DiskFull) {
-            self.add_disks()?;
-        }
         timing::apply(self.timing, lab)?;
         self.wait_for_nodes()?;
         self.progress.now("deploying");
@@ -93,18 +90,6 @@ impl Runner<'_> {
             let problems = convergence::node_problems(objects, observed.control_plane(since), topology);
             if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
         })
-    }
-
-    fn add_disks(&self) -> Result<()> {
-        let lab = self.lab.require_lab("adding a disk")?;
-        for node in lab.topology().nodes.iter().filter(|node| !lab.has_own_disk(&node.name)) {
-            self.progress.done(&format!("restarting {} with a disk of its own, which can be filled", node.name));
-            lab.kill(&node.name)?;
-            lab.add_disk(&node.name)?;
-            up::restart(lab, lab.lab_layout(), &node.name)?;
-            self.wait_for_nodes()?;
-        }
-        Ok(())
     }
 
     fn delete_namespace(&self) -> Result<()> {

@@ -90,9 +90,6 @@ pub trait ChaosBackend: Backend + AsChaosTarget {
         if is_shared { Durability::Shared } else { on_any_machine(path) }
     }
 
-    /// Moves the files of a node that is off to a file system of its own.
-    fn add_disk(&self, node: &str) -> Result<()>;
-
     /// The current end of a daemon's log, for [`ChaosBackend::log_since`].
     fn log_position(&self, node: &str, daemon: &str) -> u64;
 

@@ -211,11 +211,16 @@ impl Search<'_> {
         let mut name = String::new();
         let report = self.venue.with_lab(&options, |lab, options| {
             runner::run_planned(lab, self.base, options, |Deployed { objects, application, checked, accepts }| {
-                file_guard::refuse_losses(lab, objects, &std::mem::take(&mut self.protected))?;
+                if number == 1 {
+                    file_guard::refuse_losses(lab, objects, &self.protected)?;
+                }
                 let schedule = match &self.schedule {
                     Some(repeated) => repeated.clone(),
                     None => {
-                        let components = Component::all(objects, application, checked);
+                        let mut components = Component::all(objects, application, checked);
+                        for component in &mut components {
+                            component.protect_empty_dirs(objects, &self.protected);
+                        }
                         let planned = self.planner.next(&components, accepts);
                         // An interrupt makes the lab refuse every schedule.
                         interrupt::check().and(planned)?

@@ -105,9 +105,9 @@ impl Strategy {
     pub fn destroys_data(self, component: &Component) -> bool {
         match self {
             Self::Corrupt | Self::FailSyncs | Self::Wipe => true,
-            Self::RestartPod | Self::KillPod | Self::RollingRestart | Self::Rollout => component.has_only_empty_dirs,
+            Self::RestartPod | Self::KillPod | Self::RollingRestart | Self::Rollout => component.has_volatile_files,
             // A node with a full disk evicts Pods.
-            Self::Drain | Self::FillDisk => component.nodes.has_pod_with_only_empty_dirs,
+            Self::Drain | Self::FillDisk => component.nodes.has_pod_with_volatile_files,
             _ => false,
         }
     }

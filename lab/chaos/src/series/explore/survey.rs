@@ -40,8 +40,8 @@ pub(super) struct Component {
     pub containers: Vec<(String, String)>,
     /// Whether a change of the workload's template replaces its Pods.
     pub rolls_out: bool,
-    /// Whether deleting a Pod may delete its only data.
-    pub has_only_empty_dirs: bool,
+    /// Whether deleting a Pod may delete its only data, or files that the test must keep.
+    pub has_volatile_files: bool,
     pub nodes: NodeContents,
     /// Only a checklist fills it in.
     pub calls: Option<Calls>,
@@ -59,7 +59,7 @@ pub(super) struct Calls {
 #[derive(Clone, Debug)]
 pub(super) struct NodeContents {
     pub has_pod_without_controller: bool,
-    pub has_pod_with_only_empty_dirs: bool,
+    pub has_pod_with_volatile_files: bool,
     /// A PodDisruptionBudget allows no eviction of one of the Pods.
     pub has_protected_pod: bool,
     /// A PersistentVolume or a `hostPath` volume.
@@ -89,7 +89,7 @@ impl NodeContents {
         };
         Self {
             has_pod_without_controller: pods.iter().any(|pod| Workload::of(pod).kind == "Pod"),
-            has_pod_with_only_empty_dirs: pods.iter().any(|pod| has_only_empty_dirs(pod)),
+            has_pod_with_volatile_files: pods.iter().any(|pod| has_only_empty_dirs(pod)),
             has_protected_pod: objects.of::<PodDisruptionBudget>().any(blocks),
             has_persistent_data: objects.of::<PersistentVolume>().any(is_local)
                 || pods.iter().any(|pod| impact::has_claim(pod) || has_host_path(pod)),
@@ -101,9 +101,12 @@ fn has_host_path(pod: &Pod) -> bool {
     objects::volumes(pod).any(|volume| volume.host_path.is_some())
 }
 
-fn has_only_empty_dirs(pod: &Pod) -> bool {
+fn has_empty_dir(pod: &Pod) -> bool {
     objects::volumes(pod).any(|volume| volume.empty_dir.is_some() || volume.ephemeral.is_some())
-        && !impact::has_claim(pod)
+}
+
+fn has_only_empty_dirs(pod: &Pod) -> bool {
+    has_empty_dir(pod) && !impact::has_claim(pod)
 }
 
 impl Component {
@@ -140,10 +143,20 @@ impl Component {
             service: objects.of::<Service>().filter(selects).map(Metadata::name).min().map(qualify),
             containers: objects::pod_spec(first).containers.iter().map(container).collect(),
             rolls_out: owner.is_some_and(rolls_out),
-            has_only_empty_dirs: has_only_empty_dirs(first),
+            has_volatile_files: has_only_empty_dirs(first),
             calls: None,
             nodes: NodeContents::of(objects, &pods.iter().map(|pod| objects::node_of(pod)).collect()),
         })
+    }
+
+    /// Counts every `emptyDir` of the `protected` workloads as data, also beside a claim.
+    pub fn protect_empty_dirs(&mut self, all: &Objects, protected: &BTreeSet<Workload>) {
+        let is_at_risk =
+            |pod: &&Pod| has_empty_dir(pod) && !belongs_to_test(pod) && protected.contains(&Workload::of(pod));
+        for pod in all.pods().filter(is_at_risk) {
+            self.has_volatile_files |= Workload::of(pod) == self.workload;
+            self.nodes.has_pod_with_volatile_files |= self.replicas.iter().any(|own| own.node == objects::node_of(pod));
+        }
     }
 
     /// A target for a fault's `from`.
@@ -165,7 +178,7 @@ impl Component {
 
     /// Whether deleting its Pods may delete its only data.
     pub fn has_volatile_data(&self, all: &Objects) -> bool {
-        self.has_only_empty_dirs || objects::ready_pods(all, &self.workload).any(impact::is_database_without_volume)
+        self.has_volatile_files || objects::ready_pods(all, &self.workload).any(impact::is_database_without_volume)
     }
 
     /// Whether its Pods can hold any file that their replacements would lack.

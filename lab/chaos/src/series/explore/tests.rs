@@ -94,6 +94,22 @@ fn every_kind_of_fault_is_used_before_one_is_repeated() {
 }
 
 #[test]
+fn an_existing_pod_with_a_claim_keeps_its_empty_dir() {
+    let mut pods = database(&["n1"]);
+    pods[0]["spec"]["volumes"] = json!([{"persistentVolumeClaim": {"claimName": "db"}}, {"emptyDir": {}}]);
+    let objects = Objects::with(pods);
+    let application: BTreeSet<Workload> = objects.pods().map(Workload::of).collect();
+    let destroys = |protected: &BTreeSet<Workload>| {
+        let mut component = Component::all(&objects, &application, &BTreeSet::new()).remove(0);
+        component.protect_empty_dirs(&objects, protected);
+        [Strategy::KillPod, Strategy::RollingRestart, Strategy::Drain]
+            .map(|strategy| strategy.destroys_data(&component))
+    };
+    assert_eq!(destroys(&BTreeSet::new()), [false; 3]);
+    assert_eq!(destroys(&application), [true; 3]);
+}
+
+#[test]
 fn pods_are_not_deleted_if_they_or_their_data_would_not_return() {
     let kinds = |change: fn(&mut Value)| {
         let (mut objects, mut other) = (database(&["n1", "n2", "n3"]), fixtures::pod("other", "n1"));

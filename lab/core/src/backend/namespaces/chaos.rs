@@ -56,10 +56,6 @@ impl ChaosBackend for Namespaces {
         self.durability_of(node, path)
     }
 
-    fn add_disk(&self, node: &str) -> Result<()> {
-        disk::create(&self.layout().node(node), disk::DEFAULT_DISK_BYTES)
-    }
-
     fn log_position(&self, node: &str, daemon: &str) -> u64 {
         fs::metadata(self.log(node, daemon)).map_or(0, |metadata| metadata.len())
     }

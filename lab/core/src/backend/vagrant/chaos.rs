@@ -58,10 +58,6 @@ impl ChaosBackend for Vagrant {
         true
     }
 
-    fn add_disk(&self, _: &str) -> Result<()> {
-        Ok(())
-    }
-
     /// Seconds since the epoch.
     fn log_position(&self, _: &str, _: &str) -> u64 {
         SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
