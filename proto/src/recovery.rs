@@ -115,6 +115,31 @@ pub struct RestoredAccess {
     pub unlisted: usize,
 }
 
+impl RestoredAccess {
+    /// What the user is told, without control characters.
+    pub fn lines(&self) -> Vec<String> {
+        let heading = match (self.kept_revocations, self.readmitted.is_empty()) {
+            (true, true) => "This member's revocations were kept.",
+            (true, false) => "This member's revocations were kept, but restored objects give access back to:",
+            (false, _) => {
+                "Warning: this machine may lack the cluster's latest revocations; it kept those that it had. These can \
+                 log in, as can anyone who got a certificate later, and any unexpired token of a restored ServiceAccount:"
+            }
+        };
+        let mut lines = vec![heading.to_owned()];
+        lines.extend(self.readmitted.iter().map(|holder| format!("  {}", holder.replace(char::is_control, " "))));
+        if self.unlisted > 0 {
+            lines.push(format!("  and {} more", self.unlisted));
+        }
+        if !self.kept_revocations {
+            let advice = "Repeat later revocations with `trellis auth revoke-user` and `trellis cluster admin revoke`, and \
+                          later deletions of bindings, token Secrets and Nodes. Earlier join tokens are no longer valid.";
+            lines.push(advice.to_owned());
+        }
+        lines
+    }
+}
+
 /// A [`Request`] with the fields that were added to its file later.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -157,4 +182,19 @@ pub struct Loss {
     pub writes: Vec<String>,
     /// The writes beyond the limit of that list.
     pub unlisted_writes: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_holder_gets_one_line() {
+        let kept = RestoredAccess { kept_revocations: true, ..RestoredAccess::default() };
+        assert_eq!(kept.lines(), ["This member's revocations were kept."]);
+        let readmitted = vec!["user \"jane\"".to_owned(), "a\n\x1b[2J".to_owned()];
+        let lines = RestoredAccess { kept_revocations: false, readmitted, unlisted: 3 }.lines();
+        assert!(lines[0].starts_with("Warning:"), "{lines:?}");
+        assert_eq!(lines[1..4], ["  user \"jane\"", "  a  [2J", "  and 3 more"]);
+    }
 }

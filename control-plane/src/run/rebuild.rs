@@ -23,8 +23,8 @@ use trellis_proto::file::{self, FileError};
 use trellis_proto::node_config::{MemberAddress, NodeConfig};
 use trellis_proto::pki::CertificateAuthority;
 use trellis_proto::recovery::{
-    ACCEPTED_FILE, LOSS_FILE, Loss, REPORT_FILE, REQUEST_FILE, Rebuilt, Report, RequestFile, SNAPSHOT_FILE, Source,
-    VERSION,
+    ACCEPTED_FILE, LOSS_FILE, Loss, REPORT_FILE, REQUEST_FILE, Rebuilt, Report, RequestFile, RestoredAccess,
+    SNAPSHOT_FILE, Source, VERSION,
 };
 use trellis_proto::rotation::{SNAPSHOT_KEY_FILE, read_keys};
 use trellis_store::raft::disk::{Disk, RealDisk};
@@ -119,8 +119,11 @@ async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
     let revocations = revocations.since(&old);
     // A salvaged state is older than the nodes' data, as a backup is.
     let goes_back = request.source == Source::Backup || loss.is_some();
-    if goes_back {
+    let may_be_outdated = goes_back || has_peers(&old);
+    if may_be_outdated {
         replaced.attachments.carry_over(&old, &sealer)?;
+    }
+    if goes_back {
         let backup_key = read_keys(&settings.config_dir.join(SNAPSHOT_KEY_FILE))?.pop();
         saved::adopt(&settings.config_dir, &old, &sealer, backup_key)?;
         restored::prepare(&old, &sealer, &file.pending_volumes)?;
@@ -129,8 +132,7 @@ async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
     }
     let store = old.renumbered(now_millis() * 1_000, replaced.revision);
     drop(old);
-    let may_lack_revocations = goes_back || has_peers(&store);
-    let access = if may_lack_revocations { Some(revocations.carry_over(&store, &sealer)?) } else { None };
+    let access = if may_be_outdated { Some(revocations.carry_over(&store, &sealer)?) } else { None };
     let me = settings.me()?.clone();
     let highest_id = settings.node.members.iter().map(|member| member.id).max().unwrap_or(me.id);
     let mut member =
@@ -205,9 +207,13 @@ fn install(settings: &mut Settings, built: &Path) -> Result<(), RunError> {
         settings.node.members = vec![MemberAddress { id: rebuilt.member_id, ..settings.me()?.clone() }];
         NodeConfig::store_members(&settings.config_dir, &settings.node.members)?;
         conclude(settings, &report)?;
-        let Rebuilt { member_id, objects, locked_out, previous_data, .. } = rebuilt;
+        let Rebuilt { member_id, objects, locked_out, previous_data, access } = rebuilt;
         let locked_out = locked_out.join(",");
         tracing::warn!(member_id, objects, locked_out, previous_data, "rebuilt the cluster with this member alone");
+        // After `--no-start`, no command is waiting to print this.
+        for line in access.iter().flat_map(RestoredAccess::lines) {
+            tracing::warn!("{line}");
+        }
     }
     Ok(super::tree::remove(built).and_then(|()| sync(&data)).map_err(FileError::io(built))?)
 }

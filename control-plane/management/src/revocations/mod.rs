@@ -4,7 +4,7 @@
 //! [`readmitted`] names whoever they cannot keep out: everyone, unless the member's state is known to be the latest.
 
 mod accounts;
-mod readmitted;
+pub(crate) mod readmitted;
 mod records;
 #[cfg(test)]
 mod tests;

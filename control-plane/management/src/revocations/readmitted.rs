@@ -40,18 +40,10 @@ pub(super) fn everyone(restored: &Store) -> anyhow::Result<Vec<String>> {
 /// Those who get access from an object that the member no longer had.
 pub(super) fn by_objects(restored: &Store, member: &Objects) -> anyhow::Result<Vec<String>> {
     let mut all = Vec::new();
-    for kind in [Resource::ClusterRoleBinding, Resource::RoleBinding] {
-        for binding in snapshot::all(restored, kind) {
-            for subject in returning_subjects(&binding, member)? {
-                all.push(format!("{} {:?}, through {}", subject.kind.to_lowercase(), subject.name, label(&binding)));
-            }
-        }
-    }
-    for kind in [Resource::ClusterRole, Resource::Role] {
-        for role in snapshot::all(restored, kind) {
-            if regains_rules(&role, member)? {
-                all.push(format!("whoever is bound to {}, which has its earlier rules", label(&role)));
-            }
+    for kind in [Resource::ClusterRoleBinding, Resource::RoleBinding, Resource::ClusterRole, Resource::Role] {
+        for object in snapshot::all(restored, kind) {
+            let current = member.get(&object.key).map(|own| &*own.object.json);
+            all.extend(by_rbac_object(kind, &label(&object), &object.object.json, current)?);
         }
     }
     for account in snapshot::all(restored, Resource::ServiceAccount) {
@@ -73,21 +65,38 @@ pub(super) fn by_objects(restored: &Store, member: &Objects) -> anyhow::Result<V
     Ok(all)
 }
 
-fn regains_rules(restored: &Versioned, member: &Objects) -> anyhow::Result<bool> {
-    let role: Role = serde_json::from_slice(&restored.object.json)?;
-    let own: Role = match member.get(&restored.key) {
-        Some(own) => serde_json::from_slice(&own.object.json)?,
-        None => Role::default(),
-    };
+/// Those who gain access when a role or binding, given as JSON, replaces the `current` one. Other kinds give none.
+pub(crate) fn by_rbac_object(
+    kind: Resource,
+    label: &str,
+    restored: &[u8],
+    current: Option<&[u8]>,
+) -> serde_json::Result<Vec<String>> {
+    Ok(match kind {
+        Resource::ClusterRoleBinding | Resource::RoleBinding => {
+            let describe =
+                |subject: Subject| format!("{} {:?}, through {label}", subject.kind.to_lowercase(), subject.name);
+            returning_subjects(restored, current)?.into_iter().map(describe).collect()
+        }
+        Resource::ClusterRole | Resource::Role if regains_rules(restored, current)? => {
+            vec![format!("whoever is bound to {label}, which has its earlier rules")]
+        }
+        _ => Vec::new(),
+    })
+}
+
+fn regains_rules(restored: &[u8], current: Option<&[u8]>) -> serde_json::Result<bool> {
+    let role: Role = serde_json::from_slice(restored)?;
+    let own: Role = current.map(serde_json::from_slice).transpose()?.unwrap_or_default();
     let kept = own.rules.unwrap_or_default();
     Ok(role.rules.iter().flatten().any(|rule| !kept.contains(rule)))
 }
 
-fn returning_subjects(restored: &Versioned, member: &Objects) -> anyhow::Result<Vec<Subject>> {
-    let binding: Binding = serde_json::from_slice(&restored.object.json)?;
+fn returning_subjects(restored: &[u8], current: Option<&[u8]>) -> serde_json::Result<Vec<Subject>> {
+    let binding: Binding = serde_json::from_slice(restored)?;
     let mut subjects = binding.subjects.unwrap_or_default();
-    if let Some(own) = member.get(&restored.key) {
-        let own: Binding = serde_json::from_slice(&own.object.json)?;
+    if let Some(own) = current {
+        let own: Binding = serde_json::from_slice(own)?;
         if own.role_ref == binding.role_ref {
             let kept = own.subjects.unwrap_or_default();
             subjects.retain(|subject| !kept.contains(subject));

@@ -16,7 +16,7 @@ use std::{
 use ipnetwork::Ipv4Network;
 use serde_json::Value;
 use trellis_model::Resource;
-use trellis_proto::{client::request_id, node_config::Role};
+use trellis_proto::{client::request_id, file, node_config::Role, recovery};
 
 use super::up::common;
 use crate::{
@@ -139,6 +139,17 @@ impl Drop for Staged {
             eprintln!("cannot remove {}, which holds the cluster's keys: {error}", self.dir.display());
         }
     }
+}
+
+/// Prints who can log in to the cluster that this node has restored.
+pub(super) fn print_access(node: &NodeLayout) -> Result<()> {
+    let path = node.path("etc").join(recovery::REPORT_FILE);
+    let report = file::read::<recovery::Report>(&path, recovery::VERSION);
+    let report = report.map_err(io::Error::other).map_err(Error::io("read the report of the restore"))?;
+    if let Some(access) = report.and_then(|report| report.result.ok()?.access) {
+        eprintln!("{}", access.lines().join("\n"));
+    }
+    Ok(())
 }
 
 /// The backup, if it can be read only once.

@@ -111,6 +111,7 @@ pub fn bring_up_from(
     let Some(staged) = backup else { return Ok(()) };
     // The CLI needs the terminal for its passphrase and its progress bar.
     progress.finish();
+    super::restore::print_access(&layout.node(&first.name))?;
     staged.restore_volumes(&api, layout, topology)
 }
 

@@ -1,6 +1,5 @@
 //! The subcommands of `cluster` that work on this machine.
 
-mod access;
 pub mod context;
 pub mod init;
 pub mod join;

@@ -20,7 +20,7 @@ use trellis_proto::recovery::{
 use trellis_proto::tls::{ClientTls, Credentials};
 use zeroize::Zeroizing;
 
-use super::{access, upgrade};
+use super::upgrade;
 use crate::error::{CliError, about};
 use crate::machine::durable;
 use crate::platform::terminal;
@@ -145,7 +145,7 @@ pub async fn finish(
 ) -> Result<(), CliError> {
     // First, because the wait may fail.
     if let Some(restored) = &rebuilt.access {
-        eprint!("{}", access::describe(restored));
+        eprintln!("{}", restored.lines().join("\n"));
     }
     let own = config.members.iter().find(|member| member.name == config.node_name);
     let address = own.map(|member| member.api_address.as_str()).unwrap_or_default();

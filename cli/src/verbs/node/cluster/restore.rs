@@ -39,7 +39,7 @@ pub async fn run(global: &Global, args: &Args, backup: &mut Backup) -> Result<Op
         eprintln!("The cluster is restored when trellis-control-plane next runs here. Start this machine's daemons.");
         eprintln!(
             "Warning: whoever was revoked since the backup may be able to log in again. The control plane lists them \
-             in {}.",
+             in its log when it starts, and in {}.",
             dir.join(trellis_proto::recovery::REPORT_FILE).display()
         );
         return Ok(None);

@@ -7,6 +7,7 @@
 //! the backup with the cluster again, so any member can repeat it. The Namespace's controllers are [paused](pause) from
 //! before the first object is replaced until the Pods are created.
 
+mod access;
 mod claims;
 mod contents;
 mod copy;
@@ -302,6 +303,8 @@ fn plan_stage(
             } else {
                 report.warnings.extend(restored_services::reallocate(store, &mut services)?);
             }
+            let readmitted = access::warnings(input, &wanted);
+            report.warnings.extend(readmitted.map_err(|error| ApiError::Internal(error.to_string()))?);
             let mut plan = plan::plan(input, wanted);
             plan.report.warnings.append(&mut report.warnings);
             plan.report.blockers.extend(check_dependents(store, input));

@@ -226,6 +226,32 @@ async fn mapping_an_unknown_node_gets_a_warning() {
 }
 
 #[tokio::test]
+async fn the_plan_names_whoever_gets_access_back() {
+    let cluster = Cluster::with_shop();
+    let binding = |users: &[&str]| {
+        let subjects: Vec<_> = users.iter().map(|name| json!({"kind": "User", "name": name})).collect();
+        json!({"roleRef": {"kind": "Role", "name": "reader"}, "subjects": subjects})
+    };
+    cluster.put(Resource::Role, "reader", json!({"rules": [{"verbs": ["get"], "resources": ["secrets"]}]}));
+    cluster.put(Resource::RoleBinding, "team", binding(&["jane", "kim"]));
+    cluster.put(Resource::ServiceAccount, "robot", json!({}));
+    let backup = cluster.backup(&[]);
+    assert_eq!(cluster.step(&backup, Step::Plan).await.unwrap().warnings, [""; 0]);
+
+    cluster.put(Resource::Role, "reader", json!({"rules": []}));
+    cluster.put(Resource::RoleBinding, "team", binding(&["kim"]));
+    cluster.delete(Resource::ServiceAccount, "robot");
+    let mut warnings = cluster.step(&backup, Step::Plan).await.unwrap().warnings;
+    warnings.sort();
+    let expected = [
+        "the restore gives access to the unexpired tokens of the deleted ServiceAccount robot",
+        "the restore gives access to user \"jane\", through RoleBinding team",
+        "the restore gives access to whoever is bound to Role reader, which has its earlier rules",
+    ];
+    assert_eq!(warnings, expected);
+}
+
+#[tokio::test]
 async fn a_service_account_token_is_not_put_back() {
     let (cluster, secret) = (Cluster::with_shop(), Resource::Secret);
     cluster.put(secret, "robot", token_secret(&issued_token()));
