@@ -13,10 +13,11 @@ const MIN_BASE64_BYTES: usize = 6;
 const UNESCAPED: [&str; 5] = ["-._~", "-._~/", "-._~!*'()", "-._*", "-._~$&+,;="];
 
 pub(super) fn all(value: &str) -> BTreeSet<String> {
-    let quoted = Value::from(value).to_string();
-    let in_html = value.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;");
-    let in_csv = value.replace('"', "\"\"");
-    let mut forms = BTreeSet::from([value.to_owned(), quoted[1..quoted.len() - 1].to_owned(), in_html, in_csv]);
+    let mut forms = BTreeSet::new();
+    // A program's JSON log is escaped once more when it is put into a report.
+    for printed in [value.to_owned(), in_json(value), in_go_json(value)] {
+        forms.extend([in_json(&printed), in_html(&printed), printed.replace('"', "\"\""), printed]);
+    }
     for unescaped in UNESCAPED {
         let upper = in_url(value, unescaped, |byte| format!("%{byte:02X}"));
         let lower = in_url(value, unescaped, |byte| format!("%{byte:02x}"));
@@ -24,6 +25,19 @@ pub(super) fn all(value: &str) -> BTreeSet<String> {
     }
     forms.extend(in_base64(value.as_bytes()));
     forms
+}
+
+fn in_json(value: &str) -> String {
+    let quoted = Value::from(value).to_string();
+    quoted[1..quoted.len() - 1].to_owned()
+}
+
+fn in_go_json(value: &str) -> String {
+    in_json(value).replace('&', "\\u0026").replace('<', "\\u003c").replace('>', "\\u003e")
+}
+
+fn in_html(value: &str) -> String {
+    value.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
 fn in_url(value: &str, unescaped: &str, escape: fn(u8) -> String) -> String {

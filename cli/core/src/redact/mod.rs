@@ -217,6 +217,14 @@ mod tests {
     }
 
     #[test]
+    fn a_value_in_a_json_log_is_masked_in_each_kind_of_file() {
+        let redactor = redactor(&[r#"a"b<c\d"#]);
+        for text in [r#"a\"b\u003cc\\d"#, r"a\&quot;b&lt;c\\d", r#"a\\\"b<c\\\\d"#, r#"a\""b<c\\d"#] {
+            assert_eq!(redactor.redact(text), MASK, "{text}");
+        }
+    }
+
+    #[test]
     fn a_password_within_a_value_is_masked_on_its_own() {
         let values = [r#"{"user":"shop","password":"first one"}"#, "db://shop:sec/ond@db/x", "a=b\nAPI_TOKEN = third"];
         assert_eq!(redactor(&values).redact("shop, first one, sec/ond, third"), "shop, ***, ***, ***");
