@@ -109,5 +109,5 @@ impl Init {
 }
 
 fn without_report() -> Options {
-    Options { seed: None, report: PathBuf::new(), keep: false, timing: Timing::default() }
+    Options { seed: None, report: PathBuf::new(), keep: false, timing: Timing::default(), wipes_only_own_data: false }
 }

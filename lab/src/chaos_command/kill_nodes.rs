@@ -177,7 +177,8 @@ impl KillNodes {
             if self.common.no_cluster_checks {
                 scenario.disable_cluster_checks();
             }
-            Ok(run_once(&Venue::Existing(lab), &scenario, &Options { keep: false, ..options.clone() })?.verdict())
+            let options = Options { keep: false, wipes_only_own_data: self.protects_data(), ..options.clone() };
+            Ok(run_once(&Venue::Existing(lab), &scenario, &options)?.verdict())
         };
         let survival = test.survival.insert(Survival::default());
         survival.accept = self.accepted();

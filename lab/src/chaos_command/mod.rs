@@ -186,7 +186,13 @@ impl Common {
     }
 
     fn run_options(&self, place: Place<'_>, keep: bool) -> Options {
-        Options { seed: self.seed, report: self.report.clone(), keep, timing: place.timing(self.timing) }
+        Options {
+            seed: self.seed,
+            report: self.report.clone(),
+            keep,
+            timing: place.timing(self.timing),
+            wipes_only_own_data: false,
+        }
     }
 }
 

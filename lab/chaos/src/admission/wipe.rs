@@ -7,8 +7,9 @@ use trellis_proto::patience::stretched;
 use crate::{
     Error, Result,
     backend::{ChaosTarget, Power, chaos_lock},
-    cluster::Client,
-    faults, lifecycle,
+    cluster::{Api, Client},
+    faults,
+    lifecycle::{self, Expendable},
     report::printable,
     scenario, wait,
 };
@@ -27,23 +28,32 @@ pub fn refuse_to_wipe_data(lab: &dyn ChaosTarget) -> Result<()> {
 
 /// For a dry run, which leaves out the nodes that are off.
 pub fn refuse_to_wipe_visible_data(lab: &dyn ChaosTarget) -> Result<()> {
-    let machines = lab.require_lab("--wipe")?;
+    lab.require_lab("--wipe")?;
     let client = Client::open(lab)?;
     let api = client.lab_api()?;
     wait::until("the API server", stretched(API_LIMIT), || api.settings().map_err(|error| error.to_string()))?;
     let skipped = scenario::irreplaceable_members(lab.topology());
-    let mut lines = String::new();
+    let mut nodes = Vec::new();
     for node in lab.topology().nodes.iter().filter(|node| !skipped.contains(&node.name)) {
-        if lab.power(&node.name)? != Power::On {
-            continue;
+        if lab.power(&node.name)? == Power::On {
+            nodes.push(node.name.clone());
         }
-        let mut data = lifecycle::stored_on(machines, api, &node.name)?;
+    }
+    refuse_to_wipe_nodes(lab, api, &nodes, &Expendable::default())
+}
+
+/// Fails if one of these nodes has data that is not the test's `own`.
+pub(crate) fn refuse_to_wipe_nodes(lab: &dyn ChaosTarget, api: &Api, nodes: &[String], own: &Expendable) -> Result<()> {
+    let machines = lab.require_lab("--wipe")?;
+    let mut lines = String::new();
+    for node in nodes {
+        let mut data = lifecycle::stored_on(machines, api, node, own)?;
         if data.len() > MAX_NAMED {
             let more = data.split_off(MAX_NAMED).len();
             data.push(format!("{more} more"));
         }
         if !data.is_empty() {
-            lines += &format!("\n    {}: {}", node.name, printable(&data.join(", ")));
+            lines += &format!("\n    {node}: {}", printable(&data.join(", ")));
         }
     }
     if lines.is_empty() {

@@ -80,7 +80,11 @@ impl Object {
         self.group() == "apiextensions.k8s.io" && self.kind == "CustomResourceDefinition"
     }
 
-    fn is_namespace(&self) -> bool {
+    pub(super) fn name(&self) -> &str {
+        &self.metadata.name
+    }
+
+    pub(super) fn is_namespace(&self) -> bool {
         self.group().is_empty() && self.kind == "Namespace"
     }
 

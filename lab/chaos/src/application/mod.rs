@@ -1,6 +1,7 @@
 //! Deploys a scenario's images and manifests with `trellis` or `kubectl`, and removes them afterwards.
 
 pub(crate) mod manifests;
+mod namespaces;
 pub(crate) mod sources;
 
 use std::{collections::BTreeSet, ffi::OsStr, io::Write, path::PathBuf, process::Stdio, thread, time::Duration};
@@ -124,14 +125,10 @@ impl<'a> Application<'a> {
         let mut claims = api.list::<PersistentVolumeClaim>("", "")?;
         sets.iter().try_for_each(|set| self.disown_older_claims(&api, set, &claims))?;
 
-        // One command for all, because a claim cannot go before its Pod. A custom resource goes before its definition.
-        let timeout = self.timeout();
-        let mut args = vec!["delete", "--ignore-not-found", "--cascade=foreground", &timeout, "--filename=-"];
-        if self.lab.kubectl().is_some_and(|kubectl| !kubectl.can_delete_namespaces()) {
-            args.push("--wait=false");
-        }
-        let latest_first = Vec::from_iter(self.created.iter().rev().cloned());
-        let deleted = run_cli(self.lab, &args, &manifests::list_of(&latest_first), self.limit + KUBECTL_MARGIN);
+        // A custom resource goes before its definition.
+        let (mut namespaces, others): (Vec<Object>, Vec<Object>) =
+            self.created.iter().rev().cloned().partition(Object::is_namespace);
+        let deleted = self.delete_objects(&others);
 
         let remaining = api.list::<StatefulSet>("", "")?;
         let stays = |set: &StatefulSet| set.metadata.deletion_timestamp.is_none();
@@ -140,12 +137,27 @@ impl<'a> Application<'a> {
         // Other people may have created claims with such a name meanwhile.
         let made = if self.lab.remote().is_some() { is_claim_of_replica } else { is_claim_of };
         for claim in left.iter().filter(|claim| !self.is_older(*claim) && sets.iter().any(|set| made(set, claim))) {
-            let args = ["delete", CLAIMS, "--ignore-not-found", &timeout, "-n", claim.namespace()];
+            let args = ["delete", CLAIMS, "--ignore-not-found", &self.timeout(), "-n", claim.namespace()];
             self.cli(&args, claim.name())?;
         }
         deleted?;
+        namespaces.retain(|namespace| namespaces::may_delete(&api, namespace.name()));
+        self.delete_objects(&namespaces)?;
         claims.extend(left);
         self.wait_for_volumes(&api, &claims)
+    }
+
+    /// With one command for all, because a claim cannot go before its Pod.
+    fn delete_objects(&self, objects: &[Object]) -> Result<()> {
+        if objects.is_empty() {
+            return Ok(());
+        }
+        let timeout = self.timeout();
+        let mut args = vec!["delete", "--ignore-not-found", "--cascade=foreground", &timeout, "--filename=-"];
+        if self.lab.kubectl().is_some_and(|kubectl| !kubectl.can_delete_namespaces()) {
+            args.push("--wait=false");
+        }
+        run_cli(self.lab, &args, &manifests::list_of(objects), self.limit + KUBECTL_MARGIN).map(drop)
     }
 
     fn is_older(&self, object: &impl Typed) -> bool {

@@ -22,6 +22,7 @@ use std::{
 };
 
 use toml::{Table, Value};
+use trellis_model::k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use trellis_proto::patience::stretched;
 
 pub use self::writes::{CommandImage, WriteCommands};
@@ -37,7 +38,7 @@ use crate::{
     call_graph::Reach,
     dependencies::{Graph, belongs_to_test},
     interrupt,
-    objects::{Objects, PodState, Workload},
+    objects::{self, Metadata, Objects, PodState, Workload},
     report::{printable, write_flags},
     runner::{Inspector, Trial},
     scenario::{HookTime, RESILIENCE_INTERVAL, Request, Scenario, document::Document, har, manifest},
@@ -268,7 +269,13 @@ impl Subject {
             .map(Workload::of)
             .chain(older.0.values().map(Workload::named))
             .any(|one| reachable.contains(&one));
-        let is_own = lab.remote().is_none() && !existed && !self.manifests.is_empty();
+        // A new database may start on an old claim.
+        let has_older_claim = |pod: &Pod| {
+            let mut claims = objects::volumes(pod).filter_map(|volume| volume.persistent_volume_claim.as_ref());
+            claims.any(|claim| older.get::<PersistentVolumeClaim>(pod.namespace(), &claim.claim_name).is_some())
+        };
+        let has_older_data = graph.0.pods().any(|pod| reachable.contains(&Workload::of(pod)) && has_older_claim(pod));
+        let is_own = lab.remote().is_none() && !existed && !has_older_data && !self.manifests.is_empty();
         if !self.read_only && (self.allow_writes || is_own) { Permission::Writes } else { Permission::Reads }
     }
 

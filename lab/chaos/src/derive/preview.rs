@@ -39,7 +39,9 @@ impl Subject {
     /// One line for each request that the test may send.
     pub fn preview(&self, lab: &dyn ChaosTarget) -> Result<Vec<String>> {
         let deployment = self.deployment(lab.topology())?;
-        let older = runner::list_objects(lab, &Client::open(lab)?)?;
+        let api = Client::open(lab)?;
+        let mut older = runner::list_objects(lab, &api)?;
+        older.extend(runner::list_claims(lab, &api)?);
         let graph = Graph(with_manifests(&older, &deployment)?);
         let workloads = self.workloads(&deployment, &graph.0, &older)?;
         let ports = ports::all(&graph, |workload| workloads.contains(workload));
@@ -86,13 +88,22 @@ pub(crate) fn with_manifests(older: &Objects, scenario: &Scenario) -> Result<Obj
         }
         all.extend(decode(kind, &object).filter(|_| kind != "Pod"));
         let Some(template) = object.pointer(if kind == "Pod" { "" } else { "/spec/template" }) else { continue };
+        let mut spec = template["spec"].clone();
+        for claim in object["spec"]["volumeClaimTemplates"].as_array().into_iter().flatten() {
+            let volume = claim["metadata"]["name"].as_str().unwrap_or_default();
+            let mut volumes = spec["volumes"].as_array().cloned().unwrap_or_default();
+            volumes.push(json!({"name": volume, "persistentVolumeClaim": {"claimName": format!("{volume}-{name}-0")}}));
+            if let Value::Object(fields) = &mut spec {
+                fields.insert("volumes".to_owned(), volumes.into());
+            }
+        }
         let pod = json!({
             "metadata": {
                 "name": name, "namespace": namespace, "uid": format!("Pod of {workload}"),
                 "labels": template["metadata"]["labels"],
                 "ownerReferences": [{"kind": kind, "name": name, "controller": true}],
             },
-            "spec": template["spec"],
+            "spec": spec,
             "status": {"podIP": "192.0.2.1", "conditions": [{"type": "Ready", "status": "True"}]},
         });
         all.extend(decode("Pod", &pod));

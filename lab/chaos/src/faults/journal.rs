@@ -10,11 +10,13 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use trellis_model::k8s_openapi::api::core::v1::Node;
 use trellis_proto::patience::stretched;
 
 use super::rollout::ContainerImage;
 use crate::{
-    Error, Result, backend::ChaosTarget, cluster::Api, environment::host, flood::Account, job, reversal::Reversal, wait,
+    Error, Result, backend::ChaosTarget, cluster::Api, environment::host, flood::Account, job, lifecycle,
+    reversal::Reversal, wait,
 };
 
 const DIRECTORY: &str = "chaos-undo";
@@ -25,6 +27,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 pub(super) enum Undo {
     Uncordon { node: String },
     DeleteFloodAccount,
+    RestoreLabels(Box<Node>),
     RollBack { to: ContainerImage, replaced: String },
     Reverse(Reversal),
     Command { argv: Vec<String>, directory: PathBuf, env: BTreeMap<String, String> },
@@ -44,6 +47,7 @@ impl Undo {
                     Account::delete(&api).map_err(|error| error.to_string())
                 })
             }
+            Self::RestoreLabels(old) => lifecycle::restore_labels(&Api::open(&lab.lab_layout().contexts())?, old),
             Self::RollBack { to, replaced } => {
                 wait::until("the rollback", limit, || to.roll_back(lab, replaced).map_err(|error| error.to_string()))
             }

@@ -5,7 +5,11 @@ use std::{collections::BTreeMap, time::Duration};
 use nix::sys::signal::Signal;
 use trellis_proto::patience::stretched;
 
-use super::{Context, Injector, Observation, shell};
+use super::{
+    Context, Injector, Observation,
+    journal::{Entry, Undo},
+    shell,
+};
 use crate::{
     Error, Result,
     backend::{ChaosTarget, Power},
@@ -97,11 +101,13 @@ pub(super) struct Outage {
     witnesses: Vec<Witness>,
     /// Of the wiped nodes.
     replacements: Vec<Replacement>,
+    /// They give the nodes their labels back if the test is interrupted.
+    journal: Vec<Entry>,
 }
 
 impl Outage {
     pub fn new(nodes: Vec<String>, how: Stop) -> Self {
-        Self { nodes, how, witnesses: Vec::new(), replacements: Vec::new() }
+        Self { nodes, how, witnesses: Vec::new(), replacements: Vec::new(), journal: Vec::new() }
     }
 }
 
@@ -114,7 +120,11 @@ impl Injector for Outage {
         if self.how == Stop::Wipe {
             let lab = cx.lab.require_lab("wiping a node")?;
             for node in &self.nodes {
-                self.replacements.push(Replacement::prepare(lab, cx.api.lab_api()?, node)?);
+                let replacement = Replacement::prepare(lab, cx.api.lab_api()?, node)?;
+                if let Some(old) = replacement.node() {
+                    self.journal.push(Entry::record(cx.lab, Undo::RestoreLabels(Box::new(old.clone())))?);
+                }
+                self.replacements.push(replacement);
                 shell(cx.lab, node, &format!("touch {WIPE_MARKER}; sync {WIPE_MARKER} /var/lib/trellis"))?;
             }
         }
@@ -149,7 +159,7 @@ impl Injector for Outage {
         for replacement in &self.replacements {
             replacement.finish(cx.lab.require_lab("wiping a node")?, cx.api.lab_api()?)?;
         }
-        Ok(())
+        self.journal.drain(..).try_for_each(|entry| entry.withdraw(cx.lab))
     }
 
     fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {

@@ -64,7 +64,8 @@ impl Runner<'_> {
     fn bring_up(&mut self, application: &mut Application<'_>) -> Result<Objects> {
         faults::heal_all(self.lab)?;
         self.wait_for_nodes()?;
-        let older = self.observed.lock().history.objects.clone();
+        let mut older = self.observed.lock().history.objects.clone();
+        older.extend(list_claims(self.lab, &self.api)?);
         application.deploy()?;
         self.find_namespaces()?;
         self.run_before_hooks()?;
@@ -165,6 +166,11 @@ pub(crate) fn list_objects(lab: &dyn ChaosTarget, api: &Client) -> Result<Object
     let visible = Visible::of(lab);
     objects.0.retain(|_, object| visible.includes(object));
     Ok(objects)
+}
+
+/// Only in a lab may a test write without a flag, so only there does it need to know whose claims it uses.
+pub(crate) fn list_claims(lab: &dyn ChaosTarget, api: &Client) -> Result<Vec<AnyObject>> {
+    if lab.remote().is_some() { Ok(Vec::new()) } else { api.list_any(Resource::PersistentVolumeClaim, "", "") }
 }
 
 /// One request that succeeded.

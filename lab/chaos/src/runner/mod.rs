@@ -30,7 +30,7 @@ use trellis_lab_core::base::concurrency::threaded_runtime;
 pub use self::failed_setup::{prepare_report, report_error};
 pub(crate) use self::inspection::Trial;
 pub(crate) use self::{
-    inspection::{Inspector, list_objects, with_application},
+    inspection::{Inspector, list_claims, list_objects, with_application},
     scope::Deployed,
 };
 use super::{
@@ -73,6 +73,8 @@ pub struct Options {
     pub keep: bool,
     /// How quickly the cluster reacts to a lost node.
     pub timing: Timing,
+    /// End the test instead of wiping a node that has data of another application.
+    pub wipes_only_own_data: bool,
 }
 
 struct Runner<'a> {
@@ -80,6 +82,7 @@ struct Runner<'a> {
     scenario: &'a Scenario,
     seed: u64,
     timing: Timing,
+    wipes_only_own_data: bool,
     progress: Console,
     waiting: Shared<waiting::Wait>,
     clock: Clock,
@@ -145,8 +148,6 @@ pub(crate) fn run_planned(
         runner.traffic.stop();
         runner.data.stop();
         runner.report_failed_setup(&error, options);
-        // Setup restarts nodes to give them disks.
-        let _ = faults::heal_all(lab);
         runner.clean_up(options.keep);
         return Err(error);
     }
@@ -204,6 +205,7 @@ impl<'a> Runner<'a> {
             scenario,
             seed: options.seed.or(scenario.seed).unwrap_or_else(|| rand::random::<u32>().into()),
             timing: options.timing,
+            wipes_only_own_data: options.wipes_only_own_data,
             progress: Console::new(clock.clone()),
             waiting: Shared::default(),
             api,

@@ -109,7 +109,7 @@ impl EarlierRun {
             let what = format!("report directory {}", report.display());
             return Err(Error::Format { what, why: "it holds the report to repeat; choose another one".to_owned() });
         }
-        Ok(Options { seed: Some(self.seed), report, keep: false, timing: self.timing })
+        Ok(Options { seed: Some(self.seed), report, keep: false, timing: self.timing, wipes_only_own_data: false })
     }
 
     pub(super) fn scenario_of(&self, faults: &[usize], topology: &Topology, targeting: Targeting) -> Result<Scenario> {

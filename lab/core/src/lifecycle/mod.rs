@@ -23,9 +23,9 @@ use nix::fcntl::Flock;
 
 pub use self::{
     add::add_node,
-    node_data::stored_on,
+    node_data::{Expendable, stored_on},
     remove::{Removal, remove_node},
-    replacement::Replacement,
+    replacement::{Replacement, restore_labels},
     storage::set_storage,
     volumes::is_only_on,
 };

@@ -1,6 +1,9 @@
 //! What would be lost with a node's disk. It asks the node, so it works on VMs too.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use trellis_client::object::{Named, Parts};
 use trellis_model::{failover::LocalData, host_data, k8s_openapi::api::core::v1::Pod, storage};
@@ -49,21 +52,46 @@ const BACKUPS: &str = "/var/lib/trellis/control-plane/backups";
 const FIND_FILE: &str = r#"top=$1; shift
 test ! -e "$top" || find -H "$top" -ignore_readdir_race "$@" -type f -size +0 -print -quit"#;
 
+/// The same for each entry of `/`, without the first argument.
+const FIND_FILES: &str = r#"for top in /* /.[!.]*; do
+  test ! -e "$top" || find "$top" -ignore_readdir_race "$@" -type f -size +0 -print -quit
+done"#;
+
+/// Data that may be lost.
+#[derive(Debug, Default)]
+pub struct Expendable {
+    /// The names of PersistentVolumes.
+    pub volumes: BTreeSet<String>,
+    /// The UIDs of Pods, for their `emptyDir` volumes.
+    pub pods: BTreeSet<String>,
+    /// Files and directories of the node.
+    pub paths: BTreeSet<String>,
+}
+
 /// Describes the node's volumes, host data and backups. The node must be on.
-pub fn stored_on(lab: &dyn ChaosBackend, api: &Api, node: &str) -> Result<Vec<String>> {
+pub fn stored_on(lab: &dyn ChaosBackend, api: &Api, node: &str, except: &Expendable) -> Result<Vec<String>> {
     let directory = format!("{}/{}", storage::AGENT_DATA_DIRECTORY, storage::LOCAL_DIRECTORY);
     let listing = shell(lab, node, r#"test ! -d "$1" || ls "$1""#, &[&directory])?;
     let directories = Vec::from_iter(listing.lines().map(str::to_owned));
-    let mut found = volumes::on_node(api, &directories, node)?;
-    found.extend(files_on(lab, api, node)?);
-    for pod in pods_on(api, node)?.iter().filter(|pod| LocalData::of(pod.spec()) == Some(LocalData::EmptyDir)) {
-        found.push(format!("the emptyDir of Pod {}/{}", pod.namespace(), pod.name()));
+    let mut found = volumes::on_node(api, &directories, node, &except.volumes)?;
+    found.extend(files_on(lab, api, node, &except.paths)?);
+    for pod in pods_on(api, node)? {
+        let is_expendable = pod.metadata.uid.as_ref().is_some_and(|uid| except.pods.contains(uid));
+        if !is_expendable && LocalData::of(pod.spec()) == Some(LocalData::EmptyDir) {
+            found.push(format!("the emptyDir of Pod {}/{}", pod.namespace(), pod.name()));
+        }
     }
     Ok(found)
 }
 
 /// Like [`stored_on`], without the volumes of claims and Pods. It names one file of each place.
-pub(super) fn files_on(lab: &dyn ChaosBackend, api: &Api, node: &str) -> Result<Vec<String>> {
+pub(super) fn files_on(
+    lab: &dyn ChaosBackend,
+    api: &Api,
+    node: &str,
+    except: &BTreeSet<String>,
+) -> Result<Vec<String>> {
+    let expendable = Vec::from_iter(except.iter().map(|path| path.trim_end_matches('/').to_owned()));
     let shared = lab.topology().mounts.iter().map(|mount| mount.node.to_string_lossy().into_owned());
     let mut left_out = Vec::from_iter(SYSTEM_PATHS.iter().map(|path| (*path).to_owned()).chain(shared));
     if lab.daemons_start_themselves() {
@@ -74,15 +102,14 @@ pub(super) fn files_on(lab: &dyn ChaosBackend, api: &Api, node: &str) -> Result<
     for directory in [BACKUPS].into_iter().chain(setting.as_deref()) {
         found.extend(first_file(lab, node, directory, &[])?.map(|_| format!("the backups in {directory}")));
     }
-    let mut files = Vec::new();
-    for top in ["/", DATA] {
-        files.extend(first_file(lab, node, top, &left_out)?);
-    }
+    left_out.extend_from_slice(&expendable);
+    let mut files = Vec::from_iter(shell(lab, node, FIND_FILES, &pruning(&left_out))?.lines().map(str::to_owned));
+    files.extend(first_file(lab, node, DATA, &left_out)?);
     // A Pod may keep its data among the system's files.
     for pod in pods_on(api, node)? {
         for source in host_data::volumes(pod.spec()).filter_map(|volume| volume.host_path.as_ref()) {
-            if Path::new(&source.path) != Path::new("/") {
-                files.extend(first_file(lab, node, &source.path, &[])?);
+            if Path::new(&source.path) != Path::new("/") && !except.contains(&source.path) {
+                files.extend(first_file(lab, node, &source.path, &expendable)?);
             }
         }
     }
@@ -104,9 +131,12 @@ fn first_file(lab: &dyn ChaosBackend, node: &str, top: &str, left_out: &[String]
     if !path.is_absolute() || matches!(lab.durability(node, path), Durability::Shared | Durability::Erased) {
         return Ok(None);
     }
-    let mut arguments = vec![top];
-    arguments.extend(left_out.iter().flat_map(|pattern| ["-path", pattern, "-prune", "-o"]));
+    let arguments = [vec![top], pruning(left_out)].concat();
     Ok(shell(lab, node, FIND_FILE, &arguments)?.lines().next().map(str::to_owned))
+}
+
+fn pruning(patterns: &[String]) -> Vec<&str> {
+    patterns.iter().flat_map(|pattern| ["-path", pattern, "-prune", "-o"]).collect()
 }
 
 pub(super) fn shell(lab: &dyn ChaosBackend, node: &str, script: &str, arguments: &[&str]) -> Result<String> {

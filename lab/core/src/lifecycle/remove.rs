@@ -136,7 +136,7 @@ impl Remover<'_> {
     fn check_volumes(&self) -> Result<Vec<String>> {
         let name = &self.node.name;
         let directories = volumes::directories(&self.lab.layout().node(name))?;
-        let volumes = volumes::on_node(self.api, &directories, name)?;
+        let volumes = volumes::on_node(self.api, &directories, name, &Default::default())?;
         if volumes.is_empty() || self.removal.delete_volumes {
             return Ok(volumes);
         }
@@ -164,7 +164,7 @@ impl Remover<'_> {
             Power::Off => self.lab.start(name)?,
             Power::Paused => self.lab.resume(name)?,
         }
-        let files = node_data::files_on(self.lab, self.api, name);
+        let files = node_data::files_on(self.lab, self.api, name, &Default::default());
         match before {
             Power::On => {}
             Power::Off => self.lab.power_off(name)?,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use trellis_client::object::Parts;
+use trellis_client::object::{Named, Parts};
 use trellis_model::{Resource, Typed, k8s_openapi::api::core::v1::Node, storage};
 use trellis_proto::{api::Image, node_config::Role, patience::stretched};
 
@@ -41,13 +41,17 @@ impl Replacement {
         Ok(replacement)
     }
 
+    /// The Node for [`restore_labels`], in case [`Replacement::finish`] is never called.
+    #[must_use]
+    pub fn node(&self) -> Option<&Node> {
+        self.object.as_ref()
+    }
+
     /// Call it when the new machine has joined. Returns once it has the images and, if it is a member, votes.
     pub fn finish(&self, lab: &dyn ChaosBackend, api: &Api) -> Result<()> {
         let name = &self.name;
         if let Some(old) = &self.object {
-            wait::until(&format!("the labels of node {name}"), stretched(LIMIT), || {
-                self.restore_labels(api, old).map_err(|error| error.to_string())
-            })?;
+            restore_labels(api, old)?;
         }
         self.wait_for_images(api, &[name.as_str()])?;
         if lab.topology().node(name)?.is_control_plane() { wait_for_voters(api, &[name]) } else { Ok(()) }
@@ -92,25 +96,31 @@ impl Replacement {
             Ok(())
         })
     }
+}
 
-    fn restore_labels(&self, api: &Api, old: &Node) -> Result<()> {
-        let nodes = api.objects(Resource::Node, "");
-        let new = api.wait(nodes.get(&self.name))?;
-        let mut taints = new["spec"]["taints"].as_array().cloned().unwrap_or_default();
-        for taint in old.spec().taints.iter().flatten() {
-            let is_users = !CLUSTERS_TAINTS.iter().any(|prefix| taint.key.starts_with(prefix));
-            if is_users && !taints.contains(&json!(taint)) {
-                taints.push(json!(taint));
-            }
+/// Gives a new Node the labels, taints and cordon of the `old` one, once it has registered.
+pub fn restore_labels(api: &Api, old: &Node) -> Result<()> {
+    let what = format!("the labels of node {}", old.name());
+    wait::until(&what, stretched(LIMIT), || copy_labels(api, old).map_err(|error| error.to_string()))
+}
+
+fn copy_labels(api: &Api, old: &Node) -> Result<()> {
+    let nodes = api.objects(Resource::Node, "");
+    let new = api.wait(nodes.get(old.name()))?;
+    let mut taints = new["spec"]["taints"].as_array().cloned().unwrap_or_default();
+    for taint in old.spec().taints.iter().flatten() {
+        let is_users = !CLUSTERS_TAINTS.iter().any(|prefix| taint.key.starts_with(prefix));
+        if is_users && !taints.contains(&json!(taint)) {
+            taints.push(json!(taint));
         }
-        let labels = old.metadata.labels.clone().unwrap_or_default();
-        // The version makes it fail if a controller has changed the taints meanwhile.
-        let patch = json!({
-            "metadata": {"labels": labels, "resourceVersion": new["metadata"]["resourceVersion"]},
-            "spec": {"taints": taints, "unschedulable": old.spec().unschedulable},
-        });
-        api.wait(nodes.patch(&self.name, &patch)).map(drop)
     }
+    let labels = old.metadata.labels.clone().unwrap_or_default();
+    // The version makes it fail if a controller has changed the taints meanwhile.
+    let patch = json!({
+        "metadata": {"labels": labels, "resourceVersion": new["metadata"]["resourceVersion"]},
+        "spec": {"taints": taints, "unschedulable": old.spec().unschedulable},
+    });
+    api.wait(nodes.patch(old.name(), &patch)).map(drop)
 }
 
 /// An agent looks for missed imports once a minute, and when its Node changes.

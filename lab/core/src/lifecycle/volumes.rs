@@ -1,6 +1,6 @@
 //! The persistent data that would be lost with a node.
 
-use std::fs;
+use std::{collections::BTreeSet, fs};
 
 use trellis_model::{
     Resource,
@@ -16,12 +16,13 @@ use crate::{
 };
 
 /// Describes each volume that only this node has, and each retained directory whose volume object is gone.
-pub(super) fn on_node(api: &Api, directories: &[String], node: &str) -> Result<Vec<String>> {
+pub(super) fn on_node(api: &Api, directories: &[String], node: &str, except: &BTreeSet<String>) -> Result<Vec<String>> {
     let volumes: Vec<PersistentVolume> = api.list_typed()?;
     let nodes: Vec<Node> = api.list_typed()?;
     let mut found = Vec::new();
     for volume in volumes.iter().filter(|volume| is_only_on(volume, node, &nodes)) {
-        if !storage::awaits_deletion(volume) && !is_ephemeral(api, volume)? {
+        let is_expendable = volume.metadata.name.as_ref().is_some_and(|name| except.contains(name));
+        if !is_expendable && !storage::awaits_deletion(volume) && !is_ephemeral(api, volume)? {
             found.push(describe(volume));
         }
     }

@@ -1,6 +1,6 @@
 //! `chaos kill-nodes --wipe`.
 
-use std::fs;
+use std::{fs, process::Command, thread};
 
 use trellis_lab::workload::web;
 
@@ -8,11 +8,12 @@ use crate::{
     cluster::{self, Cluster, LIMIT, Ran},
     harness::{Outcome, Scenario},
     images::Builder,
-    own_lab::OwnLab,
+    own_lab::{OwnLab, until},
 };
 
 pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("kill_nodes_wipe_refuses_to_erase_the_users_data", refusals),
+    Scenario::new("kill_nodes_wipe_keeps_what_others_add_during_the_test", added_later),
     Scenario::new("kill_nodes_wipe_finds_a_single_copy_and_passes_a_network_disk", single_copy).long(),
 ];
 
@@ -44,12 +45,17 @@ spec:
           busybox chmod +x /www/cgi-bin/save; exec /app/start
 "#;
 
-fn wipe(lab: &OwnLab, flags: &[&str]) -> Ran {
+fn command(lab: &OwnLab, flags: &[&str]) -> Command {
     fs::write(lab.folder().join("store.yaml"), STORE.replace("IMAGE", web::IMAGE)).unwrap();
     let mut command = lab.command("chaos kill-nodes store.yaml --wipe --no-cluster-checks");
     command.args(["--write", "wget -qO- http://store:8080/cgi-bin/save?$VALUE"]);
     command.args(["--read", "wget -qO- http://store:8080/values"]);
-    let ran = cluster::run(command.args(flags).current_dir(lab.folder()), LIMIT * 12);
+    command.args(flags).current_dir(lab.folder());
+    command
+}
+
+fn wipe(lab: &OwnLab, flags: &[&str]) -> Ran {
+    let ran = cluster::run(&mut command(lab, flags), LIMIT * 12);
     eprintln!("{}{}", ran.stderr, ran.stdout);
     ran
 }
@@ -68,6 +74,31 @@ fn refusals(_: &mut Cluster) -> Outcome {
     }
     assert_eq!(lab.on_node("n2", "cat /data/note"), "mine\n");
     assert_eq!(lab.api.get("StatefulSet", "default", "store").unwrap(), None);
+    Outcome::Passed
+}
+
+fn added_later(_: &mut Cluster) -> Outcome {
+    let lab = OwnLab::up("later", "control_planes = 3\nworkers = 0");
+    lab.import_web_image();
+    let mut test = command(&lab, &["--namespace", "shared", "--before", "wget -qO- http://go:8080/values"]);
+    let running = thread::spawn(move || cluster::run(&mut test, LIMIT * 12));
+    until("the test's application", || {
+        lab.api.get("StatefulSet", "shared", "store").unwrap().ok_or("it does not exist".to_owned())
+    });
+    for node in ["n1", "n2", "n3"] {
+        lab.on_node(node, "mkdir /data; echo mine >/data/note");
+    }
+    let service = "{apiVersion: v1, kind: Service, metadata: {name: go, namespace: shared}, \
+                   spec: {selector: {app: store}, ports: [{port: 8080}]}}";
+    lab.apply("go", service);
+    let ran = running.join().unwrap();
+    let output = format!("{}{}", ran.stdout, ran.stderr);
+    assert!(ran.code == 2 && output.contains(": the file /data/note") && !output.contains("claim shared/"), "{ran:?}");
+    for node in ["n1", "n2", "n3"] {
+        assert_eq!(lab.on_node(node, "cat /data/note"), "mine\n");
+    }
+    assert!(lab.api.get("Service", "shared", "go").unwrap().is_some(), "{ran:?}");
+    assert_eq!(lab.api.get("StatefulSet", "shared", "store").unwrap(), None);
     Outcome::Passed
 }
 

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// A claim's volume that only a wiped node had.
-struct LostVolume {
+pub(super) struct LostVolume {
     node: String,
     namespace: String,
     claim: String,
@@ -44,9 +44,9 @@ impl LostVolume {
 
 impl Runner<'_> {
     /// Call it before the wipe.
-    pub(super) fn record_erased_data(&self, record: &mut FaultRecord) -> Result<()> {
+    pub(super) fn record_erased_data(&self, record: &mut FaultRecord) -> Result<Vec<LostVolume>> {
         if !self.judges_wipe(record) {
-            return Ok(());
+            return Ok(Vec::new());
         }
         let volumes = self.lost_volumes(record)?;
         let observed = self.observed.lock();
@@ -61,19 +61,19 @@ impl Runner<'_> {
             erased.extend(names.into_iter().map(|name| ErasedData { workload: Workload::of(pod), name }));
         }
         record.erased = erased;
-        Ok(())
+        Ok(volumes)
     }
 
     /// Until then, no Pod starts on a volume whose directory is missing.
-    pub(super) fn replace_lost_volumes(&mut self, record: usize) -> Result<()> {
-        for lost in self.lost_volumes(&self.faults[record])? {
+    pub(super) fn replace_lost_volumes(&mut self, record: usize, volumes: &[LostVolume]) -> Result<()> {
+        for lost in volumes {
             let what = format!("an empty volume for claim {}/{}", lost.namespace, lost.claim);
-            self.wait(&what, || self.replace(&lost).map_err(|error| error.to_string()))?;
+            self.wait(&what, || self.replace(lost).map_err(|error| error.to_string()))?;
             let how = match lost.path() {
                 Some(path) => format!("created the empty directory {path}"),
                 None => "gave it an empty one, as `trellis volume abandon` does".to_owned(),
             };
-            let LostVolume { node, namespace, claim, .. } = &lost;
+            let LostVolume { node, namespace, claim, .. } = lost;
             let note = printable(&format!("Claim {namespace}/{claim} lost its volume with {node}. The test {how}."));
             self.progress.done(&format!("    {note}"));
             self.faults[record].notes.push(note);
@@ -99,9 +99,6 @@ impl Runner<'_> {
     }
 
     fn lost_volumes(&self, record: &FaultRecord) -> Result<Vec<LostVolume>> {
-        if !self.judges_wipe(record) {
-            return Ok(Vec::new());
-        }
         let nodes = self.api.list::<Node>("", "")?;
         let mut lost = Vec::new();
         for volume in self.api.list::<PersistentVolume>("", "")? {

@@ -3,6 +3,7 @@
 mod callers;
 mod dependents;
 mod lost_volumes;
+mod own_data;
 mod targets;
 mod triggers;
 
@@ -15,7 +16,7 @@ use trellis_chaos_verdict::run::Moment;
 use trellis_model::k8s_openapi::api::core::v1::Node;
 use trellis_proto::patience::stretched;
 
-use self::triggers::Armed;
+use self::{lost_volumes::LostVolume, triggers::Armed};
 use super::{POLL_PERIOD, Runner};
 use crate::{
     Error, Result, admission,
@@ -53,6 +54,8 @@ struct Running<'a> {
     deferred: bool,
     /// When its injector last looked for lapses.
     maintained: Seconds,
+    /// Those that it has erased. A volume that is created later is none of them.
+    lost_volumes: Vec<LostVolume>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -179,8 +182,11 @@ impl<'a> Runner<'a> {
             admission::guard::check_fault(&cx, fault, targets).map_err(|error| failure(fault, error.to_string()))?;
         }
         self.callers.lock().prepare_for(&cx, Some(&fault.action));
-        let prepared = injector.prepare(&cx);
-        prepared.map(|()| injector).map_err(|error| failure(fault, error.to_string()))
+        injector.prepare(&cx).map_err(|error| failure(fault, error.to_string()))?;
+        if self.wipes_only_own_data && fault.action == Action::Wipe {
+            self.refuse_to_wipe_others_data(&targets.nodes())?;
+        }
+        Ok(injector)
     }
 
     fn begin(&mut self, prepared: Prepared<'a>, batch: &mut Batch<'a>) -> Result<()> {
@@ -205,7 +211,7 @@ impl<'a> Runner<'a> {
             impact::assess_fault(objects, &mut record);
             record.impacts.iter_mut().for_each(|impact| self.scope.volumes.assess(impact, objects));
         }
-        self.record_erased_data(&mut record)?;
+        let lost_volumes = self.record_erased_data(&mut record)?;
         record.lost_quorum = self.loses_quorum(batch, &record);
         let label = printable(&record.label);
         let may_last = self.scenario.survival.as_ref().is_some_and(|survival| survival.wait);
@@ -225,6 +231,7 @@ impl<'a> Runner<'a> {
             planned_end,
             deferred: false,
             maintained: 0.0,
+            lost_volumes,
         });
         self.advance(batch, batch.running.len() - 1)
     }
@@ -321,7 +328,7 @@ impl<'a> Runner<'a> {
                 self.data.start_relay(node)?;
             }
         }
-        self.replace_lost_volumes(record)
+        self.replace_lost_volumes(record, &batch.running[index].lost_volumes)
     }
 
     /// The proof that belongs to the fault's phase.
