@@ -10,7 +10,7 @@ use std::{
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::Value;
-use trellis_cli_core::redact::{Redactor, ShortWords};
+use trellis_cli_core::redact::{MASK, Redactor, ShortWords};
 use trellis_model::k8s_openapi::api::core::v1::{Pod, Secret, Service};
 
 use super::credentials;
@@ -27,6 +27,9 @@ const KEYWORDS: &str = "true false null none default http https grpc svc cluster
                         etcd nats rabbitmq";
 /// No Pod reads Helm's release records, and they are large.
 const HELM_RELEASE: &str = "helm.sh/release.v1";
+
+/// No log line or Event is cut to less than this.
+const MIN_CUT_BYTES: usize = 200;
 
 struct Known {
     values: BTreeSet<Vec<u8>>,
@@ -143,6 +146,19 @@ pub(crate) fn learn_scenario(scenario: &Scenario) {
     known.add_name(scenario.document.0.get("directory").and_then(toml::Value::as_str).unwrap_or_default());
 }
 
+/// Adds the start of each value that one of these texts was cut in, because other texts may quote it.
+pub(crate) fn learn_cut<'a>(texts: impl IntoIterator<Item = &'a str>) {
+    let redactor = redactor();
+    for text in texts.into_iter().filter(|text| text.len() >= MIN_CUT_BYTES) {
+        let with_start = mask_whole(&redactor, text);
+        let without_start = redactor.redact(text);
+        let start = without_start.strip_suffix(MASK).and_then(|before| with_start.strip_prefix(before));
+        if let Some(start) = start.filter(|start| *start != MASK) {
+            known().values.insert(start.into());
+        }
+    }
+}
+
 /// Whether a report would mask this value of a Secret.
 pub(crate) fn is_secret(value: &str) -> bool {
     known().is_secret(value)
@@ -210,6 +226,16 @@ mod tests {
 
     use super::*;
     use crate::{scenario::Probe, topology::Topology};
+
+    #[test]
+    fn the_start_of_a_value_is_masked_where_a_cut_line_is_quoted() {
+        let data = json!({"token": "Kq7-cut-token-5531-rest"});
+        learn_manifests(&[json!({"kind": "Secret", "metadata": {"name": "cut"}, "stringData": data})]);
+        let line = format!("{} bad token Kq7-cut-tok", "x".repeat(MIN_CUT_BYTES));
+        learn_cut([line.as_str(), "a short line is whole: Kq7-cut-t"]);
+        let masked = mask_whole(&redactor(), "it printed \"bad token Kq7-cut-tok\", and Kq7-cut-t.");
+        assert_eq!(masked, "it printed \"bad token ***\", and Kq7-cut-t.");
+    }
 
     #[test]
     fn a_probes_token_becomes_a_variable_and_names_stay() {

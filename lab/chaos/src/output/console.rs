@@ -1,6 +1,6 @@
 //! The progress lines of a test. Their times are those of the report.
 
-use crate::{clock::Clock, progress::Progress};
+use crate::{clock::Clock, environment::redaction, progress::Progress};
 
 pub(crate) struct Console {
     progress: Progress,
@@ -19,6 +19,8 @@ impl Console {
 
     pub fn done(&self, what: &str) {
         let time = if self.clock.has_started() { format!("{:.2} s", self.clock.now()) } else { "setup".to_owned() };
+        // It may quote a log, and a CI job keeps it.
+        let what = redaction::mask_whole(&redaction::redactor(), what);
         self.progress.print(&format!("{time:>8}  {what}"));
     }
 

@@ -120,6 +120,8 @@ impl ReportDirectory {
 
     /// The files that need no lab.
     pub fn write_results(&self, report: &Report) -> Result<()> {
+        let log_lines = report.pod_logs.iter().flat_map(|log| &log.lines).map(|(_, line)| line.as_str());
+        redaction::learn_cut(log_lines.chain(report.events.iter().map(|event| event.message.as_str())));
         self.file(PAGE, html::render(report))?;
         self.file(JSON, json(report))?;
         self.file(JUNIT, junit::render(report))?;

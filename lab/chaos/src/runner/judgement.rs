@@ -274,6 +274,9 @@ impl Runner<'_> {
         let workloads: Vec<_> = problems.into_iter().map(|(workload, _)| workload).collect();
         let Ok(api) = self.api.lab_api() else { return Vec::new() };
         let found = api.runtime().block_on(unready::diagnose(api.connection(), &workloads));
+        self.learn_secrets();
+        let findings = found.iter().flat_map(|one| &one.findings);
+        redaction::learn_cut(findings.flat_map(|finding| &finding.details).map(String::as_str));
         found.iter().map(|one| Diagnosis { json: serde_json::json!(one), text: one.to_string() }).collect()
     }
 
