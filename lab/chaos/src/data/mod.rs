@@ -34,8 +34,13 @@ mod text;
 mod turns;
 mod workload;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
+use regex::Regex;
 use tokio::{
     runtime::Handle,
     sync::{oneshot, watch},
@@ -308,5 +313,17 @@ pub(crate) fn mentions(check: &DataCheck) -> Vec<String> {
         EnvValue::Text(text) => Some(text),
         EnvValue::Secret { .. } | EnvValue::Variable(_) => None,
     });
-    words.iter().chain(variables).chain([&check.namespace]).cloned().collect()
+    let texts = words.iter().chain(variables).chain([&check.namespace]);
+    texts.map(|text| with_first_ordinal(text)).collect()
+}
+
+/// Turns a replica's host name in a loop, such as `db-$i.db`, into that of the first.
+fn with_first_ordinal(text: &str) -> String {
+    static ORDINAL: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"-\$(\w+|\{\w+\})").expect("the pattern is valid"));
+    ORDINAL.replace_all(text, "-0").into_owned()
+}
+
+#[test]
+fn a_host_name_with_a_loop_variable_names_the_first_replica() {
+    assert_eq!(with_first_ordinal("get db-$i.db db-${n}.db $VALUE"), "get db-0.db db-0.db $VALUE");
 }

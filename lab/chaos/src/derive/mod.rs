@@ -237,6 +237,10 @@ impl Subject {
             require_writes(permission)?;
         } else if !candidates.iter().any(Candidate::is_used) {
             let failure = candidates.iter().find_map(|first| Some((first.name(), first.omitted.as_ref()?)));
+            let is_down = |one: &&Workload| one.kind != "Job" && objects::ready_pods(objects, one).next().is_none();
+            if let Some(down) = workloads.iter().find(is_down) {
+                return Err(self.error(&format!("{down} was Ready, and no longer is; see its logs")));
+            }
             let mut why = failure.map_or("no Service with a TCP port leads to its Pods".to_owned(), |(name, why)| {
                 format!("no check works; {name}: {why}")
             });

@@ -73,6 +73,13 @@ impl Cause {
         Self::new(impact, (reason, "Replicate it, with a volume for each replica, or put it on a network disk."))
     }
 
+    /// For acknowledged writes that were lost with the disk of one of several replicas.
+    pub(super) fn of_erased_replica(impact: &Impact) -> Self {
+        let remedy =
+            "Acknowledge a write only when another replica has it, and refill an empty replica before it serves.";
+        Self::new(impact, (placement(impact), remedy))
+    }
+
     /// For the only workload that can have lost acknowledged writes in this kill.
     pub(super) fn of_lost_writes(impact: &Impact) -> Self {
         if !impact.lost_all() {

@@ -86,7 +86,11 @@ impl<'a> Judge<'a> {
             let evidence = format!("{} lost {lost} acknowledged {values}.", data.name);
             let is_explained = hit.iter().any(|impact| self.has_lost_its_data(impact));
             let stores = most_likely([select(&hit, |impact| impact.has_claim), hit.clone()]);
-            let explain = if stores.len() == 1 { Cause::of_lost_writes } else { Cause::of_hit };
+            let explain = match stores[..] {
+                [store] if !store.lost_all() && self.erased_of(store).is_some() => Cause::of_erased_replica,
+                [_] => Cause::of_lost_writes,
+                _ => Cause::of_hit,
+            };
             let finding = Finding { evidence, ..Finding::new(KillOutcome::ChangedAfterwards, Status::Failed) };
             findings.push(if is_explained { finding } else { finding.blaming(stores, explain) });
         }

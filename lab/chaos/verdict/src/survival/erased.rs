@@ -7,7 +7,7 @@ use crate::{impact::Impact, outcome::Status};
 
 impl<'a> Judge<'a> {
     /// Such as `volume data-db-0`; `None` if it had nothing there.
-    fn erased_of(&self, impact: &Impact) -> Option<String> {
+    pub(super) fn erased_of(&self, impact: &Impact) -> Option<String> {
         let own = self.fault.erased.iter().filter(|data| data.workload == impact.workload);
         let names = Vec::from_iter(own.map(|data| data.name.as_str()));
         (!names.is_empty()).then(|| names.join(", "))
