@@ -131,7 +131,7 @@ impl Line<'_> {
 fn summary(kill: &Kill) -> String {
     match kill.outcome {
         KillOutcome::FailedOver if kill.outage_while_off == 0.0 => "disturbed by the return".to_owned(),
-        KillOutcome::FailedOver => format!("failed over in {:.1} s", kill.outage_while_off),
+        KillOutcome::FailedOver => format!("failed over in {:.1} s", kill.outage_while_off.max(0.1)),
         other => other.words().to_owned(),
     }
 }

@@ -122,7 +122,7 @@ pub struct FailedCheck {
 enum Role {
     /// It shows what the application's users see.
     Frontend,
-    /// It addresses a database directly, whose clients may not notice a failover.
+    /// It addresses the database behind a page, whose clients may not notice a failover.
     Backend,
 }
 
@@ -155,7 +155,6 @@ struct Judge<'a> {
     impacts: Vec<&'a Impact>,
     /// When the node was switched on again.
     returned: Seconds,
-    has_frontend: bool,
 }
 
 /// `measured` belongs to the checks that repeat. An outage that its kill allows is waived there.
@@ -163,13 +162,12 @@ pub(crate) fn judge(run: &Run, measured: &mut [Availability], data: &[DataResult
     let Some(rules) = &run.survival else { return Vec::new() };
     let of_data: Vec<Availability> = run.data_requests.iter().map(|requests| measure(run, &requests.record)).collect();
     let witnesses = witnesses(run, measured, &of_data);
-    let has_frontend = witnesses.iter().any(|witness| witness.role == Role::Frontend);
     let mut waived = vec![Vec::new(); measured.len()];
     let mut kills = Vec::new();
     for (index, fault) in run.faults.iter().enumerate() {
         let impacts = fault.impacts.iter().filter(|impact| run.workloads.contains(&impact.workload)).collect();
         let returned = fault.undo_started.unwrap_or(run.duration);
-        let judge = Judge { run, rules, index, fault, impacts, returned, has_frontend };
+        let judge = Judge { run, rules, index, fault, impacts, returned };
         let mut findings: Vec<Finding<'_>> = witnesses.iter().map(|witness| judge.requests(witness)).collect();
         for (waived, finding) in waived.iter_mut().zip(&findings) {
             if finding.status != Status::Failed {
@@ -205,8 +203,8 @@ fn witnesses<'a>(run: &'a Run, measured: &'a [Availability], of_data: &'a [Avail
         witnesses.push(Witness { check, measured, role, may_be_silent: false });
     }
     for (requests, measured) in run.data_requests.iter().zip(of_data) {
-        let role = if requests.is_preset { Role::Backend } else { Role::Frontend };
-        let may_be_silent = requests.record.spec.kind == CheckKind::Writes && role == Role::Backend;
+        let role = if requests.is_preset && has_page { Role::Backend } else { Role::Frontend };
+        let may_be_silent = requests.record.spec.kind == CheckKind::Writes && requests.is_preset;
         witnesses.push(Witness { check: &requests.record, measured, role, may_be_silent });
     }
     witnesses

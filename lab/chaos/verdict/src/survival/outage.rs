@@ -82,9 +82,7 @@ impl<'a> Judge<'a> {
             finding.status = Status::Passed;
         }
         if is_failover && role != Role::Frontend {
-            if self.has_frontend {
-                finding.outcome = KillOutcome::PartlyAffected;
-            }
+            finding.outcome = KillOutcome::PartlyAffected;
             if finding.status == Status::Passed {
                 finding.causes.clear();
             }

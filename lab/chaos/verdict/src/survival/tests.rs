@@ -588,6 +588,16 @@ fn failed_writes_are_outages() {
 }
 
 #[test]
+fn a_database_without_a_page_is_judged_by_its_writes() {
+    let failing = |until| {
+        let database = case().hits("db", Fate::Reduced).writes("preset", 10.0..until, &[]);
+        database.with(|run| run.checks[0].spec.kind = CheckKind::Connection)
+    };
+    failing(11.0).is(Verdict::Passed, &["failed over in"]);
+    failing(16.0).is(Verdict::Failed, &["failed over in", "writes to preset failed", "The limit is 2 s"]);
+}
+
+#[test]
 fn nothing_excuses_a_lost_write() {
     let lossy = case().hits("db", volume()).writes("notes", 10.0..24.0, &[24.5, 24.5]).accepts("db");
     lossy.is(Verdict::Failed, &["changed afterwards", "notes lost 2 acknowledged values", "Deployment db"]);
