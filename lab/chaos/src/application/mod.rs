@@ -141,7 +141,7 @@ impl<'a> Application<'a> {
             self.cli(&args, claim.name())?;
         }
         deleted?;
-        namespaces.retain(|namespace| namespaces::may_delete(&api, namespace.name()));
+        namespaces.retain(|namespace| namespaces::may_delete(self.lab, namespace.name()));
         self.delete_objects(&namespaces)?;
         claims.extend(left);
         self.wait_for_volumes(&api, &claims)

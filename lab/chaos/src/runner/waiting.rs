@@ -72,6 +72,7 @@ impl Runner<'_> {
         let Some(Ok(Some(output))) = wait.why.as_mut().map(Job::poll) else { return };
         wait.why = None;
         if output.code == 0 && output.stdout != wait.answer && trellis_diagnose::shows_failure(&output.stdout) {
+            crate::environment::redaction::learn_cut(output.stdout.lines());
             for line in output.stdout.lines().filter(|line| !line.is_empty()).take(MAX_ANSWER_LINES) {
                 self.progress.done(&format!("    why: {}", printable(line)));
             }

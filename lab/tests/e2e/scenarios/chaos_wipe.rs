@@ -99,6 +99,7 @@ fn added_later(_: &mut Cluster) -> Outcome {
     }
     assert!(lab.api.get("Service", "shared", "go").unwrap().is_some(), "{ran:?}");
     assert_eq!(lab.api.get("StatefulSet", "shared", "store").unwrap(), None);
+    assert!(output.contains("Namespace shared stays, because it has Service go"), "{ran:?}");
     Outcome::Passed
 }
 
