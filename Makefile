@@ -54,7 +54,7 @@ vagrant: ## Build the box and the programs, and start a cluster of VMs (PROFILE=
 	@vagrant up
 
 ##@ Develop
-.PHONY: build fmt check check-api docs test-unit test-e2e test-packaging tables install-manifest
+.PHONY: build fmt check docs test-unit test-e2e test-packaging tables install-manifest
 
 build: ## Build all programs (PROFILE=dev)
 	@scripts/need build
@@ -67,11 +67,6 @@ check: ## Check formatting, lints, licences and advisories, documentation
 	@scripts/need build
 	@scripts/need check
 	@scripts/check
-
-check-api: ## Compare the public Rust items with the last release; builds cargo-semver-checks once
-	@scripts/need build
-	@scripts/need check-api
-	@scripts/check-api
 
 docs: ## Build the manual as a site with search, in target/docs
 	@scripts/need docs
@@ -257,7 +252,7 @@ bench-tables: ## Rewrite the tables and the chart of docs/reference/benchmarks.m
 	@scripts/bench-tables $(ARGS)
 
 ##@ Release
-.PHONY: release-check dist release dist-static deb image box next artifacts publish released-phrases
+.PHONY: release-check dist release dist-static deb image box next artifacts publish
 
 release-check: ## Run what a release needs and has not passed yet (ONLY=names, PROGRAMS=dir, AGAIN=1; see docs/develop/releasing.md)
 	@scripts/release-check $(if $(PROGRAMS),--programs "$(PROGRAMS)") $(if $(filter-out 0,$(AGAIN)),--again) $(ONLY)
@@ -301,9 +296,3 @@ publish: ## Upload target/artifacts as a draft release on GitHub (TAG=vVERSION; 
 	@cd $(TARGET)/artifacts && sha256sum --check --quiet SHA256SUMS
 	@scripts/release-notes "$${TAG#v}" >$(TARGET)/release-notes.md
 	@gh release create "$$TAG" --draft --verify-tag --title "Trellis $${TAG#v}" --notes-file $(TARGET)/release-notes.md $(TARGET)/artifacts/*
-
-released-phrases: ## After a release, add its log phrases to those that later support bundles keep
-	@scripts/need build
-	@mkdir -p $(TARGET)
-	@scripts/released-phrases >$(TARGET)/released-phrases.txt
-	@mv $(TARGET)/released-phrases.txt cli/released-phrases.txt

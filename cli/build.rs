@@ -10,11 +10,9 @@ use syn::Lit;
 
 const SOURCES: [&str; 7] =
     ["../control-plane", "../gossip", "../model", "../netd", "../node-agent", "../proto", "src/verbs/cluster"];
-/// The lists of the releases since 0.7.0, whose daemons and logs outlast an upgrade of the CLI. See `make released-phrases`.
-const RELEASED: &str = include_str!("released-phrases.txt");
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let mut phrases: BTreeSet<String> = RELEASED.lines().map(str::to_owned).collect();
+    let mut phrases = BTreeSet::new();
     println!("cargo:rerun-if-changed=build.rs");
     // A new crate is a new log target, and would lose all of its lines.
     println!("cargo:rerun-if-changed=../Cargo.toml");

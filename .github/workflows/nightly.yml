@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [check, check-api, test, test-long, test-underlay, test-upgrade, test-operations, test-verdicts, test-shop, test-wordpress, test-parity, test-vm-smoke, test-vm-hosts, test-vm-chaos, test-arm64, chaos]
+        target: [check, test, test-long, test-underlay, test-upgrade, test-operations, test-verdicts, test-shop, test-wordpress, test-parity, test-vm-smoke, test-vm-hosts, test-vm-chaos, test-arm64, chaos]
     steps:
       - uses: actions/checkout@v4
         with:

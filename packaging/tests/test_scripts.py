@@ -63,7 +63,7 @@ class Summary(unittest.TestCase):
             (running + skipped + result(2), 0),
             ("step: 0 shellcheck\nnot run: make test-long: slow\n", 0),
             (running + skipped + result(1), 1),
-            (running + skipped + result(1) + "step: 0 the released CLI compiles\n", 1),
+            (running + skipped + result(1) + "step: 0 shellcheck\n", 1),
             (running + "test a ... ignored\n" + result(0), 1),
             (running + result(0), 1),
             ("SKIPPED: VMs: no QEMU\nstep: 77 VMs\n", 1),

@@ -1,10 +1,14 @@
 //! Generates the reference pages of the cluster settings and the gRPC services, and checks that they are current.
 
+mod client_api;
+mod descriptors;
+
 use std::{collections::BTreeMap, error::Error, fmt::Write as _, fs};
 
 use prost::Message;
 use trellis_model::settings;
 
+use self::descriptors::{Descriptors, File, Service};
 use super::settings::first_level;
 
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference");
@@ -47,37 +51,6 @@ const FOR_CLIENTS: &[(&str, &str)] = &[
     ("VolumeTrash", "[Deleted and replaced volume data](../storage/volume-trash.md)"),
     ("Volumes", "[Volume operations](../storage/volume-operations.md)"),
 ];
-
-/// `google.protobuf.FileDescriptorSet`. Only the fields that are used are declared.
-#[derive(Message)]
-struct Descriptors {
-    #[prost(message, repeated, tag = "1")]
-    files: Vec<File>,
-}
-
-#[derive(Message)]
-struct File {
-    #[prost(string, tag = "1")]
-    name: String,
-    #[prost(string, tag = "2")]
-    package: String,
-    #[prost(message, repeated, tag = "6")]
-    services: Vec<Service>,
-}
-
-#[derive(Message)]
-struct Service {
-    #[prost(string, tag = "1")]
-    name: String,
-    #[prost(message, repeated, tag = "2")]
-    methods: Vec<Method>,
-}
-
-#[derive(Message)]
-struct Method {
-    #[prost(string, tag = "1")]
-    name: String,
-}
 
 fn check(name: &str, title: &str, body: &str) -> Result<(), Box<dyn Error>> {
     let path = format!("{DIRECTORY}/{name}");
@@ -123,7 +96,7 @@ fn the_settings_page_is_current() -> Result<(), Box<dyn Error>> {
 #[test]
 fn the_services_page_is_current() -> Result<(), Box<dyn Error>> {
     let mut rows = BTreeMap::new();
-    for File { name: file, package, services } in Descriptors::decode(trellis_proto::DESCRIPTORS)?.files {
+    for File { name: file, package, services, .. } in Descriptors::decode(trellis_proto::DESCRIPTORS)?.files {
         for Service { name, methods } in services {
             let methods: Vec<_> = methods.iter().map(|method| format!("`{}`", method.name)).collect();
             let link = format!("[`{package}.{name}`](../../proto/proto/{file})");

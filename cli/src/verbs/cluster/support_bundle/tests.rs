@@ -99,26 +99,23 @@ fn a_log_keeps_what_trellis_wrote() {
 }
 
 #[test]
-fn a_log_keeps_the_lines_of_modules_that_moved_after_0_8_0() {
+fn a_log_keeps_the_lines_of_nested_modules_and_crates() {
     let kill = "a container was OOM-killed pod=a/b";
     let pressure = "cannot measure the node's pressure";
     let limit = "cannot limit the Pods' cgroup; only eviction protects the daemons";
     let corrupt = "ignoring a corrupt Pod state file, possibly left by a power failure";
-    for (released, current, message) in [
-        ("node_agent::pod::machine::containers", "pod_machine::machine::containers", kill),
-        ("node_agent::pod::eviction::monitor", "node_agent::eviction::monitor", pressure),
-        ("node_agent::pod::eviction::node", "node_agent::pressure::node", limit),
-        ("node_agent::pod::persist", "node_agent::state::persist", corrupt),
+    for (target, message) in [
+        ("pod_machine::machine::containers", kill),
+        ("node_agent::eviction::monitor", pressure),
+        ("node_agent::pressure::node", limit),
+        ("node_agent::state::persist", corrupt),
     ] {
-        for target in [released, current] {
-            let line = format!("{TIME} WARN trellis_{target}: {message}");
-            assert_eq!(allowed::file("node-agent.log", &line).trim_end(), line);
-        }
+        let line = format!("{TIME} WARN trellis_{target}: {message}");
+        assert_eq!(allowed::file("node-agent.log", &line).trim_end(), line);
     }
-    for file in ["node-agent/src/pod/machine/advance.rs", "node-agent/pod-machine/src/machine/advance.rs"] {
-        let kept = allowed::file("node-agent.log", &format!("thread 'main' panicked at {file}:3:9:"));
-        assert_eq!(kept.trim_end(), format!("panicked at {file}:3"));
-    }
+    let file = "node-agent/pod-machine/src/machine/advance.rs";
+    let kept = allowed::file("node-agent.log", &format!("thread 'main' panicked at {file}:3:9:"));
+    assert_eq!(kept.trim_end(), format!("panicked at {file}:3"));
 }
 
 #[test]
