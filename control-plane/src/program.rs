@@ -7,9 +7,9 @@ use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 use trellis_proto::service::{READY, STOPPING, notify};
 use trellis_proto::{address, monitoring, ports};
+use trellis_store::THREAD_STACK_BYTES;
 use trellis_transport::grpc::support::LogWriter;
 
-use crate::THREAD_STACK_BYTES;
 use crate::config::{Args, LogFormat, Settings};
 use crate::run::{self, RunError};
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use k8s_openapi::jiff::Timestamp;
-use trellis_apiserver::ops::admit::{FOREGROUND, has_finalizers};
+use trellis_apiserver::admission::{FOREGROUND, has_finalizers};
 use trellis_apiserver::ops::encode::{decode, decode_as, encode, key_of};
 use trellis_apiserver::ops::{Admission, ApiError, Backend, Change, Ops};
 use trellis_model::{AnyObject, Subresource};

@@ -23,7 +23,7 @@ use trellis_proto::peer::LocateRequest;
 use trellis_proto::{address, ports};
 use trellis_store::raft::{Consensus, Member, MemberStatus};
 use trellis_store::{Command, Op, SysWhen};
-use trellis_transport::cluster::locator::LocatorService;
+use trellis_transport::grpc::cluster::locator::LocatorService;
 
 use crate::config::Settings;
 

@@ -52,7 +52,7 @@ use trellis_proto::tls::{ClientTls, TlsError};
 use trellis_store::Store;
 use trellis_store::raft::disk::RealDisk;
 use trellis_store::raft::{Consensus, Member, Options, StartError, TlsDialer};
-use trellis_transport::cluster::locator::LocatorService;
+use trellis_transport::grpc::cluster::locator::LocatorService;
 
 use self::tasks::Tasks;
 use crate::config::{ConfigError, Settings};

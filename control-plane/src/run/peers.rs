@@ -18,8 +18,8 @@ use trellis_proto::peer::locator_server::LocatorServer;
 use trellis_proto::server::{Listen, PeerInfo, listen};
 use trellis_proto::tls::{ClientAuth, server_config};
 use trellis_store::raft::{Consensus, PeerServices};
-use trellis_transport::cluster::locator::LocatorService;
-use trellis_transport::cluster::refuse_replaced;
+use trellis_transport::grpc::cluster::locator::LocatorService;
+use trellis_transport::grpc::cluster::refuse_replaced;
 use trellis_transport::limits::{caller, forbidden};
 
 use super::RunError;

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use openraft::{EntryPayload, RaftLogReader as _};
 use serde_json::Value;
 use tempfile::TempDir;
+use trellis_apiserver::cluster_config::{ClusterConfig, MemberRecord, Registration};
 use trellis_apiserver::names;
 use trellis_apiserver::ops::Sealer;
 use trellis_controllers::nodes::NodeRegistry;
@@ -21,7 +22,6 @@ use trellis_store::raft::disk::RealDisk;
 use trellis_store::raft::{self, Consensus, Dialer, LogStore, Options, Tuning};
 use trellis_store::{Command, HistoryLimits, Key, Store, WatchFilter, snapshot};
 use trellis_test_support::files::copy_of;
-use trellis_transport::cluster::{ClusterConfig, MemberRecord, Registration};
 
 /// The other members of the fixture's cluster do not exist.
 #[derive(Debug)]

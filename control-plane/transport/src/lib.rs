@@ -8,7 +8,3 @@ pub mod limits;
 pub mod monitoring;
 pub mod observer;
 pub mod rest;
-
-// Released paths.
-pub use grpc::cluster;
-pub use trellis_management::{aggregation, backup, outbound, volumes};

@@ -24,8 +24,6 @@ use tokio::sync::mpsc;
 pub use evictor::Verdict;
 
 use crate::context::Context;
-#[doc(hidden)]
-pub use crate::pressure::{ConfigError, EvictionConfig, Pressure};
 use evictor::Evictor;
 
 /// Runs until the agent ends.

@@ -15,10 +15,3 @@ mod termination_message;
 pub mod worker;
 
 pub use trellis_pod_machine::{backoff, event, machine, plan, status};
-
-// Released paths.
-#[doc(hidden)]
-pub use crate::{
-    admission, eviction,
-    state::{log_layout, persist, registry},
-};

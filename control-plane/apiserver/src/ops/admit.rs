@@ -1,15 +1,12 @@
 //! Decoding what a client sent: size limit, canonical form, types, and warnings for unknown or unsupported fields.
 
 use serde_json::Value;
-pub use trellis_model::Subresource as Part;
 use trellis_model::canonical::canonicalize;
 use trellis_model::{AnyObject, FieldError, ObjectError, Resource, Subresource, warnings};
 use trellis_store::{LimitExceeded, MAX_OBJECT_BYTES, Store};
 
 use super::{ApiError, Target};
 use crate::auth::Caller;
-// Paths of release 0.1.
-pub use crate::admission::{Admission, Change, FOREGROUND, ORPHAN, Prepared, has_finalizers};
 
 /// The subresource that an Update or Patch names.
 ///
@@ -46,8 +43,8 @@ pub fn read_text(target: &Target, json: &[u8], linter: Linter) -> Result<(AnyObj
 }
 
 /// Whether a node writes a status. That is stored as sent: an agent writes again while the stored one differs from its own.
-pub(crate) fn is_status_report(caller: &Caller, part: Part) -> bool {
-    part == Part::Status && matches!(caller, Caller::Peer(_)) && !caller.is_trusted()
+pub(crate) fn is_status_report(caller: &Caller, part: Subresource) -> bool {
+    part == Subresource::Status && matches!(caller, Caller::Peer(_)) && !caller.is_trusted()
 }
 
 /// Reads an object that a client sent: its types, and warnings for what is unknown or not

@@ -7,11 +7,13 @@ use trellis_model::apply::{last_applied, new_object, remove_server_fields, updat
 use trellis_model::patch::Manager;
 use trellis_model::{AnyObject, Resource};
 
-use super::admit::{self, Part};
 use super::create::{Source, place};
 use super::modify::{Edit, revision_of};
 use super::ownership::{owners, record_update, with_schema};
-use super::{Answer, ApiError, Call, Effect, FieldOptions, FieldValidation, Ops, Target, WRITE_ATTEMPTS, WriteOptions};
+use super::{
+    Answer, ApiError, Call, Effect, FieldOptions, FieldValidation, Ops, Part, Target, WRITE_ATTEMPTS, WriteOptions,
+    admit,
+};
 use crate::auth::{Caller, Verb};
 
 struct Applied {

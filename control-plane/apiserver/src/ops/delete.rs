@@ -21,13 +21,12 @@ use trellis_model::workload::awaits_stop;
 use trellis_model::{AnyObject, Resource};
 use trellis_store::{Op, OpError, Versioned, When};
 
-use super::admit::{FOREGROUND, ORPHAN, has_finalizers};
 use super::review::Reviewer;
 use super::{
     Answer, ApiError, CONTENDED_ATTEMPTS, Call, Committed, Effect, Ops, Prepared, Target, WRITE_ATTEMPTS, WriteOptions,
     access, encode, now,
 };
-use crate::admission::{Attributes, Operation, delete_options, set_propagation};
+use crate::admission::{Attributes, FOREGROUND, ORPHAN, Operation, delete_options, has_finalizers, set_propagation};
 use crate::auth::{Caller, Rule, Verb};
 
 /// A Pod's grace period where it says none (Kubernetes' default).

@@ -33,7 +33,7 @@ mod watch;
 
 use std::sync::Arc;
 
-pub use admit::{Admission, Change, Part, Prepared};
+pub use crate::admission::{Admission, Change, Prepared};
 pub use backend::{Backend, InMemory};
 use bytes::Bytes;
 use contention::WriteQueues;
@@ -42,6 +42,7 @@ use projection::Projections;
 pub use read::{ListArgs, Listed};
 pub use select::{SelectArgs, Selection};
 use sha2::{Digest as _, Sha256};
+pub use trellis_model::Subresource as Part;
 use trellis_model::{AnyObject, Resource};
 use trellis_proto::pki;
 use trellis_store::{Command, Derived, Key, Op, OpError, Outcome, Store, Versioned};

@@ -9,12 +9,11 @@ use trellis_model::patch::Manager;
 use trellis_model::{AnyObject, Resource, merge};
 use trellis_store::{Op, OpError, Versioned, When};
 
-use super::admit::{self, Part, Prepared};
 use super::create::place;
 use super::review::Reviewer;
 use super::{
-    Answer, ApiError, CONTENDED_ATTEMPTS, Call, Change, Committed, Effect, Ops, Target, WriteOptions, access, encode,
-    ownership,
+    Answer, ApiError, CONTENDED_ATTEMPTS, Call, Change, Committed, Effect, Ops, Part, Prepared, Target, WriteOptions,
+    access, admit, encode, ownership,
 };
 use crate::admission::{Fate, Operation, Rejection, Settled};
 use crate::auth::{Caller, Rule, Verb};

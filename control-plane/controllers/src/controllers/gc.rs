@@ -28,9 +28,9 @@ use std::sync::Arc;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_apiserver::admission::set_propagation;
+use trellis_apiserver::admission::{FOREGROUND, ORPHAN};
 use trellis_apiserver::crd::is_established;
 use trellis_apiserver::names::{LEVEL_4_SINCE, LEVEL_5_SINCE, LEVEL_6_SINCE};
-use trellis_apiserver::ops::admit::{FOREGROUND, ORPHAN};
 use trellis_apiserver::ops::delete::KEPT_NAMESPACES;
 use trellis_model::Resource;
 use trellis_store::{FIRST_FEATURE_LEVEL, Store};

@@ -7,7 +7,6 @@ pub mod api_service;
 pub mod autoscaler;
 mod backoff;
 mod certificate_cleanup;
-mod compat;
 mod counts;
 pub mod crd;
 pub mod cronjob;
@@ -40,8 +39,6 @@ pub mod workload;
 use std::sync::Arc;
 use std::time::Duration;
 
-#[doc(hidden)]
-pub use compat::*;
 pub use node::cidr::PodRange;
 use trellis_store::Store;
 

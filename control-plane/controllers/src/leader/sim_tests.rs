@@ -248,7 +248,7 @@ fn orphans_stay_and_are_adopted_again() {
     sim.run();
     let uids: Vec<_> = sim.pods().iter().map(|p| p.metadata.uid.clone()).collect();
     let now = sim.now;
-    sim.edit(&dkey("web"), |o| o.meta_mut().finalizers = Some(vec![trellis_apiserver::ops::admit::ORPHAN.into()]));
+    sim.edit(&dkey("web"), |o| o.meta_mut().finalizers = Some(vec![trellis_apiserver::admission::ORPHAN.into()]));
     sim.edit(&dkey("web"), |o| o.meta_mut().deletion_timestamp = Some(now.time()));
     sim.run();
     assert!(sim.all(Resource::Deployment).is_empty());
@@ -269,7 +269,7 @@ fn pods_that_a_deleted_replica_set_leaves_behind_are_adopted_by_the_next() {
     let set = ObjectKey::of(Resource::ReplicaSet, sim.all(Resource::ReplicaSet)[0].meta());
     let (before, now) = (sim.get(&set).unwrap().0.uid().to_owned(), sim.now);
     sim.edit(&set, |o| {
-        o.meta_mut().finalizers = Some(vec![trellis_apiserver::ops::admit::ORPHAN.into()]);
+        o.meta_mut().finalizers = Some(vec![trellis_apiserver::admission::ORPHAN.into()]);
         o.meta_mut().deletion_timestamp = Some(now.time());
     });
     sim.run();
@@ -412,7 +412,7 @@ fn foreground_deletion_leaves_what_has_another_owner() {
         object(serde_json::json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": meta}))
     };
     let key = |name: &str| ObjectKey::new(Resource::ConfigMap, "default", name);
-    sim.create(map("going", &[trellis_apiserver::ops::admit::FOREGROUND], &[]));
+    sim.create(map("going", &[trellis_apiserver::admission::FOREGROUND], &[]));
     sim.create(map("staying", &[], &[]));
     let [going, staying] = ["going", "staying"].map(|name| sim.get(&key(name)).unwrap().0.uid().to_owned());
     sim.create(map("one", &[], &[&going]));

@@ -26,7 +26,7 @@ use super::login::{authorized, authorized_write, completed};
 use super::oversize::named;
 use super::resources::{object, reply, target};
 use super::status::status;
-use crate::cluster::refuse_replaced;
+use crate::grpc::cluster::refuse_replaced;
 use crate::limits::{Access, Calls, Client, Limits, Permit, Scheduler};
 use crate::observer::grpc_outcome;
 

@@ -24,7 +24,7 @@ use trellis_proto::patience::stretched;
 use trellis_proto::server::{PeerInfo, peer};
 use trellis_store::raft::{Consensus, NodeHeartbeat};
 
-use crate::cluster::refuse_replaced;
+use crate::grpc::cluster::refuse_replaced;
 use crate::grpc::nodes::{clipped, network_report};
 use fencing::Fencing;
 use relay::{Relay, Ticket};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use trellis_apiserver::ops::admit::{FOREGROUND, ORPHAN};
+use trellis_apiserver::admission::{FOREGROUND, ORPHAN};
 use trellis_model::Typed as _;
 use trellis_model::apply::LAST_APPLIED;
 use trellis_model::hash::pod_template_hash;

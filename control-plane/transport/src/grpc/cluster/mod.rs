@@ -28,11 +28,6 @@ use trellis_store::raft::Consensus;
 use crate::grpc::status::status;
 use crate::limits::{Limits, address_of, forbidden};
 
-// Released paths.
-pub use trellis_apiserver::cluster_config::{Bootstrap, ClusterConfig, MemberRecord, Registration, seed};
-pub use trellis_management::membership::{make_sole_member, token};
-pub use trellis_management::pki::{authority, authority_for, close_on_revocation, refuse_revoked, signer};
-
 /// The service.
 #[derive(Clone)]
 pub struct ClusterService {
