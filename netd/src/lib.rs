@@ -17,11 +17,8 @@ pub mod engine;
 #[cfg(test)]
 mod fixture_tests;
 pub mod kernel;
-mod released;
 pub mod sources;
 pub mod state;
 pub mod subsystems;
 
 pub use daemon::main;
-#[doc(hidden)]
-pub use released::*;

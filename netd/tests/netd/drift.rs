@@ -6,9 +6,9 @@ use serde_json::json;
 
 use crate::support::{TestNode, cannot_run, eventually, node_object, policy_object};
 use trellis_netd::{
-    cluster::Kind,
     kernel::rtnl::{Neighbour, Route, Target},
-    links::host_interface,
+    state::cluster::Kind,
+    subsystems::pods::links::host_interface,
 };
 
 const LIMIT: Duration = Duration::from_secs(5);

@@ -8,10 +8,10 @@ use serde_json::json;
 use crate::support::{
     AS_SEEN_OUTSIDE, NODES, Netns, OUTSIDE, TestNode, cannot_masquerade, eventually, node_object, round_trip,
 };
-use trellis_netd::cluster::Kind;
+use trellis_netd::daemon::withdraw::withdraw;
 use trellis_netd::kernel::rtnl::{Route, Target};
-use trellis_netd::store::Store;
-use trellis_netd::withdraw::withdraw;
+use trellis_netd::state::cluster::Kind;
+use trellis_netd::state::store::Store;
 
 const LIMIT: Duration = Duration::from_secs(5);
 
@@ -43,14 +43,14 @@ fn outside_of_the_cluster_a_pod_has_its_nodes_address() {
     n1.settled(20);
     round_trip(&mut open).unwrap();
     assert_eq!(n1.status().repairs, 0);
-    n1.netns.run(|| trellis_netd::masquerade::open_table().unwrap().delete().unwrap());
+    n1.netns.run(|| trellis_netd::subsystems::masquerade::open_table().unwrap().delete().unwrap());
     eventually("the table is back", LIMIT, || n1.status().repairs > 0 && a.reaches(OUTSIDE, 80));
     // And it goes with the rest.
     let mut n1 = n1;
     n1.stop();
     let store = Store::open(n1.folder.path()).unwrap();
     assert_eq!(n1.netns.run(move || withdraw(&store).unwrap()).tables, 2);
-    assert!(n1.netns.run(|| trellis_netd::masquerade::open_table().unwrap().read().unwrap()).is_none());
+    assert!(n1.netns.run(|| trellis_netd::subsystems::masquerade::open_table().unwrap().read().unwrap()).is_none());
 }
 
 #[test]

@@ -7,10 +7,10 @@ use serde_json::json;
 use crate::support::{
     self, TestNode, cannot_run, eventually, node_object, pod_object, policy_object, policy_table, round_trip,
 };
-use trellis_netd::cluster::Kind;
 use trellis_netd::engine::{EngineError, Event};
 use trellis_netd::kernel::rtnl::{Route, Target};
-use trellis_netd::links::host_interface;
+use trellis_netd::state::cluster::Kind;
+use trellis_netd::subsystems::pods::links::host_interface;
 
 /// Is the sender told that there is no way, rather than left waiting?
 ///

@@ -3,8 +3,8 @@
 use std::process::Command;
 
 use serde_json::json;
-use trellis_netd::cluster::{Incoming, Kind};
-use trellis_netd::store::Store;
+use trellis_netd::state::cluster::{Incoming, Kind};
+use trellis_netd::state::store::Store;
 
 use crate::services::fixture::{LIMIT, Pair, TARGET_PORT, edited, is_dropped, nft, tcp};
 use crate::support::{Netns, eventually, namespace_object, policy_object};
@@ -56,7 +56,7 @@ fn pods_are_exempt_from_defaults_but_not_from_deliberate_rules() {
     }
     pair.n2.stop();
     let store = Store::open(pair.n2.folder.path()).unwrap();
-    pair.n2.netns.run(move || trellis_netd::withdraw::withdraw(&store).unwrap());
+    pair.n2.netns.run(move || trellis_netd::daemon::withdraw::withdraw(&store).unwrap());
     let left = state(&pair);
     assert!(
         left.contains("dport 81") && left.contains("5270:") && !left.contains("10.244") && !left.contains("trl"),

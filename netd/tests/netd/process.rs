@@ -15,8 +15,8 @@ use crate::other_software::{kube_system, shell};
 use crate::services::fixture::{edited, nft_in};
 use crate::support::{NODES, Netns, cannot_run, eventually, namespace_object, node_object, pod_object};
 use tonic::transport::{Channel, Endpoint};
-use trellis_netd::cluster::{Cluster, Kind};
-use trellis_netd::store::Store;
+use trellis_netd::state::cluster::{Cluster, Kind};
+use trellis_netd::state::store::Store;
 use trellis_proto::api::{PathResult, TestPathsRequest, paths_client::PathsClient};
 use trellis_proto::netd::membership_client::MembershipClient;
 use trellis_proto::netd::pod_network_client::PodNetworkClient;
@@ -248,7 +248,7 @@ fn two_daemons_without_a_control_plane() {
         PodNetworkClient::new(channel).detach(request).await.unwrap();
     });
     let links = daemons[0].netns.rtnl(|rtnl| rtnl.links().unwrap());
-    assert!(!links.iter().any(|link| trellis_netd::links::is_host_interface(&link.name)));
+    assert!(!links.iter().any(|link| trellis_netd::subsystems::pods::links::is_host_interface(&link.name)));
 }
 
 #[test]

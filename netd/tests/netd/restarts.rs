@@ -18,10 +18,10 @@ use crate::support::{
     self, Netns, OUTSIDE, TestNode, cannot_masquerade, cannot_run, eventually, node_object, pod_object, policy_object,
     policy_table, round_trip,
 };
-use trellis_netd::cluster::{Incoming, Kind};
 use trellis_netd::engine::{Event, TICK_PERIOD};
 use trellis_netd::kernel::rtnl::Link;
-use trellis_netd::links::host_interface;
+use trellis_netd::state::cluster::{Incoming, Kind};
+use trellis_netd::subsystems::pods::links::host_interface;
 
 const S: fn(u64) -> Duration = Duration::from_secs;
 
@@ -298,7 +298,7 @@ fn a_clean_end_stores_the_last_change() {
     n1.change(Kind::NetworkPolicy, 10, policy_object("deny", deny));
     n1.settled(10);
     n1.stop();
-    let store = trellis_netd::store::Store::open(n1.folder.path()).unwrap();
+    let store = trellis_netd::state::store::Store::open(n1.folder.path()).unwrap();
     let mut stored = store.load_cluster().unwrap().unwrap();
     assert!(stored.restored().is_empty());
     assert_eq!((stored.policies().len(), stored.revision()), (1, 10));

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use crate::support::{Netns, TestNode, cannot_run, eventually, node_object, policy_object, round_trip};
-use trellis_netd::cluster::Kind;
 use trellis_netd::kernel::{short, sysctl};
+use trellis_netd::state::cluster::Kind;
 
 const LIMIT: Duration = Duration::from_secs(15);
 /// Loading the programs parses all of the kernel's types, which is slow in a debug build on a busy machine.

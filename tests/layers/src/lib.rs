@@ -12,18 +12,7 @@ use rules::Rule;
 
 /// A crate's directory, or `DIRECTORY/**` for every crate in and below it, and what must hold there.
 const RULES: &[(&str, Rule)] = &[
-    (
-        "netd",
-        Rule::Layers(&[
-            &["released"],
-            &["daemon"],
-            &["sources"],
-            &["engine"],
-            &["subsystems"],
-            &["state"],
-            &["kernel"],
-        ]),
-    ),
+    ("netd", Rule::Layers(&[&["daemon"], &["sources"], &["engine"], &["subsystems"], &["state"], &["kernel"]])),
     ("netd", Rule::NoCycleIn("sources")),
     ("netd", Rule::NoCycleIn("subsystems")),
     ("netd", Rule::NoCycleIn("state")),

@@ -3,8 +3,8 @@
 use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
-use trellis_netd::cluster::Kind;
-use trellis_netd::services::DNS_SERVER_PORT;
+use trellis_netd::state::cluster::Kind;
+use trellis_netd::subsystems::services::DNS_SERVER_PORT;
 
 use super::GATEWAY;
 use super::fixture::*;

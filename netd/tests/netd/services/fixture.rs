@@ -8,8 +8,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use trellis_netd::cluster::{Incoming, Kind};
 use trellis_netd::engine::Event;
+use trellis_netd::state::cluster::{Incoming, Kind};
 
 use crate::support::{NODES, Netns, TestNode, cannot_masquerade, namespace_object, node_object, pod_object};
 

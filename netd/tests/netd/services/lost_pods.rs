@@ -7,8 +7,8 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use serde_json::{Value, json};
 use trellis_gossip::Liveness;
 use trellis_model::lost_pods::ANNOTATION;
-use trellis_netd::cluster::Kind;
 use trellis_netd::engine::Event;
+use trellis_netd::state::cluster::Kind;
 
 use super::fixture::*;
 use super::view_with_n2;

@@ -15,9 +15,9 @@ use std::sync::Arc;
 
 use serde_json::json;
 use trellis_gossip::{Liveness, MemberView, NodeIdentity, View};
-use trellis_netd::cluster::Kind;
 use trellis_netd::engine::Event;
-use trellis_netd::services::{DNS_SERVER_PORT, open_table};
+use trellis_netd::state::cluster::Kind;
+use trellis_netd::subsystems::services::{DNS_SERVER_PORT, open_table};
 
 use self::fixture::*;
 use crate::support::{AS_SEEN_OUTSIDE, Netns, OUTSIDE, TestNode, eventually, node_object, policy_object};

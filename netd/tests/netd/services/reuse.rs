@@ -4,8 +4,8 @@ use std::net::{Ipv4Addr, UdpSocket};
 
 use serde_json::json;
 use tokio::sync::oneshot;
-use trellis_netd::cluster::{Incoming, Kind};
 use trellis_netd::engine::Event;
+use trellis_netd::state::cluster::{Incoming, Kind};
 use trellis_netd::subsystems::pods::ReuseEvent;
 
 use super::fixture::Pair;

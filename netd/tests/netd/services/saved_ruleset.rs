@@ -1,8 +1,8 @@
 //! A firewall that is saved with `nft list ruleset` includes netd's tables.
 
 use serde_json::json;
-use trellis_netd::cluster::Kind;
-use trellis_netd::services::open_table;
+use trellis_netd::state::cluster::Kind;
+use trellis_netd::subsystems::services::open_table;
 
 use super::fixture::*;
 use crate::support::{Netns, eventually, policy_object};

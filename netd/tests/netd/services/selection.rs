@@ -1,7 +1,7 @@
 //! Which Services and endpoints get traffic.
 
 use serde_json::{Value, json};
-use trellis_netd::cluster::Kind;
+use trellis_netd::state::cluster::Kind;
 
 use super::fixture::*;
 use crate::support::eventually;

@@ -4,9 +4,9 @@ use std::io::{ErrorKind, Write};
 use std::net::{Ipv4Addr, UdpSocket};
 
 use serde_json::json;
-use trellis_netd::cluster::Kind;
 use trellis_netd::engine::Event;
 use trellis_netd::kernel::rtnl::{Route, Target};
+use trellis_netd::state::cluster::Kind;
 
 use super::fixture::*;
 use super::forwarded_datagrams;

@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
-use trellis_netd::cluster::{Incoming, Kind};
 use trellis_netd::engine::{Attachment, Config, Engine, EngineError, Event, Outputs, Status};
 use trellis_netd::kernel::rtnl::Rtnl;
-use trellis_netd::masquerade::Masquerade;
-use trellis_netd::policy;
-use trellis_netd::store::Store;
+use trellis_netd::state::cluster::{Incoming, Kind};
+use trellis_netd::state::store::Store;
+use trellis_netd::subsystems::masquerade::Masquerade;
+use trellis_netd::subsystems::policy;
 
 /// Prints why and answers true when root tests cannot run here.
 pub fn cannot_run(test: &str) -> bool {
@@ -39,8 +39,8 @@ pub fn cannot_masquerade(test: &str) -> bool {
         return true;
     }
     let wanted = Masquerade::new("10.244.1.0/24".parse().unwrap(), [], None);
-    let can =
-        Netns::new().run(move || trellis_netd::masquerade::open_table().unwrap().commit(&wanted.update()).is_ok());
+    let can = Netns::new()
+        .run(move || trellis_netd::subsystems::masquerade::open_table().unwrap().commit(&wanted.update()).is_ok());
     if !can {
         eprintln!("SKIPPED: {test}: the kernel has no nft_chain_nat or no nft_masq");
     }
@@ -260,7 +260,7 @@ impl TestNode {
         self.netns.run(move || {
             let (sender, queue) = mpsc::channel(1024);
             let (engine, outputs) = Engine::start(config, store).unwrap();
-            trellis_netd::drift::watch(&sender).unwrap();
+            trellis_netd::sources::drift::watch(&sender).unwrap();
             send.send(sender).unwrap();
             out.send(outputs).unwrap();
             handle_out.send(std::thread::spawn(move || engine.run(queue))).unwrap();

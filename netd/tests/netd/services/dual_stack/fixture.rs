@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 use trellis_model::dual_stack::Ranges;
-use trellis_netd::cluster::{Incoming, Kind};
+use trellis_netd::state::cluster::{Incoming, Kind};
 
 pub use crate::services::fixture::{LIMIT, Pair, TARGET_PORT, VIP, ask, edited, nft, nft_in, udp};
 use crate::services::fixture::{service, slice};

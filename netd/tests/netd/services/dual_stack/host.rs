@@ -2,9 +2,9 @@
 
 use std::io::ErrorKind::TimedOut;
 
-use trellis_netd::cluster::Kind;
 use trellis_netd::engine::Event;
-use trellis_netd::store::Store;
+use trellis_netd::state::cluster::Kind;
+use trellis_netd::state::store::Store;
 
 use super::fixture::*;
 use crate::support::{NODES, Netns, TestNode, eventually, node_object};
@@ -50,7 +50,7 @@ fn a_host_forwards_only_the_clusters_traffic_and_a_router_stays_one() {
 
         pair.n1.stop();
         let store = Store::open(pair.n1.folder.path()).unwrap();
-        pair.n1.netns.run(move || trellis_netd::withdraw::withdraw(&store).unwrap());
+        pair.n1.netns.run(move || trellis_netd::daemon::withdraw::withdraw(&store).unwrap());
         assert_eq!(sysctl(&pair.n1.netns, "all/forwarding"), if is_router { "1" } else { "0" });
         assert_eq!(nft(&pair.n1, "list tables"), "");
         let left = run(&pair.n1.netns, "ip -6 address") + &run(&pair.n1.netns, "ip -6 route");

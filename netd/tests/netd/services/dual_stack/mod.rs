@@ -9,8 +9,8 @@ use std::net::Ipv6Addr;
 
 use serde_json::json;
 use trellis_gossip::Liveness;
-use trellis_netd::cluster::Kind;
 use trellis_netd::engine::Event;
+use trellis_netd::state::cluster::Kind;
 
 use self::fixture::*;
 use super::view_with_n2;

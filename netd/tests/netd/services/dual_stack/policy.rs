@@ -4,8 +4,8 @@ use std::io::ErrorKind::{ConnectionReset, TimedOut};
 use std::net::{Ipv6Addr, UdpSocket};
 
 use serde_json::json;
-use trellis_netd::cluster::Kind;
 use trellis_netd::engine::Event;
+use trellis_netd::state::cluster::Kind;
 use trellis_proto::pod_link::host_interface;
 
 use super::fixture::*;
@@ -77,7 +77,7 @@ fn another_programs_packet_mark_admits_nothing_in_a_cluster_without_ipv6_service
     admit_only_friend(&pair);
     turn_on(&pair, "auto");
     let [friend, stranger, web] = ["friend", "stranger", "web"].map(|name| pod(&pair, &pair.n1, name));
-    let mark = trellis_netd::services::HAIRPIN_MARK;
+    let mark = trellis_netd::subsystems::services::HAIRPIN_MARK;
     nft(
         &pair.n1,
         &format!("table ip6 other {{ chain c {{ type filter hook prerouting priority 0; mark set {mark}; }}; }}"),
