@@ -2,12 +2,12 @@
 
 use std::{net::IpAddr, path::PathBuf};
 
-use crate::{
-    Error, Result,
-    outside::{Outbound, expose},
-    topology::{Mount, Storage},
-};
 use clap::{Args as ClapArgs, Parser, Subcommand, builder::FalseyValueParser};
+use trellis_lab_core::{
+    Error, Result,
+    backend::namespaces::outside::{Outbound, expose},
+    base::topology::{Mount, Storage},
+};
 
 /// Run a multi-node Trellis cluster on this machine and inject faults.
 ///
@@ -248,9 +248,9 @@ pub enum Command {
     Relay,
     #[command(name = "device-plugin", hide = true)]
     DevicePlugin { count: usize },
-    #[command(name = crate::network_disks::plugin::DAEMON, hide = true)]
+    #[command(name = trellis_lab_core::backend::namespaces::network_disks::plugin::DAEMON, hide = true)]
     DiskPlugin,
-    #[command(name = crate::network_disks::controller::NAME, hide = true)]
+    #[command(name = trellis_lab_core::backend::namespaces::network_disks::controller::NAME, hide = true)]
     DiskController,
     #[command(name = "delay-line", hide = true)]
     DelayLine { node: String, millis: u64 },
@@ -346,7 +346,7 @@ pub struct Up {
 
 impl Up {
     pub fn disk_bytes(&self) -> Option<u64> {
-        let bytes = self.disk_size.map_or(crate::backend::DEFAULT_DISK_BYTES, |gib| gib << 30);
+        let bytes = self.disk_size.map_or(trellis_lab_core::backend::DEFAULT_DISK_BYTES, |gib| gib << 30);
         (!self.no_disks).then_some(bytes)
     }
 

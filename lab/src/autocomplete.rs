@@ -11,11 +11,11 @@ use trellis_proto::{
     patience::stretched,
 };
 
-use crate::{
+use crate::shared::DEFAULT_NAME;
+use trellis_lab_core::{
+    base::layout::Layout,
     cluster::{api, contexts},
-    layout::Layout,
     lifecycle::snapshot,
-    shared::DEFAULT_NAME,
 };
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);

@@ -4,7 +4,8 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches};
 
-use crate::{args, autocomplete, backend::INVOKED_AS, commands, flags, sudo};
+use crate::{args, autocomplete, commands, flags, sudo};
+use trellis_lab_core::backend::INVOKED_AS;
 
 /// As clap's.
 const USAGE: u8 = 2;

@@ -12,28 +12,36 @@ use std::{
 use nix::sys::stat::{Mode, umask};
 
 use crate::{
-    Error, Result,
     args::{Args, Command, Nodes, Up},
-    backend::{Backend, ChaosBackend, Namespaces},
-    bench, cgroup, chaos,
+    bench, chaos, demo, expose_command, lifecycle_command,
+    shared::{DEFAULT_NAME, control_daemon, for_each, open, own_exe, partition, print_status, resume},
+    sudo, vms,
+};
+use trellis_lab_core::{
+    Error, Result,
+    backend::{
+        Backend, ChaosBackend, Namespaces,
+        namespaces::{
+            delay_line, network_disks,
+            outside::{self, Outbound, api_port, egress, expose, host_ports, registry, relay},
+            peer,
+        },
+    },
+    base::{
+        cgroup,
+        layout::{Layout, Made},
+        programs::Programs,
+        progress::Progress,
+        remains,
+        topology::{Options, Purpose, Storage, Topology},
+        wait,
+    },
     cluster::{contexts, kubeconfig, restore::Staged, up},
-    demo, expose_command,
-    fault::{
-        delay_line, kernel,
+    faults::{
+        kernel,
         state::{parse_delay, parse_percent},
     },
-    layout::{Layout, Made},
-    lifecycle_command, network_disks,
     node::{enter, init, limits, spawn},
-    outside::{self, Outbound, api_port, egress, expose, host_ports, registry, relay},
-    peer,
-    programs::Programs,
-    progress::Progress,
-    remains,
-    shared::{DEFAULT_NAME, control_daemon, for_each, open, own_exe, partition, print_status, resume},
-    sudo,
-    topology::{Options, Purpose, Storage, Topology},
-    vms, wait,
 };
 
 /// The bench's own lab.
@@ -253,7 +261,7 @@ fn up(name: Option<String>, options: &Up) -> Result<()> {
     if let Some(staged) = &backup {
         topology.pod_cidr = staged.pod_cidr;
     }
-    crate::sites::check(&topology)?;
+    trellis_lab_core::backend::namespaces::sites::check(&topology)?;
     if topology.dual_stack {
         kernel::Feature::Ipv6.require()?;
     }
@@ -434,7 +442,7 @@ fn exec(name: &str, node: &str, env: &[String], command: &[String]) -> Result<Ex
 fn run_outside(lab: &Namespaces, argv: &[String]) -> Result<()> {
     use std::os::unix::process::CommandExt as _;
 
-    crate::outside::client::OutsideClient::connect(lab)?.enter()?;
+    trellis_lab_core::backend::namespaces::outside::client::OutsideClient::connect(lab)?.enter()?;
     Err(Error::io(format!("run {}", argv[0]))(std::process::Command::new(&argv[0]).args(&argv[1..]).exec()))
 }
 

@@ -3,14 +3,18 @@
 use std::net::Ipv4Addr;
 
 use crate::{
-    Error, Result,
     args::Expose,
-    backend::Namespaces,
-    outside::{
-        expose::{self, Ports, Target},
-        host_ports,
-    },
     shared::{DEFAULT_NAME, open},
+};
+use trellis_lab_core::{
+    Error, Result,
+    backend::{
+        Namespaces,
+        namespaces::outside::{
+            expose::{self, Ports, Target},
+            host_ports,
+        },
+    },
 };
 
 pub fn run(name: Option<&str>, options: &Expose) -> Result<()> {

@@ -1,4 +1,4 @@
-//! The library of `trellis-lab`: its commands, the demo, and everything public in the core, chaos and benchmark crates.
+//! The library of `trellis-lab`: its commands, the demo, and the chaos and benchmark crates.
 #![forbid(unsafe_code)]
 
 mod args;
@@ -21,8 +21,3 @@ mod vms;
 pub use cli::main;
 pub use trellis_lab_bench as bench;
 pub use trellis_lab_chaos as chaos;
-pub use trellis_lab_core::{
-    Error, Result, backend, backend::namespaces::network_disks, cgroup, cluster, devices, disk::csi, error, fault,
-    flood, http, layout, lifecycle, netns, node, outside, peer, process, programs, progress, remains, router, sites,
-    status, topology, wait, workload,
-};

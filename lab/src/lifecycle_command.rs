@@ -5,16 +5,18 @@ use std::{io::Write, time::Duration};
 use clap::{Args, Subcommand, ValueEnum, value_parser};
 use serde::Serialize;
 
-use crate::{
+use crate::shared::{open, own_exe};
+use trellis_lab_core::{
     Error, Result,
     backend::{Backend, Lifecycle, Namespaces},
+    base::{
+        progress::Progress,
+        topology::{Limits, NewNode, Storage, parse_memory},
+    },
     lifecycle::{
         self, Removal, list,
         snapshot::{self, IfExists},
     },
-    progress::Progress,
-    shared::{open, own_exe},
-    topology::{Limits, NewNode, Storage, parse_memory},
 };
 
 #[derive(Subcommand, Debug)]
@@ -175,7 +177,7 @@ impl Command {
             Self::List(output) => print_labs(&[list::summarize(lab)?], output),
             Self::Snapshot(command) => command.run(lab),
             Self::ResumeOnExit { nodes } => snapshot::resume_on_exit(lab, nodes),
-            Self::Storage { .. } => Err(crate::network_disks::unavailable_on_vms()),
+            Self::Storage { .. } => Err(trellis_lab_core::backend::namespaces::network_disks::unavailable_on_vms()),
             Self::Add(_) | Self::Remove(_) => Err(Error::lacking(
                 "add and remove are not available with --vagrant",
                 "change TRELLIS_WORKERS or the topology file, and use `vagrant up` or `vagrant destroy`",
@@ -186,7 +188,7 @@ impl Command {
 
 fn shut_down(lab: &dyn Lifecycle, nodes: &[String], grace: Duration) -> Result<()> {
     lab.shut_down_all(nodes, grace).inspect_err(|_| {
-        for node in nodes.iter().filter(|node| matches!(lab.power(node), Ok(crate::backend::Power::Off))) {
+        for node in nodes.iter().filter(|node| matches!(lab.power(node), Ok(trellis_lab_core::backend::Power::Off))) {
             eprintln!("{node} is off, despite the error below");
         }
     })

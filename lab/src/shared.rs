@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use crate::{
+use trellis_lab_core::{
     Error, Result,
-    backend::{Backend, Namespaces},
+    backend::{Backend, Namespaces, namespaces::network_disks},
+    base::layout::Layout,
     cluster::up,
-    layout::Layout,
-    network_disks, status,
+    lifecycle::status,
 };
 
 pub const DEFAULT_NAME: &str = "lab";

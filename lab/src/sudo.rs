@@ -4,7 +4,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::{CommandExt, parent_id};
 use std::{convert::Infallible, ffi::OsStr, fs, io, process::Command};
 
-use crate::{Error, backend::INVOKED_AS, outside::relay::PROXY_VARIABLES};
+use trellis_lab_core::{
+    Error,
+    backend::{INVOKED_AS, namespaces::outside::relay::PROXY_VARIABLES},
+};
 
 /// Kept in addition to the proxy variables, `TRELLIS_*` and, for a backup in S3 or restic, `AWS_*` and `RESTIC_*`.
 const PRESERVED: [&str; 7] =

@@ -9,16 +9,16 @@ use std::{
 };
 
 use crate::{
-    Error, Result,
     args::{Args, Command, Expose, Nodes},
-    backend::{Backend, ChaosBackend, Power, Vagrant},
-    cluster::kubeconfig,
-    demo,
-    fault::state::{parse_delay, parse_percent},
-    lifecycle_command,
-    outside::expose::Target,
+    demo, lifecycle_command,
     shared::{control_daemon, own_exe, partition, print_status, resume},
-    topology::Storage,
+};
+use trellis_lab_core::{
+    Error, Result,
+    backend::{Backend, ChaosBackend, Power, Vagrant, namespaces::outside::expose::Target},
+    base::topology::Storage,
+    cluster::kubeconfig,
+    faults::state::{parse_delay, parse_percent},
 };
 
 /// Does what was asked.
@@ -34,7 +34,7 @@ pub fn dispatch(args: &Args) -> Result<ExitCode> {
         command => matches!(command, Command::Lifecycle(lifecycle_command::Command::Storage { .. })),
     };
     if chooses_storage {
-        return Err(crate::network_disks::unavailable_on_vms());
+        return Err(trellis_lab_core::backend::namespaces::network_disks::unavailable_on_vms());
     }
     let folder = vagrant_dir(args.vagrant_dir.clone(), std::env::var_os("VAGRANT_CWD"));
     let folder = folder.canonicalize().map_err(Error::io(folder.display().to_string()))?;

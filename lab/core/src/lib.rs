@@ -32,8 +32,5 @@ mod fixture_tests;
 pub mod lifecycle;
 pub mod machines;
 pub mod node;
-mod released;
 
 pub use base::error::{Error, Result};
-#[doc(hidden)]
-pub use released::*;

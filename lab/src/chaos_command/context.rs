@@ -4,10 +4,10 @@ use std::{io::Write, path::PathBuf, process::ExitCode};
 
 use clap::{Args, builder::NonEmptyStringValueParser};
 
-use crate::{
+use crate::chaos::{Timing, Verdict, derive::Subject, remote, scenario::Scenario};
+use trellis_lab_core::{
     Error, Result,
     backend::{ChaosTarget, KubeContext, Lifecycle, context::Settings},
-    chaos::{Timing, Verdict, derive::Subject, remote, scenario::Scenario},
 };
 
 const HEADING: &str = "Your own cluster";

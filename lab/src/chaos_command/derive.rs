@@ -5,15 +5,13 @@ use std::{io::Write, path::PathBuf, process::ExitCode, time::Duration};
 use clap::Args;
 
 use super::{Cluster, Place};
-use crate::{
-    Error, Result,
-    chaos::{
-        Options, Timing,
-        derive::Subject,
-        scenario::{Request, parse_duration},
-        series,
-    },
+use crate::chaos::{
+    Options, Timing,
+    derive::Subject,
+    scenario::{Request, parse_duration},
+    series,
 };
+use trellis_lab_core::{Error, Result};
 
 #[derive(Args, Debug)]
 #[allow(rustdoc::broken_intra_doc_links, rustdoc::bare_urls, reason = "the comments are help text")]

@@ -2,16 +2,14 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use crate::{
-    Error, Result,
-    chaos::{
-        Verdict,
-        derive::is_manifest,
-        scenario::{Scenario, parse_duration},
-        series,
-    },
+use crate::chaos::{
+    Verdict,
+    derive::is_manifest,
+    scenario::{Scenario, parse_duration},
+    series,
 };
 use clap::{Args, value_parser};
+use trellis_lab_core::{Error, Result};
 
 use super::{Common, Fresh, Place, derive::Application};
 

@@ -8,13 +8,11 @@ use serde::de::{
     value::{self, StrDeserializer},
 };
 
-use crate::{
-    Result,
-    chaos::{
-        judge::{self, Claims, DEFAULT_BUDGET, Request, guarantee},
-        scenario::parse_duration,
-    },
+use crate::chaos::{
+    judge::{self, Claims, DEFAULT_BUDGET, Request, guarantee},
+    scenario::parse_duration,
 };
+use trellis_lab_core::Result;
 
 #[derive(Args, Debug)]
 pub struct Judge {

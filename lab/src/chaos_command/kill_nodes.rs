@@ -5,17 +5,14 @@ use std::{path::PathBuf, time::Duration};
 use clap::{ArgGroup, Args, builder::NonEmptyStringValueParser, value_parser};
 
 use super::{Common, Fresh, Place, derive::Application, run_once};
-use crate::{
-    Error, Result,
-    backend::ChaosTarget,
-    chaos::{
-        Options, Verdict,
-        derive::{CommandImage, Subject, WriteCommands, is_manifest},
-        remote,
-        scenario::{self, HookTime, Survival, data_table, parse_duration},
-        series::Venue,
-    },
+use crate::chaos::{
+    Options, Verdict,
+    derive::{CommandImage, Subject, WriteCommands, is_manifest},
+    remote,
+    scenario::{self, HookTime, Survival, data_table, parse_duration},
+    series::Venue,
 };
+use trellis_lab_core::{Error, Result, backend::ChaosTarget};
 
 #[derive(Args, Debug)]
 #[allow(rustdoc::broken_intra_doc_links, rustdoc::bare_urls, reason = "the comments are help text")]

@@ -13,18 +13,18 @@ use std::{
     process::ExitCode,
 };
 
-use crate::{
-    Error, Result,
-    backend::Lifecycle,
-    chaos::{
-        Options, Report, Timing,
-        scenario::Scenario,
-        series::{self, FreshLab, Venue},
-    },
-    lifecycle::snapshot::Snapshot,
-    topology::{self, Storage, Topology},
+use crate::chaos::{
+    Options, Report, Timing,
+    scenario::Scenario,
+    series::{self, FreshLab, Venue},
 };
 use clap::{Args, Subcommand, builder::Resettable};
+use trellis_lab_core::{
+    Error, Result,
+    backend::Lifecycle,
+    base::topology::{self, Storage, Topology},
+    lifecycle::snapshot::Snapshot,
+};
 
 use self::{
     context::{Clean, Cluster, Place},

@@ -2,14 +2,12 @@
 
 use std::{io::Write, path::PathBuf, process::ExitCode};
 
-use crate::{
-    Result,
-    chaos::{
-        Targeting, Verdict, remote,
-        series::{self, EarlierRun, Venue},
-    },
+use crate::chaos::{
+    Targeting, Verdict, remote,
+    series::{self, EarlierRun, Venue},
 };
 use clap::{Args, value_parser};
+use trellis_lab_core::Result;
 
 use super::{Cluster, Fresh, Place, run_once};
 

@@ -15,7 +15,7 @@ pub(super) enum FaultError {
     #[error("{0}")]
     Command(String),
     #[error(transparent)]
-    Lab(#[from] crate::Error),
+    Lab(#[from] trellis_lab_core::Error),
 }
 
 #[derive(Debug, Deserialize)]
@@ -109,8 +109,8 @@ impl Fault {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use crate::backend::Power;
     use serde_json::{Value, json};
+    use trellis_lab_core::backend::Power;
 
     use super::*;
 

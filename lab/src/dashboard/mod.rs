@@ -21,15 +21,15 @@ use std::{
     time::Duration,
 };
 
-use crate::{
+use serde::Deserialize;
+use serde_json::{Value, json};
+use trellis_lab_core::base::concurrency::lock;
+use trellis_lab_core::{
     Error, Result,
     backend::{ChaosBackend, Namespaces, Vagrant},
     cluster::contexts,
     node::enter,
 };
-use serde::Deserialize;
-use serde_json::{Value, json};
-use trellis_lab_core::base::concurrency::lock;
 use trellis_proto::client::Contexts;
 
 use self::fault::{Fault, FaultError};

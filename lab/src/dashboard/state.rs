@@ -1,11 +1,11 @@
 //! Each node's power and network faults, whichever program injected them.
 
-use crate::{
+use serde::Serialize;
+use trellis_lab_core::{
     Result,
     backend::{ChaosBackend, Power},
-    fault::state::Wires,
+    faults::state::Wires,
 };
-use serde::Serialize;
 
 #[derive(Debug, Serialize)]
 pub(super) struct LabState {

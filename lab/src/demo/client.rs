@@ -11,7 +11,7 @@ use super::{
     timeline::{Seen, Source},
     watchers::Reporter,
 };
-use crate::{Error, Result, workload::web};
+use trellis_lab_core::{Error, Result, cluster::workload::web};
 
 /// Takes an address, a port and a Service. It prints a line when it is connected, and has no timeout: it asks the Service
 /// only once the connection has ended, and prints the answer.

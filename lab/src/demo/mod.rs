@@ -18,20 +18,22 @@ use trellis_model::Resource;
 use trellis_proto::{node_config::Role, patience::stretched};
 
 use self::{timeline::Timeline, watchers::Watchers};
-use crate::{
+use trellis_lab_core::{
     Error, Result,
     backend::{Backend, Power},
+    base::{
+        layout::Layout,
+        progress::Progress,
+        topology::{Node, Topology},
+        wait,
+    },
     cluster::{
         Api,
         api::{condition, is_lost},
         up,
+        workload::web,
     },
-    layout::Layout,
     lifecycle::nodes_with,
-    progress::Progress,
-    topology::{Node, Topology},
-    wait,
-    workload::web,
 };
 
 /// The name of the Deployment and of the Service.

@@ -22,7 +22,7 @@ use super::{
     Pod, client, is_serving,
     timeline::{Observation, Seen, Source, TOLERANCE, Timeline},
 };
-use crate::{
+use trellis_lab_core::{
     Error, Result,
     cluster::{Api, api::condition},
 };

@@ -11,7 +11,7 @@ use std::{
 
 use nix::sched::{CloneFlags, unshare};
 use serde_json::{Value, json};
-use trellis_lab::wait;
+use trellis_lab_core::base::wait;
 use trellis_proto::patience::stretched;
 
 use crate::cluster::{LIMIT, wait_for};

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use trellis_lab::wait;
+use trellis_lab_core::base::wait;
 use trellis_proto::patience::stretched;
 
 use crate::cluster::{Cluster, LIMIT, Ran, run};

@@ -14,16 +14,16 @@ use std::{
 };
 
 use serde_json::Value;
-use trellis_lab::{
+use trellis_lab_core::{
     backend::{Backend, Namespaces, Power},
+    base::{http::Response, wait},
     cluster::{
         Api,
         api::{condition, is_lost},
         up,
     },
-    http::Response,
+    lifecycle::status,
     node::spawn,
-    status, wait,
 };
 
 /// What takes seconds on a quiet machine is given this on a loaded one.
@@ -92,7 +92,7 @@ impl Cluster {
     }
 
     /// Scenarios kill the same nodes one after another, which must not make later ones avoid those nodes.
-    pub fn restore_settings(&self) -> trellis_lab::Result<()> {
+    pub fn restore_settings(&self) -> trellis_lab_core::Result<()> {
         self.api.set_setting("node-flap-backoff", Some("0s"))?;
         self.api.set_setting("fence-margin", None)
     }
@@ -188,7 +188,7 @@ impl Cluster {
     /// The web application's image on every node.
     #[track_caller]
     pub fn import_web_image(&self) {
-        let archive = trellis_lab::workload::web::write_archive(self.folder.path()).unwrap();
+        let archive = trellis_lab_core::cluster::workload::web::write_archive(self.folder.path()).unwrap();
         self.trellis(&["image", "import", archive.to_str().unwrap(), "--all-nodes"]).ok();
     }
 
@@ -320,7 +320,7 @@ impl Cluster {
         if self.gone {
             return;
         }
-        let problems = || -> trellis_lab::Result<()> {
+        let problems = || -> trellis_lab_core::Result<()> {
             self.lab.heal()?;
             for node in &self.lab.topology().nodes {
                 match self.lab.power(&node.name)? {

@@ -11,7 +11,7 @@ use std::{
     process::Command,
 };
 
-use trellis_lab::workload::{
+use trellis_lab_core::cluster::workload::{
     image::{self, Entry, Image},
     web,
 };

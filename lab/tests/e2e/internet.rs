@@ -9,10 +9,10 @@ use std::{
 };
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
-use trellis_lab::{
+use trellis_lab_core::{
     backend::{Backend, Namespaces},
+    base::wait,
     node::spawn,
-    wait,
 };
 use trellis_proto::patience::stretched;
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::Parser;
-use trellis_lab::layout::Layout;
+use trellis_lab_core::base::layout::Layout;
 use trellis_proto::patience;
 
 use crate::{

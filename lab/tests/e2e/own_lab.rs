@@ -7,7 +7,11 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, cluster::Api, wait, workload::web};
+use trellis_lab_core::{
+    backend::Backend,
+    base::wait,
+    cluster::{Api, workload::web},
+};
 
 use crate::cluster::{self, Cluster, LIMIT, Ran};
 

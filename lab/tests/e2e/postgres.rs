@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use trellis_lab::wait;
+use trellis_lab_core::base::wait;
 
 use crate::cluster::{Cluster, LIMIT, run};
 use crate::images;

@@ -13,7 +13,7 @@ use rustix::{
     pty::OpenptFlags,
     termios::{Termios, Winsize, tcgetattr, tcsetwinsize},
 };
-use trellis_lab::wait;
+use trellis_lab_core::base::wait;
 
 use crate::cluster::{LIMIT, wait_for};
 

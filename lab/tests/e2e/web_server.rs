@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use trellis_lab::{Error, netns};
+use trellis_lab_core::{Error, base::netns};
 
 use crate::cluster::Cluster;
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use trellis_lab::backend::{Backend, ChaosBackend, Durability, Namespaces, Power};
+use trellis_lab_core::backend::{Backend, ChaosBackend, Durability, Namespaces, Power};
 
 use crate::namespaces::{Bare, EXE, lab, succeed};
 
@@ -131,7 +131,7 @@ fn no_node_runs_on_while_the_power_cut_of_another_is_slow() {
     disk.lock().unwrap();
     let mut kill = lab(&bare.name).args(["kill", "n1", "n2"]).spawn().unwrap();
     let is_off = || bare.lab.power("n2").unwrap() == Power::Off;
-    let waited = trellis_lab::wait::until_true("the power cut of n2", crate::namespaces::LIMIT, is_off);
+    let waited = trellis_lab_core::base::wait::until_true("the power cut of n2", crate::namespaces::LIMIT, is_off);
     let first = bare.lab.power("n1");
     disk.unlock().unwrap();
     assert!(kill.wait().unwrap().success());

@@ -10,16 +10,12 @@ use std::{
     time::Duration,
 };
 
-use trellis_lab::{
+use trellis_lab_core::{
     Error,
     backend::{Backend, ChaosBackend, Namespaces, Power},
-    cgroup,
-    fault::underlay::Underlay,
-    layout::Layout,
-    netns,
+    base::{cgroup, layout::Layout, netns, process::Process, wait},
+    faults::underlay::Underlay,
     node::control::DaemonSpec,
-    process::Process,
-    wait,
 };
 
 pub const EXE: &str = env!("CARGO_BIN_EXE_trellis-lab");
@@ -56,7 +52,7 @@ impl Bare {
         reaches(&self.lab, from, address.into())
     }
 
-    pub fn exec(&self, node: &str, argv: &[&str]) -> trellis_lab::backend::Output {
+    pub fn exec(&self, node: &str, argv: &[&str]) -> trellis_lab_core::backend::Output {
         self.lab.run(node, argv, &BTreeMap::new()).unwrap()
     }
 }
@@ -97,7 +93,7 @@ fn reaches(lab: &Namespaces, from: &str, address: IpAddr) -> bool {
 }
 
 fn remains(name: &str) -> Vec<String> {
-    trellis_lab::remains::of(name).unwrap()
+    trellis_lab_core::base::remains::of(name).unwrap()
 }
 
 #[test]

@@ -6,15 +6,12 @@ use std::{
     time::Duration,
 };
 
-use trellis_lab::{
+use trellis_lab_core::{
     Error,
     backend::{Backend, Namespaces},
+    base::{netns, progress::Progress, topology::Topology, wait},
     cluster::up,
-    fault::{isolation, state::WHOLE},
-    netns,
-    progress::Progress,
-    topology::Topology,
-    wait,
+    faults::{isolation, state::WHOLE},
 };
 
 const EXE: &str = env!("CARGO_BIN_EXE_trellis-lab");

@@ -36,7 +36,6 @@ const RULES: &[(&str, Rule)] = &[
     (
         "lab/core",
         Rule::Layers(&[
-            &["released"],
             &["lifecycle"],
             &["backend"],
             &["cluster"],

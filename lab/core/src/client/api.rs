@@ -112,6 +112,26 @@ impl Api {
         self.wait(delete_if_exists(&self.objects(kind, namespace), name, grace_seconds))
     }
 
+    /// The objects that match a label selector. An empty namespace or selector stands for all.
+    pub fn list(&self, kind: &str, namespace: &str, selector: &str) -> Result<Vec<Value>> {
+        Ok(self.wait(self.dynamic(key(kind, namespace, "")).labels(selector).list())?.items)
+    }
+
+    /// One object; none when there is none of that name.
+    pub fn get(&self, kind: &str, namespace: &str, name: &str) -> Result<Option<Value>> {
+        self.wait(self.dynamic(key(kind, namespace, "")).get_opt(name))
+    }
+
+    /// Applies a JSON merge patch.
+    pub fn patch(&self, kind: &str, namespace: &str, name: &str, patch: &Value) -> Result<()> {
+        self.wait(self.dynamic(key(kind, namespace, "")).patch(name, patch)).map(drop)
+    }
+
+    /// Deletes an object; none of that name is fine.
+    pub fn delete(&self, kind: &str, namespace: &str, name: &str, grace_seconds: Option<i64>) -> Result<()> {
+        self.wait(delete_if_exists(&self.dynamic(key(kind, namespace, "")), name, grace_seconds))
+    }
+
     /// The control plane's members and who leads.
     pub fn status(&self) -> Result<StatusReply> {
         let reply = self.call(LIMIT, StatusRequest {}, |c, q| async move { ClusterClient::new(c).status(q).await });

@@ -8,7 +8,7 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, json};
 use trellis_client::object::{Named, Parts};
-use trellis_lab::csi::objects;
+use trellis_lab_core::disk::csi::objects;
 use trellis_proto::csi::attachment_name;
 
 use super::{FAILOVER_LABEL, NAME, TOPOLOGY_KEY, attachment_path, report_violation, volume_path};

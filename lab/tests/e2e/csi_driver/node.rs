@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rustix::mount::MountFlags;
 use tonic::Status;
-use trellis_lab::csi::node::{self, Plugin, bind, mount_at};
+use trellis_lab_core::disk::csi::node::{self, Plugin, bind, mount_at};
 use trellis_proto::csi::node::{
     NodeExpandVolumeRequest, NodeFeature, NodeGetInfoResponse, NodePublishVolumeRequest, NodeStageVolumeRequest,
     Topology,
@@ -18,7 +18,7 @@ struct SharedDirectory {
     node: String,
 }
 
-pub async fn serve() -> trellis_lab::Result<()> {
+pub async fn serve() -> trellis_lab_core::Result<()> {
     node::serve(SharedDirectory { node: std::env::var("NODE").unwrap() }).await
 }
 

@@ -1,11 +1,13 @@
 //! Clients with limited rights: a Pod with its ServiceAccount's token, and a user with a certificate.
 
 use serde_json::json;
-use trellis_lab::{
+use trellis_lab_core::{
     backend::Backend,
-    cluster::up,
-    wait,
-    workload::{image::Entry, web},
+    base::wait,
+    cluster::{
+        up,
+        workload::{image::Entry, web},
+    },
 };
 
 use crate::{

@@ -3,7 +3,7 @@
 use std::{fs, path::PathBuf, time::Duration};
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend as _, wait};
+use trellis_lab_core::{backend::Backend as _, base::wait};
 use trellis_proto::patience::stretched;
 
 use crate::{

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use serde_json::Value;
-use trellis_lab::{backend::Backend, wait};
+use trellis_lab_core::{backend::Backend, base::wait};
 use trellis_proto::client::Contexts;
 
 use crate::{

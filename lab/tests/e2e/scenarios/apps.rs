@@ -1,7 +1,7 @@
 //! The StatefulSet and DaemonSet examples, driven through the CLI.
 
 use serde_json::Value;
-use trellis_lab::{backend::Backend, wait};
+use trellis_lab_core::{backend::Backend, base::wait};
 
 use crate::{
     cluster::{Cluster, LIMIT},

@@ -10,7 +10,7 @@ use std::{
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
-use trellis_lab::{backend::Backend, node::NODE_BIN, wait};
+use trellis_lab_core::{backend::Backend, base::wait, node::NODE_BIN};
 use trellis_test_support::seaweedfs::{self, KEY_ID, NOT_INSTALLED, SECRET_KEY, SeaweedFs, WRITE_ONLY_KEY_ID};
 
 use super::volume_backup::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use trellis_lab::wait;
+use trellis_lab_core::base::wait;
 
 use crate::cluster::{Cluster, LIMIT, Ran};
 use crate::harness::Outcome;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use trellis_lab::{cluster::api::condition, workload::web};
+use trellis_lab_core::cluster::{api::condition, workload::web};
 
 use crate::{cluster::Cluster, harness::Outcome};
 

@@ -7,10 +7,10 @@ use nix::{
     unistd::Pid,
 };
 use serde_json::{Value, json};
-use trellis_lab::{
+use trellis_lab_core::{
     backend::{Backend, Power},
-    wait,
-    workload::web,
+    base::wait,
+    cluster::workload::web,
 };
 
 use crate::{

@@ -3,7 +3,7 @@
 use std::{fs, os::unix::fs::symlink};
 
 use serde_json::{Value, json};
-use trellis_lab::{wait, workload::web};
+use trellis_lab_core::{base::wait, cluster::workload::web};
 
 use crate::{
     clients::{self, Home},

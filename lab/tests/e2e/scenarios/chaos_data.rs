@@ -3,7 +3,7 @@
 use std::{fs, path::PathBuf};
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::ChaosBackend, wait};
+use trellis_lab_core::{backend::ChaosBackend, base::wait};
 
 use crate::{
     cluster::{self, Cluster, LIMIT, Ran},

@@ -10,7 +10,10 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab::{cgroup, cluster::api::condition, wait, workload::web};
+use trellis_lab_core::{
+    base::{cgroup, wait},
+    cluster::{api::condition, workload::web},
+};
 
 use crate::{
     cluster::{self, Cluster, LIMIT, Ran, SILENCE},

@@ -3,7 +3,7 @@
 use std::{fs, ops::Range, path::PathBuf};
 
 use serde_json::Value;
-use trellis_lab::backend::Backend;
+use trellis_lab_core::backend::Backend;
 
 use crate::{
     cluster::{self, Cluster, LIMIT},

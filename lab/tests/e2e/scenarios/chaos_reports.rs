@@ -12,7 +12,10 @@ use nix::{
     unistd::Pid,
 };
 use serde_json::{Value, json};
-use trellis_lab::{layout::Layout, remains, workload::web};
+use trellis_lab_core::{
+    base::{layout::Layout, remains},
+    cluster::workload::web,
+};
 
 use crate::{
     cluster::{self, Cluster, LIMIT, Ran},

@@ -2,7 +2,7 @@
 
 use std::{fs, process::Command, thread};
 
-use trellis_lab::workload::web;
+use trellis_lab_core::cluster::workload::web;
 
 use crate::{
     cluster::{self, Cluster, LIMIT, Ran},
@@ -116,7 +116,7 @@ fn single_copy(_: &mut Cluster) -> Outcome {
     assert!(lab.trellis(&["image", "list", "--node", "n2"]).ok().contains("only-here:1"));
     assert_eq!(lab.trellis(&["get", "nodes", "-l", "disk=fast", "-o", "name"]).ok(), "node/n2\n");
 
-    if !trellis_lab::backend::ChaosBackend::has_own_disk(&lab.lab, "n1") {
+    if !trellis_lab_core::backend::ChaosBackend::has_own_disk(&lab.lab, "n1") {
         return Outcome::Skipped("network disks need loop devices".to_owned());
     }
     lab.run("storage network").ok();

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use trellis_lab::backend::{Backend, Power};
+use trellis_lab_core::backend::{Backend, Power};
 
 use crate::{
     cluster::{self, Cluster, LIMIT, Ran},

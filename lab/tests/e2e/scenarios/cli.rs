@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fs, process::Stdio};
 
 use serde_json::Value;
-use trellis_lab::{backend::Backend, workload::web};
+use trellis_lab_core::{backend::Backend, cluster::workload::web};
 
 use super::streams::{Running, lines_of};
 use crate::{

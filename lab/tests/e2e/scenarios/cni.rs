@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, node::control::DaemonSpec, workload::web};
+use trellis_lab_core::{backend::Backend, cluster::workload::web, node::control::DaemonSpec};
 
 use crate::{
     cluster::Cluster,

@@ -3,7 +3,7 @@
 use std::{fs, os::unix::fs::symlink, process::Command};
 
 use serde_json::json;
-use trellis_lab::workload::web;
+use trellis_lab_core::cluster::workload::web;
 
 use crate::{
     cluster::{Cluster, LIMIT, run},

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, env, fs, path::PathBuf};
 
-use trellis_lab::{backend::Backend, node::control::DaemonSpec, workload::web};
+use trellis_lab_core::{backend::Backend, cluster::workload::web, node::control::DaemonSpec};
 
 use crate::{
     clients::{self, Home},

@@ -7,9 +7,9 @@ use nix::sched::{CloneFlags, setns, unshare};
 use rustix::fs::CWD;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags};
 use serde_json::{Value, json};
-use trellis_lab::backend::Backend as _;
-use trellis_lab::wait;
-use trellis_lab::workload::image::Entry;
+use trellis_lab_core::backend::Backend as _;
+use trellis_lab_core::base::wait;
+use trellis_lab_core::cluster::workload::image::Entry;
 
 use crate::cluster::{Cluster, LIMIT};
 use crate::csi_driver::{ARGUMENT, FAILOVER_LABEL, NAME, STORAGE, TOPOLOGY_KEY};
@@ -302,7 +302,7 @@ fn remove_driver(cluster: &Cluster, storage: &Path) {
     eventually("the removal of their objects", || !cluster.trellis(&["get", "pv"]).stdout.contains(" shared "));
     cluster.trellis(&["delete", "-f", cluster.folder().join("csi-driver.json").to_str().unwrap()]).ok();
     // A registrar removes its socket when it stops.
-    let socket = trellis_lab::csi::node::registration_socket(NAME);
+    let socket = trellis_lab_core::disk::csi::node::registration_socket(NAME);
     cluster.lab_command(&["exec", SECOND, "--", "rm", socket.to_str().unwrap()]).ok();
     eventually("the driver's removal from the CSINode", || {
         let shown = cluster.trellis(&["get", "csinode", SECOND, "-o", "json"]);

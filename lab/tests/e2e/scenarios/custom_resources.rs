@@ -11,7 +11,7 @@ use kube::{
     runtime::{Controller, controller::Action, watcher},
 };
 use serde_json::json;
-use trellis_lab::{backend::Backend, wait};
+use trellis_lab_core::{backend::Backend, base::wait};
 
 use crate::{
     cluster::{Cluster, LIMIT},

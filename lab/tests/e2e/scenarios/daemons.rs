@@ -11,7 +11,7 @@ use std::{
 };
 
 use serde_json::json;
-use trellis_lab::{backend::Backend, wait, workload::web};
+use trellis_lab_core::{backend::Backend, base::wait, cluster::workload::web};
 
 use super::wires::Verdicts;
 use crate::{
@@ -130,7 +130,7 @@ pub fn no_control_plane(cluster: &mut Cluster) -> Outcome {
     cluster.start("n5");
     for member in &members {
         let node = cluster.lab.topology().node(member).unwrap();
-        trellis_lab::cluster::up::start_daemons(&cluster.lab, node).unwrap();
+        trellis_lab_core::cluster::up::start_daemons(&cluster.lab, node).unwrap();
     }
     wait::until("the control plane's return", LIMIT, || cluster.api.status().map_err(|e| e.to_string()))
         .unwrap_or_else(|e| panic!("{e}"));

@@ -7,10 +7,10 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab::{
+use trellis_lab_core::{
     backend::{Backend, Power},
-    wait,
-    workload::web,
+    base::wait,
+    cluster::workload::web,
 };
 use trellis_proto::patience::stretched;
 

@@ -3,11 +3,11 @@
 use std::fs;
 
 use serde_json::{Value, json};
-use trellis_lab::{
+use trellis_lab_core::{
     backend::Backend,
-    devices::{self, RESOURCE, UNHEALTHY_DIR},
-    wait,
-    workload::web,
+    base::wait,
+    cluster::workload::web,
+    node::devices::{self, RESOURCE, UNHEALTHY_DIR},
 };
 
 use super::dashboard::with_browser;

@@ -8,7 +8,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, cluster::up, node::control::DaemonSpec, wait};
+use trellis_lab_core::{backend::Backend, base::wait, cluster::up, node::control::DaemonSpec};
 
 use crate::{
     cluster::{Cluster, LIMIT, run},

@@ -9,7 +9,10 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, outside::client::OutsideClient, workload::web};
+use trellis_lab_core::{
+    backend::{Backend, namespaces::outside::client::OutsideClient},
+    cluster::workload::web,
+};
 
 use super::{chaos_network, policy, reachability, tunnels};
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::{fs, path::PathBuf};
 
-use trellis_lab::wait;
+use trellis_lab_core::base::wait;
 
 use crate::{
     clients::{self, Home},

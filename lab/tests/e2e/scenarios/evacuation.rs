@@ -3,7 +3,10 @@
 use std::{net::SocketAddr, thread, time::Duration};
 
 use serde_json::json;
-use trellis_lab::{backend::ChaosBackend, outside::client::OutsideClient, workload::web};
+use trellis_lab_core::{
+    backend::{ChaosBackend, namespaces::outside::client::OutsideClient},
+    cluster::workload::web,
+};
 
 use super::virtual_ips::wait_holders;
 use crate::{

@@ -8,7 +8,7 @@ use crate::{
     harness::{Outcome, Scenario},
     own_lab::OwnLab,
 };
-use trellis_lab::{backend::Backend as _, workload::web};
+use trellis_lab_core::{backend::Backend as _, cluster::workload::web};
 
 pub const SCENARIOS: &[Scenario] =
     &[Scenario::new("fabric8_works_and_keeps_its_informer_across_a_leader_kill", test).long()];

@@ -3,7 +3,11 @@
 use std::collections::BTreeSet;
 
 use serde_json::json;
-use trellis_lab::{backend::Backend, cluster::api::is_lost, wait, workload::web};
+use trellis_lab_core::{
+    backend::Backend,
+    base::wait,
+    cluster::{api::is_lost, workload::web},
+};
 
 use crate::{
     cluster::{Cluster, LIMIT, Pod},

@@ -1,7 +1,7 @@
 //! `trellis net flows` against real packets.
 
 use serde_json::{Value, json};
-use trellis_lab::workload::web;
+use trellis_lab_core::cluster::workload::web;
 
 use crate::{
     cluster::{Cluster, Ran},

@@ -4,7 +4,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
-use trellis_lab::workload::web;
+use trellis_lab_core::cluster::workload::web;
 
 use crate::{
     clients,

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use trellis_lab::{backend::Backend, wait};
+use trellis_lab_core::{backend::Backend, base::wait};
 
 use crate::{
     cluster::{Cluster, LIMIT},

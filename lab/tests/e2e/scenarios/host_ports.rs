@@ -7,7 +7,7 @@ use std::{
 };
 
 use serde_json::json;
-use trellis_lab::{backend::Backend, workload::web};
+use trellis_lab_core::{backend::Backend, cluster::workload::web};
 
 use crate::{
     cluster::Cluster,

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fs, path::Path, process::Command};
 
 use serde_json::json;
-use trellis_lab::{backend::Backend, node::NODE_BIN, wait, workload::web};
+use trellis_lab_core::{backend::Backend, base::wait, cluster::workload::web, node::NODE_BIN};
 
 use crate::{
     cluster::{Cluster, LIMIT, Ran, run},

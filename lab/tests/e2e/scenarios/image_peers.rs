@@ -4,7 +4,7 @@ use std::{fs, path::PathBuf, process::Command};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
-use trellis_lab::backend::Backend;
+use trellis_lab_core::backend::Backend;
 
 use super::private_registry::{PASSWORD, USER, pull_secret};
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use trellis_lab::workload::web;
+use trellis_lab_core::cluster::workload::web;
 
 use super::streams::{http_through, port_forward};
 use crate::{

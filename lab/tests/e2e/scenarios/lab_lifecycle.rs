@@ -3,10 +3,10 @@
 use std::{net::SocketAddr, time::Duration};
 
 use serde_json::{Value, json};
-use trellis_lab::{
+use trellis_lab_core::{
     backend::{Backend, Power},
-    http, remains,
-    workload::web,
+    base::{http, remains},
+    cluster::workload::web,
 };
 
 use crate::{
@@ -230,7 +230,7 @@ fn faults_and_ports(_: &mut Cluster) -> Outcome {
     assert_eq!((lab.alive().len(), lab.lab.power("n4").unwrap()), (1, Power::On));
     // Both forwarders were started when none of the present nodes existed.
     wait_for_page(address);
-    let api_port = trellis_lab::outside::api_port::url(&lab.lab).unwrap();
+    let api_port = trellis_lab_core::backend::namespaces::outside::api_port::url(&lab.lab).unwrap();
     let script = format!(
         "exec 3<>/dev/tcp/{}; printf 'no TLS\\n\\n' >&3; head -c 1 <&3 | wc -c",
         &api_port[8..].replace(':', "/")

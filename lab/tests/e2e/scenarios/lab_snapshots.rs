@@ -7,10 +7,10 @@ use std::{
 };
 
 use serde_json::Value;
-use trellis_lab::{
+use trellis_lab_core::{
     backend::{Backend, ChaosBackend, Power},
-    remains, wait,
-    workload::web,
+    base::{remains, wait},
+    cluster::workload::web,
 };
 
 use crate::{

@@ -1,7 +1,7 @@
 //! The lab's own verbs, through its program.
 
 use serde_json::{Value, json};
-use trellis_lab::wait;
+use trellis_lab_core::base::wait;
 
 use crate::{
     cluster::{Cluster, LIMIT, lab_command, run},
@@ -51,7 +51,7 @@ pub fn through_the_program(cluster: &mut Cluster) -> Outcome {
 
     for daemon in ["netd", "node-agent", "init"] {
         let ran = cluster.lab_command(&["logs", "n5", daemon]);
-        let log = std::fs::read_to_string(trellis_lab::backend::Backend::log(&cluster.lab, "n5", daemon)).unwrap();
+        let log = std::fs::read_to_string(trellis_lab_core::backend::Backend::log(&cluster.lab, "n5", daemon)).unwrap();
         assert_eq!(ran.code, 0, "{ran:?}");
         assert!(log.starts_with(&ran.stdout) && (daemon == "init" || !ran.stdout.is_empty()), "{daemon}: {ran:?}");
     }

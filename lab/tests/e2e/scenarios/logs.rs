@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use serde_json::json;
-use trellis_lab::{wait, workload::web};
+use trellis_lab_core::{base::wait, cluster::workload::web};
 
 use super::streams::{Running, lines_of};
 use crate::{

@@ -7,7 +7,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use trellis_lab::{backend::Backend, wait};
+use trellis_lab_core::{backend::Backend, base::wait};
 use trellis_proto::client::Contexts;
 
 use super::streams::{Running, lines_of};

@@ -3,7 +3,7 @@
 use std::fs;
 
 use serde_json::{Value, json};
-use trellis_lab::workload::image::{Entry, Kind};
+use trellis_lab_core::cluster::workload::image::{Entry, Kind};
 use trellis_proto::api::{ReviewRequest, access_client::AccessClient};
 
 use crate::{

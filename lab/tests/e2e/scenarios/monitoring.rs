@@ -8,7 +8,12 @@ use std::{
 };
 
 use serde_json::Value;
-use trellis_lab::{Error, backend::Backend, cluster::up, http::Response, netns, wait};
+use trellis_lab_core::{
+    Error,
+    backend::Backend,
+    base::{http::Response, netns, wait},
+    cluster::up,
+};
 use trellis_proto::ports::{AGENT_METRICS, CONTROL_PLANE_METRICS, NETD_METRICS};
 
 use crate::{

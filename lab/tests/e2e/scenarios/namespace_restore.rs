@@ -1,7 +1,7 @@
 //! `cluster restore --only-namespace`.
 
 use serde_json::{Value, json};
-use trellis_lab::wait;
+use trellis_lab_core::base::wait;
 
 use crate::{
     cluster::{Cluster, LIMIT, Ran, run},

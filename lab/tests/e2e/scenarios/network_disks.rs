@@ -5,14 +5,16 @@ mod database;
 use std::{fs, path::Path};
 
 use serde_json::{Value, json};
-use trellis_lab::{
-    backend::Backend,
-    network_disks::{
-        CLASS, DRIVER, controller,
-        images::{Disk, Images},
+use trellis_lab_core::{
+    backend::{
+        Backend,
+        namespaces::network_disks::{
+            CLASS, DRIVER, controller,
+            images::{Disk, Images},
+        },
     },
-    remains,
-    workload::web,
+    base::remains,
+    cluster::workload::web,
 };
 
 use crate::{

@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use serde_json::{Value, json};
-use trellis_lab::wait;
-use trellis_lab::workload::web;
+use trellis_lab_core::base::wait;
+use trellis_lab_core::cluster::workload::web;
 use trellis_sandbox::mountinfo::MountTable;
 
 use super::csi::connect_storage;

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, wait, workload::web};
+use trellis_lab_core::{backend::Backend, base::wait, cluster::workload::web};
 
 use crate::{
     cluster::{Cluster, LIMIT, Pod},
@@ -184,7 +184,7 @@ pub fn fence_after(cluster: &mut Cluster) -> Outcome {
     }
     eprintln!("  replaced {:.1} s after the agent stopped", begin.elapsed().as_secs_f64());
     cluster.restore_settings().unwrap();
-    trellis_lab::cluster::up::start_daemons(&cluster.lab, cluster.lab.topology().node(NODE).unwrap()).unwrap();
+    trellis_lab_core::cluster::up::start_daemons(&cluster.lab, cluster.lab.topology().node(NODE).unwrap()).unwrap();
     cluster.wait_all_nodes_ready();
     Outcome::Passed
 }

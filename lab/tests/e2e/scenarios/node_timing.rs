@@ -2,11 +2,13 @@
 
 use std::{collections::BTreeSet, fs, process::Stdio, time::Duration};
 
-use trellis_lab::{
+use trellis_lab_core::{
     backend::{Backend, Power},
-    cluster::api::{condition, is_lost},
-    wait,
-    workload::web,
+    base::wait,
+    cluster::{
+        api::{condition, is_lost},
+        workload::web,
+    },
 };
 
 use crate::{

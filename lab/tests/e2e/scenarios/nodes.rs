@@ -1,7 +1,11 @@
 //! What a Node says of a machine that is half there, and gone; and what netd puts back on one.
 
 use serde_json::json;
-use trellis_lab::{backend::Backend, cluster::api::condition, wait, workload::web};
+use trellis_lab_core::{
+    backend::Backend,
+    base::wait,
+    cluster::{api::condition, workload::web},
+};
 
 use crate::{
     cluster::{Cluster, LIMIT, Pod},

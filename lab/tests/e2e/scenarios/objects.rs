@@ -1,10 +1,10 @@
 //! What follows from an object's fields for others: taints, owners, limits, and an image on one node only.
 
 use serde_json::{Value, json};
-use trellis_lab::{
+use trellis_lab_core::{
     backend::Backend,
-    wait,
-    workload::{image, web},
+    base::wait,
+    cluster::workload::{image, web},
 };
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use trellis_lab::backend::Backend as _;
+use trellis_lab_core::backend::Backend as _;
 
 use crate::clients;
 use crate::cluster::Cluster;

@@ -8,7 +8,12 @@ use std::{
 };
 
 use serde_json::json;
-use trellis_lab::{Error, backend::Backend, http, netns, wait, workload::web};
+use trellis_lab_core::{
+    Error,
+    backend::Backend,
+    base::{http, netns, wait},
+    cluster::workload::web,
+};
 
 use crate::{
     cluster::{Cluster, LIMIT},

@@ -8,12 +8,11 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab::{
+use trellis_lab_core::{
     backend::Backend,
-    cluster::{api::condition, contexts},
-    flood::{Account, Flood},
-    wait,
-    workload::web,
+    base::wait,
+    client::flood::{Account, Flood},
+    cluster::{api::condition, contexts, workload::web},
 };
 use trellis_proto::{patience, ports};
 

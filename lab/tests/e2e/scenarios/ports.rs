@@ -10,7 +10,7 @@ use std::{
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject};
 use tonic::{Code, Status};
-use trellis_lab::{Error, backend::Backend, netns};
+use trellis_lab_core::{Error, backend::Backend, base::netns};
 use trellis_proto::{
     api::{CreateTokenRequest, ListImagesRequest, ListRequest, ObjectKey, StatusRequest},
     client::Connection,

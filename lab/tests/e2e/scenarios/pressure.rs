@@ -5,10 +5,10 @@ use std::fs;
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
-use trellis_lab::backend::Backend;
-use trellis_lab::cluster::api::condition;
-use trellis_lab::wait;
-use trellis_lab::workload::web;
+use trellis_lab_core::backend::Backend;
+use trellis_lab_core::base::wait;
+use trellis_lab_core::cluster::api::condition;
+use trellis_lab_core::cluster::workload::web;
 
 use crate::cluster::{Cluster, LIMIT};
 use crate::harness::{Outcome, Scenario};

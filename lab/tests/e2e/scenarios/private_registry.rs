@@ -15,7 +15,7 @@ use base64::{
 use rcgen::{CertificateParams, KeyPair, SigningKey};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-use trellis_lab::{backend::Backend, wait};
+use trellis_lab_core::{backend::Backend, base::wait};
 
 use super::registry;
 use crate::{

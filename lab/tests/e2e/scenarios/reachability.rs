@@ -4,7 +4,7 @@ use std::{net::IpAddr, thread};
 
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, wait, workload::web};
+use trellis_lab_core::{backend::Backend, base::wait, cluster::workload::web};
 
 use crate::{
     cluster::{Cluster, LIMIT, Ran},

@@ -3,7 +3,11 @@
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, cluster::up, wait, workload::web};
+use trellis_lab_core::{
+    backend::Backend,
+    base::wait,
+    cluster::{up, workload::web},
+};
 
 use crate::{
     cluster::{Cluster, LIMIT},

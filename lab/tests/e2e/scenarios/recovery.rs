@@ -9,13 +9,11 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab::{
+use trellis_lab_core::{
     backend::{Backend, Namespaces},
-    cluster::Api,
-    layout::Layout,
+    base::{layout::Layout, wait},
+    cluster::{Api, workload::web},
     node::NODE_BIN,
-    wait,
-    workload::web,
 };
 use trellis_proto::{api::CreateRequest, client::Contexts};
 use trellis_test_support::files::flip_bits;
@@ -152,7 +150,7 @@ pub fn full_disk(cluster: &mut Cluster) -> Outcome {
     let fill = || shell(cluster, "n2", &format!("cat /dev/zero >>{DIR}/filler || true")).ok();
     let create = |name: &str| {
         let api = Api::open(&through(cluster, &["n2"])).unwrap();
-        let key = Some(trellis_lab::cluster::api::key("ConfigMap", "default", ""));
+        let key = Some(trellis_lab_core::cluster::api::key("ConfigMap", "default", ""));
         let request = CreateRequest { key, json: config_map(name).to_string().into(), ..CreateRequest::default() };
         let created = api.runtime().block_on(async { api.connection().resources().create(request).await });
         created.map(drop).map_err(|status| status.message().to_owned())

@@ -8,7 +8,7 @@ use std::{
 };
 
 use serde_json::json;
-use trellis_lab::{backend::Backend, node::control::DaemonSpec, wait};
+use trellis_lab_core::{backend::Backend, base::wait, node::control::DaemonSpec};
 
 use super::streams;
 use crate::{

@@ -4,10 +4,10 @@ mod addresses;
 mod expiry;
 
 use serde_json::{Value, json};
-use trellis_lab::backend::Backend;
-use trellis_lab::cluster::api::{condition, is_lost};
-use trellis_lab::wait;
-use trellis_lab::workload::web;
+use trellis_lab_core::backend::Backend;
+use trellis_lab_core::base::wait;
+use trellis_lab_core::cluster::api::{condition, is_lost};
+use trellis_lab_core::cluster::workload::web;
 
 use crate::cluster::{Cluster, LIMIT};
 use crate::harness::Scenario;

@@ -16,12 +16,11 @@ use std::{
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject};
 use serde_json::json;
-use trellis_lab::{
+use trellis_lab_core::{
     Error,
     backend::{Backend, Namespaces},
-    cluster::{Api, api::condition, up},
-    netns, wait,
-    workload::web,
+    base::{netns, wait},
+    cluster::{Api, api::condition, up, workload::web},
 };
 use trellis_proto::{
     client::{ClusterContext, Contexts},

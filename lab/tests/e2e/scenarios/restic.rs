@@ -14,7 +14,7 @@ use std::{
 };
 
 use serde_json::Value;
-use trellis_lab::backend::Backend;
+use trellis_lab_core::backend::Backend;
 use trellis_test_support::{
     restic::{self, NOT_INSTALLED},
     seaweedfs::{self, KEY_ID, SECRET_KEY, SeaweedFs},

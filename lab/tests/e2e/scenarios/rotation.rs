@@ -9,7 +9,14 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, cluster::Api, wait, workload::image::Entry, workload::web};
+use trellis_lab_core::{
+    backend::Backend,
+    base::wait,
+    cluster::{
+        Api,
+        workload::{image::Entry, web},
+    },
+};
 use trellis_proto::api::{
     AdvanceRotationRequest, GetRotationRequest, RotationStep, key_rotation_client::KeyRotationClient,
 };

@@ -3,7 +3,7 @@
 use std::fs;
 
 use serde_json::{Value, json};
-use trellis_lab::{wait, workload::web};
+use trellis_lab_core::{base::wait, cluster::workload::web};
 use trellis_test_support::files::flip_bits;
 
 use super::recovery::{Log, config_map, control_plane, data_dir, oldest_file, refused, shell};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, wait, workload::web};
+use trellis_lab_core::{backend::Backend, base::wait, cluster::workload::web};
 
 use crate::{
     cluster::{Cluster, LIMIT, Pod},

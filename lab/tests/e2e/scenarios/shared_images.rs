@@ -3,7 +3,7 @@
 use std::{fs, net::TcpListener, process::Command};
 
 use serde_json::{Value, json};
-use trellis_lab::{process::Process, wait};
+use trellis_lab_core::base::{process::Process, wait};
 
 use super::private_registry::{HTPASSWD, PASSWORD, USER, pull_secret};
 use crate::{

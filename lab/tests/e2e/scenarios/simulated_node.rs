@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use trellis_lab::{cluster::contexts, workload::web};
+use trellis_lab_core::cluster::{contexts, workload::web};
 
 use crate::{
     cluster::Cluster,

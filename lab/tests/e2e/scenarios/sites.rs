@@ -1,7 +1,10 @@
 //! The example with a hub and two sites behind NAT, over wireguard-go.
 
 use serde_json::json;
-use trellis_lab::{backend::Backend, cluster::api::condition, workload::web};
+use trellis_lab_core::{
+    backend::Backend,
+    cluster::{api::condition, workload::web},
+};
 
 use crate::{
     cluster::Cluster,

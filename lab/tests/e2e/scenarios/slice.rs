@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeSet, time::Instant};
 
-use trellis_lab::{backend::Backend, remains, wait, workload::web};
+use trellis_lab_core::{
+    backend::Backend,
+    base::{remains, wait},
+    cluster::workload::web,
+};
 use trellis_proto::client::{ContextError, Contexts};
 
 use crate::{

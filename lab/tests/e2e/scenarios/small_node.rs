@@ -7,7 +7,8 @@ use std::{
 };
 
 use serde_json::Value;
-use trellis_lab::{bench::in_use::Load, cgroup};
+use trellis_lab::bench::in_use::Load;
+use trellis_lab_core::base::cgroup;
 
 use crate::{
     cluster::Cluster,

@@ -10,7 +10,7 @@ use std::{
 };
 
 use serde_json::Value;
-use trellis_lab::backend::Backend;
+use trellis_lab_core::backend::Backend;
 
 use super::image_peers::{deploy, replacement, spec, start_pod, wait_for};
 use crate::{

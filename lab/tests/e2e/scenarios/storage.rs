@@ -1,6 +1,6 @@
 //! Provisioned volumes on real nodes, and the policies of a Namespace.
 
-use trellis_lab::wait;
+use trellis_lab_core::base::wait;
 
 use crate::cluster::{Cluster, LIMIT};
 use crate::harness::Outcome;

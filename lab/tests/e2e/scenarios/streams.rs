@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use trellis_lab::{backend::Backend, wait, workload::web};
+use trellis_lab_core::{backend::Backend, base::wait, cluster::workload::web};
 use trellis_proto::client::Contexts;
 
 use crate::{

@@ -3,7 +3,10 @@
 use std::{collections::BTreeMap, fs, process::Command};
 
 use serde_json::json;
-use trellis_lab::{backend::Backend, cluster::up, workload::web};
+use trellis_lab_core::{
+    backend::Backend,
+    cluster::{up, workload::web},
+};
 
 use crate::{
     cluster::{Cluster, LIMIT, run},

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use trellis_lab::{wait, workload::web};
+use trellis_lab_core::{base::wait, cluster::workload::web};
 
 use crate::{
     cluster::{Cluster, LIMIT, lab_exe, run},

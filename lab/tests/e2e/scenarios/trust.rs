@@ -8,7 +8,7 @@ use std::{
 
 use base64::Engine;
 use serde_json::json;
-use trellis_lab::backend::Backend;
+use trellis_lab_core::backend::Backend;
 use trellis_proto::client::{ClusterContext, Contexts};
 
 use crate::{

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
-use trellis_lab::{backend::Backend, wait, workload::web};
+use trellis_lab_core::{backend::Backend, base::wait, cluster::workload::web};
 
 use crate::{
     cluster::{Cluster, LIMIT, Pod},

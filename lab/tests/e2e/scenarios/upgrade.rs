@@ -21,13 +21,11 @@ use std::{
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use trellis_lab::{
+use trellis_lab_core::{
     backend::Backend,
-    cluster::{contexts, up},
+    base::{programs::Programs, wait},
+    cluster::{contexts, up, workload::web},
     node::NODE_BIN,
-    programs::Programs,
-    wait,
-    workload::web,
 };
 use trellis_proto::version::ROLLBACK_LEVEL;
 
@@ -321,7 +319,7 @@ impl<'a> Upgrade<'a> {
         let file = self.manifest(&service());
         let refused = self.cli(&self.new_cli, Some(member), &["apply", "-f", &file]);
         assert!(refused.code != 0 && refused.stderr.contains("upgrade"), "{refused:?}");
-        let api = trellis_lab::cluster::Api::open(&self.context_for(member)).unwrap();
+        let api = trellis_lab_core::cluster::Api::open(&self.context_for(member)).unwrap();
         let expected = MEMBERS.map(|name| Some(if self.upgraded.contains(&name) { LEVEL } else { 1 }));
         until("the members' feature levels", || {
             let status = api.status().map_err(|e| e.to_string())?;

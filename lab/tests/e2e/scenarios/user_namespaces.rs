@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
-use trellis_lab::backend::Backend;
+use trellis_lab_core::backend::Backend;
 
 use super::volume_trash::{A, Tenant};
 use crate::cluster::Cluster;

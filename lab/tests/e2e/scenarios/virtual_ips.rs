@@ -3,7 +3,10 @@
 use std::{fs, net::SocketAddr};
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, outside::client::OutsideClient, workload::web};
+use trellis_lab_core::{
+    backend::{Backend, namespaces::outside::client::OutsideClient},
+    cluster::workload::web,
+};
 
 use crate::{
     clients,
@@ -45,7 +48,7 @@ fn deploy(lab: &Cluster, name: &str, replicas: u32, mut spec: Value) {
     lab.api.apply(&web::deployment(name, replicas)).unwrap();
 }
 
-fn get(client: &OutsideClient, address: &str, port: u16) -> trellis_lab::Result<String> {
+fn get(client: &OutsideClient, address: &str, port: u16) -> trellis_lab_core::Result<String> {
     Ok(client.get(SocketAddr::new(address.parse().unwrap(), port), SILENCE)?.body)
 }
 

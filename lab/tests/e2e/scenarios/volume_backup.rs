@@ -15,7 +15,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, node::NODE_BIN, wait};
+use trellis_lab_core::{backend::Backend, base::wait, node::NODE_BIN};
 use trellis_proto::ports::CONTROL_PLANE_METRICS;
 
 use crate::{

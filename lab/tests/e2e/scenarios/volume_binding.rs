@@ -1,8 +1,8 @@
 //! Binding, mounting and reclaiming volumes.
 
 use serde_json::{Value, json};
-use trellis_lab::backend::Backend as _;
-use trellis_lab::wait;
+use trellis_lab_core::backend::Backend as _;
+use trellis_lab_core::base::wait;
 
 use crate::cluster::{Cluster, LIMIT};
 use crate::harness::{Outcome, Scenario};

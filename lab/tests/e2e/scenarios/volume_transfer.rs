@@ -6,7 +6,7 @@ use std::process::{Child, Stdio};
 
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, wait};
+use trellis_lab_core::{backend::Backend, base::wait};
 
 use super::faults::leader;
 use crate::cluster::{Cluster, LIMIT, wait_for};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, wait};
+use trellis_lab_core::{backend::Backend, base::wait};
 
 use crate::cluster::{Cluster, LIMIT, Ran};
 use crate::harness::{Outcome, Scenario};

@@ -1,7 +1,7 @@
 //! A real kopf operator in a Pod, which members reach through its Service and its node's agent.
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, wait};
+use trellis_lab_core::{backend::Backend, base::wait};
 
 use crate::{
     cluster::{Cluster, LIMIT, Ran},

@@ -1,7 +1,7 @@
 //! `trellis why` against planted faults.
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, wait, workload::web};
+use trellis_lab_core::{backend::Backend, base::wait, cluster::workload::web};
 
 use crate::{
     cluster::{Cluster, LIMIT},

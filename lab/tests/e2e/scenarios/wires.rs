@@ -7,11 +7,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use trellis_lab::{
+use trellis_lab_core::{
     Error,
     backend::{Backend, Power},
-    netns, wait,
-    workload::web,
+    base::{netns, wait},
+    cluster::workload::web,
 };
 
 use crate::{
@@ -131,7 +131,7 @@ fn changes(cluster: &Cluster, node: &str, length: Duration) -> Vec<String> {
     let begin = Instant::now();
     while begin.elapsed() < length {
         let object = cluster.api.get("Node", "", node).ok().flatten().unwrap_or_default();
-        let status = trellis_lab::cluster::api::condition(&object, "Ready").map(str::to_owned);
+        let status = trellis_lab_core::cluster::api::condition(&object, "Ready").map(str::to_owned);
         if let Some(status) = status
             && seen.last() != Some(&status)
         {

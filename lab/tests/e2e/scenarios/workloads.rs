@@ -1,6 +1,6 @@
 //! What Kubernetes users expect of Deployments.
 
-use trellis_lab::workload::web;
+use trellis_lab_core::cluster::workload::web;
 
 use crate::{
     cluster::{Cluster, LIMIT},

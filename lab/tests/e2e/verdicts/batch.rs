@@ -7,7 +7,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab::backend::ChaosBackend;
+use trellis_lab_core::backend::ChaosBackend;
 use trellis_proto::patience::stretched;
 use trellis_test_store::PORT;
 

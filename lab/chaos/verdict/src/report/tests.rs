@@ -8,7 +8,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab_core::wait;
+use trellis_lab_core::base::wait;
 
 use super::{
     data::{DataRead, DataResult, DataWrite, Fate, ReadResult},

@@ -1,7 +1,7 @@
 //! Faults that start on an event, and those of planned work.
 
 use serde_json::json;
-use trellis_lab::wait;
+use trellis_lab_core::base::wait;
 
 use super::{faults, proven, run, timed};
 use crate::{

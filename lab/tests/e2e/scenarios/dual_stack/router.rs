@@ -10,7 +10,7 @@ use std::{
 };
 
 use rustix::net::{AddressFamily, SocketType, ipproto, sockopt};
-use trellis_lab::{outside::client::OutsideClient, workload::web};
+use trellis_lab_core::{backend::namespaces::outside::client::OutsideClient, cluster::workload::web};
 
 use super::{await_page, start, url};
 use crate::{

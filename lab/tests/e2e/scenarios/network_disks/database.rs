@@ -12,9 +12,11 @@ use std::{
 };
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-use trellis_lab::{
-    backend::Backend,
-    network_disks::{controller, images::Images},
+use trellis_lab_core::{
+    backend::{
+        Backend,
+        namespaces::network_disks::{controller, images::Images},
+    },
     node::NODE_PATH,
 };
 

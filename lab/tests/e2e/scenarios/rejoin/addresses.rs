@@ -6,11 +6,11 @@ use std::fs;
 use std::process::Command;
 
 use serde_json::{Value, json};
-use trellis_lab::backend::{Backend, Output};
-use trellis_lab::cluster::{api::condition, up};
-use trellis_lab::netns;
-use trellis_lab::node::NODE_BIN;
-use trellis_lab::workload::web;
+use trellis_lab_core::backend::{Backend, Output};
+use trellis_lab_core::base::netns;
+use trellis_lab_core::cluster::workload::web;
+use trellis_lab_core::cluster::{api::condition, up};
+use trellis_lab_core::node::NODE_BIN;
 use trellis_proto::client::Contexts;
 use trellis_proto::node_config::NodeConfig;
 use trellis_proto::pki;

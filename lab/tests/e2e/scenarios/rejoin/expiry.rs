@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
-use trellis_lab::backend::Backend;
-use trellis_lab::cluster::up;
-use trellis_lab::node::NODE_BIN;
+use trellis_lab_core::backend::Backend;
+use trellis_lab_core::cluster::up;
+use trellis_lab_core::node::NODE_BIN;
 use trellis_proto::client::Contexts;
 use trellis_proto::identity::Identity;
 use trellis_proto::pki::{self, CertificateAuthority, Key};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use trellis_lab::workload::web;
+use trellis_lab_core::cluster::workload::web;
 
 use super::{Upgrade, WORKER, until};
 use crate::{clients::Home, cluster::Cluster, harness::Outcome};

@@ -12,7 +12,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, cluster::up, node::NODE_BIN, programs::NAMES};
+use trellis_lab_core::{backend::Backend, base::programs::NAMES, cluster::up, node::NODE_BIN};
 
 use super::{LEVEL, NEW, Upgrade, WORKER, pod_on, until};
 use crate::{

@@ -12,7 +12,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab::{netns, workload::web};
+use trellis_lab_core::{base::netns, cluster::workload::web};
 
 use super::{MEMBERS, Upgrade, WORKER, pod_on, until};
 use crate::{cluster::Cluster, harness::Outcome};

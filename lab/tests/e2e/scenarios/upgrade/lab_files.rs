@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fs, path::Path, process::Command};
 
-use trellis_lab::backend::{Backend, ChaosBackend, Durability};
+use trellis_lab_core::backend::{Backend, ChaosBackend, Durability};
 
 use super::{WORKER, released_level};
 use crate::{

@@ -3,8 +3,8 @@
 use std::fs;
 
 use serde_json::json;
-use trellis_lab::backend::Backend as _;
-use trellis_lab::node::NODE_BIN;
+use trellis_lab_core::backend::Backend as _;
+use trellis_lab_core::node::NODE_BIN;
 
 use super::{NEW, Upgrade, until};
 use crate::cluster::Cluster;

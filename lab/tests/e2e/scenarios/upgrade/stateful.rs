@@ -4,7 +4,7 @@
 use std::{fs, path::Path, process::Command};
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, programs::NAMES, workload::web};
+use trellis_lab_core::{backend::Backend, base::programs::NAMES, cluster::workload::web};
 
 use super::{NEW, Upgrade, WORKER, pod_on, until};
 use crate::{

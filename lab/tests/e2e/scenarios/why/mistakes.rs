@@ -1,7 +1,7 @@
 //! Mistakes in how objects refer to each other, and `why` for a whole namespace.
 
 use serde_json::{Value, json};
-use trellis_lab::wait;
+use trellis_lab_core::base::wait;
 
 use super::expect_in;
 use crate::{

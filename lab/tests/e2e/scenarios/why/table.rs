@@ -5,8 +5,8 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use serde::Deserialize;
-use trellis_lab::wait;
-use trellis_lab::workload::image::{Entry, Kind};
+use trellis_lab_core::base::wait;
+use trellis_lab_core::cluster::workload::image::{Entry, Kind};
 use trellis_proto::patience::stretched;
 
 use crate::cluster::{Cluster, LIMIT};
