@@ -10,7 +10,6 @@
 
 pub mod accessors;
 pub mod admission;
-mod alike;
 pub mod apply;
 pub mod autoscaling;
 pub mod backup;
@@ -26,6 +25,7 @@ pub mod disk_io;
 pub mod dual_stack;
 pub mod duration;
 pub mod ephemeral;
+mod equality;
 pub mod evacuation;
 pub mod failover;
 pub mod field;
@@ -73,9 +73,8 @@ pub mod warnings;
 pub mod workload;
 pub mod yaml;
 
-pub use alike::alike;
-pub use alike::alike as semantically_equal;
 pub use compat::{kind, object};
+pub use equality::semantically_equal;
 pub use field::FieldError;
 pub use k8s_openapi;
 pub use kind::{Kind, UnknownKind};

@@ -20,11 +20,7 @@ use crate::field::FieldError;
 
 pub use crate::kinds::{AnyObject, Resource};
 pub use custom::{CustomInfo, CustomKind, CustomKinds, CustomObject, CustomSchema, ScalePaths, is_custom_group};
-#[allow(deprecated)]
-pub use info::ListMerge;
 pub use info::{Column, NameRule, ResourceInfo, Scope, Subresource};
-#[allow(deprecated)]
-pub use lookup::unsupported_group;
 pub use lookup::{UnknownKind, missing_feature};
 pub use object::ObjectError;
 

@@ -14,8 +14,8 @@ use serde::de::{
 };
 use serde_json::{Map, Value};
 
-use crate::alike::AMOUNTS;
 use crate::canonical::MEANINGFUL_WHEN_EMPTY;
+use crate::equality::AMOUNTS;
 
 /// Like Go's decoder, it ignores the unused bits of the last character.
 pub(crate) const BASE64: GeneralPurpose =

@@ -259,11 +259,7 @@ fn container_tree() -> Tree {
 
 /// Every warning about a manifest or merge patch, as written and before defaults: unsupported fields, values that are
 /// probably mistakes or rely on another distribution, and the kind's own warnings.
-pub fn for_manifest(kind: Resource, manifest: &Value) -> Vec<String> {
-    findings(kind, manifest).iter().map(ToString::to_string).collect()
-}
-
-/// [`for_manifest`], but without the warnings about missing IPv6 if the cluster has it.
+/// A cluster with IPv6 gets no warnings about its absence.
 pub fn for_cluster(kind: Resource, manifest: &Value, has_ipv6: bool) -> Vec<String> {
     let mut findings = findings(kind, manifest);
     if has_ipv6 {
@@ -272,7 +268,7 @@ pub fn for_cluster(kind: Resource, manifest: &Value, has_ipv6: bool) -> Vec<Stri
     findings.iter().map(ToString::to_string).collect()
 }
 
-/// The warnings of [`for_manifest`], each with its rule.
+/// The warnings of [`for_cluster`], each with its rule.
 pub fn findings(kind: Resource, manifest: &Value) -> Vec<Finding> {
     let pod_spec = pod_spec_in(kind, manifest);
     let mut warnings = unacted(kind, manifest);

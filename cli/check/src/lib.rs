@@ -30,8 +30,6 @@ use trellis_model::warnings::rules::{Finding, Impact};
 use charts::Coverage;
 use input::Gap;
 pub use input::deployable::{Deployable, Undeployable};
-#[expect(deprecated)]
-pub use input::deprecated::Kustomize;
 pub use input::{Inputs, Sources};
 use inventory::Inventory;
 pub use inventory::{CLUSTER_KINDS, Cluster, Target};
@@ -41,12 +39,9 @@ pub use report::{Report, Verdict};
 use values::Scan;
 
 /// Judges everything that was read. `namespace` is for objects that name none.
-pub fn check(inputs: Inputs, target: &Target, namespace: &str) -> Report {
-    check_without(&[], inputs, target, namespace)
-}
-
-/// Like [`check`], for a user who may not list the kinds `unread`. The target may still have some objects of them.
-pub fn check_without(unread: &[trellis_model::Resource], inputs: Inputs, target: &Target, namespace: &str) -> Report {
+///
+/// `unread` has the kinds that the user may not list. The target may still have some objects of them.
+pub fn check(inputs: Inputs, target: &Target, unread: &[trellis_model::Resource], namespace: &str) -> Report {
     let Inputs { documents, charts, mut skipped, errors, .. } = inputs;
     let documents = documents.all.into_iter().filter(|document| !document.is_repeated);
     let objects: Vec<Object> = documents.map(|document| Object::new(document, namespace)).collect();

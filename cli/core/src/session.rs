@@ -351,18 +351,6 @@ impl Session {
         self.run(self.api(kind, namespace)?.remove(name, how)).await
     }
 
-    /// Like [`Session::remove`]. Returns whether the object is gone already, and its UID.
-    pub async fn delete(
-        &self,
-        kind: Kind,
-        namespace: &str,
-        name: &str,
-        how: &Deletion,
-    ) -> Result<(bool, String), CliError> {
-        let Deleted { is_gone, object, .. } = self.remove(kind, namespace, name, how).await?;
-        Ok((is_gone, object["metadata"]["uid"].as_str().unwrap_or_default().to_owned()))
-    }
-
     /// Deletes a Pod if its PodDisruptionBudget allows it. A server of release 0.1 has no budgets, and just deletes it.
     pub async fn evict(&self, namespace: &str, name: &str, how: &Deletion) -> Result<(), CliError> {
         let request = how.request(key(Kind::POD, Some(namespace), name));

@@ -84,13 +84,13 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let new_cluster = Target::New { pod_cidr: args.pod_cidr, service_cidr: args.service_cidr };
     let given_namespace = global.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or("default");
     let report = if args.offline || !has_context(global) {
-        trellis_check::check(read(&args, given_namespace)?, &new_cluster, given_namespace)
+        trellis_check::check(read(&args, given_namespace)?, &new_cluster, &[], given_namespace)
     } else {
         let session = Session::open(global);
         let inputs = read(&args, &session.namespace)?;
         let (cluster, unread) =
             gather(&session).await.inspect_err(|_| eprintln!("To check without a cluster, pass --offline."))?;
-        trellis_check::check_without(&unread, inputs, &Target::Cluster(cluster), &session.namespace)
+        trellis_check::check(inputs, &Target::Cluster(cluster), &unread, &session.namespace)
     };
     match args.output {
         Some(_) => output::print(&output::json_text(&serde_json::to_value(&report).map_err(CliError::local)?))?,

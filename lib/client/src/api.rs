@@ -103,14 +103,6 @@ impl Deletion {
     }
 }
 
-/// Keeps the released conversion from `trellis_cli_core::session::Deletion`, which is this type.
-#[doc(hidden)]
-impl From<&Deletion> for Deletion {
-    fn from(how: &Deletion) -> Self {
-        how.clone()
-    }
-}
-
 /// The key of an object of a built-in kind. A cluster-scoped kind ignores the Namespace.
 pub fn key_of(kind: Resource, namespace: &str, name: &str) -> ObjectKey {
     let namespace = if kind.namespaced() { namespace } else { "" };
@@ -273,12 +265,6 @@ impl<K> Api<K> {
         request.dry_run |= self.dry_run;
         let reply = self.call(name, |chan| chan.delete(request.clone())).await?;
         Ok(Deleted { is_gone: reply.removed, object: self.decode(reply.object)? })
-    }
-
-    /// [`Api::remove`], with [`Deleted::is_gone`] and [`Deleted::object`] as a pair.
-    pub async fn delete(&self, name: &str, how: &Deletion) -> Result<(bool, K), Error> {
-        let Deleted { is_gone, object } = self.remove(name, how).await?;
-        Ok((is_gone, object))
     }
 
     /// Lists the objects, and then follows them. The stream ends after any error except [`Error::Json`].

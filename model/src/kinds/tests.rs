@@ -77,7 +77,7 @@ fn a_minimal_object_of_each_level_3_kind_is_valid() {
     for kind in Resource::ALL.into_iter().filter(|kind| kind.info().feature_level == 3) {
         assert_eq!(object(kind, json!({})).validate_create(), [], "{kind}");
         let has_no_effect = matches!(kind.group(), "resource.k8s.io" | "flowcontrol.apiserver.k8s.io");
-        let says_so = warnings::for_manifest(kind, &json!({})).iter().any(|text| text.contains("no effect"));
+        let says_so = warnings::for_cluster(kind, &json!({}), false).iter().any(|text| text.contains("no effect"));
         assert_eq!(says_so, has_no_effect, "{kind}");
     }
 }

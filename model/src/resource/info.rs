@@ -1,5 +1,4 @@
 //! Static facts about a kind.
-#![allow(deprecated, reason = "this module defines `ListMerge`")]
 
 use crate::names;
 
@@ -97,18 +96,6 @@ impl Column {
     }
 }
 
-/// How `apply` merges the field at a path.
-#[deprecated(note = "use `schema::Schema`, which has the merge rules of every kind")]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ListMerge {
-    /// A list of scalars, merged as a set.
-    Set,
-    /// A list of objects, matched by this field.
-    ByKey(&'static str),
-    /// A union: when it changes, only the keys in the manifest remain.
-    RetainKeys,
-}
-
 /// What discovery and the generic code know about a kind. Build it with [`ResourceInfo::new`] and override fields.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
@@ -137,9 +124,6 @@ pub struct ResourceInfo {
     pub selectable_fields: &'static [&'static str],
     /// Those of them that are stored beside the object. Objects written before a field was added here lack it.
     pub indexed_fields: &'static [&'static str],
-    /// Always empty.
-    #[deprecated(note = "use `schema::Schema`, which has the merge rules of every kind")]
-    pub list_merges: &'static [(&'static [&'static str], ListMerge)],
 }
 
 impl ResourceInfo {
@@ -158,7 +142,6 @@ impl ResourceInfo {
             selector_path: &[],
             selectable_fields: &[],
             indexed_fields: &[],
-            list_merges: &[],
         }
     }
 

@@ -17,12 +17,6 @@ pub struct UnknownKind {
     pub kind: String,
 }
 
-/// Always `None`: the groups that this explained are now served.
-#[deprecated(note = "every group that it named is served")]
-pub fn unsupported_group(_group: &str) -> Option<&'static str> {
-    None
-}
-
 /// Why a kind of Kubernetes is not served, given its name or its plural.
 pub fn missing_feature(group: &str, name: &str) -> Option<&'static str> {
     match (group, name.to_ascii_lowercase().trim_end_matches('s')) {

@@ -4,8 +4,8 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 use serde_json::Value;
 
 use super::shown;
-use crate::alike;
 use crate::field::{FieldError, Path};
+use crate::semantically_equal;
 
 const MAY_CHANGE: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
@@ -31,8 +31,11 @@ pub(crate) fn update(old: &Pod, new: &Pod, out: &mut Vec<FieldError>) {
     let path = Path::new("spec");
     let (Some(a), Some(b)) = (&old.spec, &new.spec) else { return };
     deadline(a, b, &path, out);
-    let kept =
-        a.tolerations.iter().flatten().all(|t| b.tolerations.iter().flatten().any(|u| alike(t, u) || is_longer(t, u)));
+    let kept = a
+        .tolerations
+        .iter()
+        .flatten()
+        .all(|t| b.tolerations.iter().flatten().any(|u| semantically_equal(t, u) || is_longer(t, u)));
     if !kept {
         out.push(FieldError::forbidden(
             &path.child("tolerations"),
@@ -56,7 +59,7 @@ pub(crate) fn update(old: &Pod, new: &Pod, out: &mut Vec<FieldError>) {
     if let (Some(x), Some(y)) = (&a.init_containers, &mut munged.init_containers) {
         images(x, y);
     }
-    if !alike(&munged, a) {
+    if !semantically_equal(&munged, a) {
         let fields = differences(&shown(a), &shown(&munged), "spec");
         out.push(FieldError::forbidden(&path, &format!("{MAY_CHANGE}; changed: {}", fields.join(", "))));
     }

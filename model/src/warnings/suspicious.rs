@@ -79,7 +79,7 @@ mod tests {
     use serde_json::json;
 
     use crate::Resource;
-    use crate::warnings::for_manifest;
+    use crate::warnings::for_cluster;
 
     #[test]
     fn likely_mistakes_in_a_pod_are_named() {
@@ -88,7 +88,7 @@ mod tests {
             "env": [{"name": "A"}, {"name": "A", "value": "$(A):x"}, {"name": "A"}],
             "ports": [{"containerPort": 53}, {"containerPort": 53, "protocol": "UDP"}, {"containerPort": 53}]}]}});
         assert_eq!(
-            for_manifest(Resource::Pod, &pod),
+            for_cluster(Resource::Pod, &pod, false),
             [
                 r#"spec.containers[0].resources.limits[memory]: fractional byte value "100m" is invalid, must be an integer"#,
                 r#"spec.containers[0].env[2]: hides previous definition of "A", which may be dropped when using apply"#,
@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn host_bits_in_a_policy_are_named() {
         let block = json!({"ipBlock": {"cidr": "10.0.0.0/8", "except": ["10.1.2.3/24"]}});
-        let warnings = for_manifest(Resource::NetworkPolicy, &json!({"spec": {"egress": [{"to": [block]}]}}));
+        let warnings = for_cluster(Resource::NetworkPolicy, &json!({"spec": {"egress": [{"to": [block]}]}}), false);
         let expected = r#"spec.egress[0].to[0].ipBlock.except[0]: CIDR value "10.1.2.3/24" is ambiguous in this context (should be "10.1.2.0/24" or "10.1.2.3/32"?)"#;
         assert_eq!(warnings, [expected]);
     }

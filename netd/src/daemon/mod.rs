@@ -456,7 +456,7 @@ async fn follow_api(
     let known = endpoints(&node, &view.borrow());
     let watches = Connection::for_daemon(known.clone(), tls.clone());
     let reports = Connection::for_daemon(known, tls);
-    tokio::spawn(api::follow_for(watches.clone(), Some(node.node_name.clone()), events.clone()));
+    tokio::spawn(api::follow(watches.clone(), Some(node.node_name.clone()), events.clone()));
     trellis_proto::disk_writer::spawn(keys.run(reports.clone(), credentials.clone(), node.node_name.clone()));
     trellis_proto::disk_writer::spawn(renew::keep_valid(reports.clone(), credentials, pki, node.node_name.clone()));
     tokio::spawn(api::publish_tunnel(reports.clone(), node.node_name.clone(), outputs.tunnel));

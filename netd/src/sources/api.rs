@@ -41,13 +41,9 @@ const REFUSED_DELAY: Duration = Duration::from_secs(1);
 /// that the control plane answers.
 const REPORT_PERIOD: Duration = Duration::from_secs(1);
 
-/// Follows all kinds until the engine is gone.
-pub async fn follow(connection: Connection, events: mpsc::Sender<Event>) {
-    follow_for(connection, None, events).await;
-}
-
-/// Like [`follow`]. With a node, other nodes' Pods are left out unless its policies depend on them.
-pub async fn follow_for(connection: Connection, node: Option<String>, events: mpsc::Sender<Event>) {
+/// Follows all kinds until the engine is gone. With a node, other nodes' Pods are left out unless its policies depend
+/// on them.
+pub async fn follow(connection: Connection, node: Option<String>, events: mpsc::Sender<Event>) {
     tokio::join!(
         follow_kinds(&connection, &Kind::REQUIRED, node.as_deref(), &events),
         follow_kinds(&connection, &Kind::OPTIONAL, None, &events)

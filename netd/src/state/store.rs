@@ -82,12 +82,6 @@ impl Store {
         file::write_compact(&self.ipam_path(), ipam)
     }
 
-    /// Writes the allocations on a thread of its own: while the disk works, the kernel can be worked
-    /// on. They are on disk when the thread has ended with `Ok`.
-    pub fn save_ipam_beside(&self, ipam: &Ipam) -> Result<Saving, StoreError> {
-        write_beside(self.ipam_path(), ipam.clone())
-    }
-
     /// What was last known of the cluster; None on the first start, and when it cannot be understood.
     pub fn load_cluster(&self) -> Result<Option<Cluster>, StoreError> {
         let file: Option<ClusterFile<Cluster>> = read_or_set_aside(&self.folder.join("cluster.json"))?;
@@ -131,16 +125,7 @@ impl Store {
         file::write_compact(&self.folder.join("gossip-epoch.json"), &EpochFile { version: VERSION, epoch })
     }
 
-    /// The node's private WireGuard key, generated on first use. Only netd's user can read the file.
-    pub fn wireguard_key(&self) -> Result<Key, StoreError> {
-        if let Some(key) = self.load_wireguard_key()? {
-            return Ok(key);
-        }
-        let key = rand::random();
-        finish(self.save_wireguard_key_in_background(key)?)?;
-        Ok(key)
-    }
-
+    /// The node's private WireGuard key. Only netd's user can read the file.
     pub(crate) fn load_wireguard_key(&self) -> Result<Option<Key>, StoreError> {
         let file: Option<KeyFile> = read_or_set_aside(&self.folder.join("wireguard-key.json"))?;
         Ok(file.map(|file| file.key))

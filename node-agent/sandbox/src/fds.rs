@@ -44,16 +44,6 @@ pub fn receive(socket: impl AsFd, buffer: &mut [u8], fds: &mut VecDeque<OwnedFd>
     Ok(got.bytes)
 }
 
-/// Marks every descriptor above 2 close-on-exec, whoever opened it.
-///
-/// # Errors
-/// What the kernel says (`close_range` is there since Linux 5.9).
-pub fn cloexec_all() -> io::Result<()> {
-    // SAFETY: with CLOSE_RANGE_CLOEXEC nothing is closed now; no pointer is passed.
-    let done = unsafe { libc::syscall(libc::SYS_close_range, 3u32, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
-    if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-}
-
 /// Closes every descriptor above 2 except `keep`, in a forked child that uses only those and ends
 /// with `_exit`: the parent's objects that own the others are never used or dropped there.
 pub(crate) fn close_all_except(keep: &[RawFd]) {

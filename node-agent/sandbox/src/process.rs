@@ -151,15 +151,6 @@ pub fn pid_as_seen_by(proc: impl AsFd, pidfd: &OwnedFd) -> Result<i32, SandboxEr
         .ok_or_else(|| error(io::Error::other("no Pid line")))
 }
 
-/// Asks for a signal when the parent thread ends.
-///
-/// # Errors
-/// What the kernel says.
-pub fn set_parent_death_signal(signal: i32) -> io::Result<()> {
-    // SAFETY: PR_SET_PDEATHSIG takes a number.
-    check(unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, signal) }).map(drop)
-}
-
 /// Makes this process the reaper of its orphaned descendants.
 ///
 /// # Errors

@@ -61,7 +61,6 @@ pub struct NsCommand {
     env: Vec<CString>,
     namespaces: Namespaces,
     stdio: [Option<OwnedFd>; 3],
-    kept: Vec<(OwnedFd, RawFd)>,
     cgroup_procs: Vec<File>,
     parent_death_signal: Option<i32>,
     error: Option<io::Error>,
@@ -85,7 +84,6 @@ impl NsCommand {
             env: Vec::new(),
             namespaces,
             stdio: [None, None, None],
-            kept: Vec::new(),
             cgroup_procs: Vec::new(),
             parent_death_signal: None,
             error: None,
@@ -126,13 +124,6 @@ impl NsCommand {
         if let Some(slot) = self.stdio.get_mut(which) {
             *slot = Some(fd);
         }
-        self
-    }
-
-    /// Gives the child a descriptor under the given number (3 or more); all others are closed.
-    #[must_use]
-    pub fn keep_fd(mut self, fd: OwnedFd, number: RawFd) -> Self {
-        self.kept.push((fd, number));
         self
     }
 
@@ -185,6 +176,9 @@ impl NsCommand {
     }
 }
 
+/// The first descriptor after standard input, output and error.
+const FIRST_OTHER_FD: RawFd = 3;
+
 /// Everything the child needs, laid out before the clone: it must not allocate.
 struct Plan {
     argv: Vec<*const libc::c_char>,
@@ -192,7 +186,6 @@ struct Plan {
     /// (descriptor above every target, its target)
     dups: Vec<(OwnedFd, RawFd)>,
     report: OwnedFd,
-    highest: RawFd,
 }
 
 impl Plan {
@@ -200,25 +193,15 @@ impl Plan {
         let null_ended = |list: &[CString]| {
             list.iter().map(|s| s.as_ptr()).chain([std::ptr::null()]).collect::<Vec<*const libc::c_char>>()
         };
-        let highest = command.kept.iter().map(|(_, n)| *n).max().unwrap_or(2).max(2);
         // Moved above all targets, so that no dup2 overwrites a source.
-        let above = |fd: &OwnedFd| rustix::io::fcntl_dupfd_cloexec(fd, highest + 1).map_err(io::Error::from);
+        let above = |fd: &OwnedFd| rustix::io::fcntl_dupfd_cloexec(fd, FIRST_OTHER_FD).map_err(io::Error::from);
         let mut dups = Vec::new();
         for (number, fd) in command.stdio.iter().enumerate() {
             if let Some(fd) = fd {
                 dups.push((above(fd)?, number as RawFd));
             }
         }
-        for (fd, number) in &command.kept {
-            dups.push((above(fd)?, *number));
-        }
-        Ok(Self {
-            argv: null_ended(&command.args),
-            envp: null_ended(&command.env),
-            dups,
-            report: above(report)?,
-            highest,
-        })
+        Ok(Self { argv: null_ended(&command.args), envp: null_ended(&command.env), dups, report: above(report)? })
     }
 }
 
@@ -274,14 +257,7 @@ unsafe fn child(command: &NsCommand, plan: &Plan) -> ! {
         for (from, to) in &plan.dups {
             check(libc::c_long::from(libc::dup2(from.as_raw_fd(), *to)));
         }
-        let first = (plan.highest + 1) as u32;
-        check(libc::syscall(libc::SYS_close_range, first, u32::MAX, libc::CLOSE_RANGE_CLOEXEC));
-        // Descriptors between 3 and the highest target that are no target: closed at execve too.
-        for fd in 3..=plan.highest {
-            if !plan.dups.iter().any(|(_, to)| *to == fd) {
-                libc::close(fd);
-            }
-        }
+        check(libc::syscall(libc::SYS_close_range, FIRST_OTHER_FD as u32, u32::MAX, libc::CLOSE_RANGE_CLOEXEC));
         for signal in 1..32 {
             libc::signal(signal, libc::SIG_DFL);
         }

@@ -20,7 +20,7 @@ use trellis_shim_protocol::{
     SandboxState,
     attach::Attach,
     codec::{CodecError, Decoder, encode},
-    launch::{LaunchError, launch_with},
+    launch::{LaunchError, launch},
     offered_versions,
     userns::IdRange,
 };
@@ -100,7 +100,7 @@ impl Shim {
         let program = program.clone();
         let started = tokio::task::spawn_blocking(move || {
             let sealed = program.sealed();
-            launch_with(program.path(), sealed.as_ref().map(AsFd::as_fd), &config, ids).map(drop)
+            launch(program.path(), sealed.as_ref().map(AsFd::as_fd), &config, ids).map(drop)
         });
         started.await.map_err(|_| ShimError::Ending)??;
         Ok(shim)

@@ -2,7 +2,6 @@
 //! an error.
 
 pub(crate) mod deployable;
-pub(crate) mod deprecated;
 mod documents;
 mod gitops;
 mod helm;

@@ -67,7 +67,7 @@ fn a_chart_is_downloaded_once_and_only_on_request() {
     assert!(tools.runs.is_empty() && text.contains("--fetch-charts") && text.contains(" 3 charts, 0 other"), "{text}");
 
     let inputs = Inputs::read_with(&Sources { fetch_charts: true, ..sources(root.path()) }, &mut tools).unwrap();
-    assert_eq!(check(inputs, &new_cluster(), "default").summary.not_checked, 1, "only the unused archive");
+    assert_eq!(check(inputs, &new_cluster(), &[], "default").summary.not_checked, 1, "only the unused archive");
     assert!(tools.runs[0].ends_with("--version=2.0.0 --repo=https://example.org -- web"), "{:?}", tools.runs);
     assert!(tools.runs.len() == 3 && tools.runs[2].ends_with(" fetched"), "{:?}", tools.runs);
 }

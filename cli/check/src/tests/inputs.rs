@@ -1,6 +1,25 @@
 //! Files, folders and kustomizations: what is not read is listed, and never passes.
 
+use trellis_cli_core::manifest::program::RunError;
+
 use super::*;
+
+/// A kustomize that prints this text, or fails with this message. There is no helm.
+struct Kustomize<'a>(Result<&'a str, &'a str>);
+
+impl Tools for Kustomize<'_> {
+    fn kustomize(&mut self, _: &Path) -> Result<String, BuildError> {
+        self.0.map(str::to_owned).map_err(|message| BuildError::Run("kustomize", RunError::Failed(message.to_owned())))
+    }
+
+    fn helm(&mut self, _: &[OsString]) -> Result<String, BuildError> {
+        Err(BuildError::NoHelm)
+    }
+
+    fn unpack(&mut self, _: &Path) -> Result<String, BuildError> {
+        Err(BuildError::NoHelm)
+    }
+}
 
 fn skipped<'a>(report: &'a Report, root: &Path) -> Vec<(&'a str, Reason)> {
     let prefix = format!("{}/", root.display());
@@ -207,7 +226,6 @@ fn an_object_is_checked_in_the_namespace_that_it_is_applied_to() {
 }
 
 #[test]
-#[expect(deprecated)]
 fn a_kustomization_that_cannot_be_applied_does_not_pass() {
     let web = deployment("", "");
     for (second, builds, verdict) in [
@@ -217,26 +235,21 @@ fn a_kustomization_that_cannot_be_applied_does_not_pass() {
         ("git@example.invalid:a/b", true, Verdict::Unchanged),
     ] {
         let root = folder(&[("kustomization.yaml", &format!("resources: [web.yaml, '{second}']")), ("web.yaml", &web)]);
-        let failure = || trellis_cli_core::error::CliError::local("duplicate id");
-        let kustomize: crate::Kustomize<'_> =
-            &|_| builds.then(|| Input { origin: "k".into(), text: web.clone() }).ok_or_else(failure);
-        let mut inputs = Inputs::default();
-        inputs.add_paths(&[root.path().to_owned()], Some(kustomize)).unwrap();
-        assert_eq!(check(inputs, &new_cluster(), "default").verdict(), Some(verdict), "{second}");
+        let mut kustomize = Kustomize(if builds { Ok(web.as_str()) } else { Err("duplicate id") });
+        let inputs = Inputs::read_with(&sources(root.path()), &mut kustomize).unwrap();
+        assert_eq!(check(inputs, &new_cluster(), &[], "default").verdict(), Some(verdict), "{second}");
     }
 }
 
 #[test]
-#[expect(deprecated)]
 fn a_base_that_was_left_out_is_named_once_for_all_its_overlays() {
     let overlay = "{resources: ['https://example.invalid/a.yaml'], patches: [{patch: x}]}";
     let root = folder(&[("a/kustomization.yaml", overlay), ("b/kustomization.yaml", overlay)]);
     for (failure, is_quoted) in [("no matches for Id ConfigMap", false), ("malformed YAML", true)] {
-        let kustomize: crate::Kustomize<'_> = &|_| Err(trellis_cli_core::error::CliError::Local(failure.to_owned()));
-        let mut inputs = Inputs::default();
-        inputs.add_text("first", &deployment("", ""));
-        inputs.add_paths(&[root.path().to_owned()], Some(kustomize)).unwrap();
-        let report = check(inputs, &new_cluster(), "default");
+        let stdin = Some(Input { origin: "first".to_owned(), text: deployment("", "") });
+        let inputs =
+            Inputs::read_with(&Sources { stdin, ..sources(root.path()) }, &mut Kustomize(Err(failure))).unwrap();
+        let report = check(inputs, &new_cluster(), &[], "default");
         let text = report.text(false);
         assert!(text.contains("a/kustomization.yaml and 1 more: ") && text.contains("(first)"), "{text}");
         assert_eq!((text.matches("example.invalid").count(), text.contains(failure)), (1, is_quoted), "{text}");

@@ -65,7 +65,7 @@ fn sources(root: &Path) -> Sources<'static> {
 }
 
 fn checked_with(root: &Path, tools: &mut FakeTools) -> Report {
-    check(Inputs::read_with(&sources(root), tools).unwrap(), &new_cluster(), "default")
+    check(Inputs::read_with(&sources(root), tools).unwrap(), &new_cluster(), &[], "default")
 }
 
 fn checked_folder(root: &Path) -> Report {
@@ -83,7 +83,7 @@ fn checked_on(target: &Target, documents: &[&str]) -> Report {
 fn checked_without(unread: &[trellis_model::Resource], target: &Target, documents: &[&str]) -> Report {
     let stdin = Some(Input { origin: "f".to_owned(), text: documents.join("\n---\n") });
     let inputs = Inputs::read_with(&Sources { stdin, ..Sources::default() }, &mut FakeTools::default()).unwrap();
-    crate::check_without(unread, inputs, target, "default")
+    check(inputs, target, unread, "default")
 }
 
 fn checked(documents: &[&str]) -> Report {

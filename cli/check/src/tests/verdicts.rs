@@ -71,7 +71,7 @@ fn the_server_warns_about_each_finding_of_the_shared_rules() {
         let report = checked(&[&manifest]);
         assert_eq!((first_rules(&report).as_str(), report.verdict()), (rules, Some(verdict)), "{manifest}: {report:?}");
         let value = trellis_cli_core::yaml::parse(&manifest).unwrap().remove(0);
-        let from_server = warnings::for_manifest(AnyObject::kind_of_value(&value).unwrap(), &value);
+        let from_server = warnings::for_cluster(AnyObject::kind_of_value(&value).unwrap(), &value, false);
         assert_eq!(from_server.len(), report.objects[0].findings.len(), "{manifest}: {from_server:?}");
         assert!(from_server.iter().all(|warning| report.text(true).contains(warning)), "{from_server:?}");
     }

@@ -8,7 +8,6 @@ use trellis_model::{AnyObject, Resource};
 
 use super::{Column, Info, Kind, Kinds, pointer};
 use crate::object::{Row, identity};
-use crate::session::PatchType;
 
 /// How unknown fields are treated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -73,13 +72,6 @@ pub fn row(kind: Kind, object: Value) -> Row {
     let typed = resource(kind).and_then(|r| AnyObject::decode(r, object.to_string().as_bytes()).ok());
     let cells = typed.map_or_else(|| vec![identity(&object).1.to_owned()], |typed| typed.row(Timestamp::now()));
     Row { object, cells }
-}
-
-/// Applies a strategic merge patch, or a JSON merge patch without the kind's schema. A malformed one changes nothing.
-#[deprecated(note = "use `PatchType::apply`, which reports errors")]
-pub fn strategic_merge(kind: Kind, live: &Value, patch: &Value) -> Value {
-    let patch_type = if knows(kind) { PatchType::Strategic } else { PatchType::Merge };
-    patch_type.apply(kind, live, patch).unwrap_or_else(|_| live.clone())
 }
 
 /// Refuses fields of the wrong type and, in strict mode, unknown fields. The message for an unknown field also lists

@@ -106,7 +106,6 @@ impl Kind {
     pub const CONTROLLER_REVISION: Kind = Kind(&Info::named("apps", "ControllerRevision", "controllerrevisions", true));
     pub const CRON_JOB: Kind = Kind(&Info::named("batch", "CronJob", "cronjobs", true));
     pub const DEPLOYMENT: Kind = Kind(&Info::named("apps", "Deployment", "deployments", true));
-    pub const ENDPOINT_SLICE: Kind = Kind(&Info::named("discovery.k8s.io", "EndpointSlice", "endpointslices", true));
     pub const EVENT: Kind = Kind(&Info::named("", "Event", "events", true));
     pub const DAEMON_SET: Kind = Kind(&Info::named("apps", "DaemonSet", "daemonsets", true));
     pub const INGRESS: Kind = Kind(&Info::named("networking.k8s.io", "Ingress", "ingresses", true));

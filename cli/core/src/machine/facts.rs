@@ -18,19 +18,10 @@ pub struct Facts {
     pub namespaces: BTreeSet<String>,
     /// Of [`FEATURES`], those that the kernel has, built in, loaded or as a module.
     pub features: BTreeSet<String>,
-    /// The controllers of cgroup v2, where its root has any.
-    #[deprecated = "no longer looked up; see `trials`"]
-    pub v2_controllers: BTreeSet<String>,
-    /// The controllers of cgroup v1.
-    #[deprecated = "no longer looked up; see `trials`"]
-    pub v1_controllers: BTreeSet<String>,
     /// Does something keep the clock right? `None`: nobody says.
     pub clock_kept: Option<bool>,
     /// MiB of memory.
     pub memory_mib: u64,
-    /// MiB free where the data goes.
-    #[deprecated = "no longer looked up; see `trials`"]
-    pub disk_mib: u64,
     /// Ports that are taken, in words.
     pub ports_taken: Vec<String>,
 }
@@ -88,7 +79,6 @@ impl Facts {
             memory_mib: memory_mib(),
             ports_taken: ports::taken(roles),
             kernel,
-            ..Self::default()
         }
     }
 }
@@ -205,7 +195,6 @@ mod tests {
             clock_kept: Some(true),
             memory_mib: 2048,
             ports_taken: vec![],
-            ..Facts::default()
         }
     }
 

@@ -138,12 +138,6 @@ impl<'a> Firewall<'a> {
 
     /// Also requires that `clients` reach node ports, load balancers and host ports.
     #[must_use]
-    pub fn with_clients(self, clients: &'a [Ipv4Network]) -> Self {
-        self.publishing_to(&Vec::from_iter(clients.iter().copied().map(IpNetwork::V4)))
-    }
-
-    /// Like [`Self::with_clients`], for both families.
-    #[must_use]
     pub fn publishing_to(self, clients: &[IpNetwork]) -> Self {
         Self { clients: clients.to_vec(), ..self }
     }
@@ -574,11 +568,6 @@ fn ask_netd(sources: &[IpAddr], destination: IpAddr, flags: &str) -> Vec<Dropped
     all
 }
 
-/// Asks the cluster of this node for its Pod range, with netd's certificate.
-pub fn published_pod_range(config_dir: &Path, timeout: Duration) -> Option<Ipv4Network> {
-    published_ranges(config_dir, timeout).pods
-}
-
 /// The ranges that a cluster publishes.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
@@ -589,7 +578,7 @@ pub struct Published {
     pub ipv6: Option<Ranges>,
 }
 
-/// Like [`published_pod_range`], for both families.
+/// Asks the cluster of this node for its ranges, with netd's certificate.
 pub fn published_ranges(config_dir: &Path, timeout: Duration) -> Published {
     let namespace = mode_namespace(config_dir, timeout).unwrap_or_default();
     let annotation = |name: &str| namespace["metadata"]["annotations"][name].as_str().unwrap_or_default();

@@ -8,8 +8,6 @@ mod source;
 
 pub use budget::{Budget, Exceeded};
 use serde_json::{Value, json};
-#[expect(deprecated)]
-pub use source::can_kustomize;
 pub use source::{Input, Source, build_kustomization, read_file, read_stdin};
 use trellis_model::resource::is_custom_group;
 use trellis_model::yaml;

@@ -102,12 +102,6 @@ pub fn build_kustomization(dir: &Path, limits: Option<program::Limits>) -> Resul
     Ok(Input { origin, text: printed.text })
 }
 
-/// Whether a program for [`build_kustomization`] is on `PATH`.
-#[deprecated(note = "use `program::kustomize`")]
-pub fn can_kustomize() -> bool {
-    program::kustomize(Path::new(".")).is_some()
-}
-
 fn input(origin: String, from: impl Read) -> Result<Input, CliError> {
     match text::read(from, MAX_FILE_BYTES) {
         Ok(text) => Ok(Input { origin, text }),

@@ -41,11 +41,6 @@ pub fn ready(pod: &Pod) -> bool {
     condition(pod, "Ready").is_some_and(|c| c.status == "True") && !node_loss::is_lost(pod)
 }
 
-/// Whether its Ready condition is true, also if the Pod is marked as lost.
-pub fn is_reported_ready(pod: &PodSummary) -> bool {
-    pod.ready || (pod.lost && pod.reported && condition(&pod.decode(), "Ready").is_some_and(|c| c.status == "True"))
-}
-
 /// Whether a Pod counts as available, or how long until it will.
 pub fn availability(pod: &PodSummary, min_ready_seconds: i32, now: &Now) -> Result<(), Option<Duration>> {
     if !pod.ready {

@@ -59,7 +59,7 @@ pub(crate) fn idle_pod(serial: u64) -> CreateRequest {
 
 async fn delete(connection: Connection, name: String) -> std::result::Result<(), String> {
     let how = Deletion { grace_period_seconds: Some(0), ..Deletion::default() };
-    match trellis_client::Api::raw(&connection, key_of(Resource::Pod, "default", "")).delete(&name, &how).await {
+    match trellis_client::Api::raw(&connection, key_of(Resource::Pod, "default", "")).remove(&name, &how).await {
         Ok(_) | Err(trellis_client::Error::NotFound(_)) => Ok(()),
         Err(error) => Err(error.to_string()),
     }

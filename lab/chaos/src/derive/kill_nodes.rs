@@ -62,12 +62,6 @@ impl Subject {
         runner::with_application(lab, &deployment, self.namespace.as_deref(), options, inspect, run)
     }
 
-    /// Adds the derived checks of an application that is deployed to `test`.
-    pub fn add_checks(&self, lab: &dyn ChaosTarget, options: &Options, test: &mut KillNodes) -> Result<()> {
-        *test = self.with_checks(lab, options, test.clone(), Ok)?;
-        Ok(())
-    }
-
     fn complete(
         &self,
         test: &mut KillNodes,

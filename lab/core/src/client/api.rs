@@ -233,7 +233,7 @@ pub(crate) async fn delete_if_exists(
     name: &str,
     grace_period_seconds: Option<i64>,
 ) -> Result<(), trellis_client::Error> {
-    match objects.delete(name, &Deletion { grace_period_seconds, ..Deletion::default() }).await {
+    match objects.remove(name, &Deletion { grace_period_seconds, ..Deletion::default() }).await {
         Ok(_) | Err(trellis_client::Error::NotFound(_)) => Ok(()),
         Err(error) => Err(error),
     }

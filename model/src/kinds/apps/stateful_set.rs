@@ -13,7 +13,7 @@ use crate::resource::{Column, NameRule, ResourceInfo, Strategy, Subresource};
 use crate::validate::common::name_or_empty;
 use crate::validate::workload::{amount, is_zero, workload_template};
 use crate::validate::{complain, meta, not_negative, one_of, shown};
-use crate::{alike, names, table};
+use crate::{names, semantically_equal, table};
 
 const COLUMNS: &[Column] = &[
     Column::new("NAME"),
@@ -104,7 +104,7 @@ impl Strategy for StatefulSet {
             ..StatefulSetSpec::default()
         };
         if let (Some(old), Some(new)) = (&old.spec, &self.spec)
-            && !alike(&immutable(old), &immutable(new))
+            && !semantically_equal(&immutable(old), &immutable(new))
         {
             out.push(FieldError::forbidden(
                 &Path::new("spec"),

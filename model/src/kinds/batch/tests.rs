@@ -123,6 +123,6 @@ fn invalid_cron_jobs_name_the_field() {
         merge::rfc7386(&mut spec, &patch);
         assert_eq!(fields(admitted(Resource::CronJob, spec).validate_create()), want, "{patch}");
     }
-    let never = crate::warnings::for_manifest(Resource::CronJob, &json!({"spec": {"schedule": "0 0 31 4 *"}}));
+    let never = crate::warnings::for_cluster(Resource::CronJob, &json!({"spec": {"schedule": "0 0 31 4 *"}}), false);
     assert!(never[0].contains("never runs"), "{never:?}");
 }

@@ -111,7 +111,7 @@ fn invalid_values_of_the_new_fields_are_refused() {
         assert!(problems(&spec).contains(expected), "{expected}: {}", problems(&spec));
     }
     assert_eq!(Capabilities::required_by_pod(&created(&file("e", "a", "K"))).names(), ["EnvFiles"]);
-    assert_eq!(warnings::for_manifest(Resource::Pod, &json!({"spec": file("e", "a", "K")})), [""; 0]);
+    assert_eq!(warnings::for_cluster(Resource::Pod, &json!({"spec": file("e", "a", "K")}), false), [""; 0]);
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn what_kubernetes_would_refuse_or_ignore_gets_a_warning() {
         json!({"procMount": "Unmasked", "capabilities": {"add": ["CAP_CHOWN", "kill"], "drop": ["all", "SET_UID"]}});
     let spec = json!({"priority": 5, "securityContext": {"runAsGroup": 1}, "overhead": {"cpu": "1"}, "resources": {"limits": {"cpu": "1"}},
         "containers": [{"securityContext": context}, {"securityContext": {"procMount": "Default"}}]});
-    let found = warnings::for_manifest(Resource::Pod, &json!({"spec": spec}));
+    let found = warnings::for_cluster(Resource::Pod, &json!({"spec": spec}), false);
     let found: Vec<_> = found.iter().map(|text| text.replace("spec.containers[0].securityContext.", "")).collect();
     let expected = [
         "spec.overhead: works in Trellis, but Kubernetes refuses it without a runtimeClassName",

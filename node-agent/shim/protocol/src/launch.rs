@@ -42,28 +42,14 @@ pub enum LaunchError {
 
 /// Starts a shim and connects to it. Blocks for some 10 ms: not for an async worker.
 ///
+/// With `copy`, a sealed copy of `program` (`trellis_sandbox::sealed`), that is executed instead: what a
+/// container can reach as `/proc/<pid>/exe` of a shim, or of what becomes its own first process,
+/// is then no file of the node that it could overwrite (CVE-2019-5736). With `ids`, the Pod gets a user namespace.
+///
 /// # Errors
 /// See [`LaunchError`]. Nothing of a shim that failed to start is left but its folder and cgroup,
 /// which `trellis_sandbox::cleanup` removes.
-pub fn launch(program: &Path, config: &SandboxConfig) -> Result<Client, LaunchError> {
-    launch_with(program, None, config, None)
-}
-
-/// As [`launch`], executing `copy`, a sealed copy of `program` (`trellis_sandbox::sealed`): what a
-/// container can reach as `/proc/<pid>/exe` of a shim, or of what becomes its own first process,
-/// is then no file of the node that it could overwrite (CVE-2019-5736).
-///
-/// # Errors
-/// See [`launch`].
-pub fn launch_sealed(program: &Path, copy: BorrowedFd<'_>, config: &SandboxConfig) -> Result<Client, LaunchError> {
-    launch_with(program, Some(copy), config, None)
-}
-
-/// As [`launch`] or [`launch_sealed`]. With `ids`, the Pod gets a user namespace.
-///
-/// # Errors
-/// See [`launch`].
-pub fn launch_with(
+pub fn launch(
     program: &Path,
     copy: Option<BorrowedFd<'_>>,
     config: &SandboxConfig,

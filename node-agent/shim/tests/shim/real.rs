@@ -448,7 +448,7 @@ fn a_foreign_sysctl_is_refused_and_a_namespaced_one_set() {
     config.cgroup_path += "-other";
     config.sysctls = [("kernel.panic".to_owned(), "1".to_owned())].into();
     let program = std::path::Path::new(env!("CARGO_BIN_EXE_trellis-shim"));
-    let error = trellis_shim_protocol::launch::launch(program, &config).unwrap_err();
+    let error = trellis_shim_protocol::launch::launch(program, None, &config, None).unwrap_err();
     assert!(error.to_string().contains("kernel.panic"), "{error}");
     let other = Pod { config, data: tempfile::tempdir().unwrap(), shim_pid: 0 };
     other.cleanup();

@@ -48,11 +48,6 @@ pub trait Address: Copy + fmt::Display + Into<IpAddr> {}
 impl Address for Ipv4Addr {}
 impl Address for IpAddr {}
 
-/// Has a member ask every node for its IPv4 flows. [`dual_stack::fetch`] gives both families.
-pub async fn fetch(connection: &Connection, request: ListFlowsRequest) -> Result<Observed, Status> {
-    Ok(list(connection, request).await?.into())
-}
-
 async fn list(connection: &Connection, request: ListFlowsRequest) -> Result<ListFlowsReply, Status> {
     let list =
         |chan| async { FlowsClient::new(chan).max_decoding_message_size(MAX_REPLY_BYTES).list(request.clone()).await };

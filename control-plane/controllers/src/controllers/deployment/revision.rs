@@ -9,7 +9,7 @@ use trellis_apiserver::admission::{FOREGROUND, ORPHAN};
 use trellis_model::Typed as _;
 use trellis_model::apply::LAST_APPLIED;
 use trellis_model::hash::pod_template_hash;
-use trellis_model::{Resource, alike};
+use trellis_model::{Resource, semantically_equal};
 
 use super::{Rollout, Working, max_surge, status};
 use crate::reconcile::{Item, controller_ref};
@@ -40,7 +40,8 @@ pub fn same_template(spec: Option<&ReplicaSetSpec>, template: &PodTemplateSpec) 
 /// The same for one that was written otherwise and says no more: nothing is to be rolled out for `cpu: 1` in place of
 /// `1000m`.
 pub fn alike_template(spec: Option<&ReplicaSetSpec>, template: &PodTemplateSpec) -> bool {
-    spec.and_then(|s| s.template.as_ref()).is_some_and(|t| alike(&without_hash(t), &without_hash(template)))
+    spec.and_then(|s| s.template.as_ref())
+        .is_some_and(|t| semantically_equal(&without_hash(t), &without_hash(template)))
 }
 
 /// Finds and marks the ReplicaSet that was created from `template` and changed by admission. Another one would be

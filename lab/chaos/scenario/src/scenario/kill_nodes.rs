@@ -5,7 +5,7 @@ use std::time::Duration;
 use toml::{Table, Value};
 
 use super::{
-    DEFAULT_CONVERGENCE, DEFAULT_DURATION, MAX_FAULTS, Request, Scenario, Survival,
+    DEFAULT_DURATION, MAX_FAULTS, Request, Scenario, Survival,
     document::{Document, duration_value},
     manifest::DEPLOYMENT_KEYS,
     or_default,
@@ -80,12 +80,6 @@ impl KillNodes {
         })?;
         scenario.faults.iter_mut().for_each(|fault| NAME.clone_into(&mut fault.origin));
         Ok(scenario)
-    }
-
-    /// The checks then only have to work again once the cluster has converged.
-    pub fn allow_outages(&mut self) {
-        self.max_outage =
-            Some(or_default(self.down, DEFAULT_DURATION) + or_default(self.converge_within, DEFAULT_CONVERGENCE));
     }
 
     fn skipped(&self, topology: &Topology) -> Vec<String> {

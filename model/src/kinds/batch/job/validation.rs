@@ -9,7 +9,7 @@ use crate::field::{FieldError, Path};
 use crate::selector::LabelSelector;
 use crate::validate::common::{at_most, within};
 use crate::validate::{IMMUTABLE, complain, meta, not_negative, one_of, pod, shown};
-use crate::{alike, conditions, names};
+use crate::{conditions, names, semantically_equal};
 
 /// Bounds the size of the index lists in the status.
 const MAX_INDEXES: i32 = 100_000;
@@ -248,14 +248,14 @@ pub(super) fn update(job: &Job, old_job: &Job, out: &mut Vec<FieldError>) {
         ("managedBy", shown(&new.managed_by), shown(&old.managed_by)),
         ("successPolicy", shown(&new.success_policy), shown(&old.success_policy)),
     ] {
-        if !alike(&new, &old) {
+        if !semantically_equal(&new, &old) {
             out.push(FieldError::invalid(&path.child(field), new, IMMUTABLE));
         }
     }
     let is_mutable = has_mutable_template(old_job);
     let fixed =
         |template: &PodTemplateSpec| if is_mutable { without_mutable_fields(template) } else { template.clone() };
-    if new.template != old.template && !alike(&fixed(&new.template), &fixed(&old.template)) {
+    if new.template != old.template && !semantically_equal(&fixed(&new.template), &fixed(&old.template)) {
         let why = format!("{IMMUTABLE}; delete the Job and create it again");
         out.push(FieldError::invalid(&path.child("template"), shown(&new.template), &why));
     }

@@ -127,7 +127,7 @@ fn external_ips_are_deprecated_where_they_have_an_effect() {
         [("type", "ClusterIP", "deprecated"), ("type", "ExternalName", "ignored"), ("clusterIP", "None", "ignored")]
     {
         let manifest = json!({"spec": {"externalIPs": ["192.0.2.1"], field: value}});
-        let warnings = crate::warnings::for_manifest(crate::Resource::Service, &manifest);
+        let warnings = crate::warnings::for_cluster(crate::Resource::Service, &manifest, false);
         assert!(matches!(&warnings[..], [only] if only.contains(want)), "{warnings:?}");
     }
 }

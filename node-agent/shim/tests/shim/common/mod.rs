@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use trellis_sandbox::cgroup::{CgroupRoot, Cgroups};
 use trellis_sandbox::mountinfo::MountTable;
 use trellis_sandbox::{Cleanup, cleanup};
-use trellis_shim_protocol::launch::launch_sealed;
+use trellis_shim_protocol::launch::launch;
 use trellis_shim_protocol::{Client, CreateContainer, LogConfig, Rootfs, SandboxConfig, defaults};
 
 pub const WITHIN: Duration = Duration::from_secs(20);
@@ -49,7 +49,7 @@ pub fn pod_with(name: &str, change: impl FnOnce(&mut SandboxConfig)) -> Option<P
     // As the agent starts it.
     let program = Path::new(env!("CARGO_BIN_EXE_trellis-shim"));
     let copy = trellis_sandbox::sealed::copy(program).unwrap();
-    let client = launch_sealed(program, copy.as_fd(), &config).unwrap();
+    let client = launch(program, Some(copy.as_fd()), &config, None).unwrap();
     let shim_pid = client.shim_pid().unwrap();
     Some(Pod { config, data, shim_pid })
 }

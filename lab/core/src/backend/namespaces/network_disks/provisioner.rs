@@ -141,7 +141,7 @@ impl Provisioner<'_> {
         }
         if !volume.is_deleted() {
             let deletion = Deletion { uid: volume.uid().to_owned(), ..Deletion::default() };
-            unless_outdated(self.volumes.delete(volume.name(), &deletion).await, "delete a PersistentVolume")?;
+            unless_outdated(self.volumes.remove(volume.name(), &deletion).await, "delete a PersistentVolume")?;
             log(&format!("deleted {}", volume.name()));
         }
         Ok(())

@@ -20,7 +20,7 @@ const TEXTS: [&str; 4] = ["labels", "annotations", "matchLabels", "nodeSelector"
 const PRESENT: [&str; 5] = ["emptyDir", "labelSelector", "namespaceSelector", "podSelector", "selector"];
 
 /// Equal, or different only in what is written out: zero values, empty lists, `1000m` for `1`. O(size) where they differ.
-pub fn alike<T: Serialize + PartialEq>(a: &T, b: &T) -> bool {
+pub fn semantically_equal<T: Serialize + PartialEq>(a: &T, b: &T) -> bool {
     let plain = |spec: &T| {
         // Types of the API always serialise.
         let mut value = serde_json::to_value(spec).unwrap_or_default();
@@ -85,11 +85,14 @@ mod tests {
             (json!({"hostname": ""}), json!({"env": [{"name": "A", "value": ""}]})),
         ] {
             let env = container.get("env").map_or(json!({}), |_| json!({"env": [{"name": "A"}]}));
-            assert!(alike(&spec(more.clone(), container.clone()), &spec(json!({}), env)), "{more} {container}");
+            assert!(
+                semantically_equal(&spec(more.clone(), container.clone()), &spec(json!({}), env)),
+                "{more} {container}"
+            );
         }
         let cpu = |text: &str| spec(json!({}), json!({"resources": {"limits": {"cpu": text, "memory": "1Gi"}}}));
-        assert!(alike(&cpu("1000m"), &cpu("1")));
-        assert!(!alike(&cpu("1000m"), &cpu("2")));
+        assert!(semantically_equal(&cpu("1000m"), &cpu("1")));
+        assert!(!semantically_equal(&cpu("1000m"), &cpu("2")));
     }
 
     #[test]
@@ -114,14 +117,17 @@ mod tests {
             (part(json!("1Ki")), part(json!("1024")), true),
             (part(json!("1")), part(json!("1Ki")), false),
         ] {
-            assert_eq!(alike(&spec(json!({}), a.clone()), &spec(json!({}), b.clone())), same, "{a} {b}");
+            assert_eq!(semantically_equal(&spec(json!({}), a.clone()), &spec(json!({}), b.clone())), same, "{a} {b}");
         }
     }
 
     #[test]
     fn an_empty_selector_differs_from_an_absent_one() {
         for selector in ["labelSelector", "namespaceSelector"] {
-            assert!(!alike(&json!({"topologyKey": "k", selector: {}}), &json!({"topologyKey": "k"})), "{selector}");
+            assert!(
+                !semantically_equal(&json!({"topologyKey": "k", selector: {}}), &json!({"topologyKey": "k"})),
+                "{selector}"
+            );
         }
     }
 
@@ -134,10 +140,10 @@ mod tests {
             json!({"terminationGracePeriodSeconds": 0}),
             json!({"volumes": [{"name": "v", "emptyDir": {}}]}),
         ] {
-            assert!(!alike(&spec(more.clone(), json!({})), &spec(json!({}), json!({}))), "{more}");
+            assert!(!semantically_equal(&spec(more.clone(), json!({})), &spec(json!({}), json!({}))), "{more}");
         }
         let volume = |source: Value| spec(json!({"volumes": [{"name": "v", "emptyDir": source}]}), json!({}));
-        assert!(alike(&volume(json!({})), &volume(json!({"medium": ""}))));
-        assert!(!alike(&volume(json!({})), &volume(json!({"medium": "Memory"}))));
+        assert!(semantically_equal(&volume(json!({})), &volume(json!({"medium": ""}))));
+        assert!(!semantically_equal(&volume(json!({})), &volume(json!({"medium": "Memory"}))));
     }
 }
