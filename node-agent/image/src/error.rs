@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf};
 
-use crate::unpack::UnpackError;
+use crate::{RegistryFailure, unpack::UnpackError};
 
 /// Why an image is not to be had.
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +30,8 @@ pub enum ImageError {
         name: String,
         /// `host[:port]`
         registry: String,
+        /// How the registry itself failed, whatever its mirrors did.
+        failure: RegistryFailure,
         /// What the registry or the network said.
         reason: String,
     },

@@ -17,7 +17,7 @@ use tokio::sync::{Mutex as AsyncMutex, oneshot};
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use crate::{
-    Image, ImageConfiguration, ImageError, ImageStore,
+    Image, ImageConfiguration, ImageError, ImageStore, RegistryFailure,
     archive::DOCUMENT_MAX_BYTES,
     download,
     hosts::{Endpoint, Hosts},
@@ -191,7 +191,7 @@ impl Pull<'_> {
                 Err(error) => error.to_string(),
             };
             tracing::warn!(image = self.name, mirror = mirror.host, reason, "cannot pull from a mirror");
-            failures += &format!("{}{}: {reason}", registry::MIRROR, mirror.host);
+            failures += &format!("; mirror {}: {reason}", mirror.host);
         }
         self.try_endpoint(&registry, action).await.map_err(|mut error| {
             if let ImageError::Registry { reason, .. } | ImageError::Refused { reason, .. } = &mut error {
@@ -333,7 +333,12 @@ impl Pull<'_> {
             }
             Err(e) => {
                 let (name, registry) = (self.name.to_owned(), self.reference.registry().to_owned());
-                Err(ImageError::Registry { name, registry, reason: registry::chain(&e) })
+                Err(ImageError::Registry {
+                    name,
+                    registry,
+                    failure: RegistryFailure::Other,
+                    reason: registry::chain(&e),
+                })
             }
         }
     }
@@ -423,7 +428,7 @@ impl Pull<'_> {
                 layer::unpack_into(reader, &place, &shared.options.limits).map_err(|source| match source {
                     UnpackError::Stream(e) => {
                         let reason = format!("layer {layer_digest}: {}", registry::chain(&e));
-                        ImageError::Registry { name: name.clone(), registry, reason }
+                        ImageError::Registry { name: name.clone(), registry, failure: RegistryFailure::Other, reason }
                     }
                     source => ImageError::Unpack { name: name.clone(), layer: layer_digest.clone(), source },
                 })?;

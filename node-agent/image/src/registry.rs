@@ -8,14 +8,6 @@ use crate::{Auth, ImageError};
 /// Of a registry's or token server's words this much is quoted: they may be a web page.
 const QUOTE_MAX_CHARS: usize = 200;
 
-// `ImageError` is released and cannot gain a field, so these parts of its reason stand for the kind of failure.
-const MISSING: &str = "it has no such image";
-const PLATFORM: &str = "its index has no image for";
-const PLAIN_HTTP: &str = "it speaks plain HTTP, not TLS";
-const CERTIFICATE: &str = "to trust a private CA or a self-signed certificate";
-/// Precedes each mirror's reason, after the registry's own.
-pub(crate) const MIRROR: &str = "; mirror ";
-
 /// Why a registry did not deliver an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -38,18 +30,11 @@ impl ImageError {
     /// `None` if the error is not a registry's.
     #[must_use]
     pub fn registry_failure(&self) -> Option<RegistryFailure> {
-        let reason = match self {
-            Self::Refused { .. } => return Some(RegistryFailure::Credentials),
-            Self::Registry { reason, .. } => reason.split(MIRROR).next()?,
-            _ => return None,
-        };
-        let kinds = [
-            (MISSING, RegistryFailure::Missing),
-            (PLATFORM, RegistryFailure::Platform),
-            (PLAIN_HTTP, RegistryFailure::PlainHttp),
-            (CERTIFICATE, RegistryFailure::Certificate),
-        ];
-        Some(kinds.into_iter().find(|(part, _)| reason.contains(part)).map_or(RegistryFailure::Other, |(_, kind)| kind))
+        match self {
+            Self::Refused { .. } => Some(RegistryFailure::Credentials),
+            Self::Registry { failure, .. } => Some(*failure),
+            _ => None,
+        }
     }
 }
 
@@ -69,19 +54,22 @@ pub(crate) fn explain(name: &str, registry: &str, auth: &Auth, error: &OciDistri
             )
         }
         (RegistryFailure::Missing, _) => {
-            format!("{MISSING} ({words}): correct its name or tag")
+            format!("it has no such image ({words}): correct its name or tag")
         }
         (RegistryFailure::Platform, _) => {
-            format!("{PLATFORM} linux/{}", crate::platform::native())
+            format!("its index has no image for linux/{}", crate::platform::native())
         }
         (RegistryFailure::PlainHttp, _) => {
             format!(
-                "{PLAIN_HTTP}: if that is meant, name {registry} in insecure_registries \
+                "it speaks plain HTTP, not TLS: if that is meant, name {registry} in insecure_registries \
                  of this node's node.json (--insecure-registries of init and join)"
             )
         }
         (RegistryFailure::Certificate, _) => {
-            format!("{words}; {CERTIFICATE}, set ca_file in this node's registries.json")
+            format!(
+                "{words}; to trust a private CA or a self-signed certificate, set ca_file in this \
+                 node's registries.json"
+            )
         }
         (RegistryFailure::Other, _) if is_unreachable(error) && crate::relay::is_offline_lab() => {
             format!("{words}; this lab is offline, so use `trellis image import` for images from outside it")
@@ -90,7 +78,7 @@ pub(crate) fn explain(name: &str, registry: &str, auth: &Auth, error: &OciDistri
     };
     match kind {
         RegistryFailure::Credentials => ImageError::Refused { name, registry, reason },
-        _ => ImageError::Registry { name, registry, reason },
+        failure => ImageError::Registry { name, registry, failure, reason },
     }
 }
 
