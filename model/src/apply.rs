@@ -164,15 +164,15 @@ pub fn updated_object(
 }
 
 /// [`updated_object`] with the last manifest from the object's annotation. See [`three_way`] for errors.
-pub fn apply(kind: impl Into<Resource>, live: &Value, manifest: &Value) -> Value {
+pub fn apply(kind: Resource, live: &Value, manifest: &Value) -> Value {
     three_way(kind, last_applied(live).as_ref(), live, &annotated(manifest))
 }
 
 /// `live`, without what `last` had and `new` lacks, and with all of `new` set.
 ///
 /// If `new` contains a malformed patch directive, the result is `new` itself, and decoding it reports the field.
-pub fn three_way(kind: impl Into<Resource>, last: Option<&Value>, live: &Value, new: &Value) -> Value {
-    patched(Some(kind.into()), last, live, new.clone()).unwrap_or_else(|_| new.clone())
+pub fn three_way(kind: Resource, last: Option<&Value>, live: &Value, new: &Value) -> Value {
+    patched(Some(kind), last, live, new.clone()).unwrap_or_else(|_| new.clone())
 }
 
 fn patched(kind: Option<Resource>, last: Option<&Value>, live: &Value, mut new: Value) -> Result<Value, PatchError> {

@@ -287,9 +287,8 @@ pub fn findings(kind: Resource, manifest: &Value) -> Vec<Finding> {
 }
 
 /// One warning for each field of the manifest's Pod spec that Trellis does not support, and each that it drops.
-pub fn unacted(kind: impl Into<Resource>, manifest: &Value) -> Vec<String> {
+pub fn unacted(kind: Resource, manifest: &Value) -> Vec<String> {
     let mut paths = Vec::new();
-    let kind = kind.into();
     if let Some((spec, path)) = pod_spec_in(kind, manifest) {
         pod_spec(Some(spec), &path, &mut paths);
     }
@@ -356,11 +355,11 @@ fn empty_dir(volume: &Value, path: &str, out: &mut Vec<String>) {
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
-    use crate::{Kind, Object};
+    use crate::AnyObject;
     use serde_json::json;
 
     fn paths(v: &Value) -> Vec<String> {
-        let kind = Object::kind_of_value(v).unwrap();
+        let kind = AnyObject::kind_of_value(v).unwrap();
         unacted(kind, v).iter().map(|w| w.split(':').next().unwrap().to_owned()).collect()
     }
 
@@ -395,8 +394,8 @@ mod tests {
                "env":[{"name":"a","valueFrom":{"fieldRef":{"fieldPath":"metadata.name"}}}],
                "livenessProbe":{"httpGet":{"port":1}}}],
             "volumes":[{"name":"v","secret":{"secretName":"x","items":[{"key":"a","path":"b"}]}},{"name":"e","emptyDir":{}}]}});
-        let (mut o, _) = Object::from_value(Kind::Pod, &v).unwrap();
-        crate::defaults::apply(&mut o);
+        let (mut o, _) = AnyObject::from_value(Resource::Pod, &v).unwrap();
+        o.set_defaults();
         assert_eq!(paths(&o.to_value()), Vec::<String>::new());
     }
 

@@ -173,10 +173,9 @@ impl Session {
         }
         let discover = || async {
             let conn = self.conn()?;
-            match self.run(conn.call(|_| async { conn.discovery().discover(api::DiscoverRequest {}).await })).await {
-                Err(error) if is_unimplemented(&error) => Ok(builtin::before_discovery()),
-                reply => reply.map(|reply| Kinds::from(reply.into_inner())),
-            }
+            let reply =
+                self.run(conn.call(|_| async { conn.discovery().discover(api::DiscoverRequest {}).await })).await;
+            reply.map(|reply| Kinds::from(reply.into_inner()))
         };
         self.kinds.get_or_try_init(discover).await
     }

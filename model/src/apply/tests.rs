@@ -1,6 +1,5 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 use super::*;
-use crate::Kind;
 use proptest::prelude::*;
 use serde_json::json;
 
@@ -14,7 +13,7 @@ fn pod_of(v: &Value) -> &Value {
     &v["spec"]["template"]["spec"]
 }
 fn merged(last: Value, live: Value, new: Value) -> Value {
-    three_way(Kind::Deployment, Some(&last), &live, &new)
+    three_way(Resource::Deployment, Some(&last), &live, &new)
 }
 
 #[test]
@@ -132,11 +131,11 @@ fn a_custom_resource_gets_a_merge_patch() {
 fn a_secret_loses_only_the_keys_that_left_its_manifest() {
     let last = json!({"stringData": {"pw": "a", "moved": "b"}});
     let live = json!({"data": {"pw": "YQ==", "moved": "Yg==", "theirs": "Yw=="}});
-    let data = |new: Value| three_way(Kind::Secret, Some(&last), &live, &new)["data"].take();
+    let data = |new: Value| three_way(Resource::Secret, Some(&last), &live, &new)["data"].take();
     assert_eq!(data(json!({"stringData": {"pw": null}, "data": {"moved": "Yg=="}})), live["data"]);
     assert_eq!(data(json!({"stringData": null})), live["data"]);
     assert_eq!(data(json!({})), json!({"theirs": "Yw=="}));
-    let mistyped = three_way(Kind::Secret, Some(&last), &live, &json!({"stringData": {"pw": 1}}));
+    let mistyped = three_way(Resource::Secret, Some(&last), &live, &json!({"stringData": {"pw": 1}}));
     assert_eq!((&mistyped["stringData"], &mistyped["data"]), (&json!({"pw": 1}), &live["data"]));
 }
 
@@ -160,10 +159,10 @@ fn the_annotation_holds_the_manifest() {
     let manifest = json!({"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"a"},"data":{"k":"v"}});
     let created = annotated(&manifest);
     assert_eq!(last_applied(&created), Some(manifest.clone()));
-    assert_eq!(apply(Kind::ConfigMap, &created, &manifest), created);
+    assert_eq!(apply(Resource::ConfigMap, &created, &manifest), created);
     assert_eq!(annotated(&created), created, "the annotation never holds itself");
     let less = json!({"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"a"}});
-    let after = apply(Kind::ConfigMap, &created, &less);
+    let after = apply(Resource::ConfigMap, &created, &less);
     assert_eq!(after.get("data"), None);
     assert_eq!(last_applied(&after), Some(less));
 }
@@ -189,17 +188,17 @@ fn texts_are_merged_as_the_object_holds_them() {
     let last = secret(json!({"stringData":{"kept":"a","gone":"b","empty":null}}));
     let mut live = secret(json!({"data":{"kept":"YQ==","gone":"Yg==","empty":"","theirs":"Yw=="}}));
     live["metadata"]["annotations"] = json!({LAST_APPLIED: last.to_string()});
-    assert_eq!(apply(Kind::Secret, &live, &last)["data"], live["data"]);
-    let got = apply(Kind::Secret, &live, &secret(json!({"stringData":{"kept":"b","empty":null}})));
+    assert_eq!(apply(Resource::Secret, &live, &last)["data"], live["data"]);
+    let got = apply(Resource::Secret, &live, &secret(json!({"stringData":{"kept":"b","empty":null}})));
     assert_eq!(got["data"], json!({"kept":"Yg==","empty":"","theirs":"Yw=="}));
     assert_eq!(got.get("stringData"), None);
 
     let map = json!({"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"a"},"data":{"HOST":null}});
     let mut live = annotated(&map);
     live["data"]["HOST"] = json!("");
-    assert_eq!(apply(Kind::ConfigMap, &live, &map), live, "as release 0.8.0 created it");
+    assert_eq!(apply(Resource::ConfigMap, &live, &map), live, "as release 0.8.0 created it");
     live["data"]["HOST"] = json!("set");
-    assert_eq!(apply(Kind::ConfigMap, &live, &map)["data"], json!({}));
+    assert_eq!(apply(Resource::ConfigMap, &live, &map)["data"], json!({}));
     assert_eq!(new_object(&map)["data"], json!({}));
 }
 
@@ -211,8 +210,8 @@ fn a_large_manifest_is_noted_without_its_long_texts() {
     };
     let created = annotated(&map(&["a", "b"]));
     assert!(created["metadata"]["annotations"][LAST_APPLIED].as_str().unwrap().len() < 1000);
-    assert_eq!(apply(Kind::ConfigMap, &created, &map(&["a", "b"])), created);
-    assert_eq!(apply(Kind::ConfigMap, &created, &map(&["b"])), annotated(&map(&["b"])), "what is gone is known");
+    assert_eq!(apply(Resource::ConfigMap, &created, &map(&["a", "b"])), created);
+    assert_eq!(apply(Resource::ConfigMap, &created, &map(&["b"])), annotated(&map(&["b"])), "what is gone is known");
 }
 
 #[test]
@@ -223,7 +222,7 @@ fn many_short_values_are_noted_as_their_keys() {
     };
     let created = annotated(&map(3_000));
     assert!(created["metadata"]["annotations"][LAST_APPLIED].as_str().unwrap().len() < 64 * 1024);
-    assert_eq!(apply(Kind::ConfigMap, &created, &map(2_000)), annotated(&map(2_000)), "what is gone is known");
+    assert_eq!(apply(Resource::ConfigMap, &created, &map(2_000)), annotated(&map(2_000)), "what is gone is known");
 }
 
 fn scalar() -> impl Strategy<Value = Value> {
@@ -257,8 +256,8 @@ proptest! {
         let mut live = without_nulls(&live);
         let note = json!({LAST_APPLIED: last.to_string()});
         live["metadata"]["annotations"] = note;
-        let once = apply(Kind::Deployment, &live, &new);
-        let twice = apply(Kind::Deployment, &once, &new);
+        let once = apply(Resource::Deployment, &live, &new);
+        let twice = apply(Resource::Deployment, &once, &new);
         prop_assert_eq!(&once, &twice);
     }
 
@@ -273,7 +272,7 @@ proptest! {
 
     #[test]
     fn what_is_wanted_is_there(live in manifest(), last in manifest(), new in manifest()) {
-        let got = three_way(Kind::Deployment, Some(&last), &without_nulls(&live), &new);
+        let got = three_way(Resource::Deployment, Some(&last), &without_nulls(&live), &new);
         for c in new["spec"]["template"]["spec"]["containers"].as_array().unwrap() {
             let list = got["spec"]["template"]["spec"]["containers"].as_array().unwrap();
             let found = list.iter().find(|x| x["name"] == c["name"]).unwrap();

@@ -5,7 +5,6 @@ pub(crate) mod pod;
 use k8s_openapi::api::core::v1::PersistentVolumeClaimSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-pub use crate::compat::{apply_defaults as apply, initial_status};
 pub use pod::{image_pull_policy, tolerate_lost_node, tolerations};
 
 /// The label that every Namespace carries: its own name, for namespaceSelectors.

@@ -1,16 +1,15 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 use super::*;
-use crate::Object;
-use crate::kind::Kind;
+use crate::{AnyObject, Resource};
 use serde_json::{Value, json};
 
 fn defaulted(v: Value) -> Value {
-    let kind = Object::kind_of_value(&v).unwrap();
-    let (mut o, unknown) = Object::from_value(kind, &v).unwrap();
+    let kind = AnyObject::kind_of_value(&v).unwrap();
+    let (mut o, unknown) = AnyObject::from_value(kind, &v).unwrap();
     assert!(unknown.is_empty(), "{unknown:?}");
-    apply(&mut o);
+    o.set_defaults();
     let once = o.clone();
-    apply(&mut o);
+    o.set_defaults();
     assert_eq!(once, o, "defaulting twice must change nothing more");
     o.to_value()
 }
@@ -128,12 +127,12 @@ fn the_others() {
 
 #[test]
 fn first_status() {
-    let (mut o, _) = Object::from_value(
-        Kind::Pod,
+    let (mut o, _) = AnyObject::from_value(
+        Resource::Pod,
         &json!({"apiVersion":"v1","kind":"Pod","metadata":{"name":"a"},"spec":{"containers":[{"name":"c"}]},
                 "status":{"phase":"Running"}}),
     )
     .unwrap();
-    initial_status(&mut o);
+    o.prepare_create();
     assert_eq!(o.to_value()["status"], json!({"phase":"Pending","qosClass":"BestEffort"}));
 }

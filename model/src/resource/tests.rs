@@ -1,4 +1,4 @@
-//! Properties that every registered kind must have.
+//! Properties that every registered kind must have, and the errors of finding a kind and decoding an object.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use serde_json::json;
@@ -71,7 +71,74 @@ fn exactly_the_kinds_with_a_status_subresource_copy_their_status() {
 #[test]
 fn only_the_released_kinds_are_served_at_feature_level_1() {
     let first: Vec<Resource> = Resource::ALL.into_iter().filter(|r| r.info().feature_level == 1).collect();
-    let mut released = crate::Kind::ALL.map(Resource::from);
+    let mut released = [
+        Resource::Namespace,
+        Resource::Node,
+        Resource::ConfigMap,
+        Resource::Secret,
+        Resource::NetworkPolicy,
+        Resource::Pod,
+        Resource::ReplicaSet,
+        Resource::Deployment,
+        Resource::Event,
+    ];
     released.sort();
     assert_eq!(first, released);
+}
+
+#[test]
+fn all_wrong_types_are_told() {
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "t"},
+        "spec": {"hostNetwork": "yes", "containers": [
+            {"name": 1, "image": "x", "command": "ls", "args": ["a", 2], "ports": [{"containerPort": "80"}]}, "text"]}});
+    let fields: Vec<String> = AnyObject::type_errors(Resource::Pod, &pod).into_iter().map(|(f, _)| f).collect();
+    let mut sorted = fields.clone();
+    sorted.sort();
+    let c = |rest: &str| format!("spec.containers[{rest}");
+    let want = [
+        c("0].args[1]"),
+        c("0].command"),
+        c("0].name"),
+        c("0].ports[0].containerPort"),
+        c("1]"),
+        "spec.hostNetwork".into(),
+    ];
+    assert_eq!(sorted, want);
+    assert!(AnyObject::type_errors(Resource::Pod, &json!({"metadata": {"name": "t"}})).is_empty());
+    assert_eq!(AnyObject::type_errors(Resource::Pod, &json!([])).len(), 1);
+}
+
+#[test]
+fn a_wrong_type_is_told_with_its_path() {
+    let v = json!({"apiVersion":"v1","kind":"Pod","metadata":{"name":"x"},
+        "spec":{"containers":[{"name":"a","ports":[{"containerPort":"eighty"}]}]}});
+    let e = AnyObject::from_value(Resource::Pod, &v).unwrap_err().to_string();
+    assert!(e.contains("spec.containers[0].ports[0].containerPort"), "{e}");
+}
+
+#[test]
+fn unknown_fields_come_back() {
+    let v = json!({"apiVersion":"v1","kind":"Pod","metadata":{"name":"x","colour":"red"},
+        "spec":{"containers":[{"name":"a","imag":"y"}]}, "extra": 1});
+    let (_, unknown) = AnyObject::from_value(Resource::Pod, &v).unwrap();
+    assert_eq!(unknown, ["extra", "metadata.colour", "spec.containers[0].imag"]);
+}
+
+#[test]
+fn no_kind() {
+    assert!(matches!(AnyObject::kind_of_value(&json!({})), Err(ObjectError::NoKind("apiVersion"))));
+    assert!(matches!(
+        AnyObject::kind_of_value(&json!({"apiVersion":"v1","kind":"Widget"})),
+        Err(ObjectError::Unknown(_))
+    ));
+}
+
+#[test]
+fn an_unknown_kind_says_what_is_served() {
+    let e = Resource::from_api_version_kind("example.com/v1", "Widget").unwrap_err();
+    let text = e.to_string();
+    assert!(text.starts_with("no matches for kind \"Widget\" in version \"example.com/v1\""), "{text}");
+    assert!(text.contains("CustomResourceDefinition"), "{text}");
+    let text = Resource::from_api_version_kind("apps/v1", "Widget").unwrap_err().to_string();
+    assert!(text.contains("Deployment (apps/v1)"), "{text}");
 }

@@ -2,7 +2,6 @@
 //! kind be selected by.
 
 use super::SelectorError;
-use crate::compat::{Object, fields_of};
 use crate::resource::Resource;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,8 +35,7 @@ impl FieldSelector {
     }
 
     /// Refuses fields that the kind cannot be selected by.
-    pub fn check(&self, kind: impl Into<Resource>) -> Result<(), SelectorError> {
-        let kind = kind.into();
+    pub fn check(&self, kind: Resource) -> Result<(), SelectorError> {
         let known: Vec<&str> = kind.selectable_fields().collect();
         match self.terms.iter().find(|t| !known.contains(&t.field.as_str())) {
             None => Ok(()),
@@ -62,15 +60,6 @@ impl FieldSelector {
     /// Whether an object matches, whose fields `get` tells; an absent field is empty.
     pub fn matches<'a>(&self, get: impl Fn(&str) -> Option<&'a str>) -> bool {
         self.terms.iter().all(|t| (get(&t.field).unwrap_or_default() == t.value) != t.negated)
-    }
-
-    /// Whether the object matches.
-    pub fn matches_object(&self, object: &Object) -> bool {
-        if self.terms.is_empty() {
-            return true;
-        }
-        let fields = fields_of(object);
-        self.matches(|f| fields.iter().find(|(k, _)| *k == f).map(|(_, v)| v.as_str()))
     }
 }
 
@@ -113,18 +102,19 @@ fn unescape(value: &str) -> Result<String, &'static str> {
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
-    use crate::Kind;
-    use crate::compat::supported_fields;
+    use crate::AnyObject;
     use serde_json::json;
+    use std::collections::BTreeMap;
 
-    fn pod() -> Object {
+    fn pod() -> AnyObject {
         let v = json!({"apiVersion":"v1","kind":"Pod","metadata":{"name":"a","namespace":"d"},
             "spec":{"containers":[],"nodeName":"n1"},"status":{"phase":"Running"}});
-        Object::from_value(Kind::Pod, &v).unwrap().0
+        AnyObject::from_value(Resource::Pod, &v).unwrap().0
     }
 
     #[test]
     fn table() {
+        let fields = BTreeMap::from_iter(pod().fields());
         for (text, want) in [
             ("", true),
             ("metadata.name=a", true),
@@ -134,17 +124,17 @@ mod tests {
             ("status.podIP=", true),
         ] {
             let s = FieldSelector::parse(text).unwrap();
-            s.check(Kind::Pod).unwrap();
-            assert_eq!(s.matches_object(&pod()), want, "{text}");
+            s.check(Resource::Pod).unwrap();
+            assert_eq!(s.matches(|name| fields.get(name).map(String::as_str)), want, "{text}");
         }
     }
 
     #[test]
     fn every_supported_field_is_told() {
         let pod = pod();
-        let told: Vec<&str> = fields_of(&pod).into_iter().map(|(f, _)| f).collect();
-        for f in supported_fields(Kind::Pod) {
-            assert!(told.contains(f), "{f}");
+        let told: Vec<&str> = pod.fields().into_iter().map(|(f, _)| f).collect();
+        for f in Resource::Pod.selectable_fields() {
+            assert!(told.contains(&f), "{f}");
         }
     }
 
@@ -153,7 +143,7 @@ mod tests {
         assert!(FieldSelector::parse("metadata.name").is_err());
         assert!(FieldSelector::parse("a=b\\x").is_err());
         assert_eq!(FieldSelector::parse("a=b\\,c").unwrap().required_value("a"), Some("b,c"));
-        let e = FieldSelector::parse("spec.foo=1").unwrap().check(Kind::Pod).unwrap_err();
+        let e = FieldSelector::parse("spec.foo=1").unwrap().check(Resource::Pod).unwrap_err();
         assert!(e.to_string().starts_with("field label not supported: spec.foo"), "{e}");
     }
 }

@@ -5,7 +5,6 @@ mod label;
 
 use std::collections::BTreeMap;
 
-pub use crate::compat::{fields_of, supported_fields};
 pub use field::FieldSelector;
 pub use label::{LabelSelector, Op, Requirement};
 

@@ -33,7 +33,6 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::Quantity;
-pub use crate::compat::{validate_create as create, validate_update as update};
 use crate::field::{FieldError, Path};
 
 /// Kubernetes' message for a change to an immutable field.

@@ -3,7 +3,7 @@
 
 use super::tests::{deployment, object, pod, problems};
 use super::*;
-use crate::Object;
+use crate::AnyObject;
 use serde_json::json;
 
 /// Each bad value is refused with just these words at this field, each good one is not.
@@ -26,7 +26,7 @@ fn container(fields: &Value) -> Value {
 fn a_namespaces_phase_is_what_becomes_of_it() {
     let space = |phase: Option<&str>, deleted: bool| {
         let mut o = object(json!({"apiVersion":"v1","kind":"Namespace","metadata":{"name":"n"}}));
-        if let Object::Namespace(n) = &mut o {
+        if let AnyObject::Namespace(n) = &mut o {
             n.status.get_or_insert_default().phase = phase.map(str::to_owned);
         }
         if deleted {
@@ -43,7 +43,7 @@ fn a_namespaces_phase_is_what_becomes_of_it() {
         (&going, &space(None, true), false),
         (&space(None, false), &active, true),
     ] {
-        let told: Vec<_> = update(old, new).into_iter().map(|e| e.field).collect();
+        let told: Vec<_> = new.validate_update(old).into_iter().map(|e| e.field).collect();
         assert_eq!(told, if good { vec![] } else { vec!["status.phase".to_owned()] }, "{new:?}");
     }
 }
@@ -66,8 +66,8 @@ fn node_pod_cidrs() {
     );
     let mut filled = object(node(json!({"podCIDR":"10.1.0.0/24"})));
     assert_eq!(filled.to_value()["spec"]["podCIDRs"], json!(["10.1.0.0/24"]));
-    let changes = |old: &Object, spec: Value| {
-        let told = update(old, &object(node(spec)));
+    let changes = |old: &AnyObject, spec: Value| {
+        let told = object(node(spec)).validate_update(old);
         told.iter().map(|e| e.field.clone()).collect::<Vec<_>>()
     };
     assert_eq!(changes(&filled, json!({"podCIDRs":["10.1.0.0/24"]})), Vec::<String>::new());
@@ -76,10 +76,10 @@ fn node_pod_cidrs() {
     assert_eq!(changes(&filled, json!({"podCIDR":"10.2.0.0/24","podCIDRs":["10.1.0.0/24"]})), ["spec.podCIDR"]);
     assert_eq!(changes(&filled, json!({})), ["spec.podCIDRs"]);
     // What was stored before there was the rule can still be written to, and mended.
-    if let Object::Node(n) = &mut filled {
+    if let AnyObject::Node(n) = &mut filled {
         n.spec.as_mut().unwrap().pod_cidr = Some("10.2.0.0/24".into());
     }
-    assert_eq!(update(&filled, &filled), []);
+    assert_eq!(filled.validate_update(&filled), []);
     assert_eq!(changes(&filled, json!({"podCIDRs":["10.1.0.0/24"]})), Vec::<String>::new());
     assert_eq!(changes(&filled, json!({"podCIDR":"10.3.0.0/24","podCIDRs":["10.1.0.0/24"]})), ["spec.podCIDR"]);
 }
@@ -416,8 +416,8 @@ fn finalizers_and_tokens() {
         ],
     );
     let old = object(map(json!(["mine"])));
-    assert_eq!(update(&old, &object(map(json!(["mine", "orphan"])))), []);
-    assert_eq!(update(&old, &object(map(json!(["mine", "yours"]))))[0].field, "metadata.finalizers[1]");
+    assert_eq!(object(map(json!(["mine", "orphan"]))).validate_update(&old), []);
+    assert_eq!(object(map(json!(["mine", "yours"]))).validate_update(&old)[0].field, "metadata.finalizers[1]");
     let token = |annotations: Value| {
         json!({"apiVersion":"v1","kind":"Secret","type":"kubernetes.io/service-account-token",
             "metadata":{"name":"s","namespace":"d","annotations":annotations}})

@@ -1,19 +1,18 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 use super::*;
-use crate::Object;
-use crate::defaults;
+use crate::AnyObject;
 use serde_json::json;
 
-pub(super) fn object(v: Value) -> Object {
-    let kind = Object::kind_of_value(&v).unwrap();
-    let (mut o, unknown) = Object::from_value(kind, &v).unwrap();
+pub(super) fn object(v: Value) -> AnyObject {
+    let kind = AnyObject::kind_of_value(&v).unwrap();
+    let (mut o, unknown) = AnyObject::from_value(kind, &v).unwrap();
     assert!(unknown.is_empty(), "{unknown:?}");
-    defaults::apply(&mut o);
+    o.set_defaults();
     o
 }
 
 pub(super) fn problems(v: Value) -> Vec<String> {
-    create(&object(v)).iter().map(ToString::to_string).collect()
+    object(v).validate_create().iter().map(ToString::to_string).collect()
 }
 
 pub(super) fn pod(spec: Value) -> Value {
@@ -178,16 +177,16 @@ fn what_may_change_in_a_pod() {
     image["activeDeadlineSeconds"] = json!(5);
     image["tolerations"] = json!([{"operator":"Exists"}]);
     let mut new = object(pod(image));
-    if let (Object::Pod(n), Object::Pod(o)) = (&mut new, &old) {
+    if let (AnyObject::Pod(n), AnyObject::Pod(o)) = (&mut new, &old) {
         // Additions only: what admission added stays.
         let list = n.spec.as_mut().unwrap().tolerations.as_mut().unwrap();
         list.extend(o.spec.as_ref().unwrap().tolerations.clone().unwrap());
     }
-    assert_eq!(update(&old, &new), []);
+    assert_eq!(new.validate_update(&old), []);
     let mut other = base();
     other["containers"][0]["command"] = json!(["true"]);
     other["hostname"] = json!("h");
-    let got = update(&old, &object(pod(other)));
+    let got = object(pod(other)).validate_update(&old);
     assert_eq!(got.len(), 1);
     assert!(got[0].message.starts_with("Forbidden: pod updates may not change fields other than"));
     assert!(got[0].message.ends_with("changed: spec.containers[0].command, spec.hostname"), "{}", got[0]);
@@ -200,7 +199,8 @@ fn gates_only_go() {
         object(pod(json!({"containers":[{"name":"a","image":"x:1"}],"schedulingGates":gates,"nodeSelector":selector})))
     };
     let old = gated(&["a/1", "a/2"], json!({"k":"v"}));
-    let of = |old: &Object, new: Object| update(old, &new).iter().map(ToString::to_string).collect::<Vec<_>>();
+    let of =
+        |old: &AnyObject, new: AnyObject| new.validate_update(old).iter().map(ToString::to_string).collect::<Vec<_>>();
     assert_eq!(of(&old, gated(&["a/2"], json!({"k":"v","l":"w"}))), Vec::<String>::new());
     assert_eq!(of(&old, gated(&[], json!({"k":"v"}))), Vec::<String>::new());
     assert_eq!(
@@ -230,7 +230,7 @@ fn what_never_changes() {
         deployment(json!({"selector":{"matchLabels":{"app":l}},
         "template":{"metadata":{"labels":{"app":l}},"spec":{"containers":[{"name":"c","image":"x"}]}}}))
     };
-    let got = update(&object(d("a")), &object(d("b")));
+    let got = object(d("b")).validate_update(&object(d("a")));
     assert_eq!(
         got[0].to_string(),
         "spec.selector: Invalid value: {\"matchLabels\":{\"app\":\"b\"}}: field is immutable"
@@ -241,9 +241,10 @@ fn what_never_changes() {
         object(o)
     };
     let old = s(json!({"immutable":true,"data":{"a":"YQ=="}}));
-    let got: Vec<String> = update(&old, &s(json!({"data":{"a":"Yg=="}}))).iter().map(|e| e.field.clone()).collect();
+    let got: Vec<String> =
+        s(json!({"data":{"a":"Yg=="}})).validate_update(&old).iter().map(|e| e.field.clone()).collect();
     assert_eq!(got, ["immutable", "data"]);
-    assert_eq!(update(&old, &s(json!({"immutable":true,"data":{"a":"YQ=="},"type":"x/y"})))[0].field, "type");
+    assert_eq!(s(json!({"immutable":true,"data":{"a":"YQ=="},"type":"x/y"})).validate_update(&old)[0].field, "type");
 }
 
 #[test]

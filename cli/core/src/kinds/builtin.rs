@@ -1,4 +1,5 @@
-//! The kinds compiled into this program: their schemas for client-side checks, and a stand-in for discovery.
+//! The kinds compiled into this program: their schemas for client-side checks, and the list for commands that ask no
+//! server.
 
 use std::sync::LazyLock;
 
@@ -27,12 +28,6 @@ pub fn all() -> &'static Kinds {
     static ALL: LazyLock<Kinds> =
         LazyLock::new(|| Kinds { all: Resource::ALL.into_iter().map(describe).collect(), discovered: false });
     &ALL
-}
-
-/// The kinds of a server that predates discovery.
-pub fn before_discovery() -> Kinds {
-    let served = |k: &Kind| trellis_model::Kind::from_group_kind(k.group(), k.name()).is_ok();
-    Kinds { all: all().iter().filter(served).collect(), discovered: false }
 }
 
 fn describe(resource: Resource) -> Kind {
@@ -126,8 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_server_has_no_services() {
+    fn the_category_all_has_services() {
         assert!(all().expand("all").unwrap().contains(&Kind::SERVICE));
-        assert_eq!(before_discovery().expand("all").unwrap(), [Kind::POD, Kind::DEPLOYMENT, Kind::REPLICA_SET]);
     }
 }
