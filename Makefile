@@ -105,7 +105,7 @@ test-underlay: ## Run the Service, DNS, policy and tunnel scenarios across two s
 	@TRELLIS_E2E_TOPOLOGY='subnets = 2' scripts/test e2e $(UNDERLAY_SCENARIOS)
 	@TRELLIS_E2E_TOPOLOGY='host_prefix = true' scripts/test e2e $(UNDERLAY_SCENARIOS)
 
-test-upgrade: ## Test rolling upgrades from the previous release
+test-upgrade: ## Test rolling upgrades from the previous release (FROM=3 adds older releases' data)
 	@scripts/need build
 	@scripts/need test
 	@scripts/test upgrade $(SCENARIO)

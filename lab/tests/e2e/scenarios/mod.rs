@@ -45,6 +45,7 @@ mod guestbook;
 mod host_ports;
 mod hosts;
 mod image_peers;
+mod ipv6_under_traffic;
 mod kubectl;
 mod kubectl_verbs;
 mod lab_lifecycle;
@@ -142,6 +143,7 @@ const MODULES: &[&[Scenario]] = &[
     spare_images::SCENARIOS,
     flows::SCENARIOS,
     dual_stack::SCENARIOS,
+    ipv6_under_traffic::SCENARIOS,
     host_ports::SCENARIOS,
     hosts::SCENARIOS,
     support_bundle::SCENARIOS,

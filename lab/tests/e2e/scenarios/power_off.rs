@@ -11,24 +11,15 @@ use crate::{
     harness::{Outcome, Scenario},
 };
 
-pub const SCENARIOS: &[Scenario] =
-    &[Scenario::new("pods_leave_a_powered_off_node_and_never_run_twice", |cluster| run(cluster, Agent::Current))];
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("pods_leave_a_powered_off_node_and_never_run_twice", run)];
 
 const NODE: &str = "n4";
 /// Each workload's name, kind and restart policy.
 const EXCLUSIVE: [(&str, &str, &str); 3] =
     [("db", "StatefulSet", "Always"), ("retried", "Job", "OnFailure"), ("once", "Job", "Never")];
-/// Earlier agents start it again without the API.
 const RECREATE: (&str, &str, &str) = ("single", "Deployment", "Always");
 /// It has data in an `emptyDir`, so the shutdown does not hand it over, and it is evicted while its node is off.
 const EVICTED: (&str, &str, &str) = ("notes", "Deployment", "Always");
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Agent {
-    Current,
-    /// It restarts a Job's Pod without the API, so its Pods must not move.
-    Level6,
-}
 
 fn deploy(cluster: &Cluster, (name, kind, restart_policy): (&str, &str, &str)) {
     let host = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [NODE]}]});
@@ -80,13 +71,12 @@ fn watch(cluster: &Cluster, what: &str, seconds: u64, holds: impl Fn() -> bool) 
     wait::until_true(what, LIMIT * 2, is_done).unwrap();
 }
 
-pub(super) fn run(cluster: &Cluster, agent: Agent) -> Outcome {
+fn run(cluster: &mut Cluster) -> Outcome {
+    let cluster = &*cluster;
     cluster.import_web_image();
     EXCLUSIVE.into_iter().for_each(|workload| deploy(cluster, workload));
-    if agent == Agent::Current {
-        deploy(cluster, RECREATE);
-        deploy(cluster, EVICTED);
-    }
+    deploy(cluster, RECREATE);
+    deploy(cluster, EVICTED);
     // It shows when the agent has given up waiting for the API.
     let witness =
         json!({"name": "c", "image": web::IMAGE, "command": ["sh", "-c", "sleep 9000; exit", "workload=witness"]});
@@ -100,13 +90,9 @@ pub(super) fn run(cluster: &Cluster, agent: Agent) -> Outcome {
     let running = || EXCLUSIVE.iter().filter(|(name, ..)| !hosts(cluster, name).is_empty()).count();
 
     cluster.lab.shut_down(NODE, LIMIT).unwrap();
-    match agent {
-        Agent::Current => watch(cluster, "the Pods to move", 1, || {
-            running() == EXCLUSIVE.len()
-                && [RECREATE, EVICTED].iter().all(|(name, ..)| !hosts(cluster, name).is_empty())
-        }),
-        Agent::Level6 => watch(cluster, "the Pods to wait for their node", 25, || running() == 0),
-    }
+    watch(cluster, "the Pods to move", 1, || {
+        running() == EXCLUSIVE.len() && [RECREATE, EVICTED].iter().all(|(name, ..)| !hosts(cluster, name).is_empty())
+    });
     cluster.lab.partition(&[vec![NODE.to_owned()]]).unwrap();
     cluster.start(NODE);
     watch(cluster, "the node to start Pods without the API", 2, witness_runs);

@@ -1,10 +1,10 @@
-//! Rolling upgrades from each release. Each scenario has a lab of its own; `make test-upgrade` runs them.
+//! Rolling upgrades from the previous release, and the data of older ones. Each scenario has a lab of its own;
+//! `make test-upgrade` runs them.
 
 mod canonical;
 mod installer;
-mod ipv6;
 mod lab_files;
-mod merges;
+mod released_cli;
 mod releases;
 mod snapshots;
 mod stateful;
@@ -30,17 +30,14 @@ use trellis_lab_core::{
 use trellis_proto::version::ROLLBACK_LEVEL;
 
 pub use self::releases::Release;
-use super::power_off;
 use crate::{
     cluster::{Cluster, LIMIT, Pod, Ran, lab_exe, run},
-    harness::{Body, Outcome, Scenario},
+    harness::{Body, Scenario},
 };
 
 const MEMBERS: [&str; 3] = ["n1", "n2", "n3"];
 /// The feature level of the current build.
 const LEVEL: u32 = ROLLBACK_LEVEL + 1;
-/// A Deployment that names a RuntimeClass, from a release that had none.
-const GRANDFATHERED: &str = "grandfathered";
 const WORKER: &str = "n4";
 /// Subdirectory of the lab's programs that has the current build.
 const NEW: &str = "new";
@@ -57,21 +54,18 @@ pub static SCENARIOS: LazyLock<Vec<(Release, Scenario)>> = LazyLock::new(|| {
     Release::all().flat_map(scenarios_of).collect()
 });
 
+/// Only the previous release can run beside the current one.
+const PREVIOUS: RangeInclusive<u32> = ROLLBACK_LEVEL..=ROLLBACK_LEVEL;
+
 /// The feature levels of the releases that a scenario starts from, its name, and its body.
 const TEMPLATES: &[(RangeInclusive<u32>, &str, Body)] = &[
-    (1..=1, "a_rolling_upgrade_with_an_old_leader_keeps_pods_running", old_leader),
-    (1..=1, "a_rolling_upgrade_with_a_new_leader_keeps_pods_running", new_leader),
-    (2..=2, "an_upgrade_from_level_2_with_an_old_leader_keeps_data", stateful::old_leader),
-    (2..=2, "an_upgrade_from_level_2_with_a_new_leader_keeps_data", stateful::new_leader),
     (3..=3, "an_upgrade_restarts_no_non_canonical_workload", canonical::restarts_nothing),
-    (6..=6, "a_powered_off_level_6_agent_runs_no_pod_twice", old_agent_powers_off),
-    (8..=8, "the_cli_merges_alike_across_an_upgrade_from_level_8", merges::both_clients_work_with_both_releases),
-    (8..=8, "ipv6_is_turned_on_under_traffic_after_an_upgrade_from_level_8", ipv6::turned_on_under_traffic),
-    (2..=ROLLBACK_LEVEL, "a_level_{level}_lab_opens_with_its_files", lab_files::open_with_their_data),
-    (3..=ROLLBACK_LEVEL, "an_upgrade_from_level_{level}_keeps_data_and_can_be_rolled_back", stateful::rollback),
-    (3..=ROLLBACK_LEVEL, "a_held_upgrade_from_level_{level}_is_rolled_back_and_finalized", installer::whole_cluster),
-    (ROLLBACK_LEVEL..=ROLLBACK_LEVEL, "a_held_upgrade_works_with_one_member", installer::one_member),
-    (ROLLBACK_LEVEL..=ROLLBACK_LEVEL, "leadership_and_snapshots_move_between_releases", snapshots::move_both_ways),
+    (3..=ROLLBACK_LEVEL, "a_level_{level}_lab_opens_with_its_files", lab_files::open_with_their_data),
+    (PREVIOUS, "the_cli_of_level_{level}_works_after_an_upgrade", released_cli::works_after_an_upgrade),
+    (PREVIOUS, "an_upgrade_from_level_{level}_keeps_data_and_can_be_rolled_back", stateful::rollback),
+    (PREVIOUS, "a_held_upgrade_from_level_{level}_is_rolled_back_and_finalized", installer::whole_cluster),
+    (PREVIOUS, "a_held_upgrade_works_with_one_member", installer::one_member),
+    (PREVIOUS, "leadership_and_snapshots_move_between_releases", snapshots::move_both_ways),
 ];
 
 /// A release's programs, with the current ones in a subdirectory. Every node mounts this directory.
@@ -86,8 +80,7 @@ impl Release {
         let list = list.ok_or("TRELLIS_OLD_BIN_DIR is not set; use make test-upgrade")?;
         let directories: Vec<PathBuf> = std::env::split_paths(&list).collect();
         if let Some(unknown) = directories.iter().find(|programs| Self::of(programs).is_none()) {
-            let hint = "the path of a release before 0.4.0 must contain its commit";
-            return Err(format!("{} has no release of tests/releases.txt; {hint}", unknown.display()));
+            return Err(format!("{} has no release of tests/releases.txt", unknown.display()));
         }
         let old = directories.into_iter().find(|programs| Self::of(programs) == Some(self));
         let old = old.ok_or_else(|| format!("SKIPPED: TRELLIS_OLD_BIN_DIR has no programs of {}", self.commit))?;
@@ -98,9 +91,7 @@ impl Release {
             // The control plane does not run as root.
             fs::set_permissions(&to, Permissions::from_mode(0o755)).map_err(|e| e.to_string())?;
         }
-        // The first release's `trellis-lab` has no offline mode.
-        let lab_exe = if self.level == 1 { lab_exe().into() } else { old.join("trellis-lab") };
-        Ok(MixedPrograms { dir, lab_exe })
+        Ok(MixedPrograms { dir, lab_exe: old.join("trellis-lab") })
     }
 }
 
@@ -117,67 +108,6 @@ impl MixedPrograms {
         }
         Ok(cluster)
     }
-}
-
-/// The released version leads until its member is the last one, and the worker follows the control plane.
-fn old_leader(cluster: &mut Cluster) -> Outcome {
-    let mut upgrade = Upgrade::begin(cluster);
-    for node in ["n2", "n3"] {
-        upgrade.node(node);
-        upgrade.check_with_leader("n1");
-        upgrade.services_are_refused(node);
-    }
-    upgrade.node("n1");
-    upgrade.wait_for_feature_level();
-    upgrade.check_with_leader("n1");
-    upgrade.grandfathered_workload_gets_pods();
-
-    // The worker still runs the released daemons, beside Services that it does not know.
-    let address = upgrade.create_service();
-    upgrade.fetch(&upgrade.pod_on("n2").name, &address);
-    upgrade.check_with_leader("n2");
-    let mut pod = pod_on(WORKER, "host-port");
-    pod["spec"]["containers"][0]["ports"] = json!([{"containerPort": web::PORT, "hostPort": 8088}]);
-    upgrade.apply(&upgrade.new_cli, &pod).ok();
-    upgrade.cluster.wait_pod("host-port", "to be unschedulable", |pod| {
-        pod["status"]["conditions"].to_string().contains("must be upgraded to support HostPort")
-    });
-
-    upgrade.node(WORKER);
-    upgrade.cluster.wait_ready("default", "app=host-port", 1);
-    upgrade.check_with_leader("n2");
-    upgrade.service_works_everywhere(&address);
-    upgrade.downgrade_is_refused("n3");
-    Outcome::Passed
-}
-
-/// The worker goes first, and the new version leads while released members follow.
-fn new_leader(cluster: &mut Cluster) -> Outcome {
-    let mut upgrade = Upgrade::begin(cluster);
-    upgrade.node(WORKER);
-    upgrade.check_with_leader("n1");
-    for node in ["n1", "n2"] {
-        upgrade.node(node);
-        upgrade.check_with_leader("n1");
-        upgrade.services_are_refused("n1");
-    }
-    // A released member must be able to take over from what the new leader wrote.
-    upgrade.check_with_leader("n3");
-    upgrade.check_with_leader("n1");
-    upgrade.node("n3");
-    upgrade.wait_for_feature_level();
-    upgrade.check_with_leader("n1");
-    upgrade.grandfathered_workload_gets_pods();
-    let address = upgrade.create_service();
-    upgrade.service_works_everywhere(&address);
-    Outcome::Passed
-}
-
-fn old_agent_powers_off(cluster: &mut Cluster) -> Outcome {
-    let mut upgrade = Upgrade::begin(cluster);
-    MEMBERS.into_iter().for_each(|node| upgrade.node(node));
-    upgrade.wait_for_feature_level();
-    power_off::run(cluster, power_off::Agent::Level6)
 }
 
 struct Upgrade<'a> {
@@ -201,12 +131,6 @@ impl<'a> Upgrade<'a> {
         cluster.apply("web.json", &web::deployment("web", 4).to_string());
         let pods = cluster.wait_ready("default", "app=web", 4);
         assert_eq!(pods.iter().map(|p| &p.node).collect::<BTreeSet<_>>().len(), 4, "{pods:?}");
-        if released_level < 3 {
-            let mut deployment = web::deployment(GRANDFATHERED, 1);
-            deployment["spec"]["template"]["spec"]["runtimeClassName"] = "runc".into();
-            cluster.apply("grandfathered.json", &deployment.to_string());
-            cluster.wait_ready("default", &format!("app={GRANDFATHERED}"), 1);
-        }
         let (old_cli, new_cli) = (cluster.program("trellis"), cluster.program(NEW).join("trellis"));
         let mut upgrade = Self {
             cluster,
@@ -228,6 +152,28 @@ impl<'a> Upgrade<'a> {
         self.restart_from(name, &format!("{NODE_BIN}/{NEW}"));
     }
 
+    /// Stops the daemons of all nodes, and then starts those of the current build. The Pods keep running.
+    fn stop_install_start(&mut self) {
+        eprintln!("  upgrading all nodes at once");
+        let lab = &self.cluster.lab;
+        let nodes = [MEMBERS.as_slice(), &[WORKER]].concat();
+        let mut daemons = Vec::new();
+        for &node in &nodes {
+            daemons.extend(up::daemons_of(lab.topology().node(node).unwrap()).into_iter().map(|daemon| (node, daemon)));
+        }
+        // The control plane stops first and starts last, so that it sees no node fail.
+        daemons.sort_by_key(|(_, daemon)| daemon.name != "control-plane");
+        for (node, daemon) in &daemons {
+            lab.stop_daemon(node, &daemon.name).unwrap();
+        }
+        for (node, mut daemon) in daemons.into_iter().rev() {
+            daemon.argv[0] = format!("{NODE_BIN}/{NEW}/trellis-{}", daemon.name);
+            lab.start_daemon(node, daemon).unwrap();
+        }
+        self.wait_for_feature_level();
+        nodes.into_iter().for_each(|node| self.wait_restarted(node));
+    }
+
     fn roll_back(&mut self, name: &'static str) {
         eprintln!("  rolling {name} back");
         self.restart_from(name, NODE_BIN);
@@ -246,12 +192,7 @@ impl<'a> Upgrade<'a> {
 
     fn wait_restarted(&mut self, name: &'static str) {
         self.upgraded.push(name);
-        until("the new agent to report", || {
-            let node = self.cluster.api.get("Node", "", name).map_err(|e| e.to_string())?.unwrap_or_default();
-            let features = node["status"]["declaredFeatures"].to_string();
-            if features.contains("VolumeTransfer") { Ok(()) } else { Err(node["status"].to_string()) }
-        });
-        // At the same feature level, the report may be the previous agent's.
+        // The Node's status may still be the previous agent's.
         until("the new agent to answer", || {
             let ran = self.cluster.trellis(&["exec", &self.pod_on(name).name, "--", "env"]);
             if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
@@ -314,65 +255,11 @@ impl<'a> Upgrade<'a> {
         self.pods.iter().map(identify).collect()
     }
 
-    /// `member` has been upgraded, and another has not.
-    fn services_are_refused(&self, member: &str) {
-        let file = self.manifest(&service());
-        let refused = self.cli(&self.new_cli, Some(member), &["apply", "-f", &file]);
-        assert!(refused.code != 0 && refused.stderr.contains("upgrade"), "{refused:?}");
-        let api = trellis_lab_core::cluster::Api::open(&self.context_for(member)).unwrap();
-        let expected = MEMBERS.map(|name| Some(if self.upgraded.contains(&name) { LEVEL } else { 1 }));
-        until("the members' feature levels", || {
-            let status = api.status().map_err(|e| e.to_string())?;
-            assert_eq!(status.feature_level, 1);
-            let levels = MEMBERS.map(|name| status.members.iter().find(|m| m.name == name)?.feature_level);
-            if levels == expected { Ok(()) } else { Err(format!("{levels:?}")) }
-        });
-    }
-
     fn wait_for_feature_level(&self) {
         until("the current feature level", || {
             let status = self.cluster.api.status().map_err(|e| e.to_string())?;
             if status.feature_level == LEVEL { Ok(()) } else { Err(format!("{status:?}")) }
         });
-    }
-
-    fn grandfathered_workload_gets_pods(&self) {
-        let (cluster, selector) = (self.cluster, format!("app={GRANDFATHERED}"));
-        let deployment = format!("deployment/{GRANDFATHERED}");
-        cluster.trellis(&["delete", "pod", "-l", &selector]).ok();
-        cluster.wait_settled(&selector, 1);
-        cluster.trellis(&["rollout", "restart", &deployment]).ok();
-        cluster.trellis(&["rollout", "status", &deployment, "--timeout", "60s"]).ok();
-        assert!(cluster.trellis(&["describe", &deployment]).ok().contains("FieldsIgnored"));
-
-        let mut pod = pod_on(WORKER, "new");
-        pod["spec"]["runtimeClassName"] = "runc".into();
-        let refused = self.apply(&self.new_cli, &pod);
-        assert!(refused.code != 0 && refused.stderr.contains("RuntimeClass \"runc\" not found"), "{refused:?}");
-    }
-
-    /// Returns the Service's cluster IP.
-    fn create_service(&self) -> String {
-        self.apply(&self.new_cli, &service()).ok();
-        let service = self.cluster.api.get("Service", "default", "web").unwrap().unwrap();
-        service["spec"]["clusterIP"].as_str().unwrap().to_owned()
-    }
-
-    /// By cluster IP from the original Pods, and by name from new ones.
-    fn service_works_everywhere(&self, address: &str) {
-        for pod in &self.pods {
-            self.fetch(&pod.name, address);
-            self.apply(&self.new_cli, &pod_on(&pod.node, &format!("client-{}", pod.node))).ok();
-        }
-        for pod in &self.pods {
-            let client = self.cluster.wait_ready("default", &format!("app=client-{}", pod.node), 1).remove(0);
-            for name in ["web", "web.default.svc.cluster.local"] {
-                assert!(self.fetch(&client.name, name).starts_with("pod web-"));
-            }
-            let token = "/var/run/secrets/kubernetes.io/serviceaccount/token";
-            self.cluster.trellis(&["exec", &client.name, "--", "test", "-s", token]).ok();
-        }
-        assert_eq!(self.processes(), self.processes, "a container was restarted");
     }
 
     fn downgrade_is_refused(&self, member: &str) {
@@ -431,21 +318,16 @@ impl<'a> Upgrade<'a> {
     }
 }
 
-/// The level of a lab that has not been upgraded yet. The first release reports none.
+/// The level of a lab that has not been upgraded yet.
 fn released_level(cluster: &Cluster) -> u32 {
     let level = cluster.api.status().unwrap().feature_level;
     assert!(level < LEVEL, "the lab must start on the released programs");
-    level.max(1)
+    level
 }
 
 #[track_caller]
 fn until<T>(what: &str, look: impl FnMut() -> Result<T, String>) -> T {
     wait::until(what, LIMIT, look).unwrap_or_else(|e| panic!("{e}"))
-}
-
-fn service() -> Value {
-    json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"},
-        "spec": {"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": "http"}]}})
 }
 
 /// A Pod that the scheduler can only put on `node`.

@@ -1,4 +1,4 @@
-//! Workloads that a release stored as written, through an upgrade, a rollback and repeated applies.
+//! Workloads that a release stored as written, through an upgrade and repeated applies.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,6 @@ use crate::{clients::Home, cluster::Cluster, harness::Outcome};
 const KINDS: [&str; 4] = ["Deployment", "StatefulSet", "DaemonSet", "Job"];
 /// The workloads that the release creates.
 const OLD: &str = "old";
-/// Those that an upgraded member creates before the rollback.
-const NEW: &str = "new";
 
 pub fn restarts_nothing(cluster: &mut Cluster) -> Outcome {
     let home = match Home::new(cluster, &["kubectl"]) {
@@ -22,22 +20,7 @@ pub fn restarts_nothing(cluster: &mut Cluster) -> Outcome {
     let mut upgrade = Upgrade::begin(cluster);
     let old = Workloads::create(&upgrade, OLD, "n1", "0.01");
 
-    // The leader and the Pods' agent are still the release.
-    upgrade.node("n2");
-    upgrade.check_with_leader("n1");
-    old.apply_again(&upgrade, "n2");
-    let new = Workloads::create(&upgrade, NEW, "n2", "10m");
-    upgrade.check_with_leader("n2");
-    old.apply_again(&upgrade, "n1");
-
-    upgrade.roll_back("n2");
-    old.apply_again(&upgrade, "n2");
-    new.apply_again(&upgrade, "n2");
-
-    for node in ["n1", "n2", "n3", WORKER] {
-        upgrade.node(node);
-    }
-    upgrade.wait_for_feature_level();
+    upgrade.stop_install_start();
     old.apply_again(&upgrade, "n1");
     home.write("old.json", &manifests(OLD).to_string());
     home.sh("kubectl apply -f old.json
@@ -47,9 +30,7 @@ pub fn restarts_nothing(cluster: &mut Cluster) -> Outcome {
         kubectl apply --server-side -f old.json")
         .ok();
     upgrade.check_with_leader("n1");
-    for workloads in [old, new] {
-        assert_eq!(dependents(upgrade.cluster, workloads.set), workloads.dependents);
-    }
+    assert_eq!(dependents(upgrade.cluster, OLD), old.dependents);
     for kind in KINDS {
         assert_eq!(list(upgrade.cluster, kind, OLD)[0]["metadata"]["generation"], 1, "{kind}");
     }

@@ -180,9 +180,6 @@ impl<'a> Upgrade<'a> {
     }
 
     fn upgrade_under_a_hold(&mut self) {
-        if self.released_level == 3 {
-            refused(&self.command(&["hold"]), "no reachable member runs release 0.4.0");
-        }
         self.install("n2", &[]);
         self.check_with_leader("n1");
         self.command(&["hold"]).ok();
@@ -206,13 +203,9 @@ impl<'a> Upgrade<'a> {
         for node in NODES {
             self.install_previous(node);
         }
-        if self.released_level == 3 {
-            assert!(!has_mounts(self), "that agent would never unmount them");
-        } else {
-            until("the released agent to mount the volumes again", || {
-                has_mounts(self).then_some(()).ok_or_else(String::new)
-            });
-        }
+        until("the released agent to mount the volumes again", || {
+            has_mounts(self).then_some(()).ok_or_else(String::new)
+        });
         self.check_with_leader("n2");
         assert!(self.cluster.trellis(&["version"]).ok().contains(&format!("Server Version: {}", self.release())));
 

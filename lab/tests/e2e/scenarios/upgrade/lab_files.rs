@@ -36,25 +36,28 @@ pub fn open_with_their_data(cluster: &mut Cluster) -> Outcome {
         shell(&format!("rm {files}"));
     };
     shell(&format!("mkdir -p /mnt/upgrade /var/lib/kubelet; echo kept | tee {ALL}; sync -f /var/lib/trellis"));
-    let (durability, in_snapshot) =
-        if released_level(cluster) < 4 { (Durability::Unaffected, STORED) } else { (Durability::Disk, ALL) };
+    let is_root_on_disk = released_level(cluster) >= 4;
+    let durability = if is_root_on_disk { Durability::Disk } else { Durability::Unaffected };
     assert_eq!(cluster.lab.durability(WORKER, Path::new("/mnt")), durability);
 
-    // `stop` and snapshots came with the same release.
-    let has_snapshots = lab(&released, "snapshot --help").code == 0;
-    if has_snapshots {
-        lab(&released, "snapshot save released").ok();
+    lab(&released, "snapshot save released").ok();
+    for line in ["snapshot save running", &format!("kill {WORKER}")] {
+        let ran = lab(current, line);
+        if is_root_on_disk {
+            ran.ok();
+        } else {
+            assert!(ran.code != 0 && ran.stderr.contains("only in memory"), "{line}: {ran:?}");
+        }
     }
-    lab(current, "snapshot save running").ok();
-    lab(current, &format!("kill {WORKER}")).ok();
-    lab(if has_snapshots { &released } else { current }, "stop").ok();
+    let kept = if is_root_on_disk { ALL } else { STORED };
+    lab(&released, "stop").ok();
     lab(current, "start --all").ok();
-    assert_has(ALL);
-    lab(current, "snapshot restore running").ok();
-    assert_has(ALL);
-    if has_snapshots {
-        lab(current, "snapshot restore released").ok();
-        assert_has(in_snapshot);
+    assert_has(kept);
+    if is_root_on_disk {
+        lab(current, "snapshot restore running").ok();
+        assert_has(kept);
     }
+    lab(current, "snapshot restore released").ok();
+    assert_has(kept);
     Outcome::Passed
 }

@@ -25,13 +25,10 @@ impl Release {
         })
     }
 
-    /// The release of a directory of programs. The early releases report the same version, so their path must contain
-    /// the commit, as that of `scripts/build-released` does.
+    /// The release of a directory of programs. Of the releases that report the same version, only the last is tested.
     pub fn of(programs: &Path) -> Option<Self> {
         let output = run(Command::new(programs.join("trellis")).arg("--version"), LIMIT).stdout;
         let (reported, _) = version::split(output.split_whitespace().nth(1)?);
-        let is_ambiguous = reported == version::EARLY_RELEASES;
-        let path = programs.to_string_lossy();
-        Self::all().find(|release| release.version == reported && (!is_ambiguous || path.contains(release.commit)))
+        Self::all().filter(|release| release.version == reported).last()
     }
 }

@@ -1,12 +1,11 @@
-//! Upgrades from feature level 2 and later, with a volume, a custom resource, a token and backups,
-//! on a lab that the release made.
+//! An upgrade and a rollback with a volume, a custom resource, a token and backups, on a lab that the release made.
 
 use std::{fs, path::Path, process::Command};
 
 use serde_json::{Value, json};
-use trellis_lab_core::{backend::Backend, base::programs::NAMES, cluster::workload::web};
+use trellis_lab_core::{backend::Backend, cluster::workload::web};
 
-use super::{NEW, Upgrade, WORKER, pod_on, until};
+use super::{Upgrade, WORKER, pod_on, until};
 use crate::{
     cluster::{Cluster, LIMIT, Ran, run},
     harness::Outcome,
@@ -36,63 +35,6 @@ spec:
  subjects: [{kind: ServiceAccount, name: robot, namespace: default}]}
 ";
 
-/// The worker's new agent and new followers work under the released leader.
-pub fn old_leader(cluster: &mut Cluster) -> Outcome {
-    let Some(mut state) = State::begin(cluster) else {
-        return Outcome::Skipped(format!("{CURL} is missing"));
-    };
-    for node in [WORKER, "n2", "n3"] {
-        state.upgrade.node(node);
-    }
-    state.check_with_leader("n1");
-    state.backups_work_without_volumes(["n1", "n2"]);
-    state.upgrade.node("n1");
-    state.upgrade.wait_for_feature_level();
-    state.check_with_leader("n1");
-    state.upgrade.grandfathered_workload_gets_pods();
-    state.backups_include_volumes();
-    state.upgrade.downgrade_is_refused("n3");
-    Outcome::Passed
-}
-
-/// The released agent and a released follower work under a new leader.
-pub fn new_leader(cluster: &mut Cluster) -> Outcome {
-    let Some(mut state) = State::begin(cluster) else {
-        return Outcome::Skipped(format!("{CURL} is missing"));
-    };
-    for node in ["n1", "n2"] {
-        state.upgrade.node(node);
-    }
-    state.check_with_leader("n1");
-    // A released member must be able to take over from what the new leader wrote.
-    state.check_with_leader("n3");
-    state.upgrade.node("n3");
-    state.upgrade.wait_for_feature_level();
-    state.check_with_leader("n1");
-    state.upgrade.grandfathered_workload_gets_pods();
-    let refused = state.backup(&state.upgrade.new_cli, "n1", &["--volumes"]);
-    assert!(refused.code != 0 && refused.stderr.contains("default/notes"), "the worker is not upgraded: {refused:?}");
-
-    // The current trellis-lab reboots the worker of the released one into the current programs.
-    let lab = state.upgrade.cluster;
-    lab.lab_command(&["exec", WORKER, "--", "sync", "-f", "/var/lib/trellis"]).ok();
-    lab.lab_command(&["kill", WORKER]).ok();
-    for name in NAMES {
-        fs::remove_file(lab.program(name)).unwrap();
-        fs::hard_link(lab.program(NEW).join(name), lab.program(name)).unwrap();
-    }
-    lab.lab_command(&["start", WORKER]).ok();
-    until("the Pod to run again with its data", || {
-        let ran = lab.trellis(&["exec", "notes", "--", "cat", "/data/note"]);
-        if ran.stdout.trim() == NOTE { Ok(()) } else { Err(format!("{ran:?}")) }
-    });
-    until("a backup with the volume", || {
-        let ran = state.backup(&state.upgrade.new_cli, "n1", &["--volumes"]);
-        if ran.stdout.contains("and 1 volume of") { Ok(()) } else { Err(format!("{ran:?}")) }
-    });
-    Outcome::Passed
-}
-
 /// Either release leads the other, and the released daemons run on what the current ones have written.
 pub fn rollback(cluster: &mut Cluster) -> Outcome {
     let Some(mut state) = State::begin(cluster) else { return Outcome::Skipped(format!("{CURL} is missing")) };
@@ -114,7 +56,6 @@ pub fn rollback(cluster: &mut Cluster) -> Outcome {
         state.upgrade.roll_back(node);
     }
     state.check_with_leader("n1");
-    // An agent of level 3 has no NodeCaptures service.
     assert!(state.backup(&state.upgrade.new_cli, "n1", &["--volumes"]).ok().contains("and 1 volume of"));
     state.check_with_leader("n2");
 
@@ -194,30 +135,6 @@ impl<'a> State<'a> {
             let widget = cluster.lab_command(&[&["exec", WORKER, "--"], &curl[..]].concat()).ok();
             assert_eq!(serde_json::from_str::<Value>(&widget).unwrap()["size"], 3, "{}: {widget}", member.name);
         }
-    }
-
-    /// Either CLI backs up through either member, and either CLI opens the file.
-    fn backups_work_without_volumes(&self, members: [&str; 2]) {
-        let (old, new) = (&self.upgrade.old_cli, &self.upgrade.new_cli);
-        for member in members {
-            self.backup(old, member, &[]).ok();
-            self.verify(new).ok();
-            let ran = self.backup(new, member, &["--objects-only"]);
-            assert!(ran.code == 0 && ran.stderr.contains("default/notes"), "{ran:?}");
-            self.verify(old).ok();
-            let refused = self.backup(new, member, &["--volumes"]);
-            assert!(refused.code != 0 && refused.stderr.contains("upgrade"), "{refused:?}");
-            let refused =
-                self.upgrade.cli(new, Some(member), &["cluster", "settings", "set", "backup-schedule=@daily"]);
-            assert_ne!(refused.code, 0, "the released leader would ignore the schedule");
-        }
-    }
-
-    fn backups_include_volumes(&self) {
-        self.backup(&self.upgrade.new_cli, "n1", &["--volumes"]).ok();
-        assert!(self.verify(&self.upgrade.new_cli).ok().contains("1 volume,"));
-        let refused = self.verify(&self.upgrade.old_cli);
-        assert!(refused.code != 0 && refused.stderr.contains("install a newer release"), "{refused:?}");
     }
 
     fn backup(&self, cli: &Path, member: &str, flags: &[&str]) -> Ran {

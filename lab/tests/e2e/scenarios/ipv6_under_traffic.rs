@@ -1,4 +1,4 @@
-//! An upgrade from the last release without IPv6, which is then turned on under traffic.
+//! IPv6 is turned on under traffic. That cannot be undone, so the scenario has a lab of its own.
 
 use std::{
     collections::BTreeSet,
@@ -12,11 +12,21 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab_core::{base::netns, cluster::workload::web};
+use trellis_lab_core::{
+    backend::Backend,
+    base::{netns, wait},
+    cluster::{up, workload::web},
+};
 
-use super::{MEMBERS, Upgrade, WORKER, pod_on, until};
-use crate::{cluster::Cluster, harness::Outcome};
+use crate::{
+    cluster::{Cluster, LIMIT},
+    harness::{Outcome, Scenario},
+};
 
+pub const SCENARIOS: &[Scenario] = &[Scenario::new("ipv6_is_turned_on_under_traffic", turned_on_under_traffic).long()];
+
+const MEMBERS: [&str; 3] = ["n1", "n2", "n3"];
+const WORKER: &str = "n4";
 const ECHO_PORT: u16 = 9000;
 /// More than the worker hands out in this scenario.
 const SCANNED_ADDRESSES: u128 = 12;
@@ -70,6 +80,45 @@ impl Drop for Scanner {
     }
 }
 
+#[track_caller]
+fn until<T>(what: &str, look: impl FnMut() -> Result<T, String>) -> T {
+    wait::until(what, LIMIT, look).unwrap_or_else(|e| panic!("{e}"))
+}
+
+fn await_page(cluster: &Cluster, pod: &str, host: &str) {
+    until(&format!("{pod} to reach {host}"), || {
+        let ran = cluster.ask_from_pod("default", pod, &format!("http://{host}/"));
+        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+    });
+}
+
+fn cluster_ip(cluster: &Cluster, service: &str) -> String {
+    cluster.trellis(&["get", "service", service, "-o", "jsonpath={.spec.clusterIP}"]).ok().trim().to_owned()
+}
+
+fn web_container_ids(cluster: &Cluster) -> String {
+    let path = "jsonpath={.items[*].status.containerStatuses[*].containerID}";
+    cluster.trellis(&["get", "pods", "-l", "app=web", "-o", path]).ok()
+}
+
+/// Returns when the agent answers for `pod` again.
+fn restart_worker_daemons(cluster: &Cluster, pod: &str) {
+    for daemon in up::daemons_of(cluster.lab.topology().node(WORKER).unwrap()) {
+        cluster.lab.stop_daemon(WORKER, &daemon.name).unwrap();
+        cluster.lab.start_daemon(WORKER, daemon).unwrap();
+    }
+    until("the agent to answer", || {
+        let ran = cluster.trellis(&["exec", pod, "--", "env"]);
+        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+    });
+    cluster.wait_all_nodes_ready();
+}
+
+fn pod_on(node: &str, name: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}},
+        "spec": {"nodeSelector": {"kubernetes.io/hostname": node}, "containers": [{"name": "web", "image": web::IMAGE}]}})
+}
+
 fn start_pod(cluster: &Cluster, pod: &Value) {
     cluster.api.apply(pod).unwrap();
     cluster.wait_ready("default", &format!("app={}", pod["metadata"]["name"].as_str().unwrap()), 1);
@@ -89,16 +138,14 @@ fn start_closed(cluster: &Cluster, name: &str) {
 }
 
 /// Starts the Pods `requests` and `connection`, which log `ok` for each request and each echoed line.
-fn start_traffic(upgrade: &Upgrade<'_>) {
-    let cluster = upgrade.cluster;
-    let web = upgrade.create_service();
+fn start_traffic(cluster: &Cluster, client: &str) {
+    cluster.trellis(&["expose", "deployment/web", "--port=80", &format!("--target-port={}", web::PORT)]).ok();
+    let web = cluster_ip(cluster, "web");
     start_script(cluster, "n2", "echo", &format!("exec nc -ll -p {ECHO_PORT} -e cat"));
     cluster.trellis(&["expose", "pod/echo", &format!("--port={ECHO_PORT}")]).ok();
-    let echo = cluster.api.get("Service", "default", "echo").unwrap().unwrap();
-    let echo = format!("{} {ECHO_PORT}", echo["spec"]["clusterIP"].as_str().unwrap());
+    let echo = format!("{} {ECHO_PORT}", cluster_ip(cluster, "echo"));
 
-    let client = &upgrade.pod_on(WORKER).name;
-    upgrade.fetch(client, &web);
+    await_page(cluster, client, &web);
     until("the echo Service", || {
         let ran = cluster.trellis(&["exec", client, "--", "sh", "-c", &format!("echo ok | nc -w 1 {echo}")]);
         if ran.stdout == "ok\n" { Ok(()) } else { Err(format!("{ran:?}")) }
@@ -142,27 +189,21 @@ fn await_ipv6_range(cluster: &Cluster, node: &str) -> Ipv6Addr {
     })
 }
 
-pub fn turned_on_under_traffic(cluster: &mut Cluster) -> Outcome {
-    let mut upgrade = Upgrade::begin(cluster);
+fn turned_on_under_traffic(_: &mut Cluster) -> Outcome {
+    let cluster = &Cluster::up_named("v6", &["--control-planes", "3", "--workers", "1"], &[]).unwrap();
+    cluster.import_web_image();
+    cluster.wait_all_nodes_ready();
+    cluster.apply("web.json", &web::deployment("web", 4).to_string());
+    let web_pods = cluster.wait_ready("default", "app=web", 4);
+    let containers = web_container_ids(cluster);
     let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "closed"},
         "spec": {"podSelector": {"matchLabels": {"closed": "yes"}}, "policyTypes": ["Ingress"]}});
     cluster.api.apply(&policy).unwrap();
     start_closed(cluster, "closed-old");
-    start_traffic(&upgrade);
+    start_traffic(cluster, "closed-old");
     check_traffic(cluster);
 
-    let turn_on =
-        |upgrade: &Upgrade<'_>| upgrade.cli(&upgrade.new_cli, Some("n1"), &["cluster", "settings", "set", "ipv6=auto"]);
-    upgrade.node("n1");
-    let refused = turn_on(&upgrade);
-    assert!(refused.code != 0 && refused.stderr.contains("upgrade"), "{refused:?}");
-    for node in ["n2", "n3", WORKER] {
-        upgrade.node(node);
-    }
-    upgrade.wait_for_feature_level();
-    check_traffic(cluster);
-
-    turn_on(&upgrade).ok();
+    cluster.trellis(&["cluster", "settings", "set", "ipv6=auto"]).ok();
     // No Pod can have an IPv6 address before its node has the range.
     let scanner = Scanner::start(cluster, "n2", await_ipv6_range(cluster, WORKER));
     for member in MEMBERS {
@@ -174,16 +215,16 @@ pub fn turned_on_under_traffic(cluster: &mut Cluster) -> Outcome {
     start_closed(cluster, "closed-new");
     let closed = ipv6_of(cluster, "closed-new");
     start_pod(cluster, &pod_on("n3", "client"));
-    upgrade.fetch("client", &format!("[{open}]:{}", web::PORT));
+    await_page(cluster, "client", &format!("[{open}]:{}", web::PORT));
     assert_ne!(cluster.ask_from_pod("default", "client", &format!("http://[{closed}]:{}/", web::PORT)).code, 0);
     // The scan goes on while the worker's daemons restart.
-    upgrade.node(WORKER);
+    restart_worker_daemons(cluster, "open");
     check_traffic(cluster);
     assert_eq!(*scanner.reached.lock().unwrap(), BTreeSet::from([open]), "closed-new has {closed}");
 
-    assert_eq!(cluster.wait_ready("default", "app=web", 4), upgrade.pods);
-    assert_eq!(upgrade.processes(), upgrade.processes, "a container was restarted");
-    let lacking = upgrade.cli(&upgrade.new_cli, None, &["cluster", "ipv6"]).ok();
+    assert_eq!(cluster.wait_ready("default", "app=web", 4), web_pods);
+    assert_eq!(web_container_ids(cluster), containers, "a container was restarted");
+    let lacking = cluster.trellis(&["cluster", "ipv6"]).ok();
     assert!(lacking.contains("closed-old") && !lacking.contains("closed-new"), "{lacking}");
     // The control: only the policy kept the scanner out.
     cluster.api.delete("NetworkPolicy", "default", "closed", None).unwrap();
