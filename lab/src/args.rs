@@ -428,9 +428,6 @@ pub struct BenchScale {
     /// Instead of --workloads: plain (false), anti-affinity (true), or both
     #[arg(long, value_delimiter = ',', conflicts_with = "workloads", value_name = "BOOL", action = clap::ArgAction::Append)]
     pub anti_affinity: Vec<bool>,
-    /// Send every Pod to every netd, as earlier releases do in a cluster with a NetworkPolicy
-    #[arg(long)]
-    pub all_pods: bool,
     /// File for the results in JSON
     #[arg(long, default_value = "target/bench/scale.json")]
     pub output: PathBuf,

@@ -187,7 +187,6 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
                 workloads: if flags.anti_affinity.is_empty() { flags.workloads.clone() } else { by_flag.collect() },
                 systems: flags.systems.clone(),
                 deadline: Duration::from_secs(u64::from(flags.deadline)),
-                all_pods: flags.all_pods,
                 output: flags.output.clone(),
             };
             let exe = own_exe()?;

@@ -65,11 +65,6 @@ struct Taken {
 impl Recorder {
     /// Starts the writer.
     pub fn start(conn: Connection, node: String) -> Self {
-        Self::with_batch_limit(conn, node, BATCH_EVENTS)
-    }
-
-    /// Sends up to `limit` Events at once. Agents before 0.7 send one.
-    pub fn with_batch_limit(conn: Connection, node: String, limit: usize) -> Self {
         let (tx, rx) = mpsc::channel(QUEUE);
         let (losses, loss_queue) = mpsc::channel(LOSS_QUEUE);
         let writer = || Writer {
@@ -79,7 +74,7 @@ impl Recorder {
             tokens: BURST,
             refilled: Instant::now(),
         };
-        tokio::spawn(writer().run(rx, limit.max(1)));
+        tokio::spawn(writer().run(rx));
         tokio::spawn(writer().write_each(loss_queue));
         Self { tx, losses, backlog: Arc::default(), node }
     }
@@ -192,7 +187,7 @@ struct Writer {
 }
 
 impl Writer {
-    async fn run(mut self, mut rx: mpsc::Receiver<Taken>, batch_limit: usize) {
+    async fn run(mut self, mut rx: mpsc::Receiver<Taken>) {
         loop {
             let outdated = self.seen.0.iter().filter(|known| known.is_outdated);
             let next = outdated.map(|known| (known.next_write, &known.id)).min().map(|(at, id)| (at, id.clone()));
@@ -211,7 +206,7 @@ impl Writer {
                         let mut notes = vec![first];
                         next = take_due(&mut rx, &mut notes);
                         let events = notes.iter_mut().filter_map(|taken| self.record(taken)).collect();
-                        self.create_all(events, batch_limit).await;
+                        self.create_all(events).await;
                     }
                 }
                 Some(id) = due => self.write_count(&id).await,
@@ -275,15 +270,15 @@ impl Writer {
         Some(event)
     }
 
-    async fn create_all(&mut self, mut unsent: Vec<Event>, batch_limit: usize) {
-        let mut limit = batch_limit;
+    async fn create_all(&mut self, mut unsent: Vec<Event>) {
+        let mut limit = BATCH_EVENTS;
         while !unsent.is_empty() {
             let batch = event_batches::take(&mut unsent, limit);
             let sent = batch.len();
             let calls = batch.into_iter().map(|event| try_create(&self.conn, event));
             let failed: Vec<Event> = futures::future::join_all(calls).await.into_iter().flatten().collect();
             // Only an outage makes it send one at a time, and not an Event that was refused.
-            limit = if failed.len() == sent { 1 } else { batch_limit };
+            limit = if failed.len() == sent { 1 } else { BATCH_EVENTS };
             if let Some(dropped) = event_batches::requeue(&mut unsent, failed) {
                 // One that has been repeated is created when its count is due.
                 self.seen.0.retain(|known| known.is_outdated || known.event.metadata != dropped.metadata);

@@ -86,8 +86,6 @@ pub struct Request {
     pub workloads: Vec<Variant>,
     /// Each workload is measured on each of these.
     pub systems: Vec<System>,
-    /// Whether every netd watches every Pod, as one of an earlier release does with a NetworkPolicy.
-    pub all_pods: bool,
     /// The limit for one run, from the start of its control plane.
     pub deadline: Duration,
     /// Where the JSON goes.
@@ -129,7 +127,7 @@ pub fn run(exe: &Path, programs: &Programs, request: &Request) -> Result<()> {
     let raised = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most });
     raised.map_err(|errno| Error::io("raise the limit of open files")(errno.into()))?;
     let options = serde_json::json!({"nodes": request.nodes, "pods-per-node": request.pods_per_node,
-        "replicas": request.replicas, "runs": request.runs, "systems": request.systems, "all-pods": request.all_pods});
+        "replicas": request.replicas, "runs": request.runs, "systems": request.systems});
     let (progress, mut report) = (Progress::new(), Report::new(Provenance::collect(programs, options)?));
     for &variant in &request.workloads {
         report.begin_group(variant.group());
@@ -175,7 +173,7 @@ fn measure(
             let result = with_members(exe, programs, &request.name, |lab| {
                 let run = Run::new(progress, workload, request.deadline)?;
                 match system {
-                    System::Trellis => run.trellis(lab, request.all_pods),
+                    System::Trellis => run.trellis(lab),
                     // A peer that has bound no Pod may be broken instead of slow.
                     System::Kubernetes => run.kubernetes(lab, exe).inspect_err(|_| {
                         peer_too_slow = run.begin.elapsed() >= run.deadline && run.fleet.bound() > 0;
@@ -284,16 +282,14 @@ impl<'a> Run<'a> {
         Ok(Self { progress, workload, runtime, fleet, begin: Instant::now(), deadline })
     }
 
-    fn trellis(&self, lab: &Namespaces, all_pods: bool) -> Result<Measured> {
+    fn trellis(&self, lab: &Namespaces) -> Result<Measured> {
         up::bring_up(lab, lab.layout(), self.progress)?;
         let (api, context) = (Api::open(&lab.layout().contexts())?, contexts::read(&lab.layout().contexts())?);
         let (client, term) = (self.connect(&context)?, api.status()?.term);
         // A real node's heartbeats do not wait for the watches of a thousand other nodes.
         let heartbeats = load::runtime()?;
         let admin = context.connect("bench").map_err(|error| Error::format("the context", error))?;
-        let feature_level = api.status()?.feature_level;
-        let cluster =
-            node::Cluster { admin, context, heartbeats: heartbeats.handle().clone(), all_pods, feature_level };
+        let cluster = node::Cluster { admin, context, heartbeats: heartbeats.handle().clone() };
         let join_seconds = self.join(|number| node::start(&cluster, number, &self.fleet))?;
         let (rounds_before, cpu_before) = (self.rounds(&client), memory::cpu_seconds_of_members(lab));
         let [bound_seconds, running_seconds] = self.schedule(&client)?;

@@ -39,8 +39,6 @@ use crate::cluster::api::key;
 const REPORT_PERIOD: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(400);
 const CALL_LIMIT: Duration = Duration::from_secs(120);
-/// The agents of earlier releases send the whole Pod with its status, and their Events one at a time.
-const STATUS_ONLY_LEVEL: u32 = 7;
 /// All nodes share one thread. With 30,000 starts queued on it, their pings and TLS handshakes would time out.
 /// The default workloads for 100 nodes never wait here.
 static POD_STARTS: Semaphore = Semaphore::const_new(3_100);
@@ -55,15 +53,12 @@ pub(super) struct Cluster {
     pub context: ClusterContext,
     /// The runtime for heartbeats.
     pub heartbeats: Handle,
-    /// Whether netd watches every Pod.
-    pub all_pods: bool,
-    pub feature_level: u32,
 }
 
 /// Runs the node `sim0` on the current runtime, so that a test can compare its calls with a real agent's.
 pub async fn simulate_node(context: ClusterContext) -> Result<(), String> {
     let (admin, heartbeats) = (context.connect("bench").map_err(|error| error.to_string())?, Handle::current());
-    let cluster = Cluster { admin, context, heartbeats, all_pods: false, feature_level: STATUS_ONLY_LEVEL };
+    let cluster = Cluster { admin, context, heartbeats };
     start(&cluster, 0, &Arc::default()).await
 }
 
@@ -93,18 +88,14 @@ pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) 
     let applied = Arc::new(AtomicU64::new(0));
     cluster.heartbeats.spawn(report(heartbeat, name.clone(), Arc::clone(&applied)));
     let mut required = Request::new(of_kinds(&["Node", "Namespace", "NetworkPolicy", "Pod"], Projection::Network));
-    if let Some(node) = name.parse().ok().filter(|_| !cluster.all_pods) {
+    if let Ok(node) = name.parse() {
         required.metadata_mut().insert(POLICY_PEERS_METADATA, node);
     }
     let updates = watcher(&netd, required, Retry::Forever);
     tokio::spawn(updates.map_ok(move |update| applied.store(update.revision, Ordering::Relaxed)).count());
 
-    let sends_whole_pods = cluster.feature_level < STATUS_ONLY_LEVEL;
-    let recorder = match cluster.feature_level {
-        ..STATUS_ONLY_LEVEL => Recorder::with_batch_limit(agent.clone(), name.clone(), 1),
-        _ => Recorder::start(agent.clone(), name.clone()),
-    };
-    let pods = Arc::new(Pods { agent: agent.clone(), recorder, sends_whole_pods });
+    let recorder = Recorder::start(agent.clone(), name.clone());
+    let pods = Arc::new(Pods { agent: agent.clone(), recorder });
     let (fleet, mut started) = (Arc::clone(fleet), 0);
     follow(&agent, key_of(Resource::Pod, "", ""), format!("spec.nodeName={name}"), move |pod: Pod| {
         if !fleet.note_bound(pod.metadata.uid.as_deref().unwrap_or_default()) {
@@ -121,7 +112,6 @@ pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) 
 struct Pods {
     agent: Connection,
     recorder: Recorder,
-    sends_whole_pods: bool,
 }
 
 impl Pods {
@@ -136,14 +126,7 @@ impl Pods {
         }
         let key = key_of(Resource::Pod, "default", pod.metadata.name.as_deref().unwrap_or_default());
         pod.status = Pod::from_manifest(&json!({"status": status})).map_err(|error| error.to_string())?.status;
-        loop {
-            let written = match self.sends_whole_pods {
-                true => update(&self.agent, &key, &pod, "status").await,
-                false => write_status(&self.agent, &pod).await,
-            };
-            if written.is_ok() {
-                break;
-            }
+        while write_status(&self.agent, &pod).await.is_err() {
             tokio::time::sleep(RETRY_DELAY).await;
             pod.metadata = get::<Pod>(&self.agent, &key).await.map_or(pod.metadata, |fresh| fresh.metadata);
         }

@@ -66,21 +66,12 @@ pub(crate) fn remove_leftovers(parent: &Path) {
 /// Keeps owners, modes, hard links, holes, devices and extended attributes, all of which image layers have. File
 /// systems that can share blocks between files copy nothing.
 pub(crate) fn copy_into(sources: impl IntoIterator<Item = PathBuf>, directory: &Path) -> Result<()> {
-    copy(&mut Command::new("cp"), sources, directory)
-}
-
-/// Like [`copy_into`], for paths relative to `base`, which keep their parent directories.
-pub(crate) fn copy_with_parents(base: &Path, sources: &[PathBuf], directory: &Path) -> Result<()> {
-    let directory = std::path::absolute(directory).map_err(io_error("resolve", directory))?;
-    copy(Command::new("cp").current_dir(base).arg("--parents"), sources.iter().cloned(), &directory)
-}
-
-fn copy(command: &mut Command, sources: impl IntoIterator<Item = PathBuf>, directory: &Path) -> Result<()> {
     fs::create_dir_all(directory).map_err(io_error("create", directory))?;
     let sources: Vec<PathBuf> = sources.into_iter().collect();
     if sources.is_empty() {
         return Ok(());
     }
+    let mut command = Command::new("cp");
     command.args(["--archive", "--reflink=auto", "--target-directory"]).arg(directory).arg("--").args(sources);
     let output = command.stdin(Stdio::null()).output().map_err(Error::io("run cp"))?;
     let what = format!("copying to {}", directory.display());

@@ -8,8 +8,7 @@ use std::{fs, io, net::Ipv4Addr, path::Path};
 use super::{NodeSpec, TRELLIS_USER};
 use crate::{Error, Result};
 
-pub(crate) const FILES: [&str; 6] =
-    ["etc/hostname", "etc/hosts", "etc/resolv.conf", "etc/machine-id", "etc/passwd", "etc/group"];
+const FILES: [&str; 6] = ["etc/hostname", "etc/hosts", "etc/resolv.conf", "etc/machine-id", "etc/passwd", "etc/group"];
 const FIRST_USER_ID: u32 = 1000;
 const NOBODY: u32 = 65_534;
 const END_OF_LAB_HOSTS: &str = "# trellis-lab rewrites the lines above. Add your own below.\n";

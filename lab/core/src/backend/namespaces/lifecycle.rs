@@ -58,6 +58,7 @@ impl Lifecycle for Namespaces {
 
     fn stop_machines(&self, grace: Duration, progress: &Progress) -> Result<()> {
         let running = nodes_with(self, Power::On)?;
+        self.topology().nodes.iter().try_for_each(|node| self.refuse_root_in_memory(&node.name))?;
         // An interruption leaves nodes on without their daemons. A full disk must not prevent the stop.
         let _ = fs::write(self.layout().restarting(), "");
         // The control plane goes first, so that it does not see the other nodes fail.

@@ -4,7 +4,6 @@ mod chaos;
 pub mod delay_line;
 mod directories;
 mod durability;
-mod legacy_root;
 mod lifecycle;
 pub mod network_disks;
 mod nodes;
@@ -372,9 +371,7 @@ impl Backend for Namespaces {
     }
 
     fn kill(&self, node: &str) -> Result<()> {
-        if let Err(error) = self.save_legacy_root(node, &self.layout.node(node)) {
-            eprintln!("Warning: node {node} loses files that it kept in memory: {error}");
-        }
+        self.refuse_root_in_memory(node)?;
         self.cut_power(node)?;
         // This replays the journal, so that the node's files can be examined while it is off.
         disk::mount(&self.layout.node(node))

@@ -12,14 +12,13 @@ use trellis_sandbox::{
     mountinfo::{Mount, MountTable},
 };
 
-use super::{delay_line, directories, legacy_root};
+use super::{delay_line, directories};
 use crate::{
     Error, Result,
     backend::{Backend, Namespaces},
     base::{
         cgroup::{self, CgroupDir},
         concurrency::in_parallel,
-        layout::NodeLayout,
         topology::Node,
     },
     disk::{self, images::Images},
@@ -38,6 +37,7 @@ impl Namespaces {
 
     /// Like [`Backend::kill`], but what the node has written stays.
     pub fn power_off(&self, node: &str) -> Result<()> {
+        self.refuse_root_in_memory(node)?;
         cgroup::begin_freezing(&self.cgroups_of(node)?);
         let synced = self.flush(node);
         self.kill(node).and(synced)
@@ -77,15 +77,16 @@ impl Namespaces {
         Ok(())
     }
 
-    /// If an earlier release has started the node, freezes it and saves the files that it has in memory.
-    pub(super) fn save_legacy_root(&self, node: &str, target: &NodeLayout) -> Result<()> {
-        match self.init(node)? {
-            Some(init) if directories::is_legacy(&self.layout().node(node)) => {
-                cgroup::begin_freezing(&self.cgroups_of(node)?);
-                legacy_root::save(init, target)
-            }
-            _ => Ok(()),
+    /// Fails for a running node that a release before 0.4.0 has started. Its disk lacks its root file system.
+    pub(super) fn refuse_root_in_memory(&self, node: &str) -> Result<()> {
+        if self.init(node)?.is_some() && directories::is_legacy(&self.layout().node(node)) {
+            let what = format!("node {node} was started by a release before 0.4.0, and has some files only in memory");
+            return Err(Error::lacking(
+                what,
+                "stop the lab with the trellis-lab that started it, or remove it with `down`",
+            ));
         }
+        Ok(())
     }
 
     /// Stops the node's network, processes and disk. The disk needs `disk::mount` afterwards.

@@ -56,6 +56,7 @@ impl Namespaces {
     /// No copy begins before the last node has stopped, so no member forgets what another has heard from it.
     fn copy_paused(&self, target: &Path, running: &[&Node]) -> Result<()> {
         let nodes: Vec<&Node> = self.topology().nodes.iter().collect();
+        nodes.iter().try_for_each(|node| self.refuse_root_in_memory(&node.name))?;
         // Most of the writing is then done before the pause.
         in_parallel(running, |node| self.flush(&node.name))?;
         in_parallel(running, |node| self.pause(&node.name))?;
@@ -64,8 +65,7 @@ impl Namespaces {
             let source = self.layout().node(&node.name);
             let copy = node_in(target, &node.name);
             let _frozen = disk::freeze(&source)?;
-            directories::copy(&source, &copy)?;
-            self.save_legacy_root(&node.name, &copy)
+            directories::copy(&source, &copy)
         })?;
         Images::of(self.layout()).copy_to(target)?;
         for node in &nodes {
@@ -108,7 +108,6 @@ impl Namespaces {
         in_parallel(&nodes, |node| {
             // A broken disk is a reason to restore, and must not prevent it.
             let _ = self.flush(&node.name);
-            let _ = self.save_legacy_root(&node.name, &self.layout().node(&node.name));
             self.cut_power(&node.name)?;
             cgroup::destroy(&self.cgroups_of(&node.name)?)?;
             disk::unmount(&self.layout().node(&node.name))
