@@ -75,18 +75,6 @@ pub fn overriding(spec: &PodSpec) -> impl Iterator<Item = &Container> {
     init.chain(spec.containers.iter().filter(|c| has_rules(c) || c.restart_policy.is_some()))
 }
 
-/// Makes every container follow the Pod's policy. Sidecars stay sidecars.
-pub fn remove_overrides(spec: &mut PodSpec) {
-    for container in spec.init_containers.iter_mut().flatten() {
-        container.restart_policy.take_if(|policy| policy.as_str() != "Always");
-        container.restart_policy_rules = None;
-    }
-    for container in &mut spec.containers {
-        container.restart_policy = None;
-        container.restart_policy_rules = None;
-    }
-}
-
 pub(crate) fn validate(container: &Container, path: &Path, out: &mut Vec<FieldError>) {
     let rules = container.restart_policy_rules.as_deref().unwrap_or_default();
     if rules.is_empty() {
@@ -158,12 +146,11 @@ mod tests {
     fn overrides_need_a_capable_node_and_plain_sidecars_do_not() {
         let sidecar = container(Some("Always"), &[rule("Restart", "In", &[1])]);
         let init_containers = Some(vec![sidecar, container(Some("Never"), &[])]);
-        let mut spec =
-            PodSpec { init_containers, containers: vec![container(Some("Always"), &[])], ..PodSpec::default() };
+        let spec = PodSpec { init_containers, containers: vec![container(Some("Always"), &[])], ..PodSpec::default() };
         assert_eq!(overriding(&spec).count(), 3);
         assert_eq!(Capabilities::required_by(&spec).names(), ["ContainerRestartRules"]);
-        remove_overrides(&mut spec);
-        assert_eq!(Capabilities::required_by(&spec), Capabilities::default());
-        assert_eq!(spec.init_containers.unwrap()[0].restart_policy.as_deref(), Some("Always"));
+        let init_containers = Some(vec![container(Some("Always"), &[])]);
+        let plain = PodSpec { init_containers, containers: vec![container(None, &[])], ..PodSpec::default() };
+        assert_eq!(Capabilities::required_by(&plain), Capabilities::default());
     }
 }

@@ -130,7 +130,8 @@ pub fn revoked_user(name: &str) -> String {
     format!("revoked-users/{name}")
 }
 
-/// The revision from which workloads get the Pod rules of feature level 4.
+/// The revision at which the cluster reached feature level 4. Without these records, a member of 0.9 would take every
+/// workload for an older one, and remove fields from its Pods.
 pub const LEVEL_4_SINCE: &str = "served-since/level-4";
 /// The same for feature level 5.
 pub const LEVEL_5_SINCE: &str = "served-since/level-5";

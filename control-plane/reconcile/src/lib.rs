@@ -23,7 +23,6 @@ pub mod controller;
 mod count_pacer;
 pub mod driver;
 pub mod engine;
-mod grandfathered;
 pub mod input;
 pub mod load;
 pub mod object;

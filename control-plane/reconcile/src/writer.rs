@@ -11,7 +11,7 @@ use trellis_model::{AnyObject, Subresource};
 use trellis_store::{Command, LimitExceeded, Op, OpError, Outcome, SysWhen, Versioned, When};
 
 use crate::plan::mark_scheduled;
-use crate::{MetaEdit, ObjectKey, Write, grandfathered, review};
+use crate::{MetaEdit, ObjectKey, Write, review};
 
 /// What became of a transaction.
 #[derive(Debug)]
@@ -244,9 +244,8 @@ impl AdmittedWriter {
     async fn run(&self, author: Author<'_>, writes: Vec<Write>, term: u64) -> Written {
         let now = Timestamp::now();
         let Some(first) = writes.first().map(Write::key) else { return Written::Done(0) };
-        let (raises, mut writes): (Vec<_>, Vec<_>) = writes.into_iter().partition(|w| matches!(w, Write::Raise { .. }));
+        let (raises, writes): (Vec<_>, Vec<_>) = writes.into_iter().partition(|w| matches!(w, Write::Raise { .. }));
         let count = writes.len();
-        let warning = grandfathered::adapt(self.backend.store(), author.controller, &mut writes, now);
         let selected = review::select(&self.ops, author.controller, &writes);
         let mut admitted = Vec::new();
         if !selected.is_empty() {
@@ -282,7 +281,6 @@ impl AdmittedWriter {
             let named = keys.into_iter().find(is_named);
             return Written::Failed(WriteError::Refused { key: named.unwrap_or(first), source });
         }
-        ops.extend(warning.and_then(|event| self.record(event.into(), now).ok().flatten()));
         ops.extend(raises.iter().filter_map(|w| self.raised(w)));
         if ops.is_empty() {
             return Written::Done(0);

@@ -19,7 +19,6 @@ mod default_tolerations;
 mod dynamic;
 mod ephemeral_containers;
 mod expressions;
-mod grandfathered;
 mod held_releases;
 mod ingress_class;
 mod k3s_addresses;
@@ -27,6 +26,7 @@ mod limit_range;
 mod matching;
 mod node_names;
 mod node_path;
+mod outdated;
 mod owner_references;
 mod pipeline;
 mod pod_security;
@@ -44,6 +44,7 @@ mod service_cidr;
 mod spelling;
 mod status;
 mod storage_class;
+mod stored_data_source;
 mod strict_addresses;
 mod topology_labels;
 mod user_namespaces;
@@ -52,7 +53,6 @@ mod webhook;
 pub(crate) use attributes::{Attributes, delete_options};
 pub use attributes::{Notes, Operation};
 pub(crate) use dynamic::Hooks;
-pub use grandfathered::{IgnoredFields, adapt_grandfathered, next_pod};
 pub use held_releases::HELD_RELEASE_PREFIX;
 pub use matching::AlternateVersion;
 pub(crate) use matching::{Matcher, Version};
@@ -86,7 +86,6 @@ const PLUGINS: &[&dyn Plugin] = &[
     &ingress_class::IngressClasses,
     &topology_labels::TopologyLabels,
     &priority::Priorities,
-    &grandfathered::Grandfathered,
     &runtime_class::RuntimeClasses,
     &limit_range::LimitRanges,
     &replacements::Replacements,

@@ -13,8 +13,8 @@ use trellis_store::{Derived, Key, LimitExceeded, MAX_OBJECT_BYTES, Op, Store, St
 use uuid::Uuid;
 
 use super::{
-    AlternateVersion, Attributes, Hooks, PLUGINS, Request, grandfathered, owner_references, service_account, spelling,
-    written_part,
+    AlternateVersion, Attributes, Hooks, PLUGINS, Request, outdated, owner_references, service_account, spelling,
+    stored_data_source, written_part,
 };
 use crate::auth::Caller;
 use crate::conversion::Conversions;
@@ -279,7 +279,7 @@ impl Admission {
         self.allocate(caller, None, &mut object, Subresource::Main)?;
         object.prepare_create();
         if let Err(invalid) = refuse_invalid(&object, object.validate_create())
-            && !self.store.as_ref().is_some_and(|store| grandfathered::is_template_copy(store, caller, &object))
+            && !stored_data_source::is_template_copy(caller, &object)
         {
             return Err(invalid.into());
         }
@@ -469,7 +469,7 @@ impl Admission {
 
     /// Splits a stored Pod, if neither defaulting nor a plugin needs its spec for a write to its status.
     pub(crate) fn split_for_status<'a>(&self, stored: &'a Versioned) -> Option<(AnyObject, RawSpec<'a>)> {
-        if grandfathered::may_be_outdated(self.store.as_ref()?, stored) {
+        if outdated::may_lack_defaults(self.store.as_ref()?, stored) {
             return None;
         }
         let (mut pod, spec) = RawSpec::split(&stored.object.json)?;

@@ -5,7 +5,6 @@ use trellis_model::k8s_openapi::api::core::v1::{PodSpec, ResourceQuotaSpec};
 use trellis_model::k8s_openapi::api::networking::v1::IngressSpec;
 use trellis_model::{AnyObject, Subresource, pod_resources};
 
-use super::grandfathered::template_spec;
 use super::{Plugin, Request};
 use crate::error::ApiError;
 
@@ -52,7 +51,7 @@ fn level_4_value(object: &AnyObject) -> Option<&'static str> {
         AnyObject::Ingress(ingress) => backends(ingress.spec.as_ref()?),
         AnyObject::ResourceQuota(quota) => scopes(quota.spec.as_ref()?),
         AnyObject::PodTemplate(template) => grace_period(template.template.as_ref()?.spec.as_ref()?),
-        workload => grace_period(template_spec(workload)?),
+        workload => grace_period(crate::queries::pod_template(workload)?.spec.as_ref()?),
     }
 }
 

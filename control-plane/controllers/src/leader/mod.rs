@@ -7,11 +7,11 @@ mod counter_tests;
 #[cfg(test)]
 mod framework_tests;
 #[cfg(test)]
-mod grandfathered_tests;
-#[cfg(test)]
 mod pause_tests;
 #[cfg(test)]
 mod sim_tests;
+#[cfg(test)]
+mod stored_workload_tests;
 #[cfg(test)]
 mod tests;
 

@@ -7,8 +7,6 @@ use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, Pod, PodSpec, ReplicationController, Volume, VolumeMount,
 };
-use trellis_apiserver::admission::next_pod;
-use trellis_model::capabilities::has_best_effort_propagation;
 use trellis_model::resources::is_finished;
 use trellis_model::{AnyObject, Typed, batch, restart, storage};
 use trellis_store::Store;
@@ -50,7 +48,7 @@ fn describe(
     let (mut restarting, mut nested, mut env_files) = (Vec::new(), Vec::new(), Vec::new());
     let mut nfs = Vec::new();
     for object in objects {
-        let Some(pod) = pod_of(store, &object) else { continue };
+        let Some(pod) = pod_of(&object) else { continue };
         let Some(spec) = &pod.spec else { continue };
         let name = || format!("{} {}/{}", object.kind().name(), object.namespace(), object.name());
         env_files.extend(reads_env_file(spec).then(name));
@@ -59,7 +57,7 @@ fn describe(
             continue;
         }
         restarting.extend(restart::overriding(spec).next().map(|_| name()));
-        nested.extend((has_nested_mount(spec) && !has_best_effort_propagation(&pod)).then(name));
+        nested.extend(has_nested_mount(spec).then(name));
     }
     let found = [
         (restarting, "set a container's restartPolicy or restartPolicyRules; that release ignores them"),
@@ -80,14 +78,14 @@ fn describe(
 }
 
 /// The Pod itself, or a workload's next one. A Deployment or CronJob stands for the workloads that it owns.
-fn pod_of(store: &Store, object: &AnyObject) -> Option<Pod> {
+fn pod_of(object: &AnyObject) -> Option<Pod> {
     let mut owners = object.meta().owner_references.iter().flatten();
     let is_copy = owners.any(|owner| matches!(owner.kind.as_str(), "Deployment" | "CronJob"));
     match object {
         AnyObject::Pod(pod) => (!is_finished(pod)).then(|| Pod::clone(pod)),
         AnyObject::Job(job) if batch::finished(job).is_some() => None,
         AnyObject::Job(_) | AnyObject::ReplicaSet(_) if is_copy => None,
-        workload => next_pod(store, workload),
+        workload => Some(Pod { spec: Some(workload.pod_spec()?.clone()), ..Pod::default() }),
     }
 }
 
@@ -153,12 +151,6 @@ mod tests {
             (Resource::Job, json!({"spec": spec, "status": complete}), 0),
         ] {
             manifest["metadata"]["name"] = "payroll".into();
-            let ignored = AnyObject::decode(kind, manifest.to_string().as_bytes())?;
-            assert_eq!(
-                describe(&Store::default(), [ignored], LEVEL_3, Audience::Node).is_empty(),
-                kind != Resource::Pod
-            );
-            manifest["metadata"]["annotations"]["trellis.dev/container-restart-rules"] = "true".into();
             let object = AnyObject::decode(kind, manifest.to_string().as_bytes())?;
             for (audience, is_named) in [(Audience::Administrator, count > 0), (Audience::Node, false)] {
                 let found = describe(&Store::default(), [object.clone()], LEVEL_3, audience);

@@ -10,7 +10,7 @@ use trellis_model::{AnyObject, merge};
 use trellis_store::{MAX_OBJECT_BYTES, SysWhen, Versioned, When};
 
 use super::*;
-use crate::names::{LEVEL_6_SINCE, served_since};
+use crate::names::LEVEL_6_SINCE;
 use crate::outbound::{CallError, Post, WebhookClient};
 
 /// Text that looks like the boundaries of the parts.
@@ -72,10 +72,7 @@ impl Bed {
     async fn treat_pods_as_old(&self, is_old: bool) {
         let value = if is_old { u64::MAX } else { 1 };
         let put = |key| Op::SysPut { key, when: SysWhen::Always, value: value.to_string().into() };
-        self.ops
-            .commit(None, vec![put(LEVEL_6_SINCE.to_owned()), put(served_since(Resource::RuntimeClass))])
-            .await
-            .unwrap();
+        self.ops.commit(None, vec![put(LEVEL_6_SINCE.to_owned())]).await.unwrap();
     }
 
     fn stored_pod(&self, name: &str) -> Arc<Versioned> {
