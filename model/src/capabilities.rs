@@ -9,35 +9,6 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod, PodSpec};
 
 use crate::storage;
 
-/// The annotation of a Pod whose `Bidirectional` mounts may act as `HostToContainer` ones, as they did below feature level 3.
-pub const BEST_EFFORT_PROPAGATION: &str = "trellis.dev/best-effort-propagation";
-
-/// Whether the Pod's [`BEST_EFFORT_PROPAGATION`] is `true`.
-pub fn has_best_effort_propagation(pod: &Pod) -> bool {
-    let annotation = pod.metadata.annotations.as_ref().and_then(|all| all.get(BEST_EFFORT_PROPAGATION));
-    annotation.is_some_and(|value| value == "true")
-}
-
-/// The annotation of a Pod that its node treats as it did below feature level 4: projected tokens have the volume's
-/// `defaultMode`, and the Pod is admitted even if its requests do not fit.
-pub const LEGACY_NODE_RULES: &str = "trellis.dev/legacy-node-rules";
-
-/// Whether the Pod's [`LEGACY_NODE_RULES`] is `true`.
-pub fn has_legacy_node_rules(pod: &Pod) -> bool {
-    let annotation = pod.metadata.annotations.as_ref().and_then(|all| all.get(LEGACY_NODE_RULES));
-    annotation.is_some_and(|value| value == "true")
-}
-
-/// The annotation of a Pod that its node treats as it did below feature level 5, wherever the kubelet's behavior could
-/// stop an application. The Pods of workloads from that time get it.
-pub const LEVEL_4_BEHAVIOR: &str = "trellis.dev/level-4-behavior";
-
-/// Whether the Pod's [`LEVEL_4_BEHAVIOR`] is `true`.
-pub fn has_level_4_behavior(pod: &Pod) -> bool {
-    let annotation = pod.metadata.annotations.as_ref().and_then(|all| all.get(LEVEL_4_BEHAVIOR));
-    annotation.is_some_and(|value| value == "true")
-}
-
 /// A Pod feature that an older node would ignore or fail on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
@@ -235,9 +206,7 @@ impl Capabilities {
         let fenced = crate::node_loss::fence_after(&pod.metadata).is_some();
         Self::matching(|capability| match capability {
             Capability::Fencing => fenced,
-            Capability::RecursiveReadOnlyMounts if has_level_4_behavior(pod) => false,
             Capability::PodLevelResources => crate::pod_resources::of_pod(pod).is_some(),
-            Capability::BidirectionalMounts if has_best_effort_propagation(pod) => false,
             _ => pod.spec.as_ref().is_some_and(|spec| capability.is_required_by(spec)),
         })
     }

@@ -6,7 +6,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
-use trellis_model::capabilities::has_legacy_node_rules;
 use trellis_model::node_affinity;
 use trellis_model::pod_resources::effective_spec;
 use trellis_model::pod_security::is_safe_sysctl;
@@ -134,7 +133,7 @@ impl Admission {
     fn reserve_requests(&self, pod: &Pod, allocatable: &Amounts) -> Result<(), Rejection> {
         let wanted = counted_requests(pod);
         let mut requests = self.requests();
-        if !is_critical(pod) && !has_legacy_node_rules(pod) {
+        if !is_critical(pod) {
             let mut used = Amounts::default();
             requests.values().for_each(|other| used.add(other));
             let free = allocatable.cpu_milli.saturating_sub(used.cpu_milli).max(0);
@@ -305,10 +304,9 @@ mod tests {
         admission.refresh_requests(&[requesting("c", "1", "1Gi"), replacement.clone()]);
         assert_eq!(admit(&replacement), Ok(()), "b is gone");
 
-        let (mut critical, mut legacy) = (requesting("d", "1", "1Gi"), requesting("e", "1", "1Gi"));
+        let mut critical = requesting("d", "1", "1Gi");
         critical.spec.as_mut().unwrap().priority = Some(2_000_000_000);
-        legacy.metadata.annotations = Some([("trellis.dev/legacy-node-rules".into(), "true".into())].into());
-        assert_eq!([&critical, &legacy, &requesting("f", "0", "0")].map(admit), [Ok(()); 3]);
+        assert_eq!([&critical, &requesting("f", "0", "0")].map(admit), [Ok(()); 2]);
     }
 
     #[test]

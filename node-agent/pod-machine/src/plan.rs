@@ -92,8 +92,6 @@ pub struct PodPlan {
     pub restart: RestartPolicy,
     /// Uses the node's own network: nothing to attach.
     pub host_network: bool,
-    /// A grandfathered Pod: its containers start concurrently, and a sidecar's preStop hook waits for its turn.
-    pub has_level_4_order: bool,
     /// From SIGTERM to SIGKILL.
     pub grace: Duration,
     /// `spec.activeDeadlineSeconds`.
@@ -130,18 +128,9 @@ impl PodPlan {
             restart: RestartPolicy::parse(spec.and_then(|s| s.restart_policy.as_deref()))
                 .unwrap_or(RestartPolicy::Always),
             host_network: spec.and_then(|s| s.host_network).unwrap_or(false),
-            has_level_4_order: trellis_model::capabilities::has_level_4_behavior(pod),
             grace: spec.and_then(|s| s.termination_grace_period_seconds).map_or(DEFAULT_GRACE, seconds),
             active_deadline: spec.and_then(|s| s.active_deadline_seconds).map(seconds),
             containers,
-        }
-    }
-
-    /// Makes every container follow the Pod's policy.
-    pub(crate) fn remove_restart_overrides(&mut self) {
-        for container in &mut self.containers {
-            container.restart = None;
-            container.restart_rules = Rules::default();
         }
     }
 }

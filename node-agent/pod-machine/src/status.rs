@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{
     Pod, PodCondition, PodIP, PodStatus, VolumeMountStatus,
 };
 pub use trellis_api_client::time;
-use trellis_model::{capabilities::has_level_4_behavior, resources::qos_class};
+use trellis_model::resources::qos_class;
 
 /// The scheme of container ids in status.
 const ID_SCHEME: &str = "trellis://";
@@ -173,7 +173,7 @@ fn volume_mounts(pod: &Pod, container: &str) -> Option<Vec<VolumeMountStatus>> {
     for mount in mounts {
         let read_only = mount.read_only.filter(|read_only| *read_only);
         let asks_for_recursion = matches!(mount.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"));
-        let mode = if asks_for_recursion && !has_level_4_behavior(pod) { "Enabled" } else { "Disabled" };
+        let mode = if asks_for_recursion { "Enabled" } else { "Disabled" };
         let recursive_read_only = read_only.map(|_| mode.to_owned());
         statuses.push(VolumeMountStatus {
             name: mount.name,

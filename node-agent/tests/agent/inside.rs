@@ -25,7 +25,7 @@ async fn report(node: &Node, pod: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_etc_files_follow_the_kubelet_unless_the_pod_is_from_an_earlier_release() {
+async fn the_etc_files_follow_the_kubelet() {
     let Some(node) = Node::start("etc").await else { return };
     node.import_busybox().await;
     let mut main = reporting(
@@ -34,13 +34,10 @@ async fn the_etc_files_follow_the_kubelet_unless_the_pod_is_from_an_earlier_rele
     main["securityContext"] = json!({"readOnlyRootFilesystem": true});
     let spec = json!({"restartPolicy": "Never", "containers": [main],
         "initContainers": [container("edit", "echo '# edit' >>/etc/hosts")]});
-    for (name, expected) in [("new", "0\nhosts\n"), ("old", "1\nhosts\nhostname\nresolv.conf\n")] {
-        let annotations = json!({"trellis.dev/level-4-behavior": (name == "old").to_string()});
-        let uid = create(&node, name, &annotations, spec.clone());
-        assert_eq!(report(&node, name).await, expected);
-        node.api.terminate(name, 1);
-        gone(&node, name, &uid).await;
-    }
+    let uid = create(&node, "new", &json!({}), spec);
+    assert_eq!(report(&node, "new").await, "0\nhosts\n");
+    node.api.terminate("new", 1);
+    gone(&node, "new", &uid).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,7 +7,6 @@ use std::path::Path;
 use rustix::mount::{MountFlags, MountPropagationFlags};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-use trellis_model::capabilities::LEVEL_4_BEHAVIOR;
 use trellis_proto::api::{ImportRequest, images_client::ImagesClient};
 use trellis_sandbox::mounts;
 
@@ -83,7 +82,7 @@ async fn an_images_volume_is_a_copy_that_goes_with_its_container() {
     let mut main = mounting("main", &script, &[("out", "/out")]);
     (main["image"], main["securityContext"]) = (VOLUME_IMAGE.into(), json!({"readOnlyRootFilesystem": true}));
     let spec = json!({"containers": [main], "volumes": [host_path("out", &out)], "terminationGracePeriodSeconds": 0});
-    let uid = node.api.bind("declared", spec.clone());
+    let uid = node.api.bind("declared", spec);
     let containers = node.data().join("pods").join(&uid).join("containers");
     let runs = || fs::read_dir(&containers).unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
     // The test's directory may itself be on an overlay.
@@ -98,14 +97,6 @@ async fn an_images_volume_is_a_copy_that_goes_with_its_container() {
     node.api.until("declared", "rid of the first copy", |_| !first.exists()).await;
     node.api.terminate("declared", 1);
     gone(&node, "declared", &uid).await;
-
-    let mut spec = spec;
-    spec["nodeName"] = "n1".into();
-    let uid = format!("{uid}-earlier");
-    let metadata =
-        json!({"name": "old", "namespace": "default", "uid": uid, "annotations": {LEVEL_4_BEHAVIOR: "true"}});
-    node.api.put(&key("Pod", "old"), json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}));
-    assert_eq!(seen(&node, "old").await, "seed\nrows\n33\n1\nread-only\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -166,15 +166,6 @@ pub enum VolumeError {
     },
 }
 
-/// Whose rules apply to a Pod's volumes, where the kubelet's could stop an application that ran before.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Behavior {
-    /// The kubelet's and containerd's.
-    Kubelet,
-    /// Those of feature level 4.
-    Level4,
-}
-
 /// Where volumes of one Pod lie.
 #[derive(Clone, Debug, Default)]
 pub struct Places {

@@ -1,5 +1,5 @@
 //! Folders: emptyDir on disk or in memory, hostPath's checks; and taking them away again.
-use super::{Behavior, VolumeError};
+use super::VolumeError;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, HostPathVolumeSource, Pod, Volume};
 use rustix::{
     fs::{Gid, chown},
@@ -35,14 +35,10 @@ pub struct Access {
 
 impl Access {
     /// For a volume that the agent creates. The kubelet's are 0777, or 1777 as the root of a tmpfs.
-    pub fn of(volume: &Volume, pod: &Pod, behavior: Behavior) -> Self {
+    pub fn of(volume: &Volume, pod: &Pod) -> Self {
         let group = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref()?.fs_group);
         let is_tmpfs = volume.empty_dir.as_ref().map_or(volume.config_map.is_none(), is_in_memory);
-        let mode = match (behavior, &volume.empty_dir) {
-            (Behavior::Level4, None) => 0o755,
-            (Behavior::Kubelet, _) if is_tmpfs => 0o1777,
-            _ => 0o777,
-        };
+        let mode = if is_tmpfs { 0o1777 } else { 0o777 };
         Self { mode, group: group.and_then(|id| u32::try_from(id).ok()) }
     }
 

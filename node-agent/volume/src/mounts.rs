@@ -1,5 +1,5 @@
 //! A container's volumeMounts as mounts of its OCI spec, parents before children.
-use super::{Behavior, Places, VolumeError, atomic::MountPoints, local, payload, portability};
+use super::{Places, VolumeError, atomic::MountPoints, local, payload, portability};
 use crate::subpath::{self, OnNode};
 use crate::variables::expand_whole;
 use k8s_openapi::api::core::v1::{Container, Pod, Volume as PodVolume, VolumeMount};
@@ -61,13 +61,7 @@ pub fn nested_in(pod: &Pod, volume: &str) -> MountPoints {
 }
 
 /// All mounts of `c`. Creates the missing host paths and subPaths.
-pub fn of(
-    pod: &Pod,
-    c: &Container,
-    places: &Places,
-    env: &[(String, String)],
-    behavior: Behavior,
-) -> Result<Mounts, VolumeError> {
+pub fn of(pod: &Pod, c: &Container, places: &Places, env: &[(String, String)]) -> Result<Mounts, VolumeError> {
     let volumes = pod.spec.as_ref().and_then(|s| s.volumes.as_deref()).unwrap_or_default();
     let mut resolved: Vec<Resolved<'_>> = Vec::new();
     for m in c.volume_mounts.iter().flatten() {
@@ -82,14 +76,7 @@ pub fn of(
     let mut ephemeral = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
     let is_ephemeral = ephemeral.any(|other| other.name == c.name);
     for mount in resolved {
-        if behavior == Behavior::Level4 && mount.spec.recursive_read_only.as_deref() == Some("Enabled") {
-            all.warnings.push(format!(
-                "Mounts below {} are writable: recursiveReadOnly is ignored for workloads that were created below \
-                 feature level 5. Finalize the upgrade, and create the workload again.",
-                mount.destination.display()
-            ));
-        }
-        all.mounts.push(mount.to_oci(places, behavior, is_ephemeral));
+        all.mounts.push(mount.to_oci(places, is_ephemeral));
         all.volumes.insert(mount.destination.clone(), Volume::new(&mount.volume.name, mount.is_pod_owned()));
         all.sub_paths.extend(mount.sub_path);
     }
@@ -181,9 +168,9 @@ impl<'a> Resolved<'a> {
         host_path.is_none() && persistent_volume_claim.is_none() && csi.is_none() && nfs.is_none()
     }
 
-    fn to_oci(&self, places: &Places, behavior: Behavior, is_ephemeral: bool) -> Mount {
+    fn to_oci(&self, places: &Places, is_ephemeral: bool) -> Mount {
         let wants_recursion = matches!(self.spec.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"));
-        let is_recursive = wants_recursion && self.spec.read_only == Some(true) && behavior == Behavior::Kubelet;
+        let is_recursive = wants_recursion && self.spec.read_only == Some(true);
         let propagation = match self.spec.mount_propagation.as_deref() {
             Some("HostToContainer") => Some("rslave"),
             Some("Bidirectional") => Some("rshared"),
@@ -192,11 +179,11 @@ impl<'a> Resolved<'a> {
             _ if is_ephemeral && payload::is_payload(self.volume) => Some("rprivate"),
             // Nothing is ever mounted in it, and the shim has less to do.
             _ if payload::is_payload(self.volume) => None,
-            _ if behavior == Behavior::Level4 || self.holds_other_volumes(places) => Some("rslave"),
+            _ if self.holds_other_volumes(places) => Some("rslave"),
             _ => Some("rprivate"),
         };
         // The kubelet leaves out the mounts inside a subPath.
-        let is_shallow = self.sub_path.is_some() && behavior == Behavior::Kubelet;
+        let is_shallow = self.sub_path.is_some();
         let mut options = vec![if is_shallow { "bind" } else { "rbind" }];
         options.extend(propagation);
         options.push(if self.read_only { "ro" } else { "rw" });
@@ -271,8 +258,7 @@ mod tests {
                 {"name": "e", "emptyDir": {}}]}}))
         .unwrap();
         let places = Places { disk: "/disk".into(), memory: "/run/memory".into(), ..Places::default() };
-        let mounts =
-            of(&pod, &pod.spec.as_ref().unwrap().containers[0], &places, &[], Behavior::Kubelet).unwrap().mounts;
+        let mounts = of(&pod, &pod.spec.as_ref().unwrap().containers[0], &places, &[]).unwrap().mounts;
         for m in &mounts {
             let freed = m.options().iter().flatten().any(|o| o == "rexec");
             assert_eq!(freed, m.source().as_ref().unwrap().starts_with("/run"), "{m:?}");
@@ -299,9 +285,7 @@ mod tests {
         .unwrap();
         let places = Places { disk: "/disk".into(), memory: "/run/memory".into(), ..Places::default() };
         let env = [("KEY".to_owned(), "../hidden".to_owned())];
-        let error = of(&pod, &pod.spec.as_ref().unwrap().containers[0], &places, &env, Behavior::Kubelet)
-            .unwrap_err()
-            .to_string();
+        let error = of(&pod, &pod.spec.as_ref().unwrap().containers[0], &places, &env).unwrap_err().to_string();
         assert!(error.contains("$(KEY)") && !error.contains("hidden"), "{error}");
     }
 }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::inputs::{Facts, Refs};
 use crate::local::Access;
 use crate::mounts::{self, Mounts};
-use crate::{Behavior, Places, payload, used};
+use crate::{Places, payload, used};
 
 fn pod(volumes: &Value, mounts: &Value) -> Pod {
     let spec = json!({"volumes": volumes, "containers": [{"name": "c", "volumeMounts": mounts}]});
@@ -20,12 +20,8 @@ fn pod(volumes: &Value, mounts: &Value) -> Pod {
 }
 
 fn resolve(dir: &Path, pod: &Pod) -> Mounts {
-    resolve_as(dir, pod, Behavior::Kubelet)
-}
-
-fn resolve_as(dir: &Path, pod: &Pod, behavior: Behavior) -> Mounts {
     let places = Places { disk: dir.join("agent/disk"), memory: dir.join("memory"), ..Places::default() };
-    mounts::of(pod, &pod.spec.as_ref().unwrap().containers[0], &places, &[], behavior).unwrap()
+    mounts::of(pod, &pod.spec.as_ref().unwrap().containers[0], &places, &[]).unwrap()
 }
 
 fn source(mounts: &Mounts) -> &Path {
@@ -47,17 +43,16 @@ fn only_volumes_that_a_container_names_are_used() {
 
 #[test]
 fn a_volumes_directory_has_the_kubelets_mode() {
-    for (kind, source, mode, earlier_mode) in [
-        ("emptyDir", json!({}), 0o777, 0o777),
-        ("emptyDir", json!({"medium": "Memory"}), 0o1777, 0o777),
-        ("configMap", json!({"name": "x"}), 0o777, 0o755),
-        ("secret", json!({}), 0o1777, 0o755),
-        ("projected", json!({}), 0o1777, 0o755),
-        ("downwardAPI", json!({}), 0o1777, 0o755),
+    for (kind, source, mode) in [
+        ("emptyDir", json!({}), 0o777),
+        ("emptyDir", json!({"medium": "Memory"}), 0o1777),
+        ("configMap", json!({"name": "x"}), 0o777),
+        ("secret", json!({}), 0o1777),
+        ("projected", json!({}), 0o1777),
+        ("downwardAPI", json!({}), 0o1777),
     ] {
         let volume = serde_json::from_value(json!({"name": "v", kind: source})).unwrap();
-        assert_eq!(Access::of(&volume, &Pod::default(), Behavior::Kubelet).mode, mode, "{kind}");
-        assert_eq!(Access::of(&volume, &Pod::default(), Behavior::Level4).mode, earlier_mode, "{kind}");
+        assert_eq!(Access::of(&volume, &Pod::default()).mode, mode, "{kind}");
     }
 }
 
@@ -73,31 +68,22 @@ fn item_paths_are_cleaned_and_empty_lists_select_nothing_away() {
 }
 
 #[test]
-fn an_earlier_workload_is_warned_that_its_submounts_are_writable() {
-    let dir = tempfile::tempdir().unwrap();
-    let mount = json!({"name": "v", "mountPath": "/v", "readOnly": true, "recursiveReadOnly": "Enabled"});
-    let pod = pod(&json!([{"name": "v", "hostPath": {"path": dir.path().join("other")}}]), &json!([mount]));
-    let warns = |behavior| resolve_as(dir.path(), &pod, behavior).warnings.concat().contains("/v are writable");
-    assert_eq!([Behavior::Kubelet, Behavior::Level4].map(warns), [false, true]);
-}
-
-#[test]
 fn propagation_and_recursion_are_in_the_options() {
     let dir = tempfile::tempdir().unwrap();
     let (recursive, following) =
         (json!({"readOnly": true, "recursiveReadOnly": "IfPossible"}), json!({"mountPropagation": "HostToContainer"}));
-    for (path, mut mount, options, earlier_options) in [
-        ("other", json!({}), "rbind rprivate rw", "rbind rslave rw"),
-        ("other", json!({"subPath": "part"}), "bind rprivate rw", "rbind rslave rw"),
-        ("other", following, "rbind rslave rw", "rbind rslave rw"),
-        ("other", json!({"recursiveReadOnly": "Enabled"}), "rbind rprivate rw", "rbind rslave rw"),
-        ("agent", json!({"readOnly": true}), "rbind rslave ro", "rbind rslave ro"),
-        ("agent", recursive, "rbind rprivate ro rro", "rbind rslave ro"),
+    for (path, mut mount, options) in [
+        ("other", json!({}), "rbind rprivate rw"),
+        ("other", json!({"subPath": "part"}), "bind rprivate rw"),
+        ("other", following, "rbind rslave rw"),
+        ("other", json!({"recursiveReadOnly": "Enabled"}), "rbind rprivate rw"),
+        ("agent", json!({"readOnly": true}), "rbind rslave ro"),
+        ("agent", recursive, "rbind rprivate ro rro"),
     ] {
         (mount["name"], mount["mountPath"]) = ("v".into(), "/v".into());
         let pod = pod(&json!([{"name": "v", "hostPath": {"path": dir.path().join(path)}}]), &json!([mount]));
-        let of = |behavior| resolve_as(dir.path(), &pod, behavior).mounts[0].options().as_ref().unwrap().join(" ");
-        assert_eq!([Behavior::Kubelet, Behavior::Level4].map(of), [options, earlier_options], "{mount}");
+        let found = resolve(dir.path(), &pod).mounts[0].options().as_ref().unwrap().join(" ");
+        assert_eq!(found, options, "{mount}");
     }
 }
 

@@ -4,7 +4,6 @@ use crate::inputs::{Facts, RefKind, Refs, container_named, field, resource};
 use crate::tokens;
 use k8s_openapi::api::core::v1::{ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, Secret, Volume};
 use std::collections::BTreeMap;
-use trellis_model::capabilities::has_legacy_node_rules;
 use trellis_model::service_account::{has_private_tokens, token_owner, tokens_in};
 
 /// Kubernetes' defaultMode.
@@ -78,7 +77,7 @@ pub fn of(volume: &Volume, pod: &Pod, refs: &Refs, facts: &Facts) -> Result<Opti
 
 /// Closes the volume's token files to other users, if the Pod's user or group is known. The writer adds the group's bits.
 pub fn restrict_tokens(payload: &mut Payload, volume: &Volume, pod: &Pod) {
-    let Some(spec) = pod.spec.as_ref().filter(|spec| has_private_tokens(spec) && !has_legacy_node_rules(pod)) else {
+    let Some(spec) = pod.spec.as_ref().filter(|spec| has_private_tokens(spec)) else {
         return;
     };
     for token in tokens_in(volume) {

@@ -13,7 +13,7 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use nix::sched::{CloneFlags, setns, unshare};
-use oci_spec::runtime::{Mount, Spec};
+use oci_spec::runtime::Mount;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
@@ -68,33 +68,6 @@ struct Replacement<'a> {
 pub fn requested(create: &CreateContainer) -> Result<Vec<Bind>, PropagationError> {
     let mounts = Vec::<Mount>::deserialize(&create.spec["mounts"]).unwrap_or_default();
     binds(&mounts, &create.sub_paths, can_rejoin_peers)
-}
-
-/// Turns the container's Bidirectional mounts into HostToContainer ones if they cannot be installed, and returns why.
-pub fn downgrade_if_impossible(spec: &mut Spec, sub_paths: &[SubPath]) -> Option<PropagationError> {
-    let mounts = spec.mounts_mut().as_mut()?;
-    let obstacle = match binds(mounts, sub_paths, can_rejoin_peers) {
-        Ok(binds) => {
-            let is_private = |mount: &Bind| {
-                // A subPath may not exist yet.
-                let source = mount.open().or_else(|error| match &mount.sub_path {
-                    Some(sub) => File::open(&sub.volume).map(OwnedFd::from),
-                    None => Err(error),
-                });
-                matches!(source.and_then(|source| is_on_shared_mount(&source)), Ok(false))
-            };
-            PropagationError::NotShared(binds.into_iter().find(|bind| bind.is_shared && is_private(bind))?.destination)
-        }
-        Err(nested) => nested,
-    };
-    for mount in mounts {
-        let mut options = mount.options().clone();
-        for option in options.iter_mut().flatten().filter(|option| *option == "rshared") {
-            "rslave".clone_into(option);
-        }
-        mount.set_options(options);
-    }
-    Some(obstacle)
 }
 
 /// The bind mounts from the first Bidirectional one on. Parents come first.
@@ -261,19 +234,6 @@ mod tests {
         assert_eq!(with(mount("/var/lib/kubelet/pods", "/k/pods", "rshared")).unwrap(), 1);
         for propagation in ["rshared", "rprivate"] {
             assert!(matches!(with(mount("/a", "/k/pods", propagation)), Err(PropagationError::Nested { .. })));
-        }
-    }
-
-    #[test]
-    fn only_an_impossible_mount_is_downgraded() {
-        let root_is_shared = is_on_shared_mount(&File::open("/").unwrap().into()).unwrap();
-        for (other, is_possible) in [("/host/token", root_is_shared && can_rejoin_peers()), ("/token", root_is_shared)]
-        {
-            let mounts = |propagation| Some(vec![mount("/", "/host", propagation), mount("/a", other, "rprivate")]);
-            let mut spec = Spec::default();
-            spec.set_mounts(mounts("rshared"));
-            assert_eq!(downgrade_if_impossible(&mut spec, &[]).is_none(), is_possible);
-            assert_eq!(*spec.mounts(), mounts(if is_possible { "rshared" } else { "rslave" }));
         }
     }
 }

@@ -70,7 +70,7 @@ fn a_sub_path_of_a_variable_without_a_value_mounts_nothing() {
     let places = Places { disk: dir.path().into(), memory: dir.path().into(), ..Places::default() };
     let mounted = |env: &[(&str, &str)]| {
         let env: Vec<_> = env.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect();
-        mounts::of(&pod, &pod.spec.as_ref().unwrap().containers[0], &places, &env, Behavior::Kubelet)
+        mounts::of(&pod, &pod.spec.as_ref().unwrap().containers[0], &places, &env)
     };
     assert!(mounted(&[("TENANT", "one")]).unwrap().mounts[0].source().as_ref().unwrap().ends_with("one"));
     for env in [&[("TENANT", "")][..], &[]] {
@@ -273,18 +273,16 @@ fn a_token_is_private_if_the_pods_user_or_group_is_known() {
     let volume = json!({"name": "v", "projected": {"sources": [{"serviceAccountToken": {"path": "token"}}]}});
     let volume: Volume = serde_json::from_value(volume).unwrap();
     let dir = tempfile::tempdir().unwrap();
-    for (pod_user, init_user, group, legacy, expected) in [
-        (None, None, None, false, (0o644, 0)),
-        (Some(7), None, None, false, (0o600, 7)),
-        (Some(8), Some(8), None, false, (0o600, 8)),
-        (Some(7), Some(8), None, false, (0o644, 0)),
-        (None, Some(8), None, false, (0o644, 0)),
-        (None, None, Some(9), false, (0o640, 0)),
-        (Some(7), None, Some(9), false, (0o640, 7)),
-        (Some(7), None, Some(9), true, (0o644, 0)),
+    for (pod_user, init_user, group, expected) in [
+        (None, None, None, (0o644, 0)),
+        (Some(7), None, None, (0o600, 7)),
+        (Some(8), Some(8), None, (0o600, 8)),
+        (Some(7), Some(8), None, (0o644, 0)),
+        (None, Some(8), None, (0o644, 0)),
+        (None, None, Some(9), (0o640, 0)),
+        (Some(7), None, Some(9), (0o640, 7)),
     ] {
-        let pod = json!({"metadata": {"annotations": {"trellis.dev/legacy-node-rules": legacy.to_string()}},
-            "spec": {"securityContext": {"runAsUser": pod_user, "fsGroup": group}, "containers": [{"name": "c"}],
+        let pod = json!({"spec": {"securityContext": {"runAsUser": pod_user, "fsGroup": group}, "containers": [{"name": "c"}],
                 "initContainers": [{"name": "i", "securityContext": {"runAsUser": init_user}}]}});
         let file = |name: &str| (name.to_owned(), payload::File { data: vec![1], mode: 0o644, owner: None });
         let mut content = payload::Payload::from([file("token"), file("ca.crt")]);

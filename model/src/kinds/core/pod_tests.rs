@@ -1,12 +1,12 @@
 //! Pod-level resources, `fileKeyRef`, `hostnameOverride` and capability names.
 #![allow(clippy::unwrap_used)]
 
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
 use crate::capabilities::Capabilities;
 use crate::resource::Strategy as _;
-use crate::{Resource, linux_capabilities, merge, pod_resources, quota, warnings};
+use crate::{Resource, merge, pod_resources, quota, warnings};
 
 /// As an earlier release stored it.
 fn stored(patch: &Value) -> Pod {
@@ -130,17 +130,4 @@ fn what_kubernetes_would_refuse_or_ignore_gets_a_warning() {
         r#"capabilities.drop[1]: unknown capability "SET_UID" is ignored"#,
     ];
     assert_eq!(found, expected);
-}
-
-#[test]
-fn added_capabilities_can_be_kept_as_in_earlier_releases() {
-    for (add, drop, left) in [
-        (json!(["ALL"]), json!(["all", "KILL"]), json!(["KILL"])),
-        (json!(["CAP_KILL"]), json!(["ALL", "kill", "CHOWN"]), json!(["ALL", "CHOWN"])),
-    ] {
-        let container = json!({"name": "c", "securityContext": {"capabilities": {"add": add, "drop": drop}}});
-        let mut container: Container = serde_json::from_value(container).unwrap();
-        linux_capabilities::keep_added(&mut container);
-        assert_eq!(serde_json::to_value(container).unwrap()["securityContext"]["capabilities"]["drop"], left);
-    }
 }

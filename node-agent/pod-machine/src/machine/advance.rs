@@ -56,10 +56,6 @@ impl Machine {
         all.into_iter().filter(|t| *t > self.seen).min()
     }
 
-    fn has_level_4_order(&self) -> bool {
-        self.plan.has_level_4_order || self.predates_level_5
-    }
-
     fn active_deadline(&self) -> Option<Duration> {
         let limit = self.plan.active_deadline.filter(|_| !self.deadline_exceeded)?;
         Some(self.started_mono + limit.saturating_sub(self.active_before))
@@ -123,7 +119,7 @@ impl Machine {
             Role::Sidecar => c.alive(),
             Role::Main | Role::Ephemeral => false,
         });
-        let (is_ordered, mut is_queued) = (!self.has_level_4_order(), false);
+        let mut is_queued = false;
         for (index, c) in self.containers.iter_mut().enumerate().filter(|(_, c)| c.plan.role.is_init()) {
             match c.plan.role {
                 Role::Init if initialized => continue,
@@ -137,7 +133,7 @@ impl Machine {
                     if !initialized && !c.started && Some(index) >= reached {
                         return;
                     }
-                    is_queued |= is_ordered && c.delays_later_starts();
+                    is_queued |= c.delays_later_starts();
                 }
             }
         }
@@ -151,7 +147,7 @@ impl Machine {
         }
         for c in self.containers.iter_mut().filter(|c| c.plan.role == Role::Main) {
             due(c, policy, is_queued, now, out);
-            is_queued |= is_ordered && c.delays_later_starts();
+            is_queued |= c.delays_later_starts();
         }
     }
 
@@ -332,7 +328,7 @@ impl Machine {
     /// sidecars have ended, or the grace period has.
     fn stop_all(&mut self, kill_at: Duration, now: Now, out: &mut Vec<Effect>) {
         let last = self.containers.iter().rposition(|c| c.alive() && matches!(c.plan.role, Role::Main | Role::Sidecar));
-        let (has_time, has_level_4_order) = (now.mono < kill_at, self.has_level_4_order());
+        let has_time = now.mono < kill_at;
         for (index, c) in self.containers.iter_mut().enumerate() {
             // One that is still being started is stopped when the runtime has answered.
             if !matches!(c.state, State::Running { .. }) {
@@ -343,9 +339,6 @@ impl Machine {
                 continue;
             }
             let is_needed = c.plan.role == Role::Sidecar && Some(index) < last;
-            if is_needed && has_time && has_level_4_order {
-                continue;
-            }
             if c.drain == Drain::NotStarted {
                 out.push(note("Killing", format!("Stopping container {}", c.plan.name), Some(c.plan.name.clone())));
             }

@@ -78,16 +78,6 @@ fn a_container_that_cannot_start_is_skipped() {
 }
 
 #[test]
-fn a_grandfathered_pod_keeps_its_order() {
-    let mut plan = plan(Always, &[("s", Role::Sidecar), TWO[0], TWO[1]]);
-    (plan.has_level_4_order, plan.containers[0].pre_stop) = (true, true);
-    let (mut m, _) = up(plan);
-    launch(&mut m, &["s", "b"]);
-    assert_eq!(acts(m.on_event(delete(30), at(0.0))), [ask("b", 0, 30)]);
-    assert_eq!(acts(m.on_event(exited("b", 0, 0, 1.0), at(1.0))), [ask("s", 0, 29)]);
-}
-
-#[test]
 fn a_sidecars_hook_starts_at_once_and_only_its_signal_waits() {
     let hook = |name: &str| Effect::PreStop { container: name.into(), attempt: 0, grace: Duration::from_secs(30) };
     let ended = |name: &str| Event::PreStopEnded { container: name.into(), attempt: 0 };

@@ -76,10 +76,6 @@ pub struct Machine {
     pub plan: PodPlan,
     /// The Pod has `trellis.dev/fence-after`, so its shim may kill its containers.
     pub fenceable: bool,
-    /// An agent of an earlier release started the Pod, so it keeps that release's restart policy and token permissions.
-    pub is_legacy: bool,
-    /// An agent of 0.4.0 or earlier started the Pod, so its containers are set up as they were then.
-    pub predates_level_5: bool,
     /// An agent of 0.5.0 or earlier started the Pod, and ignored `hostUsers`.
     pub predates_level_6: bool,
     /// One record for each container of the plan.
@@ -149,8 +145,6 @@ impl Machine {
         Self {
             plan,
             fenceable: false,
-            is_legacy: false,
-            predates_level_5: false,
             predates_level_6: false,
             containers,
             restart_all: None,
@@ -282,10 +276,7 @@ impl Machine {
     }
 
     /// What runs on with another image than it should is stopped by [`Machine::stop_condemned`].
-    fn updated(&mut self, mut plan: PodPlan) {
-        if self.is_legacy {
-            plan.remove_restart_overrides();
-        }
+    fn updated(&mut self, plan: PodPlan) {
         self.add_ephemeral(&plan);
         for new in &plan.containers {
             let Some(c) = self.find(&new.name) else { continue };

@@ -54,13 +54,13 @@ pub struct Persisted {
     /// It is on its way down for good.
     #[serde(default)]
     ending: Option<PersistedEnding>,
-    /// The opposite of [`Machine::is_legacy`], because earlier releases ignore this field and do not write it.
+    /// Always written as true. Without it, an agent of 0.9 would treat the Pod as one of an early release.
     #[serde(default)]
     level_4_rules: bool,
-    /// Likewise for [`Machine::predates_level_5`].
+    /// Likewise.
     #[serde(default)]
     level_5_rules: bool,
-    /// Likewise for [`Machine::predates_level_6`].
+    /// The opposite of [`Machine::predates_level_6`], because those releases did not write it.
     #[serde(default)]
     level_6_rules: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -219,8 +219,8 @@ impl Machine {
             addresses: self.addresses.clone(),
             released: self.released.clone(),
             ending: ending.map(|e| PersistedEnding { remove: e.then == Then::Remove, kill_at: e.kill_at }),
-            level_4_rules: !self.is_legacy,
-            level_5_rules: !self.predates_level_5,
+            level_4_rules: true,
+            level_5_rules: true,
             level_6_rules: !self.predates_level_6,
             restart_all: self.restart_all.clone(),
             containers: containers.collect(),
@@ -263,13 +263,8 @@ impl Machine {
 
     /// The machine as it was before the agent ended. `shim` is what the Pod's shim says, or left
     /// behind when it was killed; `None` when there is nothing of it (the machine rebooted).
-    pub fn recover(mut plan: PodPlan, saved: &Persisted, shim: Option<&ShimReport>, now: Now) -> Self {
-        if !saved.level_4_rules {
-            plan.remove_restart_overrides();
-        }
+    pub fn recover(plan: PodPlan, saved: &Persisted, shim: Option<&ShimReport>, now: Now) -> Self {
         let mut m = Self::new(plan, now);
-        m.is_legacy = !saved.level_4_rules;
-        m.predates_level_5 = !saved.level_5_rules;
         m.predates_level_6 = !saved.level_6_rules;
         let (shim, last_words) = match shim {
             Some(report) if report.dead => (None, report.containers.as_slice()),

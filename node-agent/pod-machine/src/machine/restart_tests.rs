@@ -161,23 +161,19 @@ fn the_containers_policy_decides_after_a_lost_sandbox() {
 }
 
 #[test]
-fn a_pod_that_an_earlier_agent_started_keeps_the_pods_policy() {
-    let plan = with_own_policy(Role::Main, Always, Never);
-    let mut node = Node::new(plan.clone());
-    node.restart_agent(&["level_4_rules"]);
-    node.restart_agent(&[]);
-    node.tell(Event::Updated(plan));
-    assert_eq!(node.exit("c", 1), ["c-1"]);
+fn a_pod_that_an_earlier_agent_started_follows_its_containers_policy() {
+    let mut node = Node::new(with_own_policy(Role::Main, Always, Never));
+    node.restart_agent(&["level_4_rules", "level_5_rules"]);
+    assert_eq!(node.exit("c", 1), NONE);
 }
 
 #[test]
-fn an_agent_remembers_that_a_pod_predates_level_5() {
-    let mut node = Node::new(with_own_policy(Role::Main, Always, Never));
-    node.restart_agent(&[]);
-    assert!(!node.machine.predates_level_5);
-    node.restart_agent(&["level_5_rules"]);
-    node.restart_agent(&[]);
-    assert!(node.machine.predates_level_5);
+fn the_saved_state_tells_an_agent_of_0_9_that_a_pod_has_the_current_rules() {
+    let node = Node::new(with_own_policy(Role::Main, Always, Never));
+    let saved = serde_json::to_value(node.machine.snapshot().unwrap()).unwrap();
+    for field in ["level_4_rules", "level_5_rules", "level_6_rules"] {
+        assert_eq!(saved[field], true, "{field}");
+    }
 }
 
 #[test]

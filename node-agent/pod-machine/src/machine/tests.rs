@@ -15,7 +15,6 @@ pub(super) fn plan(restart: RestartPolicy, containers: &[(&str, Role)]) -> PodPl
         name: "web".into(),
         restart,
         host_network: false,
-        has_level_4_order: false,
         grace: Duration::from_secs(30),
         active_deadline: None,
         containers: containers

@@ -9,14 +9,13 @@ use crate::{
         userns,
     },
     state::mailbox::Message,
-    volume::{mounts, propagation},
+    volume::mounts,
 };
 use k8s_openapi::api::core::v1::{Container, Secret};
 use oci_spec::runtime::Mount;
 use std::{collections::BTreeSet, fs, os::unix::fs::PermissionsExt, path::Path, sync::Arc};
 use trellis_devices::Injection;
 use trellis_image::Image;
-use trellis_model::capabilities::has_best_effort_propagation;
 use trellis_shim_protocol::{CreateContainer, LogConfig, Rootfs, defaults, pid_target};
 
 const TERMINATION_LOG: &str = "/dev/termination-log";
@@ -138,10 +137,7 @@ async fn prepare(
     let links = step.pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
     facts.service_variables = step.ctx.services.read(|known| known.variables(step.namespace(), links)).await?;
     let devices = step.ctx.devices.pre_start(step.uid(), &c.name).await.map_err(|e| e.to_string())?;
-    let (step, mut c, image, id) = (step.clone(), c.clone(), Arc::clone(image), id.to_owned());
-    if step.predates_level_5 {
-        trellis_model::linux_capabilities::keep_added(&mut c);
-    }
+    let (step, c, image, id) = (step.clone(), c.clone(), Arc::clone(image), id.to_owned());
     // Reads env files and the image's user database, and makes files.
     let made = tokio::task::spawn_blocking(move || {
         let resolved = env::resolve(&step.pod, &c, &refs, &facts, &volumes::places(&step));
@@ -174,7 +170,6 @@ fn build(
     let image_user = image.config.config().as_ref().and_then(|c| c.user().clone()).unwrap_or_default();
     let db = user::UserDb::read(&lower);
     let mut user = user::resolve(&db, &image_user, &step.pod, c).map_err(|e| e.to_string())?;
-    user.groups.extend(user.namesake_group.filter(|gid| step.has_level_4_behavior() && !user.groups.contains(gid)));
     for warning in std::mem::take(&mut user.warnings) {
         step.warn_not_portable(Some(&c.name), warning);
     }
@@ -187,8 +182,7 @@ fn build(
     let own = step.dir.containers().join(id);
     let mut all = files(step, c, &own).map_err(|e| format!("{}: {e}", own.display()))?;
     step.ctx.kubelet.refresh(step.uid());
-    let volumes =
-        mounts::of(&step.pod, c, &volumes::places(step), &env, volumes::behavior(step)).map_err(|e| e.to_string())?;
+    let volumes = mounts::of(&step.pod, c, &volumes::places(step), &env).map_err(|e| e.to_string())?;
     for warning in volumes.warnings {
         step.warn_not_portable(Some(&c.name), warning);
     }
@@ -217,11 +211,6 @@ fn build(
     if !missing.is_empty() {
         let text = format!("The container runs without capabilities that this node lacks: {}", missing.join(", "));
         step.note(true, "CapabilityUnavailable", text, Some(&c.name));
-    }
-    if has_best_effort_propagation(&step.pod)
-        && let Some(why) = propagation::downgrade_if_impossible(&mut spec, &volumes.sub_paths)
-    {
-        step.note(true, "FieldsIgnored", format!("Using HostToContainer propagation: {why}"), Some(&c.name));
     }
     if userns::is_requested(&step.pod) && userns::is_active(&step.ctx.shim_dir(step.uid())) {
         userns::apply(&mut spec, c).map_err(|e| e.to_string())?;
@@ -264,13 +253,12 @@ fn files(step: &Step, c: &Container, own: &Path) -> std::io::Result<Vec<Mount>> 
     fs::write(&message, "")?;
     fs::set_permissions(&message, fs::Permissions::from_mode(0o666))?;
     let etc = step.dir.etc();
-    let is_legacy = step.has_level_4_behavior();
     let pod_ips = step.pod_ips();
-    if !is_legacy && !pod_ips.is_empty() {
+    if !pod_ips.is_empty() {
         etc::write_hosts(&etc, &step.pod, &pod_ips)?;
     }
     // hosts is the kubelet's mount, and always writable. The others are containerd's, and follow the root.
-    let read_only = !is_legacy && c.security_context.as_ref().and_then(|s| s.read_only_root_filesystem) == Some(true);
+    let read_only = c.security_context.as_ref().and_then(|s| s.read_only_root_filesystem) == Some(true);
     let mut out: Vec<Mount> = [("hosts", false), ("resolv.conf", read_only), ("hostname", read_only)]
         .iter()
         .map(|(name, read_only)| defaults::bind(&etc.join(name).to_string_lossy(), &format!("/etc/{name}"), *read_only))

@@ -45,8 +45,10 @@ pub async fn mount_all(step: &Step, mut retry: watch::Receiver<()>) -> Result<()
 /// layer after [`Image::lend`]. Blocks.
 pub(super) fn add_declared(step: &Step, c: &Container, image: &Image, upper: &Path, spec: &mut Spec) -> Declared {
     let mut paths = image.config.config().as_ref().and_then(|config| config.volumes().clone()).unwrap_or_default();
-    let own = upper.parent().filter(|_| !paths.is_empty() && !step.has_level_4_behavior());
-    let Some(dir) = own else {
+    if paths.is_empty() {
+        return Declared::default();
+    }
+    let Some(dir) = upper.parent() else {
         return Declared {
             in_root: paths.iter().map(|path| Path::new("/").join(path)).collect(),
             ..Declared::default()

@@ -59,10 +59,6 @@ pub struct Step {
     pub shim: Shim,
     /// Its addresses, once attached.
     pub addresses: Vec<String>,
-    /// An agent of an earlier release started the Pod.
-    pub(crate) is_legacy: bool,
-    /// An agent of 0.4.0 or earlier started the Pod.
-    pub(crate) predates_level_5: bool,
     /// An agent of 0.5.0 or earlier started the Pod, and ignored `hostUsers`.
     pub(crate) predates_level_6: bool,
     /// The [`late_volumes`] that are ready.
@@ -105,11 +101,6 @@ impl Step {
         let message = "a backup, export, import or move is using one of the Pod's volumes".to_owned();
         self.note(true, "VolumeBusy", message, None);
         admitted.await
-    }
-
-    /// Whether the Pod's containers are set up as 0.4.0 did, where a change could stop them.
-    pub(crate) fn has_level_4_behavior(&self) -> bool {
-        self.predates_level_5 || trellis_model::capabilities::has_level_4_behavior(&self.pod)
     }
 
     /// Warns about something that works here, and that a kubelet refuses or does differently. What a manifest shows

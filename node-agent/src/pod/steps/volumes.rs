@@ -11,7 +11,7 @@ use crate::{
         resources,
     },
     volume::{
-        self, Behavior, Places, VolumeError, atomic,
+        self, Places, VolumeError, atomic,
         local::{self, Access},
         mounts, payload,
         persistent::{MountError, Resolver},
@@ -235,10 +235,6 @@ fn container_resources(pod: &Pod) -> impl Iterator<Item = &Option<ResourceRequir
     containers.map(|container| &container.resources).chain(pod.spec.iter().map(|spec| &spec.resources))
 }
 
-pub(super) fn behavior(step: &Step) -> Behavior {
-    if step.has_level_4_behavior() { Behavior::Level4 } else { Behavior::Kubelet }
-}
-
 /// Where this Pod's volumes lie.
 pub fn places(step: &Step) -> Places {
     let memory = volume::memory_dir(&step.ctx.run_dir, step.uid());
@@ -264,12 +260,10 @@ impl<'a> Writer<'a> {
     /// Writes what a volume shows of objects; answers whether it is of that kind.
     fn payload(&self, v: &Volume) -> Result<bool, VolumeError> {
         let Some(mut content) = payload::of(v, &self.step.pod, self.refs, &self.facts)? else { return Ok(false) };
-        if !self.step.is_legacy {
-            payload::restrict_tokens(&mut content, v, &self.step.pod);
-        }
+        payload::restrict_tokens(&mut content, v, &self.step.pod);
         let path = self.places.of(v);
         let failed = |source| VolumeError::Io { volume: v.name.clone(), path: path.clone(), source };
-        let access = Access::of(v, &self.step.pod, behavior(self.step));
+        let access = Access::of(v, &self.step.pod);
         let create = if path.starts_with(&self.places.memory) { local::secret_directory } else { local::directory };
         create(&path, access).map_err(failed)?;
         atomic::write(&path, &content, access.group, &mounts::nested_in(&self.step.pod, &v.name)).map_err(failed)?;
@@ -286,7 +280,7 @@ fn make_all(step: &Step, refs: &Refs) -> Result<(), VolumeError> {
         _ if writer.payload(v)? => Ok(()),
         Volume { empty_dir: Some(source), .. } => {
             let source = local::capped(source, memory_bytes);
-            local::empty_dir(&writer.places.of(v), &v.name, &source, Access::of(v, &step.pod, behavior(step)))
+            local::empty_dir(&writer.places.of(v), &v.name, &source, Access::of(v, &step.pod))
         }
         // Without a type it is created only for a container's start: an init container may put a file there.
         Volume { host_path: Some(source), .. } if source.type_.as_deref().is_none_or(str::is_empty) => Ok(()),

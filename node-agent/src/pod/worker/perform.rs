@@ -110,8 +110,6 @@ impl Worker {
             dir: self.dir.clone(),
             shim: self.shim.clone(),
             addresses: self.machine.addresses.clone(),
-            is_legacy: self.machine.is_legacy,
-            predates_level_5: self.machine.predates_level_5,
             predates_level_6: self.machine.predates_level_6,
             late_volumes: self.late_volumes.clone(),
             tx: self.tx.clone(),
@@ -174,10 +172,7 @@ impl Worker {
                     Err(refusal) => return *refusal,
                 }
             }
-            // A Pod that an earlier release started has run without devices.
-            if !(has_run && s.predates_level_5)
-                && let Err(error) = devices::allocate(&s.ctx, &s.pod, handler == Handler::Nvidia).await
-            {
+            if let Err(error) = devices::allocate(&s.ctx, &s.pod, handler == Handler::Nvidia).await {
                 return Event::SandboxFailed { message: error.to_string() };
             }
             let record = recorder(&s, Operation::RunSandbox);

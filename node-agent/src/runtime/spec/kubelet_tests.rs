@@ -57,7 +57,7 @@ fn users_and_groups_are_resolved_as_in_containerd() {
     };
     assert_eq!(resolve("7", json!({})).unwrap().uid, 7);
     let named = resolve("db", json!({"runAsGroup": 5, "runAsNonRoot": true})).unwrap();
-    assert_eq!((named.groups, named.namesake_group), (vec![71], Some(70)));
+    assert_eq!(named.groups, [71]);
     assert!(named.warnings.concat().ends_with("set runAsUser: 70"));
     assert!(resolve("70:71", json!({})).unwrap().warnings.concat().contains("use group 70"));
     assert_eq!(resolve("db", json!({"runAsUser": 70, "runAsNonRoot": true})).unwrap().warnings, [""; 0]);

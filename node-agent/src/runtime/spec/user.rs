@@ -42,8 +42,6 @@ pub struct Resolved {
     pub groups: Vec<u32>,
     /// Home directory, `/` if unknown.
     pub home: String,
-    /// The group that has the user's name and lists the user, which containerd does not count.
-    pub namesake_group: Option<u32>,
     /// Where a kubelet would decide otherwise.
     pub warnings: Vec<String>,
 }
@@ -142,13 +140,12 @@ pub fn resolve(db: &UserDb, image_user: &str, pod: &Pod, c: &Container) -> Resul
         ));
     }
     let strict = pod_context.supplemental_groups_policy.as_deref() == Some("Strict");
-    let (mut groups, mut namesake_group) = (Vec::new(), None);
+    let mut groups = Vec::new();
     if let Some(name) = account.as_ref().map(|a| a.name).filter(|_| !strict) {
         let member = |members: &str| members.split(',').any(|m| m.trim() == name);
         for (group, gid, _) in db.groups().filter(|(_, _, members)| member(members)) {
-            if group == name {
-                namesake_group = Some(gid);
-            } else {
+            // containerd does not count the group that has the user's name.
+            if group != name {
                 groups.push(gid);
             }
         }
@@ -159,7 +156,7 @@ pub fn resolve(db: &UserDb, image_user: &str, pod: &Pod, c: &Container) -> Resul
     groups.dedup();
     let home = account.map_or("/", |a| a.home);
     let home = if home.is_empty() { "/" } else { home }.to_owned();
-    Ok(Resolved { uid, gid, groups, home, namesake_group, warnings })
+    Ok(Resolved { uid, gid, groups, home, warnings })
 }
 
 fn find(layers: &[PathBuf], name: &str) -> String {
