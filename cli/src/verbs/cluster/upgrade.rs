@@ -2,6 +2,7 @@
 
 mod drivers;
 mod fleet;
+mod old_workloads;
 mod plan;
 #[cfg(test)]
 mod plan_tests;

@@ -13,6 +13,7 @@ use trellis_proto::api::{NodeVersions, RemoveImageRequest, TransferLeaderRequest
 use trellis_proto::patience::stretched;
 use trellis_proto::version;
 
+use super::old_workloads;
 use super::plan::{Goal, Machine, Role, Version, plan};
 use super::pod::{self, Task};
 use super::release::Release;
@@ -45,7 +46,7 @@ pub struct Args {
     /// Leave out this worker, for example because it is down (repeatable)
     #[arg(long, value_name = "NODE")]
     skip: Vec<String>,
-    /// Only check the tarballs and the cluster, and print the order
+    /// Only check the tarballs and the cluster, and print the order and the workloads that would change
     #[arg(long)]
     dry_run: bool,
 }
@@ -66,6 +67,7 @@ pub(super) async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         let rows: Vec<Vec<String>> = left.iter().map(|machine| row(machine, target)).collect();
         output::print(&table::render(["NODE", "ROLE", "FROM", "TO"], &rows))?;
         let target_level = version::feature_level(&target.to_string());
+        old_workloads::warn(&session, level, target_level).await?;
         drivers::warn(&session, level, target_level).await?;
         if args.dry_run {
             return Ok(());
