@@ -14,6 +14,10 @@ pub const ROLLBACK_LEVEL: u32 = 9;
 /// The feature level of the oldest release that a cluster can be rolled back to.
 pub const OLDEST_ROLLBACK_LEVEL: u32 = 3;
 
+/// The lowest feature level at which a member serves. Data of a lower level is raised to it first, and nodes of an
+/// earlier release get no work.
+pub const OLDEST_SERVED_LEVEL: u32 = 9;
+
 /// An empty file in a member's data directory, which makes it hold the feature level when it starts.
 pub const HOLD_REQUEST_FILE: &str = "upgrade-hold";
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use trellis_apiserver::ops::{Ops, now_millis};
 use trellis_management::upgrade;
-use trellis_proto::version::{HOLD_REQUEST_FILE, OLDEST_ROLLBACK_LEVEL, ROLLBACK_LEVEL};
+use trellis_proto::version::{HOLD_REQUEST_FILE, ROLLBACK_LEVEL};
 use trellis_store::raft::{Consensus, Hold};
-use trellis_store::{Command, Store};
+use trellis_store::{Command, Op, Store};
 
-use super::identity;
+use super::{identity, old_data};
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -22,6 +22,8 @@ pub(super) fn requested(data_dir: PathBuf, consensus: Consensus, ops: Ops) -> Op
     let is_requested = !request.is_err_and(|error| error.kind() == ErrorKind::NotFound);
     consensus.set_hold_pending(is_requested);
     is_requested.then_some(async move {
+        // The raise to that level would remove an earlier hold.
+        old_data::reached(ops.store()).await;
         while let Err(error) = record(&data_dir, &ops).await {
             tracing::warn!(%error, "cannot record the requested upgrade hold; will retry");
             tokio::time::sleep(RETRY_PAUSE).await;
@@ -32,10 +34,10 @@ pub(super) fn requested(data_dir: PathBuf, consensus: Consensus, ops: Ops) -> Op
 
 /// Keeps a restore from finalizing this member's upgrade: `restored` may be older than the hold.
 pub(super) fn carry_over(data_dir: &Path, restored: &Store) -> anyhow::Result<()> {
-    let level = restored.feature_level();
-    let can_roll_back = |recorded| (OLDEST_ROLLBACK_LEVEL..=ROLLBACK_LEVEL).contains(&recorded) && level <= recorded;
-    if identity::recorded_level(data_dir).is_some_and(can_roll_back) {
-        let outcomes = restored.apply_commands(vec![(0, Command::new(now_millis(), vec![Hold::set(level)]))]);
+    if identity::recorded_level(data_dir) == Some(ROLLBACK_LEVEL) && restored.feature_level() <= ROLLBACK_LEVEL {
+        // A hold has an effect only at its own level.
+        let ops = vec![Op::SetFeatureLevel(ROLLBACK_LEVEL), Hold::set(ROLLBACK_LEVEL)];
+        let outcomes = restored.apply_commands(vec![(0, Command::new(now_millis(), ops))]);
         anyhow::ensure!(Hold::read(restored).is_active(), "cannot hold the feature level: {outcomes:?}");
     }
     Ok(())

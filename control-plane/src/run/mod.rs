@@ -15,6 +15,7 @@ mod http_server;
 mod identity;
 mod keys;
 mod monitor;
+mod old_data;
 mod peers;
 mod rebuild;
 mod servers;
@@ -105,7 +106,10 @@ pub enum RunError {
     /// A thread.
     #[error("cannot start a thread: {0}; raise this process's limit of tasks")]
     Thread(#[source] std::io::Error),
-    /// Told to stop before it ran.
+    /// Raft stopped before the member served, with its reason.
+    #[error("Raft stopped unexpectedly: {}", .0.as_deref().unwrap_or("see the log"))]
+    RaftStopped(Option<String>),
+    /// Told to stop, or due for a restart, before it ran.
     #[error("stopped before it was ready")]
     Stopped,
 }
@@ -175,6 +179,12 @@ pub async fn start(mut settings: Settings, stop: CancellationToken) -> Result<Ru
         tracing::warn!(%error, "creating the cluster");
     }
     negotiate_feature_level(&settings, identity, &consensus, &servers, &mut tasks).await;
+    if let Err(error) = Box::pin(old_data::until_raised(&settings, &consensus, &ops, &stop)).await {
+        servers.cancel();
+        tasks.shutdown().await;
+        consensus.shutdown().await;
+        return Err(error);
+    }
     let api_at = port(&me.api_address)?;
     let heartbeats = heartbeats::Heartbeats::start(&settings, &consensus, &ops, &servers).await?;
     heartbeats.observe_nodes(&settings, &consensus, &registry, &gossip);

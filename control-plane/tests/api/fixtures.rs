@@ -3,6 +3,8 @@
 mod level_2;
 mod level_3;
 mod level_4;
+mod site;
+mod whole_member;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -24,7 +24,6 @@ use crate::volumes::restore::Obsolete;
 
 /// Longer chains of owners, and cycles, count as being deleted.
 const MAX_OWNERS: usize = 32;
-const TRASH_FEATURE_LEVEL: u32 = 5;
 
 /// What a restore keeps of the state that it replaces on a member.
 #[derive(Debug, Default)]
@@ -46,7 +45,7 @@ impl Replaced {
 
     pub fn carry_over(&self, restored: &Store) -> anyhow::Result<()> {
         let Some(ttl) = self.trash_ttl.as_deref() else { return Ok(()) };
-        if Self::of(restored).trash_ttl == self.trash_ttl || restored.feature_level() < TRASH_FEATURE_LEVEL {
+        if Self::of(restored).trash_ttl == self.trash_ttl {
             return Ok(());
         }
         let ops = settings::update([(VOLUME_TRASH_TTL.name, Some(ttl))])?;
@@ -202,8 +201,7 @@ mod tests {
     #[test]
     fn the_trash_ttl_of_the_replaced_state_stays() {
         let (backup, name) = (Store::default(), VOLUME_TRASH_TTL.name);
-        let mut ops = settings::update([(name, Some("0s"))]).unwrap();
-        ops.push(Op::SetFeatureLevel(TRASH_FEATURE_LEVEL));
+        let ops = settings::update([(name, Some("0s"))]).unwrap();
         backup.apply_commands(vec![(0, Command::new(1, ops))]);
         Replaced::default().carry_over(&backup).unwrap();
         assert_eq!(settings::read(&backup).text(name), Some("0s"), "on a new machine");

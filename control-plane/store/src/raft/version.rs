@@ -4,6 +4,9 @@
 //! supports level 1. The leader raises the store's level to the lowest level of all members, learners included, and
 //! only from a round in which all of them answered. Raising the level and changing the membership exclude each other,
 //! so no member is added between the check and the write. A [`Hold`] suspends all this.
+//!
+//! Below [`OLDEST_SERVED_LEVEL`] members serve no API, so nobody could remove a dead member or a hold. The leader therefore
+//! raises the level that far in spite of both, unless a member answers that it supports less.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,6 +18,7 @@ use tonic::Code;
 use trellis_proto::patience::stretched;
 use trellis_proto::peer::raft_client::RaftClient;
 use trellis_proto::peer::{VersionReply, VersionRequest};
+use trellis_proto::version::OLDEST_SERVED_LEVEL;
 
 use super::consensus::{Consensus, Inner};
 use super::hold::Hold;
@@ -30,8 +34,6 @@ const ROUND_TRIPS_PER_PROBE: u32 = 3;
 const POLL_UNSETTLED: Duration = Duration::from_millis(500);
 /// Between two rounds otherwise; they only keep `cluster status` current.
 const POLL_SETTLED: Duration = Duration::from_secs(10);
-/// The highest level that a release without holds supports.
-const LAST_LEVEL_WITHOUT_HOLDS: u32 = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct Advertised {
@@ -39,8 +41,6 @@ pub(super) struct Advertised {
     levels: Mutex<BTreeMap<u64, u32>>,
     /// This member was started with a hold that is not in the store yet.
     hold_pending: AtomicBool,
-    /// The last round found a hold. The Raft thread cannot read the store itself.
-    held: AtomicBool,
 }
 
 impl Advertised {
@@ -63,12 +63,27 @@ fn common_level(levels: &[Option<u32>]) -> Option<u32> {
     levels.iter().copied().min().flatten()
 }
 
-/// The level that this member advertises: the cluster's, if the leader might not know about a hold.
+/// The level to raise the cluster to, from the members' answers in one round.
+fn next_level(cluster: u32, answers: &[Option<u32>], is_held: bool) -> Option<u32> {
+    if !is_held
+        && let Some(common) = common_level(answers)
+        && common > cluster
+        && common >= OLDEST_SERVED_LEVEL
+    {
+        return Some(common);
+    }
+    let has_older_member = answers.iter().flatten().any(|level| *level < OLDEST_SERVED_LEVEL);
+    (cluster < OLDEST_SERVED_LEVEL && !has_older_member).then_some(OLDEST_SERVED_LEVEL)
+}
+
+/// The level that this member advertises: no more than the cluster needs, while the leader cannot know about its hold.
 pub(super) fn offered(inner: &Inner) -> u32 {
-    let (cluster, supported) = (*inner.store.watch_feature_level().borrow(), inner.tuning.feature_level);
-    let leader_may_ignore = cluster < LAST_LEVEL_WITHOUT_HOLDS && inner.advertised.held.load(Ordering::SeqCst);
-    let is_pending = inner.advertised.hold_pending.load(Ordering::SeqCst);
-    if is_pending || leader_may_ignore { cluster.min(supported) } else { supported }
+    let supported = inner.tuning.feature_level;
+    if !inner.advertised.hold_pending.load(Ordering::SeqCst) {
+        return supported;
+    }
+    let cluster = *inner.store.watch_feature_level().borrow();
+    cluster.max(OLDEST_SERVED_LEVEL).min(supported)
 }
 
 /// Asks a member for its level; `None` if it does not answer.
@@ -107,6 +122,7 @@ async fn call_version(inner: &Inner, member: &Member) -> Option<VersionReply> {
             None
         }
         Ok(reply) => Some(reply.into_inner()),
+        // A running member of release 0.1 must count as one that supports less, not as a dead one.
         Err(status) if status.code() == Code::Unimplemented => Some(VersionReply::default()),
         Err(status) => {
             tracing::debug!(%member, error = status.message(), "cannot get a member's feature level");
@@ -134,9 +150,8 @@ impl Consensus {
         if id == self.inner.id { Some(self.inner.tuning.feature_level) } else { self.inner.advertised.get(id) }
     }
 
-    /// While set, the level does not rise, whoever leads.
+    /// While set, the level does not rise above [`OLDEST_SERVED_LEVEL`], whoever leads.
     pub fn set_hold_pending(&self, is_pending: bool) {
-        self.inner.advertised.held.store(Hold::read(self.store()).is_active(), Ordering::SeqCst);
         self.inner.advertised.hold_pending.store(is_pending, Ordering::SeqCst);
     }
 
@@ -168,7 +183,6 @@ impl Consensus {
     /// One round. Returns whether all members answered with the cluster's level.
     async fn negotiate_once(&self) -> bool {
         let inner = &self.inner;
-        inner.advertised.held.store(self.is_held(), Ordering::SeqCst);
         let members = members(inner);
         let levels = join_all(members.iter().map(|member| probe(inner, member))).await;
         inner.advertised.retain(&members);
@@ -177,20 +191,17 @@ impl Consensus {
                 inner.advertised.set(member.id, *level);
             }
         }
-        let Some(level) = common_level(&levels) else { return false };
-        if level > inner.store.feature_level() && inner.must_lead().is_ok() {
-            self.raise(&members, level).await;
+        if inner.must_lead().is_ok() {
+            self.raise(&members, &levels).await;
         }
         let cluster = inner.store.feature_level();
         levels.iter().all(|level| *level == Some(cluster))
     }
 
-    async fn raise(&self, probed: &[Member], level: u32) {
+    async fn raise(&self, probed: &[Member], answers: &[Option<u32>]) {
         let inner = &self.inner;
         let hold = Hold::read(self.store());
-        if self.is_held() {
-            return;
-        }
+        let Some(level) = next_level(inner.store.feature_level(), answers, self.is_held()) else { return };
         let _membership_is_stable = inner.changing.lock().await;
         // The fence refuses the write if another leader could have changed the membership after this check.
         let leadership = inner.leadership.borrow().clone();
@@ -208,7 +219,30 @@ impl Consensus {
 
 #[cfg(test)]
 mod tests {
-    use super::common_level;
+    use super::{common_level, next_level};
+
+    #[test]
+    fn only_an_older_member_keeps_a_cluster_below_the_oldest_served_level() {
+        for (cluster, answers, is_held, expected) in [
+            (1, [Some(10), Some(10), Some(10)], false, Some(10)),
+            (5, [Some(10), Some(10), None], false, Some(9)),
+            (5, [Some(10), Some(10), Some(10)], true, Some(9)),
+            (5, [Some(10), Some(9), None], true, Some(9)),
+            (5, [Some(10), Some(10), Some(8)], false, None),
+            (5, [Some(10), None, Some(5)], true, None),
+            (9, [Some(10), Some(10), Some(10)], false, Some(10)),
+            (9, [Some(10), Some(10), Some(10)], true, None),
+            (9, [Some(10), Some(10), None], false, None),
+            (9, [Some(10), Some(10), Some(9)], false, None),
+            (10, [Some(10), Some(10), Some(10)], false, None),
+        ] {
+            assert_eq!(
+                next_level(cluster, &answers, is_held),
+                expected,
+                "level {cluster}, {answers:?}, held {is_held}"
+            );
+        }
+    }
 
     #[test]
     fn the_common_level_is_the_lowest_and_needs_every_answer() {

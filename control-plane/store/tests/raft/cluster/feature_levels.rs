@@ -1,5 +1,6 @@
 //! Feature levels in a cluster whose members advertise different ones.
 
+use trellis_proto::version::OLDEST_SERVED_LEVEL;
 use trellis_store::raft::{Hold, Member, MemberError, Tuning};
 use trellis_store::{Command, FEATURE_LEVEL, FIRST_FEATURE_LEVEL, Op};
 
@@ -13,6 +14,14 @@ async fn start_at(cluster: &mut Cluster, id: u64, level: u32) {
     cluster.start(id).await;
     let consensus = cluster.node(id).clone();
     tokio::spawn(async move { consensus.negotiate_feature_level().await });
+}
+
+async fn of_the_previous_release() -> Cluster {
+    let cluster = Cluster::new(3, Tuning { feature_level: OLDEST_SERVED_LEVEL, ..calm() }).await;
+    let leader = cluster.leader(&[1, 2, 3]).await;
+    cluster.node(leader).propose(Command::new(1, vec![Op::SetFeatureLevel(OLDEST_SERVED_LEVEL)])).await.unwrap();
+    until_level(&cluster, &[1, 2, 3], OLDEST_SERVED_LEVEL).await;
+    cluster
 }
 
 async fn until_level(cluster: &Cluster, ids: &[u64], level: u32) {
@@ -31,18 +40,18 @@ async fn level_after_two_rounds(cluster: &Cluster, among: &[u64], id: u64) -> u3
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_hold_keeps_the_level_until_it_is_cleared() {
-    let mut cluster = Cluster::new(3, Tuning { feature_level: FIRST_FEATURE_LEVEL, ..calm() }).await;
+    let mut cluster = of_the_previous_release().await;
     let all = [1, 2, 3];
     let leader = cluster.node(cluster.leader(&all).await).clone();
     let outdated = Hold::read(leader.store());
-    leader.propose(Command::new(1, vec![Hold::set(FIRST_FEATURE_LEVEL)])).await.unwrap();
+    leader.propose(Command::new(1, vec![Hold::set(OLDEST_SERVED_LEVEL)])).await.unwrap();
     let overtaking = Command::new(1, vec![outdated.clear(), Op::SetFeatureLevel(FEATURE_LEVEL)]);
     assert!(leader.propose(overtaking).await.unwrap().done().is_none());
     drop(leader);
     for id in all {
         start_at(&mut cluster, id, FEATURE_LEVEL).await;
     }
-    assert_eq!(level_after_two_rounds(&cluster, &all, 3).await, FIRST_FEATURE_LEVEL);
+    assert_eq!(level_after_two_rounds(&cluster, &all, 3).await, OLDEST_SERVED_LEVEL);
 
     let leader = cluster.node(cluster.leader(&all).await);
     leader.read_barrier().await.unwrap();
@@ -52,20 +61,37 @@ async fn a_hold_keeps_the_level_until_it_is_cleared() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_level_rises_once_the_last_member_supports_it() {
+    let mut cluster = of_the_previous_release().await;
+    start_at(&mut cluster, 1, FEATURE_LEVEL).await;
+    start_at(&mut cluster, 2, FEATURE_LEVEL).await;
+    cluster.leader(&[1, 2, 3]).await;
+    within("the transfer", SOON, cluster.node(1).transfer_leader(1)).await.unwrap();
+    assert_eq!(level_after_two_rounds(&cluster, &[1, 2, 3], 3).await, OLDEST_SERVED_LEVEL);
+    let seen = [1, 2, 3].map(|id| cluster.node(1).member_feature_level(id));
+    assert_eq!(seen, [Some(FEATURE_LEVEL), Some(FEATURE_LEVEL), Some(OLDEST_SERVED_LEVEL)]);
+
+    // A member that is down may come back as the old release.
+    cluster.stop(3).await;
+    assert_eq!(level_after_two_rounds(&cluster, &[1, 2], 2).await, OLDEST_SERVED_LEVEL);
+    start_at(&mut cluster, 3, FEATURE_LEVEL).await;
+    until_level(&cluster, &[1, 2, 3], FEATURE_LEVEL).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn an_old_cluster_is_raised_once_no_old_member_answers() {
     let mut cluster = Cluster::new(3, Tuning { feature_level: FIRST_FEATURE_LEVEL, ..calm() }).await;
+    let leader = cluster.leader(&[1, 2, 3]).await;
+    cluster.node(leader).propose(Command::new(1, vec![Hold::set(FIRST_FEATURE_LEVEL)])).await.unwrap();
     start_at(&mut cluster, 1, FEATURE_LEVEL).await;
     start_at(&mut cluster, 2, FEATURE_LEVEL).await;
     cluster.leader(&[1, 2, 3]).await;
     within("the transfer", SOON, cluster.node(1).transfer_leader(1)).await.unwrap();
     assert_eq!(level_after_two_rounds(&cluster, &[1, 2, 3], 3).await, FIRST_FEATURE_LEVEL);
-    let seen = [1, 2, 3].map(|id| cluster.node(1).member_feature_level(id));
-    assert_eq!(seen, [Some(FEATURE_LEVEL), Some(FEATURE_LEVEL), Some(FIRST_FEATURE_LEVEL)]);
 
-    // A member that is down may come back as the old release.
     cluster.stop(3).await;
-    assert_eq!(level_after_two_rounds(&cluster, &[1, 2], 2).await, FIRST_FEATURE_LEVEL);
-    start_at(&mut cluster, 3, FEATURE_LEVEL).await;
-    until_level(&cluster, &[1, 2, 3], FEATURE_LEVEL).await;
+    until_level(&cluster, &[1, 2], OLDEST_SERVED_LEVEL).await;
+    assert!(!cluster.node(1).is_held());
+    assert_eq!(level_after_two_rounds(&cluster, &[1, 2], 2).await, OLDEST_SERVED_LEVEL);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
