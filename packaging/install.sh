@@ -2,6 +2,7 @@
 # install.sh [--prefix DIR] [--role ROLE] [--check | --force] [--hold | --no-hold | --rollback]
 #            [--confirm-within SECONDS | --confirm]
 # Installs Trellis from the unpacked release that contains this script, or updates an installation.
+# A node that runs a release before the previous one must be stopped first.
 # Pods keep running; the daemons that changed are restarted. It fails unless they run, and is safe to repeat.
 #   --prefix DIR   install into DIR/bin and DIR/lib/trellis (default: as before, else /usr/local)
 #   --role ROLE    control-plane or worker (repeatable; default: both): check only this role's ports, and print
@@ -150,17 +151,10 @@ installed_path() {
 member_level() { sed -n 's/.*"version": *\([0-9][0-9]*\).*/\1/p' "$member/member.json"; }
 
 # level_of TRELLIS: the highest feature level of that program's release, if known. Release 0.N has level N.
-level_of() {
-    case $(version_of "$1") in
-    # Three releases have this version. Key rotation came with level 3, and backups with level 2.
-    0.1.0)
-        if "$1" cluster rotate --help >/dev/null 2>&1; then echo 3
-        elif "$1" cluster backup --help >/dev/null 2>&1; then echo 2
-        else echo 1; fi
-        ;;
-    *) version_of "$1" | sed -n 's/^0\.\([0-9][0-9]*\)\..*/\1/p' ;;
-    esac
-}
+# Releases 0.2 and 0.3 call themselves 0.1.0, which is just as far from a neighbor.
+level_of() { version_of "$1" | sed -n 's/^0\.\([0-9][0-9]*\)\..*/\1/p'; }
+
+state_of() { systemctl is-active "$1" || true; }
 
 # check_member_level ACTION. It needs no installed program, so it also works if those are broken.
 check_member_level() {
@@ -169,6 +163,30 @@ check_member_level() {
     [ -n "$level" ] || fail "cannot $1: $member/member.json has no feature level"
     [ "$level" -le "$to_level" ] ||
         fail "cannot $1: this member is at feature level $level, and release $to_version only supports $to_level; restore a backup instead"
+}
+
+# A release runs beside the previous one only, and raises older data to that one's feature level for good.
+check_upgrade_path() {
+    [ -e "$node" ] && [ -n "$to_level" ] || return 0
+    from_level=$(level_of "$prefix/bin/trellis")
+    # A repeated installation changes nothing about that.
+    [ "$from_level" != "$to_level" ] || return 0
+    oldest=$((to_level - 1))
+    level=
+    [ ! -r "$member/member.json" ] || level=$(member_level)
+    if [ -n "$from_level" ] && [ "$from_level" -lt "$oldest" ]; then
+        problem="this node runs release $(version_of "$prefix/bin/trellis")"
+    elif [ -n "$level" ] && [ "$level" -lt "$oldest" ]; then
+        problem="this member is at feature level $level"
+    else
+        return 0
+    fi
+    for service in $services; do
+        case $(state_of "$service") in
+        inactive | failed) ;;
+        *) fail "cannot upgrade to $to_version while $problem; nothing was changed. Upgrade to 0.$oldest.0 and finalize, or take a backup and stop all nodes first with \`systemctl stop trellis.target\`" ;;
+        esac
+    done
 }
 
 check_roles() {
@@ -299,6 +317,7 @@ else
     [ -z "$hold" ] || [ -e "$node" ] || [ -e "$member/member.json" ] ||
         fail "--hold: this machine is not a node, so there is no upgrade to hold; nothing was changed"
     check_roles
+    check_upgrade_path
     # An upgrade may be what repairs a member with a damaged file.
     if [ -n "$to_level" ] && [ -r "$member/member.json" ] && [ -n "$(member_level)" ]; then check_member_level downgrade; fi
     echo "Looking at this machine:"
@@ -460,7 +479,6 @@ await_hold() {
     if [ -n "$hold" ]; then fail "$unrecorded"; else warn "$unrecorded"; fi
 }
 
-state_of() { systemctl is-active "$1" || true; }
 pid_of() { systemctl show --property MainPID --value "$1" 2>/dev/null || true; }
 
 stop_for_downgrade() {

@@ -23,7 +23,6 @@ PROGRAM = """echo "{version} ${{0##*/}} $*" >>"$ROOT/calls"
 case $* in
 "version --client") echo "Client Version: {version}" ;;
 "node check-rollback"*) exit "${{VERDICT:-0}}" ;;
-"cluster {missing_verb} --help") exit 2 ;;
 esac
 """
 # A service's file has its state. A daemon of the release $BROKEN exits: at once, or with $LATE after it was ready.
@@ -73,11 +72,11 @@ class InstallScript(unittest.TestCase):
             write_script(self.root / "tools" / tool, "")
         write_script(self.root / "tools/systemctl", SYSTEMCTL)
 
-    def release(self, version, missing_verb="none"):
+    def release(self, version):
         """Returns the release's install.sh."""
-        directory = self.root / f"{version}-{missing_verb}"
+        directory = self.root / version
         for program in PROGRAMS:
-            write_script(directory / "bin" / program, PROGRAM.format(version=version, missing_verb=missing_verb))
+            write_script(directory / "bin" / program, PROGRAM.format(version=version))
         shutil.copytree(PACKAGING / "systemd", directory / "systemd", dirs_exist_ok=True)
         for script in ["install.sh", "uninstall.sh"]:
             shutil.copy(PACKAGING / script, directory)
@@ -127,21 +126,42 @@ class InstallScript(unittest.TestCase):
         self.become_node(level)
         self.run_script(self.release(new))
 
-    def test_rolls_back_between_any_two_releases(self):
+    def stop_services(self):
+        for service in (self.root / "run").glob("trellis-*"):
+            service.write_text("inactive")
+
+    def test_an_older_node_is_upgraded_only_while_it_is_stopped(self):
+        for old, level in [("0.1.0", 3), ("0.8.0", 8), ("0.8.0", None), ("0.9.0", 8)]:
+            with self.subTest(old=old, level=level):
+                self.setUp()
+                self.run_script(self.release(old))
+                self.become_node(level)
+                for flags in [[], ["--force"], ["--check"]]:
+                    self.assert_refused("Upgrade to 0.9.0 and finalize", self.release("0.10.0"), *flags)
+                self.assert_installed(old)
+                self.assertFalse(self.take_hold_request())
+                self.stop_services()
+                self.run_script(self.release("0.10.0"))
+                self.assert_installed("0.10.0")
+                # The member may still be waiting for the others.
+                self.become_node(level)
+                self.run_script(self.release("0.10.0"))
+
+    def test_the_package_upgrades_an_older_node_only_while_it_is_stopped(self):
+        for old, level in [("0.8.0", 8), ("0.8.0", None), ("0.9.0", 8)]:
+            with self.subTest(old=old, level=level):
+                self.setUp()
+                preinst = "sh", shutil.copy(PACKAGING / "debian/trellis-node.preinst", self.root)
+                self.become_node(level)
+                self.assert_refused("Upgrade to 0.9.0 and finalize", *preinst, "upgrade", old, "0.10.0")
+                self.assertFalse(self.take_hold_request())
+                self.stop_services()
+                self.run_script(*preinst, "upgrade", old, "0.10.0")
+
+    def test_rolls_back_to_the_previous_release(self):
         for old, new, level, check in [
-            ("0.1.0", "0.4.0", 3, ["0.4.0 trellis node check-rollback"]),
-            ("0.1.0", "0.5.0", 3, ["0.5.0 trellis node check-rollback --to-level 3"]),
-            ("0.4.0", "0.5.0", 4, ["0.5.0 trellis node check-rollback"]),
-            ("0.5.0", "0.6.0", 5, ["0.6.0 trellis node check-rollback"]),
-            ("0.5.0", "0.7.0", 5, ["0.7.0 trellis node check-rollback --to-level 5"]),
-            ("0.6.0", "0.7.0", 6, ["0.7.0 trellis node check-rollback"]),
-            ("0.6.0", "0.8.0", 6, ["0.8.0 trellis node check-rollback --to-level 6"]),
-            ("0.7.0", "0.8.0", 7, ["0.8.0 trellis node check-rollback"]),
-            ("0.7.0", "0.9.0", 7, ["0.9.0 trellis node check-rollback --to-level 7"]),
-            ("0.8.0", "0.9.0", 8, ["0.9.0 trellis node check-rollback"]),
-            ("0.8.0", "0.10.0", 8, ["0.10.0 trellis node check-rollback --to-level 8"]),
             ("0.9.2", "0.10.0", 9, ["0.10.0 trellis node check-rollback"]),
-            ("0.5.0", "0.5.1", 5, []),
+            ("0.10.0", "0.10.1", 10, []),
         ]:
             with self.subTest(old=old, new=new):
                 self.setUp()
@@ -153,11 +173,6 @@ class InstallScript(unittest.TestCase):
                 self.run_script(INSTALLED, "--rollback")
                 self.assert_installed(old)
                 self.assertEqual((self.calls("check-rollback"), len(self.calls("restart"))), (check, 3))
-                self.assertEqual(len(self.calls("prepare-rollback")), int(level < 5))
-
-    def test_tells_the_early_releases_apart(self):
-        self.upgrade(self.release("0.1.0", missing_verb="rotate"), "0.5.0", level=3)
-        self.assert_refused("only supports 2", INSTALLED, "--rollback")
 
     def test_a_worker_needs_the_clusters_consent(self):
         self.upgrade(self.release("0.4.0"), "0.5.0")

@@ -14,7 +14,7 @@ use trellis_proto::patience::stretched;
 use trellis_proto::version;
 
 use super::old_workloads;
-use super::plan::{Goal, Machine, Role, Version, plan};
+use super::plan::{Goal, Machine, Role, Version, check_level, plan};
 use super::pod::{self, Task};
 use super::release::Release;
 use super::{Action, call, drivers};
@@ -61,6 +61,7 @@ pub(super) async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let goal = Goal { version: target, architectures, skipped: args.skip };
     // This adds missing members to the context, which is therefore opened again.
     let level = members::ask(&Session::open(global)).await?.feature_level;
+    check_level(level).map_err(CliError::local)?;
     let session = Session::open(global);
     let mut left = await_plan(&session, &goal).await?;
     if !left.is_empty() {

@@ -3,12 +3,16 @@
 use std::fmt;
 
 use trellis_proto::api::DaemonVersion;
+use trellis_proto::version::OLDEST_SERVED_LEVEL;
 
 /// A release's number, without the commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Version([u32; 3]);
 
 impl Version {
+    /// The oldest release that can be upgraded while it runs.
+    const OLDEST: Self = Self([0, OLDEST_SERVED_LEVEL, 0]);
+
     pub fn parse(text: &str) -> Option<Self> {
         let (release, _commit) = trellis_proto::version::split(text);
         let numbers: Option<Vec<u32>> = release.split('.').map(|number| number.parse().ok()).collect();
@@ -96,6 +100,10 @@ pub(super) enum Obstacle {
     Lagging(String),
     #[error("node {node} already runs {version}; to go back, run `install.sh --rollback` on it")]
     Newer { node: String, version: Version },
+    #[error("the cluster is at feature level {0}; {advice}", advice = advice_for_old_clusters())]
+    LevelTooLow(u32),
+    #[error("node {node} runs {version}; {advice}", advice = advice_for_old_clusters())]
+    TooOld { node: String, version: Version },
     #[error("member {0} has no node agent to run the upgrade; run `install.sh` on it first")]
     NoAgent(String),
     #[error("node {node} needs a tarball for {architecture}; name one for each architecture")]
@@ -111,6 +119,18 @@ impl Obstacle {
     }
 }
 
+fn advice_for_old_clusters() -> String {
+    format!(
+        "upgrade to {} with that release's trellis and finalize, or stop all nodes and run `install.sh` on each",
+        Version::OLDEST
+    )
+}
+
+/// Refuses a cluster whose data the new members would not serve beside the old ones.
+pub(super) fn check_level(level: u32) -> Result<(), Obstacle> {
+    if level < OLDEST_SERVED_LEVEL { Err(Obstacle::LevelTooLow(level)) } else { Ok(()) }
+}
+
 /// The machines that are left to upgrade, in order. The first may be upgraded now.
 pub(super) fn plan<'a>(machines: &'a [Machine], goal: &Goal) -> Result<Vec<&'a Machine>, Obstacle> {
     let is_worker = |name: &str| machines.iter().any(|machine| machine.name == name && machine.role == Role::Worker);
@@ -124,6 +144,9 @@ pub(super) fn plan<'a>(machines: &'a [Machine], goal: &Goal) -> Result<Vec<&'a M
         let node = machine.name.clone();
         if let Some(version) = machine.versions().flatten().find(|version| *version > goal.version) {
             return Err(Obstacle::Newer { node, version });
+        }
+        if let Some(version) = machine.versions().flatten().find(|version| *version < Version::OLDEST) {
+            return Err(Obstacle::TooOld { node, version });
         }
         match &machine.architecture {
             Some(architecture) if goal.architectures.contains(&architecture.as_str()) => {}

@@ -2,9 +2,9 @@
 
 use trellis_proto::api::DaemonVersion;
 
-use super::plan::{Goal, Machine, Obstacle, Role, Version, plan};
+use super::plan::{Goal, Machine, Obstacle, Role, Version, check_level, plan};
 
-const OLD: &str = "0.4.0+f25f2130";
+const OLD: &str = "0.9.0+2b83f341";
 const NEW: &str = "0.10.0+1a2b3c4d";
 
 fn machine(name: &str, role: Role, version: &str) -> Machine {
@@ -95,6 +95,18 @@ fn what_would_stop_a_later_node_stops_the_first() {
     }
     let by_hand = Machine { architecture: None, ..machine("b", Role::Leader, NEW) };
     assert_eq!(after(|all| all[1] = by_hand).unwrap(), "cda");
+}
+
+#[test]
+fn only_the_previous_release_is_upgraded_while_it_runs() {
+    let old = Version::parse("0.8.0").unwrap();
+    let mut machines = fleet();
+    machines[0].daemons[1].1.version = old.to_string();
+    let obstacle = order(&machines, &[]).unwrap_err();
+    assert!(!obstacle.is_temporary() && obstacle.to_string().contains("upgrade to 0.9.0"), "{obstacle}");
+    assert_eq!(obstacle, Obstacle::TooOld { node: "a".into(), version: old });
+    assert_eq!(order(&machines, &["a"]).unwrap(), "cdb");
+    assert_eq!([8, 9].map(check_level), [Err(Obstacle::LevelTooLow(8)), Ok(())]);
 }
 
 #[test]
