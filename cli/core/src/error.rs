@@ -195,6 +195,13 @@ pub fn server_text(s: &Status) -> String {
     if std::error::Error::source(s).is_some_and(|source| source.is::<LoginError>()) {
         return format!("error: {}", s.message());
     }
+    // With details, it is the API's refusal of a verb.
+    if s.code() == Code::Unimplemented && status::details(s).is_none() {
+        let detail = if s.message().is_empty() { String::new() } else { format!(" ({})", s.message()) };
+        return format!(
+            "error: this server is older than this trellis{detail}; upgrade the cluster, or use its trellis"
+        );
+    }
     if s.code() == Code::Unavailable && status::details(s).is_none() {
         // The client tried every member, and reports the last refusal without its details.
         return match s.message().find(DISK_FULL) {
@@ -242,6 +249,12 @@ mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
     use trellis_proto::api::Cause;
+
+    #[test]
+    fn an_unknown_method_means_an_older_server() {
+        let text = CliError::from(Status::unimplemented("")).to_string();
+        assert!(text.starts_with("error: this server is older than this trellis; upgrade"), "{text}");
+    }
 
     fn cause(field: &str, message: &str) -> Cause {
         Cause { field: field.into(), reason: String::new(), message: message.into() }

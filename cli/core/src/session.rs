@@ -1,6 +1,5 @@
 //! A connection to the cluster of a context, and the calls that verbs make.
 
-mod fallback;
 mod managed;
 mod writes;
 
@@ -10,7 +9,7 @@ use std::time::SystemTime;
 use futures::TryStreamExt;
 use serde_json::Value;
 use tokio::sync::OnceCell;
-use tonic::{Code, Status};
+use tonic::Status;
 use trellis_client::{Api, Deleted, Detail, List, Typed};
 use trellis_proto::api::{self, GetRequest, TableRow, evictions_client::EvictionsClient};
 use trellis_proto::client::{Connection, ContextEndpoints, Contexts, Expiring};
@@ -85,16 +84,6 @@ fn decode_row(kind: Kind, TableRow { object, cells }: TableRow) -> Result<Row, S
     let object = serde_json::from_slice(&object.unwrap_or_default().json);
     let object = object.map_err(|e| Status::internal(format!("the reply's object is not JSON: {e}")))?;
     Ok(if cells.is_empty() { builtin::row(kind, object) } else { Row { object, cells } })
-}
-
-/// Whether the member predates the Discovery service.
-fn is_unimplemented(error: &CliError) -> bool {
-    matches!(error, CliError::Server(status) if status.code() == Code::Unimplemented)
-}
-
-/// Whether a warning from the server is about a field that the kind does not have.
-pub fn is_unknown_field(warning: &str) -> bool {
-    warning.starts_with("unknown field ")
 }
 
 /// The namespace of calls that name none. On the wire an empty one means all of them: `-n "$NS"` without NS must
@@ -184,12 +173,8 @@ impl Session {
     pub async fn schema(&self, group: &str, version: &str, kind: &str) -> Result<(String, Value), CliError> {
         let request = api::GetSchemaRequest { group: group.into(), version: version.into(), kind: kind.into() };
         let conn = self.conn()?;
-        let reply = match self.run(conn.call(|_| async { conn.discovery().get_schema(request.clone()).await })).await {
-            Err(error) if is_unimplemented(&error) => {
-                return Err(CliError::local("this control plane serves no schemas; upgrade it to use explain"));
-            }
-            other => other?.into_inner(),
-        };
+        let call = conn.call(|_| async { conn.discovery().get_schema(request.clone()).await });
+        let reply = self.run(call).await?.into_inner();
         let schemas = serde_json::from_slice(&reply.schemas);
         Ok((reply.name, schemas.map_err(|e| Status::internal(format!("the reply's schemas are not JSON: {e}")))?))
     }
@@ -259,10 +244,8 @@ impl Session {
     pub async fn get_row(&self, kind: Kind, namespace: &str, name: &str) -> Result<Row, CliError> {
         let request = GetRequest { key: Some(key(kind, Some(namespace), name)), consistency: self.consistency.into() };
         let conn = self.conn()?;
-        match self.run(conn.call(|_| async { conn.discovery().get_row(request.clone()).await })).await {
-            Err(error) if is_unimplemented(&error) => Ok(builtin::row(kind, self.get(kind, namespace, name).await?)),
-            row => Ok(decode_row(kind, row?.into_inner())?),
-        }
+        let row = self.run(conn.call(|_| async { conn.discovery().get_row(request.clone()).await })).await?;
+        Ok(decode_row(kind, row.into_inner())?)
     }
 
     /// All objects of the query, and the revision that they are a snapshot of.
@@ -286,13 +269,8 @@ impl Session {
             let rows = page.rows.into_iter().map(|row| decode_row(kind, row));
             Ok((rows.collect::<Result<_, _>>()?, page.revision, page.continue_token))
         };
-        match self.run(self.selecting(kind, query)?.pages(fetch)).await {
-            Err(error) if is_unimplemented(&error) => {
-                let (objects, revision) = self.list(kind, query).await?;
-                Ok((objects.into_iter().map(|object| builtin::row(kind, object)).collect(), revision))
-            }
-            list => list.map(|list| (list.items, list.revision)),
-        }
+        let list = self.run(self.selecting(kind, query)?.pages(fetch)).await?;
+        Ok((list.items, list.revision))
     }
 
     /// Shows `each` the changes after `revision` until it answers false.
@@ -350,14 +328,11 @@ impl Session {
         self.run(self.api(kind, namespace)?.remove(name, how)).await
     }
 
-    /// Deletes a Pod if its PodDisruptionBudget allows it. A server of release 0.1 has no budgets, and just deletes it.
+    /// Deletes a Pod if its PodDisruptionBudget allows it.
     pub async fn evict(&self, namespace: &str, name: &str, how: &Deletion) -> Result<(), CliError> {
         let request = how.request(key(Kind::POD, Some(namespace), name));
         let conn = self.conn()?;
-        match self.run(conn.call(|chan| async { EvictionsClient::new(chan).evict(request.clone()).await })).await {
-            Err(error) if is_unimplemented(&error) => self.remove(Kind::POD, namespace, name, how).await.map(drop),
-            evicted => evicted.map(drop),
-        }
+        self.run(conn.call(|chan| async { EvictionsClient::new(chan).evict(request.clone()).await })).await.map(drop)
     }
 
     /// The namespace for calls about `kind`: None where it has none.

@@ -137,7 +137,7 @@ impl<'a> Context<'a> {
             Ok(answer) => return Some(answer),
             Err(status) => match status.code() {
                 Code::PermissionDenied => Q::FORBIDDEN,
-                Code::Unimplemented => "that needs a newer release on the members and nodes",
+                Code::Unimplemented => "this server is older than this trellis",
                 Code::Unavailable | Code::DeadlineExceeded => "no answer in time",
                 _ => status.message(),
             },

@@ -244,11 +244,6 @@ impl DryRun {
     }
 }
 
-/// Says `remedy` instead if the member is too old to have the call.
-fn if_unimplemented(status: tonic::Status, remedy: &str) -> CliError {
-    if status.code() == tonic::Code::Unimplemented { CliError::local(remedy) } else { status.into() }
-}
-
 /// `/tmp` is often in memory.
 fn temporary_file() -> std::io::Result<std::fs::File> {
     let directory = std::env::var_os("TMPDIR").unwrap_or_else(|| "/var/tmp".into());

@@ -127,8 +127,7 @@ async fn sample(session: &Session, request: SampleRequest) -> Result<Vec<NodeSam
     }
     let conn = session.conn()?;
     let call = conn.call(|_| async { conn.metrics().sample(request.clone()).await });
-    let explain = |status| super::if_unimplemented(status, "this control plane does not serve metrics; upgrade it");
-    let samples = call.await.map_err(explain)?.into_inner().nodes;
+    let samples = call.await?.into_inner().nodes;
     let errors: Vec<String> = samples.iter().map(|node| node.error.clone()).filter(|error| !error.is_empty()).collect();
     if errors.len() == samples.len() {
         return Err(CliError::Local(format!("metrics not available: {}", errors.join("; "))));

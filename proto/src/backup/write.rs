@@ -89,16 +89,6 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// Ends a stream of `Recovery.Backup`, which has neither a list of volumes nor an end marker.
-    pub fn end_after_snapshot(&mut self) -> Result<(), Error> {
-        if self.stage != Stage::InSnapshot || self.cipher.header[7] != VERSION_WITHOUT_VOLUMES {
-            return Err(Error::Incomplete);
-        }
-        self.record(&[])?;
-        self.stage = Stage::Ended;
-        Ok(())
-    }
-
     /// Writes the checksum. Fails unless the stream has reached its end marker.
     pub fn finish(mut self) -> Result<Contents, Error> {
         let (Stage::Ended, Some(manifest)) = (self.stage, self.manifest) else { return Err(Error::Incomplete) };

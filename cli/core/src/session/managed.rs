@@ -1,19 +1,17 @@
 //! Writes that the server merges, validates and records under a field manager, as it does kubectl's.
 
 use serde_json::Value;
-use tonic::{Code, Status};
+use tonic::Status;
 use trellis_model::merge::rfc7386;
 use trellis_model::patch::{Manager, PatchError, json_patch, strategic_merge};
 use trellis_model::schema::Schema;
 use trellis_proto::api::{FieldValidation, ManagedWriteRequest, ObjectReply, WriteOperation};
 use trellis_proto::client::request_id;
 
-use super::{Session, Write, Written, fallback, identity, is_unimplemented, key, warn};
+use super::{Session, Write, Written, identity, key, warn};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::kinds::builtin::{self, Validate};
-
-const METHOD: &str = "/trellis.api.v1.ManagedWrites/Write";
 
 /// The format of a patch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -86,16 +84,13 @@ impl<'a> WriteOptions<'a> {
     }
 }
 
-/// One write, on whichever member.
-pub(super) struct Request<'a> {
-    pub kind: Kind,
-    pub namespace: &'a str,
-    pub name: &'a str,
-    pub operation: Operation,
-    pub body: &'a Value,
-    pub options: WriteOptions<'a>,
-    /// Kept in the fallback, because a newer member may have stored the write before its connection broke.
-    pub id: String,
+struct Request<'a> {
+    kind: Kind,
+    namespace: &'a str,
+    name: &'a str,
+    operation: Operation,
+    body: &'a Value,
+    options: WriteOptions<'a>,
 }
 
 impl Request<'_> {
@@ -122,7 +117,7 @@ impl Request<'_> {
             field_manager: self.options.manager.to_owned(),
             field_validation: validation.into(),
             force: self.operation == Operation::ServerSideApply { force: true },
-            request_id: self.id.clone(),
+            request_id: request_id(),
             dry_run: self.options.dry_run,
         }
     }
@@ -138,7 +133,7 @@ impl Session {
         options: WriteOptions<'_>,
     ) -> Result<Written, CliError> {
         let (namespace, name) = identity(object);
-        self.send(Request { kind, namespace, name, operation, body: object, options, id: request_id() }).await
+        self.send(Request { kind, namespace, name, operation, body: object, options }).await
     }
 
     /// Patches an object, and prints the warnings.
@@ -151,8 +146,7 @@ impl Session {
         options: WriteOptions<'_>,
     ) -> Result<Written, CliError> {
         let operation = Operation::Patch(patch_type);
-        let mut written =
-            self.send(Request { kind, namespace, name, operation, body: patch, options, id: request_id() }).await?;
+        let mut written = self.send(Request { kind, namespace, name, operation, body: patch, options }).await?;
         warn(&std::mem::take(&mut written.warnings));
         Ok(written)
     }
@@ -190,20 +184,12 @@ impl Session {
     async fn send(&self, request: Request<'_>) -> Result<Written, CliError> {
         let conn = self.conn()?;
         let message = request.encode();
-        match self.run(conn.call(|_| async { conn.managed_writes().write(message.clone()).await })).await {
-            Err(error) if lacks_the_method(&error) => Box::pin(fallback::send(self, &request)).await,
-            reply => decode(reply?.into_inner()),
-        }
+        let reply = self.run(conn.call(|_| async { conn.managed_writes().write(message.clone()).await })).await?;
+        decode(reply.into_inner())
     }
 }
 
-/// Up to 0.8.0, a member authorizes a method that it does not know by its path, and refuses it to most users.
-fn lacks_the_method(error: &CliError) -> bool {
-    let refuses_path = |status: &Status| status.code() == Code::PermissionDenied && status.message().contains(METHOD);
-    is_unimplemented(error) || matches!(error, CliError::Server(status) if refuses_path(status))
-}
-
-pub(super) fn decode(reply: ObjectReply) -> Result<Written, CliError> {
+fn decode(reply: ObjectReply) -> Result<Written, CliError> {
     let outcome = reply.outcome();
     let object = serde_json::from_slice(&reply.object.unwrap_or_default().json);
     let object = object.map_err(|e| Status::internal(format!("the reply's object is not JSON: {e}")))?;

@@ -31,12 +31,10 @@ impl Question for Certificates {
     type Answer = ControlPlane;
     const TOPIC: &'static str = "the certificates of the control plane";
 
-    /// Empty if the user may not ask, or if the member is of an earlier release.
+    /// Empty if the user may not ask.
     async fn fetch(&self, conn: &Connection) -> Result<ControlPlane, Status> {
         match ControlPlane::fetch(conn).await {
-            Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
-                Ok(ControlPlane::default())
-            }
+            Err(status) if status.code() == Code::PermissionDenied => Ok(ControlPlane::default()),
             listed => listed,
         }
     }
@@ -58,12 +56,9 @@ impl Question for DirectoryExists {
     }
 }
 
-/// Empty for a member that predates discovery.
 pub(super) async fn discover(conn: &Connection) -> Result<Vec<ApiResource>, Status> {
-    match conn.call(|_| async { conn.discovery().discover(DiscoverRequest {}).await }).await {
-        Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
-        reply => Ok(reply?.into_inner().resources),
-    }
+    let reply = conn.call(|_| async { conn.discovery().discover(DiscoverRequest {}).await }).await?;
+    Ok(reply.into_inner().resources)
 }
 
 /// A few objects of every kind in a Namespace that the user may list, custom kinds included.

@@ -54,7 +54,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let request =
         SignUserRequest { name: user.name, groups: user.groups, csr: key.pem, lifetime_seconds: args.duration };
     let call = conn.call(|channel| async { AccessClient::new(channel).sign_user(request.clone()).await });
-    let certificate = call.await.map_err(super::explain)?.into_inner().certificate;
+    let certificate = call.await?.into_inner().certificate;
     let (key, namespace) = (key.key_pem.to_string(), session.namespace.clone());
     let mut context = ClusterContext { certificate, key, namespace, ..own.clone() };
     api_address::prefer(&mut context.endpoints, api_address::advertised(&session).await);

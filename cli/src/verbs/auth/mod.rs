@@ -86,18 +86,13 @@ impl Subject {
             let request = Request::from_parts(metadata.clone(), Extensions::new(), review.clone());
             async move { AccessClient::new(channel).review(request).await }
         });
-        decode(call.await.map_err(explain)?.into_inner())
+        decode(call.await?.into_inner())
     }
 }
 
 /// The object in a reply of the Access service.
 pub(super) fn decode(reply: AccessReply) -> Result<Value, CliError> {
     serde_json::from_slice(&reply.json).map_err(|e| Status::internal(format!("the reply is not JSON: {e}")).into())
-}
-
-/// Names the remedy if the member has no Access service.
-pub(super) fn explain(status: Status) -> CliError {
-    super::if_unimplemented(status, "this member does not support RBAC; upgrade the control plane")
 }
 
 /// A list of strings as `[a b]`.

@@ -25,7 +25,7 @@ pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
     let reply = match call.await {
         Ok(reply) => reply.into_inner(),
         Err(status) if status.code() == Code::NotFound => return Err(unknown(name).into()),
-        Err(status) => return Err(super::explain(status)),
+        Err(status) => return Err(status.into()),
     };
     if reply.unrecorded {
         eprintln!(

@@ -11,7 +11,6 @@ use trellis_proto::client::{ClusterContext, Connection, Contexts};
 use trellis_proto::identity::Identity;
 use trellis_proto::pki;
 
-use super::backup::explain;
 use crate::error::{CliError, about};
 use crate::global::Global;
 use crate::output::{self, table};
@@ -99,7 +98,7 @@ impl Current {
         let conn = self.connect()?;
         let call =
             conn.call(|c| async { RecoveryClient::new(c).list_administrators(ListAdministratorsRequest {}).await });
-        Ok(call.await.map_err(explain)?.into_inner().administrators)
+        Ok(call.await?.into_inner().administrators)
     }
 
     /// This context with a new key, certified for `administrator`.
@@ -108,7 +107,7 @@ impl Current {
         let conn = self.connect()?;
         let request = IssueAdministratorRequest { csr: asked.pem.clone() };
         let call = conn.call(|c| async { RecoveryClient::new(c).issue_administrator(request.clone()).await });
-        let certificate = call.await.map_err(explain)?.into_inner().certificate;
+        let certificate = call.await?.into_inner().certificate;
         Ok(ClusterContext { certificate, key: asked.key_pem.to_string(), ..self.context.clone() })
     }
 
@@ -138,7 +137,7 @@ impl Current {
         }
         let conn = self.connect()?;
         let call = conn.call(|c| async { RecoveryClient::new(c).revoke_administrator(request.clone()).await });
-        call.await.map_err(explain)?;
+        call.await?;
         output::print(&format!("earlier certificates of administrator {administrator:?} revoked\n"))
     }
 }

@@ -3,11 +3,10 @@
 use std::io::ErrorKind;
 
 use tonic::{Code, Status};
+use trellis_proto::api::CreateBackupRequest;
 use trellis_proto::api::backup_part::Part;
 use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::api::backups_client::BackupsClient;
-use trellis_proto::api::recovery_client::RecoveryClient;
-use trellis_proto::api::{BackupHead, BackupRequest, CreateBackupRequest};
 use trellis_proto::backup::passphrase::visible;
 use trellis_proto::backup::{self, Contents, Cost, Writer};
 use trellis_proto::export::ExportReport;
@@ -85,14 +84,6 @@ impl Failure {
         let (Self::VolumesUnavailable(error) | Self::DiskFull(error) | Self::Other(error)) = self;
         error
     }
-}
-
-/// Explains the answer of a member that does not have the Recovery service.
-pub fn explain(status: Status) -> CliError {
-    if status.code() == Code::Unimplemented {
-        return CliError::Local("this member's release does not support the command; upgrade the control plane".into());
-    }
-    status.into()
 }
 
 /// Makes the backup.
@@ -187,13 +178,7 @@ async fn download(
     let mut writer = writer.map_err(failed)?;
     let conn = session.conn()?.for_bulk();
     let call = conn.call(|chan| async move { BackupsClient::new(chan).create(request).await }).await;
-    let mut parts = match call {
-        Err(status) if status.code() == Code::Unimplemented && !request.volumes => {
-            let request = BackupRequest { stale: request.stale };
-            return Ok(download_from_older_member(session, request, destination, out, writer).await?);
-        }
-        other => other.map_err(explain)?.into_inner(),
-    };
+    let mut parts = call.map_err(CliError::from)?.into_inner();
     let mut progress = None;
     let received = async {
         while let Some(message) = parts.message().await.map_err(explain_stream_error)? {
@@ -233,23 +218,4 @@ fn explain_stream_error(status: Status) -> Failure {
         _ => return Failure::Other(status.into()),
     };
     Failure::Other(CliError::Local(message))
-}
-
-async fn download_from_older_member(
-    session: &Session,
-    request: BackupRequest,
-    destination: &Destination,
-    out: &Output,
-    mut writer: Writer<&Output>,
-) -> Result<Contents, CliError> {
-    let failed = |error| destination.failed(error);
-    let conn = session.conn()?.for_bulk();
-    let call = conn.call(|chan| async move { RecoveryClient::new(chan).backup(request).await }).await;
-    let mut chunks = call.map_err(explain)?.into_inner();
-    let manifest = chunks.message().await?.unwrap_or_default().manifest;
-    out.append(&mut writer, Part::Head(BackupHead { manifest, expected_bytes: 0 })).map_err(failed)?;
-    while let Some(chunk) = chunks.message().await? {
-        output::at_the_readers_pace(|| writer.append(Part::Snapshot(chunk.data))).map_err(failed)?;
-    }
-    writer.end_after_snapshot().and_then(|()| writer.finish()).map_err(failed)
 }

@@ -6,7 +6,6 @@ use trellis_proto::api::backups_client::BackupsClient;
 use trellis_proto::api::{BackupRun, BackupStatus, GetBackupStatusRequest};
 use trellis_proto::export::ExportReport;
 
-use super::backup::explain;
 use super::left_out::{self, count};
 use crate::error::CliError;
 use crate::output;
@@ -26,7 +25,7 @@ pub struct Args {
 
 pub async fn run(session: Session, args: &Args) -> Result<(), CliError> {
     let get = |chan| async move { BackupsClient::new(chan).get_status(GetBackupStatusRequest {}).await };
-    let reply = session.conn()?.call(get).await.map_err(explain)?;
+    let reply = session.conn()?.call(get).await?;
     let last = ExportReport::from_metadata(reply.metadata());
     let status = reply.into_inner();
     let text = if args.output.is_some() {

@@ -12,7 +12,6 @@ use trellis_proto::api::{
 use trellis_proto::patience::stretched;
 use trellis_restic::{Catalog, Repository};
 
-use super::backup::explain;
 use super::backup_status::time;
 use super::left_out::{self, bullets, count};
 use super::location::{InvalidUrl, Location};
@@ -44,7 +43,7 @@ pub async fn list(session: Session, args: &Args) -> Result<(), CliError> {
     let call = |chan| async move { ScheduledBackupsClient::new(chan).list(ListBackupsRequest::default()).await };
     let reply = match &args.repository {
         Some(location) => list_repository(location)?,
-        None => session.conn()?.call_within(stretched(LIST_TIMEOUT), call).await.map_err(explain)?.into_inner(),
+        None => session.conn()?.call_within(stretched(LIST_TIMEOUT), call).await?.into_inner(),
     };
     if args.output.is_some() {
         output::print(&output::json_text(&to_json(&reply)))?;
@@ -118,7 +117,7 @@ fn to_json(reply: &ListBackupsReply) -> Value {
 pub async fn run_now(session: Session) -> Result<(), CliError> {
     let connection = session.conn()?;
     let trigger = |chan| async move { ScheduledBackupsClient::new(chan).trigger(TriggerBackupRequest {}).await };
-    let ticket = connection.call(trigger).await.map_err(explain)?.into_inner();
+    let ticket = connection.call(trigger).await?.into_inner();
     eprintln!("Waiting for the leader to write the backup. It continues if you interrupt this command.");
     let (run, copy) = loop {
         let poll = |chan| async move { ScheduledBackupsClient::new(chan).get_result(ticket).await };

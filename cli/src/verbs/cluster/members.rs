@@ -189,8 +189,7 @@ pub async fn status(global: &Global, args: &Status) -> Result<(), CliError> {
     let pause = super::check::failover_pause(health.nodes());
     let pause_line =
         pause.as_ref().map(|pause| format!("Failover:  paused for {}: {}\n", pause.nodes.join(", "), pause.reason));
-    // A member that predates feature levels reports 0.
-    let feature_level = r.feature_level.max(1);
+    let feature_level = r.feature_level;
     let (release, commit) = trellis_proto::version::split(&r.version);
     let member_value = |member: &Member| {
         let mut fields = value(member);

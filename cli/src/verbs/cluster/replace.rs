@@ -2,7 +2,6 @@
 
 use trellis_proto::api::{ReplaceMachineRequest, recovery_client::RecoveryClient};
 
-use super::backup::explain;
 use crate::error::CliError;
 use crate::output;
 use crate::session::Session;
@@ -11,7 +10,7 @@ use crate::session::Session;
 pub async fn run(session: Session, node: &str) -> Result<(), CliError> {
     let request = ReplaceMachineRequest { node: node.to_owned() };
     let call = session.conn()?.call(|chan| async { RecoveryClient::new(chan).replace_machine(request.clone()).await });
-    call.await.map_err(explain)?;
+    call.await?;
     output::print(&format!("node {node:?} can be replaced\n"))?;
     eprintln!(
         "Make sure that the old machine is off, then run `trellis cluster join --node-name {node}` on the new one. It \

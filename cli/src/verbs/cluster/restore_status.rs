@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
-use tonic::Code;
 use trellis_proto::api::restore_status::Phase;
 use trellis_proto::api::restore_volume::State;
 use trellis_proto::api::restores_client::RestoresClient;
@@ -32,7 +31,7 @@ pub struct Args {
 }
 
 pub async fn show(session: Session, args: &Args) -> Result<(), CliError> {
-    let status = get(&session).await?.ok_or_else(unsupported)?;
+    let status = get(&session).await?;
     let namespaces = unfinished::list(&session).await?;
     if args.output.is_some() {
         let mut json = to_json(&status);
@@ -48,7 +47,7 @@ pub async fn show(session: Session, args: &Args) -> Result<(), CliError> {
 }
 
 pub async fn cancel(session: Session, force: bool) -> Result<(), CliError> {
-    let before = get(&session).await?.ok_or_else(unsupported)?;
+    let before = get(&session).await?;
     let had_namespaces = unfinished::cancel(&session, force).await?;
     if !is_in_progress(&before) && before.pending_volumes.is_empty() {
         return if had_namespaces { Ok(()) } else { output::print("no restore is in progress\n") };
@@ -84,21 +83,18 @@ pub(super) async fn cancel_and_wait(
             return Err(CliError::Timeout("waiting for the nodes; see `trellis cluster restore-status`".to_owned()));
         }
         sleep(POLL_PERIOD).await;
-        status = get(session).await?.ok_or_else(unsupported)?;
+        status = get(session).await?;
     }
     Ok(status)
 }
 
-/// `None` from a control plane of an earlier release.
-pub async fn get(session: &Session) -> Result<Option<RestoreStatus>, CliError> {
-    match session.conn()?.call(|chan| async move { RestoresClient::new(chan).get(GetRestoreRequest {}).await }).await {
-        Err(status) if status.code() == Code::Unimplemented => Ok(None),
-        reply => Ok(Some(reply?.into_inner())),
-    }
+pub async fn get(session: &Session) -> Result<RestoreStatus, CliError> {
+    let call = |chan| async move { RestoresClient::new(chan).get(GetRestoreRequest {}).await };
+    Ok(session.conn()?.call(call).await?.into_inner())
 }
 
-pub(super) fn unsupported() -> CliError {
-    CliError::local("the control plane does not record restores; upgrade all of its members")
+pub(super) async fn in_progress(session: &Session) -> Result<Option<RestoreStatus>, CliError> {
+    Ok(Some(get(session).await?).filter(is_in_progress))
 }
 
 pub(super) fn is_in_progress(status: &RestoreStatus) -> bool {

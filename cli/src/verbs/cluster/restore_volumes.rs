@@ -3,7 +3,6 @@
 //! This module chooses the volumes and asks for consent. The control plane then restores them as one [`operation`].
 
 pub(super) mod checks;
-mod imports;
 mod moves;
 mod operation;
 pub(super) mod replicas;
@@ -22,12 +21,12 @@ use trellis_model::k8s_openapi::api::core::v1::PersistentVolume;
 use trellis_model::storage;
 use trellis_proto::api::restore_status::Phase;
 use trellis_proto::api::restore_volume::State;
-use trellis_proto::api::{BackupVolume, CancelRestoreRequest, RestoreStatus, RestoreVolume, VolumeUsage};
+use trellis_proto::api::{BackupVolume, RestoreStatus, RestoreVolume, VolumeUsage};
 use trellis_proto::backup::{Reader, Volume};
 
 use self::moves::located_volumes;
 pub use self::moves::report_moves;
-use self::operation::{Goal, Operation, Outcome};
+use self::operation::{Goal, Operation};
 pub use self::scheduling::await_scheduling;
 use super::left_out::{self, bullets, count, label};
 use super::location::Location;
@@ -199,21 +198,11 @@ async fn complete(operation: Operation<'_>) -> Result<(), CliError> {
         return Ok(());
     }
     let started = std::time::Instant::now();
-    let outdated = match operation.run(Goal::Restored).await? {
-        Outcome::Reached => {
-            let status = restore_status::get(operation.session).await.ok().flatten().unwrap_or_default();
-            let claims: Vec<String> = status.volumes.into_iter().map(|volume| volume.claim).collect();
-            crate::verbs::volume::trash::print_undo(operation.session, &claims, started).await;
-            return Ok(());
-        }
-        Outcome::OldControlPlane => "the cluster is below feature level 4".to_owned(),
-        Outcome::OldNode { restore_id, node } => {
-            withdraw(operation.session, restore_id).await?;
-            format!("node {node} runs an earlier release")
-        }
-    };
-    eprintln!("Warning: {outdated}, so this command imports the volumes and recreates their Pods itself.");
-    operation.import_all().await
+    operation.run(Goal::Restored).await?;
+    let status = restore_status::get(operation.session).await.unwrap_or_default();
+    let claims: Vec<String> = status.volumes.into_iter().map(|volume| volume.claim).collect();
+    crate::verbs::volume::trash::print_undo(operation.session, &claims, started).await;
+    Ok(())
 }
 
 /// The first half of [`restore`]: puts the data on the nodes, but stops no Pod and replaces nothing.
@@ -228,20 +217,7 @@ pub async fn stage(
         return Ok(());
     }
     let operation = Operation { session, archives, targets, args, resume, id: None };
-    match interruptible(resume, operation.run(Goal::Staged)).await? {
-        Outcome::Reached => Ok(()),
-        Outcome::OldControlPlane => Err(restore_status::unsupported()),
-        Outcome::OldNode { restore_id, node } => {
-            withdraw(session, restore_id).await?;
-            Err(CliError::Local(format!("node {node} runs an earlier release; upgrade it, and run `{resume}`")))
-        }
-    }
-}
-
-async fn withdraw(session: &Session, id: String) -> Result<(), CliError> {
-    restore_status::cancel_and_wait(session, CancelRestoreRequest { id, keep_pending: true, force: false })
-        .await
-        .map(drop)
+    interruptible(resume, operation.run(Goal::Staged)).await
 }
 
 /// Fails while another backup is being restored.
@@ -251,7 +227,7 @@ pub async fn check_idle(session: &Session, archives: &Archives<'_>) -> Result<()
 
 /// The restore of this backup, if one is in progress.
 async fn in_progress(session: &Session, archives: &Archives<'_>) -> Result<Option<RestoreStatus>, CliError> {
-    match restore_status::get(session).await?.filter(restore_status::is_in_progress) {
+    match restore_status::in_progress(session).await? {
         Some(status) if status.backup == archives.identity() => Ok(Some(status)),
         Some(status) if status.phase() != Phase::Releasing => Err(Status::aborted(
             "another backup is being restored; see `trellis cluster restore-status`, or run `trellis cluster restore-cancel`",
@@ -309,7 +285,8 @@ async fn select_and_restore(
         missing_volumes(&unmatched, resume)?;
     }
     if !unmatched.is_empty()
-        && let Some(last) = restore_status::get(session).await?.filter(|last| last.backup == archives.identity())
+        && let last = restore_status::get(session).await?
+        && last.backup == archives.identity()
     {
         let is_only_archive = |id: &BackupVolume| saved.iter().filter(|other| other.claim == id.claim).count() == 1;
         unmatched.retain(|id| !(is_only_archive(id) && went_to_new_volume(id, &last, &cluster)));

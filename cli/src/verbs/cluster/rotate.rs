@@ -17,7 +17,6 @@ use trellis_proto::{pki, status};
 use super::admin::Current;
 use crate::error::CliError;
 use crate::global::Global;
-use crate::verbs::if_unimplemented;
 use crate::{duration, output};
 
 const POLL: Duration = Duration::from_millis(200);
@@ -186,8 +185,7 @@ impl Rotation {
             let request = StartRotationRequest { key: key.into(), skip_nodes: skip.to_vec() };
             async move { KeyRotationClient::new(channel).start(request).await }
         });
-        let remedy = "this control plane cannot rotate keys; upgrade all members and nodes first";
-        Ok(call.await.map_err(|status| if_unimplemented(status, remedy))?.into_inner())
+        Ok(call.await?.into_inner())
     }
 
     /// Does the caller's part of the current step. Then asks for the next one, or with `hold` only for the status.

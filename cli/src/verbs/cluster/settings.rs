@@ -8,7 +8,6 @@ use trellis_proto::api::{ClusterSetting, ListSettingsRequest, SettingChange, Upd
 use crate::error::CliError;
 use crate::output::{self, Format, table};
 use crate::session::Session;
-use crate::verbs::if_unimplemented;
 use crate::yaml;
 
 /// Arguments of `cluster settings`.
@@ -100,8 +99,7 @@ pub(super) async fn call(session: &Session, changes: &[SettingChange]) -> Result
             }
         }
     });
-    let explain = |status| if_unimplemented(status, "this control plane has no cluster settings; upgrade it first");
-    Ok(reply.await.map_err(explain)?.into_inner().settings)
+    Ok(reply.await?.into_inner().settings)
 }
 
 pub(super) fn to_json(setting: &ClusterSetting) -> Value {

@@ -1,6 +1,5 @@
 //! `cluster upgrade`: upgrading all nodes, and holding the feature level so that this can be rolled back.
 
-mod drivers;
 mod fleet;
 mod old_workloads;
 mod plan;
@@ -12,7 +11,7 @@ mod release;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 use trellis_proto::api::cluster_client::ClusterClient;
 use trellis_proto::api::upgrades_client::UpgradesClient;
 use trellis_proto::api::{
@@ -64,23 +63,16 @@ pub async fn run(global: &Global, command: Command) -> Result<(), CliError> {
         Command::Level(action) => action,
     };
     // This adds missing members to the context, which is therefore opened again: only one of them may be upgraded.
-    let cluster = super::members::ask(&Session::open(global)).await?;
+    super::members::ask(&Session::open(global)).await?;
     let session = Session::open(global);
     let conn = session.conn()?;
     let status = match action {
-        Action::Status { .. } => report(conn).await?.map(|report| report.status),
-        Action::Hold => match call(conn, action).await? {
-            Some(held) => Some(report(conn).await.ok().flatten().map_or(held, |report| report.status)),
-            None => None,
-        },
+        Action::Status { .. } => report(conn).await?.status,
+        Action::Hold => {
+            let held = call(conn, action).await?;
+            report(conn).await.map_or(held, |report| report.status)
+        }
         Action::Finalize { .. } => call(conn, action).await?,
-    };
-    let Some(status) = status else {
-        return Err(CliError::Local(format!(
-            "no reachable member runs release 0.4.0 or later, and the cluster is at feature level {}; upgrade a member \
-             with `install.sh` first",
-            cluster.feature_level.max(1)
-        )));
     };
     if matches!(action, Action::Hold) && status.feature_level >= status.target_level {
         eprintln!("Warning: the cluster is at its highest feature level, so the hold only affects the next upgrade");
@@ -102,8 +94,8 @@ pub(crate) struct Report {
     pub is_member_at_level: bool,
 }
 
-/// Prefers a member that has been upgraded. `None` if only those of releases before 0.4.0 answer.
-pub(crate) async fn report(conn: &Connection) -> Result<Option<Report>, Status> {
+/// Prefers a member that has been upgraded.
+pub(crate) async fn report(conn: &Connection) -> Result<Report, Status> {
     let mut fallback = None;
     for _ in conn.endpoints() {
         match conn.call_within(stretched(TIMEOUT), ask_member).await {
@@ -112,13 +104,12 @@ pub(crate) async fn report(conn: &Connection) -> Result<Option<Report>, Status> 
                 report.status.rollback_obstacles.clear();
                 fallback = Some(report);
             }
-            Ok(report) => return Ok(Some(report)),
-            Err(status) if status.code() == Code::Unimplemented => {}
-            Err(status) => return fallback.map(Some).ok_or(status),
+            Ok(report) => return Ok(report),
+            Err(status) => return fallback.ok_or(status),
         }
         conn.next_endpoint();
     }
-    Ok(fallback)
+    fallback.ok_or_else(|| Status::unavailable("the context names no member"))
 }
 
 async fn ask_member(chan: Chan) -> Result<Report, Status> {
@@ -128,16 +119,9 @@ async fn ask_member(chan: Chan) -> Result<Report, Status> {
     Ok(Report { status, is_member_at_level })
 }
 
-/// Tries the members in turn. `None` if only those of releases before 0.4.0 answer.
-pub(crate) async fn call(conn: &Connection, action: Action) -> Result<Option<UpgradeStatus>, Status> {
+pub(crate) async fn call(conn: &Connection, action: Action) -> Result<UpgradeStatus, Status> {
     let limit = if matches!(action, Action::Finalize { .. }) { FINALIZE_TIMEOUT } else { TIMEOUT };
-    for _ in conn.endpoints() {
-        match conn.call_within(stretched(limit), |chan| send(chan, action)).await {
-            Err(status) if status.code() == Code::Unimplemented => conn.next_endpoint(),
-            reply => return Ok(Some(reply?.into_inner())),
-        }
-    }
-    Ok(None)
+    Ok(conn.call_within(stretched(limit), |chan| send(chan, action)).await?.into_inner())
 }
 
 async fn send(chan: Chan, action: Action) -> Result<Response<UpgradeStatus>, Status> {

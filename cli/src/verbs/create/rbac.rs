@@ -74,7 +74,7 @@ pub async fn token(session: &Session, args: &TokenArgs, format: Option<output::F
     let request = ServiceAccountTokenRequest { namespace: session.namespace.clone(), name: args.name.clone(), json };
     let call =
         session.conn()?.call(|channel| async { AccessClient::new(channel).request_token(request.clone()).await });
-    let answer = auth::decode(call.await.map_err(auth::explain)?.into_inner())?;
+    let answer = auth::decode(call.await?.into_inner())?;
     output::print_secret(&match format {
         Some(format @ (output::Format::Json | output::Format::Yaml)) => output::whole(format, vec![answer], true),
         _ => format!("{}\n", answer["status"]["token"].as_str().unwrap_or_default()),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tonic::metadata::AsciiMetadataValue;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 use trellis_model::k8s_openapi::api::core::v1::Node;
 use trellis_proto::api::image_catalog_client::ImageCatalogClient;
 use trellis_proto::api::{Image, PublishImagesRequest, WithdrawImageRequest};
@@ -71,9 +71,6 @@ pub(super) async fn withdraw(session: &Session, id: &str, name: Option<&str>) ->
     Ok(())
 }
 
-/// A cluster of an older release has no catalog.
 fn warn(consequence: &str, status: &Status) {
-    if status.code() != Code::Unimplemented {
-        eprintln!("Warning: {consequence}: {}", escaped(status.message()));
-    }
+    eprintln!("Warning: {consequence}: {}", escaped(status.message()));
 }

@@ -14,7 +14,6 @@ use super::policies::if_readable;
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::session::Session;
-use crate::verbs::if_unimplemented;
 
 /// The flags that `flows` and `suggest` share.
 #[derive(clap::Args, Debug)]
@@ -43,8 +42,7 @@ impl Selection {
 
 /// Fails if no node answers, so that an empty list is evidence.
 pub(crate) async fn fetch(session: &Session, request: ListFlowsRequest) -> Result<Recorded, CliError> {
-    let explain = |status| if_unimplemented(status, "flows need a newer release on the control plane");
-    let recorded = dual_stack::fetch(session.conn()?, request).await.map_err(explain)?;
+    let recorded = dual_stack::fetch(session.conn()?, request).await?;
     let observed = &recorded.observed;
     if observed.window().is_none() {
         let why = observed.gaps(&[]).into_iter().next().unwrap_or_else(|| "the cluster has no nodes".to_owned());

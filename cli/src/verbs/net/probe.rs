@@ -9,7 +9,6 @@ use trellis_proto::api::{ProbeOutcome, ProbeRequest};
 
 use crate::error::CliError;
 use crate::session::Session;
-use crate::verbs::if_unimplemented;
 
 /// The time that the call gets in addition to the probe's own.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -34,6 +33,5 @@ pub async fn send(
     };
     let send = |chan| async { ProbesClient::new(chan).probe(request.clone()).await };
     let reply = session.conn()?.call_within(timeout.saturating_add(CALL_TIMEOUT), send).await;
-    let remedy = "probing needs a newer release on the control plane and on the Pod's node";
-    Ok(reply.map_err(|status| if_unimplemented(status, remedy))?.into_inner().outcome())
+    Ok(reply?.into_inner().outcome())
 }

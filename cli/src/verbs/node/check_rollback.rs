@@ -13,8 +13,7 @@ use trellis_proto::version::{HOLD_REQUEST_FILE, OLDEST_ROLLBACK_LEVEL, ROLLBACK_
 
 use crate::error::{CONFLICT, CliError, UNAVAILABLE};
 use crate::output;
-use crate::session::Session;
-use crate::verbs::cluster::{members, upgrade};
+use crate::verbs::cluster::upgrade;
 
 #[derive(clap::Args, Debug)]
 pub struct Args {
@@ -62,7 +61,8 @@ async fn judge(args: &Args) -> Result<(RollbackVerdict, String), CliError> {
         return Ok((Possible, format!("the only member has stayed at feature level {level}")));
     }
     let tls = ClientTls::to_member(&credentials).map_err(CliError::local)?;
-    ask_cluster(Connection::new(config.api_endpoints(), tls), args.to_level).await
+    let report = upgrade::report(&Connection::new(config.api_endpoints(), tls)).await?;
+    Ok(by_report(&report, args.to_level))
 }
 
 /// It reads netd's file, because neither netd nor the cluster may answer.
@@ -73,23 +73,6 @@ fn ipv6_obstacle(data_dir: &Path, to_level: u32) -> Option<String> {
     let allocations = file::read::<Value>(&data_dir.join("netd/ipam.json"), u32::MAX).ok()??;
     let count = allocations["dualStack"].as_array()?.len();
     (count > 0).then(|| format!("{count} of this node's Pods have an IPv6 address, and that release has no IPv6"))
-}
-
-async fn ask_cluster(conn: Connection, to_level: u32) -> Result<(RollbackVerdict, String), CliError> {
-    if let Some(report) = upgrade::report(&conn).await? {
-        return Ok(by_report(&report, to_level));
-    }
-    let status = members::ask(&Session::with_connection(conn)).await?;
-    if !status.note.is_empty() {
-        return Ok((Unknown, status.note));
-    }
-    // The level cannot rise past a member of a release before 0.4.0.
-    let level = status.feature_level.max(1);
-    if level > to_level {
-        return Ok(too_high("the cluster", level, to_level));
-    }
-    let verdict = if level == OLDEST_ROLLBACK_LEVEL { Possible } else { Unknown };
-    Ok((verdict, format!("{}; objects were not checked, because only members of that release answer", at_level(level))))
 }
 
 fn by_report(report: &upgrade::Report, to_level: u32) -> (RollbackVerdict, String) {

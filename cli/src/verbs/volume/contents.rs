@@ -17,7 +17,7 @@ use trellis_proto::api::{ExportVolumesRequest, ImportVolumeRequest, VolumeSummar
 use trellis_proto::export::ExportReport;
 
 use super::progress::{Progress, size};
-use super::{bound_volume, call, explain, get_volume, inspect, volume_of};
+use super::{bound_volume, call, get_volume, inspect, volume_of};
 use crate::error::{CliError, about};
 use crate::kinds::Kind;
 use crate::output;
@@ -227,7 +227,7 @@ pub(super) async fn provision(session: &Session, claim: &str, node: &str) -> Res
 }
 
 /// Imports the archive in `input` as `first` describes.
-pub async fn upload(
+async fn upload(
     session: &Session,
     first: ImportVolumeRequest,
     input: impl Read + Send + 'static,
@@ -254,7 +254,7 @@ pub async fn send_archive<M: Send + 'static, R, F: Future<Output = tonic::Result
         let result = reader.await.map_err(CliError::local)?;
         result.map_err(|error| CliError::Local(format!("cannot read the archive: {error}")))
     };
-    let reply = async { call(ReceiverStream::new(messages)).await.map_err(explain) };
+    let reply = async { call(ReceiverStream::new(messages)).await.map_err(CliError::from) };
     let ((), reply) = tokio::try_join!(read, reply)?;
     Ok(reply.into_inner())
 }

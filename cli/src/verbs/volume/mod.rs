@@ -18,7 +18,7 @@ use trellis_proto::api::{InspectVolumeRequest, VolumeUsage};
 use trellis_proto::client::Chan;
 
 use self::contents::Existing;
-pub use self::contents::{send_archive, upload};
+pub use self::contents::send_archive;
 use crate::duration;
 use crate::error::CliError;
 use crate::session::Session;
@@ -169,9 +169,5 @@ async fn call<R: Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
 ) -> Result<T, CliError> {
     let connection = session.conn()?.for_bulk();
     let reply = connection.call_within(CALL_TIMEOUT, |chan| method(VolumesClient::new(chan), request.clone())).await;
-    reply.map(Response::into_inner).map_err(explain)
-}
-
-fn explain(error: Status) -> CliError {
-    super::if_unimplemented(error, "the control plane does not support volume operations; upgrade it")
+    Ok(reply?.into_inner())
 }

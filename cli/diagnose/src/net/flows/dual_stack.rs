@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use tonic::{Code, Status};
+use tonic::Status;
 use trellis_proto::api::dual_stack_flows_client::DualStackFlowsClient;
 use trellis_proto::api::{DualStackFlowList, ListFlowsReply, ListFlowsRequest};
 use trellis_proto::client::Connection;
@@ -25,18 +25,12 @@ pub struct Recorded {
     pub(super) ipv6_nodes: Vec<NodeAddresses>,
 }
 
-/// Has a member ask every node. A control plane without IPv6 support gives the IPv4 flows.
+/// Has a member ask every node.
 pub async fn fetch(connection: &Connection, request: ListFlowsRequest) -> Result<Recorded, Status> {
     let list = |chan| async {
         DualStackFlowsClient::new(chan).max_decoding_message_size(MAX_REPLY_BYTES).list(request.clone()).await
     };
-    let reply = match connection.call_within(CALL_TIMEOUT, list).await {
-        Err(status) if status.code() == Code::Unimplemented => {
-            DualStackFlowList { list: Some(super::list(connection, request).await?), ..DualStackFlowList::default() }
-        }
-        reply => reply?.into_inner(),
-    };
-    Recorded::read(reply)
+    Recorded::read(connection.call_within(CALL_TIMEOUT, list).await?.into_inner())
 }
 
 impl Recorded {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Code;
 use trellis_proto::api::namespace_restore_operations_client::NamespaceRestoreOperationsClient;
 use trellis_proto::api::namespace_restore_options::Step;
 use trellis_proto::api::{
@@ -76,7 +76,7 @@ impl Client<'_> {
         let first = RunNamespaceRestoreRequest { options: Some(options), copy_name, ..Default::default() };
         let chunk = |data: Vec<u8>| RunNamespaceRestoreRequest { snapshot: data.into(), ..Default::default() };
         let mut client = NamespaceRestoreOperationsClient::new(channel).max_decoding_message_size(MAX_PLAN_BYTES);
-        let call = |messages| async move { client.run(messages).await.map_err(explain) };
+        let call = |messages| async move { client.run(messages).await };
         let progress = Progress::new("objects", 0);
         let reply = send_archive(first, chunk, snapshot, &progress, call).await;
         progress.clear();
@@ -95,12 +95,4 @@ pub(super) async fn keep_renewing<T>(session: &Session, namespace: &str) -> T {
         }
         tokio::time::sleep(RENEW_PERIOD).await;
     }
-}
-
-/// A member of an earlier release lets controllers act on a half-restored Namespace, which can delete a volume.
-fn explain(status: Status) -> Status {
-    if status.code() != Code::Unimplemented {
-        return status;
-    }
-    Status::failed_precondition("this control-plane member cannot restore a single Namespace safely; upgrade it")
 }

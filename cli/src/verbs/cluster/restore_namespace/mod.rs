@@ -218,7 +218,7 @@ async fn restore(client: &mut Client<'_>, request: &Request<'_>, command: &str) 
     let targets = request.targets(&client.take(Step::CreateVolumes).await?.plan);
     if !targets.is_empty() {
         restore_volumes::stage(session, archives, &targets, args, command).await?;
-        let phase = restore_status::get(session).await?.unwrap_or_default().phase();
+        let phase = restore_status::get(session).await?.phase();
         if matches!(phase, Phase::Stopping | Phase::Swapping | Phase::Releasing) {
             // This is an earlier run's, and would release the volumes while the objects are being replaced.
             restore_volumes::restore(session, archives, &targets, args, command).await?;
@@ -238,7 +238,7 @@ async fn restore(client: &mut Client<'_>, request: &Request<'_>, command: &str) 
 /// Only a restore of this backup and this Namespace may be resumed.
 async fn check_idle(session: &Session, request: &Request<'_>) -> Result<(), CliError> {
     restore_volumes::check_idle(session, &request.archives).await?;
-    let status = restore_status::get(session).await?.filter(restore_status::is_in_progress).unwrap_or_default();
+    let status = restore_status::in_progress(session).await?.unwrap_or_default();
     if request.objects_only && status.volumes.iter().any(|volume| request.has_claim(&volume.claim)) {
         return Err(Status::aborted("its volumes are being restored; finish that without --objects-only").into());
     }

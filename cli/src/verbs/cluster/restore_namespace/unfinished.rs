@@ -9,11 +9,11 @@ use crate::error::CliError;
 use crate::output;
 use crate::session::Session;
 
-/// Empty for a caller who is not an administrator, and for a control plane of an earlier release.
+/// Empty for a caller who is not an administrator.
 pub async fn list(session: &Session) -> Result<Vec<UnfinishedNamespaceRestore>, CliError> {
     let list = |chan| async move { Client::new(chan).list(ListNamespaceRestoresRequest {}).await };
     match session.conn()?.call(list).await {
-        Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => Ok(Vec::new()),
+        Err(status) if status.code() == Code::PermissionDenied => Ok(Vec::new()),
         reply => Ok(reply?.into_inner().restores),
     }
 }

@@ -3,7 +3,6 @@
 use std::io::{self, Read};
 use std::time::Duration;
 
-use tonic::Code;
 use trellis_proto::api::restore_checks_client::RestoreChecksClient;
 use trellis_proto::api::{BackupVolume, CheckOriginRequest, CheckSpaceRequest, VolumeFootprint};
 use trellis_proto::patience::stretched;
@@ -30,31 +29,15 @@ pub struct Placement {
     pub node: String,
 }
 
-/// `None` from a control plane of an earlier release.
-async fn is_same_cluster(
-    session: &Session,
-    archives: &Archives<'_>,
-    limit: Duration,
-) -> Result<Option<bool>, CliError> {
+async fn is_same_cluster(session: &Session, archives: &Archives<'_>, limit: Duration) -> Result<bool, CliError> {
     let request = &CheckOriginRequest { ca_certificate: archives.ca_certificate.to_owned() };
     let call = |chan| async move { RestoreChecksClient::new(chan).check_origin(request.clone()).await };
-    match session.conn()?.call_within(stretched(limit), call).await {
-        Err(status) if status.code() == Code::Unimplemented => Ok(None),
-        reply => Ok(Some(reply?.into_inner().same_cluster)),
-    }
+    Ok(session.conn()?.call_within(stretched(limit), call).await?.into_inner().same_cluster)
 }
 
 /// Two sites often have the same cluster name and the same claims.
 pub(super) async fn warn_of_other_cluster(session: &Session, archives: &Archives<'_>) -> Result<(), CliError> {
-    let is_same = match is_same_cluster(session, archives, CALL_TIMEOUT).await? {
-        Some(is_same) => is_same,
-        // A provisioned volume is named after the UID of its claim.
-        None => {
-            let names: Vec<_> = left_out::list(session).await?.into_iter().filter_map(|pv| pv.metadata.name).collect();
-            archives.volumes.iter().any(|saved| names.contains(&saved.id.name))
-        }
-    };
-    if !is_same {
+    if !is_same_cluster(session, archives, CALL_TIMEOUT).await? {
         eprintln!("Warning: the backup appears to be of another cluster. Check the file and the current context.");
     }
     Ok(())
@@ -80,7 +63,7 @@ pub async fn dry_run(session: &Session, archives: &Archives<'_>, args: &Args) ->
 }
 
 async fn placements(session: &Session, archives: &Archives<'_>, args: &Args) -> Result<Vec<Placement>, CliError> {
-    let is_other = is_same_cluster(session, archives, PROBE_TIMEOUT).await? == Some(false);
+    let is_other = !is_same_cluster(session, archives, PROBE_TIMEOUT).await?;
     if is_other && !args.volumes_only {
         return Err(CliError::local("the current context is of another cluster"));
     }
@@ -126,8 +109,7 @@ pub async fn check_space(session: &Session, archives: &Archives<'_>, placements:
     let reply = match session.conn()?.call_within(stretched(SPACE_TIMEOUT), call).await {
         Ok(reply) => reply.into_inner(),
         Err(status) => {
-            let is_old = status.code() == Code::Unimplemented;
-            report_unchecked(if is_old { "the control plane runs an earlier release" } else { status.message() });
+            report_unchecked(status.message());
             return Ok(());
         }
     };

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use tonic::Code;
 use trellis_proto::api::restore_status::Phase;
 use trellis_proto::api::restore_volume::{Delay, State};
 use trellis_proto::api::restores_client::RestoresClient;
@@ -21,8 +20,6 @@ use crate::verbs::volume::send_archive;
 
 /// Admission may call webhooks for every volume.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(300);
-/// A cluster that was restored from an earlier release's backup raises its feature level within moments.
-const LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The least time to wait for an unreachable control plane.
 const CONTROL_PLANE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The least time to wait without progress while nothing fails.
@@ -32,16 +29,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 pub(super) enum Goal {
     Staged,
     Restored,
-}
-
-pub(super) enum Outcome {
-    Reached,
-    /// The control plane is of an earlier release, and recorded nothing.
-    OldControlPlane,
-    OldNode {
-        restore_id: String,
-        node: String,
-    },
 }
 
 pub(super) struct Operation<'a> {
@@ -56,8 +43,8 @@ pub(super) struct Operation<'a> {
 }
 
 impl Operation<'_> {
-    pub async fn run(&self, goal: Goal) -> Result<Outcome, CliError> {
-        let Some(mut status) = self.begin(goal).await? else { return Ok(Outcome::OldControlPlane) };
+    pub async fn run(&self, goal: Goal) -> Result<(), CliError> {
+        let mut status = self.begin(goal).await?;
         let node_timeout = Duration::from_secs(self.args.node_timeout);
         let (mut previous, mut progress_at, mut failing_since) = (RestoreStatus::default(), Instant::now(), None);
         loop {
@@ -66,10 +53,14 @@ impl Operation<'_> {
                 (progress_at, failing_since) = (Instant::now(), None);
             }
             if has_reached(&status, goal) {
-                return Ok(Outcome::Reached);
+                return Ok(());
             }
             if let Some(volume) = status.volumes.iter().find(|volume| volume.delay() == Delay::Unsupported) {
-                return Ok(Outcome::OldNode { restore_id: status.id.clone(), node: volume.node.clone() });
+                return Err(CliError::Local(format!(
+                    "node {} runs an earlier release; upgrade it and run `{}`, or run `trellis cluster restore-cancel`",
+                    escaped(&volume.node),
+                    self.resume
+                )));
             }
             let errors = self.send_archives(&status).await?;
             let is_failing = !errors.is_empty() || status.volumes.iter().any(|volume| volume.delay() == Delay::Failing);
@@ -87,7 +78,7 @@ impl Operation<'_> {
         }
     }
 
-    async fn begin(&self, goal: Goal) -> Result<Option<RestoreStatus>, CliError> {
+    async fn begin(&self, goal: Goal) -> Result<RestoreStatus, CliError> {
         let sized = |target: &Target| (target.volume.clone(), self.archives.volumes[target.archive].bytes);
         let prefix = if goal == Goal::Staged { restore_status::NAMESPACE_ID_PREFIX } else { "" };
         let request = &BeginRestoreRequest {
@@ -97,24 +88,15 @@ impl Operation<'_> {
             node_map: self.args.map_node.iter().cloned().collect(),
             stage_only: goal == Goal::Staged,
         };
-        let started = Instant::now();
-        while restore_status::get(self.session).await?.is_some() {
-            let connection = self.session.conn()?.for_bulk();
-            let call = |chan| async move { RestoresClient::new(chan).begin(request.clone()).await };
-            match connection.call_within(BEGIN_TIMEOUT, call).await {
-                Err(status) if status.code() == Code::Unimplemented && started.elapsed() >= LEVEL_TIMEOUT => break,
-                Err(status) if status.code() == Code::Unimplemented => sleep(POLL_PERIOD).await,
-                reply => return Ok(Some(reply?.into_inner())),
-            }
-        }
-        Ok(None)
+        let call = |chan| async move { RestoresClient::new(chan).begin(request.clone()).await };
+        Ok(self.session.conn()?.for_bulk().call_within(BEGIN_TIMEOUT, call).await?.into_inner())
     }
 
     async fn poll(&self, id: &str, timeout: Duration) -> Result<RestoreStatus, CliError> {
         let started = Instant::now();
         let why = loop {
             match restore_status::get(self.session).await {
-                Ok(Some(status)) if status.id == id => return Ok(status),
+                Ok(status) if status.id == id => return Ok(status),
                 Ok(_) => break "another restore has followed it".to_owned(),
                 Err(error) if is_refusal(&error) || started.elapsed() >= timeout => break message(&error),
                 Err(_) => sleep(RETRY_PAUSE).await,

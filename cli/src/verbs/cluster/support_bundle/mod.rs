@@ -101,12 +101,7 @@ async fn once<T>(call: impl Future<Output = Result<tonic::Response<T>, Status>>)
 
 async fn collect(conn: &Connection, node: &str) -> Result<CollectSupportReply, Status> {
     let mut client = SupportClient::new(conn.chan()).max_decoding_message_size(MESSAGE_LIMIT_BYTES);
-    match once(client.collect(CollectSupportRequest { node: node.to_owned() })).await {
-        Err(status) if status.code() == Code::Unimplemented => {
-            Err(Status::unimplemented("the member is older than 0.6.0; run `journalctl -u 'trellis*'` there"))
-        }
-        reply => reply,
-    }
+    once(client.collect(CollectSupportRequest { node: node.to_owned() })).await
 }
 
 pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {

@@ -17,7 +17,7 @@ use super::old_workloads;
 use super::plan::{Goal, Machine, Role, Version, check_level, plan};
 use super::pod::{self, Task};
 use super::release::Release;
-use super::{Action, call, drivers};
+use super::{Action, call};
 use crate::error::CliError;
 use crate::global::Global;
 use crate::output::{self, table};
@@ -69,12 +69,11 @@ pub(super) async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         output::print(&table::render(["NODE", "ROLE", "FROM", "TO"], &rows))?;
         let target_level = version::feature_level(&target.to_string());
         old_workloads::warn(&session, level, target_level).await?;
-        drivers::warn(&session, level, target_level).await?;
         if args.dry_run {
             return Ok(());
         }
         if target_level.is_none_or(|highest| highest > level) {
-            let held = call(session.conn()?, Action::Hold).await?.ok_or_else(too_old)?;
+            let held = call(session.conn()?, Action::Hold).await?;
             output::print(&format!("holding feature level {}\n", held.feature_level))?;
         }
     }
@@ -93,7 +92,7 @@ pub(super) async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     }
     let except = if goal.skipped.is_empty() { String::new() } else { format!(" except {}", goal.skipped.join(", ")) };
     output::print(&format!("all nodes{except} run {target}\n"))?;
-    if call(session.conn()?, Action::Status { output: None }).await?.is_some_and(|status| status.held) {
+    if call(session.conn()?, Action::Status { output: None }).await?.held {
         output::print(
             "The feature level is held. Test your applications, then run `trellis cluster upgrade finalize`.\n",
         )?;
@@ -125,10 +124,6 @@ fn version_text(machine: &Machine) -> String {
     machine.version().map_or_else(|| "<unknown>".to_owned(), |version| version.to_string())
 }
 
-fn too_old() -> CliError {
-    CliError::local("no reachable member runs release 0.4.0 or later; upgrade a member with `install.sh` first")
-}
-
 async fn await_plan(session: &Session, goal: &Goal) -> Result<Vec<Machine>, CliError> {
     let (deadline, mut has_told) = (Instant::now() + stretched(HEALTH_TIMEOUT), false);
     loop {
@@ -152,7 +147,7 @@ async fn await_plan(session: &Session, goal: &Goal) -> Result<Vec<Machine>, CliE
 }
 
 async fn observe(session: &Session, target: Version) -> Result<Vec<Machine>, CliError> {
-    let status = call(session.conn()?, Action::Status { output: None }).await?.ok_or_else(too_old)?;
+    let status = call(session.conn()?, Action::Status { output: None }).await?;
     let cluster = members::ask(session).await?;
     let nodes: Vec<Node> = session.list_typed(&Query::default()).await?;
     let pods = pod::list(session).await?;

@@ -43,7 +43,7 @@ pub async fn status_of(api_address: &str, credentials: &Arc<Credentials>) -> Res
 
 async fn held_level(api_address: &str, credentials: &Arc<Credentials>) -> Option<u32> {
     let connection = Connection::new(vec![format!("https://{api_address}")], ClientTls::to_member(credentials).ok()?);
-    let status = upgrade::call(&connection, upgrade::Action::Status { output: None }).await.ok()??;
+    let status = upgrade::call(&connection, upgrade::Action::Status { output: None }).await.ok()?;
     status.held.then_some(status.feature_level)
 }
 

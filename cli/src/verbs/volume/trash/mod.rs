@@ -122,7 +122,7 @@ pub(super) async fn undelete(session: &Session, args: &UndeleteArgs) -> Result<(
     }
     let request = &UndeleteRequest { namespace: namespace.clone(), items, replace: args.replace };
     let call = |chan| async move { VolumeTrashClient::new(chan).undelete(request.clone()).await };
-    let reply = session.conn()?.for_bulk().call_within(UNDELETE_TIMEOUT, call).await.map_err(explain)?.into_inner();
+    let reply = session.conn()?.for_bulk().call_within(UNDELETE_TIMEOUT, call).await?.into_inner();
     for volume in &reply.volumes {
         let line = format!("persistentvolumeclaim/{} undeleted on node {}", volume.claim, volume.node);
         output::print(&format!("{}\n", escaped(&line)))?;
@@ -164,7 +164,7 @@ pub(super) async fn purge(session: &Session, args: &PurgeArgs) -> Result<(), Cli
         let line = format!("trash entry {id} of claim {namespace}/{claim} purged");
         let request = &PurgeTrashRequest { namespace, id, node, claim };
         let call = |chan| async move { VolumeTrashClient::new(chan).purge(request.clone()).await };
-        session.conn()?.for_bulk().call_within(CALL_TIMEOUT, call).await.map_err(explain)?;
+        session.conn()?.for_bulk().call_within(CALL_TIMEOUT, call).await?;
         output::print(&format!("{}\n", escaped(&line)))?;
     }
     let has_only_ids = !args.all && args.names.iter().all(|name| ids.contains(name));
@@ -209,7 +209,7 @@ fn undo_commands(trash: &ListTrashReply, claims: &[String], elapsed: Duration) -
 async fn fetch(session: &Session, namespace: &str) -> Result<ListTrashReply, CliError> {
     let request = &ListTrashRequest { namespace: namespace.to_owned() };
     let call = |chan| async move { VolumeTrashClient::new(chan).list(request.clone()).await };
-    Ok(session.conn()?.for_bulk().call_within(CALL_TIMEOUT, call).await.map_err(explain)?.into_inner())
+    Ok(session.conn()?.for_bulk().call_within(CALL_TIMEOUT, call).await?.into_inner())
 }
 
 /// The entry with this ID, or else those of the claim with this name, newest first. Never empty.
@@ -243,10 +243,6 @@ fn warn_of_gaps(trash: &ListTrashReply) {
 
 fn count(entries: usize) -> String {
     if entries == 1 { "1 entry".to_owned() } else { format!("{entries} entries") }
-}
-
-fn explain(error: Status) -> CliError {
-    crate::verbs::if_unimplemented(error, "the control plane has no volume trash; upgrade it")
 }
 
 #[cfg(test)]

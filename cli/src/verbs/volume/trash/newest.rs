@@ -37,7 +37,7 @@ pub(super) fn check_listed_fully(trash: &ListTrashReply, newest: &TrashEntry) ->
 pub(super) async fn check_not_repeated(session: &Session, newest: &TrashEntry, target: &str) -> Result<(), CliError> {
     let Some(object) = session.get_opt(Kind::CLAIM, &session.namespace, target).await? else { return Ok(()) };
     let volume = object["spec"]["volumeName"].as_str().unwrap_or_default();
-    let last_restore = restore_status::get(session).await?.unwrap_or_default();
+    let last_restore = restore_status::get(session).await?;
     if !may_be_repeated(newest, volume, &last_restore) {
         return Ok(());
     }
