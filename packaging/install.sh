@@ -206,15 +206,15 @@ check_rollback() {
     from_level=$(level_of "$prefix/bin/trellis")
     # A patch release adds no feature level.
     [ -z "$from_level" ] || [ "$to_level" -lt "$from_level" ] || return 0
+    [ -z "$from_level" ] || [ "$to_level" -ge $((from_level - 1)) ] ||
+        fail "cannot roll back to $to_version: a release can only return to the one before it; restore a backup instead"
     # `trellis` is replaced last, so an interrupted rollback has only restarts left.
     if cmp -s "$prefix/bin/trellis" "$previous/bin/trellis"; then return 0; fi
     is_downgrade=1
     # The node ran those programs minutes ago, and may be unable to reach the cluster with the new ones.
     [ -z "$is_automatic" ] || return 0
     verdict=0
-    # Release 0.4.0 lacks this flag, and needs none for its predecessor.
-    if [ -n "$from_level" ] && [ "$to_level" -lt $((from_level - 1)) ]; then set -- --to-level "$to_level"; fi
-    "$prefix/bin/trellis" node check-rollback "$@" || verdict=$?
+    "$prefix/bin/trellis" node check-rollback || verdict=$?
     case $verdict in
     0) ;;
     4) fail "nothing was changed" ;;
@@ -490,10 +490,6 @@ stop_for_downgrade() {
     done
     # The level may have risen since the check.
     check_member_level "roll back"
-    # From 0.5.0 on, an agent maintains those mounts, and its CNI plugins need them.
-    [ "$to_level" -lt 5 ] || return 0
-    cmp -s "$lib/trellis-node-agent" "$previous/bin/trellis-node-agent" || "$lib/trellis-node-agent" prepare-rollback ||
-        warn "bind mounts below /var/lib/kubelet/pods may stay until the next reboot"
 }
 
 is_outdated() {

@@ -100,8 +100,6 @@ enum Command {
         #[arg(long)]
         remove: bool,
     },
-    /// Remove what the previous release would not clean up; the agent must not run, and Pods keep running
-    PrepareRollback,
     /// Act as the CNI plugin trellis
     #[command(hide = true)]
     CniPlugin,
@@ -124,9 +122,6 @@ pub fn main(version: &'static str) -> anyhow::Result<()> {
     start_log(arguments.log_format);
     trellis_proto::tls::install_crypto();
     let log_dir = Some(arguments.log_dir).filter(|dir| dir.as_os_str() != "off");
-    if matches!(arguments.command, Some(Command::PrepareRollback)) {
-        return crate::rollback::prepare(&arguments.data_dir);
-    }
     if let Some(Command::EndPods { grace_seconds, remove }) = arguments.command {
         if let Some(log_dir) = log_dir.filter(|_| remove)
             && let Err(error) = log_layout::unpublish(&arguments.data_dir, &log_dir)

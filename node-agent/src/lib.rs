@@ -36,7 +36,6 @@ mod monitoring;
 pub mod pod;
 pub mod pressure;
 pub mod probe;
-pub mod rollback;
 pub mod runtime;
 pub mod server;
 pub mod state;

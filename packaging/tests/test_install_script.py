@@ -11,7 +11,7 @@ from pathlib import Path
 PACKAGING = Path(__file__).resolve().parents[1]
 PROGRAMS = ["trellis", "trellis-lab", "trellis-control-plane", "trellis-netd", "trellis-node-agent", "trellis-shim"]
 INSTALLED = "/usr/local/lib/trellis/install.sh"
-RELEASE_0_4_0 = "f25f2130"
+PREVIOUS_RELEASE = "2b83f341"
 
 # Every command gets a new namespace, whose writable directories are the test's.
 ENTER = """set -e
@@ -174,6 +174,14 @@ class InstallScript(unittest.TestCase):
                 self.assert_installed(old)
                 self.assertEqual((self.calls("check-rollback"), len(self.calls("restart"))), (check, 3))
 
+    def test_does_not_roll_back_further(self):
+        self.run_script(self.release("0.8.0"))
+        self.become_node()
+        self.stop_services()
+        self.run_script(self.release("0.10.0"))
+        self.assert_refused("only return to the one before it", INSTALLED, "--rollback", "--force")
+        self.assert_installed("0.10.0")
+
     def test_a_worker_needs_the_clusters_consent(self):
         self.upgrade(self.release("0.4.0"), "0.5.0")
         self.assert_refused("nothing was changed", INSTALLED, "--rollback", "--force", VERDICT="4")
@@ -183,18 +191,18 @@ class InstallScript(unittest.TestCase):
         self.assert_installed("0.4.0")
 
     def test_works_with_the_released_script(self):
-        script = subprocess.run(["git", "show", f"{RELEASE_0_4_0}:./install.sh"], cwd=PACKAGING, capture_output=True)
+        script = subprocess.run(["git", "show", f"{PREVIOUS_RELEASE}:./install.sh"], cwd=PACKAGING, capture_output=True)
         if script.returncode != 0:
-            self.skipTest(f"commit {RELEASE_0_4_0} is not in this clone")
-        released = self.release("0.4.0")
+            self.skipTest(f"commit {PREVIOUS_RELEASE} is not in this clone")
+        released = self.release("0.9.0")
         released.write_bytes(script.stdout)
-        self.upgrade(released, "0.5.0", level=4)
+        self.upgrade(released, "0.10.0", level=9)
         for roll_back in [(INSTALLED, "--rollback"), (released,)]:
             self.run_script(*roll_back)
-            self.assert_installed("0.4.0")
-            self.run_script(self.release("0.5.0"))
+            self.assert_installed("0.9.0")
+            self.run_script(self.release("0.10.0"))
         self.run_script(INSTALLED, "--rollback")
-        self.assert_installed("0.4.0")
+        self.assert_installed("0.9.0")
 
     def test_fails_as_long_as_a_replaced_daemon_does_not_run(self):
         for late in ["", "1"]:

@@ -5,14 +5,8 @@ use std::sync::OnceLock;
 /// The minor version of the Kubernetes release whose API is served.
 pub const KUBERNETES_MINOR: &str = "37";
 
-/// What all releases before 0.4.0 report. Only their feature levels tell them apart.
-pub const EARLY_RELEASES: &str = "0.1.0";
-
-/// The feature level of the previous release, and so the highest at which this one can be rolled back.
+/// The feature level of the previous release, and so the only one at which this one can be rolled back.
 pub const ROLLBACK_LEVEL: u32 = 9;
-
-/// The feature level of the oldest release that a cluster can be rolled back to.
-pub const OLDEST_ROLLBACK_LEVEL: u32 = 3;
 
 /// The lowest feature level at which a member serves. Data of a lower level is raised to it first, and nodes of an
 /// earlier release get no work.
@@ -40,28 +34,18 @@ pub fn split(version: &str) -> (&str, Option<&str>) {
     version.split_once('+').map_or((version, None), |(release, commit)| (release, Some(commit)))
 }
 
-/// The commit of the [early release](EARLY_RELEASES) whose highest feature level is `level`.
-#[must_use]
-pub fn early_commit(level: u32) -> Option<&'static str> {
-    match level {
-        1 => Some("07edae4"),
-        2 => Some("9d31ef9"),
-        3 => Some("1df8cd4e"),
-        _ => None,
-    }
-}
-
-/// The highest feature level that a version supports: N for release 0.N. `None` for the [early releases](EARLY_RELEASES).
+/// The highest feature level that a version supports: N for release 0.N. Releases 0.2 and 0.3 call themselves
+/// 0.1.0, and count as level 1.
 #[must_use]
 pub fn feature_level(version: &str) -> Option<u32> {
     let (minor, _patch) = version.strip_prefix("0.")?.split_once('.')?;
-    minor.parse().ok().filter(|level| early_commit(*level).is_none())
+    minor.parse().ok()
 }
 
 /// The first release that supports a feature level.
 #[must_use]
 pub fn first_release(level: u32) -> String {
-    if early_commit(level).is_some() { EARLY_RELEASES.to_owned() } else { format!("0.{level}.0") }
+    format!("0.{level}.0")
 }
 
 /// The version of the API server and of the kubelet. Clients compare it with Kubernetes releases, so Trellis' own version

@@ -29,5 +29,5 @@ mod runtime;
 mod settings;
 
 pub use error::{Error, PluginFailure};
-pub use runtime::{Runtime, Sandbox, Warning, release_namespace};
+pub use runtime::{Runtime, Sandbox, Warning};
 pub use settings::Settings;

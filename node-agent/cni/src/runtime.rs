@@ -246,15 +246,6 @@ impl Runtime {
     }
 }
 
-/// Unmounts the namespace of the Pod with this directory, for an agent that knows no plugins. The Pod keeps running.
-///
-/// # Errors
-/// If the record cannot be read, or the namespace not unmounted.
-pub fn release_namespace(dir: &Path) -> Result<(), Error> {
-    let Some(record) = Record::load(dir)? else { return Ok(()) };
-    release(&record)
-}
-
 fn release(record: &Record) -> Result<(), Error> {
     if let Err(error) = netns::reveal_interface(&record.netns) {
         // This must not keep the Pod from being deleted.

@@ -60,7 +60,7 @@ pub(super) struct Pace<'a> {
     confirmation_due: Option<Instant>,
 }
 
-pub(super) fn period(ttl: Duration) -> Duration {
+fn period(ttl: Duration) -> Duration {
     (ttl / HEARTBEATS_PER_LEASE).clamp(PERIOD_MIN, PERIOD_MAX)
 }
 

@@ -19,7 +19,7 @@ const RULES: &[(&str, Rule)] = &[
     (
         "node-agent",
         Rule::Layers(&[
-            &["cli", "app", "end", "rollback"],
+            &["cli", "app", "end"],
             &["server"],
             &["pod"],
             &["eviction", "image", "disk_health", "monitoring"],

@@ -149,11 +149,7 @@ fn summary(status: &UpgradeStatus) -> String {
         (false, true) => format!(", not held; it rises to {target} with the last member, which ends the rollback"),
         (false, false) => String::new(),
     };
-    let previous_level = level.min(target.saturating_sub(1));
-    let previous = match version::early_commit(previous_level) {
-        Some(commit) => format!("{}+{commit}", version::EARLY_RELEASES),
-        None => version::first_release(previous_level),
-    };
+    let previous = version::first_release(level.min(target.saturating_sub(1)));
     let mut lines = vec![format!("Feature level:  {level}{outlook}")];
     lines.push(format!("Rollback:       {} (to {previous})", verdict(status)));
     lines.extend(status.rollback_obstacles.iter().map(|why| format!("                {why}")));

@@ -1,6 +1,5 @@
 //! Holding the feature level during an upgrade, and finalizing it.
 
-mod pods;
 mod verdict;
 mod versions;
 
@@ -16,15 +15,8 @@ use trellis_store::{Command, FEATURE_LEVEL, Op, Outcome};
 use crate::ClusterOps;
 
 const RAISE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How many daemons or objects a refusal names.
+/// How many daemons a refusal names.
 const MAX_NAMED: usize = 5;
-
-/// Who reads a status.
-#[derive(Clone, Copy)]
-enum Audience {
-    Administrator,
-    Node,
-}
 
 /// Holds the cluster at its current level, and returns that.
 pub async fn hold(ops: &Ops) -> Result<u32, ApiError> {
@@ -58,17 +50,13 @@ impl UpgradeOps {
         Self { cluster, run_dir }
     }
 
-    pub async fn status(&self) -> Result<UpgradeStatus, ApiError> {
-        self.status_for(Audience::Administrator).await
-    }
-
-    /// Names neither nodes nor objects.
+    /// Names no nodes.
     pub async fn status_for_node(&self) -> Result<UpgradeStatus, ApiError> {
-        let status = self.status_for(Audience::Node).await?;
+        let status = self.status().await?;
         Ok(UpgradeStatus { nodes: Vec::new(), finalize_obstacles: Vec::new(), ..status })
     }
 
-    async fn status_for(&self, audience: Audience) -> Result<UpgradeStatus, ApiError> {
+    pub async fn status(&self) -> Result<UpgradeStatus, ApiError> {
         let nodes = versions::collect(&self.cluster, &self.run_dir).await?;
         let store = self.cluster.ops.store();
         let supported = nodes.iter().filter_map(|node| Some(node.member.as_ref()?.feature_level));
@@ -80,8 +68,7 @@ impl UpgradeOps {
             ..UpgradeStatus::default()
         };
         status.finalize_obstacles = [verdict::members_behind(&status), verdict::workers_behind(&status)].concat();
-        let (rollback, obstacles) =
-            verdict::rollback(&status, || verdict::incompatible_objects(store, status.feature_level, audience));
+        let (rollback, obstacles) = verdict::rollback(&status);
         Ok(UpgradeStatus { rollback: rollback.into(), rollback_obstacles: obstacles, ..status })
     }
 

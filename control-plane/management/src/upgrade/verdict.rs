@@ -1,21 +1,10 @@
 //! Decides whether an upgrade can be finalized or rolled back.
 
-use k8s_openapi::api::apps::v1::ReplicaSet;
-use k8s_openapi::api::core::v1::PersistentVolume;
-use trellis_controllers::controllers::deployment::revision::ADMITTED;
-use trellis_model::backup::{UNLOCATED, unlocated_since};
 use trellis_proto::api::{DaemonVersion, RollbackVerdict, UpgradeStatus};
-use trellis_proto::version::{self, OLDEST_ROLLBACK_LEVEL, ROLLBACK_LEVEL};
-use trellis_store::{FEATURE_LEVEL, Store};
-
-use crate::volumes::snapshot::list;
+use trellis_proto::version::{self, ROLLBACK_LEVEL};
+use trellis_store::FEATURE_LEVEL;
 
 const _: () = assert!(ROLLBACK_LEVEL + 1 == FEATURE_LEVEL, "raise ROLLBACK_LEVEL with FEATURE_LEVEL");
-
-/// The level of commit 1df8cd4e.
-pub(super) const LEVEL_3: u32 = 3;
-/// The level of release 0.4.0.
-pub(super) const LEVEL_4: u32 = 4;
 
 /// The members that keep the level from rising.
 pub(super) fn members_behind(status: &UpgradeStatus) -> Vec<String> {
@@ -47,51 +36,20 @@ fn state(daemon: &DaemonVersion) -> String {
     if daemon.reachable { format!("runs {}", daemon.version) } else { "is unreachable or not ready".to_owned() }
 }
 
-/// Judges a rollback to the release of the cluster's level. It is possible only if something is known to keep the level
+/// Judges a rollback to the previous release. It is possible only if something is known to keep the level
 /// from rising.
-pub(super) fn rollback(
-    status: &UpgradeStatus,
-    incompatible_objects: impl FnOnce() -> Vec<String>,
-) -> (RollbackVerdict, Vec<String>) {
+pub(super) fn rollback(status: &UpgradeStatus) -> (RollbackVerdict, Vec<String>) {
     let level = status.feature_level;
     if level > ROLLBACK_LEVEL {
         let why = format!("the cluster is at feature level {level}, and that release only supports {ROLLBACK_LEVEL}");
         return (RollbackVerdict::Impossible, vec![why]);
     }
-    let objects = incompatible_objects();
-    if !objects.is_empty() {
-        return (RollbackVerdict::Impossible, objects);
-    }
     let mut members = status.nodes.iter().filter_map(|node| node.member.as_ref());
-    let why = if level < OLDEST_ROLLBACK_LEVEL {
-        format!("the cluster is at feature level {level}, and rollbacks need at least level {OLDEST_ROLLBACK_LEVEL}")
-    } else if status.held || members.any(|member| member.reachable && member.feature_level == level) {
+    if status.held || members.any(|member| member.reachable && member.feature_level == level) {
         return (RollbackVerdict::Possible, Vec::new());
-    } else {
-        "the feature level may rise at any moment; run `trellis cluster upgrade hold`".to_owned()
-    };
-    (RollbackVerdict::Unknown, vec![why])
-}
-
-/// Objects that the release of this feature level can read, but would mishandle.
-pub(super) fn incompatible_objects(store: &Store, level: u32, audience: super::Audience) -> Vec<String> {
-    let pods = super::pods::incompatible(store, level, audience);
-    if level > LEVEL_3 {
-        return pods;
     }
-    let mut volumes = list::<PersistentVolume>(store, None, UNLOCATED);
-    volumes.retain(|volume| unlocated_since(&volume.object).is_some());
-    let mut sets = list::<ReplicaSet>(store, None, ADMITTED);
-    sets.retain(|set| set.object.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(ADMITTED)));
-    let found = [
-        (volumes.len(), "restored volume(s)", UNLOCATED, "could start Pods on an outdated copy"),
-        (sets.len(), "ReplicaSet(s)", ADMITTED, "would recreate them endlessly, because admission changes them"),
-    ];
-    let present = found.into_iter().filter(|(count, ..)| *count > 0);
-    present
-        .map(|(count, what, key, harm)| format!("{count} {what} have the annotation {key}; that release {harm}"))
-        .chain(pods)
-        .collect()
+    let why = "the feature level may rise at any moment; run `trellis cluster upgrade hold`".to_owned();
+    (RollbackVerdict::Unknown, vec![why])
 }
 
 #[cfg(test)]
@@ -114,27 +72,21 @@ mod tests {
     #[test]
     fn a_rollback_is_possible_only_on_evidence() {
         use RollbackVerdict::{Impossible, Possible, Unknown};
-        let (early, old, new, down) = (daemon("0.1.0", 3), daemon("0.9.0", 9), daemon("0.10.0", 10), daemon("", 0));
+        let old = daemon("0.9.0", 9);
+        let new = daemon("0.10.0", 10);
+        let down = daemon("", 0);
         for (feature_level, held, member, expected) in [
-            (3, true, &new, Possible),
-            (3, false, &early, Possible),
-            (3, false, &old, Unknown),
-            (4, true, &new, Possible),
-            (5, true, &new, Possible),
-            (6, true, &new, Possible),
             (9, true, &new, Possible),
             (9, true, &down, Possible),
             (9, false, &old, Possible),
             (9, false, &new, Unknown),
             (9, false, &down, Unknown),
-            (2, true, &new, Unknown),
             (10, true, &new, Impossible),
         ] {
             let other = NodeVersions { member: Some(member.clone()), ..NodeVersions::default() };
             let status = UpgradeStatus { feature_level, held, ..cluster(other) };
-            let (verdict, obstacles) = rollback(&status, Vec::new);
+            let (verdict, obstacles) = rollback(&status);
             assert_eq!((verdict, obstacles.is_empty()), (expected, expected == Possible), "{status:?}");
-            assert_eq!(rollback(&status, || vec!["a volume".into()]).0, Impossible, "{status:?}");
             assert_eq!(members_behind(&status).is_empty(), *member == new);
         }
     }
@@ -144,8 +96,8 @@ mod tests {
     fn a_version_implies_its_feature_level() {
         assert_eq!(version::feature_level(env!("CARGO_PKG_VERSION")), Some(FEATURE_LEVEL));
         let levels = ["0.4.2+1a2b3c4d", "0.12.0-rc.1", "0.1.0", "nightly"].map(version::feature_level);
-        assert_eq!(levels, [Some(4), Some(12), None, None]);
-        assert_eq!([3, 4].map(version::first_release), ["0.1.0", "0.4.0"]);
+        assert_eq!(levels, [Some(4), Some(12), Some(1), None]);
+        assert_eq!(version::first_release(9), "0.9.0");
     }
 
     #[test]

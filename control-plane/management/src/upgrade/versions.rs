@@ -1,4 +1,4 @@
-//! Finds each daemon's version, from sources that every release has: a member's status, an agent's Node, and gossip.
+//! Finds each daemon's version from a member's status, an agent's Node, and gossip.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,7 +17,6 @@ use trellis_proto::netd::membership_client::MembershipClient;
 use trellis_proto::netd::{Liveness, MembershipView, WatchRequest};
 use trellis_proto::patience::stretched;
 use trellis_proto::tls::ClientTls;
-use trellis_proto::version;
 use trellis_store::FIRST_FEATURE_LEVEL;
 use trellis_store::raft::Member;
 
@@ -81,11 +80,7 @@ async fn ask(cluster: &ClusterOps, member: &Member) -> Option<DaemonVersion> {
     };
     let itself = status.members.iter().find(|listed| listed.id == member.id)?;
     let feature_level = itself.feature_level.unwrap_or(FIRST_FEATURE_LEVEL);
-    let version = match version::early_commit(feature_level) {
-        Some(commit) if status.version == version::EARLY_RELEASES => format!("{}+{commit}", status.version),
-        _ => status.version,
-    };
-    Some(DaemonVersion { feature_level, ..reported(&version, true) })
+    Some(DaemonVersion { feature_level, ..reported(&status.version, true) })
 }
 
 async fn gossip_view(run_dir: &Path) -> Option<MembershipView> {

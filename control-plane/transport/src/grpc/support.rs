@@ -3,8 +3,7 @@
 use std::io::{self, Write};
 use std::sync::{Mutex, PoisonError};
 
-use tonic::{Code, Request, Response, Status};
-use trellis_apiserver::ops::ApiError;
+use tonic::{Request, Response, Status};
 use trellis_proto::api::support_client::SupportClient;
 use trellis_proto::api::support_server::Support;
 use trellis_proto::api::{CollectSupportReply, CollectSupportRequest, SupportFile};
@@ -63,10 +62,6 @@ impl Support for SupportService {
         let mut agent = SupportClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT_BYTES);
         match agent.collect(CollectSupportRequest { node: node.clone() }).await {
             Ok(reply) => Ok(Response::new(reply.into_inner())),
-            Err(error) if error.code() == Code::Unimplemented => {
-                let why = "its agent is older than 0.6.0; run `journalctl -u 'trellis*'` there";
-                Err(status(ApiError::BadRequest(why.to_owned())))
-            }
             Err(error) => Err(explain(&node, error)),
         }
     }
