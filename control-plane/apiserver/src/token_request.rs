@@ -53,13 +53,13 @@ pub async fn create(ops: &Ops, caller: &Caller, namespace: &str, name: &str, jso
             bind()?
         }
     };
-    ops.ensure_key_ring().await?;
     let claims = Claims { aud: audiences, ..Claims::new(bound, seconds) };
     let expires = Timestamp::from_second(claims.exp).map_err(|e| ApiError::Internal(e.to_string()))?;
     object["metadata"] = json!({"name": name, "namespace": namespace});
     object["spec"]["audiences"] = json!(claims.aud);
     object["spec"]["expirationSeconds"] = seconds.into();
-    with_status(object, json!({"token": ops.sign_token(&claims)?, "expirationTimestamp": expires.to_string()}))
+    let token = ops.sign_token(&claims).await?;
+    with_status(object, json!({"token": token, "expirationTimestamp": expires.to_string()}))
 }
 
 fn find(store: &Store, target: &Target) -> Result<ObjectRef, ApiError> {

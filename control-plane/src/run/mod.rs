@@ -34,7 +34,7 @@ use ipnetwork::IpNetwork;
 use tokio_util::sync::CancellationToken;
 use trellis_apiserver::audit::Auditor;
 use trellis_apiserver::cluster_config::{ClusterConfig, seed};
-use trellis_apiserver::ops::{ApiError, Ops};
+use trellis_apiserver::ops::Ops;
 use trellis_controllers::controllers::api_service::ApiServerSource;
 use trellis_controllers::controllers::root_ca::RootCaSource;
 use trellis_controllers::controllers::{self, PodRange};
@@ -44,8 +44,8 @@ use trellis_controllers::reconcile::{AdmittedWriter, Polled};
 use trellis_management::agents::Agents;
 use trellis_management::agents::samples::sample_source;
 use trellis_management::aggregation::Aggregator;
+use trellis_management::backup;
 use trellis_management::backup::scheduled::Scheduler;
-use trellis_management::backup::{self};
 use trellis_management::outbound;
 use trellis_proto::file::FileError;
 use trellis_proto::service::{ALIVE, Watchdog, notify};
@@ -338,12 +338,7 @@ async fn seed_when_leading(settings: &Settings, consensus: &Consensus, ops: &Ops
             Ok(true) => tracing::info!(cluster = bootstrap.cluster_name, "seeded the cluster"),
             Ok(false) => {}
             Err(error) => {
-                // A dual-stack cluster waits for its feature level, which rises right after the election.
-                if matches!(error, ApiError::Precondition(_)) {
-                    tracing::info!(%error, "waiting to seed the cluster");
-                } else {
-                    tracing::warn!(%error, "seeding the cluster");
-                }
+                tracing::warn!(%error, "seeding the cluster");
                 tokio::time::sleep(SEED_PAUSE).await;
                 continue;
             }

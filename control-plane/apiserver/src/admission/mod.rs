@@ -13,7 +13,6 @@
 
 mod attributes;
 mod certificate_requests;
-mod conversion_webhooks;
 mod custom_resources;
 mod default_tolerations;
 mod dynamic;
@@ -96,7 +95,6 @@ const PLUGINS: &[&dyn Plugin] = &[
     &node_names::NodeNames,
     &certificate_requests::CertificateRequests,
     &custom_resources::CustomResources,
-    &conversion_webhooks::ConversionWebhooks,
     &held_releases::HeldReleases,
     &rollback::NewValues,
     &resource_quota::ResourceQuotas,

@@ -2,7 +2,7 @@
 //! keep working on nodes that lack the path.
 
 use trellis_model::AnyObject;
-use trellis_model::storage::node_path::{self, ANNOTATION, FEATURE_LEVEL};
+use trellis_model::storage::node_path::{self, ANNOTATION};
 
 use super::{Plugin, Request};
 use crate::error::ApiError;
@@ -23,22 +23,11 @@ impl Plugin for NodePaths {
         Ok(())
     }
 
-    fn validate(&self, request: &Request<'_>, object: &AnyObject, warnings: &mut Vec<String>) -> Result<(), ApiError> {
-        let path = match object {
-            AnyObject::StorageClass(class) if node_path::requested_by(class).is_some() => node_path::of_class(class),
-            AnyObject::PersistentVolume(volume) => node_path::of_volume(volume),
-            _ => return Ok(()),
-        };
-        if path.is_none() && matches!(object, AnyObject::StorageClass(_)) {
+    fn validate(&self, _: &Request<'_>, object: &AnyObject, warnings: &mut Vec<String>) -> Result<(), ApiError> {
+        let AnyObject::StorageClass(class) = object else { return Ok(()) };
+        if node_path::requested_by(class).is_some() && node_path::of_class(class).is_none() {
             warnings
                 .push("parameters.nodePath: ignored in a class from an earlier release; create the class again".into());
-        }
-        let level = request.store.feature_level();
-        if path.is_some() && request.old.is_none() && level < FEATURE_LEVEL {
-            return Err(ApiError::BadRequest(format!(
-                "nodePath needs feature level {FEATURE_LEVEL}, but the cluster is at level {level}: upgrade every \
-                 control-plane member"
-            )));
         }
         Ok(())
     }

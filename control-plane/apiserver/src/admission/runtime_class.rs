@@ -24,10 +24,6 @@ fn completed(request: &Request<'_>, object: &AnyObject) -> Result<Option<PodSpec
     let (AnyObject::Pod(pod), None) = (object, request.old) else { return Ok(None) };
     let Some(spec) = &pod.spec else { return Ok(None) };
     let Some(name) = spec.runtime_class_name.as_deref().filter(|name| !name.is_empty()) else { return Ok(None) };
-    // Until an upgrade is complete, no class can be created.
-    if request.store.feature_level() < Resource::RuntimeClass.info().feature_level {
-        return Ok(None);
-    }
     let result = match stored::<RuntimeClass>(request.store, "", name)? {
         Some(class) => with_class(spec.clone(), class),
         None => Err(Conflict::Missing(name.to_owned())),

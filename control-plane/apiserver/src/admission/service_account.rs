@@ -144,9 +144,6 @@ impl Plugin for ServiceAccounts {
             old.spec.iter().for_each(|old| keep_injected(spec, old));
             return Ok(());
         }
-        if request.store.feature_level() < Resource::ServiceAccount.info().feature_level {
-            return Ok(());
-        }
         let name = name_of(spec).to_owned();
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let account = account_with_pod_settings(request.store, namespace, &name)?;

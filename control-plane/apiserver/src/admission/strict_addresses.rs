@@ -7,9 +7,6 @@ use super::{Plugin, Request};
 use crate::auth::Caller;
 use crate::error::ApiError;
 
-/// Below it, members of the previous release accept these values.
-const FEATURE_LEVEL: u32 = 6;
-
 pub(super) struct StrictAddresses;
 
 impl Plugin for StrictAddresses {
@@ -19,7 +16,7 @@ impl Plugin for StrictAddresses {
             return Ok(());
         }
         let causes = ambiguous_addresses(object, request.old);
-        if causes.is_empty() || request.store.feature_level() < FEATURE_LEVEL {
+        if causes.is_empty() {
             return Ok(());
         }
         // So do operators, which must be able to replace their Pods.

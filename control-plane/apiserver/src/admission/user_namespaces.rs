@@ -9,8 +9,6 @@ use trellis_model::{AnyObject, Resource};
 use super::{Plugin, Request, stored};
 use crate::error::ApiError;
 
-const FEATURE_LEVEL: u32 = 6;
-
 pub(super) struct UserNamespaces;
 
 impl Plugin for UserNamespaces {
@@ -35,16 +33,14 @@ pub(super) fn check_restricted(request: &Request<'_>, object: &AnyObject) -> Res
     let relies = |object: &AnyObject| {
         object.downcast_ref::<Pod>().and_then(|pod| pod.spec.as_ref()).is_some_and(relies_on_user_namespace)
     };
-    let condition = match request.old {
-        _ if !relies(object) => return Ok(()),
-        // An earlier release ignores the field.
-        None if request.store.feature_level() < FEATURE_LEVEL => format!("below feature level {FEATURE_LEVEL}"),
-        // Its node may have started it with the node's IDs.
-        Some(old) if !relies(old) => "when they are added to a non-root Pod".to_owned(),
-        _ => return Ok(()),
-    };
-    let why = format!(
-        "violates PodSecurity \"restricted\": containers must set runAsNonRoot=true and not runAsUser=0 {condition}"
-    );
+    // Its node may have started it with the node's IDs.
+    let is_added = relies(object) && request.old.is_some_and(|old| !relies(old));
+    if !is_added {
+        return Ok(());
+    }
+    let why =
+        "violates PodSecurity \"restricted\": containers must set runAsNonRoot=true and not runAsUser=0 when they \
+               are added to a non-root Pod"
+            .to_owned();
     Err(ApiError::forbidden(Resource::Pod, object.name(), why))
 }

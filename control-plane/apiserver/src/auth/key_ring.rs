@@ -24,8 +24,6 @@ use crate::names;
 use crate::ops::Ops;
 use crate::seal::Sealer;
 
-/// Members below this level verify only HS256.
-const FEATURE_LEVEL: u32 = 3;
 const FORMAT_VERSION: u32 = 1;
 const ALGORITHM: &signature::EcdsaSigningAlgorithm = &signature::ECDSA_P256_SHA256_FIXED_SIGNING;
 /// The DER of a SubjectPublicKeyInfo for P-256, up to the point.
@@ -184,10 +182,9 @@ impl Ops {
         Ok(Some(ring))
     }
 
-    /// The ring, created if there is none yet; `None` while some member could not verify its tokens.
-    pub(crate) async fn ensure_key_ring(&self) -> Result<Option<Arc<KeyRing>>, ApiError> {
-        let ring = self.key_ring()?;
-        if ring.is_some() || self.store().feature_level() < FEATURE_LEVEL {
+    /// The ring, created if there is none yet.
+    pub(crate) async fn ensure_key_ring(&self) -> Result<Arc<KeyRing>, ApiError> {
+        if let Some(ring) = self.key_ring()? {
             return Ok(ring);
         }
         let record = Record { version: FORMAT_VERSION, keys: vec![Record::generate_key()?], hs256_retired: false };
@@ -197,7 +194,7 @@ impl Ops {
         let outcome = self.backend().propose(Command::new(now_millis(), vec![put])).await?;
         let ring = self.key_ring()?;
         let failed = || ApiError::Internal(format!("cannot store the token signing keys: {outcome:?}"));
-        ring.ok_or_else(failed).map(Some)
+        ring.ok_or_else(failed)
     }
 
     /// The write that begins a step of the token key's rotation.
@@ -232,8 +229,8 @@ impl Ops {
     ///
     /// # Errors
     /// [`ApiError::Unavailable`] if the keys must be created and there is no quorum.
-    pub async fn token_key_set(&self) -> Result<Option<Value>, ApiError> {
+    pub async fn token_key_set(&self) -> Result<Value, ApiError> {
         let ring = self.ensure_key_ring().await?;
-        Ok(ring.map(|ring| json!({"keys": ring.keys.iter().map(SigningKey::json_web_key).collect::<Vec<_>>()})))
+        Ok(json!({"keys": ring.keys.iter().map(SigningKey::json_web_key).collect::<Vec<_>>()}))
     }
 }

@@ -15,8 +15,6 @@ use crate::encode::{decode, key_of};
 use crate::error::ApiError;
 use crate::ops::Ops;
 
-/// Members below this level cannot verify these tokens.
-pub const FEATURE_LEVEL: u32 = 4;
 /// The key of the token in the Secret's data.
 pub const TOKEN_KEY: &str = "token";
 const ISSUER: &str = "kubernetes/serviceaccount";
@@ -83,7 +81,7 @@ impl Ops {
     /// # Errors
     /// The signing keys cannot be created or read.
     pub async fn renew_secret_token(&self, claims: &SecretClaims, current: &[u8]) -> Result<Option<String>, ApiError> {
-        let Some(ring) = self.ensure_key_ring().await? else { return Ok(None) };
+        let ring = self.ensure_key_ring().await?;
         let current = String::from_utf8_lossy(current);
         let is_retired = !ring.has_key_of(&current) && SecretClaims::read(&current).as_ref() == Some(claims);
         if current.is_empty() || is_retired { ring.sign(&payload(claims)?).map(Some) } else { Ok(None) }

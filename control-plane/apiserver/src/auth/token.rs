@@ -1,6 +1,6 @@
 //! ServiceAccount tokens: JSON Web Tokens with Kubernetes' claims, signed with ES256 by the [key ring](super::key_ring).
 //!
-//! Below feature level 3 they are signed with HS256, under a key derived from the CA's. Such tokens stay valid until they
+//! Releases before 0.3 signed them with HS256, under a key derived from the CA's. Such tokens stay valid until they
 //! expire, or the token key or the CA is rotated.
 
 use std::sync::Arc;
@@ -117,12 +117,6 @@ pub(super) fn payload(claims: &impl Serialize) -> Result<String, ApiError> {
     Ok(URL_SAFE_NO_PAD.encode(json))
 }
 
-fn sign_hs256(key: &hmac::Key, payload: &str) -> String {
-    let signed = format!("{HS256_HEADER}.{payload}");
-    let signature = URL_SAFE_NO_PAD.encode(hmac::sign(key, signed.as_bytes()));
-    format!("{signed}.{signature}")
-}
-
 /// Nothing of the token is parsed before its signature is verified.
 fn verify_hs256(key: &hmac::Key, token: &str) -> Option<Claims> {
     let (signed, signature) = token.rsplit_once('.')?;
@@ -135,7 +129,7 @@ impl Ops {
     fn hs256_key(&self) -> Result<hmac::Key, ApiError> {
         // Not Unauthenticated: a client must not discard a good token because this member is still catching up.
         let sealed = self.store().sys_get(names::CA_KEY).ok_or_else(|| ApiError::Unavailable {
-            why: "this member cannot sign or verify tokens yet; try again".into(),
+            why: "this member cannot verify tokens yet; try again".into(),
             leader: None,
         })?;
         let key = pki::token_key(&sealed.value, &self.admission().sealer().key_of(&sealed.value))
@@ -143,15 +137,13 @@ impl Ops {
         Ok(hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()))
     }
 
-    /// Signs claims without checking them: with the key ring if there is one, and otherwise with HS256.
+    /// Signs claims without checking them.
     ///
     /// # Errors
-    /// [`ApiError::Unavailable`] before the cluster has its CA; [`ApiError::BadRequest`] if the token is too long.
-    pub fn sign_token(&self, claims: &Claims) -> Result<String, ApiError> {
-        let token = match self.key_ring()? {
-            Some(ring) => ring.sign(&payload(claims)?)?,
-            None => sign_hs256(&self.hs256_key()?, &payload(claims)?),
-        };
+    /// [`ApiError::Unavailable`] if the keys must be created and there is no quorum; [`ApiError::BadRequest`] if the token
+    /// is too long.
+    pub async fn sign_token(&self, claims: &Claims) -> Result<String, ApiError> {
+        let token = self.ensure_key_ring().await?.sign(&payload(claims)?)?;
         if token.len() > MAX_TOKEN_BYTES {
             let message = format!("the token would exceed {MAX_TOKEN_BYTES} bytes; request fewer or shorter audiences");
             return Err(ApiError::BadRequest(message));
@@ -229,18 +221,27 @@ mod tests {
         ops.backend().propose(Command::new(0, vec![op])).await.unwrap().done().unwrap();
     }
 
-    async fn cluster(level: u32) -> Ops {
+    async fn cluster() -> Ops {
         let kek = Key::generate();
         let value = CertificateAuthority::create("test").unwrap().seal_key(&kek).into();
         let ops = Ops::new(Arc::new(InMemory::new()), Sealer::new(kek));
         apply(&ops, Op::SysPut { key: names::CA_KEY.into(), when: SysWhen::Absent, value }).await;
-        apply(&ops, Op::SetFeatureLevel(level)).await;
         ops
     }
 
+    fn claims() -> Claims {
+        Claims::new(Bound { namespace: "default".into(), ..Bound::default() }, 600)
+    }
+
     async fn issue(ops: &Ops) -> String {
-        ops.ensure_key_ring().await.unwrap();
-        ops.sign_token(&Claims::new(Bound { namespace: "default".into(), ..Bound::default() }, 600)).unwrap()
+        ops.sign_token(&claims()).await.unwrap()
+    }
+
+    /// As releases before 0.3 did.
+    fn issue_hs256(ops: &Ops) -> String {
+        let signed = format!("{HS256_HEADER}.{}", payload(&claims()).unwrap());
+        let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&ops.hs256_key().unwrap(), signed.as_bytes()));
+        format!("{signed}.{signature}")
     }
 
     async fn is_accepted(ops: &Ops, token: &str) -> bool {
@@ -252,16 +253,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn es256_begins_at_level_3_and_older_tokens_stay_valid() {
-        let ops = cluster(2).await;
-        let old = issue(&ops).await;
+    async fn tokens_use_es256_and_older_tokens_stay_valid() {
+        let ops = cluster().await;
+        let old = issue_hs256(&ops);
         assert_eq!(header(&old), json!({"alg": "HS256", "typ": "JWT"}));
-        assert_eq!(ops.token_key_set().await.unwrap(), None);
 
-        apply(&ops, Op::SetFeatureLevel(3)).await;
         let new = issue(&ops).await;
         assert!(is_accepted(&ops, &old).await && is_accepted(&ops, &new).await);
-        let set = ops.token_key_set().await.unwrap().unwrap();
+        let set = ops.token_key_set().await.unwrap();
         let key = &set["keys"][0];
         assert_eq!(header(&new), json!({"alg": "ES256", "kid": key["kid"], "typ": "JWT"}));
         let coordinate = |name: &str| URL_SAFE_NO_PAD.decode(key[name].as_str().unwrap()).unwrap();
@@ -287,16 +286,16 @@ mod tests {
 
     #[tokio::test]
     async fn a_changed_or_foreign_token_is_not_read() {
-        for level in [2, 3] {
-            let (ops, other) = (cluster(level).await, cluster(level).await);
-            let token = issue(&ops).await;
+        let ops = cluster().await;
+        let other = cluster().await;
+        for (token, foreign) in [(issue_hs256(&ops), issue_hs256(&other)), (issue(&ops).await, issue(&other).await)] {
             assert!(is_accepted(&ops, &token).await);
-            assert!(!is_accepted(&ops, &issue(&other).await).await);
+            assert!(!is_accepted(&ops, &foreign).await);
             for at in 0..token.len() {
                 let letter = if &token[at..=at] == "A" { "B" } else { "A" };
                 let changed = format!("{}{letter}{}", &token[..at], &token[at + 1..]);
-                assert!(!is_accepted(&ops, &changed).await, "level {level}, byte {at}");
-                assert!(!is_accepted(&ops, &token[..at]).await, "level {level}, cut at {at}");
+                assert!(!is_accepted(&ops, &changed).await, "{token}, byte {at}");
+                assert!(!is_accepted(&ops, &token[..at]).await, "{token}, cut at {at}");
             }
         }
     }

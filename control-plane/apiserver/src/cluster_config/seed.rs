@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use trellis_model::AnyObject;
-use trellis_model::dual_stack::FEATURE_LEVEL;
 use trellis_model::k8s_openapi::api::core::v1::Namespace;
 use trellis_proto::node_config::NodeConfig;
 use trellis_proto::pki;
@@ -62,9 +61,6 @@ fn seed_ops(ops: &Ops, from: &Bootstrap, node: &NodeConfig) -> Result<Vec<Op>, A
     all.push(put(names::registration(&node.node_name), Bytes::from_static(b"{}")));
     all.extend(crate::settings::update([(trellis_model::settings::ALLOW_UNSAFE_SYSCTLS.name, Some("false"))])?);
     if let Some(ranges) = from.ipv6 {
-        if ops.store().feature_level() < FEATURE_LEVEL {
-            return Err(ApiError::Precondition(format!("a dual-stack cluster needs feature level {FEATURE_LEVEL}")));
-        }
         all.push(crate::dual_stack::enable(ranges));
     }
     for name in NAMESPACES {

@@ -25,8 +25,6 @@ pub use crate::names::delete_if_present as delete;
 use crate::ops::Ops;
 use crate::seal::Sealer;
 
-/// Members below this level ignore the records.
-pub const FEATURE_LEVEL: u32 = 3;
 const FORMAT_VERSION: u32 = 1;
 const KEY_BYTES: usize = 32;
 

@@ -66,8 +66,6 @@ pub const WRITE_ATTEMPTS: usize = 8;
 const CONTENDED_ATTEMPTS: usize = 512;
 /// Longest request id a client may choose; the caller's name is put before it.
 const MAX_CLIENT_REQUEST_ID: usize = 128;
-/// Below this level, a retry may reach a member that looks up the client's ID unchanged.
-const SCOPED_REQUEST_ID_LEVEL: u32 = 7;
 
 /// How a write is to be done.
 #[derive(Debug, Clone, Default)]
@@ -211,12 +209,9 @@ impl Ops {
     /// Binds the request ID to an action and its target, so that another write with that ID is not taken for a retry.
     pub fn scope_request_id(&self, caller: &Caller, action: [&str; 2], target: &Target, options: &mut WriteOptions) {
         let Ok(Some(id)) = (Call { caller, target, options }).request_id(0) else { return };
-        // The first attempt may have been applied before the level rose.
-        if self.store().feature_level() >= SCOPED_REQUEST_ID_LEVEL && self.store().remembered(&id).is_none() {
-            let Target { kind, namespace, name, .. } = target;
-            let scope = [action[0], action[1], kind.group(), kind.name(), namespace, name, &id].join("\0");
-            options.request_id = pki::hex(&Sha256::digest(scope)[..16]);
-        }
+        let Target { kind, namespace, name, .. } = target;
+        let scope = [action[0], action[1], kind.group(), kind.name(), namespace, name, &id].join("\0");
+        options.request_id = pki::hex(&Sha256::digest(scope)[..16]);
     }
 
     /// Operations that share the custom kinds and the webhook client of `admission`.

@@ -4,7 +4,7 @@ use http::{HeaderValue, StatusCode, header};
 use serde_json::{Value, json};
 use trellis_apiserver::auth::token::API_AUDIENCE;
 
-use super::{Error, Response, Result, State, response};
+use super::{Response, Result, State, response};
 
 /// `/.well-known/openid-configuration`
 pub(super) async fn configuration(state: &State) -> Result<Response> {
@@ -21,8 +21,7 @@ pub(super) async fn key_set(state: &State) -> Result<Response> {
 }
 
 async fn keys(state: &State) -> Result<Value> {
-    let message = "tokens have no public keys below feature level 3: upgrade every control-plane member";
-    state.ops.token_key_set().await?.ok_or_else(|| Error::new(StatusCode::NOT_FOUND, "NotFound", message))
+    Ok(state.ops.token_key_set().await?)
 }
 
 fn cacheable(content_type: &'static str, document: &Value) -> Response {

@@ -126,7 +126,7 @@ fn keep_virtual_ip(store: &Store, service: &mut Service, earlier: &[&Service]) -
         let name = other.metadata.name.as_deref().unwrap_or_default();
         users.services.insert(format!("{namespace}/{name}"), other.clone());
     }
-    let why = match users.obstacle(store, service) {
+    let why = match users.obstacle(service) {
         Some(why) => why,
         _ if !virtual_ips::is_allowed(store, &format!("{namespace}/{name}"), ip) => {
             "it is not in load-balancer-pool".to_owned()

@@ -37,8 +37,8 @@ impl Users {
     }
 
     /// Why one more Service cannot have the address.
-    pub(super) fn obstacle(&self, store: &Store, service: &Service) -> Option<String> {
-        let has_room = store.feature_level() >= sharing::FEATURE_LEVEL && self.services.len() < sharing::MAX_SERVICES;
+    pub(super) fn obstacle(&self, service: &Service) -> Option<String> {
+        let has_room = self.services.len() < sharing::MAX_SERVICES;
         let (user, _) =
             self.services.iter().find(|(_, user)| !has_room || sharing::conflict(service, user).is_some())?;
         Some(format!("it is in use by Service {user}"))
@@ -96,7 +96,7 @@ impl Changes {
         self.guard = self.guard.take().or_else(|| virtual_ips::guard_allocation(store));
         let users = self.users(store, address)?;
         users.services.remove(user);
-        if let Some(why) = users.obstacle(store, service) {
+        if let Some(why) = users.obstacle(service) {
             return refuse(&why);
         }
         if !virtual_ips::is_allowed(store, user, address) {

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use trellis_model::dual_stack::FEATURE_LEVEL;
+use trellis_store::FEATURE_LEVEL;
 
 use super::*;
 use crate::dual_stack::{change, ranges};

@@ -2,13 +2,9 @@
 
 use super::*;
 
-async fn set_level(bed: &Bed, level: u32) {
-    bed.ops.commit(None, vec![Op::SetFeatureLevel(level)]).await.unwrap();
-}
-
-async fn bed_at(level: u32) -> Bed {
+async fn bed() -> Bed {
     let bed = Bed::new().await;
-    set_level(&bed, level).await;
+    bed.ops.commit(None, vec![Op::SetFeatureLevel(trellis_store::FEATURE_LEVEL)]).await.unwrap();
     bed
 }
 
@@ -31,30 +27,26 @@ fn assert_refused(result: Result<Value, ApiError>, why: &str) {
 #[tokio::test]
 async fn an_ambiguous_address_is_refused_only_where_a_client_adds_it() {
     let aliased = |name| pod_with(name, "hostAliases", json!([{"ip": "::ffff:10.0.0.1", "hostnames": ["a"]}]));
-    let bed = bed_at(5).await;
-    bed.create(Resource::Pod, &aliased("old")).await.unwrap();
-    set_level(&bed, 6).await;
+    let bed = bed().await;
+    bed.create_as(&Caller::System("test"), Resource::Pod, &aliased("old")).await.unwrap();
     assert_refused(bed.create(Resource::Pod, &aliased("new")).await, "IPv4-mapped");
     let label = json!({"metadata": {"labels": {"a": "b"}}});
     bed.patch(&admin(), &target(Resource::Pod, "old"), Part::Main, label).await.unwrap();
-    bed.create_as(&Caller::System("test"), Resource::Pod, &aliased("copy")).await.unwrap();
 }
 
 #[tokio::test]
-async fn what_level_5_cannot_handle_waits_for_level_6() {
+async fn an_autoscaler_with_an_external_metric_may_scale_to_zero() {
     let external = json!({"metric": {"name": "a"}, "target": {"type": "Value", "value": "1"}});
     let spec = json!({"minReplicas": 0, "maxReplicas": 1, "metrics": [{"type": "External", "external": external}],
         "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"}});
-    let (bed, kind) = (bed_at(5).await, Resource::HorizontalPodAutoscaler);
+    let (bed, kind) = (bed().await, Resource::HorizontalPodAutoscaler);
     let manifest = object(kind, spec);
-    assert_refused(bed.create(kind, &manifest).await, "needs feature level 6");
-    set_level(&bed, 6).await;
     bed.create(kind, &manifest).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_pod_level_resize_needs_level_6_quota_and_an_upgraded_node() {
-    let (bed, quota) = (bed_at(5).await, target(Resource::ResourceQuota, "x"));
+async fn a_pod_level_resize_needs_quota_and_an_upgraded_node() {
+    let (bed, quota) = (bed().await, target(Resource::ResourceQuota, "x"));
     bed.create(quota.kind, &object(quota.kind, json!({"hard": {"requests.cpu": "2"}}))).await.unwrap();
     bed.patch(&admin(), &quota, Part::Status, json!({"status": {"used": {"requests.cpu": "0"}}})).await.unwrap();
     bed.create(Resource::Pod, &pod_with("a", "resources", json!({"requests": {"cpu": "1"}}))).await.unwrap();
@@ -62,8 +54,6 @@ async fn a_pod_level_resize_needs_level_6_quota_and_an_upgraded_node() {
         let patch = json!({"spec": {"resources": {"requests": {"cpu": cpu}}}});
         bed.patch(&admin(), &target(Resource::Pod, "a"), Part::Resize, patch).await
     };
-    assert_refused(resize("2").await, "needs feature level 6");
-    set_level(&bed, 6).await;
     resize("2").await.unwrap();
     assert_refused(resize("3").await, "exceeded quota");
     bed.create(Resource::Node, &object(Resource::Node, json!({}))).await.unwrap();
@@ -76,7 +66,7 @@ async fn a_pod_level_resize_needs_level_6_quota_and_an_upgraded_node() {
 #[tokio::test]
 async fn a_pod_gets_its_nodes_zone_unless_its_controller_chose_one() {
     const ZONE: &str = "topology.kubernetes.io/zone";
-    let (bed, mut node) = (bed_at(6).await, object(Resource::Node, json!({})));
+    let (bed, mut node) = (bed().await, object(Resource::Node, json!({})));
     node["metadata"]["labels"] = json!({ZONE: "east", "topology.kubernetes.io/rack": "1"});
     bed.create(Resource::Node, &node).await.unwrap();
     for (controller, want) in [(false, "east"), (true, "west")] {

@@ -156,10 +156,6 @@ async fn a_restricted_namespace_admits_root_only_where_a_user_namespace_is_certa
         pod["spec"]["hostUsers"] = json!(false);
         pod
     };
-    let error = refused(bed.create(Resource::Pod, &isolated("root", false)).await).to_string();
-    assert!(error.contains("below feature level 6"), "{error}");
-
-    bed.ops.commit(None, vec![Op::SetFeatureLevel(6)]).await.unwrap();
     bed.create(Resource::Pod, &isolated("root", false)).await.unwrap();
     bed.create(Resource::Pod, &isolated("user", true)).await.unwrap();
     let debug =

@@ -152,11 +152,11 @@ async fn a_virtual_ip_is_unique_and_keeps_its_pool_from_shrinking() {
 
 #[tokio::test]
 async fn a_shared_virtual_ip_protects_its_ports_until_the_last_service_leaves() {
-    use trellis_model::virtual_ip::{ASSIGNED, sharing};
+    use trellis_model::virtual_ip::ASSIGNED;
 
     let bed = upgraded().await;
     let pool = crate::settings::update([("load-balancer-pool", Some("192.0.2.8"))]).unwrap();
-    bed.ops.commit(None, [pool, vec![Op::SetFeatureLevel(sharing::FEATURE_LEVEL)]].concat()).await.unwrap();
+    bed.ops.commit(None, [pool, vec![Op::SetFeatureLevel(trellis_store::FEATURE_LEVEL)]].concat()).await.unwrap();
     for (name, port, key, is_admitted) in
         [("a", 80, "x", true), ("b", 81, "x", true), ("c", 81, "x", false), ("d", 82, "y", false)]
     {
