@@ -8,7 +8,6 @@ use std::time::Instant;
 use rand::{SeedableRng as _, rngs::StdRng};
 use trellis_apiserver::ops::ApiError;
 use trellis_model::Resource;
-use trellis_model::backup::PAUSE_FEATURE_LEVEL;
 use trellis_store::{Event, FIRST_FEATURE_LEVEL, MAX_TRANSACTION_OPS};
 
 use super::cache::{CacheError, MetadataCache};
@@ -330,7 +329,7 @@ impl Engine {
 
     fn reconcile(&mut self, request: Request, now: &Now) -> Option<Transaction> {
         let entry = &mut self.controllers[request.controller];
-        let may_pause = entry.controller.pauses_for_restore() && self.feature_level >= Some(PAUSE_FEATURE_LEVEL);
+        let may_pause = entry.controller.pauses_for_restore();
         if may_pause && self.paused.hold_key(&request, &self.cache) {
             self.shared.queue.done(&request, None, self.cache.revision());
             return None;

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trellis_model::Resource;
-use trellis_model::lost_pods::{FEATURE_LEVEL, LostPods};
+use trellis_model::lost_pods::LostPods;
 use trellis_model::settings::{RESET_LOST_CONNECTIONS, Settings};
 
 use crate::controllers::node::situation::Subject;
@@ -36,10 +36,6 @@ impl Controller for LostConnectionsController {
 
     fn watches(&self) -> Vec<Watch> {
         vec![Watch::primary::<Node>(), Watch::observed::<PodSummary>(), Watch::observed::<Service>()]
-    }
-
-    fn feature_level(&self) -> u32 {
-        FEATURE_LEVEL
     }
 
     fn priority(&self) -> Priority {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Namespace;
 use trellis_model::Resource;
 use trellis_model::dual_stack::{self, Ranges};
-use trellis_model::forwarding::{FEATURE_LEVEL, FEATURES_ANNOTATION, Features};
+use trellis_model::forwarding::{FEATURES_ANNOTATION, Features};
 use trellis_model::node_loss::MONITOR_GRACE_PERIOD;
 use trellis_model::settings::{
     ADJUST_HOST_NETWORK, NODE_MONITOR_GRACE_PERIOD, PATH_PROBES, POD_NETWORK, RESET_LOST_CONNECTIONS, Settings,
@@ -47,10 +47,6 @@ impl Controller for PodNetworkController {
 
     fn priority(&self) -> Priority {
         Priority::High
-    }
-
-    fn feature_level_changed(&mut self, cx: &mut Context<'_>) {
-        cx.enqueue(key());
     }
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
@@ -97,13 +93,8 @@ impl Controller for PodNetworkController {
         if let Some(mode) = wanted {
             annotations.insert(MODE_ANNOTATION.into(), mode.to_string());
         }
-        let has_features = cx.cache.feature_level() >= FEATURE_LEVEL;
-        if has_features {
-            annotations.insert(FEATURES_ANNOTATION.into(), serde_json::json!(self.features).to_string());
-        }
-        if wanted != Some(Mode::Wireguard) && !has_features {
-            annotations.remove(POD_CIDRS_ANNOTATION);
-        } else if let Some(pod_cidrs) = &self.pod_cidrs {
+        annotations.insert(FEATURES_ANNOTATION.into(), serde_json::json!(self.features).to_string());
+        if let Some(pod_cidrs) = &self.pod_cidrs {
             annotations.insert(POD_CIDRS_ANNOTATION.into(), pod_cidrs.clone());
         }
         match self.ipv6 {

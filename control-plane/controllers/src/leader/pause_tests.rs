@@ -73,12 +73,3 @@ fn held_work_is_done_when_the_pause_ends() {
     sim.run();
     assert!(sim.pods().len() == 2 && sim.find::<ServiceAccount>("default", "default").is_some());
 }
-
-#[test]
-fn the_annotation_has_no_effect_before_its_feature_level() {
-    let mut sim = Sim::at_level(4);
-    set_paused(&mut sim, true);
-    sim.create(deployment("web", 1, "1m"));
-    sim.settle();
-    assert_eq!(sim.list::<ReplicaSet>().len(), 1);
-}

@@ -131,10 +131,6 @@ impl Controller for SchedulerController {
         self.spares.changed(&self.scheduler, cx);
     }
 
-    fn feature_level_changed(&mut self, _: &mut Context<'_>) {
-        self.storage_changed = true;
-    }
-
     fn input(&mut self, input: &dyn Any, cx: &mut Context<'_>) {
         if let Some(settings) = input.downcast_ref::<Settings>() {
             self.spares.configure(settings, &self.scheduler, cx);

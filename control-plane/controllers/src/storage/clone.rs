@@ -8,9 +8,7 @@
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use trellis_model::storage::data_source::{
-    CLONE_FEATURE_LEVEL, CLONING_FROM, UnsupportedSource, cloning_from, source_claim,
-};
+use trellis_model::storage::data_source::{CLONING_FROM, UnsupportedSource, cloning_from, source_claim};
 use trellis_model::storage::{self, SELECTED_NODE};
 
 use super::bind::{annotate, new_volume, provisioned_name};
@@ -25,8 +23,6 @@ const CHOSEN_NODE: &str = "trellis.dev/chosen-node";
 pub(super) enum SourceError {
     #[error(transparent)]
     Unsupported(#[from] UnsupportedSource),
-    #[error("cloning needs feature level {CLONE_FEATURE_LEVEL}; upgrade the control plane and finalize the upgrade")]
-    FeatureLevel,
     #[error("the source claim {0:?} does not exist")]
     Missing(String),
     #[error("the source claim {0:?} is being deleted")]
@@ -46,9 +42,6 @@ pub(super) fn has_source(claim: &PersistentVolumeClaim) -> bool {
 /// The claim to copy, if there is one. A copy that has begun survives the source's expansion, and delays its deletion.
 pub(super) fn source<'a>(cache: &'a Cache, claim: &Claim) -> Result<Option<&'a Claim>, SourceError> {
     let Some(name) = source_claim(&claim.object)? else { return Ok(None) };
-    if cache.feature_level() < CLONE_FEATURE_LEVEL {
-        return Err(SourceError::FeatureLevel);
-    }
     let Some(source) = cache.get::<PersistentVolumeClaim>(claim.namespace(), &name) else {
         return Err(SourceError::Missing(name));
     };

@@ -11,8 +11,8 @@ use super::*;
 use crate::simulation::{Sim, node, rounds};
 
 /// n1 runs the Deployment `web` and the StatefulSet `db`, with the host ports 8080 and 5432.
-fn cluster(level: u32) -> Sim {
-    let mut sim = Sim::at_level(level).with_live_nodes();
+fn cluster() -> Sim {
+    let mut sim = Sim::new().with_live_nodes();
     add_node(&mut sim, "n1");
     for (kind, name, port) in [("Deployment", "web", 8080), ("StatefulSet", "db", 5432)] {
         let ports = json!([{"containerPort": 80, "hostPort": port}]);
@@ -56,7 +56,7 @@ fn published(sim: &Sim) -> Option<LostPods> {
 #[test]
 fn a_stateful_pod_is_awaited_until_it_is_removed() {
     for seed in 0..rounds(2, 6) {
-        let mut sim = cluster(FEATURE_LEVEL);
+        let mut sim = cluster();
         let db: Ipv4Addr = sim.find::<Pod>("default", "db-0").unwrap().status.unwrap().pod_ip.unwrap().parse().unwrap();
         assert_eq!(published(&sim), None);
         kill_n1(&mut sim);
@@ -80,7 +80,7 @@ fn a_stateful_pod_is_awaited_until_it_is_removed() {
 
 #[test]
 fn a_host_network_pod_has_the_ports_of_its_services_but_never_the_clusters_own() {
-    let mut sim = cluster(FEATURE_LEVEL);
+    let mut sim = cluster();
     run(&mut sim, "Deployment", "edge", &json!({"hostNetwork": true, "containers": [{"name": "c", "image": "v1"}]}));
     for (name, app, port) in [("a", "edge", 9000), ("b", "edge", 6443), ("c", "web", 22)] {
         sim.apply(json!({"apiVersion": "v1", "kind": "Service", "metadata": {"namespace": "default", "name": name},
@@ -92,12 +92,9 @@ fn a_host_network_pod_has_the_ports_of_its_services_but_never_the_clusters_own()
 }
 
 #[test]
-fn it_needs_the_feature_level_and_the_setting() {
-    let mut sim = cluster(FEATURE_LEVEL - 1);
+fn it_needs_the_setting() {
+    let mut sim = cluster();
     kill_n1(&mut sim);
-    wait(&mut sim);
-    assert_eq!(published(&sim), None);
-    sim.set_feature_level(FEATURE_LEVEL);
     wait(&mut sim);
     assert!(published(&sim).is_some());
     sim.set(RESET_LOST_CONNECTIONS.name, "false");

@@ -21,7 +21,7 @@ use super::cidr::{CidrAllocator, NEXT, PodRange};
 use super::dual_stack::{self, Wait};
 use super::flapping::Flapping;
 use super::situation::loss_taint;
-use super::{COMPONENT, FAILOVER_LEVEL, Input, Timing, evict, lost_pods, prior_health, reach};
+use super::{COMPONENT, Input, Timing, evict, lost_pods, prior_health, reach};
 use crate::nodes::reach::Reports;
 use crate::nodes::{HealthMonitor, NodeHealth, NodeInput, join_delay};
 use crate::reconcile::builtin::node_of;
@@ -337,7 +337,7 @@ impl NodeController {
         let timing = Timing {
             not_ready_grace: self.settings.get(&NODE_NOT_READY_GRACE),
             held_until: self.flapping.held_until(name, &self.settings, now.mono),
-            pause: pause.and_then(absences::explain).filter(|_| cache.feature_level() >= FAILOVER_LEVEL),
+            pause: pause.and_then(absences::explain),
         };
         let mut plan = super::plan_with(&input, timing, now);
         if let Some(Wait::Until(at)) = wait {

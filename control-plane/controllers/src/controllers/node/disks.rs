@@ -30,7 +30,7 @@ impl<'a> Planner<'a> {
     /// The UIDs of the Pods that are to leave with their volumes now. Reserves room for them.
     pub(super) fn departures(&self, vacancies: &mut Vacancies<'_>, plan: &mut Plan) -> HashSet<&'a str> {
         let mut leaving = HashSet::new();
-        if self.cause() != Some(Cause::Dead) || self.cache.feature_level() < detach::FEATURE_LEVEL {
+        if self.cause() != Some(Cause::Dead) {
             return leaving;
         }
         for group in self.groups() {

@@ -8,9 +8,6 @@ use trellis_model::forwarding::Forwarding;
 use super::reach::{self, Finding};
 use crate::reconcile::{Cache, Change, Context, Item};
 
-/// An earlier leader would never remove the `PreferNoSchedule` taint.
-const FEATURE_LEVEL: u32 = 8;
-
 fn state(node: &Item<Node>) -> Option<Forwarding> {
     Forwarding::of(&node.object.metadata)
 }
@@ -35,7 +32,7 @@ pub(super) fn refine(routes: Finding, node: &Item<Node>, cache: &Cache) -> Findi
         _ => return routes,
     };
     let all = cache.all::<Node>().filter_map(|node| state(node));
-    if matches!(routes, Finding::CutOff(_)) || Forwarding::most_fail(all) || cache.feature_level() < FEATURE_LEVEL {
+    if matches!(routes, Finding::CutOff(_)) || Forwarding::most_fail(all) {
         return routes;
     }
     Finding::ProbesFail(format!("The node {symptom}. `trellis why node/{}` shows the cause.", node.name()))

@@ -31,7 +31,7 @@ use super::decision::{Action, Cause, Elapsed, Successor, Workload, decide};
 use super::evict::toleration;
 use super::release::{Order, remove_condition};
 use super::situation::{self, Subject};
-use super::{COMPONENT, FAILOVER_LEVEL, READY, evict};
+use super::{COMPONENT, READY, evict};
 use crate::controllers::{pods, volume};
 use crate::nodes::NodeHealth;
 use crate::reconcile::{Cache, EventRecord, Item, Now, Plan, PodSummary, pod_deletion};
@@ -248,8 +248,6 @@ impl<'a> Planner<'a> {
         pod.object.stopped_by_shutdown
             && must_withdraw_stop(&pod.object.metadata)
             && self.node_supports(Capability::StopWithdrawal)
-            // Below this level, the node may boot an older agent.
-            && self.cache.feature_level() >= FAILOVER_LEVEL
             && !volume::holds_attachment(pod, self.input.node, self.cache)
     }
 

@@ -62,8 +62,6 @@ pub const AGENT_READY: &str = "node.trellis.dev/agent-ready";
 
 pub(crate) const READY: &str = "Ready";
 pub(crate) const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
-/// From this feature level a pause is written into Nodes and Pods, and a Pod that a shutdown stopped can be removed.
-const FAILOVER_LEVEL: u32 = 7;
 const COMPONENT: &str = "node-controller";
 const DEAD_REASON: &str = "NodeStatusUnknown";
 /// With [`DEAD_REASON`], the only record that the shutdown was announced.

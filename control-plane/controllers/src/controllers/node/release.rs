@@ -25,8 +25,6 @@ use crate::nodes::NodeHealth;
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Item, Phase, Plan, PodSummary, pod_deletion};
 
-/// From this feature level, Pods get the condition [`START_ALLOWED`].
-const START_ALLOWED_LEVEL: u32 = 8;
 /// A container without a probe is Ready before it listens or crashes, so it must first run for this long.
 const UNPROBED_UPTIME: Duration = Duration::from_secs(20);
 
@@ -200,7 +198,7 @@ impl Planner<'_> {
     }
 
     pub(super) fn agent_obeys(&self) -> bool {
-        self.cache.feature_level() >= START_ALLOWED_LEVEL && self.node_supports(Capability::StartAllowed)
+        self.node_supports(Capability::StartAllowed)
     }
 
     pub(super) fn tell(&self, pod: &Item<PodSummary>, order: Order, plan: &mut Plan) {

@@ -16,7 +16,7 @@ use trellis_model::storage::detach::DETACH_FENCES;
 use trellis_model::{Resource, taints};
 
 use super::csi_tests::{DRIVER, csi_volume, register, storage_object};
-use super::tests::{claim, cluster, cluster_at, local_volume, patch_volume, pod, spec, volume};
+use super::tests::{claim, cluster, local_volume, patch_volume, pod, spec, volume};
 use crate::reconcile::ObjectKey;
 use crate::simulation::{Sim, rounds};
 
@@ -62,10 +62,7 @@ fn deploy(mode: &str, needs_attach: bool, is_fenced: bool) -> (Sim, Nodes) {
 
 /// A cluster with a driver, and the claim `data`.
 fn prepare(mode: &str, needs_attach: bool, is_fenced: bool) -> (Sim, Nodes) {
-    prepare_in(cluster(), mode, needs_attach, is_fenced)
-}
-
-fn prepare_in(mut sim: Sim, mode: &str, needs_attach: bool, is_fenced: bool) -> (Sim, Nodes) {
+    let mut sim = cluster();
     // Simulated Pods are Ready without their volume, so a flapping node's Pod would be held back for its replacement.
     sim.set("node-flap-backoff", "0s");
     sim.apply(storage_object("CSIDriver", DRIVER, &json!({"spec": {"attachRequired": needs_attach}})));

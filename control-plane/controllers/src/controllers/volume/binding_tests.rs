@@ -238,7 +238,6 @@ fn node_path_chooses_the_directory_for_good() {
     let fast = |path: &str| class("fast", storage::LOCAL_PROVISIONER, &json!({"nodePath": path}));
     let refusal = |mut sim: Sim, path| sim.try_create(object(fast(path))).refusal().unwrap().1.to_string();
     assert!(refusal(Sim::new(), "mnt").contains("parameters.nodePath"));
-    assert!(refusal(Sim::at_level(3), "/mnt").contains("needs feature level 4"));
     let mut sim = cluster();
     sim.apply(fast("/mnt/persistent-volumes/"));
     let name = provisioned(&mut sim, "c", "fast");

@@ -73,10 +73,6 @@ impl Controller for ClaimController {
         ]
     }
 
-    fn feature_level_changed(&mut self, cx: &mut Context<'_>) {
-        unbound_keys(cx.cache).into_iter().for_each(|key| cx.enqueue(key));
-    }
-
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
         let (cache, reported) = (cx.cache, self.reported.remove(key));
         let Some(claim) = cache.by_key::<PersistentVolumeClaim>(key) else { return Plan::default() };

@@ -36,11 +36,7 @@ pub(super) fn local_volume(name: &str, class: &str, size: &str, node: &str) -> V
 }
 
 pub(super) fn cluster() -> Sim {
-    cluster_at(crate::simulation::latest_level())
-}
-
-pub(super) fn cluster_at(level: u32) -> Sim {
-    let mut sim = Sim::at_level(level).with_live_nodes();
+    let mut sim = Sim::new().with_live_nodes();
     for node in ["n0", "n1", "n2"] {
         sim.create(crate::simulation::node(node, "4", "8Gi"));
         sim.update::<k8s_openapi::api::core::v1::Node>("", node, |node| {

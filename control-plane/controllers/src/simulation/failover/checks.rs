@@ -40,11 +40,10 @@ pub(super) enum Violation {
     PodWithoutDisk,
     ScaledAwayPodKept,
     OutdatedPodRuns,
-    NewConditionBelowLevel8,
 }
 
 impl Violation {
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 18] = [
         Self::WorseThanWaiting,
         Self::RanTwice,
         Self::StoppedWithoutSuccessor,
@@ -63,7 +62,6 @@ impl Violation {
         Self::PodWithoutDisk,
         Self::ScaledAwayPodKept,
         Self::OutdatedPodRuns,
-        Self::NewConditionBelowLevel8,
     ];
 }
 
@@ -216,10 +214,6 @@ impl Observer {
             self.check_endpoints(run, app, &pods, quiet);
             self.check_writers(run, app, &pods);
             self.count_downtime(run, app, &pods, span);
-            if run.history.versions == Versions::Level7 {
-                let is_readable = pods.iter().all(|pod| pod.object.start_allowed.is_none());
-                self.require(is_readable, Violation::NewConditionBelowLevel8, app, run);
-            }
             if quiet > RECOVERY && baseline::evicts(run.history, run.at) && can_move(run, app, &pods) {
                 self.require(run.is_available(app), Violation::NotRecovered, app, run);
             }

@@ -36,8 +36,6 @@ pub(super) struct Incident {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Versions {
     Current,
-    /// An upgrade has not raised the feature level yet.
-    Level7,
     /// They ignore `StartAllowed`, and restart a stopped Job's Pod without the control plane.
     OldAgents,
 }
@@ -122,7 +120,7 @@ impl History {
             faults += 1;
             at += about(rng, &[0, 3, 10, 30, 70, 300]);
         }
-        let versions = *[Current, Current, Current, Current, Current, Current, Level7, OldAgents].choose(rng).unwrap();
+        let versions = *[Current, Current, Current, Current, Current, Current, Current, OldAgents].choose(rng).unwrap();
         let start_delay = about(rng, &[0, 0, 5]);
         let mut changes = Vec::new();
         let further = [App::Rolling, App::HostPort, App::LocalDatabase, App::NetworkDatabase, App::NetworkSet];

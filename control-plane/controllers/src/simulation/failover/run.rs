@@ -73,8 +73,7 @@ impl<'a> Run<'a> {
     }
 
     fn deploy(history: &'a History) -> Self {
-        let level = if history.versions == Versions::Level7 { 7 } else { latest_level() };
-        let sim = Sim::with_controllers(level, |name| CONTROLLERS.iter().any(|part| name.contains(part)));
+        let sim = Sim::with_controllers(latest_level(), |name| CONTROLLERS.iter().any(|part| name.contains(part)));
         let mut run = Self { history, origin: sim.now.mono, sim, machines: Vec::new(), at: Duration::ZERO };
         let mut capabilities = Capabilities::supported();
         if history.versions == Versions::OldAgents {

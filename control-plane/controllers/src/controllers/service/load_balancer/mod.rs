@@ -131,10 +131,6 @@ impl Controller for LoadBalancerController {
         }
     }
 
-    fn feature_level_changed(&mut self, cx: &mut Context<'_>) {
-        self.enqueue_waiting(cx);
-    }
-
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
         let cache = cx.cache;
         if self.allocator.forget(key) {

@@ -74,8 +74,6 @@ pub(super) fn kept_address(service: &Item<Service>, cache: &Cache) -> Option<Ipv
 pub(super) enum Obstacle {
     #[error(transparent)]
     Conflict(sharing::Conflict),
-    #[error("that needs feature level {}; finalize the upgrade", sharing::FEATURE_LEVEL)]
-    FeatureLevel,
     #[error("an address can have at most {} Services", sharing::MAX_SERVICES)]
     Full,
 }
@@ -198,7 +196,6 @@ impl Allocator {
         let is_full = users.len() >= sharing::MAX_SERVICES;
         users.into_iter().find_map(|(key, user)| match sharing::conflict(&service.object, user) {
             Some(conflict) => Some((key, Obstacle::Conflict(conflict))),
-            None if cache.feature_level() < sharing::FEATURE_LEVEL => Some((key, Obstacle::FeatureLevel)),
             None => is_full.then_some((key, Obstacle::Full)),
         })
     }

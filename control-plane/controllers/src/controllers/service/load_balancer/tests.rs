@@ -350,17 +350,3 @@ fn services_with_one_key_and_different_ports_share_an_address() {
     sim.settle();
     assert_eq!(["same-port", "b", "other-key"].map(|name| ips(&sim, name).concat()), ["192.0.2.205", "", ""]);
 }
-
-#[test]
-fn sharing_waits_for_its_feature_level() {
-    let mut sim = Sim::at_level(sharing::FEATURE_LEVEL - 1);
-    with_pool(&mut sim, "192.0.2.200");
-    for (name, port) in [("a", 80), ("b", 81)] {
-        sim.apply(sharer(name, port, "home", json!({})));
-        sim.settle();
-    }
-    assert!(ips(&sim, "b").is_empty());
-    sim.set_feature_level(sharing::FEATURE_LEVEL);
-    sim.settle();
-    assert_eq!(ips(&sim, "b"), ["192.0.2.200"]);
-}

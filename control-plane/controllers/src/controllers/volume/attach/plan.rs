@@ -12,7 +12,7 @@ use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment, VolumeAttachmen
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_model::Resource;
 use trellis_model::storage::csi::{self, Assignment};
-use trellis_model::storage::detach::{self, Fencing};
+use trellis_model::storage::detach::Fencing;
 use trellis_proto::csi::attachment_name;
 
 use super::disk::is_listed_as_attached;
@@ -211,7 +211,7 @@ impl<'a> CsiVolume<'a> {
     /// that, by evicting the volume's Pods.
     fn is_to_be_cut_off(&self, name: &str) -> bool {
         let Some(node) = self.cache.get::<Node>("", name).filter(|node| is_dead(&node.object)) else { return false };
-        let is_enabled = self.cache.feature_level() >= detach::FEATURE_LEVEL && self.fencing() == Fencing::Detach;
+        let is_enabled = self.fencing() == Fencing::Detach;
         // Without that entry, nothing would prove the detach afterwards.
         let is_provable = self.is_listed_as_attached(node) || !self.is_in_use(name);
         is_enabled && is_provable && self.is_single_node() && self.pods_on(name).all(|pod| pod.object.awaits_detach)

@@ -118,15 +118,9 @@ fn a_pod_waits_if_it_tolerates_the_loss_or_has_a_volume_that_cannot_follow() {
 }
 
 #[test]
-fn a_pod_waits_below_the_feature_level_and_with_kubernetes_timing() {
+fn a_pod_waits_with_kubernetes_timing() {
     let (mut sim, mut nodes, first) = start("StatefulSet", &json!({}));
     sim.set("node-failover-delay", "1h");
-    assert_waits(&mut sim, &mut nodes, first);
-
-    let (mut sim, mut nodes) = prepare_in(cluster_at(8), "ReadWriteOnce", true, false);
-    nodes.set_detach_fences(&mut sim, true);
-    sim.apply(workload("StatefulSet", "db", false));
-    let first = nodes.wait(&mut sim, 1)[0];
     assert_waits(&mut sim, &mut nodes, first);
 }
 

@@ -1,16 +1,15 @@
 #![allow(clippy::unwrap_used)]
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use serde_json::{Value, json};
-use trellis_model::capabilities::Capabilities;
-use trellis_model::storage::data_source::{CLONE_FEATURE_LEVEL, CLONING_FROM, cloning_from};
+use trellis_model::storage::data_source::{CLONING_FROM, cloning_from};
 use trellis_model::storage::{SELECTED_NODE, provisioned_on};
 use trellis_model::volume_move::stale_copies;
 
 use crate::controllers::volume::tests::{
     bound_to, claim, cluster, delete_claim, local_volume, merge, named_claim, node, pod, provisioned, spec, why_pending,
 };
-use crate::simulation::{self, Sim};
+use crate::simulation::Sim;
 
 /// Adds the claim `data`, its clone `copy` with this patch, and the clone's Pod `db`.
 fn with_clone(mut sim: Sim, patch: &Value) -> Sim {
@@ -99,19 +98,4 @@ fn a_clone_leaves_a_lost_node_unless_the_user_selected_it() {
         assert_eq!(target(&sim) == lost, stays);
         assert_eq!(stale_copies(&unfinished(&sim).unwrap()).contains(&lost), !stays);
     }
-}
-
-#[test]
-fn cloning_begins_at_its_feature_level() {
-    let mut sim = Sim::at_level(CLONE_FEATURE_LEVEL - 1).with_live_nodes();
-    sim.create(simulation::node("n0", "4", "8Gi"));
-    sim.update::<Node>("", "n0", |node| {
-        node.status.get_or_insert_default().declared_features = Some(Capabilities::supported().names());
-    });
-    let mut sim = with_clone(sim, &json!({}));
-    sim.converge();
-    assert!(unfinished(&sim).is_none() && why_pending(&sim, "db").contains("feature level 6"));
-    sim.set_feature_level(CLONE_FEATURE_LEVEL);
-    sim.converge();
-    assert_eq!(target(&sim), "n0");
 }
