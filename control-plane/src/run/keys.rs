@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use trellis_apiserver::cluster_config::ClusterConfig;
-use trellis_apiserver::keys::{FEATURE_LEVEL, KeyState, Kind, Step};
+use trellis_apiserver::keys::{KeyState, Kind, Step};
 use trellis_apiserver::ops::{ApiError, Ops, Sealer};
 use trellis_management::pki::authority;
 use trellis_management::rotation::{record_report, saved};
@@ -50,7 +50,6 @@ struct Follower<'a> {
 /// Never returns.
 pub(super) async fn follow(settings: &Settings, consensus: &Consensus, ops: &Ops) {
     let store = ops.store();
-    drop(store.watch_feature_level().wait_for(|level| *level >= FEATURE_LEVEL).await.map(drop));
     super::until_seeded(store.clone()).await;
     let identity = Identity::Member(settings.node.node_name.clone());
     let mut follower = Follower { settings, consensus, ops, identity, applied: 0 };

@@ -10,7 +10,6 @@ use trellis_proto::api::BackupVolume;
 use trellis_proto::api::backup_part::Part;
 use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::recovery::Manifest;
-use trellis_proto::version;
 
 use crate::process::Process;
 use crate::{
@@ -20,9 +19,6 @@ use crate::{
 
 const COMPLETE: &str = ".backup";
 const INCOMPLETE: &str = ".incomplete.backup";
-/// Below this level, the cluster can return to a release that finds the objects only as [`SHARED_OBJECTS_FILE`].
-const UNIQUE_OBJECTS_FEATURE_LEVEL: u32 = 9;
-const SHARED_OBJECTS_FILE: &str = "objects.backup";
 /// In an object store, at least one of this many backups is read back.
 const MAX_READ_BACK_INTERVAL: usize = 7;
 
@@ -60,7 +56,6 @@ pub struct Upload {
     name: String,
     cluster: String,
     ca: String,
-    objects_file: String,
     read_back_interval: usize,
     states: Vec<(BackupVolume, State)>,
     archives: Vec<Reference>,
@@ -76,7 +71,6 @@ impl Upload {
         repository.open(&["cat", "config"])?;
         Ok(Self {
             repository,
-            objects_file: format!("objects.{name}"),
             group: name.clone(),
             name,
             cluster: String::new(),
@@ -100,9 +94,6 @@ impl Upload {
         match &part {
             Part::Head(head) => {
                 let manifest: Manifest = serde_json::from_slice(&head.manifest)?;
-                if version::feature_level(&manifest.release).is_some_and(|level| level < UNIQUE_OBJECTS_FEATURE_LEVEL) {
-                    SHARED_OBJECTS_FILE.clone_into(&mut self.objects_file);
-                }
                 self.cluster = manifest.cluster_name;
                 self.ca = format!("{:.8x}", Sha256::digest(manifest.ca_certificate));
             }
@@ -154,7 +145,7 @@ impl Upload {
             tags.push(READ_BACK_TAG.to_owned());
         }
         objects.rewind()?;
-        snapshot_of(self.start(&self.objects_file, &tags.join(","), objects.into())?)?;
+        snapshot_of(self.start(&format!("objects.{}", self.name), &tags.join(","), objects.into())?)?;
         self.verify_objects(&Catalog::read(&elsewhere)?, objects_bytes)?;
 
         let verified = is_read_back.then(|| Verified { name: self.name.clone(), volumes: self.states });

@@ -122,7 +122,7 @@ fn finish(mut upload: Upload, state: State) -> io::Result<Finished> {
 }
 
 fn begin(repository: Repository, cluster: &str, name: &str, data: &[u8]) -> io::Result<Upload> {
-    let manifest = json!({"version": 1, "release": "0.8.0", "cluster_name": "home", "unix_seconds": 1, "revision": 1,
+    let manifest = json!({"version": 1, "release": "0.9.0", "cluster_name": "home", "unix_seconds": 1, "revision": 1,
         "objects": 1, "pod_cidrs": [], "service_cidr": "", "certificate_lifetime_seconds": 1, "ca_certificate": cluster,
         "ca_key_sealed": "", "key_encryption_key": "", "gossip_key": ""});
     let mut upload = Upload::begin(repository, name.to_owned())?;
@@ -355,14 +355,6 @@ fn a_backup_without_volumes_names_the_newest_that_has_them() {
             ["a.backup", "c.backup"].map(|name| catalog.alternative_with_volumes(name)),
             [None, Some("a.backup")]
         );
-    });
-}
-
-#[test]
-fn a_cluster_that_can_roll_back_keeps_its_objects_where_release_0_8_finds_them() {
-    with_each_restic(|bed| {
-        bed.back_up("home", "a.backup", b"first", State::Included).unwrap();
-        assert!(bed.restic(&["dump", "--tag", "name=a.backup", "latest", "/objects.backup"]).contains("shop_db"));
     });
 }
 

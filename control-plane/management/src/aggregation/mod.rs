@@ -134,7 +134,6 @@ impl Aggregator {
     pub async fn run(self, leadership: watch::Receiver<Leadership>) {
         let (ops, kind) = (&self.0.ops, Resource::APIService);
         let store = ops.store();
-        drop(store.watch_feature_level().wait_for(|level| *level >= kind.info().feature_level).await.map(drop));
         while ClusterConfig::read(store).is_none() || front_proxy::ensure(ops).await.is_err() {
             tokio::time::sleep(RETRY_AFTER).await;
         }

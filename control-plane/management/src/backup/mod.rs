@@ -23,14 +23,3 @@ mod watchdog;
 
 pub use requester::Requester;
 pub use stream::{BackupError, Chunks, Snapshot, Source};
-
-/// The first level whose leaders write scheduled backups and whose members read volumes.
-pub const FEATURE_LEVEL: u32 = 3;
-/// The first level whose leaders write scheduled backups to S3.
-pub const S3_FEATURE_LEVEL: u32 = 4;
-/// The first level whose leaders run a backup on request, and copy scheduled backups to S3.
-pub const TRIGGER_AND_COPY_FEATURE_LEVEL: u32 = 5;
-/// The first level whose leaders write scheduled backups to a restic repository.
-pub const RESTIC_FEATURE_LEVEL: u32 = 8;
-/// The first level whose leaders know `backup-retention=off` and `backup-stall-timeout`.
-pub const SAFEGUARDS_FEATURE_LEVEL: u32 = 9;

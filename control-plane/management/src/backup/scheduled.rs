@@ -31,7 +31,7 @@ use super::directory::Directory;
 use super::retention::{Names, Retention};
 use super::schedule::{self, Active, Omitted, Record, Run, Step};
 use super::watchdog::Watchdog;
-use super::{BackupError, FEATURE_LEVEL, Requester, Source, TRIGGER_AND_COPY_FEATURE_LEVEL, secrets};
+use super::{BackupError, Requester, Source, secrets};
 use crate::leader::while_leading;
 use crate::volumes::restore;
 
@@ -85,12 +85,6 @@ impl Scheduler {
     pub async fn trigger(&self) -> Result<u64, ApiError> {
         let backend = self.source.ops.backend();
         backend.read_barrier().await?;
-        if backend.store().feature_level() < TRIGGER_AND_COPY_FEATURE_LEVEL {
-            return Err(ApiError::Precondition(format!(
-                "starting a scheduled backup needs feature level {TRIGGER_AND_COPY_FEATURE_LEVEL}; upgrade every \
-                 control-plane member, and finalize the upgrade"
-            )));
-        }
         let put =
             Op::SysPut { key: schedule::TRIGGER_KEY.to_owned(), when: SysWhen::Always, value: bytes::Bytes::new() };
         let outcome = backend.propose(Command::new(now_millis(), vec![put])).await?;
@@ -115,9 +109,6 @@ impl Scheduler {
         let mut record = Record::read(store);
         loop {
             tokio::time::sleep(POLL).await;
-            if store.feature_level() < FEATURE_LEVEL {
-                continue;
-            }
             let mut changes = store.watch_system();
             // Read first, so that the run sees every change of the settings that preceded the request.
             let ticket = schedule::last_ticket(store);

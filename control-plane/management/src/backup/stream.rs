@@ -24,10 +24,10 @@ use trellis_proto::version;
 use trellis_store::snapshot::Capture;
 use trellis_store::{Store, Versioned};
 
+use super::Requester;
 use super::inventory::{self, Inventory};
 use super::namespace::pause;
 use super::volumes::GroupSender;
-use super::{FEATURE_LEVEL, Requester};
 use crate::agents::Agents;
 use crate::pki::authority;
 use crate::volumes::{VolumeOps, restore};
@@ -103,11 +103,6 @@ impl Source {
             self.ops.backend().read_barrier().await?;
         }
         let store = self.ops.store();
-        if request.volumes && store.feature_level() < FEATURE_LEVEL {
-            return Err(ApiError::Precondition(format!(
-                "backing up volumes needs feature level {FEATURE_LEVEL}; upgrade all control-plane members first"
-            )));
-        }
         let keys = KeyState::read(store)?;
         // A restore may end just after the capture, or begin just before it.
         refuse_if_half_restored(store, request)?;

@@ -34,7 +34,6 @@ use self::catalog::{Assignment, Entry, PUBLIC};
 use crate::agents::{AgentError, Agents};
 use crate::volumes::snapshot;
 
-pub const FEATURE_LEVEL: u32 = 5;
 const PREFIX: &str = "images/";
 const MAX_ENTRIES: usize = 4096;
 const MAX_PEERS: usize = 4;
@@ -59,7 +58,7 @@ impl ImageOps {
     }
 
     fn is_sharing(&self) -> bool {
-        self.store().feature_level() >= FEATURE_LEVEL && settings::read(self.store()).get(&IMAGE_SHARING)
+        settings::read(self.store()).get(&IMAGE_SHARING)
     }
 
     /// Records an import. Returns the other nodes that will copy it.
@@ -129,9 +128,8 @@ impl ImageOps {
     /// Records the images that `node` offers, as far as its Pods use them.
     pub async fn sync(&self, node: &str, offers: Vec<SharedImage>) -> Result<SyncImagesReply, ApiError> {
         self.agents.ops().backend().read_barrier().await?;
-        let report_images = self.store().feature_level() >= FEATURE_LEVEL;
         if !self.is_sharing() {
-            return Ok(SyncImagesReply { report_images, ..SyncImagesReply::default() });
+            return Ok(SyncImagesReply { report_images: true, ..SyncImagesReply::default() });
         }
         let object = self.node(node)?;
         let arch = architecture(&object);
@@ -160,7 +158,7 @@ impl ImageOps {
             self.write(ops).await?;
         }
         let imports = self.imports(arch).map(SharedImage::from).collect();
-        Ok(SyncImagesReply { report_images, sharing: true, imports })
+        Ok(SyncImagesReply { report_images: true, sharing: true, imports })
     }
 
     /// The deletions of entries whose image no node has, if `wanted` more would not fit, and how many fit then.

@@ -90,7 +90,7 @@ impl RegistrationCheck {
 impl ClusterOps {
     /// Lets the next machine that joins under this name take over the Node.
     pub async fn mark_replaceable(&self, node: &str) -> Result<(), ApiError> {
-        self.require_revocation_level("replacing a machine").await?;
+        self.ops.backend().read_barrier().await?;
         let store = self.ops.store();
         if self.member_record(node).is_some() {
             return Err(ApiError::Precondition(format!(

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use trellis_apiserver::cluster_config::ClusterConfig;
 use trellis_apiserver::ops::{ApiError, Ops};
-use trellis_model::Resource;
 use trellis_proto::api;
 use trellis_proto::identity::Identity;
 use trellis_proto::pki::{self, CERTIFICATE_LIFETIME, UserSubject};
@@ -13,8 +12,6 @@ use trellis_proto::tls::Credentials;
 use super::{Evidence, Holder, administrators, authority, users};
 use crate::ClusterOps;
 
-/// The first level whose members all refuse revoked certificates.
-const REVOCATION_LEVEL: u32 = 2;
 /// X.509's limit for a common name.
 const MAX_NAME_BYTES: usize = 64;
 
@@ -34,9 +31,6 @@ pub async fn issue_user(
     user: &UserSubject,
     lifetime: Duration,
 ) -> Result<String, ApiError> {
-    if ops.store().feature_level() < Resource::RoleBinding.info().feature_level {
-        return Err(ApiError::Precondition("users need RBAC: upgrade every control-plane member".into()));
-    }
     if lifetime.is_zero() || lifetime > CERTIFICATE_LIFETIME {
         return Err(ApiError::BadRequest("a user certificate must be valid for 1 second to 365 days".into()));
     }
@@ -57,23 +51,11 @@ fn check_administrator_name(name: &str) -> Result<(), ApiError> {
 }
 
 impl ClusterOps {
-    pub(crate) async fn require_revocation_level(&self, what: &str) -> Result<(), ApiError> {
-        self.ops.backend().read_barrier().await?;
-        let level = self.ops.store().feature_level();
-        if level < REVOCATION_LEVEL {
-            return Err(ApiError::Precondition(format!(
-                "{what} needs feature level {REVOCATION_LEVEL}, but the cluster is at level {level}; upgrade all \
-                 control-plane members first"
-            )));
-        }
-        Ok(())
-    }
-
     pub async fn issue_administrator(&self, caller: Holder<'_>, csr: &str) -> Result<String, ApiError> {
         let bad = |error: pki::PkiError| ApiError::BadRequest(error.to_string());
         let (name, _) = pki::request_subject(csr).map_err(bad)?;
         check_administrator_name(&name)?;
-        self.require_revocation_level("issuing an administrator's certificate").await?;
+        self.ops.backend().read_barrier().await?;
         let identity = Identity::Admin(name.clone());
         let lifetime = pki::lifetime_of(&identity, ClusterConfig::certificate_lifetime(self.ops.store()));
         let certificate = self.authority()?.sign(csr, &identity, lifetime).map_err(bad)?;
@@ -97,14 +79,14 @@ impl ClusterOps {
         if unknown == UnknownName::Revoke {
             check_administrator_name(name)?;
         }
-        self.require_revocation_level("revocation").await?;
+        self.ops.backend().read_barrier().await?;
         administrators::revoke(&self.ops, caller, name, unknown).await
     }
 
     pub async fn revoke_user(&self, name: &str, unknown: UnknownName) -> Result<Evidence, ApiError> {
         let user = UserSubject { name: name.to_owned(), groups: Vec::new() };
         user.validate().map_err(|error| ApiError::BadRequest(error.to_string()))?;
-        self.require_revocation_level("revocation").await?;
+        self.ops.backend().read_barrier().await?;
         let evidence = users::evidence(self.ops.store(), name)?;
         if evidence == Evidence::None && unknown == UnknownName::Refuse {
             return Err(ApiError::NotFound { plural: "users".into(), name: name.to_owned() });

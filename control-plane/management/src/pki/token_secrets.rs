@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use trellis_apiserver::auth::Caller;
-use trellis_apiserver::auth::secret_token::{FEATURE_LEVEL, SecretClaims, TOKEN_KEY, value_of};
+use trellis_apiserver::auth::secret_token::{SecretClaims, TOKEN_KEY, value_of};
 use trellis_apiserver::auth::token::ObjectRef;
 use trellis_apiserver::keys::KeyState;
 use trellis_apiserver::ops::delete::DeleteArgs;
@@ -74,7 +74,6 @@ pub(crate) fn annotation<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
 
 impl TokenSecrets {
     async fn run(self) {
-        drop(self.ops.store().watch_feature_level().wait_for(|level| *level >= FEATURE_LEVEL).await.map(drop));
         while self.follow().await.is_err() {
             tokio::time::sleep(PAUSE).await;
         }

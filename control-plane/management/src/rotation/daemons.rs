@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::cluster_config::{ClusterConfig, Registration, to_json};
-use trellis_apiserver::keys::{self, FEATURE_LEVEL, KeyState, Kind, Step};
+use trellis_apiserver::keys::{self, KeyState, Kind, Step};
 use trellis_apiserver::names;
 use trellis_apiserver::ops::ApiError;
 use trellis_apiserver::ops::encode::key_of;
@@ -55,17 +55,14 @@ impl ClusterOps {
 
     pub async fn sync_keys(&self, daemon: &Daemon<'_>, request: &SyncKeysRequest) -> Result<NodeKeys, ApiError> {
         let store = self.ops.store();
-        let (mut changes, mut levels) = (store.watch_key_state(), store.watch_feature_level());
+        let mut changes = store.watch_key_state();
         let mut state = self.state_for(daemon).await?;
-        let can_record = store.feature_level() >= FEATURE_LEVEL;
         if request.applied_generation.is_some() || !request.problem.is_empty() {
             reports::record(&self.ops, daemon.identity, request.applied_generation, &request.problem).await?;
         }
         if request.applied_generation == Some(state.generation) {
             tokio::select! {
                 _ = changes.changed() => {}
-                // The daemon asks again at once, and then its report is stored.
-                _ = levels.changed(), if !can_record => {}
                 () = tokio::time::sleep(SYNC_WAIT) => {}
                 () = self.stop.cancelled() => return Err(try_again("this member is stopping")),
             }

@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 use trellis_apiserver::cluster_config::to_json;
-use trellis_apiserver::keys::FEATURE_LEVEL;
 use trellis_apiserver::names;
 use trellis_apiserver::ops::{ApiError, Ops};
 use trellis_proto::identity::Identity;
@@ -43,9 +42,6 @@ impl Report {
 /// # Errors
 /// [`ApiError::Unavailable`].
 pub async fn record(ops: &Ops, daemon: &Identity, generation: Option<u64>, problem: &str) -> Result<(), ApiError> {
-    if ops.store().feature_level() < FEATURE_LEVEL {
-        return Ok(());
-    }
     let (old, when) = Report::read(ops.store(), daemon);
     let mut new = old.clone().unwrap_or_default();
     new.generation = generation.unwrap_or(new.generation);

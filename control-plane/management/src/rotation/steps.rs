@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use trellis_apiserver::cluster_config::{ClusterConfig, Registration};
-use trellis_apiserver::keys::{self, Ca, Cas, FEATURE_LEVEL, KeyState, Kind, Rotation, Step, delete, put, reseal};
+use trellis_apiserver::keys::{self, Ca, Cas, KeyState, Kind, Rotation, Step, delete, put, reseal};
 use trellis_apiserver::ops::{ApiError, now_millis};
 use trellis_apiserver::{front_proxy, names};
 use trellis_proto::pki::{self, CertificateAuthority, Key};
@@ -49,7 +49,6 @@ fn missing(what: &str) -> ApiError {
 impl ClusterOps {
     pub async fn start_rotation(&self, kind: Kind, skip: Vec<String>) -> Result<(), ApiError> {
         self.ops.backend().read_barrier().await?;
-        self.check_feature_level()?;
         let mut skipped = self.check_skipped(kind, skip)?;
         let mut state = KeyState::read(self.ops.store())?;
         let started = match &mut state.rotation {
@@ -72,16 +71,6 @@ impl ClusterOps {
             }
         };
         if started { Ok(()) } else { Err(try_again("the cluster's keys were changed concurrently")) }
-    }
-
-    fn check_feature_level(&self) -> Result<(), ApiError> {
-        if self.ops.store().feature_level() >= FEATURE_LEVEL {
-            return Ok(());
-        }
-        Err(ApiError::Precondition(format!(
-            "rotating keys needs feature level {FEATURE_LEVEL}; upgrade all control-plane members first (`trellis \
-             cluster members -o yaml` shows their levels)"
-        )))
     }
 
     fn check_skipped(&self, kind: Kind, skip: Vec<String>) -> Result<BTreeSet<String>, ApiError> {

@@ -100,11 +100,6 @@ pub enum Refusal {
     ObjectsReplaced,
     #[error("the restore is not waiting for the data of volume {0}")]
     NotAwaitingData(String),
-    #[error(
-        "a restore needs feature level {needed}, but the cluster is at level {level}: upgrade every \
-         control-plane member, and finalize the upgrade"
-    )]
-    RestoreLevel { needed: u32, level: u32 },
     #[error("claim {claim} is being moved to node {to}; wait, or run `trellis volume move {claim} --cancel`")]
     Moving { claim: String, to: String },
     /// A move that has already read the volume would bring the old data back.
@@ -171,11 +166,6 @@ pub enum Refusal {
     Submount { claim: String, mount_point: String },
     #[error("node {node} is up and has the data of claim {claim}; use `trellis volume move`, or delete the claim")]
     NotLost { claim: String, node: String },
-    #[error(
-        "the volume trash needs feature level {needed}, but the cluster is at level {level}: upgrade every \
-         control-plane member, and finalize the upgrade"
-    )]
-    TrashLevel { needed: u32, level: u32 },
     #[error("Namespace {0} does not exist or is being deleted; create it again first")]
     NamespaceDeleted(String),
     #[error("claim {0} exists; pass --replace to move its data to the trash, or choose another name with --as")]

@@ -47,8 +47,6 @@ use self::transaction::Transaction;
 pub use self::trash::{MAX_UNDELETED_VOLUMES, TrashAccess};
 use crate::agents::Agents;
 
-/// An older leader would ignore a move, and schedule Pods on a volume that is being copied.
-const FEATURE_LEVEL: u32 = 3;
 pub const MAX_VOLUMES_PER_EXPORT: usize = 64;
 const MAX_MOVES: usize = 8;
 /// The nodes that are asked for their free space when the server chooses the target.
@@ -328,17 +326,9 @@ impl VolumeOps {
         }
     }
 
-    /// Catches up with the leader, and checks that it knows about moves.
+    /// Catches up with the leader.
     async fn sync(&self) -> Result<(), VolumeError> {
         self.ops().backend().read_barrier().await?;
-        let level = self.ops().store().feature_level();
-        if level < FEATURE_LEVEL {
-            return Err(ApiError::BadRequest(format!(
-                "volume operations need feature level {FEATURE_LEVEL}, but the cluster is at level {level}: upgrade \
-                 every control-plane member"
-            ))
-            .into());
-        }
         Ok(())
     }
 

@@ -28,7 +28,7 @@ use trellis_store::raft::Leadership;
 use super::agent::{Detail, Users};
 use super::passes::Transfer;
 use super::snapshot::{full_name, marked_volumes, moving_volumes, next_change, running_users};
-use super::{FEATURE_LEVEL, Refusal, Volume, VolumeError, VolumeOps, abandon, cleanup, node_of};
+use super::{Refusal, Volume, VolumeError, VolumeOps, abandon, cleanup, node_of};
 use crate::agents::{AgentError, Agents};
 use crate::leader::while_leading;
 
@@ -51,10 +51,6 @@ pub async fn run(ops: VolumeOps, leadership: watch::Receiver<Leadership>, stop: 
 }
 
 async fn lead(ops: VolumeOps) {
-    let mut levels = ops.ops().store().watch_feature_level();
-    if levels.wait_for(|level| *level >= FEATURE_LEVEL).await.is_err() {
-        return;
-    }
     let changed = Notify::new();
     let owners = super::trash::owners::run(&ops);
     tokio::join!(supervise(&ops, &changed), cleanup::run(&ops, &changed), super::restore::lead(&ops), owners);

@@ -9,7 +9,6 @@ use prost::Message;
 use trellis_model::settings;
 
 use self::descriptors::{Descriptors, File, Service};
-use super::settings::first_level;
 
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference");
 const REGENERATE: &str = "TRELLIS_UPDATE_DOCS=1 cargo test -p trellis-transport reference";
@@ -71,20 +70,13 @@ fn range(setting: &dyn settings::Definition) -> Option<String> {
 
 #[test]
 fn the_settings_page_is_current() -> Result<(), Box<dyn Error>> {
-    let mut body =
-        "Change these with [`trellis cluster settings`](configuration.md#cluster-settings). The level is the\n\
-        [feature level](../operate/upgrade.md#feature-levels) from which a setting can be changed.\n\n\
-        | Setting | Default | Range | Level | Meaning |\n|---|---|---|---|---|\n"
-            .to_owned();
+    let mut body = "Change these with [`trellis cluster settings`](configuration.md#cluster-settings).\n\n\
+        | Setting | Default | Range | Meaning |\n|---|---|---|---|\n"
+        .to_owned();
     for &setting in settings::ALL {
         let default = if setting.default().is_empty() { String::new() } else { format!("`{}`", setting.default()) };
         let (name, range) = (setting.name(), range(setting).unwrap_or_default());
-        writeln!(
-            body,
-            "| `{name}` | {default} | {range} | {} | {} |",
-            first_level(name),
-            setting.help().replace('|', "\\|")
-        )?;
+        writeln!(body, "| `{name}` | {default} | {range} | {} |", setting.help().replace('|', "\\|"))?;
     }
     body.push_str(
         "\n`trellis cluster init` sets `allow-unsafe-sysctls` to `false`. A `backup-directory` in S3 needs the level of `backup-s3-endpoint`,\n\

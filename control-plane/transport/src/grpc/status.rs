@@ -49,10 +49,6 @@ pub(crate) fn volume_status(error: VolumeError) -> Status {
     match error {
         VolumeError::Api(error) => status(error),
         VolumeError::Agent(error) => agent_status(error),
-        // As from a member of an earlier release.
-        VolumeError::Refused(trellis_management::volumes::Refusal::RestoreLevel { .. }) => {
-            Status::unimplemented(error.to_string())
-        }
         VolumeError::Refused(refusal) => status(ApiError::Precondition(refusal.to_string())),
         _ => status(ApiError::Internal(error.to_string())),
     }

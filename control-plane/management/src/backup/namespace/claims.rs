@@ -94,7 +94,7 @@ impl Planner<'_> {
         restore_policy(&mut volume);
         if has_archive || (existing.is_none() && !was_unused && storage::provisioned_on(old).is_some()) {
             await_data(&mut volume);
-            if existing.is_none() && self.input.can_pause {
+            if existing.is_none() {
                 let annotations = volume.metadata.annotations.get_or_insert_default();
                 annotations.insert(RESTORE_PLACEHOLDER.to_owned(), "true".to_owned());
             }

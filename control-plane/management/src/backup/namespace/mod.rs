@@ -36,7 +36,7 @@ use trellis_apiserver::admission::{random_uid, restored_services};
 use trellis_apiserver::audit;
 use trellis_apiserver::ops::encode::key_of;
 use trellis_apiserver::ops::{ApiError, Ops};
-use trellis_model::backup::{PAUSE_FEATURE_LEVEL, paused_by};
+use trellis_model::backup::paused_by;
 use trellis_model::{AnyObject, Resource};
 use trellis_proto::api::namespace_restore_claim::Data;
 use trellis_proto::api::namespace_restore_options::Step;
@@ -53,8 +53,6 @@ pub use self::verify::verify;
 use self::writes::Write;
 use crate::volumes::transaction::propose;
 
-/// The level that brought the volume restore.
-const FEATURE_LEVEL: u32 = 4;
 const ATTEMPTS: usize = 32;
 
 /// Takes the step in `options`, for a copy if it has a name. The caller must be an administrator.
@@ -77,19 +75,11 @@ pub async fn restore(
     }
     ops.backend().read_barrier().await?;
     let level = ops.store().feature_level();
-    let (action, needed) =
-        if copy_name.is_some() { ("copying", PAUSE_FEATURE_LEVEL) } else { ("restoring", FEATURE_LEVEL) };
-    if level < needed {
-        return Err(ApiError::Precondition(format!(
-            "{action} a Namespace needs feature level {needed}, but the cluster is at level {level}: upgrade every \
-             control-plane member, and finalize the upgrade"
-        )));
-    }
     let (snapshot, ops) = (SyncIoBridge::new(StreamReader::new(snapshot)), ops.clone());
     let read = move || {
         let mut saved = upload::read(snapshot, &options, level)?;
         let notes = copy_name.map(|name| copy::derive(ops.store(), &mut saved, &mut options, &name)).transpose()?;
-        let id = (level >= PAUSE_FEATURE_LEVEL).then(|| random_uid().to_string());
+        let id = random_uid().to_string();
         Ok(Restore { ops, options, saved, notes: notes.unwrap_or_default(), id })
     };
     let restore = Arc::new(blocking(read).await?);
@@ -137,8 +127,8 @@ struct Restore {
     options: NamespaceRestoreOptions,
     saved: Contents,
     notes: copy::Notes,
-    /// For the [`Record`]. `None` if the cluster's feature level has no such record.
-    id: Option<String>,
+    /// For the [`Record`].
+    id: String,
 }
 
 struct Prepared {
@@ -177,7 +167,7 @@ impl Restore {
             }
         }
         let advance = |record: &mut Record| match (step, record.phase) {
-            (Step::ReplaceObjects, Phase::Replacing) if self.id.as_ref() == Some(&record.id) => {
+            (Step::ReplaceObjects, Phase::Replacing) if self.id == record.id => {
                 record.phase = Phase::Stopping;
             }
             (Step::CreatePods, Phase::Stopping) => record.phase = Phase::Complete,
@@ -214,8 +204,8 @@ impl Restore {
     fn prepare(&self, stage: Stage, written_at: u64) -> Result<Prepared, ApiError> {
         let (store, admission, saved) = (self.ops.store(), self.ops.admission(), &self.saved);
         let (current, now) = (&Contents::read(store, admission.sealer(), &saved.name)?, writes::now());
-        let (options, can_pause) = (&self.options, self.id.is_some());
-        let input = Input { saved, current, options, can_pause, now, new_uid: || random_uid().to_string() };
+        let options = &self.options;
+        let input = Input { saved, current, options, now, new_uid: || random_uid().to_string() };
         let (mut reply, mut groups) = plan_stage(store, &input, stage, written_at)?;
         let report = reply.plan.get_or_insert_default();
         self.notes.add_to(report);
@@ -231,12 +221,10 @@ impl Restore {
             Stage::Begin => {
                 for write in groups.iter_mut().flatten() {
                     if let Write::Create(namespace) | Write::Update(namespace) = write {
-                        pause::annotate(namespace, self.id.as_deref());
+                        pause::annotate(namespace, Some(&self.id));
                     }
                 }
-                if let Some(id) = &self.id {
-                    guards.push(Record::new(id.clone(), saved).to_op(&saved.name, SysWhen::Always)?);
-                }
+                guards.push(Record::new(self.id.clone(), saved).to_op(&saved.name, SysWhen::Always)?);
                 if !options.staged_volumes.is_empty() {
                     guards.extend(crate::volumes::restore::mark_objects_replaced(store)?);
                 }
@@ -258,12 +246,11 @@ impl Restore {
 
     /// Why this run must not write any more.
     fn check_record(&self, stage: Stage, current: &Contents) -> Result<Option<String>, ApiError> {
-        let Some(id) = &self.id else { return Ok(None) };
         let may_continue = match stage {
             Stage::Plan | Stage::CreateVolumes | Stage::Begin => true,
             Stage::FreeAddresses | Stage::WriteObjects | Stage::LinkOwners | Stage::StopPods => {
                 let namespace = current.namespace.as_ref().and_then(AnyObject::downcast_ref);
-                namespace.and_then(paused_by) == Some(id)
+                namespace.and_then(paused_by) == Some(self.id.as_str())
             }
             Stage::CreatePods | Stage::LinkPods => {
                 Stored::read(self.ops.store(), &self.saved.name)?.is_none_or(|stored| {

@@ -15,25 +15,23 @@ use trellis_proto::api::{NamespaceRestoreChange, NamespaceRestoreOptions, Namesp
 use super::contents::{Contents, Objects, key, name_of};
 use super::selection::{self, is_derived, is_pod, owners, retain_owners};
 use super::writes::Write;
-use super::{claims, copy, dependencies, pause, pods, retention, tokens};
+use super::{claims, copy, dependencies, pause, pods, tokens};
 
 #[derive(Clone, Copy)]
 pub(super) struct Input<'a> {
     pub saved: &'a Contents,
     pub current: &'a Contents,
     pub options: &'a NamespaceRestoreOptions,
-    /// Whether the cluster's feature level allows pausing the controllers.
-    pub can_pause: bool,
     pub now: Timestamp,
     pub new_uid: fn() -> String,
 }
 
 impl Input<'_> {
     /// The UID of a Namespace that only has the name of the backup's. The restore replaces it, because the UID decides
-    /// whose trash the restored RoleBindings give access to. A cluster that cannot pause has no trash.
+    /// whose trash the restored RoleBindings give access to.
     pub fn replaced_namespace_uid(&self) -> Option<&str> {
         let (saved, existing) = (self.saved.namespace.as_ref()?, self.current.namespace.as_ref()?);
-        (self.can_pause && self.saved.copy_of.is_none() && saved.uid() != existing.uid()).then(|| existing.uid())
+        (self.saved.copy_of.is_none() && saved.uid() != existing.uid()).then(|| existing.uid())
     }
 }
 
@@ -87,10 +85,6 @@ pub(super) fn plan(input: &Input<'_>, mut wanted: Objects) -> Plan {
         if services.iter().any(|other| name_of(*other) != name_of(held) && restored_services::overlap(held, other)) {
             plan.displaced.push(Write::Remove(held.clone().into()));
         }
-    }
-    if !input.can_pause {
-        let blocker = retention::unpaused_blocker(input, &plan);
-        plan.report.blockers.extend(blocker);
     }
     plan
 }

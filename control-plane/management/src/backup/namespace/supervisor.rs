@@ -9,9 +9,7 @@ use tokio_util::sync::CancellationToken;
 use trellis_apiserver::ops::encode::key_of;
 use trellis_apiserver::ops::{ApiError, Ops};
 use trellis_controllers::reconcile::Item;
-use trellis_model::backup::{
-    PAUSE_FEATURE_LEVEL, PAUSED_BY_RESTORE, RESTORE_PLACEHOLDER, awaits_restore, paused_by, restore_of,
-};
+use trellis_model::backup::{PAUSED_BY_RESTORE, RESTORE_PLACEHOLDER, awaits_restore, paused_by, restore_of};
 use trellis_model::{Resource, storage};
 use trellis_store::raft::Leadership;
 use trellis_store::{Op, Store, When};
@@ -32,10 +30,6 @@ pub async fn supervise(ops: Ops, leadership: watch::Receiver<Leadership>, stop: 
 }
 
 async fn lead(ops: Ops) {
-    let mut levels = ops.store().watch_feature_level();
-    if levels.wait_for(|level| *level >= PAUSE_FEATURE_LEVEL).await.is_err() {
-        return;
-    }
     let mut supervisor = Supervisor::default();
     loop {
         let namespace_change = snapshot::next_change(ops.store(), Resource::Namespace);

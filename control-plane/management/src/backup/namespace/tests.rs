@@ -36,12 +36,8 @@ struct Backup {
 
 impl Cluster {
     fn empty() -> Self {
-        Self::at_level(PAUSE_FEATURE_LEVEL)
-    }
-
-    fn at_level(level: u32) -> Self {
         let cluster = Self(Ops::new(Arc::new(InMemory::new()), Sealer::new(Key::generate())));
-        cluster.apply(Op::SetFeatureLevel(level));
+        cluster.apply(Op::SetFeatureLevel(trellis_store::FEATURE_LEVEL));
         for node in ["n1", "n2"] {
             cluster.put(Resource::Node, node, json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}}));
         }
@@ -491,7 +487,7 @@ async fn every_namespace_of_a_released_backup_restores() {
         let intact = trellis_proto::backup::Intact::check(std::fs::File::open(path).unwrap()).unwrap();
         let (contents, mut reader) = intact.unlock(b"fixture passphrase").unwrap();
         let (mut snapshot, saved) = (Vec::new(), Store::default());
-        let cluster = Cluster::at_level(trellis_store::FEATURE_LEVEL);
+        let cluster = Cluster::empty();
         reader.copy_snapshot(&mut snapshot).unwrap();
         saved.replace(trellis_store::snapshot::read_from(&mut &snapshot[..], saved.history_limits()).unwrap());
         let keys = |store: &Store, kind: &str| -> Vec<_> {

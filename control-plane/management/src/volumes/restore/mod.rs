@@ -30,10 +30,6 @@ use super::snapshot::{self, node_of_pod, running_users};
 use super::transaction::Transaction;
 use super::{Volume, VolumeError, VolumeOps, node_of};
 
-/// An older leader would ignore the record.
-const FEATURE_LEVEL: u32 = 4;
-/// An older leader would open the volumes that a forced cancellation leaves closed.
-const ABORT_FEATURE_LEVEL: u32 = 5;
 /// Leaves room in the transaction for their Events and Pods.
 const VOLUMES_PER_TRANSACTION: usize = 64;
 

@@ -10,7 +10,7 @@ use trellis_model::names::check_dns1123_subdomain;
 use trellis_proto::api::{BeginRestoreRequest, CancelRestoreRequest, ListStagedReply, RestoreStatus, VolumeSummary};
 
 use super::record::{Decision, Entry, Record, State};
-use super::{ABORT_FEATURE_LEVEL, FEATURE_LEVEL, VOLUMES_PER_TRANSACTION, plan};
+use super::{VOLUMES_PER_TRANSACTION, plan};
 use crate::volumes::admission::{Action, Operation, annotate};
 use crate::volumes::{Refusal, Volume, VolumeError, VolumeOps, claim_of, names, node_of, refuse_if_moving, snapshot};
 
@@ -28,10 +28,6 @@ impl VolumeOps {
     ) -> Result<RestoreStatus, VolumeError> {
         validate(request)?;
         self.ops().backend().read_barrier().await?;
-        let level = self.ops().store().feature_level();
-        if level < FEATURE_LEVEL {
-            return Err(Refusal::RestoreLevel { needed: FEATURE_LEVEL, level }.into());
-        }
         let mut requested = Record {
             id: request.id.clone(),
             backup: request.backup.clone(),
@@ -108,9 +104,8 @@ impl VolumeOps {
     pub async fn cancel_restore(&self, request: &CancelRestoreRequest, pending: &[String]) -> Result<(), VolumeError> {
         let id = request.id.as_str();
         annotate("restore", id);
-        let may_abort = request.force && self.ops().store().feature_level() >= ABORT_FEATURE_LEVEL;
         self.edit_restore(|record| {
-            if record.id == id && record.decision == Decision::Commit && may_abort {
+            if record.id == id && record.decision == Decision::Commit && request.force {
                 plan::abort(record);
             } else if record.id == id {
                 if !request.force {

@@ -18,7 +18,6 @@ use trellis_apiserver::settings;
 use trellis_model::backup::paused_by;
 use trellis_model::capabilities::{Capabilities, Capability};
 use trellis_model::settings::VOLUME_TRASH_TTL;
-use trellis_model::storage::trash::FEATURE_LEVEL;
 use trellis_model::storage::{self, DIRECTORY_DELETED};
 use trellis_proto::api::{ListTrashReply, PurgeTrashRequest, TrashEntry, TrashPolicy, UnreachableTrash};
 use trellis_proto::patience::stretched;
@@ -53,13 +52,12 @@ impl VolumeOps {
     pub(super) fn local_trash_policy(&self) -> TrashPolicy {
         let store = self.ops().store();
         let ttl = settings::read(store).get(&VOLUME_TRASH_TTL);
-        let enabled = store.feature_level() >= FEATURE_LEVEL && !ttl.is_zero();
-        TrashPolicy { enabled, ttl_seconds: ttl.as_secs(), now_millis: now_millis() }
+        TrashPolicy { enabled: !ttl.is_zero(), ttl_seconds: ttl.as_secs(), now_millis: now_millis() }
     }
 
     /// An empty `namespace` stands for all.
     pub async fn list_trash(&self, namespace: &str, access: TrashAccess) -> Result<ListTrashReply, VolumeError> {
-        self.sync_for_trash().await?;
+        self.sync().await?;
         let pending = self.wait_for_reclaim(namespace).await;
         let mut reply = ListTrashReply::default();
         let (capable, outdated): (Vec<_>, _) = self.agents.nodes().into_iter().partition(|node| self.has_trash(node));
@@ -99,7 +97,7 @@ impl VolumeOps {
         let PurgeTrashRequest { namespace, id, node, claim } = request;
         let operation = Operation::begin(caller, Action::Purge, false);
         annotate("trash-entries", id);
-        self.sync_for_trash().await?;
+        self.sync().await?;
         let mut listing = self.usable_trash_of(node, namespace, access).await?;
         listing.entries.retain(|entry| entry.claim == *claim);
         let entry = listing.find(id)?;
@@ -126,15 +124,6 @@ impl VolumeOps {
 
     fn has_trash(&self, node: &str) -> bool {
         self.node(node).is_some_and(|node| Capabilities::of_node(&node).contains(Capability::VolumeTrash))
-    }
-
-    async fn sync_for_trash(&self) -> Result<(), VolumeError> {
-        self.ops().backend().read_barrier().await?;
-        let level = self.ops().store().feature_level();
-        if level < FEATURE_LEVEL {
-            return Err(Refusal::TrashLevel { needed: FEATURE_LEVEL, level }.into());
-        }
-        Ok(())
     }
 
     /// A claim's data reaches the trash a moment after the claim is gone. Without this, a list right after the deletion

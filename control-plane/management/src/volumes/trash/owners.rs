@@ -5,7 +5,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume};
 use trellis_model::Resource;
 use trellis_model::backup::paused_by;
-use trellis_model::storage::trash::{self, FEATURE_LEVEL, NAMESPACE_UID};
+use trellis_model::storage::trash::{self, NAMESPACE_UID};
 use trellis_model::storage::{self, LOCAL_PROVISIONER};
 use trellis_store::WatchFilter;
 
@@ -15,10 +15,6 @@ const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
 /// The leader's part. `ops` must be fenced by its term.
 pub(in crate::volumes) async fn run(ops: &VolumeOps) {
-    let mut levels = ops.ops().store().watch_feature_level();
-    if levels.wait_for(|level| *level >= FEATURE_LEVEL).await.is_err() {
-        return;
-    }
     loop {
         if let Err(error) = follow(ops).await {
             tracing::warn!(%error, "cannot record the Namespace that owns a volume; retrying");

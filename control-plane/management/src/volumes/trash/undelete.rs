@@ -68,7 +68,7 @@ impl VolumeOps {
         validate(request)?;
         let ids: Vec<&str> = request.items.iter().map(|item| item.id.as_str()).collect();
         annotate("trash-entries", &ids.join(","));
-        self.sync_for_trash().await?;
+        self.sync().await?;
         let undeletes = self.plan_undelete(request, access).await?;
         annotate("volumes", &Vec::from_iter(undeletes.iter().map(Undelete::volume_name)).join(","));
         let description = describe_undelete(&ids);

@@ -29,12 +29,6 @@ impl Cluster {
         self.put(CLAIM, "db", owned_by(Resource::StatefulSet, "set"));
         self
     }
-
-    fn put_many_objects(&self, version: &str) {
-        for number in 0..trellis_store::MAX_TRANSACTION_OPS {
-            self.put(Resource::ConfigMap, &format!("c{number}"), json!({"data": {"version": version}}));
-        }
-    }
 }
 
 #[tokio::test]
@@ -115,9 +109,9 @@ async fn an_annotation_without_a_restore_is_removed() {
 
 #[tokio::test]
 async fn a_cancelled_restore_leaves_no_volume_that_fails_a_backup() {
-    for (level, objects_replaced) in [(FEATURE_LEVEL, false), (PAUSE_FEATURE_LEVEL, false), (PAUSE_FEATURE_LEVEL, true)]
-    {
-        let (old, new) = (Cluster::at_level(level).with_database(json!({})), Cluster::at_level(level));
+    for objects_replaced in [false, true] {
+        let old = Cluster::empty().with_database(json!({}));
+        let new = Cluster::empty();
         let volume = |cluster: &Cluster| PersistentVolume::from_manifest(&cluster.get(VOLUME, "pv-db")).unwrap();
         assert!(!never_had_data(&volume(&old)));
         let mut backup = old.backup(&["pv-db"]);
@@ -129,25 +123,8 @@ async fn a_cancelled_restore_leaves_no_volume_that_fails_a_backup() {
         new.put(VOLUME, "pv-db", json!({"metadata": {"annotations": {RESTORE_PENDING: null}}}));
         assert!(never_had_data(&volume(&new)));
         Supervisor::default().step(&new.0, Instant::now()).await.unwrap();
-        assert_eq!(new.get(VOLUME, "pv-db").is_null(), level == PAUSE_FEATURE_LEVEL && !objects_replaced);
+        assert_eq!(new.get(VOLUME, "pv-db").is_null(), !objects_replaced);
     }
-}
-
-#[tokio::test]
-async fn without_the_pause_a_restore_that_could_lose_a_volume_is_refused() {
-    let cluster = Cluster::at_level(FEATURE_LEVEL).with_database(json!({"whenDeleted": "Delete"}));
-    cluster.put_many_objects("old");
-    let mut backup = cluster.backup(&[]);
-    cluster.replace(&mut backup).await;
-    assert!(!cluster.is_paused() && cluster.0.store().sys_list("restore/").is_empty());
-
-    cluster.put_many_objects("new");
-    cluster.assert_refused(&backup, "could delete volume pv-db").await;
-    cluster.put(VOLUME, "pv-db", json!({"spec": {"persistentVolumeReclaimPolicy": "Retain"}}));
-    cluster.replace(&mut backup).await;
-
-    let shrinking = Cluster::at_level(FEATURE_LEVEL).with_database(json!({"whenScaled": "Delete"}));
-    shrinking.assert_refused(&shrinking.backup(&[]), "could delete volume pv-db").await;
 }
 
 #[test]
