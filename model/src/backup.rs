@@ -17,8 +17,6 @@ pub const AWAITED_NODE: &str = "trellis.dev/awaited-node";
 pub const PAUSED_BY_RESTORE: &str = "trellis.dev/paused-by-restore";
 /// The annotation of a PersistentVolume that the restore of a Namespace has created, until it gets its data.
 pub const RESTORE_PLACEHOLDER: &str = "trellis.dev/restore-placeholder";
-/// The feature level that brought [`PAUSED_BY_RESTORE`] and [`RESTORE_PLACEHOLDER`].
-pub const PAUSE_FEATURE_LEVEL: u32 = 5;
 /// The taint of a Node that was down during a restore. Other nodes have no route to its Pods, which may have newer data.
 pub const MISSED_RESTORE: &str = "trellis.dev/missed-restore";
 /// The Namespace of the Secret with the passphrase of scheduled backups, and of their Events.

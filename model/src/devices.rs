@@ -11,8 +11,6 @@ use crate::resources::{Amounts, is_finished};
 
 /// The Node annotation that maps each resource of a device plugin to its [`PluginState`], as JSON.
 pub const ANNOTATION: &str = "trellis.dev/device-plugins";
-/// Below this feature level, node agents accept no device plugins.
-pub const FEATURE_LEVEL: u32 = 5;
 
 /// What a node knows about the plugin of one resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -20,9 +20,6 @@ use ipnetwork::Ipv6Network;
 use k8s_openapi::api::core::v1::{Node, PodStatus};
 pub use ranges::{ANNOTATION, POD_PREFIX, RangeError, Ranges, Requested};
 
-/// The first level at which a cluster can have IPv6.
-pub const FEATURE_LEVEL: u32 = 9;
-
 /// An entry of a Service's `ipFamilies`, or an EndpointSlice's `addressType`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum IpFamily {

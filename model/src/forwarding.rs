@@ -3,13 +3,9 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
-/// An earlier netd would leave the probe's interfaces and the host's rules behind after a rollback.
-pub const FEATURE_LEVEL: u32 = 7;
-/// An earlier netd would ignore [`crate::settings::PATH_PROBES`].
-pub const PROBE_SETTING_FEATURE_LEVEL: u32 = 8;
 /// Holds a Node's [`Forwarding`]. A node without it answers no probes.
 pub const NODE_ANNOTATION: &str = "trellis.dev/forwarding";
-/// Holds the [`Features`] as JSON, on [`crate::tunnel::MODE_NAMESPACE`], from [`FEATURE_LEVEL`] on.
+/// Holds the [`Features`] as JSON, on [`crate::tunnel::MODE_NAMESPACE`].
 pub const FEATURES_ANNOTATION: &str = "trellis.dev/network-features";
 /// The reason of the condition `NetworkUnavailable` when a node's probes fail.
 pub const PROBES_FAILED: &str = "PodTrafficDropped";

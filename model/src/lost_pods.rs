@@ -9,8 +9,6 @@ use serde::{Deserialize, Serialize};
 
 /// The annotation of a dead Node that holds its [`LostPods`] as JSON.
 pub const ANNOTATION: &str = "node.trellis.dev/lost-pods";
-/// The first level at which it is written.
-pub const FEATURE_LEVEL: u32 = 6;
 
 /// Names the Pods that are still awaited, because a Pod that was given up may no longer be listed anywhere.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

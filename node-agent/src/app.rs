@@ -134,7 +134,7 @@ pub async fn run_monitored(
     tokio::spawn(crate::transfer::release_abandoned(crate::context::transfers::context(&ctx)));
     tokio::spawn(crate::transfer::maintain_trash(crate::context::transfers::context(&ctx)));
     tokio::spawn(ctx.csi.clone().run());
-    tokio::spawn(crate::pod::devices::run(ctx.clone()));
+    tokio::spawn(ctx.devices.clone().serve());
     tokio::spawn(manager::run(ctx.clone(), network_tx));
     notify(READY);
     tracing::info!(node = config.node_name, version = trellis_proto::version::program(), "node agent started");

@@ -9,8 +9,6 @@ use k8s_openapi::api::core::v1::{
 
 /// The annotation of a volume that waits for a copy of the claim with this name. It cannot be bound meanwhile.
 pub const CLONING_FROM: &str = "trellis.dev/cloning-from";
-/// An older leader would ignore [`CLONING_FROM`], and bind the volume without its data.
-pub const CLONE_FEATURE_LEVEL: u32 = 6;
 
 pub(crate) const CLAIM_KIND: &str = "PersistentVolumeClaim";
 

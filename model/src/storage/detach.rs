@@ -11,8 +11,6 @@ use crate::conditions;
 
 /// The annotation of a CSIDriver, with the value `true`, which declares that a detach cuts the old node off.
 pub const DETACH_FENCES: &str = "trellis.dev/detach-fences";
-/// From this feature level, Pods without `fence-after` leave a dead node together with their volumes.
-pub const FEATURE_LEVEL: u32 = 9;
 /// The reason of the `DisruptionTarget` condition of a Pod that is removed once its volumes are detached.
 pub const DISRUPTION_REASON: &str = "DetachingVolumes";
 /// Its volumes move with `fence-after` even without [`DETACH_FENCES`].

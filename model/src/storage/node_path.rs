@@ -17,8 +17,6 @@ pub const ANNOTATION: &str = "trellis.dev/node-path";
 pub const DIRECTORY: &str = "trellis-volumes";
 /// The directory, in the agent's data directory, with a symbolic link to each [`DIRECTORY`] that the node has used.
 pub const LINKS_DIRECTORY: &str = "volume-disks";
-/// An older member would look for such a volume in the agent's data directory.
-pub const FEATURE_LEVEL: u32 = 4;
 
 const MAX_BYTES: usize = 255;
 const RESERVED: &[&str] = &[

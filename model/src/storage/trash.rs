@@ -2,8 +2,6 @@
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 
-/// An agent of an earlier release would never empty the trash.
-pub const FEATURE_LEVEL: u32 = 5;
 /// The annotation of a provisioned volume with the UID of its claim's Namespace, whose users own the data. The node
 /// needs it when the Namespace is already gone.
 pub const NAMESPACE_UID: &str = "trellis.dev/namespace-uid";

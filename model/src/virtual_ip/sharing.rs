@@ -2,8 +2,6 @@
 
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 
-/// The feature level from which an address can have several Services.
-pub const FEATURE_LEVEL: u32 = 6;
 /// The most Services at one address.
 pub const MAX_SERVICES: usize = 64;
 

@@ -460,7 +460,7 @@ async fn follow_api(
     trellis_proto::disk_writer::spawn(keys.run(reports.clone(), credentials.clone(), node.node_name.clone()));
     trellis_proto::disk_writer::spawn(renew::keep_valid(reports.clone(), credentials, pki, node.node_name.clone()));
     tokio::spawn(api::publish_tunnel(reports.clone(), node.node_name.clone(), outputs.tunnel));
-    tokio::spawn(gossip_port::release_when_claimed(reports.clone(), outputs.gossip_port_claimed, release_gossip_port));
+    tokio::spawn(gossip_port::release_when_claimed(outputs.gossip_port_claimed, release_gossip_port));
     tokio::spawn(paths.report(reports.clone(), node.node_name.clone()));
     tokio::spawn(holders.run(reports.clone(), node.node_name.clone()));
     tokio::spawn(relay.run(node.node_name.clone(), reports.clone(), watches.clone()));

@@ -120,11 +120,6 @@ impl Manager {
         Arc::new(Self { kubelet_dir, pods_dir, state: Mutex::new(state), changes: watch::Sender::new(()) })
     }
 
-    /// Whether any Pod holds a device.
-    pub fn has_allocations(&self) -> bool {
-        self.state().holders.values().any(|holder| !holder.record.grants.is_empty())
-    }
-
     /// Whether it is settled which of the Pod's resources are devices.
     pub fn knows_pod(&self, uid: &str) -> bool {
         self.state().holders.get(uid).is_some_and(|holder| holder.stage != Stage::Reserved)

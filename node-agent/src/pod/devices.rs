@@ -1,39 +1,16 @@
 //! Connects the device manager to the control plane and to a Pod's steps.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use trellis_devices::{Claim, DeviceError, requested_resources};
-use trellis_model::devices::{self, FEATURE_LEVEL};
-use trellis_proto::api::StatusRequest;
-use trellis_proto::api::cluster_client::ClusterClient;
-use trellis_proto::client::Connection;
+use trellis_model::devices;
 
 use crate::api::{self, ApiError};
 use crate::context::Context;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-const LEVEL_POLL_PERIOD: Duration = Duration::from_secs(15);
-
-/// Accepts plugins once the upgrade is final. After a rollback, 0.4.0 would keep offering their devices, and start Pods
-/// without them.
-pub(crate) async fn run(ctx: Arc<Context>) {
-    let mut delay = RETRY_DELAY / 4;
-    // Pods that hold devices must get them back after a reboot, also without the control plane.
-    while !ctx.devices.has_allocations() && !are_enabled(&ctx.conn).await {
-        tokio::time::sleep(delay).await;
-        delay = (delay * 2).min(LEVEL_POLL_PERIOD);
-    }
-    Arc::clone(&ctx.devices).serve().await;
-}
-
-/// Whether the control plane answers, and has the feature level for devices.
-pub(crate) async fn are_enabled(conn: &Connection) -> bool {
-    let status = conn.call(|channel| async move { ClusterClient::new(channel).status(StatusRequest {}).await }).await;
-    status.is_ok_and(|reply| reply.get_ref().feature_level >= FEATURE_LEVEL)
-}
 
 /// Allocates the devices of a new Pod. Waits for the control plane if the decision depends on it.
 pub(crate) async fn admit(ctx: &Context, pod: &Pod) -> Result<(), DeviceError> {

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use trellis_model::{
     capabilities::Capability,
     k8s_openapi::api::core::v1::{Namespace, Node},
-    lost_pods,
     node_loss::MONITOR_GRACE_PERIOD,
     settings::{
         self, NODE_FAILOVER_DELAY, NODE_FLAP_BACKOFF, NODE_LOST_TIMEOUT, NODE_MONITOR_GRACE_PERIOD,
@@ -108,7 +107,7 @@ pub(crate) fn apply(timing: Timing, lab: &dyn ChaosTarget) -> Result<()> {
     let api = Client::open(lab)?;
     let current = api.lab_api()?.settings()?;
     require_support(&current, &api.list::<Node>("", "")?)?;
-    let wanted = to_apply(api.lab_api()?.status()?.feature_level);
+    let wanted = kubernetes();
     let previous = current.into_iter().filter(|(name, _)| wanted.contains_key(name)).collect();
     let path = saved_path(lab);
     file::write_compact(&path, &Saved { version: SAVED_VERSION, previous }).map_err(|error| unusable(lab, &error))?;
@@ -138,15 +137,6 @@ fn kubernetes() -> Values {
     let delays = KUBERNETES.map(|(name, value)| (name.to_owned(), Some(format!("{}s", value.as_secs()))));
     let mut values = Values::from(delays);
     values.insert(RESET_LOST_CONNECTIONS.name.to_owned(), Some(false.to_string()));
-    values
-}
-
-/// A cluster at an earlier feature level resets no connections, and refuses the setting.
-fn to_apply(feature_level: u32) -> Values {
-    let mut values = kubernetes();
-    if feature_level < lost_pods::FEATURE_LEVEL {
-        values.remove(RESET_LOST_CONNECTIONS.name);
-    }
     values
 }
 
@@ -239,15 +229,11 @@ mod tests {
     }
 
     #[test]
-    fn resets_are_turned_off_and_restored_only_where_they_exist() {
-        let name = RESET_LOST_CONNECTIONS.name;
-        let (old, new) = (to_apply(5), to_apply(6));
-        assert_eq!((old.get(name), new[name].as_deref()), (None, Some("false")));
-        let defaults = |values: &Values| values.keys().map(|name| (name.clone(), None)).collect::<Values>();
-        assert_eq!(to_restore(defaults(&new), &new), defaults(&new));
-        // Saved by release 0.5.0, and restored to a cluster of that release.
-        assert_eq!(to_restore(defaults(&old), &new), defaults(&old));
-        assert_eq!(to_restore(defaults(&new), &old), defaults(&old));
+    fn resets_are_turned_off_and_restored() {
+        let applied = kubernetes();
+        assert_eq!(applied[RESET_LOST_CONNECTIONS.name].as_deref(), Some("false"));
+        let defaults: Values = applied.keys().map(|name| (name.clone(), None)).collect();
+        assert_eq!(to_restore(defaults.clone(), &applied), defaults);
     }
 
     #[test]

@@ -13,34 +13,16 @@ use std::time::Duration;
 
 use tokio::net::UdpSocket;
 use tokio::sync::{Notify, watch};
-use trellis_proto::api::StatusRequest;
-use trellis_proto::api::cluster_client::ClusterClient;
-use trellis_proto::client::Connection;
 use trellis_proto::ports::GOSSIP;
 
 pub(crate) use self::table::open_table;
 
-/// Below this level the node can be rolled back to a netd that does not start while the port is taken.
-const FEATURE_LEVEL: u32 = 6;
-const LEVEL_POLL_PERIOD: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Notifies `release` once a Pod has claimed the port and the feature level allows that.
-pub(crate) async fn release_when_claimed(api: Connection, mut claimed: watch::Receiver<bool>, release: Arc<Notify>) {
-    if claimed.wait_for(|claimed| *claimed).await.is_err() {
-        return;
-    }
-    let mut has_warned = false;
-    loop {
-        match api.call(|channel| async move { ClusterClient::new(channel).status(StatusRequest {}).await }).await {
-            Ok(status) if status.get_ref().feature_level >= FEATURE_LEVEL => return release.notify_one(),
-            Ok(_) if !has_warned => {
-                has_warned = true;
-                tracing::warn!("a Pod needs port {GOSSIP}/udp, which gossip keeps until the upgrade is finalized");
-            }
-            _ => {}
-        }
-        tokio::time::sleep(LEVEL_POLL_PERIOD).await;
+/// Notifies `release` once a Pod has claimed the port.
+pub(crate) async fn release_when_claimed(mut claimed: watch::Receiver<bool>, release: Arc<Notify>) {
+    if claimed.wait_for(|claimed| *claimed).await.is_ok() {
+        release.notify_one();
     }
 }
 

@@ -7,7 +7,6 @@ use trellis_proto::api::ObjectKey;
 use trellis_proto::client::Connection;
 
 use crate::api::{self, ApiError};
-use crate::pod::devices;
 use crate::pod::event::Event;
 
 /// The handlers that ask for no more isolation than the built-in runtime gives.
@@ -35,14 +34,7 @@ pub(crate) async fn handler(conn: &Connection, pod: &Pod, was_refused: bool) -> 
     };
     let message = match handler {
         Some(handler) if HANDLERS.contains(&handler.as_str()) => return Ok(Handler::Default),
-        Some(handler) if handler == NVIDIA_HANDLER => {
-            if devices::are_enabled(conn).await {
-                return Ok(Handler::Nvidia);
-            }
-            format!(
-                "RuntimeClass {class} has the handler {handler:?}, which needs feature level 5; finalize the upgrade"
-            )
-        }
+        Some(handler) if handler == NVIDIA_HANDLER => return Ok(Handler::Nvidia),
         Some(handler) => {
             let known = HANDLERS.join(", ");
             format!("RuntimeClass {class} has the handler {handler:?}; this node has only {known}, {NVIDIA_HANDLER}")

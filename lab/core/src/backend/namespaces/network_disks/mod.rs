@@ -44,8 +44,6 @@ use crate::{
 pub const DRIVER: &str = "disk.lab.trellis.dev";
 
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
-/// Below it, the control plane does not take a volume from a dead node.
-const FAILOVER_FEATURE_LEVEL: u32 = 9;
 
 /// What `status` shows.
 #[derive(Clone, Debug, Serialize)]
@@ -117,11 +115,7 @@ pub fn apply(lab: &Namespaces, progress: &Progress) -> Result<Vec<String>> {
     } else {
         controller::start(lab)?;
     }
-    let mut lines = classes::apply(&api, topology)?;
-    if topology.storage == Storage::Network && api.status()?.feature_level < FAILOVER_FEATURE_LEVEL {
-        lines.push("note: until the cluster is upgraded to 0.9.0, a disk does not leave a dead node".to_owned());
-    }
-    Ok(lines)
+    classes::apply(&api, topology)
 }
 
 fn start_driver(lab: &Namespaces, api: &Api) -> Result<()> {
