@@ -1,187 +1,100 @@
-//! Node capabilities: Pod features that not every release of the node daemons implements.
+//! Node capabilities: what not every node can do.
 //!
 //! A node agent lists its capabilities in `status.declaredFeatures` of its Node, and the scheduler keeps a Pod off a
 //! node that lacks one that the Pod requires. To add one, add a variant to [`Capability`] and to [`Capability::ALL`].
 
-use std::fmt;
+use k8s_openapi::api::core::v1::{Node, PodSpec};
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod, PodSpec};
+/// The major and minor version of the oldest agent that gets work.
+const OLDEST_AGENT: [u32; 2] = [0, 9];
+/// Precedes the agent's release in `status.nodeInfo.kubeletVersion`.
+const RELEASE_MARKER: &str = "+trellis-";
 
-use crate::storage;
+/// What every agent since 0.9.0 declares. A control plane of that release needs each of these names: without them it
+/// keeps Pods off the node, and gives no Pod of the cluster a token.
+const BASELINE: &[&str] = &[
+    "BidirectionalMounts",
+    "CSIVolumes",
+    "ContainerRestartRules",
+    "EnvFiles",
+    "EphemeralContainers",
+    "Fencing",
+    "HostPort",
+    "HostnameOverride",
+    "ImageVolumes",
+    "InPlacePodLevelResourcesVerticalScaling",
+    "InPlacePodResize",
+    "NFSVolumes",
+    "NodeMonitorGracePeriod",
+    "NodePathVolumes",
+    "PersistentVolumes",
+    "PodLevelResources",
+    "ReadinessGates",
+    "RecursiveReadOnlyMounts",
+    "ServiceAccountTokens",
+    "SizeLimitedVolumes",
+    "StartAllowed",
+    "StopWithdrawal",
+    "VolumePaths",
+    "VolumeTransfer",
+    "VolumeTrash",
+];
 
-/// A Pod feature that an older node would ignore or fail on.
+/// Whether the Node's agent is of a release before 0.9.0, which would ignore fields, and could delete a volume without
+/// announcing it. Such a node gets no Pods and no volume operations. A Node without an agent is not outdated.
+pub fn is_outdated(node: &Node) -> bool {
+    let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
+    let version = info.map_or("", |info| &info.kubelet_version);
+    !version.is_empty() && agent_release(version).is_none_or(|release| release < OLDEST_AGENT)
+}
+
+fn agent_release(kubelet_version: &str) -> Option<[u32; 2]> {
+    let (_, release) = kubelet_version.split_once(RELEASE_MARKER)?;
+    let mut numbers = release.split('.');
+    Some([numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?])
+}
+
+/// Something that a node may lack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
 pub enum Capability {
-    /// Forwards `hostPort` to a Pod on the pod network.
-    HostPort,
-    /// Resizes running containers. Checked when a Pod is resized, not when it is scheduled.
-    Resize,
-    /// Mounts PersistentVolumeClaims.
-    PersistentVolumes,
-    /// Runs `spec.ephemeralContainers`.
-    EphemeralContainers,
-    /// Mounts `image` volumes.
-    ImageVolumes,
-    /// Keeps a Pod unready until the conditions in `spec.readinessGates` are true.
-    ReadinessGates,
-    /// Kills a Pod that has `trellis.dev/fence-after` when the control plane is out of reach.
-    Fencing,
-    /// Projects ServiceAccount tokens into volumes.
-    ServiceAccountTokens,
-    /// Exports, imports and moves provisioned volumes. Checked by those operations, not by the scheduler.
-    VolumeTransfer,
-    /// Its netd honors the setting `node-monitor-grace-period`. No Pod requires it.
-    NodeMonitorGracePeriod,
-    /// Finds a provisioned volume by `spec.local.path`, and announces a deletion before it begins.
-    VolumePaths,
-    /// Mounts volumes of a class with `enforceSize`.
-    SizeLimitedVolumes,
-    /// Mounts volumes through CSI drivers.
-    CsiVolumes,
-    /// Propagates a container's mounts to the node.
-    BidirectionalMounts,
-    /// Mounts volumes of a class with `nodePath`.
-    NodePathVolumes,
-    /// Follows a container's own `restartPolicy` and `restartPolicyRules`.
-    ContainerRestartRules,
-    /// Keeps deleted and replaced volume data in a trash. No Pod requires it.
-    VolumeTrash,
-    /// Enforces `recursiveReadOnly: Enabled`.
-    RecursiveReadOnlyMounts,
-    /// Enforces a Pod's `spec.resources`.
-    PodLevelResources,
-    /// Reads environment variables from files with `fileKeyRef`.
-    EnvFiles,
-    /// Honors `spec.hostnameOverride`.
-    HostnameOverride,
-    /// Lists its images in its Node, and copies images from and to other nodes. No Pod requires it.
+    /// All that every supported agent does. Check it before you rely on the agent, for example to fence a Pod.
+    Baseline,
+    /// Lists its images in its Node, and copies images from and to other nodes. A simulated node does not.
     ImageSharing,
-    /// Mounts `nfs` volumes.
-    NfsVolumes,
-    /// Runs Pods with `hostUsers: false`. It also depends on the node's kernel.
+    /// Runs Pods with `hostUsers: false`, which depends on the node's kernel.
     UserNamespaces,
-    /// Resizes a Pod that has `spec.resources`. Checked like [`Capability::Resize`].
-    PodLevelResize,
-    /// See [`crate::evacuation::must_withdraw_stop`]. No Pod requires it.
-    StopWithdrawal,
-    /// Obeys [`crate::node_loss::START_ALLOWED`]. No Pod requires it.
-    StartAllowed,
-    /// Both its agent and its netd can give Pods IPv6 addresses. No Pod requires it, but the node's IPv6 range does.
+    /// Its netd has answered that it can give Pods IPv6 addresses. The node's IPv6 range requires it.
     Ipv6,
 }
 
 impl Capability {
     /// Every capability of this release.
-    pub const ALL: &[Self] = &[
-        Self::HostPort,
-        Self::Resize,
-        Self::PersistentVolumes,
-        Self::EphemeralContainers,
-        Self::ImageVolumes,
-        Self::ReadinessGates,
-        Self::Fencing,
-        Self::ServiceAccountTokens,
-        Self::VolumePaths,
-        Self::SizeLimitedVolumes,
-        Self::NodePathVolumes,
-        Self::VolumeTransfer,
-        Self::NodeMonitorGracePeriod,
-        Self::CsiVolumes,
-        Self::BidirectionalMounts,
-        Self::ContainerRestartRules,
-        Self::VolumeTrash,
-        Self::RecursiveReadOnlyMounts,
-        Self::PodLevelResources,
-        Self::EnvFiles,
-        Self::HostnameOverride,
-        Self::ImageSharing,
-        Self::NfsVolumes,
-        Self::UserNamespaces,
-        Self::PodLevelResize,
-        Self::StopWithdrawal,
-        Self::StartAllowed,
-        Self::Ipv6,
-    ];
+    pub const ALL: &[Self] = &[Self::Baseline, Self::ImageSharing, Self::UserNamespaces, Self::Ipv6];
 
-    /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
-    pub fn name(self) -> &'static str {
+    /// The entries in `status.declaredFeatures`. Names are stored in Node objects and must not change.
+    pub fn names(self) -> &'static [&'static str] {
         match self {
-            Self::HostPort => "HostPort",
-            Self::Resize => "InPlacePodResize",
-            Self::PersistentVolumes => "PersistentVolumes",
-            Self::EphemeralContainers => "EphemeralContainers",
-            Self::ImageVolumes => "ImageVolumes",
-            Self::ReadinessGates => "ReadinessGates",
-            Self::Fencing => "Fencing",
-            Self::ServiceAccountTokens => "ServiceAccountTokens",
-            Self::VolumePaths => "VolumePaths",
-            Self::SizeLimitedVolumes => "SizeLimitedVolumes",
-            Self::NodePathVolumes => "NodePathVolumes",
-            Self::ContainerRestartRules => "ContainerRestartRules",
-            Self::PodLevelResources => "PodLevelResources",
-            Self::PodLevelResize => "InPlacePodLevelResourcesVerticalScaling",
-            Self::EnvFiles => "EnvFiles",
-            Self::HostnameOverride => "HostnameOverride",
-            Self::CsiVolumes => "CSIVolumes",
-            Self::NfsVolumes => "NFSVolumes",
-            Self::UserNamespaces => "UserNamespaces",
-            Self::BidirectionalMounts => "BidirectionalMounts",
-            Self::VolumeTransfer => "VolumeTransfer",
-            Self::VolumeTrash => "VolumeTrash",
-            Self::RecursiveReadOnlyMounts => "RecursiveReadOnlyMounts",
-            Self::ImageSharing => "ImageSharing",
-            Self::StopWithdrawal => "StopWithdrawal",
-            Self::StartAllowed => "StartAllowed",
-            Self::Ipv6 => "IPv6",
-            Self::NodeMonitorGracePeriod => "NodeMonitorGracePeriod",
+            Self::Baseline => BASELINE,
+            Self::ImageSharing => &["ImageSharing"],
+            Self::UserNamespaces => &["UserNamespaces"],
+            Self::Ipv6 => &["IPv6"],
         }
     }
 
+    /// Whether a value of `status.declaredFeatures` has it.
+    pub fn is_in(self, declared: &[String]) -> bool {
+        self.names().iter().all(|name| declared.iter().any(|entry| entry == name))
+    }
+
     fn is_required_by(self, spec: &PodSpec) -> bool {
-        let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
         match self {
-            Self::Resize | Self::Fencing | Self::VolumeTransfer | Self::NodeMonitorGracePeriod => false,
-            Self::VolumePaths | Self::SizeLimitedVolumes | Self::NodePathVolumes | Self::VolumeTrash => false,
-            Self::ImageSharing | Self::PodLevelResize | Self::StopWithdrawal | Self::StartAllowed | Self::Ipv6 => false,
-            Self::PersistentVolumes => {
-                spec.volumes.iter().flatten().any(|v| v.persistent_volume_claim.is_some() || v.ephemeral.is_some())
-            }
-            Self::EphemeralContainers => spec.ephemeral_containers.as_ref().is_some_and(|list| !list.is_empty()),
-            Self::ContainerRestartRules => crate::restart::overriding(spec).next().is_some(),
-            Self::PodLevelResources => crate::pod_resources::of_spec(spec).is_some(),
-            Self::EnvFiles => containers
-                .flat_map(|c| c.env.iter().flatten())
-                .any(|variable| variable.value_from.as_ref().is_some_and(|source| source.file_key_ref.is_some())),
-            Self::HostnameOverride => spec.hostname_override.is_some(),
             Self::UserNamespaces => spec.host_users == Some(false),
-            Self::ImageVolumes => spec.volumes.iter().flatten().any(|v| v.image.is_some()),
-            Self::CsiVolumes => spec.volumes.iter().flatten().any(|v| v.csi.is_some()),
-            Self::NfsVolumes => spec.volumes.iter().flatten().any(|v| v.nfs.is_some()),
-            Self::BidirectionalMounts => containers
-                .flat_map(|c| c.volume_mounts.iter().flatten())
-                .any(|mount| mount.mount_propagation.as_deref() == Some("Bidirectional")),
-            Self::RecursiveReadOnlyMounts => containers
-                .flat_map(|c| c.volume_mounts.iter().flatten())
-                .any(|mount| mount.recursive_read_only.as_deref() == Some("Enabled")),
-            Self::ReadinessGates => spec.readiness_gates.as_ref().is_some_and(|list| !list.is_empty()),
-            Self::ServiceAccountTokens => crate::service_account::tokens_of(spec).next().is_some(),
-            // In the node's network the container listens on the port itself.
-            Self::HostPort => {
-                spec.host_network != Some(true)
-                    && containers.flat_map(|c| c.ports.iter().flatten()).any(|p| p.host_port.is_some_and(|n| n > 0))
-            }
+            Self::Baseline | Self::ImageSharing | Self::Ipv6 => false,
         }
     }
 
     fn bit(self) -> u64 {
         1 << self as u32
-    }
-}
-
-impl fmt::Display for Capability {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
     }
 }
 
@@ -195,38 +108,18 @@ impl Capabilities {
         Self::matching(|_| true)
     }
 
-    /// What a Node declares. Names that this release does not know are ignored.
+    /// What a Node declares; nothing if it [is outdated](is_outdated). Names that this release does not know are ignored.
     pub fn of_node(node: &Node) -> Self {
+        if is_outdated(node) {
+            return Self::default();
+        }
         let declared = node.status.as_ref().and_then(|s| s.declared_features.as_deref()).unwrap_or_default();
-        Self::matching(|capability| declared.iter().any(|name| name == capability.name()))
+        Self::matching(|capability| capability.is_in(declared))
     }
 
     /// What a node needs to run a Pod.
-    pub fn required_by_pod(pod: &Pod) -> Self {
-        let fenced = crate::node_loss::fence_after(&pod.metadata).is_some();
-        Self::matching(|capability| match capability {
-            Capability::Fencing => fenced,
-            Capability::PodLevelResources => crate::pod_resources::of_pod(pod).is_some(),
-            _ => pod.spec.as_ref().is_some_and(|spec| capability.is_required_by(spec)),
-        })
-    }
-
-    /// Like [`Capabilities::required_by_pod`], without what annotations require.
     pub fn required_by(spec: &PodSpec) -> Self {
         Self::matching(|capability| capability.is_required_by(spec))
-    }
-
-    /// What a node needs to mount a volume, beyond [`Capability::PersistentVolumes`].
-    pub fn required_by_volume(volume: &PersistentVolume) -> Self {
-        let is_renamed = storage::provisioned_on(volume).is_some() && !storage::has_own_directory(volume);
-        Self::matching(|capability| match capability {
-            Capability::VolumePaths => is_renamed,
-            Capability::CsiVolumes => storage::csi::source(volume).is_some(),
-            Capability::NfsVolumes => volume.spec.as_ref().is_some_and(|spec| spec.nfs.is_some()),
-            Capability::SizeLimitedVolumes => storage::is_size_limited(volume),
-            Capability::NodePathVolumes => storage::node_path::of_volume(volume).is_some(),
-            _ => false,
-        })
     }
 
     /// Whether the set has this capability.
@@ -247,7 +140,7 @@ impl Capabilities {
 
     /// The value of `status.declaredFeatures`, sorted by name.
     pub fn names(self) -> Vec<String> {
-        let mut names: Vec<_> = self.iter().map(|capability| capability.name().to_owned()).collect();
+        let mut names: Vec<_> = self.iter().flat_map(Capability::names).map(|name| (*name).to_owned()).collect();
         names.sort();
         names
     }
@@ -264,6 +157,7 @@ impl Capabilities {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use k8s_openapi::api::core::v1::{NodeStatus, NodeSystemInfo};
     use serde_json::{Value, json};
 
     use super::*;
@@ -272,31 +166,42 @@ mod tests {
         Capabilities::required_by(&serde_json::from_value(spec).unwrap()).names()
     }
 
-    #[test]
-    fn host_port_is_required_only_on_the_pod_network() {
-        let with = |port: i32| json!([{"name": "a", "ports": [{"containerPort": 80, "hostPort": port}]}]);
-        assert_eq!(required(json!({"containers": with(80)})), ["HostPort"]);
-        assert_eq!(required(json!({"containers": [], "initContainers": with(80)})), ["HostPort"]);
-        assert_eq!(required(json!({"containers": with(0)})), [""; 0]);
-        assert_eq!(required(json!({"containers": with(80), "hostNetwork": true})), [""; 0]);
+    fn node(version: &str, declared: &[String]) -> Node {
+        let info = NodeSystemInfo { kubelet_version: version.to_owned(), ..NodeSystemInfo::default() };
+        let status =
+            NodeStatus { node_info: Some(info), declared_features: Some(declared.to_vec()), ..NodeStatus::default() };
+        Node { status: Some(status), ..Node::default() }
     }
 
     #[test]
-    fn fields_that_older_agents_ignore_require_a_capability() {
-        let spec = json!({"containers": [], "ephemeralContainers": [{"name": "d"}],
-            "readinessGates": [{"conditionType": "a"}], "volumes": [{"name": "v", "image": {"reference": "a"}}]});
-        assert_eq!(required(spec), ["EphemeralContainers", "ImageVolumes", "ReadinessGates"]);
+    fn only_a_user_namespace_is_required_by_a_pod() {
         assert_eq!(required(json!({"containers": [], "hostUsers": false})), ["UserNamespaces"]);
         assert_eq!(required(json!({"containers": [], "hostUsers": true})), [""; 0]);
     }
 
     #[test]
     fn a_node_has_the_known_capabilities_that_it_declares() {
-        let of = |status: Value| Capabilities::of_node(&serde_json::from_value(json!({"status": status})).unwrap());
+        let of = |declared: &[String]| Capabilities::of_node(&node("v1.37.0+trellis-0.9.0", declared));
         let all = Capabilities::supported();
-        assert_eq!(of(json!({"declaredFeatures": all.names()})), all);
-        assert_eq!(of(json!({"declaredFeatures": ["FromALaterRelease", "HostPort"]})).names(), ["HostPort"]);
-        assert_eq!(of(json!({})).missing(all).collect::<Vec<_>>(), Capability::ALL);
-        assert_eq!(all.missing(all).next(), None);
+        assert_eq!(of(&all.names()), all);
+        assert_eq!(of(&["FromALaterRelease", "HostPort", "IPv6"].map(String::from)).names(), ["IPv6"]);
+        assert_eq!(Capabilities::of_node(&Node::default()), Capabilities::default());
+    }
+
+    #[test]
+    fn an_agent_before_0_9_is_outdated_whatever_it_declares() {
+        for (version, expected) in [
+            ("", false),
+            ("v1.37.0+trellis-0.9.0", false),
+            ("v1.37.0+trellis-0.10.0-rc.1", false),
+            ("v1.38.0+trellis-1.0.0", false),
+            ("v1.37.0+trellis-0.8.3", true),
+            ("v1.37.0+trellis-", true),
+            ("0.1.0", true),
+        ] {
+            let node = node(version, &Capabilities::supported().names());
+            assert_eq!(is_outdated(&node), expected, "{version}");
+            assert_eq!(Capabilities::of_node(&node).contains(Capability::Baseline), !expected, "{version}");
+        }
     }
 }

@@ -118,7 +118,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::capabilities::Capabilities;
 
     fn pod(fence: Option<&str>) -> Pod {
         let annotations = fence.map(|text| json!({FENCE_AFTER: text}));
@@ -144,7 +143,5 @@ mod tests {
         };
         assert!(refused(None, Some("9s")) && refused(Some("9s"), None) && refused(Some("9s"), Some("8s")));
         assert!(!refused(Some("60s"), Some("1m")) && !refused(None, None));
-        assert_eq!(Capabilities::required_by_pod(&pod(Some("9s"))).names(), ["Fencing"]);
-        assert_eq!(Capabilities::required_by_pod(&pod(None)), Capabilities::default());
     }
 }

@@ -1,6 +1,6 @@
 //! A container's own `restartPolicy` and `restartPolicyRules`, which override the Pod's policy.
 
-use k8s_openapi::api::core::v1::{Container, PodSpec};
+use k8s_openapi::api::core::v1::Container;
 
 use crate::field::{FieldError, Path};
 use crate::validate::common::at_most;
@@ -64,17 +64,6 @@ impl Rules {
     }
 }
 
-fn has_rules(container: &Container) -> bool {
-    container.restart_policy_rules.as_ref().is_some_and(|rules| !rules.is_empty())
-}
-
-/// The containers that have rules or a policy of their own. The policy that makes a sidecar does not count.
-pub fn overriding(spec: &PodSpec) -> impl Iterator<Item = &Container> {
-    let init = spec.init_containers.iter().flatten();
-    let init = init.filter(|c| has_rules(c) || c.restart_policy.as_deref().is_some_and(|policy| policy != "Always"));
-    init.chain(spec.containers.iter().filter(|c| has_rules(c) || c.restart_policy.is_some()))
-}
-
 pub(crate) fn validate(container: &Container, path: &Path, out: &mut Vec<FieldError>) {
     let rules = container.restart_policy_rules.as_deref().unwrap_or_default();
     if rules.is_empty() {
@@ -105,7 +94,6 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::capabilities::Capabilities;
 
     fn rule(action: &str, operator: &str, values: &[i32]) -> Value {
         json!({"action": action, "exitCodes": {"operator": operator, "values": values}})
@@ -140,17 +128,5 @@ mod tests {
             validate(&container(policy, &rules), &Path::new("c"), &mut problems);
             assert_eq!(problems.into_iter().map(|problem| problem.field).collect::<String>(), expected);
         }
-    }
-
-    #[test]
-    fn overrides_need_a_capable_node_and_plain_sidecars_do_not() {
-        let sidecar = container(Some("Always"), &[rule("Restart", "In", &[1])]);
-        let init_containers = Some(vec![sidecar, container(Some("Never"), &[])]);
-        let spec = PodSpec { init_containers, containers: vec![container(Some("Always"), &[])], ..PodSpec::default() };
-        assert_eq!(overriding(&spec).count(), 3);
-        assert_eq!(Capabilities::required_by(&spec).names(), ["ContainerRestartRules"]);
-        let init_containers = Some(vec![container(Some("Always"), &[])]);
-        let plain = PodSpec { init_containers, containers: vec![container(None, &[])], ..PodSpec::default() };
-        assert_eq!(Capabilities::required_by(&plain), Capabilities::default());
     }
 }

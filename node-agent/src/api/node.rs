@@ -407,9 +407,9 @@ impl NodeReporter {
 
     /// Without the capability the node loses its IPv6 range, so only netd's own answer withdraws it.
     fn declared_capabilities(&self, old: Option<&NodeStatus>) -> Capabilities {
-        let mut before = old.into_iter().flat_map(|status| status.declared_features.iter().flatten());
+        let before = old.and_then(|status| status.declared_features.as_deref()).unwrap_or_default();
         let has_ipv6 = match *self.netd_ipv6.borrow() {
-            NetdIpv6::Unknown => before.any(|name| name == Capability::Ipv6.name()),
+            NetdIpv6::Unknown => Capability::Ipv6.is_in(before),
             NetdIpv6::Unsupported => false,
             NetdIpv6::Off | NetdIpv6::On | NetdIpv6::Problem(_) => true,
         };

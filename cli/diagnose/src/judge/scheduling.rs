@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trellis_model::capabilities::Capabilities;
+use trellis_model::capabilities::{Capabilities, is_outdated};
 use trellis_model::evacuation::Evacuation;
 use trellis_model::k8s_openapi::api::apps::v1::DaemonSet;
 use trellis_model::k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
@@ -198,8 +198,13 @@ fn host_ports(spec: &PodSpec) -> impl Iterator<Item = (i32, &str)> {
 
 fn occupied<'a>(spec: &PodSpec, candidate: &Candidate<'a>) -> Vec<Obstacle<'a>> {
     let mut obstacles = shortages(spec, candidate);
-    if let Some(capability) = Capabilities::of_node(candidate.node).missing(Capabilities::required_by(spec)).next() {
-        obstacles.push(Obstacle::new(format!("must be upgraded to support {capability}"), "upgrade the nodes"));
+    if is_outdated(candidate.node) {
+        obstacles.push(Obstacle::new("must be upgraded".to_owned(), "upgrade the nodes"));
+    } else if let Some(capability) =
+        Capabilities::of_node(candidate.node).missing(Capabilities::required_by(spec)).next()
+    {
+        let lack = format!("must support {}", capability.names().join(", "));
+        obstacles.push(Obstacle::new(lack, "see the log of the node's agent"));
     }
     for port in host_ports(spec) {
         if let Some(other) = candidate.pods.iter().find(|other| host_ports(other.spec()).any(|taken| taken == port)) {

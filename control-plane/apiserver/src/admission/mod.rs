@@ -16,7 +16,6 @@ mod certificate_requests;
 mod custom_resources;
 mod default_tolerations;
 mod dynamic;
-mod ephemeral_containers;
 mod expressions;
 mod held_releases;
 mod ingress_class;
@@ -25,6 +24,7 @@ mod limit_range;
 mod matching;
 mod node_names;
 mod node_path;
+mod node_release;
 mod outdated;
 mod owner_references;
 mod pipeline;
@@ -65,7 +65,7 @@ pub(crate) use status::{status_metadata, written_part};
 pub(crate) use topology_labels::add_topology_labels;
 pub use topology_labels::copy_topology_labels;
 use trellis_model::{AnyObject, Subresource};
-use trellis_store::{Derived, Op, Store};
+use trellis_store::{Op, Store};
 
 use crate::auth::Caller;
 use crate::error::ApiError;
@@ -90,7 +90,7 @@ const PLUGINS: &[&dyn Plugin] = &[
     &replacements::Replacements,
     &resize::Resize,
     &pod_security::PodSecurity,
-    &ephemeral_containers::EphemeralContainers,
+    &node_release::NodeRelease,
     &user_namespaces::UserNamespaces,
     &node_names::NodeNames,
     &certificate_requests::CertificateRequests,
@@ -111,8 +111,6 @@ pub struct Request<'a> {
     pub old: Option<&'a AnyObject>,
     /// The part of the object that is written.
     pub subresource: Subresource,
-    /// A Node whose agent cannot project ServiceAccount tokens.
-    pub node_without_tokens: &'a Derived<Option<String>>,
 }
 
 /// One admission rule. It is called for every kind and returns early for those it does not concern.

@@ -13,8 +13,8 @@ use trellis_store::{Derived, Key, LimitExceeded, MAX_OBJECT_BYTES, Op, Store, St
 use uuid::Uuid;
 
 use super::{
-    AlternateVersion, Attributes, Hooks, PLUGINS, Request, outdated, owner_references, service_account, spelling,
-    stored_data_source, written_part,
+    AlternateVersion, Attributes, Hooks, PLUGINS, Request, outdated, owner_references, spelling, stored_data_source,
+    written_part,
 };
 use crate::auth::Caller;
 use crate::conversion::Conversions;
@@ -155,7 +155,6 @@ pub struct Admission {
     sealer: Sealer,
     /// What plugins read; without it none runs.
     store: Option<Store>,
-    node_without_tokens: Option<Arc<Derived<Option<String>>>>,
     hooks: Option<Arc<Derived<Hooks>>>,
     catalog: Catalog,
     conversions: Arc<Conversions>,
@@ -173,15 +172,14 @@ impl Admission {
     /// Admission without plugins, which encrypts Secrets with `sealer`.
     pub fn new(sealer: Sealer) -> Self {
         let (catalog, conversions, transport) = Default::default();
-        Self { sealer, store: None, node_without_tokens: None, hooks: None, catalog, conversions, transport }
+        Self { sealer, store: None, hooks: None, catalog, conversions, transport }
     }
 
     /// The same with plugins, which read `store`.
     #[must_use]
     pub fn with_plugins(self, store: Store) -> Self {
-        let node_without_tokens = Some(Arc::new(service_account::node_without_tokens(store.clone())));
         let hooks = Some(Arc::new(Hooks::of(store.clone())));
-        Self { store: Some(store), node_without_tokens, hooks, ..self }
+        Self { store: Some(store), hooks, ..self }
     }
 
     /// Provides the way to webhooks, also to all clones. Only the first call counts; before it, calls to webhooks fail.
@@ -375,8 +373,7 @@ impl Admission {
     }
 
     fn request<'a>(&'a self, caller: &'a Caller, old: Option<&'a AnyObject>, part: Subresource) -> Option<Request<'a>> {
-        let (store, node_without_tokens) = (self.store.as_ref()?, self.node_without_tokens.as_deref()?);
-        Some(Request { store, caller, old, subresource: part, node_without_tokens })
+        Some(Request { store: self.store.as_ref()?, caller, old, subresource: part })
     }
 
     pub(super) fn mutate(

@@ -1,8 +1,7 @@
-//! Refuses an in-place resize that the Pod's node cannot apply or has no room for.
+//! Refuses an in-place resize that the Pod's node has no room for.
 
-use trellis_model::capabilities::{Capabilities, Capability};
 use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
-use trellis_model::pod_resources::{effective_spec, of_pod};
+use trellis_model::pod_resources::effective_spec;
 use trellis_model::resources::{Amounts, is_finished, node_allocatable, pod_requests};
 use trellis_model::{AnyObject, Quantity, Resource, Subresource};
 
@@ -25,12 +24,6 @@ impl Plugin for Resize {
         let name = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or_default();
         let Some(node) = stored::<Node>(request.store, "", name)? else { return Ok(()) };
         let refuse = |why: String| Err(ApiError::forbidden(Resource::Pod, object.name(), why));
-        if !Capabilities::of_node(&node).contains(Capability::Resize) {
-            return refuse(format!("node {name} must be upgraded to resize Pods in place"));
-        }
-        if of_pod(pod).is_some() && !Capabilities::of_node(&node).contains(Capability::PodLevelResize) {
-            return refuse(format!("node {name} must be upgraded to resize Pods that have pod-level resources"));
-        }
         let mut taken = Amounts::default();
         for other in request.store.by_field((Resource::Pod.group(), Resource::Pod.name()), "spec.nodeName", name) {
             taken.add(&requests(&parse(&other.object.json)?));

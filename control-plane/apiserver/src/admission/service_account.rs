@@ -2,22 +2,20 @@
 
 use std::sync::LazyLock;
 
-use memchr::memmem::{self, Finder};
+use memchr::memmem::Finder;
 use rand::RngExt as _;
-use trellis_model::capabilities::Capability;
 use trellis_model::k8s_openapi::api::core::v1::{
-    ConfigMapProjection, Container, DownwardAPIProjection, DownwardAPIVolumeFile, KeyToPath, Node, ObjectFieldSelector,
+    ConfigMapProjection, Container, DownwardAPIProjection, DownwardAPIVolumeFile, KeyToPath, ObjectFieldSelector,
     PodSpec, ProjectedVolumeSource, ServiceAccount, ServiceAccountTokenProjection, Volume, VolumeMount,
     VolumeProjection,
 };
-use trellis_model::service_account::{DEFAULT, ROOT_CA_CONFIG_MAP, ROOT_CA_KEY, name_of, tokens_of};
-use trellis_model::{AnyObject, Resource, Subresource, Typed as _};
-use trellis_store::{Derived, Store, Versioned};
+use trellis_model::service_account::{DEFAULT, ROOT_CA_CONFIG_MAP, ROOT_CA_KEY, name_of};
+use trellis_model::{AnyObject, Resource, Subresource};
+use trellis_store::Store;
 
 use super::{Plugin, Request, parse, stored};
 use crate::encode::key_of;
 use crate::error::ApiError;
-use crate::queries::ready_status;
 
 const VOLUME_PREFIX: &str = "kube-api-access-";
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -25,28 +23,6 @@ const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const TOKEN_SECONDS: i64 = 3607;
 
 pub(super) struct ServiceAccounts;
-
-/// The name of a Node whose agent cannot project tokens, if there is one. While there is, Pods get no token: they
-/// could not run on that Node, and neither could its DaemonSets.
-pub(super) fn node_without_tokens(store: Store) -> Derived<Option<String>> {
-    let derived = Derived::new(store, &[Resource::Node], |nodes| {
-        let lacking = nodes.iter().flatten().filter(|node| lacks_tokens(node));
-        lacking.filter_map(|node| Node::from_json(&node.object.json).ok()).find(has_agent)?.metadata.name
-    });
-    derived.depending_on(lacks_tokens)
-}
-
-/// Searching the JSON is much cheaper than decoding it.
-fn lacks_tokens(node: &Versioned) -> bool {
-    let capability = format!("\"{}\"", Capability::ServiceAccountTokens);
-    memmem::find(&node.object.json, capability.as_bytes()).is_none()
-}
-
-/// A Node object that was only created by hand runs no Pods.
-fn has_agent(node: &Node) -> bool {
-    let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
-    info.is_some_and(|info| !info.kubelet_version.is_empty()) || ready_status(node) == Some("True")
-}
 
 /// The account, unless it sets nothing for its Pods. Most do not, and need not be decoded.
 fn account_with_pod_settings(store: &Store, namespace: &str, name: &str) -> Result<Option<ServiceAccount>, ApiError> {
@@ -148,7 +124,7 @@ impl Plugin for ServiceAccounts {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let account = account_with_pod_settings(request.store, namespace, &name)?;
         (spec.service_account_name, spec.service_account) = (Some(name.clone()), Some(name));
-        if wants_token(spec, account.as_ref()) && request.node_without_tokens.get().is_none() {
+        if wants_token(spec, account.as_ref()) {
             mount_token(spec);
         }
         if spec.image_pull_secrets.is_none() {
@@ -171,12 +147,6 @@ impl Plugin for ServiceAccounts {
         let account = stored::<ServiceAccount>(request.store, object.namespace(), name)?;
         if account.is_none() && name != DEFAULT {
             warnings.push(format!("spec.serviceAccountName: serviceaccount {name:?} not found"));
-        }
-        if let Some(node) = &*request.node_without_tokens.get()
-            && wants_token(spec, account.as_ref())
-            && tokens_of(spec).next().is_none()
-        {
-            warnings.push(format!("the Pod gets no ServiceAccount token until the agent of node {node} is upgraded"));
         }
         Ok(())
     }

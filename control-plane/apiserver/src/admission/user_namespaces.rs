@@ -1,5 +1,5 @@
-//! Refuses a Pod with `hostUsers: false` that names a node without user namespaces, because an older agent would run it
-//! as the node's root. The scheduler checks Pods that have no node yet.
+//! Refuses a Pod with `hostUsers: false` that names a node without user namespaces. The scheduler checks Pods that
+//! have no node yet.
 
 use trellis_model::capabilities::{Capabilities, Capability};
 use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
@@ -19,7 +19,7 @@ impl Plugin for UserNamespaces {
         let node = stored::<Node>(request.store, "", name)?;
         if node.is_some_and(|node| !Capabilities::of_node(&node).contains(Capability::UserNamespaces)) {
             let why = format!(
-                "node {name} does not support user namespaces: hostUsers: false needs Trellis 0.6 and Linux 6.3, and \
+                "node {name} does not support user namespaces: hostUsers: false needs Linux 6.3, and \
                  the node agent logs any other cause"
             );
             return Err(ApiError::forbidden(Resource::Pod, object.name(), why));

@@ -20,7 +20,10 @@ impl fmt::Display for Reason {
             Reason::Lacks(Capability::UserNamespaces) => {
                 f.write_str("node(s) didn't support user namespaces (hostUsers: false)")
             }
-            Reason::Lacks(capability) => write!(f, "node(s) must be upgraded to support {capability}"),
+            Reason::Lacks(capability) => {
+                write!(f, "node(s) must be upgraded to support {}", capability.names().join(", "))
+            }
+            Reason::Outdated => f.write_str("node(s) must be upgraded"),
             Reason::Ports => f.write_str("node(s) didn't have free ports for the requested pod ports"),
             Reason::Volume(why) => f.write_str(why),
             Reason::SpreadLabel => {

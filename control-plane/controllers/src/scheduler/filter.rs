@@ -18,7 +18,9 @@ pub enum Reason {
     Taint,
     /// Its labels do not match spec.nodeSelector or the required node affinity.
     Selector,
-    /// Its daemons are too old for a feature that the Pod uses.
+    /// Its agent is too old for any Pod.
+    Outdated,
+    /// It lacks a feature that the Pod uses.
     Lacks(Capability),
     /// Another Pod has a port that this one wants.
     Ports,
@@ -58,6 +60,9 @@ pub fn check(pod: &PodInfo, node: &NodeInfo, mut refuse: impl FnMut(Reason)) {
     if !pod.matches_node(&node.name, &offer.labels) {
         return refuse(Reason::Selector);
     }
+    if offer.is_outdated {
+        return refuse(Reason::Outdated);
+    }
     if let Some(capability) = offer.capabilities.missing(pod.capabilities).next() {
         return refuse(Reason::Lacks(capability));
     }
@@ -68,7 +73,7 @@ pub fn check(pod: &PodInfo, node: &NodeInfo, mut refuse: impl FnMut(Reason)) {
     if pod.ports.iter().any(|port| node.ports.keys().any(|used| used.conflicts_with(port))) {
         return refuse(Reason::Ports);
     }
-    let host = Host { name: &node.name, labels: &offer.labels, capabilities: offer.capabilities };
+    let host = Host { name: &node.name, labels: &offer.labels, is_outdated: offer.is_outdated };
     if let Some(why) = pod.volumes.refusal(host) {
         return refuse(Reason::Volume(why));
     }

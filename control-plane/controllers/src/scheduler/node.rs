@@ -5,7 +5,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Taint};
-use trellis_model::capabilities::Capabilities;
+use trellis_model::capabilities::{Capabilities, is_outdated};
 use trellis_model::resources::{Amounts, node_allocatable};
 use trellis_model::taints;
 
@@ -36,6 +36,8 @@ pub struct Offer {
     pub max_pods: i64,
     /// status.declaredFeatures
     pub capabilities: Capabilities,
+    /// Its agent is too old for any Pod.
+    pub is_outdated: bool,
 }
 
 impl Offer {
@@ -69,6 +71,7 @@ impl Offer {
             allocatable,
             max_pods,
             capabilities: Capabilities::of_node(node),
+            is_outdated: is_outdated(node),
         }
     }
 }

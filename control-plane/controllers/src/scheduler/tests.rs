@@ -179,15 +179,33 @@ fn upgraded(mut node: Node) -> Node {
 #[test]
 fn a_pod_waits_for_a_node_with_the_capabilities_that_it_requires() {
     let mut p = wanting("p", "100m", "64Mi");
-    let port = ContainerPort { container_port: 80, host_port: Some(8080), ..ContainerPort::default() };
-    p.spec.as_mut().unwrap().containers[0].ports = Some(vec![port]);
+    p.spec.as_mut().unwrap().host_users = Some(false);
     let mut old = node("a", "4", "8Gi");
     old.status.as_mut().unwrap().declared_features = None;
     let mut s = Scheduler::new();
     add_node(&mut s, old.clone());
     add(&mut s, p);
-    assert_eq!(decide(&mut s)[0].1, "0/1 nodes are available: 1 node(s) must be upgraded to support HostPort.");
+    assert_eq!(
+        decide(&mut s)[0].1,
+        "0/1 nodes are available: 1 node(s) didn't support user namespaces (hostUsers: false)."
+    );
     add_node(&mut s, upgraded(old));
+    assert_eq!(decide(&mut s), [("p".to_owned(), "a".to_owned())]);
+}
+
+#[test]
+fn a_node_with_an_outdated_agent_gets_no_pod() {
+    let with_agent = |release: &str| {
+        let mut node = upgraded(node("a", "4", "8Gi"));
+        let info = node.status.as_mut().unwrap().node_info.get_or_insert_default();
+        info.kubelet_version = format!("v1.37.0+trellis-{release}");
+        node
+    };
+    let mut s = Scheduler::new();
+    add_node(&mut s, with_agent("0.8.0"));
+    add(&mut s, wanting("p", "100m", "64Mi"));
+    assert_eq!(decide(&mut s)[0].1, "0/1 nodes are available: 1 node(s) must be upgraded.");
+    add_node(&mut s, with_agent("0.9.0"));
     assert_eq!(decide(&mut s), [("p".to_owned(), "a".to_owned())]);
 }
 

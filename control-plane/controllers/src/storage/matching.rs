@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use trellis_model::capabilities::Capability;
 use trellis_model::selector::LabelSelector;
 use trellis_model::storage::data_source::cloning_from;
 use trellis_model::storage::{self, SELECTED_NODE, csi, deletion};
@@ -185,22 +184,16 @@ impl Unbound {
     /// Why no volume can be provisioned on the node, as part of a scheduling message.
     pub fn provisioning_refusal(&self, host: Host<'_>) -> Option<String> {
         let class = self.provisioner.as_ref().map(|class| &class.object);
-        let Some(class) = class.filter(|class| allows_topology(class, host.labels)) else {
+        if !class.is_some_and(|class| allows_topology(class, host.labels)) {
             return Some("node(s) didn't find available persistent volumes to bind".to_owned());
-        };
+        }
         if let Some(node) = self.selected_node().filter(|node| *node != host.name) {
             return Some(format!("node(s) didn't match the selected node of claim {:?} ({node})", self.claim.name()));
         }
         if self.nodes_with_room.as_ref().is_some_and(|all| !all.iter().any(|nodes| nodes.matches(host.labels))) {
             return Some("node(s) did not have enough free storage".to_owned());
         }
-        let needed = [
-            storage::enforces_size(class).then_some(Capability::SizeLimitedVolumes),
-            storage::node_path::of_class(class).map(|_| Capability::NodePathVolumes),
-            self.source.as_ref().map(|_| Capability::VolumeTransfer),
-        ];
-        let missing = needed.into_iter().flatten().find(|capability| !host.capabilities.contains(*capability))?;
-        Some(format!("node(s) must be upgraded to support {missing}"))
+        host.is_outdated.then(|| "node(s) must be upgraded".to_owned())
     }
 }
 

@@ -20,7 +20,7 @@ pub use matching::{Mismatch, Unbound};
 pub(crate) use requirements::is_reachable;
 pub use requirements::{Requirements, Rival};
 pub use trellis_apiserver::queries::default_class;
-use trellis_model::capabilities::Capabilities;
+use trellis_model::capabilities::is_outdated;
 use trellis_model::storage::{self, BIND_COMPLETED, volume_class};
 
 use crate::reconcile::{Cache, Index, Item, PodSummary};
@@ -32,8 +32,8 @@ pub struct Host<'a> {
     pub name: &'a str,
     /// Its labels.
     pub labels: &'a BTreeMap<String, String>,
-    /// What its agent supports.
-    pub capabilities: Capabilities,
+    /// Its agent is too old for a new volume.
+    pub is_outdated: bool,
 }
 
 impl<'a> Host<'a> {
@@ -41,7 +41,7 @@ impl<'a> Host<'a> {
     pub fn of(node: &'a Item<Node>) -> Self {
         static NO_LABELS: BTreeMap<String, String> = BTreeMap::new();
         let labels = node.object.metadata.labels.as_ref().unwrap_or(&NO_LABELS);
-        Self { name: node.name(), labels, capabilities: Capabilities::of_node(&node.object) }
+        Self { name: node.name(), labels, is_outdated: is_outdated(&node.object) }
     }
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
-use trellis_model::capabilities::Capabilities;
 use trellis_model::node_affinity::selector_matches;
 use trellis_model::storage::{csi, provisioned_on, requested};
 
@@ -189,15 +188,13 @@ impl Requirements {
                     place.unwrap_or_default()
                 ));
             }
-            check_capabilities(volume, host)?;
         }
         let mut chosen: Vec<Option<&Volume>> = Vec::new();
         for unbound in &self.unbound {
             let is_free = |volume: &Volume| chosen.iter().flatten().all(|taken| taken.name() != volume.name());
             let found = unbound.candidates.iter().find(|volume| is_free(volume) && is_reachable(volume, host));
-            match found {
-                Some(volume) => check_capabilities(volume, host)?,
-                None => unbound.provisioning_refusal(host).map_or(Ok(()), Err)?,
+            if found.is_none() {
+                unbound.provisioning_refusal(host).map_or(Ok(()), Err)?;
             }
             chosen.push(found);
         }
@@ -217,13 +214,6 @@ impl Requirements {
 pub(crate) fn is_reachable(volume: &Volume, host: Host<'_>) -> bool {
     let required = volume.object.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
     required.is_none_or(|selector| selector_matches(selector, host.name, host.labels))
-}
-
-fn check_capabilities(volume: &Volume, host: Host<'_>) -> Result<(), String> {
-    match host.capabilities.missing(Capabilities::required_by_volume(&volume.object)).next() {
-        Some(capability) => Err(format!("node(s) must be upgraded to support {capability}")),
-        None => Ok(()),
-    }
 }
 
 fn rivals(cache: &Cache, pod: &Item<PodSummary>, claim: &Claim) -> Vec<Rival> {

@@ -3,7 +3,9 @@
 use k8s_openapi::api::core::v1::PersistentVolume;
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::{ApiError, WriteOptions};
+use trellis_apiserver::queries::ready_status;
 use trellis_model::backup::{RESTORE_PENDING, RESTORE_PLACEHOLDER, UNLOCATED};
+use trellis_model::capabilities::is_outdated;
 use trellis_model::storage::{self, DIRECTORY_ADOPTED};
 use trellis_model::volume_move;
 use trellis_proto::api::{AbandonVolumeReply, AbandonVolumeRequest, WriteVolumeRequest};
@@ -67,7 +69,9 @@ impl VolumeOps {
     pub(super) async fn confirm_loss(&self, volume: &Volume) -> Result<Loss, VolumeError> {
         let name = node_of(volume);
         let Some(node) = self.node(name) else { return Ok(Loss::Node) };
-        if !is_ready(&node) && placement::check_capable(name, Some(&node)).is_err() {
+        // An outdated agent cannot be asked, but one that reports a problem of its node is still there.
+        let is_reporting = is_outdated(&node) && ready_status(&node) == Some("False");
+        if !is_ready(&node) && !is_reporting && placement::check_capable(name, Some(&node)).is_err() {
             return Ok(Loss::Node);
         }
         match self.measure(name, volume, Detail::Existence).await {

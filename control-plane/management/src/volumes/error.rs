@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use trellis_apiserver::ops::ApiError;
 use trellis_model::backup;
-use trellis_model::capabilities::Capability;
 
 use crate::agents::AgentError;
 
@@ -132,8 +131,8 @@ pub enum Refusal {
     NoSuchNode(String),
     #[error("node {0} is not Ready")]
     NotReady(String),
-    #[error("node {0} must be upgraded to support {1}")]
-    Incapable(String, Capability),
+    #[error("node {0} must be upgraded")]
+    Outdated(String),
     #[error("no other node can take the volume; add or uncordon one, or name one with --to to see its reason")]
     NoTarget,
     #[error(

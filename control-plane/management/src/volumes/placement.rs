@@ -126,8 +126,8 @@ pub(super) fn check_directory(all: &[Volume], volume: &Volume, node: &str) -> Re
 
 pub(super) fn check_capable(name: &str, node: Option<&Node>) -> Result<(), Refusal> {
     let node = node.ok_or_else(|| Refusal::NoSuchNode(name.to_owned()))?;
-    let capable = Capabilities::of_node(node).contains(Capability::VolumeTransfer);
-    if capable { Ok(()) } else { Err(Refusal::Incapable(name.to_owned(), Capability::VolumeTransfer)) }
+    let capable = Capabilities::of_node(node).contains(Capability::Baseline);
+    if capable { Ok(()) } else { Err(Refusal::Outdated(name.to_owned())) }
 }
 
 /// Whether the node can hold the volumes, whatever their Pods need.
@@ -140,11 +140,6 @@ pub(super) fn check_location(snapshot: &Snapshot, group: &Group, name: &str) -> 
     let labels = node.metadata.labels.clone().unwrap_or_default();
     for volume in &group.volumes {
         check_directory(&snapshot.volumes, volume, name)?;
-        if let Some(missing) =
-            Capabilities::of_node(node).missing(Capabilities::required_by_volume(&volume.object)).next()
-        {
-            return Err(Refusal::Incapable(name.to_owned(), missing));
-        }
         let class = storage::volume_class(&volume.object);
         let found = snapshot.classes.iter().find(|candidate| candidate.name() == class);
         let terms = found.and_then(|class| class.object.allowed_topologies.as_deref()).unwrap_or_default();

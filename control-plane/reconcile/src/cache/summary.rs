@@ -159,7 +159,7 @@ impl PodSummary {
             node: spec.and_then(|s| s.node_name.clone()).filter(|name| !name.is_empty()),
             hostname: spec.and_then(|s| s.hostname.clone()).filter(|name| !name.is_empty()),
             claims: claims.collect(),
-            capabilities: Capabilities::required_by_pod(&pod),
+            capabilities: spec.map(Capabilities::required_by).unwrap_or_default(),
             phase: match status.and_then(|s| s.phase.as_deref()) {
                 None | Some("Pending") => Phase::Pending,
                 Some("Running") => Phase::Running,

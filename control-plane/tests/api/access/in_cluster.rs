@@ -37,10 +37,6 @@ async fn pods_get_a_token_unless_they_decline_or_an_agent_is_too_old() {
     let info = json!({"kubeletVersion": "0.1.0", "architecture": "", "bootID": "", "containerRuntimeVersion": "",
         "kernelVersion": "", "kubeProxyVersion": "", "machineID": "", "operatingSystem": "", "osImage": "", "systemUUID": ""});
     admin.patch("/api/v1/nodes/old/status", MERGE, &json!({"status": {"nodeInfo": info}})).await.expect(200);
-    let (has_token, warning) = try_pod("default", Some(true)).await;
-    assert!(!has_token && warning.contains("node old is upgraded"), "{warning}");
-    let upgraded = json!({"status": {"declaredFeatures": ["ServiceAccountTokens"]}});
-    admin.patch("/api/v1/nodes/old/status", MERGE, &upgraded).await.expect(200);
     assert!(try_pod("default", None).await.0);
 }
 

@@ -7,8 +7,7 @@ use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use trellis_model::{
-    capabilities::Capability,
-    k8s_openapi::api::core::v1::{Namespace, Node},
+    k8s_openapi::api::core::v1::Namespace,
     node_loss::MONITOR_GRACE_PERIOD,
     settings::{
         self, NODE_FAILOVER_DELAY, NODE_FLAP_BACKOFF, NODE_LOST_TIMEOUT, NODE_MONITOR_GRACE_PERIOD,
@@ -19,13 +18,8 @@ use trellis_model::{
 use trellis_proto::{file, patience::stretched};
 
 use crate::{
-    Error, Result, Timing,
-    backend::ChaosTarget,
-    cluster::Client,
-    error::ignore_missing,
-    objects::{Metadata, items},
-    scenario::Scenario,
-    wait,
+    Error, Result, Timing, backend::ChaosTarget, cluster::Client, error::ignore_missing, objects::Metadata,
+    scenario::Scenario, wait,
 };
 
 /// The default of kube-controller-manager's `--node-monitor-grace-period`.
@@ -106,7 +100,6 @@ pub(crate) fn apply(timing: Timing, lab: &dyn ChaosTarget) -> Result<()> {
     }
     let api = Client::open(lab)?;
     let current = api.lab_api()?.settings()?;
-    require_support(&current, &api.list::<Node>("", "")?)?;
     let wanted = kubernetes();
     let previous = current.into_iter().filter(|(name, _)| wanted.contains_key(name)).collect();
     let path = saved_path(lab);
@@ -147,24 +140,6 @@ fn to_restore(mut previous: Values, current: &Values) -> Values {
     previous
 }
 
-/// An older member or netd would go on reacting quickly, and the report would claim a timing that the test did not have.
-fn require_support(settings: &Values, nodes: &[Node]) -> Result<()> {
-    let lacking = |who: String| {
-        Error::lacking(format!("{who} is too old for --timing kubernetes"), "upgrade it, or create a new lab")
-    };
-    if !settings.contains_key(NODE_MONITOR_GRACE_PERIOD.name) {
-        return Err(lacking("the control plane".to_owned()));
-    }
-    let is_supported = |node: &&Node| {
-        let mut declared = node.status.iter().flat_map(|status| items(&status.declared_features));
-        declared.any(|name| name == Capability::NodeMonitorGracePeriod.name())
-    };
-    match nodes.iter().find(|node| !is_supported(node)) {
-        Some(node) => Err(lacking(format!("node {}", node.name()))),
-        None => Ok(()),
-    }
-}
-
 /// Changes the settings, and waits until the leader has passed the grace period on to the netds.
 fn change(api: &Client, values: &Values) -> Result<()> {
     api.lab_api()?.set_settings(values)?;
@@ -186,10 +161,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::path::Path;
 
-    use serde_json::{Value, json};
-
     use super::*;
-    use crate::objects::fixtures::typed;
     use crate::topology::Topology;
 
     #[test]
@@ -234,17 +206,5 @@ mod tests {
         assert_eq!(applied[RESET_LOST_CONNECTIONS.name].as_deref(), Some("false"));
         let defaults: Values = applied.keys().map(|name| (name.clone(), None)).collect();
         assert_eq!(to_restore(defaults.clone(), &applied), defaults);
-    }
-
-    #[test]
-    fn an_older_control_plane_or_node_is_named() {
-        let node =
-            |name: &str, features: Value| json!({"metadata": {"name": name}, "status": {"declaredFeatures": features}});
-        let nodes = [node("n1", json!([Capability::NodeMonitorGracePeriod.name()])), node("n2", json!(["Fencing"]))];
-        let nodes: [Node; 2] = nodes.map(|node| typed(&node));
-        let refusal = |settings: &Values| require_support(settings, &nodes).unwrap_err().to_string();
-        assert!(refusal(&Values::new()).contains("the control plane is too old"));
-        assert!(refusal(&kubernetes()).contains("node n2 is too old"));
-        require_support(&kubernetes(), &nodes[..1]).unwrap();
     }
 }

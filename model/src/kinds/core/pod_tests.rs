@@ -4,7 +4,6 @@
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
-use crate::capabilities::Capabilities;
 use crate::resource::Strategy as _;
 use crate::{Resource, merge, pod_resources, quota, warnings};
 
@@ -59,9 +58,7 @@ fn pod_level_resources_count_only_in_a_pod_that_this_release_created() {
         "containers": containers(&json!({"limits": {"cpu": "100m", "memory": "1Mi"}}))});
     let usage = |pod: &Pod| ["cpu", "limits.cpu", "memory"].map(|name| quota::of_pod(pod)[name].to_string());
     assert_eq!(usage(&created(&spec)), ["1010m", "2010m", "1Mi"]);
-    assert_eq!(Capabilities::required_by_pod(&created(&spec)).names(), ["PodLevelResources"]);
     assert_eq!(usage(&stored(&spec)), ["110m", "110m", "1Mi"]);
-    assert_eq!(Capabilities::required_by_pod(&stored(&spec)).names(), [""; 0]);
     assert_eq!(pod_resources::of_pod(&stored(&spec)), None);
 }
 
@@ -110,7 +107,6 @@ fn invalid_values_of_the_new_fields_are_refused() {
     ] {
         assert!(problems(&spec).contains(expected), "{expected}: {}", problems(&spec));
     }
-    assert_eq!(Capabilities::required_by_pod(&created(&file("e", "a", "K"))).names(), ["EnvFiles"]);
     assert_eq!(warnings::for_cluster(Resource::Pod, &json!({"spec": file("e", "a", "K")}), false), [""; 0]);
 }
 

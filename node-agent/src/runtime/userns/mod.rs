@@ -54,7 +54,7 @@ pub(crate) fn node_capabilities(mode: Mode, shim: &Path, data_dir: &Path) -> Cap
 /// The default handler in the Node's `status.runtimeHandlers`, where Kubernetes' tools look for user namespaces.
 pub(crate) fn runtime_handler(mode: Mode, declared: Capabilities) -> NodeRuntimeHandler {
     let features = NodeRuntimeHandlerFeatures {
-        recursive_read_only_mounts: Some(declared.contains(Capability::RecursiveReadOnlyMounts)),
+        recursive_read_only_mounts: Some(true),
         user_namespaces: Some(mode == Mode::Enforce && declared.contains(Capability::UserNamespaces)),
     };
     NodeRuntimeHandler { name: Some(String::new()), features: Some(features) }

@@ -1,5 +1,7 @@
 //! The admission rules that came with Kubernetes 1.37's API.
 
+use trellis_model::k8s_openapi::api::core::v1::NodeSystemInfo;
+
 use super::*;
 
 async fn bed() -> Bed {
@@ -57,10 +59,12 @@ async fn a_pod_level_resize_needs_quota_and_an_upgraded_node() {
     resize("2").await.unwrap();
     assert_refused(resize("3").await, "exceeded quota");
     bed.create(Resource::Node, &object(Resource::Node, json!({}))).await.unwrap();
-    let status = json!({"status": {"declaredFeatures": ["InPlacePodResize"]}});
+    let info = NodeSystemInfo { kubelet_version: "v1.37.0+trellis-0.8.0".into(), ..NodeSystemInfo::default() };
+    let status = json!({"status": {"nodeInfo": info}});
     bed.patch(&admin(), &target(Resource::Node, "x"), Part::Status, status).await.unwrap();
     bed.bind("a", "x").await;
-    assert_refused(resize("1").await, "upgraded to resize Pods that have pod-level resources");
+    assert_refused(resize("1").await, "node x must be upgraded");
+    assert_refused(bed.create(Resource::Pod, &pod_with("b", "nodeName", json!("x"))).await, "node x must be upgraded");
 }
 
 #[tokio::test]

@@ -318,12 +318,16 @@ fn a_return_restarts_the_fencing_deadline_and_a_deletion_does_not_shorten_it() {
 }
 
 #[test]
-fn a_node_without_the_capability_neither_gets_nor_fences_a_pod() {
+fn a_node_without_the_capability_does_not_fence_a_pod() {
     let mut sim = cluster();
-    declare(&mut sim, "n0", Capabilities::default());
-    declare(&mut sim, "n1", Capabilities::default());
+    for name in ["n0", "n1"] {
+        sim.update("", name, |node: &mut Node| node.spec.get_or_insert_default().unschedulable = Some(true));
+    }
     run(&mut sim, "StatefulSet", 2, fenced());
     assert_eq!(sim.per_node(), [("n2".to_owned(), 2)].into());
+    for name in ["n0", "n1"] {
+        sim.update("", name, |node: &mut Node| node.spec.get_or_insert_default().unschedulable = None);
+    }
     let before = uids(&sim);
     declare(&mut sim, "n2", Capabilities::default());
     kill(&mut sim, "n2");

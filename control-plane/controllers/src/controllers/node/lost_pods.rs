@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{PodCondition, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use trellis_model::capabilities::{Capabilities, Capability};
 use trellis_model::evacuation::{Evacuation, is_shutting_down, must_withdraw_stop};
 use trellis_model::node_loss::{self, AGENT_SILENT, CONDITION, NODE_LOST, PAUSED, REPLACED, START_ALLOWED, WAITING};
 use trellis_model::settings::{FENCE_MARGIN, NODE_FAILOVER_DELAY, NODE_NOT_READY_GRACE, Settings};
@@ -247,12 +246,8 @@ impl<'a> Planner<'a> {
     fn is_known_stopped(&self, pod: &Item<PodSummary>) -> bool {
         pod.object.stopped_by_shutdown
             && must_withdraw_stop(&pod.object.metadata)
-            && self.node_supports(Capability::StopWithdrawal)
+            && self.agent_obeys()
             && !volume::holds_attachment(pod, self.input.node, self.cache)
-    }
-
-    pub(super) fn node_supports(&self, capability: Capability) -> bool {
-        Capabilities::of_node(&self.input.node.object).contains(capability)
     }
 
     fn is_due(&self, at: Instant, plan: &mut Plan) -> bool {
@@ -345,7 +340,7 @@ impl<'a> Planner<'a> {
 
     /// The Pod's `fence-after`, if its node enforces it.
     pub(super) fn fence_after(&self, pod: &Item<PodSummary>) -> Option<Duration> {
-        node_loss::fence_after(&pod.object.metadata).filter(|_| self.node_supports(Capability::Fencing))
+        if self.agent_obeys() { node_loss::fence_after(&pod.object.metadata) } else { None }
     }
 
     /// Whether the Pod has `fence-after`, and would run elsewhere. Its node restarts any other when it returns.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, Node, Pod, PodCondition, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use trellis_model::capabilities::Capability;
+use trellis_model::capabilities::{Capabilities, Capability};
 use trellis_model::node_loss::{self, CONDITION, RETURNING, START_ALLOWED};
 use trellis_model::{conditions, taints};
 
@@ -197,8 +197,9 @@ impl Planner<'_> {
         has_had_time && self.now.mono >= marked_at + toleration
     }
 
+    /// An outdated agent, or a node without one, may neither fence a Pod nor keep it stopped.
     pub(super) fn agent_obeys(&self) -> bool {
-        self.node_supports(Capability::StartAllowed)
+        Capabilities::of_node(&self.input.node.object).contains(Capability::Baseline)
     }
 
     pub(super) fn tell(&self, pod: &Item<PodSummary>, order: Order, plan: &mut Plan) {

@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::{Value, json};
@@ -208,22 +208,15 @@ fn the_default_class_is_created_once() {
 }
 
 #[test]
-fn old_agents_get_neither_a_size_limited_nor_a_renamed_volume() {
+fn an_outdated_agent_gets_no_new_volume() {
     let mut sim = cluster();
-    let name = provisioned(&mut sim, "old", "local-path");
-    ["n0", "n1", "n2"].iter().for_each(|node| downgrade(&mut sim, node));
-    let mut copy = saved(&volume(&sim, &name));
-    copy.metadata.name = Some("copy".to_owned());
-    copy.spec.as_mut().unwrap().claim_ref = None;
-    sim.create(copy);
-    sim.apply(named_claim("renamed", "copy"));
-    sim.apply(pod("p", "renamed"));
-    sim.apply(limited_class());
-    sim.apply(claim("limited", &spec(Some("limited"), "ReadWriteOnce")));
-    sim.apply(pod("q", "limited"));
+    install(&mut sim, "n0", "0.8.0");
+    sim.apply(claim_on("n0", "data", "local-path"));
     sim.converge();
-    assert!(why_pending(&sim, "p").contains("1 node(s) must be upgraded to support VolumePaths"));
-    assert!(why_pending(&sim, "q").contains("3 node(s) must be upgraded to support SizeLimitedVolumes"));
+    assert!(sim.list::<PersistentVolume>().is_empty());
+    install(&mut sim, "n0", "0.9.0");
+    sim.converge();
+    assert_eq!(sim.list::<PersistentVolume>().len(), 1);
 }
 
 #[test]

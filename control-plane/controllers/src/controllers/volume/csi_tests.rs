@@ -1,7 +1,7 @@
 //! Binding, scheduling and reclaiming with an external provisioner.
 #![allow(clippy::unwrap_used, missing_docs)]
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimCondition, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimCondition, Pod};
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 use serde_json::{Value, json};
 use trellis_model::storage::{PROVISIONED_BY, SELECTED_NODE, csi, volume_phase};
@@ -167,9 +167,7 @@ fn a_node_takes_no_more_volumes_than_its_driver_allows() {
     let mut sim = with_class("Immediate", &json!({}));
     register(&mut sim, "n0", 2);
     register(&mut sim, "n1", 9);
-    sim.update::<Node>("", "n1", |node| {
-        node.status.as_mut().unwrap().declared_features = Some(vec!["PersistentVolumes".into()])
-    });
+    super::tests::install(&mut sim, "n1", "0.8.0");
     for name in ["a", "b", "c"] {
         add_claim(&mut sim, name);
         sim.run();
@@ -181,7 +179,7 @@ fn a_node_takes_no_more_volumes_than_its_driver_allows() {
     sim.converge();
     assert_eq!(["a", "b", "c", "d"].map(|name| node(&sim, name).is_some()), [true, true, false, true]);
     let why = why_pending(&sim, "c");
-    assert!(why.contains("exceed max volume count") && why.contains("upgraded to support CSIVolumes"), "{why}");
+    assert!(why.contains("exceed max volume count") && why.contains("must be upgraded"), "{why}");
     sim.delete(&ObjectKey::new(Resource::Pod, "default", "b"));
     sim.run();
     assert_eq!(sim.find::<Pod>("default", "c").unwrap().spec.unwrap().node_name.as_deref(), Some("n0"));

@@ -6,9 +6,9 @@
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use trellis_model::Resource;
-use trellis_model::capabilities::{Capabilities, Capability};
+use trellis_model::capabilities::is_outdated;
 use trellis_model::defaults::add_finalizer;
-use trellis_model::storage::deletion::{self, Step};
+use trellis_model::storage::deletion;
 use trellis_model::storage::{
     self as model, BOUND_BY_CONTROLLER, DIRECTORY_DELETED, LOCAL_DIRECTORY, VOLUME_PROTECTION, csi,
 };
@@ -47,9 +47,7 @@ enum Verdict<'a> {
     /// The object goes, and the data stays with this other volume.
     LeaveTo(&'a Volume),
     /// The node is to delete the data.
-    Order {
-        agent_announces: bool,
-    },
+    Order,
     /// The data or its node is gone.
     Remove,
 }
@@ -77,8 +75,8 @@ impl Controller for VolumeController {
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
         self.cancelled.observe(change);
-        let before = change.before::<Node>().map(|node| Capabilities::of_node(&node.object));
-        let after = change.after::<Node>().map(|node| Capabilities::of_node(&node.object));
+        let before = change.before::<Node>().map(|node| is_outdated(&node.object));
+        let after = change.after::<Node>().map(|node| is_outdated(&node.object));
         if before != after {
             let cache = cx.cache;
             cache.indexed(&BY_NODE, &change.key.name).for_each(|volume| cx.enqueue(volume.key()));
@@ -104,7 +102,7 @@ impl Controller for VolumeController {
                 return Plan::new([volume.delete()]);
             }
             add_finalizer(&mut new.metadata, VOLUME_PROTECTION);
-        } else if !matches!(verdict, Verdict::Bound | Verdict::Order { .. }) {
+        } else if !matches!(verdict, Verdict::Bound | Verdict::Order) {
             remove_finalizer(&mut new.metadata, VOLUME_PROTECTION);
         }
         if new == volume.object {
@@ -168,9 +166,8 @@ fn judge_released<'a>(cache: &'a Cache, volume: &'a Volume) -> Verdict<'a> {
         return Verdict::Refuse(NOT_RELEASED.into());
     }
     let Some(node) = cache.get::<Node>("", node_name) else { return Verdict::Remove };
-    let agent_announces = Capabilities::of_node(&node.object).contains(Capability::VolumePaths);
     if deletion::has_begun(object) {
-        return Verdict::Order { agent_announces };
+        return Verdict::Order;
     }
     let mut others = storage::sharing_directory(cache, volume);
     if let Some(other) = others.find(|other| deletion::keeps_data_of(&other.object, object)) {
@@ -185,10 +182,10 @@ fn judge_released<'a>(cache: &'a Cache, volume: &'a Volume) -> Verdict<'a> {
             path.display()
         ));
     }
-    if !agent_announces && !model::has_own_directory(object) {
+    if is_outdated(&node.object) {
         return Verdict::Refuse(format!("the data is deleted once node {node_name} has been upgraded"));
     }
-    Verdict::Order { agent_announces }
+    Verdict::Order
 }
 
 fn with_verdict(volume: &PersistentVolume, verdict: &Verdict<'_>) -> PersistentVolume {
@@ -203,7 +200,7 @@ fn with_verdict(volume: &PersistentVolume, verdict: &Verdict<'_>) -> PersistentV
         Verdict::Retain | Verdict::HandOver if !deletion::was_bound(volume) => {
             ("Released", Some("the claim in claimRef was never bound to this volume".to_owned()))
         }
-        Verdict::Retain | Verdict::HandOver | Verdict::Order { .. } | Verdict::Remove => ("Released", None),
+        Verdict::Retain | Verdict::HandOver | Verdict::Order | Verdict::Remove => ("Released", None),
         Verdict::Refuse(why) => ("Failed", Some(why.clone())),
         Verdict::LeaveTo(other) => {
             ("Failed", Some(format!("the data is retained, because volume {} has the same directory", other.name())))
@@ -214,13 +211,8 @@ fn with_verdict(volume: &PersistentVolume, verdict: &Verdict<'_>) -> PersistentV
     if model::provisioned_on(volume).is_some() || csi::is_reclaimed_externally(volume) {
         status.message = deletion::message_with_note(volume, note.as_deref());
     }
-    match verdict {
-        Verdict::Unbind => unbind(&mut new),
-        // An agent of release 9d31ef9 deletes without notice, so its order is final from the start.
-        Verdict::Order { agent_announces: false } if !deletion::has_begun(&new) => {
-            new = deletion::with_step(&new, Step::Begin);
-        }
-        _ => {}
+    if matches!(verdict, Verdict::Unbind) {
+        unbind(&mut new);
     }
     new
 }

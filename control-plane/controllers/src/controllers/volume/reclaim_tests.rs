@@ -142,12 +142,16 @@ fn a_recreated_volume_expects_its_directory_to_exist() {
 }
 
 #[test]
-fn an_old_agents_order_is_final_at_once() {
+fn an_outdated_agent_gets_no_order_to_delete() {
     let mut sim = cluster();
-    downgrade(&mut sim, "n0");
-    let name = released(&mut sim, "Delete");
+    let name = released(&mut sim, "Retain");
+    install(&mut sim, "n0", "0.8.0");
+    patch_volume(&mut sim, &name, &json!({"persistentVolumeReclaimPolicy": "Delete"})).unwrap();
+    sim.settle();
+    assert!(!storage::awaits_deletion(&volume(&sim, &name)));
+    install(&mut sim, "n0", "0.9.0");
+    sim.settle();
     assert!(storage::awaits_deletion(&volume(&sim, &name)));
-    assert!(patch_volume(&mut sim, &name, &json!({"claimRef": null})).is_err());
 }
 
 #[test]

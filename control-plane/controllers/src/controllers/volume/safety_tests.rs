@@ -15,12 +15,11 @@ use trellis_model::storage::deletion::{self, Step};
 use trellis_model::storage::{self, DIRECTORY_CREATED, DIRECTORY_DELETED, SELECTED_NODE};
 use trellis_model::{Resource, Subresource};
 
-use super::tests::{claim, cluster, downgrade, pod, saved, spec};
+use super::tests::{claim, cluster, pod, saved, spec};
 use crate::reconcile::{ObjectKey, Written};
 use crate::simulation::{Sim, object};
 
-const NODES: [&str; 2] = ["n0", OLD_NODE];
-const OLD_NODE: &str = "n1";
+const NODES: [&str; 2] = ["n0", "n1"];
 const CLAIMS: [&str; 4] = ["a", "b", "c", "d"];
 const MAX_VOLUMES: usize = 8;
 
@@ -215,13 +214,8 @@ impl World<'_> {
             self.reads.insert(node, Read { others: Some(volumes), ..read });
             return true;
         };
-        let mut target = (node.to_owned(), storage::directory_name(&read.volume).unwrap());
-        let mut step = deletion::next_step(&read.volume, others);
-        if node == OLD_NODE {
-            target.1 = read.volume.metadata.name.clone().unwrap();
-            step = Some(Step::RemoveData);
-        }
-        let Some(step) = step else { return true };
+        let target = (node.to_owned(), storage::directory_name(&read.volume).unwrap());
+        let Some(step) = deletion::next_step(&read.volume, others) else { return true };
         if step == Step::RemoveData && self.directories.remove(&target) {
             self.check_deletion(sim, &read.volume, &target);
         }
@@ -278,7 +272,6 @@ fn random_edits_never_delete_a_directory_that_a_claim_can_reach() {
         }
         let mut sim = cluster();
         sim.delete(&ObjectKey::new(Resource::Node, "", "n2"));
-        downgrade(&mut sim, OLD_NODE);
         sim.settle();
         let mut world = World {
             rng: StdRng::seed_from_u64(seed),

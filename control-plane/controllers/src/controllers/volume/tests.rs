@@ -60,11 +60,11 @@ pub(super) fn volume_of(sim: &Sim, claim: &str) -> PersistentVolume {
     sim.find("", volume_name(&sim.find("default", claim).unwrap()).unwrap()).unwrap()
 }
 
-/// Gives the node the agent of release 9d31ef9.
-pub(super) fn downgrade(sim: &mut Sim, node: &str) {
+/// Gives the node the agent of that release.
+pub(super) fn install(sim: &mut Sim, node: &str, release: &str) {
     sim.update::<k8s_openapi::api::core::v1::Node>("", node, |node| {
-        let features = node.status.as_mut().unwrap().declared_features.as_mut().unwrap();
-        features.retain(|name| !["VolumePaths", "SizeLimitedVolumes"].contains(&name.as_str()));
+        let info = node.status.as_mut().unwrap().node_info.get_or_insert_default();
+        info.kubelet_version = format!("v1.37.0+trellis-{release}");
     });
 }
 

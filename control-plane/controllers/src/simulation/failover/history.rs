@@ -121,6 +121,8 @@ impl History {
             at += about(rng, &[0, 3, 10, 30, 70, 300]);
         }
         let versions = *[Current, Current, Current, Current, Current, Current, Current, OldAgents].choose(rng).unwrap();
+        // The controller does not rely on an outdated agent to fence.
+        let versions = if apps.contains_key(&App::Fenced) { Current } else { versions };
         let start_delay = about(rng, &[0, 0, 5]);
         let mut changes = Vec::new();
         let further = [App::Rolling, App::HostPort, App::LocalDatabase, App::NetworkDatabase, App::NetworkSet];

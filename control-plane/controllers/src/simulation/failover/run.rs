@@ -77,7 +77,7 @@ impl<'a> Run<'a> {
         let mut run = Self { history, origin: sim.now.mono, sim, machines: Vec::new(), at: Duration::ZERO };
         let mut capabilities = Capabilities::supported();
         if history.versions == Versions::OldAgents {
-            capabilities = capabilities.without(Capability::StopWithdrawal).without(Capability::StartAllowed);
+            capabilities = capabilities.without(Capability::Baseline);
         }
         for (joining, is_spread) in [(0..1, false), (1..history.nodes, true)] {
             for machine in joining.map(Machine::new) {

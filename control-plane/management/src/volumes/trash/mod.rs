@@ -25,7 +25,7 @@ use trellis_proto::patience::stretched;
 use self::nodes::Listing;
 pub use self::undelete::MAX_UNDELETED_VOLUMES;
 use super::admission::{Action, Operation, annotate};
-use super::{Refusal, Volume, VolumeError, VolumeOps, claim_of, node_of, snapshot};
+use super::{Volume, VolumeError, VolumeOps, claim_of, node_of, snapshot};
 
 /// Keeps a reply below gRPC's limit of 4 MiB.
 const MAX_LISTED: usize = 4000;
@@ -123,7 +123,7 @@ impl VolumeOps {
     }
 
     fn has_trash(&self, node: &str) -> bool {
-        self.node(node).is_some_and(|node| Capabilities::of_node(&node).contains(Capability::VolumeTrash))
+        self.node(node).is_some_and(|node| Capabilities::of_node(&node).contains(Capability::Baseline))
     }
 
     /// A claim's data reaches the trash a moment after the claim is gone. Without this, a list right after the deletion

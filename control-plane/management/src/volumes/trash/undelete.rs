@@ -10,7 +10,6 @@ use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::delete::DeleteArgs;
 use trellis_apiserver::ops::{ApiError, Target, WriteOptions};
 use trellis_controllers::reconcile::{Item, Now};
-use trellis_model::capabilities::Capability;
 use trellis_model::{Resource, backup, storage};
 use trellis_proto::api::{TrashEntry, UndeleteReply, UndeleteRequest, UndeletedVolume};
 use trellis_proto::patience::stretched;
@@ -141,7 +140,7 @@ impl VolumeOps {
         let volume = self.bound_volume(&claim)?.ok_or_else(|| Refusal::ClaimUnbound(name.to_owned()))?;
         refuse_if_moving(&volume)?;
         if !self.has_trash(node_of(&volume)) {
-            return Err(Refusal::Incapable(node_of(&volume).to_owned(), Capability::VolumeTrash).into());
+            return Err(Refusal::Outdated(node_of(&volume).to_owned()).into());
         }
         Ok(Some(volume))
     }
