@@ -225,7 +225,6 @@ async fn cluster_allows_unsafe_sysctls(conn: &Connection) -> bool {
                 let mut settings = reply.into_inner().settings.into_iter();
                 return !settings.any(|setting| setting.name == ALLOW_UNSAFE_SYSCTLS.name && setting.value == "false");
             }
-            Err(status) if status.code() == tonic::Code::Unimplemented => return true,
             Err(status) => tracing::warn!(error = status.message(), "cannot read the cluster settings; will retry"),
         }
         tokio::time::sleep(RETRY_DELAY).await;

@@ -133,7 +133,7 @@ pub async fn follow(connection: &Connection, credentials: &Credentials, identity
             Ok(keys) => keys,
             Err(status) => {
                 tracing::debug!(error = status.message(), "cannot get the cluster's keys");
-                let is_refusal = matches!(status.code(), Code::Unimplemented | Code::PermissionDenied);
+                let is_refusal = status.code() == Code::PermissionDenied;
                 tokio::time::sleep(if is_refusal { RETRY_REFUSED } else { RETRY }).await;
                 continue;
             }

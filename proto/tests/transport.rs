@@ -4,15 +4,17 @@
 
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
+use futures::stream::{BoxStream, StreamExt as _};
 use tokio::runtime::Runtime;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 use trellis_proto::{
     api::{
-        self, RenewLeaseReply, RenewLeaseRequest, ReportNetworkReply, ReportNetworkRequest,
+        self, HeartbeatGrant, HeartbeatReply, HeartbeatRequest, ReportNetworkReply, ReportNetworkRequest,
+        heartbeats_server::{Heartbeats, HeartbeatsServer},
         nodes_server::{Nodes, NodesServer},
     },
     client::Connection,
-    heartbeat::{ConfirmError, Heartbeat, Urgency},
+    heartbeat::Heartbeat,
     identity::Identity,
     pki::{self, CertificateAuthority},
     server::{self, Listen},
@@ -24,21 +26,38 @@ use trellis_proto::{
 #[path = "../examples/list_pods.rs"]
 mod front_page_example;
 
-/// Answers who called in the term, and its own number in the TTL.
+/// Answers a node with its own number, as the revision and as the TTL.
 struct Echo {
     number: u64,
 }
 
 #[tonic::async_trait]
 impl Nodes for Echo {
-    async fn renew_lease(&self, request: Request<RenewLeaseRequest>) -> Result<Response<RenewLeaseReply>, Status> {
+    async fn report_network(
+        &self,
+        request: Request<ReportNetworkRequest>,
+    ) -> Result<Response<ReportNetworkReply>, Status> {
+        if request.get_ref().node.is_empty() {
+            return Err(Status::unavailable("this member is leaving"));
+        }
         let peer = server::peer(&request).unwrap().clone();
         let identity = peer.identity.ok_or_else(|| Status::unauthenticated("no certificate"))?;
         assert_eq!(identity, Identity::Agent(request.get_ref().node.clone()));
-        Ok(Response::new(RenewLeaseReply { ttl_millis: self.number, term: 1 }))
+        Ok(Response::new(ReportNetworkReply { min_applied_revision: self.number }))
     }
-    async fn report_network(&self, _: Request<ReportNetworkRequest>) -> Result<Response<ReportNetworkReply>, Status> {
-        Err(Status::unavailable("this member is leaving"))
+}
+
+#[tonic::async_trait]
+impl Heartbeats for Echo {
+    type StreamStream = BoxStream<'static, Result<HeartbeatReply, Status>>;
+
+    async fn stream(
+        &self,
+        request: Request<Streaming<HeartbeatRequest>>,
+    ) -> Result<Response<Self::StreamStream>, Status> {
+        let grant = HeartbeatGrant { ttl_millis: self.number, min_applied_revision: 0 };
+        let reply = move |_| HeartbeatReply { grant: Some(grant), ..HeartbeatReply::default() };
+        Ok(Response::new(request.into_inner().map(move |heartbeat| heartbeat.map(reply)).boxed()))
     }
 }
 
@@ -66,7 +85,9 @@ async fn serve(ca: &CertificateAuthority, number: u64, auth: ClientAuth, unix: O
     let at = unix.map_or(Listen::Tcp(address), |p| Listen::Unix(p.to_owned()));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let incoming = runtime.spawn(async move { server::listen(&at, config).await.unwrap() }).await.unwrap();
-    let router = tonic::transport::Server::builder().add_service(NodesServer::new(Echo { number }));
+    let router = tonic::transport::Server::builder()
+        .add_service(NodesServer::new(Echo { number }))
+        .add_service(HeartbeatsServer::new(Echo { number }));
     runtime.spawn(async move { router.serve_with_incoming(incoming).await.unwrap() });
     Member { address, runtime: Some(runtime) }
 }
@@ -80,15 +101,15 @@ fn connect(tls: ClientTls, members: &[&Member]) -> Connection {
     Connection::new(members.iter().map(|m| format!("https://{}", m.address)).collect(), tls)
 }
 
-async fn renew(connection: &Connection) -> Result<u64, Status> {
-    let request = RenewLeaseRequest { node: "n1".into(), instance: "i".into() };
+async fn ask_number(connection: &Connection) -> Result<u64, Status> {
+    let request = ReportNetworkRequest { node: "n1".into(), ..ReportNetworkRequest::default() };
     connection
         .call_within(Duration::from_secs(5), |chan| {
             let request = request.clone();
-            async move { api::nodes_client::NodesClient::new(chan).renew_lease(request).await }
+            async move { api::nodes_client::NodesClient::new(chan).report_network(request).await }
         })
         .await
-        .map(|r| r.into_inner().ttl_millis)
+        .map(|r| r.into_inner().min_applied_revision)
 }
 
 #[tokio::test]
@@ -96,7 +117,7 @@ async fn a_certificate_of_the_ca_is_let_in_and_named() {
     let ca = CertificateAuthority::create("c").unwrap();
     let member = serve(&ca, 7, ClientAuth::Required, None).await;
     let connection = connect(ClientTls::to_member(&agent(&ca)).unwrap(), &[&member]);
-    assert_eq!(renew(&connection).await.unwrap(), 7);
+    assert_eq!(ask_number(&connection).await.unwrap(), 7);
 }
 
 #[tokio::test]
@@ -107,10 +128,10 @@ async fn the_same_tls_runs_over_a_unix_socket() {
     let _member = serve(&ca, 7, ClientAuth::Required, Some(&path)).await;
     let endpoint = format!("unix://{}", path.display());
     let connection = Connection::new(vec![endpoint.clone()], ClientTls::to_member(&agent(&ca)).unwrap());
-    assert_eq!(renew(&connection).await.unwrap(), 7);
+    assert_eq!(ask_number(&connection).await.unwrap(), 7);
     let stranger = CertificateAuthority::create("c").unwrap();
     let connection = Connection::new(vec![endpoint], ClientTls::to_member(&agent(&stranger)).unwrap());
-    renew(&connection).await.unwrap_err();
+    ask_number(&connection).await.unwrap_err();
 }
 
 #[tokio::test]
@@ -119,13 +140,13 @@ async fn nobody_gets_in_without_a_certificate_or_with_another_cas() {
     let stranger = CertificateAuthority::create("c").unwrap();
     let member = serve(&ca, 7, ClientAuth::Required, None).await;
     let none = ClientTls::without_certificate(ca.certificate_pem()).unwrap();
-    renew(&connect(none, &[&member])).await.unwrap_err();
+    ask_number(&connect(none, &[&member])).await.unwrap_err();
     // A client that believes the server, but shows a certificate of another CA.
     let keys = stranger.issue(&Identity::Agent("n1".into())).unwrap();
     let mixed = Credentials::from_pem(ca.certificate_pem(), &keys.pem, &keys.key_pem).unwrap();
-    renew(&connect(ClientTls::to_member(&mixed).unwrap(), &[&member])).await.unwrap_err();
+    ask_number(&connect(ClientTls::to_member(&mixed).unwrap(), &[&member])).await.unwrap_err();
     // The control: the server still answers who belongs.
-    renew(&connect(ClientTls::to_member(&agent(&ca)).unwrap(), &[&member])).await.unwrap();
+    ask_number(&connect(ClientTls::to_member(&agent(&ca)).unwrap(), &[&member])).await.unwrap();
 }
 
 #[tokio::test]
@@ -133,7 +154,7 @@ async fn a_server_of_another_ca_is_not_believed() {
     let ca = CertificateAuthority::create("c").unwrap();
     let stranger = CertificateAuthority::create("c").unwrap();
     let member = serve(&stranger, 7, ClientAuth::Optional, None).await;
-    let error = renew(&connect(ClientTls::to_member(&agent(&ca)).unwrap(), &[&member])).await.unwrap_err();
+    let error = ask_number(&connect(ClientTls::to_member(&agent(&ca)).unwrap(), &[&member])).await.unwrap_err();
     assert!(error.message().contains("certificate"), "{error:?}");
 }
 
@@ -148,7 +169,7 @@ async fn an_expired_certificate_is_refused() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let expired = Credentials::from_pem(ca.certificate_pem(), &keys.pem, &keys.key_pem).unwrap();
-    let error = renew(&connect(ClientTls::to_member(&expired).unwrap(), &[&member])).await.unwrap_err();
+    let error = ask_number(&connect(ClientTls::to_member(&expired).unwrap(), &[&member])).await.unwrap_err();
     assert_eq!(error.code(), tonic::Code::Unauthenticated, "{error:?}");
     assert!(error.message().contains("Expired"), "{error:?}");
 }
@@ -158,10 +179,10 @@ async fn a_pinned_hash_believes_one_ca_only() {
     let ca = CertificateAuthority::create("c").unwrap();
     let member = serve(&ca, 7, ClientAuth::Optional, None).await;
     let hash = pki::fingerprint(ca.certificate_pem()).unwrap();
-    let error = renew(&connect(ClientTls::pinned(&hash).unwrap(), &[&member])).await.unwrap_err();
+    let error = ask_number(&connect(ClientTls::pinned(&hash).unwrap(), &[&member])).await.unwrap_err();
     assert_eq!(error.code(), tonic::Code::Unauthenticated, "the service answered, so TLS stood: {error:?}");
     let wrong = pki::fingerprint(CertificateAuthority::create("c").unwrap().certificate_pem()).unwrap();
-    let error = renew(&connect(ClientTls::pinned(&wrong).unwrap(), &[&member])).await.unwrap_err();
+    let error = ask_number(&connect(ClientTls::pinned(&wrong).unwrap(), &[&member])).await.unwrap_err();
     assert!(error.message().contains("token pins"), "{error:?}");
 }
 
@@ -171,10 +192,10 @@ async fn a_dead_member_is_left_for_the_next() {
     let (first, second) =
         (serve(&ca, 1, ClientAuth::Required, None).await, serve(&ca, 2, ClientAuth::Required, None).await);
     let connection = connect(ClientTls::to_member(&agent(&ca)).unwrap(), &[&first, &second]);
-    assert_eq!(renew(&connection).await.unwrap(), 1);
+    assert_eq!(ask_number(&connection).await.unwrap(), 1);
     drop(first);
-    assert_eq!(renew(&connection).await.unwrap(), 2);
-    assert_eq!(renew(&connection).await.unwrap(), 2);
+    assert_eq!(ask_number(&connection).await.unwrap(), 2);
+    assert_eq!(ask_number(&connection).await.unwrap(), 2);
 }
 
 #[tokio::test]
@@ -185,13 +206,13 @@ async fn a_member_that_tls_does_not_believe_is_left_for_the_next() {
     let second = serve(&stranger, 2, ClientAuth::Required, None).await;
     let own = serve(&ca, 3, ClientAuth::Required, None).await;
     let tls = || ClientTls::to_member(&agent(&ca)).unwrap();
-    assert_eq!(renew(&connect(tls(), &[&first, &second, &own])).await.unwrap(), 3);
+    assert_eq!(ask_number(&connect(tls(), &[&first, &second, &own])).await.unwrap(), 3);
     // Where all refuse, TLS' own word is told.
-    let error = renew(&connect(tls(), &[&first, &second])).await.unwrap_err();
+    let error = ask_number(&connect(tls(), &[&first, &second])).await.unwrap_err();
     assert_eq!(error.code(), tonic::Code::Unauthenticated, "{error:?}");
     // … also where one is down: it is not waited for until the deadline.
     let endpoints = [first.address, free_address(), second.address].map(|a| format!("https://{a}"));
-    let error = renew(&Connection::new(endpoints.to_vec(), tls())).await.unwrap_err();
+    let error = ask_number(&Connection::new(endpoints.to_vec(), tls())).await.unwrap_err();
     assert_eq!(error.code(), tonic::Code::Unauthenticated, "{error:?}");
 }
 
@@ -227,7 +248,7 @@ async fn a_renewed_certificate_is_used_without_a_restart() {
     credentials.reload().unwrap();
     assert_ne!(credentials.certificate_der(), before);
     let member = serve(&ca, 7, ClientAuth::Required, None).await;
-    assert_eq!(renew(&connect(ClientTls::to_member(&credentials).unwrap(), &[&member])).await.unwrap(), 7);
+    assert_eq!(ask_number(&connect(ClientTls::to_member(&credentials).unwrap(), &[&member])).await.unwrap(), 7);
 }
 
 /// A connection from another address of this machine, on which nothing is said.
@@ -248,7 +269,7 @@ async fn many_silent_connections_of_one_address_delay_nobody_else() {
     }
     // Behind all of them in the queue, and answered long before their handshakes' time is over.
     let connection = connect(ClientTls::to_member(&agent(&ca)).unwrap(), &[&member]);
-    let answer = tokio::time::timeout(Duration::from_secs(3), renew(&connection)).await;
+    let answer = tokio::time::timeout(Duration::from_secs(3), ask_number(&connection)).await;
     assert_eq!(answer.expect("the silent ones are in the way").unwrap(), 7);
     // Whoever came beyond the address's share was refused at once; the first ones have their time.
     let mut last = open.pop().unwrap();
@@ -265,17 +286,17 @@ async fn one_address_holds_few_connections_without_a_certificate() {
     let mut open = Vec::new();
     for _ in 0..16 {
         let connection = none();
-        let error = renew(&connection).await.unwrap_err();
+        let error = ask_number(&connection).await.unwrap_err();
         assert_eq!(error.code(), tonic::Code::Unauthenticated, "the service answered, so TLS stood: {error:?}");
         open.push(connection);
     }
-    let error = renew(&none()).await.unwrap_err();
+    let error = ask_number(&none()).await.unwrap_err();
     assert_ne!(error.code(), tonic::Code::Unauthenticated, "one too many got in");
-    renew(&connect(ClientTls::to_member(&agent(&ca)).unwrap(), &[&member])).await.expect("with a certificate");
+    ask_number(&connect(ClientTls::to_member(&agent(&ca)).unwrap(), &[&member])).await.expect("with a certificate");
     // A place that becomes free can be taken.
     drop(open);
     let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
-    while renew(&none()).await.unwrap_err().code() != tonic::Code::Unauthenticated {
+    while ask_number(&none()).await.unwrap_err().code() != tonic::Code::Unauthenticated {
         assert!(tokio::time::Instant::now() < deadline, "no place becomes free");
     }
 }
@@ -305,9 +326,8 @@ async fn a_throttled_call_backs_off_and_stays_with_its_member() {
     assert_eq!(connection.in_use(), member);
 }
 
-/// These members are of a release without the heartbeat stream.
 #[tokio::test]
-async fn heartbeats_fall_back_and_take_the_api_connection_away_from_a_frozen_member() {
+async fn heartbeats_take_the_api_connection_away_from_a_frozen_member() {
     let ca = CertificateAuthority::create("c").unwrap();
     let members =
         [serve(&ca, 1_200, ClientAuth::Required, None).await, serve(&ca, 1_201, ClientAuth::Required, None).await];
@@ -315,11 +335,12 @@ async fn heartbeats_fall_back_and_take_the_api_connection_away_from_a_frozen_mem
     let connection = Connection::for_daemon(endpoints, ClientTls::to_member(&agent(&ca)).unwrap());
     let (heartbeat, sending) = Heartbeat::new(connection.clone(), "n1".into());
     tokio::spawn(sending);
-    let answer = heartbeat.confirm(api::FencedPod::default(), Urgency::Now).await;
-    assert_eq!(answer, Err(ConfirmError::Unsupported));
-    let first = renew(&connection).await.unwrap();
+    let mut status = heartbeat.status();
+    let renewed = tokio::time::timeout(Duration::from_secs(10), status.wait_for(|status| status.renewal.is_some()));
+    drop(renewed.await.unwrap().unwrap());
+    let first = ask_number(&connection).await.unwrap();
     let renewal = heartbeat.status().borrow().renewal.clone().unwrap();
-    assert_eq!((renewal.ttl, renewal.min_applied_revision), (Duration::from_millis(first), None));
+    assert_eq!(renewal.ttl, Duration::from_millis(first));
 
     let (_thaw, frozen) = std::sync::mpsc::channel::<()>();
     let (freezing, is_frozen) = tokio::sync::oneshot::channel();
@@ -328,8 +349,8 @@ async fn heartbeats_fall_back_and_take_the_api_connection_away_from_a_frozen_mem
         frozen.recv().unwrap_err();
     });
     is_frozen.await.unwrap();
-    let request = RenewLeaseRequest { node: "n1".into(), instance: "i".into() };
-    let stuck = connection.nodes().renew_lease(request).await.unwrap_err();
+    let request = ReportNetworkRequest { node: "n1".into(), ..ReportNetworkRequest::default() };
+    let stuck = connection.nodes().report_network(request).await.unwrap_err();
     assert!(stuck.message().contains("stopped responding"), "closed by the heartbeats, not by a ping: {stuck}");
-    assert_ne!(renew(&connection).await.unwrap(), first);
+    assert_ne!(ask_number(&connection).await.unwrap(), first);
 }

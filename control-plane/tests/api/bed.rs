@@ -196,6 +196,16 @@ pub async fn create(client: &Connection, kind: &str, object: &Value) -> Result<V
     Ok(value(client.resources().create(request).await?.into_inner().object))
 }
 
+/// A call that every node's agent may make.
+pub async fn call_as_agent(agent: &Connection) -> Result<(), Status> {
+    let list = |channel| async {
+        api::cluster_settings_client::ClusterSettingsClient::new(channel)
+            .list(api::ListSettingsRequest::default())
+            .await
+    };
+    agent.call(list).await.map(drop)
+}
+
 /// The code of what was to be refused.
 pub fn code<T: std::fmt::Debug>(result: Result<T, Status>) -> Code {
     result.expect_err("this was to be refused").code()

@@ -98,7 +98,7 @@ async fn the_stream_carries_the_report_and_survives_a_restart() {
     for applied_revision in [7, 9] {
         eventually("the leader answers with the report's revision", || async {
             heartbeat.report(api::ReportNetworkRequest { applied_revision, ..Default::default() });
-            heartbeat.status().borrow().renewal.as_ref().unwrap().min_applied_revision == Some(applied_revision)
+            heartbeat.status().borrow().renewal.as_ref().unwrap().min_applied_revision == applied_revision
         })
         .await;
         bed.stop().await;

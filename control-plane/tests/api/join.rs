@@ -57,8 +57,7 @@ async fn a_token_is_redeemed_for_certificates_that_work_once() {
     assert_eq!(reply.members[0].name, "n1");
     let agent = Credentials::from_pem(&reply.ca_certificate, &reply.agent_certificate, &key.key_pem);
     let agent = bed.connect(&agent.unwrap());
-    let lease = api::RenewLeaseRequest { node: "w1".into(), instance: "i".into() };
-    agent.nodes().renew_lease(lease).await.unwrap();
+    call_as_agent(&agent).await.unwrap();
     // The same machine whose answer was lost is answered again; anybody else is refused.
     join(&bed, &request).await.unwrap();
     let (replayed, _) = asking("w2", &text);

@@ -41,8 +41,8 @@ async fn without_a_certificate_only_join_is_open() {
     assert_eq!(code(status), Code::Unauthenticated);
     let token = nobody.cluster().create_token(api::CreateTokenRequest::default()).await;
     assert_eq!(code(token), Code::Unauthenticated);
-    let lease = nobody.nodes().renew_lease(api::RenewLeaseRequest { node: huge(), ..Default::default() }).await;
-    assert_eq!(code(lease), Code::Unauthenticated);
+    let report = nobody.nodes().report_network(api::ReportNetworkRequest { node: huge(), ..Default::default() }).await;
+    assert_eq!(code(report), Code::Unauthenticated);
     let logs = nobody.pods().logs(api::LogsRequest { pod: huge(), ..Default::default() }).await;
     assert_eq!(code(logs.map(|_| ())), Code::Unauthenticated);
     let images = nobody.images().list(api::ListImagesRequest { node: huge() }).await;
@@ -125,9 +125,6 @@ async fn an_agents_key_does_not_reach_further_than_its_node() {
     let node = |name: &str| json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}});
     assert_eq!(code(create(&agent, "Node", &node("n2")).await), Code::PermissionDenied);
     create(&agent, "Node", &node("n1")).await.unwrap();
-    let lease = |node: &str| api::RenewLeaseRequest { node: node.into(), instance: "i".into() };
-    assert_eq!(code(agent.nodes().renew_lease(lease("n2")).await), Code::PermissionDenied);
-    agent.nodes().renew_lease(lease("n1")).await.unwrap();
     no_cluster_rights(&agent).await;
     let report = api::ReportNetworkRequest { node: "n1".into(), applied_revision: 1, ..Default::default() };
     assert_eq!(code(agent.nodes().report_network(report).await), Code::PermissionDenied);
@@ -153,8 +150,6 @@ async fn a_netds_key_reads_the_network_and_no_more() {
     let refused = netd.resources().watch(watch).await.map(|_| ());
     assert_eq!(code(refused), Code::PermissionDenied);
     no_cluster_rights(&netd).await;
-    let lease = api::RenewLeaseRequest { node: "n1".into(), instance: "i".into() };
-    assert_eq!(code(netd.nodes().renew_lease(lease).await), Code::PermissionDenied);
     let report =
         |node: &str| api::ReportNetworkRequest { node: node.into(), applied_revision: 1, ..Default::default() };
     assert_eq!(code(netd.nodes().report_network(report("n2")).await), Code::PermissionDenied);

@@ -4,14 +4,12 @@
 //! list after a compaction, and for daemons further attempts without end.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, ready};
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use serde_json::Value;
-use tonic::{Code, Request, Response, Status};
-use trellis_proto::POLICY_PEERS_METADATA;
+use tonic::{Request, Response, Status};
 use trellis_proto::api::{EventType, Object, ObjectKey, RowEvent, TableRow, WatchEvent, WatchRequest};
 use trellis_proto::client::{Connection, WatchMessage};
 use trellis_proto::status::throttled;
@@ -82,8 +80,6 @@ pub struct Update {
     pub event: Option<Event<Object>>,
     /// In order, except inside a list.
     pub revision: u64,
-    /// The member honors [`POLICY_PEERS_METADATA`]. This changes only with a new list.
-    pub is_filtered: bool,
 }
 
 impl WatchMessage for Update {
@@ -149,10 +145,7 @@ pub(crate) fn changes(
 
 async fn open_rows(connection: Connection, request: WatchRequest, detail: Detail) -> Result<Rows, Status> {
     if detail == Detail::Rows {
-        match connection.discovery().watch_rows(request.clone()).await {
-            Err(status) if status.code() == Code::Unimplemented => {}
-            rows => return Ok(rows?.into_inner().boxed()),
-        }
+        return Ok(connection.discovery().watch_rows(request).await?.into_inner().boxed());
     }
     let events = open_events(connection, Request::new(request)).await?.into_inner();
     let without_cells = |WatchEvent { r#type, object, revision }| RowEvent {
@@ -173,8 +166,8 @@ fn change_in(message: RowEvent) -> Option<Change<Object>> {
 }
 
 /// One stream's events, with the start and the end of its list.
-fn updates(events: Events, mut is_listing: bool, is_filtered: bool) -> BoxStream<'static, Result<Update, Status>> {
-    let start = is_listing.then_some(Ok(Update { event: Some(Event::Relist), revision: 0, is_filtered }));
+fn updates(events: Events, mut is_listing: bool) -> BoxStream<'static, Result<Update, Status>> {
+    let start = is_listing.then_some(Ok(Update { event: Some(Event::Relist), revision: 0 }));
     let rest = events.map_ok(move |message| {
         let revision = message.revision.max(message.object.as_ref().map_or(0, |object| object.revision));
         let event = match message.r#type() {
@@ -182,7 +175,7 @@ fn updates(events: Events, mut is_listing: bool, is_filtered: bool) -> BoxStream
             EventType::Deleted => Some(Event::Gone(message.object.unwrap_or_default())),
             _ => Some(Event::Present(message.object.unwrap_or_default())),
         };
-        Update { event, revision, is_filtered }
+        Update { event, revision }
     });
     stream::iter(start).chain(rest).boxed()
 }
@@ -194,7 +187,6 @@ struct Watcher {
     retry: Retry,
     /// Where to resume; 0 until a list is complete.
     revision: u64,
-    was_filtered: Arc<AtomicBool>,
     current: Option<BoxStream<'static, Result<Update, Status>>>,
 }
 
@@ -205,7 +197,7 @@ impl Watcher {
         open: Open,
         retry: Retry,
     ) -> BoxStream<'static, Result<Update, Error>> {
-        let watcher = Self { connection, key, open, retry, revision: 0, was_filtered: Arc::default(), current: None };
+        let watcher = Self { connection, key, open, retry, revision: 0, current: None };
         stream::try_unfold(watcher, |mut watcher| async move { Ok(Some((watcher.next().await?, watcher))) }).boxed()
     }
 
@@ -240,18 +232,10 @@ impl Watcher {
     }
 
     fn resume(&self) -> BoxStream<'static, Result<Update, Status>> {
-        let (open, was_filtered) = (Arc::clone(&self.open), Arc::clone(&self.was_filtered));
+        let open = Arc::clone(&self.open);
         let open = move |_, from| {
-            let (opening, was_filtered) = (open(from), Arc::clone(&was_filtered));
-            async move {
-                let response = opening.await?;
-                let is_filtered = response.metadata().contains_key(POLICY_PEERS_METADATA);
-                if from != 0 && is_filtered != was_filtered.load(Ordering::Relaxed) {
-                    return Err(Status::out_of_range("this member selects other Pods than the one that sent the list"));
-                }
-                was_filtered.store(is_filtered, Ordering::Relaxed);
-                Ok(updates(response.into_inner(), from == 0, is_filtered))
-            }
+            let opening = open(from);
+            async move { Ok(updates(opening.await?.into_inner(), from == 0)) }
         };
         self.connection.watch(self.revision, open).map_ok(|delivery| delivery.message).boxed()
     }

@@ -6,9 +6,7 @@
 //! revision was compacted away begins anew.
 //!
 //! Only policies depend on other nodes' Pods, and sending every Pod to every node is what limits a cluster's size.
-//! So netd asks the member to send only the Pods that its own Pods' policies depend on. An older member cannot. There
-//! netd watches its own Pods until it meets a NetworkPolicy, and then lists again, with all Pods, before it applies
-//! that policy or anything after it.
+//! So netd asks the member to send only the Pods that its own Pods' policies depend on.
 //!
 //! Services and EndpointSlices have a second watch, because a control plane refuses them until all its
 //! members are upgraded. netd keeps asking, and works with its saved Services in the meantime.
@@ -51,10 +49,9 @@ pub async fn follow(connection: Connection, node: Option<String>, events: mpsc::
 }
 
 async fn follow_kinds(connection: &Connection, kinds: &[Kind], node: Option<&str>, events: &mpsc::Sender<Event>) {
-    let mut needs_all_pods = false;
     while !events.is_closed() {
         let member = connection.in_use();
-        if let Err(error) = stream(connection, kinds, node, &mut needs_all_pods, events).await {
+        if let Err(error) = stream(connection, kinds, node, events).await {
             tracing::debug!(%error, "the watch was refused; trying again");
             // A member that refuses optional kinds is healthy, and the other watch shares the connection to it.
             if is_required(kinds) {
@@ -69,36 +66,30 @@ fn is_required(kinds: &[Kind]) -> bool {
     kinds.iter().all(|kind| kind.is_required())
 }
 
-/// Reads a watch until it is refused, the engine is gone, or a member that cannot filter sends a NetworkPolicy.
+/// Reads a watch until it is refused or the engine is gone.
 async fn stream(
     connection: &Connection,
     kinds: &[Kind],
     node: Option<&str>,
-    needs_all_pods: &mut bool,
     events: &mpsc::Sender<Event>,
 ) -> Result<(), trellis_client::Error> {
-    let only_node = node.filter(|_| !*needs_all_pods);
     let mut request = Request::new(WatchRequest {
         kinds: kinds.iter().copied().map(key).collect(),
         projection: if kinds.contains(&Kind::Pod) { Projection::Network } else { Projection::Full }.into(),
-        pod_field_selector: only_node.map(|node| format!("spec.nodeName={node}")).unwrap_or_default(),
+        pod_field_selector: node.map(|node| format!("spec.nodeName={node}")).unwrap_or_default(),
         ..WatchRequest::default()
     });
     if let Some(node) = node.and_then(|node| node.parse().ok()) {
         request.metadata_mut().insert(POLICY_PEERS_METADATA, node);
     }
     let (mut updates, mut list) = (watcher(connection, request, Retry::Forever), None);
-    while let Some(Update { event, revision, is_filtered, .. }) = updates.try_next().await? {
+    while let Some(Update { event, revision, .. }) = updates.try_next().await? {
         let event = match event {
             Some(watcher::Event::Relist) => {
                 list = Some(BTreeMap::<Kind, Vec<Incoming>>::new());
                 None
             }
             Some(watcher::Event::Present(object)) => match (incoming(object), &mut list) {
-                (Some((Kind::NetworkPolicy, _)), _) if only_node.is_some() && !is_filtered => {
-                    *needs_all_pods = true;
-                    break;
-                }
                 (Some((kind, object)), Some(list)) => {
                     list.entry(kind).or_default().push(object);
                     None

@@ -9,7 +9,7 @@ use futures::future::OptionFuture;
 use k8s_openapi::api::core::v1::Node;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tonic::{Code, Status};
+use tonic::Status;
 use trellis_api_client::watch::{Item, follow};
 use trellis_api_client::{self as api, ApiError};
 use trellis_image::ImageError;
@@ -55,10 +55,7 @@ impl Sharing {
         let client = |chan| ImageCatalogClient::new(chan).max_decoding_message_size(MESSAGE_LIMIT_BYTES);
         let call =
             self.conn.call_within(stretched(SYNC_TIMEOUT), |chan| async { client(chan).sync(request.clone()).await });
-        let reply = match call.await {
-            Err(status) if status.code() == Code::Unimplemented => SyncImagesReply::default(),
-            reply => reply?.into_inner(),
-        };
+        let reply = call.await?.into_inner();
         let is_here = |import: &SharedImage| {
             self.store.summary(&import.name).is_some_and(|own| own.id == import.id && own.imported)
         };

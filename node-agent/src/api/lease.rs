@@ -39,12 +39,10 @@ async fn relay_reports(heartbeat: &Heartbeat, mut netd: HeartbeatRelayClient<Cha
     let mut status = heartbeat.status();
     loop {
         let renewal = status.borrow_and_update().renewal.clone();
-        if let Some(renewal) = renewal.as_ref().filter(|renewal| renewal.at.elapsed() < renewal.ttl)
-            && let Some(min_applied_revision) = renewal.min_applied_revision
-        {
-            match fetch_report(&mut netd, ExchangeRequest { min_applied_revision, member: renewal.member.clone() })
-                .await
-            {
+        if let Some(renewal) = renewal.as_ref().filter(|renewal| renewal.at.elapsed() < renewal.ttl) {
+            let request =
+                ExchangeRequest { min_applied_revision: renewal.min_applied_revision, member: renewal.member.clone() };
+            match fetch_report(&mut netd, request).await {
                 Ok(report) => heartbeat.report(report),
                 Err(status) => tracing::debug!(error = status.message(), "cannot get netd's report"),
             }

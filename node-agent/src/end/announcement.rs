@@ -84,7 +84,7 @@ impl Announcement {
             sleep(POLL_PERIOD).await;
         };
         let is_applied = |status: &LeaseStatus| {
-            let applied = status.renewal.as_ref().and_then(|renewal| renewal.min_applied_revision);
+            let applied = status.renewal.as_ref().map(|renewal| renewal.min_applied_revision);
             applied.is_none_or(|applied| applied >= revision)
         };
         let mut status = self.heartbeat.status();

@@ -141,9 +141,6 @@ impl Netd {
         let mut client = NodeFlowsClient::new(self.channel.clone()).max_decoding_message_size(MAX_FLOW_REPORT_BYTES);
         match client.report(request).await {
             Ok(report) => Ok(report.into_inner()),
-            Err(status) if status.code() == tonic::Code::Unimplemented => {
-                Err(NetdError::Call("this release does not record flows; upgrade it".into()))
-            }
             Err(status) => Err(self.failed(&status)),
         }
     }

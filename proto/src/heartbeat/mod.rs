@@ -38,9 +38,8 @@ pub struct Renewal {
     pub ttl: Duration,
     /// The endpoint of the member that answered.
     pub member: String,
-    /// The smallest revision that all live netds have applied. `None`: the member is of a release that takes no reports
-    /// with heartbeats.
-    pub min_applied_revision: Option<u64>,
+    /// The smallest revision that all live netds have applied.
+    pub min_applied_revision: u64,
 }
 
 /// How the heartbeats are going.
@@ -67,9 +66,6 @@ pub struct Confirmation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfirmError {
-    /// The Pod must be read through the API instead.
-    #[error("the member does not confirm Pods with heartbeats")]
-    Unsupported,
     /// The stream ended first.
     #[error("the control plane is unreachable")]
     Unreachable,
@@ -111,8 +107,7 @@ impl Heartbeat {
         let report = PendingReport::default();
         let first = first_member(&api.endpoints(), &node);
         api.switch_to(&first);
-        let driver =
-            Driver { api, node, instance: request_id(), questions: asked, report: report.clone(), status: publish };
+        let driver = Driver { api, instance: request_id(), questions: asked, report: report.clone(), status: publish };
         (Self { questions, report, status }, driver.run(first))
     }
 
@@ -140,7 +135,6 @@ impl Heartbeat {
 
 struct Driver {
     api: Connection,
-    node: String,
     instance: String,
     questions: mpsc::Receiver<Question>,
     report: PendingReport,

@@ -8,15 +8,12 @@ use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
-use super::pace::{self, Backoff, Pace, Step};
-use super::{
-    ConfirmError, Confirmation, Driver, MAX_CONFIRMATIONS, MAX_FENCED_PODS, Question, Renewal, Urgency, better_member,
-};
+use super::pace::{Backoff, Pace, Step};
+use super::{Confirmation, Driver, MAX_CONFIRMATIONS, MAX_FENCED_PODS, Question, Renewal, Urgency, better_member};
 use crate::api::heartbeats_client::HeartbeatsClient;
-use crate::api::nodes_client::NodesClient;
-use crate::api::{FenceConfirmation, HeartbeatReply, HeartbeatRequest, RenewLeaseRequest};
+use crate::api::{FenceConfirmation, HeartbeatReply, HeartbeatRequest};
 use crate::client::Connection;
 use crate::patience::stretched;
 
@@ -67,14 +64,8 @@ impl Driver {
         };
         let local = local_member_returns(self.api.clone(), member, self.instance.clone());
         let mut link = Link { member, failing, followed: false };
-        let heartbeats = async {
-            match self.stream(channel.clone(), &mut link, backoff).await {
-                status if status.code() == Code::Unimplemented => self.unary(channel, &mut link, *backoff).await,
-                status => status,
-            }
-        };
         tokio::select! {
-            status = heartbeats => End::Failed(status),
+            status = self.stream(channel, &mut link, backoff) => End::Failed(status),
             local = local => End::LocalMemberIsBack(local),
         }
     }
@@ -104,7 +95,7 @@ impl Driver {
                     if let Some(grant) = reply.grant {
                         let ttl = Duration::from_millis(grant.ttl_millis);
                         pace.on_grant(ttl, now);
-                        self.renewed(link, ttl, Some(grant.min_applied_revision));
+                        self.renewed(link, ttl, grant.min_applied_revision);
                     }
                     if let Some(confirmation) = &reply.confirmation && let Some(oldest) = asked.pop_front() {
                         oldest.answer(confirmation);
@@ -148,30 +139,7 @@ impl Driver {
         }
     }
 
-    /// For a member of a release without the stream. Its upgrade breaks the connection, which ends this.
-    async fn unary(&mut self, channel: Channel, link: &mut Link<'_>, backoff: Backoff) -> Status {
-        let mut client = NodesClient::new(channel);
-        loop {
-            let sent = tokio::time::Instant::now();
-            let request = RenewLeaseRequest { node: self.node.clone(), instance: self.instance.clone() };
-            let ttl = match tokio::time::timeout(backoff.grant_timeout(), client.renew_lease(request)).await {
-                Ok(Ok(reply)) => Duration::from_millis(reply.get_ref().ttl_millis),
-                Ok(Err(status)) => return status,
-                Err(_) => return Status::deadline_exceeded("the member did not answer in time"),
-            };
-            self.renewed(link, ttl, None);
-            let next = sent + pace::period(ttl);
-            while let Ok(question) = tokio::time::timeout_at(next, self.questions.recv()).await {
-                match question {
-                    Some(question) => drop(question.answer.send(Err(ConfirmError::Unsupported))),
-                    None => break,
-                }
-            }
-            tokio::time::sleep_until(next).await;
-        }
-    }
-
-    fn renewed(&self, link: &mut Link<'_>, ttl: Duration, min_applied_revision: Option<u64>) {
+    fn renewed(&self, link: &mut Link<'_>, ttl: Duration, min_applied_revision: u64) {
         if !std::mem::replace(&mut link.followed, true) {
             self.api.switch_to(link.member);
         }

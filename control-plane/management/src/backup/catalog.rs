@@ -102,7 +102,6 @@ impl Scheduler {
         let call = client.list(ListBackupsRequest { this_member_only: true });
         match timeout(stretched(MEMBER_TIMEOUT), call).await.ok().context("timed out")? {
             Ok(reply) => Ok(reply.into_inner()),
-            Err(status) if status.code() == tonic::Code::Unimplemented => anyhow::bail!("it runs an earlier release"),
             Err(status) => anyhow::bail!("it does not answer: {}", status.message()),
         }
     }

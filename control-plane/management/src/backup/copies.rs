@@ -43,8 +43,6 @@ pub(super) struct NoCopy(Vec<String>);
 
 #[derive(Debug, thiserror::Error)]
 enum SendError {
-    #[error("it runs an earlier release")]
-    EarlierRelease,
     #[error("{}", .0.message())]
     Refused(Status),
     #[error("the transfer made no progress for {} s", .0.as_secs())]
@@ -98,7 +96,6 @@ impl Scheduler {
         tokio::select! {
             reply = client.store(ReceiverStream::new(parts)) => match reply {
                 Ok(reply) => Ok(reply.into_inner().path),
-                Err(status) if status.code() == tonic::Code::Unimplemented => Err(SendError::EarlierRelease),
                 Err(status) => Err(SendError::Refused(status)),
             },
             failed = feeding => failed,

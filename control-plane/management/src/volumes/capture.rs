@@ -58,8 +58,6 @@ struct Call {
     /// The node has not answered `copy` yet.
     is_copying: bool,
     is_broken: bool,
-    /// The node takes an additional `prepare`. Agents before 0.6.0 do not.
-    precopies: bool,
 }
 
 struct Pending {
@@ -166,13 +164,13 @@ impl VolumeOps {
             _ => AgentError::of_transfer(node, status),
         };
         let mut request = Request::new(ReceiverStream::new(sent));
+        // Without it, an agent of release 0.9 expects only one `prepare`.
         request.metadata_mut().insert(PRECOPY_METADATA, 1_u32.into());
         let response = client.capture(request).await.map_err(describe)?;
         let pending = volumes.iter().map(|volume| Pending { name: volume.name().to_owned(), state: State::Held });
         Ok(Call {
             node: node.to_owned(),
             steps,
-            precopies: response.metadata().contains_key(PRECOPY_METADATA),
             replies: response.into_inner(),
             pending: (0..).zip(pending).collect(),
             is_copying: false,
@@ -189,9 +187,7 @@ impl Capture {
 
     /// Lets the nodes copy while the Pods run. Only when the slowest is done do they keep containers from starting.
     pub async fn prepare(&mut self) {
-        let older: Vec<Call> = self.waiting.extract_if(.., |call| !call.precopies).collect();
         self.step_all(Step::Prepare(capture_step::Prepare {}), Duration::MAX).await;
-        self.waiting.extend(older);
         self.step_all(Step::Prepare(capture_step::Prepare {}), Duration::MAX).await;
     }
 

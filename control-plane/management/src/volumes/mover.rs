@@ -348,10 +348,10 @@ impl Mover {
     }
 }
 
-/// An agent before 0.6.0, one at its limit of operations, or a copy that may succeed once the volume is at rest.
+/// An agent at its limit of operations, or a copy that may succeed once the volume is at rest.
 fn rules_out_precopy(error: &VolumeError) -> bool {
     let VolumeError::Agent(AgentError::Replied(status)) = error else { return error.is_persistent() };
-    error.is_persistent() || matches!(status.code(), Code::Unimplemented | Code::ResourceExhausted)
+    error.is_persistent() || status.code() == Code::ResourceExhausted
 }
 
 /// What the commit of a move changes.

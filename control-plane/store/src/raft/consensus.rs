@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use trellis_proto::peer::leader_client::LeaderClient;
-use trellis_proto::peer::{AddMember, ChangeMembersRequest, RenewLeaseRequest, change_members_request::Change};
+use trellis_proto::peer::{AddMember, ChangeMembersRequest, change_members_request::Change};
 
 use super::config::{StoredMembership, Tuning, TypeConfig};
 use super::election::Election;
@@ -25,8 +25,8 @@ use super::round_trips::RoundTrips;
 use super::space::Space;
 use super::threads::Runtimes;
 use super::types::{
-    LeaderError, LeaderHooks, Leadership, LeaseGrant, Member, MemberError, MemberStatus, NetworkReport, Overview,
-    ProposeError, QueueDepths, RaftStats,
+    LeaderError, LeaderHooks, Leadership, Member, MemberError, MemberStatus, NetworkReport, Overview, ProposeError,
+    QueueDepths, RaftStats,
 };
 use super::version::Advertised;
 use super::{membership, overview, wire};
@@ -275,22 +275,6 @@ impl Consensus {
         let metrics = self.inner.raft.data_metrics();
         let last = metrics.borrow_watched().last_log;
         last.map_or(0, |id| id.committed_leader_id().term)
-    }
-
-    /// Renews a node's lease in the leader's memory.
-    pub async fn renew_lease(&self, node: &str, instance: &str) -> Result<LeaseGrant, LeaderError> {
-        let inner = &self.inner;
-        at_leader(inner, |leadership| async move {
-            if leadership.leader_id == Some(inner.id) {
-                inner.must_lead()?;
-                return Ok(inner.hooks.renew_lease(node, instance));
-            }
-            let request = RenewLeaseRequest { node: node.to_string(), instance: instance.to_string() };
-            let mut client = LeaderClient::new(leader_channel(inner, &leadership)?);
-            let reply = client.renew_lease(request).await?.into_inner();
-            Ok(LeaseGrant { ttl_millis: reply.ttl_millis, term: reply.term })
-        })
-        .await
     }
 
     /// Tells the leader what a node's netd has in its kernel; answers the least of all.

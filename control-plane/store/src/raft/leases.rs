@@ -3,13 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::try_join_all;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status};
-use trellis_proto::peer::leader_client::LeaderClient;
+use tonic::{Request, Response, Status};
 use trellis_proto::peer::leases_client::LeasesClient;
 use trellis_proto::peer::leases_server::Leases;
-use trellis_proto::peer::{LeaseRenewal, RenewLeaseRequest, RenewLeasesReply, RenewLeasesRequest};
+use trellis_proto::peer::{LeaseRenewal, RenewLeasesReply, RenewLeasesRequest};
 
 use super::consensus::{Consensus, Inner};
 use super::reads::{at_leader_within, leader_channel};
@@ -43,33 +41,9 @@ async fn forward(channel: Channel, batch: &[NodeHeartbeat]) -> Result<LeaseGrant
         network: heartbeat.network.as_ref().map(|report| wire::network_report(&heartbeat.node, report)),
     };
     let request = RenewLeasesRequest { renewals: batch.iter().map(renewal).collect() };
-    match LeasesClient::new(channel.clone()).renew(request).await.map(Response::into_inner) {
-        Ok(RenewLeasesReply { ttl_millis, min_applied_revision, probes, poll }) => {
-            Ok(LeaseGrants { ttl_millis, min_applied_revision, probes, poll })
-        }
-        Err(status) if status.code() == Code::Unimplemented => forward_singly(channel, batch).await,
-        Err(status) => Err(status),
-    }
-}
-
-/// To a leader of a release without batches.
-async fn forward_singly(channel: Channel, batch: &[NodeHeartbeat]) -> Result<LeaseGrants, Status> {
-    let calls = batch.iter().map(|heartbeat| {
-        let mut client = LeaderClient::new(channel.clone());
-        async move {
-            let request = RenewLeaseRequest { node: heartbeat.node.clone(), instance: heartbeat.instance.clone() };
-            let ttl_millis = client.renew_lease(request).await?.get_ref().ttl_millis;
-            let Some(report) = &heartbeat.network else { return Ok::<_, Status>((ttl_millis, 0)) };
-            let reply = client.report_network(wire::network_report(&heartbeat.node, report)).await?;
-            Ok((ttl_millis, reply.get_ref().min_applied_revision))
-        }
-    });
-    let mut grants = LeaseGrants::default();
-    for (ttl_millis, min_applied_revision) in try_join_all(calls).await? {
-        grants.ttl_millis = grants.ttl_millis.max(ttl_millis);
-        grants.min_applied_revision = grants.min_applied_revision.max(min_applied_revision);
-    }
-    Ok(grants)
+    let reply = LeasesClient::new(channel).renew(request).await?.into_inner();
+    let RenewLeasesReply { ttl_millis, min_applied_revision, probes, poll } = reply;
+    Ok(LeaseGrants { ttl_millis, min_applied_revision, probes, poll })
 }
 
 /// Takes the heartbeats that followers forward.

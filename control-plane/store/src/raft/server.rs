@@ -17,8 +17,8 @@ use trellis_proto::peer::leases_server::LeasesServer;
 use trellis_proto::peer::raft_server::{Raft, RaftServer};
 use trellis_proto::peer::{
     ChangeMembersReply, ChangeMembersRequest, MembersRequest, ProposeReply, ProposeRequest, RaftMessage,
-    ReadIndexReply, ReadIndexRequest, RenewLeaseReply, RenewLeaseRequest, ReportNetworkReply, ReportNetworkRequest,
-    VersionReply, VersionRequest, change_members_request::Change,
+    ReadIndexReply, ReadIndexRequest, ReportNetworkReply, ReportNetworkRequest, VersionReply, VersionRequest,
+    change_members_request::Change,
 };
 
 use super::config::{LogId, SnapshotMeta, TypeConfig, Vote};
@@ -290,13 +290,6 @@ impl Leader for LeaderService {
         let log_index = self.inner.read_index_as_leader().await?;
         call.done(log_index);
         Ok(Response::new(ReadIndexReply { log_index }))
-    }
-
-    async fn renew_lease(&self, request: Request<RenewLeaseRequest>) -> Result<Response<RenewLeaseReply>, Status> {
-        let request = request.into_inner();
-        self.inner.must_lead()?;
-        let grant = self.inner.hooks.renew_lease(&request.node, &request.instance);
-        Ok(Response::new(RenewLeaseReply { ttl_millis: grant.ttl_millis, term: grant.term }))
     }
 
     async fn report_network(

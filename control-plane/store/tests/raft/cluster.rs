@@ -15,7 +15,7 @@ use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
 use openraft::vote::leader_id_std::CommittedLeaderId;
 use openraft::{Entry, EntryPayload, LogId, Membership, Vote};
 use trellis_store::raft::disk::SyncSite;
-use trellis_store::raft::{LeaderError, LogStore, MemberError, ProposeError, Tuning};
+use trellis_store::raft::{LeaderError, LogStore, MemberError, NodeHeartbeat, ProposeError, Tuning};
 use trellis_store::{Command, Op, OpError, Outcome, When};
 
 use crate::simdisk::SimDisk;
@@ -74,8 +74,12 @@ async fn any_member_writes_and_reads_its_own_write() {
     );
     let refused = cluster.node(2).propose(stale).await.unwrap();
     assert!(matches!(refused, Outcome::Failed { op: 0, why: OpError::AlreadyExists, .. }), "{refused:?}");
-    let grant = cluster.node(2).renew_lease("abc", "i").await.unwrap();
-    assert_eq!(grant.term, 3, "answered by the leader's hooks");
+    let grants = cluster.node(2).renew_leases(&[heartbeat()], SOON).await.unwrap();
+    assert_eq!(grants.ttl_millis, 1_200, "answered by the leader's hooks");
+}
+
+fn heartbeat() -> NodeHeartbeat {
+    NodeHeartbeat { node: "n1".into(), instance: "i".into(), received: std::time::Instant::now(), network: None }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -357,7 +361,7 @@ async fn an_isolated_leader_acknowledges_nothing_and_the_rest_goes_on() {
     // It notices, though nobody tells it of the next term: a node that still reaches it must
     // not take its word for a lease, and whoever asks it turns to another member at once.
     let noticed = async {
-        while cluster.node(old).renew_lease("n1", "i").await.is_ok() {
+        while cluster.node(old).renew_leases(&[heartbeat()], Duration::from_millis(500)).await.is_ok() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };

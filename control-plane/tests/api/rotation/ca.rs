@@ -25,14 +25,6 @@ async fn rotate(bed: &mut Bed) {
     bed.ca = CertificateAuthority::open(&manifest.ca_certificate, &sealed, &kek).unwrap();
 }
 
-async fn renew_lease(agent: &Connection) -> Result<(), Status> {
-    let call = agent.call(|channel| async {
-        let request = api::RenewLeaseRequest { node: "w1".into(), instance: "i".into() };
-        api::nodes_client::NodesClient::new(channel).renew_lease(request).await
-    });
-    call.await.map(drop)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_ca_rotation_only_new_keys_and_certificates_work() {
     let (mut bed, dir) = (Bed::start().await, tempfile::tempdir().unwrap());
@@ -44,7 +36,7 @@ async fn after_a_ca_rotation_only_new_keys_and_certificates_work() {
     let read_keys = || files.each_ref().map(|file| std::fs::read(file).unwrap());
     let old_keys = read_keys();
     let _daemons = worker.each_ref().map(|credentials| Daemon::start(&bed, credentials));
-    renew_lease(&stale_agent).await.unwrap();
+    call_as_agent(&stale_agent).await.unwrap();
 
     // A renewal must not get the old key a certificate from the new CA.
     let status = reach(&admin, KEY, RotationStep::Switch).await;
@@ -58,8 +50,8 @@ async fn after_a_ca_rotation_only_new_keys_and_certificates_work() {
 
     assert!(old_keys.iter().zip(read_keys()).all(|(old, new)| *old != new));
     assert_eq!(worker[0].ca_pem(), bed.ca.certificate_pem());
-    renew_lease(&bed.connect(&worker[0])).await.unwrap();
-    assert_eq!(code(renew_lease(&stale_agent).await), Code::Unauthenticated);
+    call_as_agent(&bed.connect(&worker[0])).await.unwrap();
+    assert_eq!(code(call_as_agent(&stale_agent).await), Code::Unauthenticated);
     eventually("the old administrator's connection is closed", || async { open.is_closed() }).await;
     assert_eq!(trusts_old_ca.get("/version").await.code, 200, "the new CA is cross-signed");
     let published = async || get(&bed.admin(), "", "ConfigMap", "default", "kube-root-ca.crt").await.unwrap();

@@ -30,20 +30,6 @@ impl NodesService {
 
 #[trellis_grpc_service::implement]
 impl Nodes for NodesService {
-    async fn renew_lease(
-        &self,
-        request: Request<api::RenewLeaseRequest>,
-    ) -> Result<Response<api::RenewLeaseReply>, Status> {
-        let (caller, _permit) = self.limits.call(&request)?;
-        let r = request.into_inner();
-        if !speaks_for(&caller, NodeRole::Agent, &r.node) {
-            return Err(forbidden(&caller, &format!("renewing the lease of node {:?}", r.node)));
-        }
-        let grant = self.consensus.renew_lease(&r.node, &r.instance).await;
-        let grant = grant.map_err(|e| status(e.into()))?;
-        Ok(Response::new(api::RenewLeaseReply { ttl_millis: grant.ttl_millis, term: grant.term }))
-    }
-
     async fn report_network(
         &self,
         request: Request<api::ReportNetworkRequest>,

@@ -108,12 +108,6 @@ impl PodsService {
             Process::Exec => client.exec(messages).await,
             Process::Attach => client.attach(messages).await,
         };
-        if answer.as_ref().is_err_and(|e| e.code() == tonic::Code::Unimplemented) {
-            return Err(Status::unimplemented(format!(
-                "node {} does not support {verb}; upgrade its agent",
-                agent.node
-            )));
-        }
         let from = answer.map_err(|e| explain(&agent.node, e))?.into_inner();
         tokio::spawn(relay(pass(agent.node, from, (permit, guard)), to_caller));
         Ok(Response::new(Box::pin(ReceiverStream::new(output))))

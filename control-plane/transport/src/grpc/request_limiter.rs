@@ -297,7 +297,7 @@ mod tests {
     #[test]
     fn leases_never_queue_and_only_reads_are_shed_halfway() {
         let of = |method: &str| access_of(&format!("/trellis.api.v1.{method}"));
-        assert_eq!([of("Nodes/RenewLease"), access_of("/trellis.peer.v1.Raft/Append")], [None; 2]);
+        assert_eq!([of("Nodes/ReportNetwork"), access_of("/trellis.peer.v1.Raft/Append")], [None; 2]);
         assert_eq!(
             [of("Resources/List"), of("Discovery/ListRows"), of("Watches/WatchBatches")],
             [Some(Access::Read); 3]

@@ -68,7 +68,7 @@ impl Cluster {
         }
     }
 
-    fn open(&mut self, from: u64, is_filtering: bool) -> Result<Response<Events>, Status> {
+    fn open(&mut self, from: u64) -> Result<Response<Events>, Status> {
         self.opened += 1;
         let is_faulty = self.opened <= FAULTS;
         if is_faulty {
@@ -100,11 +100,7 @@ impl Cluster {
             let errors = [None, Some(Status::unavailable("no quorum")), Some(Status::internal("a broken member"))];
             end = stream::iter(errors[self.random.random_range(0..3)].clone()).map(Err).boxed();
         }
-        let mut response = Response::new(stream::iter(events).map(Ok).chain(end).boxed());
-        if is_filtering {
-            response.metadata_mut().insert(POLICY_PEERS_METADATA, "n1".parse().unwrap());
-        }
-        Ok(response)
+        Ok(Response::new(stream::iter(events).map(Ok).chain(end).boxed()))
     }
 }
 
@@ -113,13 +109,11 @@ async fn mirror(seed: u64) -> [usize; 3] {
     let (random, history) = (StdRng::seed_from_u64(seed), Vec::new());
     let cluster = Cluster { random, history, compacted: 0, opened: 0, cuts_in_lists: 0, compactions: 0 };
     let (cluster, connection) = (Arc::new(Mutex::new(cluster)), connection());
-    let (served, members) = (Arc::clone(&cluster), connection.clone());
-    let open: Open = Arc::new(move |from| {
-        let is_filtering = seed.is_multiple_of(4) && members.in_use().is_multiple_of(3);
-        ready(served.lock().unwrap().open(from, is_filtering)).boxed()
-    });
+    let served = Arc::clone(&cluster);
+    let open: Open = Arc::new(move |from| ready(served.lock().unwrap().open(from)).boxed());
     let mut updates = Watcher::start(connection.clone(), ObjectKey::default(), open, Retry::Forever);
-    let (mut objects, mut revision, mut was_filtered) = (Objects::new(), None, false);
+    let mut objects = Objects::new();
+    let mut revision = None;
     loop {
         let update = updates.try_next().await.unwrap().unwrap();
         let is_bookmark = update.is_bookmark();
@@ -128,13 +122,12 @@ async fn mirror(seed: u64) -> [usize; 3] {
             assert_eq!(update.revision, *last, "seed {seed}: a change is missing or repeated");
         }
         match update.event {
-            Some(Event::Relist) => (objects, revision, was_filtered) = (Objects::new(), None, update.is_filtered),
+            Some(Event::Relist) => (objects, revision) = (Objects::new(), None),
             Some(Event::Present(object)) => drop(objects.insert(name_of(&object), object.revision)),
             Some(Event::Gone(object)) => assert!(objects.remove(&name_of(&object)).is_some(), "seed {seed}"),
             Some(Event::Synced) => assert_eq!(revision.replace(update.revision), None, "seed {seed}"),
             None => assert_eq!(revision, Some(update.revision), "seed {seed}"),
         }
-        assert_eq!(update.is_filtered, was_filtered, "seed {seed}");
         let cluster = cluster.lock().unwrap();
         if let Some(revision) = revision {
             assert_eq!(objects, cluster.objects_at(revision), "seed {seed}");

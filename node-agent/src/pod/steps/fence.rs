@@ -9,21 +9,17 @@
 
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::Pod;
 use trellis_model::node_loss::{self, FENCE_AFTER};
 use trellis_proto::api::{FencedPod, FencedPodState};
-use trellis_proto::heartbeat::{ConfirmError, Urgency};
+use trellis_proto::heartbeat::Urgency;
 use trellis_proto::patience::stretched;
 
 use super::Step;
-use crate::api::{self, ApiError};
 
 /// The shortest time between two confirmations. It is below the heartbeat's period, so that each heartbeat has one.
 const RENEW_EVERY: Duration = Duration::from_millis(250);
 /// For a confirmation, including the wait for the next heartbeat.
 const READ_TIMEOUT: Duration = Duration::from_secs(4);
-/// For a read through the API. A member that takes longer is given up for another.
-const API_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Keeps extending the deadline. Returns at once for a Pod that is not fenced.
 pub async fn keep_renewing(step: Step) {
@@ -64,18 +60,6 @@ async fn extend(step: &Step, urgency: Urgency) -> Result<(), String> {
 async fn read(step: &Step, urgency: Urgency) -> Option<(FencedPodState, Instant)> {
     let name = step.pod.metadata.name.as_deref().unwrap_or_default();
     let pod = FencedPod { namespace: step.namespace().to_owned(), name: name.to_owned(), uid: step.uid().to_owned() };
-    match step.ctx.heartbeat.confirm(pod, urgency).await {
-        Ok(confirmation) => return Some((confirmation.state, confirmation.asked)),
-        Err(ConfirmError::Unsupported) => {}
-        Err(_) => return None,
-    }
-    let (key, asked) = (api::key("Pod", step.namespace(), name), Instant::now());
-    let state = match tokio::time::timeout(stretched(API_TIMEOUT), api::get::<Pod>(&step.ctx.conn, &key)).await.ok()? {
-        Ok(pod) if pod.metadata.uid != step.pod.metadata.uid => FencedPodState::Gone,
-        Ok(pod) if node_loss::is_lost(&pod) => FencedPodState::Lost,
-        Ok(_) => FencedPodState::Confirmed,
-        Err(ApiError::NotFound(_)) => FencedPodState::Gone,
-        Err(_) => return None,
-    };
-    Some((state, asked))
+    let confirmation = step.ctx.heartbeat.confirm(pod, urgency).await.ok()?;
+    Some((confirmation.state, confirmation.asked))
 }

@@ -16,6 +16,8 @@ use trellis_proto::{
     tls::{ClientAuth, Credentials, server_config},
 };
 
+mod services;
+
 #[derive(Default)]
 struct State {
     revision: u64,
@@ -45,7 +47,11 @@ impl FakeControlPlane {
         let incoming = listen(&Listen::Unix(socket.to_owned()), tls).await.unwrap();
         let server = tonic::transport::Server::builder()
             .add_service(resources_server::ResourcesServer::new(this.clone()))
-            .add_service(nodes_server::NodesServer::new(this.clone()))
+            .add_service(watches_server::WatchesServer::new(this.clone()))
+            .add_service(heartbeats_server::HeartbeatsServer::new(this.clone()))
+            .add_service(cluster_settings_server::ClusterSettingsServer::new(this.clone()))
+            .add_service(volume_trash_server::VolumeTrashServer::new(this.clone()))
+            .add_service(image_catalog_server::ImageCatalogServer::new(this.clone()))
             .serve_with_incoming(incoming);
         tokio::spawn(server);
         this
@@ -308,15 +314,5 @@ impl resources_server::Resources for FakeControlPlane {
     }
     async fn patch(&self, _: Request<PatchRequest>) -> Result<Response<ObjectReply>, Status> {
         Err(Status::unimplemented("patch"))
-    }
-}
-
-#[tonic::async_trait]
-impl nodes_server::Nodes for FakeControlPlane {
-    async fn renew_lease(&self, _: Request<RenewLeaseRequest>) -> Result<Response<RenewLeaseReply>, Status> {
-        Ok(Response::new(RenewLeaseReply { ttl_millis: 1200, term: 1 }))
-    }
-    async fn report_network(&self, _: Request<ReportNetworkRequest>) -> Result<Response<ReportNetworkReply>, Status> {
-        Err(Status::unimplemented("agents do not report the network"))
     }
 }

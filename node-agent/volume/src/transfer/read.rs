@@ -29,14 +29,6 @@ pub(super) const PASS_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// A node that has waited this long for the others copies the changes of that time before it freezes.
 const CATCH_UP_AFTER: Duration = Duration::from_secs(1);
 
-/// How many `prepare` steps the caller sends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Preparation {
-    /// Members before 0.6.0.
-    OneStep,
-    TwoSteps,
-}
-
 /// What to do about the Pods that use a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Users {
@@ -95,7 +87,6 @@ pub(super) fn begin_departure(ctx: &Context, volumes: &[Volume]) -> Result<(), T
 pub(super) async fn read_in_steps(
     ctx: Arc<Context>,
     volumes: Vec<Volume>,
-    preparation: Preparation,
     mut steps: impl Stream<Item = Result<CaptureStep, Status>> + Unpin,
     out: Sender<CaptureReply>,
 ) -> Result<ExportReport, TransferError> {
@@ -106,15 +97,13 @@ pub(super) async fn read_in_steps(
     reply(Reply::Status(capture.status())).await?;
     let Some(Step::Prepare(_)) = next(&mut capture, &mut steps, TURN_TIMEOUT).await? else { return Err(OUT_OF_ORDER) };
     capture.precopy(&out).await?;
-    if preparation == Preparation::TwoSteps {
-        let finished = Instant::now();
-        reply(Reply::Status(capture.status())).await?;
-        let Some(Step::Prepare(_)) = next(&mut capture, &mut steps, PASS_TIMEOUT).await? else {
-            return Err(OUT_OF_ORDER);
-        };
-        if finished.elapsed() >= CATCH_UP_AFTER {
-            capture.pass(&out).await?;
-        }
+    let finished = Instant::now();
+    reply(Reply::Status(capture.status())).await?;
+    let Some(Step::Prepare(_)) = next(&mut capture, &mut steps, PASS_TIMEOUT).await? else {
+        return Err(OUT_OF_ORDER);
+    };
+    if finished.elapsed() >= CATCH_UP_AFTER {
+        capture.pass(&out).await?;
     }
     capture.hold_pods().await?;
     capture.prepare().await?;

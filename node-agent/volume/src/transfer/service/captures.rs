@@ -12,15 +12,13 @@ use trellis_proto::api::{CaptureReply, CaptureStep};
 use trellis_proto::export::{MAX_VOLUMES_PER_CAPTURE, PRECOPY_METADATA};
 
 use super::Service;
-use crate::transfer::read::{self, Preparation};
+use crate::transfer::read;
 
 #[tonic::async_trait]
 impl NodeCaptures for Service {
     type CaptureStream = BoxStream<'static, Result<CaptureReply, Status>>;
 
     async fn capture(&self, request: Request<Streaming<CaptureStep>>) -> Result<Response<Self::CaptureStream>, Status> {
-        let is_offered = request.metadata().contains_key(PRECOPY_METADATA);
-        let preparation = if is_offered { Preparation::TwoSteps } else { Preparation::OneStep };
         let mut steps = request.into_inner();
         let Some(Step::Hold(hold)) = steps.message().await?.and_then(|message| message.step) else {
             return Err(Status::invalid_argument("a capture must begin with the step hold"));
@@ -30,10 +28,11 @@ impl NodeCaptures for Service {
         }
         let volumes = hold.volumes.iter().map(|json| self.decode(json)).collect::<Result<Vec<_>, _>>()?;
         let (out, replies) = mpsc::channel(2);
-        let work = read::read_in_steps(Arc::clone(&self.ctx), volumes, preparation, steps, out);
+        let work = read::read_in_steps(Arc::clone(&self.ctx), volumes, steps, out);
         let result = self.start("read the volumes of a backup".to_owned(), work)?;
         let trailers = stream::once(async { Err(result.await?.to_trailers()) });
         let mut response = Response::new(ReceiverStream::new(replies).map(Ok).chain(trailers).boxed());
+        // Without it, a member of release 0.9 sends only one `prepare`.
         response.metadata_mut().insert(PRECOPY_METADATA, 1_u32.into());
         Ok(response)
     }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::PersistentVolume;
-use tonic::{Code, Status};
+use tonic::Status;
 use trellis_proto::api::volume_trash_client::VolumeTrashClient;
 use trellis_proto::api::{GetTrashPolicyRequest, TrashPolicy};
 use trellis_proto::client::Connection;
@@ -38,15 +38,10 @@ static LAST_PURGE_FAILED: AtomicBool = AtomicBool::new(false);
 #[error("cannot ask the control plane whether old data goes to the trash: {}", .0.message())]
 pub(crate) struct PolicyError(Status);
 
-/// `None` if the control plane's release has no trash.
-async fn fetch_policy(conn: &Connection) -> Result<Option<TrashPolicy>, PolicyError> {
+async fn fetch_policy(conn: &Connection) -> Result<TrashPolicy, PolicyError> {
     let call =
         conn.call(|channel| async move { VolumeTrashClient::new(channel).get_policy(GetTrashPolicyRequest {}).await });
-    match call.await {
-        Ok(reply) => Ok(Some(reply.into_inner())),
-        Err(status) if status.code() == Code::Unimplemented => Ok(None),
-        Err(status) => Err(PolicyError(status)),
-    }
+    Ok(call.await.map_err(PolicyError)?.into_inner())
 }
 
 /// What becomes of the data that `volume` is about to lose.
@@ -55,7 +50,7 @@ pub(crate) async fn disposal(
     volume: &PersistentVolume,
     reason: TrashReason,
 ) -> Result<Disposal, PolicyError> {
-    let policy = fetch_policy(conn).await?.unwrap_or_default();
+    let policy = fetch_policy(conn).await?;
     Ok(Disposal::new(&policy, policy::record(&policy, volume, reason)))
 }
 
@@ -106,9 +101,8 @@ async fn expire(ctx: &Context) -> Result<Duration, TransferError> {
     });
     let entries = list.await?;
     let pause = (started.elapsed() * EXPIRY_PAUSE_FACTOR).clamp(EXPIRY_PERIOD, MAX_EXPIRY_PERIOD);
-    if !entries.is_empty()
-        && let Some(policy) = fetch_policy(&ctx.conn).await?
-    {
+    if !entries.is_empty() {
+        let policy = fetch_policy(&ctx.conn).await?;
         blocking(move || Ok(remove_expired(&policy, &entries)?)).await?;
     }
     Ok(pause)

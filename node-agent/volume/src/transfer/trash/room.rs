@@ -31,7 +31,7 @@ impl Replaced {
     /// Without an answer, the data may be kept.
     pub async fn ask(conn: &Connection) -> Self {
         match fetch_policy(conn).await {
-            Ok(policy) if !policy.unwrap_or_default().enabled => Self::Deleted,
+            Ok(policy) if !policy.enabled => Self::Deleted,
             _ => Self::Kept,
         }
     }
