@@ -78,10 +78,7 @@ fn the_settings_page_is_current() -> Result<(), Box<dyn Error>> {
         let (name, range) = (setting.name(), range(setting).unwrap_or_default());
         writeln!(body, "| `{name}` | {default} | {range} | {} |", setting.help().replace('|', "\\|"))?;
     }
-    body.push_str(
-        "\n`trellis cluster init` sets `allow-unsafe-sysctls` to `false`. A `backup-directory` in S3 needs the level of `backup-s3-endpoint`,\n\
-        and one that starts with `restic:` needs level 8. `backup-retention=off` needs level 9.\n",
-    );
+    body.push_str("\n`trellis cluster init` sets `allow-unsafe-sysctls` to `false`.\n");
     check("settings.md", "Cluster settings", &body)
 }
 
