@@ -3,7 +3,6 @@
 use k8s_openapi::api::core::v1::PersistentVolume;
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::{ApiError, WriteOptions};
-use trellis_apiserver::queries::ready_status;
 use trellis_model::backup::{RESTORE_PENDING, RESTORE_PLACEHOLDER, UNLOCATED};
 use trellis_model::capabilities::is_outdated;
 use trellis_model::storage::{self, DIRECTORY_ADOPTED};
@@ -69,9 +68,12 @@ impl VolumeOps {
     pub(super) async fn confirm_loss(&self, volume: &Volume) -> Result<Loss, VolumeError> {
         let name = node_of(volume);
         let Some(node) = self.node(name) else { return Ok(Loss::Node) };
-        // An outdated agent cannot be asked, but one that reports a problem of its node is still there.
-        let is_reporting = is_outdated(&node) && ready_status(&node) == Some("False");
-        if !is_ready(&node) && !is_reporting && placement::check_capable(name, Some(&node)).is_err() {
+        if is_outdated(&node) {
+            // What such an agent says of a volume is not relied on, but any answer shows that its node is there.
+            let is_down = !is_ready(&node) && !self.agent_answers(name, volume).await?;
+            return if is_down { Ok(Loss::Node) } else { Err(Refusal::Outdated(name.to_owned()).into()) };
+        }
+        if !is_ready(&node) && placement::check_capable(name, Some(&node)).is_err() {
             return Ok(Loss::Node);
         }
         match self.measure(name, volume, Detail::Existence).await {

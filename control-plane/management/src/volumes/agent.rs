@@ -68,6 +68,13 @@ impl VolumeOps {
     /// A connection of its own. Dropping the guard resets what is being sent on it.
     async fn connect(&self, node: &str) -> Result<(NodeVolumesClient<Breakable>, impl Send + use<>), VolumeError> {
         placement::check_capable(node, self.node(node).as_ref())?;
+        self.connect_to_any_release(node).await
+    }
+
+    async fn connect_to_any_release(
+        &self,
+        node: &str,
+    ) -> Result<(NodeVolumesClient<Breakable>, impl Send + use<>), VolumeError> {
         let (channel, guard) = breakable(self.agents.of_node_for_bulk(node).await?);
         Ok((NodeVolumesClient::new(channel), guard))
     }
@@ -103,6 +110,19 @@ impl VolumeOps {
         detail: Detail,
     ) -> Result<VolumeUsage, VolumeError> {
         Ok(self.measure_fully(node, volume, detail).await?.usage)
+    }
+
+    /// Whether an agent of any release answers a question about the volume, if only with an error.
+    pub(super) async fn agent_answers(&self, node: &str, volume: &Volume) -> Result<bool, VolumeError> {
+        let request = MeasureVolumeRequest { volume: json(volume)?, skip_size: true };
+        let (mut client, _guard) = match self.connect_to_any_release(node).await {
+            Err(VolumeError::Api(ApiError::Unreachable(_))) => return Ok(false),
+            connected => connected?,
+        };
+        match client.measure(request).await {
+            Ok(_) => Ok(true),
+            Err(status) => Ok(!describe(node, status).is_unreachable()),
+        }
     }
 
     pub(super) async fn measure_fully(

@@ -7,6 +7,7 @@ mod budgets;
 mod captures;
 mod clones;
 mod disks;
+mod outdated;
 mod trash;
 
 use std::sync::Arc;

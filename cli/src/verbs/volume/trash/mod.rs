@@ -73,9 +73,6 @@ pub(super) async fn list(session: &Session, args: &ListArgs) -> Result<(), CliEr
         trash.entries.retain(|entry| entry.claim == claim_name(claim));
     }
     warn_of_gaps(&trash);
-    for node in &trash.outdated_nodes {
-        eprintln!("Warning: node {} has no trash, and deletes data at once; upgrade its agent", escaped(node));
-    }
     if trash.policy.as_ref().is_some_and(|policy| !policy.enabled) {
         eprintln!("The trash is turned off by the setting volume-trash-ttl.");
     }

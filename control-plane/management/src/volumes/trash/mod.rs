@@ -16,7 +16,7 @@ use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::{ApiError, now_millis};
 use trellis_apiserver::settings;
 use trellis_model::backup::paused_by;
-use trellis_model::capabilities::{Capabilities, Capability};
+use trellis_model::capabilities::{Capabilities, Capability, is_outdated};
 use trellis_model::settings::VOLUME_TRASH_TTL;
 use trellis_model::storage::{self, DIRECTORY_DELETED};
 use trellis_proto::api::{ListTrashReply, PurgeTrashRequest, TrashEntry, TrashPolicy, UnreachableTrash};
@@ -25,7 +25,7 @@ use trellis_proto::patience::stretched;
 use self::nodes::Listing;
 pub use self::undelete::MAX_UNDELETED_VOLUMES;
 use super::admission::{Action, Operation, annotate};
-use super::{Volume, VolumeError, VolumeOps, claim_of, node_of, snapshot};
+use super::{Refusal, Volume, VolumeError, VolumeOps, claim_of, node_of, snapshot};
 
 /// Keeps a reply below gRPC's limit of 4 MiB.
 const MAX_LISTED: usize = 4000;
@@ -60,8 +60,17 @@ impl VolumeOps {
         self.sync().await?;
         let pending = self.wait_for_reclaim(namespace).await;
         let mut reply = ListTrashReply::default();
-        let (capable, outdated): (Vec<_>, _) = self.agents.nodes().into_iter().partition(|node| self.has_trash(node));
-        reply.outdated_nodes = outdated;
+        let mut capable = Vec::new();
+        for node in self.agents.nodes() {
+            if self.has_trash(&node) {
+                capable.push(node);
+            } else if self.node(&node).is_some_and(|object| is_outdated(&object)) {
+                // It may have a newer entry of a claim than any that is listed.
+                let error = Refusal::Outdated(node.clone()).to_string();
+                reply.unreachable.push(UnreachableTrash { node: node.clone(), error });
+                reply.outdated_nodes.push(node);
+            }
+        }
         let ask = |node: String| async move { (self.trash_of(&node, namespace).await, node) };
         let answers: Vec<_> = stream::iter(capable).map(ask).buffered(CONCURRENT_LISTS).collect().await;
         for (answer, node) in answers {
