@@ -7,7 +7,7 @@ use super::*;
 use crate::bed::pod;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pods_get_a_token_unless_they_decline_or_an_agent_is_too_old() {
+async fn pods_get_a_token_unless_they_decline() {
     let (_bed, admin) = start().await;
     let pods = format!("{CORE}/pods");
     let created = admin.post(&pods, &pod("plain")).await.expect(201);

@@ -56,6 +56,12 @@ async fn a_create_that_is_retried_from_its_body_keeps_its_place_and_owner() {
     let log = Log::default();
     let bed = Bed::on(Arc::new(Late::new(&log))).await;
     let other = Bed { ops: Ops::new(Arc::new(Late::new(&log)), bed.ops.sealer().clone()) };
+    // The token's volume would have a random name.
+    let pod = |name: &str| {
+        let mut manifest = pod(name);
+        manifest["spec"]["automountServiceAccountToken"] = false.into();
+        manifest
+    };
     let first = bed.write_rest(&pod("first"), false).await;
     // The next create's precondition on the Namespace fails.
     let label = json!({"metadata": {"labels": {"a": "b"}}});

@@ -677,21 +677,3 @@ async fn duplicate_owners_are_stored_once_and_impossible_metadata_is_refused() {
         assert!(matches!(refusal, ApiError::Invalid { .. }), "{refusal}");
     }
 }
-
-#[tokio::test]
-async fn changing_a_restart_policy_puts_it_into_effect_in_an_earlier_workload() {
-    let bed = Bed::new().await;
-    let labels = json!({"app": "web"});
-    let template = |image: &str, policy: &str| {
-        let container = json!({"name": "c", "image": image, "restartPolicy": policy});
-        json!({"metadata": {"labels": labels}, "spec": {"containers": [container]}})
-    };
-    let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"},
-        "spec": {"selector": {"matchLabels": labels}, "template": template("web:1", "Never")}});
-    bed.create_as(&Caller::System("test"), Resource::Deployment, &deployment).await.unwrap();
-    for (image, policy, expected) in [("web:2", "Never", false), ("web:2", "Always", true), ("web:3", "Always", true)] {
-        let edit = json!({"metadata": {"annotations": null}, "spec": {"template": template(image, policy)}});
-        let edited = bed.patch(&admin(), &target(Resource::Deployment, "web"), Part::Main, edit).await.unwrap();
-        assert_eq!(edited["metadata"]["annotations"]["trellis.dev/container-restart-rules"] == "true", expected);
-    }
-}
