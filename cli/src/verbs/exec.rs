@@ -68,7 +68,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
 }
 
 /// Runs a command in a container, with our stdin and a terminal if they are wanted; its exit code is ours.
-pub async fn in_container(
+async fn in_container(
     session: &Session,
     pod: &Pod,
     container: String,

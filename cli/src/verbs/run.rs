@@ -100,14 +100,7 @@ impl Args {
 
 /// Creates the Pod, and attaches to it if asked to.
 pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
-    let mut pod = pod(&args).map_err(CliError::Usage)?;
-    // A control plane without discovery has no attach either. There the command runs by exec beside a sleep.
-    let by_exec = args.attaches() && args.stdin && !args.words.is_empty() && !session.kinds().await?.discovered;
-    if by_exec {
-        pod["spec"]["containers"][0]["command"] = json!(["sleep", "2147483647"]);
-        pod["spec"]["containers"][0]["args"] = Value::Null;
-        pod["spec"]["containers"][0]["stdinOnce"] = Value::Null;
-    }
+    let pod = pod(&args).map_err(CliError::Usage)?;
     let mut manifests = Vec::new();
     if args.expose {
         let port = json!({"port": args.port, "protocol": "TCP", "targetPort": args.port});
@@ -134,9 +127,6 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
         let pod: Pod = typed(pod)?;
         let container = pod.spec().containers.first().map_or("", |container| &container.name);
         let pod = started(&session, &pod, container, args.pod_running_timeout).await?;
-        if by_exec {
-            return exec::in_container(&session, &pod, args.name.clone(), args.words.clone(), (true, args.tty)).await;
-        }
         exec::exit_with(follow(&session, &pod, container, args.stdin, args.tty).await?)
     };
     let result = tokio::select! {

@@ -38,9 +38,7 @@ pub(super) fn check_restricted(request: &Request<'_>, object: &AnyObject) -> Res
     if !is_added {
         return Ok(());
     }
-    let why =
-        "violates PodSecurity \"restricted\": containers must set runAsNonRoot=true and not runAsUser=0 when they \
-               are added to a non-root Pod"
-            .to_owned();
-    Err(ApiError::forbidden(Resource::Pod, object.name(), why))
+    let why = "violates PodSecurity \"restricted\": containers must set runAsNonRoot=true and not runAsUser=0 when \
+               they are added to a non-root Pod";
+    Err(ApiError::forbidden(Resource::Pod, object.name(), why.to_owned()))
 }

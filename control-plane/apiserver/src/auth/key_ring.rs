@@ -1,6 +1,6 @@
 //! The keys that sign ServiceAccount tokens with ES256, and their public form, a JSON Web Key Set.
 //!
-//! The ring is one sealed record in the system keyspace. The member that first needs it at feature level 3 creates it.
+//! The ring is one sealed record in the system keyspace. The member that first needs it creates it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -225,7 +225,7 @@ impl Ops {
         Ok(self.key_ring()?.and_then(|ring| Some(ring.keys.last()?.header.clone())))
     }
 
-    /// The public keys of ServiceAccount tokens as a JSON Web Key Set; `None` below feature level 3.
+    /// The public keys of ServiceAccount tokens as a JSON Web Key Set.
     ///
     /// # Errors
     /// [`ApiError::Unavailable`] if the keys must be created and there is no quorum.

@@ -89,7 +89,7 @@ pub enum Refusal {
     OtherRestore,
     #[error(
         "the restore has begun to replace data, and cannot be cancelled; `trellis cluster restore-status` shows what \
-         it is waiting for. From feature level 5, `restore-cancel --force` gives up the remaining volumes"
+         it is waiting for. `restore-cancel --force` gives up the remaining volumes"
     )]
     RestoreCommitted,
     #[error(

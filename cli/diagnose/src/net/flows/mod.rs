@@ -14,11 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
-use tonic::Status;
 use trellis_model::policy::{NamedPort, PodView, Protocol};
-use trellis_proto::api::flows_client::FlowsClient;
-use trellis_proto::api::{self, FlowEndKind, FlowNode, FlowVerdict, ListFlowsReply, ListFlowsRequest};
-use trellis_proto::client::Connection;
+use trellis_proto::api::{self, FlowEndKind, FlowNode, FlowVerdict, ListFlowsReply};
 
 pub use self::denial::{Denial, denials};
 pub use self::suggest::{Scope, Suggestion, suggest};
@@ -47,12 +44,6 @@ pub trait Address: Copy + fmt::Display + Into<IpAddr> {}
 
 impl Address for Ipv4Addr {}
 impl Address for IpAddr {}
-
-async fn list(connection: &Connection, request: ListFlowsRequest) -> Result<ListFlowsReply, Status> {
-    let list =
-        |chan| async { FlowsClient::new(chan).max_decoding_message_size(MAX_REPLY_BYTES).list(request.clone()).await };
-    Ok(connection.call_within(CALL_TIMEOUT, list).await?.into_inner())
-}
 
 /// What the nodes recorded, newest first.
 #[derive(Clone, Debug)]
