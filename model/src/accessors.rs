@@ -127,7 +127,8 @@ macro_rules! parts {
 
             fn spec(&self) -> &Self::Spec {
                 static EMPTY: LazyLock<$group::$spec> = LazyLock::new(Default::default);
-                self.spec.as_ref().unwrap_or(&EMPTY)
+                // Some kinds have an optional spec, and others a required one.
+                Option::<&Self::Spec>::from(&self.spec).unwrap_or(&EMPTY)
             }
 
             fn status(&self) -> &Self::Status {

@@ -19,12 +19,15 @@ pub trait Condition {
 
 macro_rules! condition {
     ($t:ty) => {
+        condition!($t, String::as_str);
+    };
+    ($t:ty, $text:path) => {
         impl Condition for $t {
             fn type_(&self) -> &str {
-                &self.type_
+                $text(&self.type_)
             }
             fn status(&self) -> &str {
-                &self.status
+                $text(&self.status)
             }
             fn transition_mut(&mut self) -> &mut Option<Time> {
                 &mut self.last_transition_time
@@ -41,7 +44,11 @@ condition!(k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::C
 condition!(k8s_openapi::api::core::v1::NamespaceCondition);
 condition!(PodCondition);
 condition!(NodeCondition);
-condition!(DeploymentCondition);
+condition!(DeploymentCondition, or_empty);
+
+fn or_empty(text: &Option<String>) -> &str {
+    text.as_deref().unwrap_or_default()
+}
 
 /// The condition of that type, if there is one.
 pub fn find<'a, C: Condition>(list: Option<&'a Vec<C>>, type_: &str) -> Option<&'a C> {

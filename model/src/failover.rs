@@ -37,7 +37,7 @@ pub fn is_single_node(claim: &PersistentVolumeClaim) -> bool {
 
 /// Whether the Deployment has the `Recreate` strategy.
 pub fn is_recreated(deployment: &Deployment) -> bool {
-    let strategy = deployment.spec.as_ref().and_then(|spec| spec.strategy.as_ref());
+    let strategy = deployment.spec.strategy.as_ref();
     strategy.is_some_and(|strategy| strategy.type_.as_deref() == Some("Recreate"))
 }
 
@@ -80,8 +80,8 @@ impl Replica {
     /// `volumes` are bound to the Pod's claims. `None` for any other kind of workload.
     pub fn of(spec: &PodSpec, workload: &AnyObject, volumes: &[&PersistentVolume]) -> Option<Self> {
         let replicas = match workload {
-            AnyObject::Deployment(deployment) => deployment.spec.as_ref()?.replicas,
-            AnyObject::ReplicaSet(set) => set.spec.as_ref()?.replicas,
+            AnyObject::Deployment(deployment) => deployment.spec.replicas,
+            AnyObject::ReplicaSet(set) => set.spec.replicas,
             _ => workload.downcast_ref::<ReplicationController>()?.spec.as_ref()?.replicas,
         };
         let has_host_volume = volumes.iter().any(|volume| host_data::is_unpinned(volume));

@@ -9,7 +9,6 @@
 #![forbid(unsafe_code)]
 
 pub mod accessors;
-pub mod admission;
 pub mod apply;
 pub mod autoscaling;
 pub mod backup;

@@ -1,8 +1,11 @@
-//! The fields of the served Kubernetes version that this crate's types lack.
+//! The fields of recent Kubernetes versions that Trellis accepts and drops.
 //!
-//! The re-exported types stay at 1.35, because later ones would break programs that use them. Nearly all of these
-//! fields are behind feature gates that Kubernetes leaves off, so it accepts them and drops them. Trellis does the same
-//! with each, and warns. A test in the API server compares the lists with the served schemas.
+//! Nearly all are behind feature gates that Kubernetes leaves off, so it drops them too. Trellis warns about each.
+//! Release 0.9 cannot store any that 1.36 or 1.37 added, so keeping one needs a feature level.
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+use std::ptr;
 
 use serde_json::Value;
 
@@ -11,7 +14,8 @@ use crate::warnings::{items, pod_spec_in};
 
 /// `a|b` is either field, and `*` is any key. A step into a list applies to each item.
 const POD_SPEC: &[&str] = &[
-    "evictionResponders|schedulingGroup",
+    // Kubernetes had `workloadRef` only in 1.35.
+    "evictionResponders|schedulingGroup|workloadRef",
     "volumes.emptyDir.mode",
     "volumes.configMap|secret|downwardAPI|projected.defaultUser",
     "volumes.configMap|secret|downwardAPI.items.user",
@@ -67,6 +71,23 @@ pub(crate) fn find(kind: Resource, manifest: &Value) -> Vec<(String, &Value)> {
     found
 }
 
+/// The manifest without such fields. It is copied only if it has one.
+pub(crate) fn without(kind: Resource, manifest: &Value) -> Cow<'_, Value> {
+    let dropped: HashSet<_> = find(kind, manifest).into_iter().map(|(_, field)| ptr::from_ref(field)).collect();
+    if dropped.is_empty() { Cow::Borrowed(manifest) } else { Cow::Owned(copy_except(manifest, &dropped)) }
+}
+
+fn copy_except(value: &Value, dropped: &HashSet<*const Value>) -> Value {
+    match value {
+        Value::Array(items) => items.iter().map(|item| copy_except(item, dropped)).collect(),
+        Value::Object(fields) => {
+            let kept = fields.iter().filter(|(_, field)| !dropped.contains(&ptr::from_ref(*field)));
+            Value::Object(kept.map(|(name, field)| (name.clone(), copy_except(field, dropped))).collect())
+        }
+        scalar => scalar.clone(),
+    }
+}
+
 /// Every write passes here, so a path is formatted only for a match.
 fn collect<'a>(value: &'a Value, pattern: &str, path: &dyn Fn() -> String, found: &mut Vec<(String, &'a Value)>) {
     for (i, item) in items(value) {
@@ -90,7 +111,8 @@ fn collect<'a>(value: &'a Value, pattern: &str, path: &dyn Fn() -> String, found
 mod tests {
     use serde_json::json;
 
-    use crate::warnings::{findings, rules};
+    use crate::warnings::{findings, rules, unacted};
+    use crate::workload::revision_template;
     use crate::{AnyObject, Resource};
 
     #[test]
@@ -118,9 +140,35 @@ mod tests {
     }
 
     #[test]
+    fn a_dropped_field_may_have_any_type() {
+        let job = json!({"spec": {"scheduling": 1, "parallelism": "two"}});
+        let errors = AnyObject::type_errors(Resource::Job, &job);
+        assert_eq!(errors.iter().map(|(field, _)| field).collect::<Vec<_>>(), ["spec.parallelism"]);
+    }
+
+    #[test]
+    fn a_workload_reference_is_dropped_from_manifests_and_stored_objects() {
+        let pod = json!({"spec": {"containers": [], "workloadRef": {"name": "a", "podGroup": "b"}}});
+        let (object, unknown) = AnyObject::from_value(Resource::Pod, &pod).unwrap();
+        assert!(unknown.is_empty());
+        assert_eq!(object.to_value()["spec"], json!({"containers": []}));
+        assert_eq!(AnyObject::decode(Resource::Pod, pod.to_string().as_bytes()).unwrap(), object);
+        let expected = "spec.workloadRef: Trellis does not support this field, and drops it";
+        assert_eq!(unacted(Resource::Pod, &pod), [expected]);
+    }
+
+    #[test]
+    fn the_template_of_a_revision_has_no_dropped_field() {
+        let data = json!({"spec": {"template": {"spec": {"volumes": [{"emptyDir": {"mode": 448}}]}}}});
+        assert_eq!(revision_template(&data), Some(json!({"spec": {"volumes": [{"emptyDir": {}}]}})));
+    }
+
+    #[test]
     fn the_status_of_an_exported_object_gets_no_warning() {
         let node = json!({"status": {"nodeInfo": {"runningInUserNamespace": true}}});
-        assert!(AnyObject::from_value(Resource::Node, &node).unwrap().1.is_empty());
+        let (object, unknown) = AnyObject::from_value(Resource::Node, &node).unwrap();
+        assert!(unknown.is_empty());
+        assert_eq!(super::find(Resource::Node, &object.to_value()), []);
         assert!(findings(Resource::Node, &node).is_empty());
     }
 }

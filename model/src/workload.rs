@@ -4,8 +4,9 @@ use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::{Value, json};
 
+use crate::newer_fields;
 use crate::node_loss::fence_after;
-use crate::resource::is_custom_group;
+use crate::resource::{Resource, is_custom_group};
 use crate::resources::is_finished;
 
 /// The label with the revision that a Pod was created from.
@@ -56,9 +57,10 @@ pub fn revision_data(template: &PodTemplateSpec) -> Value {
     json!({"spec": {"template": template}})
 }
 
-/// The Pod template in a ControllerRevision's `data`.
+/// The Pod template in a ControllerRevision's `data`. That is stored as written, so it may have fields that Trellis drops.
 pub fn revision_template(data: &Value) -> Option<Value> {
     let mut template = data.pointer("/spec/template")?.as_object()?.clone();
     template.retain(|key, _| key != "$patch");
-    Some(Value::Object(template))
+    let holder = json!({"template": template});
+    newer_fields::without(Resource::PodTemplate, &holder).get("template").cloned()
 }

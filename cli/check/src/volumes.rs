@@ -80,7 +80,7 @@ pub(crate) fn of(object: &AnyObject, inventory: &Inventory<'_>, out: &mut Vec<Fi
         AnyObject::PersistentVolume(volume) => out.extend(source(volume, inventory)),
         AnyObject::StorageClass(class) => out.extend(provisioner(class, inventory)),
         AnyObject::StatefulSet(set) => {
-            let templates = set.spec.iter().flat_map(|spec| spec.volume_claim_templates.iter().flatten());
+            let templates = set.spec.volume_claim_templates.iter().flatten();
             for (i, template) in templates.enumerate() {
                 replaced.extend(template.metadata.name.as_ref());
                 let field = format!("spec.volumeClaimTemplates[{i}]");

@@ -145,10 +145,10 @@ fn replicas(pods: &Selected, lookup: &dyn Lookup) -> Result<i32, String> {
         let parent = controller_of(found.meta()).filter(|parent| parent.kind == "Deployment");
         let workload = parent.and_then(|parent| lookup.workload(Resource::Deployment, &parent.name)).unwrap_or(found);
         let replicas = match &workload {
-            AnyObject::Deployment(o) => o.spec.as_ref().and_then(|spec| spec.replicas),
-            AnyObject::ReplicaSet(o) => o.spec.as_ref().and_then(|spec| spec.replicas),
+            AnyObject::Deployment(o) => o.spec.replicas,
+            AnyObject::ReplicaSet(o) => o.spec.replicas,
             AnyObject::ReplicationController(o) => o.spec.as_ref().and_then(|spec| spec.replicas),
-            AnyObject::StatefulSet(o) => o.spec.as_ref().and_then(|spec| spec.replicas),
+            AnyObject::StatefulSet(o) => o.spec.replicas,
             _ => None,
         };
         workloads.insert(workload.uid().to_owned(), replicas.ok_or_else(unknown)?);

@@ -40,14 +40,14 @@ pub fn default_class<'a>(classes: impl Iterator<Item = &'a StorageClass>) -> Opt
 /// The Pod template of a workload or of a PodTemplate.
 pub(crate) fn pod_template(object: &AnyObject) -> Option<&PodTemplateSpec> {
     match object {
-        AnyObject::CronJob(cron_job) => Some(&cron_job.spec.as_ref()?.job_template.spec.as_ref()?.template),
-        AnyObject::DaemonSet(set) => Some(&set.spec.as_ref()?.template),
-        AnyObject::Deployment(deployment) => Some(&deployment.spec.as_ref()?.template),
+        AnyObject::CronJob(cron_job) => Some(&cron_job.spec.job_template.spec.as_ref()?.template),
+        AnyObject::DaemonSet(set) => Some(&set.spec.template),
+        AnyObject::Deployment(deployment) => Some(&deployment.spec.template),
         AnyObject::Job(job) => Some(&job.spec.as_ref()?.template),
         AnyObject::PodTemplate(template) => template.template.as_ref(),
-        AnyObject::ReplicaSet(set) => set.spec.as_ref()?.template.as_ref(),
+        AnyObject::ReplicaSet(set) => set.spec.template.as_ref(),
         AnyObject::ReplicationController(controller) => controller.spec.as_ref()?.template.as_ref(),
-        AnyObject::StatefulSet(set) => Some(&set.spec.as_ref()?.template),
+        AnyObject::StatefulSet(set) => Some(&set.spec.template),
         _ => None,
     }
 }

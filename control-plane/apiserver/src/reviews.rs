@@ -236,7 +236,7 @@ async fn token_holder(ops: &Ops, token: &str, audiences: &[&str]) -> Result<(Use
 }
 
 async fn review_token(ops: &Ops, spec: &TokenReviewSpec) -> Result<TokenReviewStatus, ApiError> {
-    let token = text(&spec.token);
+    let token = spec.token.as_str();
     if token.is_empty() {
         return Err(ApiError::BadRequest("spec.token is required".into()));
     }

@@ -98,10 +98,10 @@ fn pod_selector(ops: &Ops, namespace: &str, owner: &OwnerReference) -> Option<La
     let kind = Resource::ALL.into_iter().find(|kind| kind.name() == owner.kind)?;
     let stored = ops.store().get(&key_of(kind, namespace, &owner.name))?;
     let selector = match decode(&stored, ops.admission().sealer()).ok()? {
-        AnyObject::DaemonSet(set) => set.spec?.selector,
+        AnyObject::DaemonSet(set) => set.spec.selector,
         AnyObject::Job(job) => job.spec?.selector?,
-        AnyObject::ReplicaSet(set) => set.spec?.selector,
-        AnyObject::StatefulSet(set) => set.spec?.selector,
+        AnyObject::ReplicaSet(set) => set.spec.selector,
+        AnyObject::StatefulSet(set) => set.spec.selector,
         AnyObject::ReplicationController(controller) => {
             meta::LabelSelector { match_labels: controller.spec?.selector, match_expressions: None }
         }

@@ -59,6 +59,34 @@ async fn a_json_patch_is_warned_about_what_it_adds() {
 }
 
 #[tokio::test]
+async fn no_write_stores_a_dropped_field() {
+    let bed = Bed::start().await;
+    let rest = Rest::admin(&bed);
+    let probe = json!({"grpc": {"port": 1, "mode": "TLS"}});
+    let manifest = web(json!({"name": "c", "image": "i:1", "readinessProbe": probe}));
+    let replies = [
+        (rest.post("/apis/apps/v1/namespaces/default/deployments", &manifest).await, 201),
+        (rest.put(WEB, &manifest).await, 200),
+        (rest.patch(WEB, MERGE, &manifest).await, 200),
+        (rest.patch(WEB, STRATEGIC, &manifest).await, 200),
+        (apply(&rest, WEB, "first", &manifest).await, 200),
+    ];
+    for (reply, code) in replies {
+        let container = reply.expect(code)["spec"]["template"]["spec"]["containers"][0].take();
+        let grpc = &container["readinessProbe"]["grpc"];
+        assert_eq!((&grpc["port"], grpc.get("mode")), (&json!(1), None));
+        let mut warnings = reply.headers.get_all("warning").iter().map(|value| value.to_str().unwrap());
+        assert!(warnings.any(|warning| warning.contains("grpc.mode")), "{reply:?}");
+    }
+
+    let claims = "/api/v1/namespaces/default/persistentvolumeclaims";
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    rest.post(claims, &json!({"metadata": {"name": "c"}, "spec": spec})).await.expect(201);
+    let claim = rest.patch(&format!("{claims}/c/status"), MERGE, &json!({"status": {"healthStatus": {}}})).await;
+    assert_eq!(claim.expect(200)["status"].get("healthStatus"), None);
+}
+
+#[tokio::test]
 async fn every_write_records_its_manager_and_grpc_does_not_show_it() {
     let bed = Bed::start().await;
     let rest = Rest::admin(&bed).header("user-agent", "tool/1.0 (linux)");

@@ -187,7 +187,7 @@ impl Replicas {
             AnyObject::Deployment(deployment) => {
                 let status = deployment.status.clone().unwrap_or_default();
                 Self {
-                    desired: deployment.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(0),
+                    desired: deployment.spec.replicas.unwrap_or(0),
                     updated: status.updated_replicas.unwrap_or(0),
                     existing: status.replicas.unwrap_or(0),
                     observed_generation: status.observed_generation.unwrap_or(0),
@@ -196,7 +196,7 @@ impl Replicas {
             AnyObject::StatefulSet(set) => {
                 let status = set.status.clone().unwrap_or_default();
                 Self {
-                    desired: set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(0),
+                    desired: set.spec.replicas.unwrap_or(0),
                     updated: status.updated_replicas.unwrap_or(0),
                     existing: status.replicas,
                     observed_generation: status.observed_generation.unwrap_or(0),

@@ -48,14 +48,6 @@ mod api {
     pub use k8s_openapi::api::*;
     pub use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions;
     pub use k8s_openapi::kube_aggregator::pkg::apis::apiregistration;
-
-    pub mod admissionregistration {
-        pub mod v1 {
-            pub use k8s_openapi::api::admissionregistration::v1::*;
-
-            pub use crate::admission::{MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding};
-        }
-    }
 }
 
 // In the order in which objects are best created. `make tables` reads this list.

@@ -1,7 +1,5 @@
 //! What generic code does with an object of any kind.
 
-use std::collections::BTreeSet;
-
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PodSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -43,18 +41,11 @@ impl AnyObject {
         Ok((kind.descriptor().decode)(kind, json)?)
     }
 
-    /// Decodes what a client sent. Returns the paths of unknown fields with the object.
+    /// Decodes what a client sent, without the fields that Trellis drops. Returns the paths of unknown fields with the
+    /// object.
     pub fn from_value(kind: Resource, value: &Value) -> Result<(Self, Vec<String>), ObjectError> {
-        let (object, mut unknown) = (kind.descriptor().decode_strict)(kind, value).map_err(|e| ObjectError::Field {
-            kind,
-            field: e.field,
-            message: e.message,
-        })?;
-        if !unknown.is_empty() {
-            let known: BTreeSet<String> = newer_fields::find(kind, value).into_iter().map(|(path, _)| path).collect();
-            unknown.retain(|path| !known.contains(path));
-        }
-        Ok((object, unknown))
+        let decoded = (kind.descriptor().decode_strict)(kind, &newer_fields::without(kind, value));
+        decoded.map_err(|e| ObjectError::Field { kind, field: e.field, message: e.message })
     }
 
     /// The path and message of every field with a wrong type; [`AnyObject::from_value`] reports only the first.
@@ -62,7 +53,8 @@ impl AnyObject {
         let plain = |message: String| {
             message.replace("expected i32", "expected a 32-bit integer").replace("expected i64", "expected an integer")
         };
-        (kind.descriptor().type_errors)(value).into_iter().map(|e| (e.field, plain(e.message))).collect()
+        let errors = (kind.descriptor().type_errors)(&newer_fields::without(kind, value));
+        errors.into_iter().map(|e| (e.field, plain(e.message))).collect()
     }
 
     /// Rewrites a manifest of another accepted API version, such as autoscaling/v1, to the version that is stored.
@@ -147,12 +139,12 @@ impl AnyObject {
             Self::Pod(pod) => return pod.spec.as_ref(),
             Self::PodTemplate(object) => object.template.as_ref()?,
             Self::ReplicationController(object) => object.spec.as_ref()?.template.as_ref()?,
-            Self::ReplicaSet(object) => object.spec.as_ref()?.template.as_ref()?,
-            Self::Deployment(object) => &object.spec.as_ref()?.template,
-            Self::StatefulSet(object) => &object.spec.as_ref()?.template,
-            Self::DaemonSet(object) => &object.spec.as_ref()?.template,
+            Self::ReplicaSet(object) => object.spec.template.as_ref()?,
+            Self::Deployment(object) => &object.spec.template,
+            Self::StatefulSet(object) => &object.spec.template,
+            Self::DaemonSet(object) => &object.spec.template,
             Self::Job(object) => &object.spec.as_ref()?.template,
-            Self::CronJob(object) => &object.spec.as_ref()?.job_template.spec.as_ref()?.template,
+            Self::CronJob(object) => &object.spec.job_template.spec.as_ref()?.template,
             _ => return None,
         };
         template.spec.as_ref()

@@ -44,6 +44,54 @@ fn every_kind_round_trips_and_defaults_idempotently() {
     }
 }
 
+/// Clients that were generated for Kubernetes 1.35 or earlier require these.
+#[test]
+fn fields_that_kubernetes_made_optional_are_always_stored() {
+    let cases = [
+        (Resource::ControllerRevision, "/revision", json!(0)),
+        (Resource::DeviceClass, "/spec", json!({})),
+        (Resource::EndpointSlice, "/endpoints", json!([])),
+        (Resource::PodDisruptionBudget, "/status/currentHealthy", json!(0)),
+        (Resource::PodDisruptionBudget, "/status/desiredHealthy", json!(0)),
+        (Resource::PodDisruptionBudget, "/status/disruptionsAllowed", json!(0)),
+        (Resource::PodDisruptionBudget, "/status/expectedPods", json!(0)),
+        (Resource::PriorityClass, "/value", json!(0)),
+        (Resource::ResourceClaim, "/spec", json!({})),
+        (Resource::ResourceClaimTemplate, "/spec/spec", json!({})),
+        (Resource::RoleBinding, "/roleRef/apiGroup", json!("rbac.authorization.k8s.io")),
+    ];
+    for (kind, pointer, expected) in cases {
+        let mut object = minimal(kind);
+        object.set_defaults();
+        object.prepare_create();
+        assert_eq!(object.to_value().pointer(pointer), Some(&expected), "{kind}");
+    }
+}
+
+#[test]
+fn an_absent_field_that_the_type_requires_is_refused() {
+    let cases = [
+        (Resource::ControllerRevision, "data: Required value"),
+        (Resource::CronJob, "spec.schedule: Required value"),
+        (Resource::DaemonSet, "spec.template.spec.containers: Required value"),
+        (Resource::Deployment, "spec.template.spec.containers: Required value"),
+        (Resource::HorizontalPodAutoscaler, "spec.scaleTargetRef.name: Required value"),
+        (Resource::IPAddress, "spec.parentRef.name: Required value"),
+        (Resource::ReplicaSet, "spec.template.spec.containers: Required value"),
+        (Resource::StatefulSet, "spec.template.spec.containers: Required value"),
+        (Resource::ValidatingAdmissionPolicyBinding, "spec.policyName: Required value"),
+        (Resource::ValidatingAdmissionPolicyBinding, "spec.validationActions: Required value"),
+    ];
+    for (kind, expected) in cases {
+        let mut manifest = json!({"metadata": {"name": "x"}});
+        crate::canonical::canonicalize(kind, &mut manifest);
+        let (mut object, _) = AnyObject::from_value(kind, &manifest).unwrap();
+        object.set_defaults();
+        let problems: Vec<String> = object.validate_create().iter().map(ToString::to_string).collect();
+        assert!(problems.iter().any(|problem| problem.starts_with(expected)), "{kind}: {problems:?}");
+    }
+}
+
 #[test]
 fn every_row_matches_its_columns_and_every_field_is_declared() {
     for kind in Resource::ALL {

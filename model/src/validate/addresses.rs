@@ -84,7 +84,7 @@ fn addresses(object: &AnyObject) -> Vec<(String, &str)> {
             }
         }
         AnyObject::EndpointSlice(slice) => {
-            for (i, endpoint) in slice.endpoints.iter().enumerate() {
+            for (i, endpoint) in slice.endpoints.iter().flatten().enumerate() {
                 found.extend(strings(&format!("endpoints[{i}].addresses"), Some(&endpoint.addresses)));
             }
         }

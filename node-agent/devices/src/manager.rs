@@ -259,6 +259,7 @@ impl Manager {
             let inventory = state.resources.get(&grant.resource).map(|resource| &resource.inventory);
             let device = |id: &String| ResourceHealth {
                 resource_id: id.clone(),
+                message: None,
                 health: Some(inventory.map_or("Unknown", |inventory| inventory.health(id)).to_owned()),
             };
             ResourceStatus { name: grant.resource.clone(), resources: Some(grant.ids.iter().map(device).collect()) }

@@ -180,6 +180,7 @@ fn volume_mounts(pod: &Pod, container: &str) -> Option<Vec<VolumeMountStatus>> {
             mount_path: mount.mount_path,
             read_only,
             recursive_read_only,
+            volume_status: None,
         });
     }
     (!statuses.is_empty()).then_some(statuses)

@@ -537,6 +537,7 @@ fn node_info() -> NodeSystemInfo {
         machine_id: read("/etc/machine-id"),
         operating_system: "linux".into(),
         os_image: name.trim_matches('"').into(),
+        running_in_user_namespace: None,
         swap: None,
         system_uuid: read("/sys/class/dmi/id/product_uuid"),
     }

@@ -39,7 +39,7 @@ pub fn action(probe: &Probe, container: &Container) -> Result<Action, String> {
     if let Some(exec) = &probe.exec {
         return Ok(Action::Exec(exec.command.clone().unwrap_or_default()));
     }
-    if let Some(HTTPGetAction { host, http_headers, path, port, scheme }) = &probe.http_get {
+    if let Some(HTTPGetAction { host, http_headers, path, port, scheme, .. }) = &probe.http_get {
         let path = path.clone().unwrap_or_default();
         let path = if path.starts_with('/') { path } else { format!("/{path}") };
         let headers = http_headers.iter().flatten().map(|h| (h.name.clone(), h.value.clone())).collect();
@@ -55,7 +55,7 @@ pub fn action(probe: &Probe, container: &Container) -> Result<Action, String> {
     if let Some(TCPSocketAction { host, port }) = &probe.tcp_socket {
         return Ok(Action::Tcp { host: host.clone().unwrap_or_default(), port: resolve_port(port, container)? });
     }
-    if let Some(GRPCAction { port, service }) = &probe.grpc {
+    if let Some(GRPCAction { port, service, .. }) = &probe.grpc {
         let port = resolve_port(&IntOrString::Int(*port), container)?;
         return Ok(Action::Grpc { port, service: service.clone().unwrap_or_default() });
     }
@@ -214,7 +214,7 @@ mod tests {
         tokio::spawn(tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming));
         let limit = Duration::from_secs(5);
         let ask = |service: &str, port: u16| {
-            let grpc = GRPCAction { port: i32::from(port), service: Some(service.to_owned()) };
+            let grpc = GRPCAction { port: i32::from(port), service: Some(service.to_owned()), mode: None };
             let action = action(&Probe { grpc: Some(grpc), ..Default::default() }, &Container::default()).unwrap();
             let shim = Shim::at("/nonexistent".as_ref());
             async move { attempt(&shim, "", &action, &[], limit).await.unwrap().map_err(|failure| failure.message) }

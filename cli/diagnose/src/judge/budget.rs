@@ -17,13 +17,13 @@ fn pods_of<'a>(cx: Context<'a>, budget: &PodDisruptionBudget) -> Option<Vec<&'a 
 
 pub(super) fn examine<'a>(cx: Context<'a>, budget: &'a PodDisruptionBudget) -> Report {
     let status = budget.status();
-    let symptom = format!("allows {} disruptions", status.disruptions_allowed);
+    let symptom = format!("allows {} disruptions", status.disruptions_allowed.unwrap_or(0));
     let Some(pods) = pods_of(cx, budget) else { return Report::new(budget, symptom, []) };
     let is_cordoned = |pod: &&Pod| {
         cx.get::<Node>(text(&pod.spec().node_name)).object().is_some_and(|node| node.spec().unschedulable == Some(true))
     };
     // Operators hold a primary in place this way, so a survey mentions it only during a drain.
-    let findings = if status.disruptions_allowed > 0 || (cx.is_survey() && !pods.iter().any(is_cordoned)) {
+    let findings = if status.disruptions_allowed.unwrap_or(0) > 0 || (cx.is_survey() && !pods.iter().any(is_cordoned)) {
         cx.checked("it selects Pods, and lets one of them be evicted");
         Vec::new()
     } else if pods.is_empty() {
@@ -32,11 +32,11 @@ pub(super) fn examine<'a>(cx: Context<'a>, budget: &'a PodDisruptionBudget) -> R
             "its selector matches no Pod, so it protects nothing",
             "correct spec.selector",
         )]
-    } else if status.desired_healthy >= status.expected_pods {
+    } else if status.desired_healthy.unwrap_or(0) >= status.expected_pods.unwrap_or(0) {
         let cause = format!(
             "PodDisruptionBudget {} needs {} of {} Pods, so it blocks every eviction and drain",
             budget.name(),
-            status.desired_healthy,
+            status.desired_healthy.unwrap_or(0),
             pods.len()
         );
         let fix = if budget.spec().min_available.is_none() {
@@ -51,8 +51,8 @@ pub(super) fn examine<'a>(cx: Context<'a>, budget: &'a PodDisruptionBudget) -> R
         let cause = format!(
             "PodDisruptionBudget {} blocks evictions while only {} of {} Pods are healthy",
             budget.name(),
-            status.current_healthy,
-            status.expected_pods
+            status.current_healthy.unwrap_or(0),
+            status.expected_pods.unwrap_or(0)
         );
         let mut findings = pod::examine_all(cx, &pods);
         findings.push(Finding::new(Reason::DisruptionBlocked, cause, "get the other Pods Ready").into_symptom());

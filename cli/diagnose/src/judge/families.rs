@@ -77,7 +77,9 @@ pub(super) fn of_service(cx: Context<'_>, service: &Service, pods: &[&Pod]) -> O
 /// For a Service without a selector, whose cluster IP leads only to addresses of its own family.
 pub(super) fn of_slices(cx: Context<'_>, service: &Service, slices: &[&EndpointSlice]) -> Vec<Finding> {
     let has = |family: IpFamily| {
-        slices.iter().any(|slice| slice.address_type == family.name() && !slice.endpoints.is_empty())
+        slices
+            .iter()
+            .any(|slice| slice.address_type == family.name() && slice.endpoints.iter().flatten().next().is_some())
     };
     let unserved =
         service::cluster_ips(service.spec()).map(IpFamily::of).filter(|family| !has(*family) && has(family.other()));

@@ -39,8 +39,8 @@ pub(super) fn compare_pod(cx: Context<'_>, pod: &Pod, finding: &mut Finding) {
         let revisions = stored.into_iter().filter_map(|stored| {
             let is_of = |pod: &Pod| pod.labels().get(REVISION_LABEL).is_some_and(|hash| stored.name().ends_with(hash));
             Some(Revision {
-                number: stored.revision,
-                template: revision_template(&stored.data.as_ref()?.0)?,
+                number: stored.revision.unwrap_or(0),
+                template: revision_template(&stored.data.0)?,
                 has_ready_pods: siblings.iter().any(|other| is_of(other) && pod_info::is_ready(other)),
                 is_failing: is_of(pod),
             })

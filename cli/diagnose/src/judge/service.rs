@@ -152,7 +152,7 @@ fn without_selector(cx: Context<'_>, service: &Service) -> Report {
     }
     let label = Key::Label("kubernetes.io/service-name".to_owned(), service.name().to_owned());
     let Some(slices) = cx.find::<EndpointSlice>(&label) else { return Report::new(service, "has no selector", []) };
-    let endpoints: Vec<_> = slices.iter().flat_map(|slice| &slice.endpoints).collect();
+    let endpoints: Vec<_> = slices.iter().flat_map(|slice| &slice.endpoints).flatten().collect();
     let mut findings = families::of_slices(cx, service, &slices);
     if endpoints.is_empty() {
         let cause = "the Service has no selector, and no EndpointSlice lists an address for it";

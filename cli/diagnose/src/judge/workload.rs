@@ -8,7 +8,7 @@ use super::{
     admission, autoscaler, cni, failover, job, pod, pod_info, precautions, revision, scheduling, stateful_set,
 };
 use crate::context::Context;
-use crate::object::{Named, Parts, items, template};
+use crate::object::{Named, Parts, items, template, text};
 use crate::report::{Finding, Reason, Report};
 
 pub(crate) const KINDS: [Resource; 7] = [
@@ -105,7 +105,10 @@ pub(super) fn examine<'a>(cx: Context<'a>, workload: &'a AnyObject) -> Report {
 }
 
 fn replica_failure(set: &ReplicaSet) -> Option<&str> {
-    items(&set.status().conditions).find(|is| is.type_ == "ReplicaFailure" && is.status == "True")?.message.as_deref()
+    items(&set.status().conditions)
+        .find(|is| text(&is.type_) == "ReplicaFailure" && text(&is.status) == "True")?
+        .message
+        .as_deref()
 }
 
 fn of_deployment<'a>(cx: Context<'a>, deployment: &'a Deployment) -> (Vec<&'a Pod>, Vec<Finding>) {

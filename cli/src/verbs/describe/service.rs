@@ -73,7 +73,8 @@ fn endpoints(slices: &[EndpointSlice], port_name: &str) -> String {
     for slice in slices {
         for port in items(&slice.ports).filter(|port| text(&port.name) == port_name).filter_map(|port| port.port) {
             // An unset condition means ready.
-            let ready = slice.endpoints.iter().filter(|e| e.conditions.as_ref().and_then(|c| c.ready) != Some(false));
+            let ready =
+                slice.endpoints.iter().flatten().filter(|e| e.conditions.as_ref().and_then(|c| c.ready) != Some(false));
             let addresses = ready.filter_map(|endpoint| endpoint.addresses.first());
             all.extend(
                 addresses.map(|ip| if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") }),

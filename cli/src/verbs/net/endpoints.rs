@@ -48,7 +48,9 @@ pub fn select(service: &Service, slices: &[EndpointSlice], port_name: &str, node
         }
         let target = items(&slice.ports).find(|port| text(&port.name) == port_name);
         let Some(port) = target.and_then(|port| u16::try_from(port.port?).ok()) else { continue };
-        for endpoint in slice.endpoints.iter().filter(|endpoint| !is_local || text(&endpoint.node_name) == node) {
+        for endpoint in
+            slice.endpoints.iter().flatten().filter(|endpoint| !is_local || text(&endpoint.node_name) == node)
+        {
             let Some(address) = endpoint.addresses.first().and_then(|text| text.parse().ok()) else { continue };
             if IpFamily::of(address) != family {
                 continue;

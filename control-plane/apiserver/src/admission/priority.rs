@@ -63,7 +63,7 @@ impl Plugin for Priorities {
             None => None,
         };
         if let Some(class) = class {
-            spec.priority = Some(class.value);
+            spec.priority = class.value;
             // A Pod may decline the preemption that its class allows, but not the reverse.
             let declined = spec.preemption_policy.take().filter(|policy| policy == "Never");
             spec.preemption_policy = declined.or(class.preemption_policy);

@@ -42,9 +42,12 @@ fn containers_mut(spec: &mut PodSpec) -> impl Iterator<Item = &mut Container> {
 }
 
 fn token_volume(name: String) -> Volume {
-    let token =
-        ServiceAccountTokenProjection { path: "token".into(), expiration_seconds: Some(TOKEN_SECONDS), audience: None };
-    let items = Some(vec![KeyToPath { key: ROOT_CA_KEY.into(), path: ROOT_CA_KEY.into(), mode: None }]);
+    let token = ServiceAccountTokenProjection {
+        path: "token".into(),
+        expiration_seconds: Some(TOKEN_SECONDS),
+        ..Default::default()
+    };
+    let items = Some(vec![KeyToPath { key: ROOT_CA_KEY.into(), path: ROOT_CA_KEY.into(), ..Default::default() }]);
     let root_ca = ConfigMapProjection { name: ROOT_CA_CONFIG_MAP.into(), items, optional: None };
     let field_ref =
         Some(ObjectFieldSelector { api_version: Some("v1".into()), field_path: "metadata.namespace".into() });
@@ -57,7 +60,8 @@ fn token_volume(name: String) -> Volume {
             ..Default::default()
         },
     ];
-    let projected = Some(ProjectedVolumeSource { default_mode: Some(0o644), sources: Some(sources) });
+    let projected =
+        Some(ProjectedVolumeSource { default_mode: Some(0o644), sources: Some(sources), default_user: None });
     Volume { name, projected, ..Volume::default() }
 }
 

@@ -162,7 +162,7 @@ pub fn cluster_roles() -> Vec<ClusterRole> {
 pub fn cluster_role_bindings() -> Vec<ClusterRoleBinding> {
     let bind = |(role, group): (&str, &str)| ClusterRoleBinding {
         metadata: metadata(role, None),
-        role_ref: RoleRef { api_group: GROUP.into(), kind: "ClusterRole".into(), name: role.into() },
+        role_ref: RoleRef { api_group: Some(GROUP.into()), kind: "ClusterRole".into(), name: role.into() },
         subjects: Some(vec![Subject {
             api_group: Some(GROUP.into()),
             kind: "Group".into(),

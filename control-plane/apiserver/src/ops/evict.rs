@@ -79,7 +79,7 @@ impl Ops {
         // This makes the write a change, which gives the budget a new revision.
         let status = budget.status.get_or_insert_default();
         status.disrupted_pods = Some([(object.name().to_owned(), Time(now()))].into());
-        status.disruptions_allowed = numbers.allowed() - i32::from(healthy);
+        status.disruptions_allowed = Some(numbers.allowed() - i32::from(healthy));
         let encoded = encode(&budget.into(), self.sealer())?;
         Ok(Some(Op::Put { key: encoded.key, when: When::Revision(revision), object: encoded.stored }))
     }

@@ -122,7 +122,7 @@ mod tests {
             let object = skeleton(&reference(builtin(kind).unwrap_or_default()));
             assert!(object["metadata"].is_object(), "{kind}");
             let (_, unknown) = AnyObject::from_value(kind, &object).unwrap_or_else(|error| panic!("{kind}: {error}"));
-            assert!(unknown.is_empty(), "add these fields of {kind} to the model's newer_fields.rs: {unknown:?}");
+            assert!(unknown.is_empty(), "the type of {kind} lacks these fields: {unknown:?}");
         }
     }
 }

@@ -40,12 +40,12 @@ fn only_update<'a, T: Typed>(plan: &'a Plan, cache: &'a Cache) -> Option<(&'a It
 
 pub(super) fn replica_set_may_wait(plan: &Plan, cache: &Cache) -> bool {
     let Some((item, new)) = only_update::<ReplicaSet>(plan, cache) else { return false };
-    let (Some(spec), Some(before), Some(after)) = (&new.spec, &item.object.status, &new.status) else { return false };
+    let (Some(before), Some(after)) = (&item.object.status, &new.status) else { return false };
     let [old_counts, new_counts] = [before, after]
         .map(|s| Counts::new([Some(s.replicas), s.ready_replicas, s.available_replicas, s.terminating_replicas]));
     before.observed_generation == after.observed_generation
         && before.conditions == after.conditions
-        && old_counts.may_wait(&new_counts, spec.replicas)
+        && old_counts.may_wait(&new_counts, new.spec.replicas)
         && !is_in_rollout(item, cache)
 }
 
@@ -53,15 +53,14 @@ pub(super) fn replica_set_may_wait(plan: &Plan, cache: &Cache) -> bool {
 fn is_in_rollout(set: &Item<ReplicaSet>, cache: &Cache) -> bool {
     let Some(owner) = set.controller() else { return false };
     let has_pods = |set: &ReplicaSet| {
-        set.spec.as_ref().is_some_and(|spec| spec.replicas != Some(0))
-            || set.status.as_ref().is_some_and(|status| status.replicas > 0)
+        set.spec.replicas != Some(0) || set.status.as_ref().is_some_and(|status| status.replicas > 0)
     };
     cache.owned_by::<ReplicaSet>(&owner.uid).iter().any(|other| other.uid() != set.uid() && has_pods(&other.object))
 }
 
 pub(super) fn deployment_may_wait(plan: &Plan, cache: &Cache) -> bool {
     let Some((Item { object: old, .. }, new)) = only_update::<Deployment>(plan, cache) else { return false };
-    let (Some(spec), Some(before), Some(after)) = (&new.spec, &old.status, &new.status) else { return false };
+    let (Some(before), Some(after)) = (&old.status, &new.status) else { return false };
     let [old_counts, new_counts] = [before, after]
         .map(|s| Counts::new([s.replicas, s.ready_replicas, s.available_replicas, s.terminating_replicas]));
     // Each step of progress renews a condition's update time.
@@ -72,6 +71,6 @@ pub(super) fn deployment_may_wait(plan: &Plan, cache: &Cache) -> bool {
     (&old.metadata, &old.spec) == (&new.metadata, &new.spec)
         && (before.observed_generation, before.collision_count) == (after.observed_generation, after.collision_count)
         && old_conditions.eq(new_conditions)
-        && old_counts.may_wait(&new_counts, spec.replicas)
+        && old_counts.may_wait(&new_counts, new.spec.replicas)
         && !is_in_rollout
 }

@@ -253,14 +253,14 @@ fn autoscalers_and_budgets_use_the_scale_subresource() {
     let ops = Ops::new(sim.backend.clone(), admission().sealer().clone());
     let mut owner = serde_json::from_value(owner).unwrap();
     for (min, size, reason) in [(1, 2, "InvalidSelector"), (3, 3, "SucceededRescale"), (4, 3, "FailedUpdateScale")] {
-        sim.update("default", "h", |h: &mut HorizontalPodAutoscaler| h.spec.as_mut().unwrap().min_replicas = Some(min));
+        sim.update("default", "h", |h: &mut HorizontalPodAutoscaler| h.spec.min_replicas = Some(min));
         sim.input(&LatestSamples(Some(Arc::default())));
         sim.run();
         let status = json!(sim.find::<HorizontalPodAutoscaler>("default", "h").unwrap().status).to_string();
         assert!(status.contains(reason), "{status}");
         assert_eq!(stored_custom_replicas(&ops, "default", &owner), Some(size));
         let budget = sim.find::<PodDisruptionBudget>("default", "h").unwrap().status.unwrap();
-        assert_eq!((budget.expected_pods, budget.desired_healthy), (size, size - 1));
+        assert_eq!((budget.expected_pods.unwrap(), budget.desired_healthy.unwrap()), (size, size - 1));
     }
     assert_eq!(sim.get(&key("Herd", "default", "h")).unwrap().0.meta().generation, Some(2));
     owner.uid = "of a predecessor".into();

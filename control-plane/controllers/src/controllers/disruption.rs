@@ -132,11 +132,11 @@ impl Controller for DisruptionController {
         let expiry = disrupted.values().map(|since| DISRUPTION_TIMEOUT.saturating_sub(cx.now.since(since))).min();
         let new = PodDisruptionBudgetStatus {
             conditions: Some(vec![condition]),
-            current_healthy: numbers.healthy,
-            desired_healthy: numbers.desired,
+            current_healthy: Some(numbers.healthy),
+            desired_healthy: Some(numbers.desired),
             disrupted_pods: (!disrupted.is_empty()).then_some(disrupted),
-            disruptions_allowed: numbers.allowed(),
-            expected_pods: numbers.expected,
+            disruptions_allowed: Some(numbers.allowed()),
+            expected_pods: Some(numbers.expected),
             observed_generation: budget.object.metadata.generation,
         };
         let mut plan = Plan::new(
@@ -175,7 +175,7 @@ mod tests {
             sim.converge();
             let status = sim.find::<PodDisruptionBudget>("default", "b").unwrap().status.unwrap();
             assert_eq!(
-                (status.expected_pods, status.desired_healthy, status.disruptions_allowed),
+                (status.expected_pods.unwrap(), status.desired_healthy.unwrap(), status.disruptions_allowed.unwrap()),
                 (5, desired, 5 - desired)
             );
         }

@@ -29,7 +29,7 @@ impl Controller for SystemPriorityController {
         let system = SYSTEM_PRIORITY_CLASSES.into_iter().find(|(name, _)| **name == *key.name);
         Plan::new(system.filter(|_| cx.cache.by_key::<PriorityClass>(key).is_none()).map(|(name, value)| {
             let metadata = ObjectMeta { name: Some(name.to_owned()), ..ObjectMeta::default() };
-            Write::Create(PriorityClass { metadata, value, ..PriorityClass::default() }.into())
+            Write::Create(PriorityClass { metadata, value: Some(value), ..PriorityClass::default() }.into())
         }))
     }
 }

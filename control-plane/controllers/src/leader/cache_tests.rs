@@ -108,7 +108,7 @@ fn a_large_workloads_status_writes_are_paced_and_urgent_changes_do_not_wait() {
     }
     assert!(sim.commits - before <= 110, "{} commits; two for each Pod without the budget", sim.commits - before);
     assert!(sim.engine.delays_end(&sim.now).is_some(), "writes were delayed");
-    sim.update::<Deployment>("default", "web", |web| web.spec.as_mut().unwrap().replicas = Some(201));
+    sim.update::<Deployment>("default", "web", |web| web.spec.replicas = Some(201));
     step(&mut sim);
     assert_eq!(sim.engine.cache().count::<PodSummary>(), 201, "a new spec does not wait");
     // No time passes, so the delays are still in force.

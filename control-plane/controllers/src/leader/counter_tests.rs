@@ -67,7 +67,7 @@ fn a_status_change_costs_the_same_reads_with_100_and_1000_replicas() {
         assert_eq!(sim.get_deployment("web").status.unwrap().ready_replicas, Some(1));
         assert_eq!(sim.list::<DaemonSet>().remove(0).status.unwrap().number_ready, 1);
         assert_eq!(sim.list::<Job>().remove(0).status.unwrap().ready, Some(1));
-        assert_eq!(sim.list::<PodDisruptionBudget>().remove(0).status.unwrap().current_healthy, 1);
+        assert_eq!(sim.list::<PodDisruptionBudget>().remove(0).status.unwrap().current_healthy.unwrap(), 1);
         reads
     };
     let (small, large) = (reads(2, 100), reads(20, 1000));
@@ -87,7 +87,7 @@ fn assert_statuses(sim: &Sim) {
     let healthy = |pod: &Pod| pods::ready(pod) && !deleting(pod) && !on_lost_node(pod);
 
     for set in sim.list::<ReplicaSet>() {
-        let (spec, status) = (set.spec.unwrap(), set.status.unwrap());
+        let (spec, status) = (set.spec, set.status.unwrap());
         let is_own = |pod: &Pod| controller_of(&pod.metadata).map(|owner| &owner.uid) == set.metadata.uid.as_ref();
         let living = |pod: &Pod| is_own(pod) && !is_finished(pod) && !is_replaced(pod);
         let needed = Duration::from_secs(spec.min_ready_seconds.unwrap_or(0).try_into().unwrap());
@@ -104,8 +104,8 @@ fn assert_statuses(sim: &Sim) {
 
     let budget = sim.list::<PodDisruptionBudget>().remove(0).status.unwrap();
     let selected = |pod: &Pod| pod.metadata.labels.as_ref().unwrap()["app"] == "web";
-    assert_eq!(budget.expected_pods, count(&selected));
-    assert_eq!(budget.current_healthy, count(&|pod| selected(pod) && healthy(pod)));
+    assert_eq!(budget.expected_pods.unwrap(), count(&selected));
+    assert_eq!(budget.current_healthy.unwrap(), count(&|pod| selected(pod) && healthy(pod)));
 
     let mut usage = quota::Usage::new();
     let is_exempt = |pod: &Pod| is_replaced(pod) || (deleting(pod) && on_lost_node(pod));
@@ -133,12 +133,12 @@ fn statuses_agree_with_the_stored_pods_after_random_changes() {
                     pod.metadata.labels.as_mut().unwrap().insert("app".into(), app.into());
                 }),
                 5 => sim.update("default", "web", |web: &mut Deployment| {
-                    let spec = web.spec.as_mut().unwrap();
+                    let spec = &mut web.spec;
                     spec.replicas = Some(rng.random_range(2..8));
                     spec.min_ready_seconds = Some(rng.random_range(0..6));
                 }),
                 6 => sim.update("default", "daemonset", |set: &mut DaemonSet| {
-                    set.spec.as_mut().unwrap().min_ready_seconds = Some(rng.random_range(0..6));
+                    set.spec.min_ready_seconds = Some(rng.random_range(0..6));
                 }),
                 7 => sim.restart_leader(),
                 8 => drop(sim.agents()),

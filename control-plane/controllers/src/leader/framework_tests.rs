@@ -97,7 +97,7 @@ fn a_rolling_update_keeps_its_bounds_when_leaders_are_lost() {
         sim.create(deployment("web", 4, "1m"));
         sim.run();
         sim.update("default", "web", |d: &mut k8s_openapi::api::apps::v1::Deployment| {
-            d.spec.as_mut().unwrap().template.spec.as_mut().unwrap().containers[0].image = Some("v2".into());
+            d.spec.template.spec.as_mut().unwrap().containers[0].image = Some("v2".into());
         });
         sim.chaos(seed, 300, |sim| {
             let active: Vec<Pod> = sim.pods().into_iter().filter(|p| p.metadata.deletion_timestamp.is_none()).collect();

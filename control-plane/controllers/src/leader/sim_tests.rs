@@ -45,7 +45,7 @@ fn edit_deployment(sim: &mut Sim, name: &str, f: impl FnOnce(&mut Deployment)) {
 
 fn set_image(sim: &mut Sim, name: &str, image: &str) {
     edit_deployment(sim, name, |d| {
-        let spec = d.spec.as_mut().unwrap().template.spec.as_mut().unwrap();
+        let spec = d.spec.template.spec.as_mut().unwrap();
         spec.containers[0].image = Some(image.into());
     });
 }
@@ -60,8 +60,8 @@ fn cluster(nodes: usize) -> Sim {
 
 fn condition(d: &Deployment, type_: &str) -> (String, String) {
     let list = d.status.as_ref().unwrap().conditions.clone().unwrap();
-    let c = list.iter().find(|c| c.type_ == type_).unwrap();
-    (c.status.clone(), c.reason.clone().unwrap())
+    let c = list.iter().find(|c| c.type_.as_deref() == Some(type_)).unwrap();
+    (c.status.clone().unwrap(), c.reason.clone().unwrap())
 }
 
 fn images(sim: &Sim) -> Vec<String> {
@@ -114,13 +114,13 @@ fn a_deployment_comes_up_rolls_over_and_back() {
 fn history_is_limited_and_a_restart_rolls_over() {
     let mut sim = cluster(2);
     let mut d = deployment("web", 2, "1m");
-    d.spec.as_mut().unwrap().revision_history_limit = Some(1);
+    d.spec.revision_history_limit = Some(1);
     sim.create(d);
     sim.run();
     let before: Vec<_> = sim.pods().iter().map(|p| p.metadata.uid.clone()).collect();
     for i in 0..3 {
         edit_deployment(&mut sim, "web", |d| {
-            let meta = d.spec.as_mut().unwrap().template.metadata.get_or_insert_default();
+            let meta = d.spec.template.metadata.get_or_insert_default();
             let key = "kubectl.kubernetes.io/restartedAt".to_owned();
             meta.annotations.get_or_insert_default().insert(key, i.to_string());
         });
@@ -134,7 +134,7 @@ fn history_is_limited_and_a_restart_rolls_over() {
 fn an_old_replica_set_that_is_held_is_only_marked() {
     let mut sim = cluster(1);
     let mut d = deployment("web", 1, "1m");
-    d.spec.as_mut().unwrap().revision_history_limit = Some(0);
+    d.spec.revision_history_limit = Some(0);
     sim.create(d);
     sim.run();
     let old = ObjectKey::of(Resource::ReplicaSet, sim.all(Resource::ReplicaSet)[0].meta());
@@ -168,7 +168,7 @@ fn a_deployment_whose_replica_set_was_released_makes_one_of_another_name() {
 fn recreate_never_mixes_versions() {
     let mut sim = cluster(2);
     let mut d = deployment("web", 4, "1m");
-    let strategy = d.spec.as_mut().unwrap().strategy.get_or_insert_default();
+    let strategy = d.spec.strategy.get_or_insert_default();
     strategy.type_ = Some("Recreate".into());
     sim.create(d);
     sim.run();
@@ -185,7 +185,7 @@ fn recreate_never_mixes_versions() {
     }
     assert!(done);
     assert_eq!((images(&sim), sim.pods().len()), (vec!["v2".to_owned()], 4));
-    edit_deployment(&mut sim, "web", |d| d.spec.as_mut().unwrap().replicas = Some(1));
+    edit_deployment(&mut sim, "web", |d| d.spec.replicas = Some(1));
     sim.run();
     assert_eq!(sim.pods().len(), 1);
 }
@@ -195,13 +195,13 @@ fn paused_deployments_scale_but_do_not_roll() {
     let mut sim = cluster(2);
     sim.create(deployment("web", 2, "1m"));
     sim.run();
-    edit_deployment(&mut sim, "web", |d| d.spec.as_mut().unwrap().paused = Some(true));
+    edit_deployment(&mut sim, "web", |d| d.spec.paused = Some(true));
     set_image(&mut sim, "web", "v2");
-    edit_deployment(&mut sim, "web", |d| d.spec.as_mut().unwrap().replicas = Some(4));
+    edit_deployment(&mut sim, "web", |d| d.spec.replicas = Some(4));
     sim.run();
     assert_eq!((images(&sim), sim.pods().len()), (vec!["web".to_owned()], 4));
     assert_eq!(condition(&sim.get_deployment("web"), "Progressing").1, "DeploymentPaused");
-    edit_deployment(&mut sim, "web", |d| d.spec.as_mut().unwrap().paused = Some(false));
+    edit_deployment(&mut sim, "web", |d| d.spec.paused = Some(false));
     sim.run();
     assert_eq!(images(&sim), ["v2"]);
 }
@@ -210,7 +210,7 @@ fn paused_deployments_scale_but_do_not_roll() {
 fn a_rollout_that_does_not_move_is_told_after_its_deadline() {
     let mut sim = cluster(1);
     let mut d = deployment("web", 1, "99");
-    d.spec.as_mut().unwrap().progress_deadline_seconds = Some(30);
+    d.spec.progress_deadline_seconds = Some(30);
     sim.create(d);
     sim.run();
     let pending = &sim.pods()[0];
@@ -281,7 +281,7 @@ fn pods_that_a_deleted_replica_set_leaves_behind_are_adopted_by_the_next() {
 fn recreate_waits_for_the_pods_of_a_replica_set_that_is_deleted_in_the_foreground() {
     let mut sim = cluster(2);
     let mut d = deployment("web", 2, "1m");
-    d.spec.as_mut().unwrap().strategy.get_or_insert_default().type_ = Some("Recreate".into());
+    d.spec.strategy.get_or_insert_default().type_ = Some("Recreate".into());
     sim.create(d);
     sim.run();
     let set = ObjectKey::of(Resource::ReplicaSet, sim.all(Resource::ReplicaSet)[0].meta());
@@ -471,7 +471,7 @@ fn foreground_deletion_goes_from_the_pods_upwards() {
 fn a_deployment_says_why_its_pods_are_refused() {
     let mut sim = cluster(1);
     let mut d = deployment("web", 2, "1m");
-    let spec = d.spec.as_mut().unwrap().template.spec.as_mut().unwrap();
+    let spec = d.spec.template.spec.as_mut().unwrap();
     // Each becomes a hostPort, which may be there once.
     spec.host_network = Some(true);
     let port = |name: &str| ContainerPort { name: Some(name.into()), container_port: 8080, ..Default::default() };
@@ -494,7 +494,7 @@ fn a_deployment_says_why_its_pods_are_refused() {
     assert_eq!(revisions[10], revisions[99], "it is said once");
     assert_eq!(events(&sim, "FailedCreate").len(), 1);
     edit_deployment(&mut sim, "web", |d| {
-        d.spec.as_mut().unwrap().template.spec.as_mut().unwrap().containers[0].ports = None;
+        d.spec.template.spec.as_mut().unwrap().containers[0].ports = None;
     });
     sim.run();
     assert_eq!(sim.pods().len(), 2);
@@ -502,7 +502,7 @@ fn a_deployment_says_why_its_pods_are_refused() {
     sim.pass(Duration::from_secs(60));
     sim.run();
     let conditions = sim.get_deployment("web").status.unwrap().conditions.unwrap();
-    assert!(conditions.iter().all(|c| c.type_ != "ReplicaFailure"), "{conditions:?}");
+    assert!(conditions.iter().all(|c| c.type_.as_deref() != Some("ReplicaFailure")), "{conditions:?}");
 }
 
 #[test]
@@ -884,13 +884,13 @@ fn big_pods_are_bound_in_as_many_transactions_as_it_takes() {
 fn a_replica_set_makes_and_deletes_big_pods_in_pieces() {
     let mut sim = cluster(1);
     let mut d = deployment("web", 7, "1m");
-    load(d.spec.as_mut().unwrap().template.spec.as_mut().unwrap(), BALLAST);
+    load(d.spec.template.spec.as_mut().unwrap(), BALLAST);
     sim.create(d);
     sim.run();
     assert_eq!(sim.pods().len(), 7);
     let told = events(&sim, "SuccessfulCreate");
     assert_eq!(told.len(), 7, "each is told of once: {told:?}");
-    edit_deployment(&mut sim, "web", |d| d.spec.as_mut().unwrap().replicas = Some(0));
+    edit_deployment(&mut sim, "web", |d| d.spec.replicas = Some(0));
     sim.run();
     assert!(sim.pods().is_empty());
 }
@@ -958,7 +958,7 @@ fn many_pods_are_deleted_although_there_is_always_one_that_changes() {
     sim.create(deployment("web", 60, "1m"));
     sim.settle();
     assert_eq!(sim.pods().len(), 60);
-    edit_deployment(&mut sim, "web", |d| d.spec.as_mut().unwrap().replicas = Some(0));
+    edit_deployment(&mut sim, "web", |d| d.spec.replicas = Some(0));
     let changes = |sim: &Sim| sim.pods().len() > FEW_WRITES;
     let mut turns = 0..200;
     while let Some(turn) = turns.next().filter(|_| changes(&sim)) {
@@ -1044,10 +1044,10 @@ proptest! {
         // Both zero is refused by validation.
         let unavailable = if surge == 0 { unavailable.max(1) } else { unavailable };
         let strategy = crate::controllers::deployment::tests::strategy(IntOrString::Int(surge), IntOrString::Int(unavailable));
-        d.spec.as_mut().unwrap().strategy = Some(strategy);
+        d.spec.strategy = Some(strategy);
         sim.create(d);
         sim.run();
-        let spec = sim.get_deployment("web").spec.unwrap();
+        let spec = sim.get_deployment("web").spec;
         let floor = usize::try_from(replicas - max_unavailable(&spec)).unwrap();
         let ceiling = usize::try_from(replicas + max_surge(&spec)).unwrap();
         set_image(&mut sim, "web", "v2");
@@ -1086,7 +1086,7 @@ proptest! {
         sim.create(deployment("web", 2, "1m"));
         sim.run();
         for (i, (size, roll, partial)) in sizes.iter().enumerate() {
-            edit_deployment(&mut sim, "web", |d| d.spec.as_mut().unwrap().replicas = Some(*size));
+            edit_deployment(&mut sim, "web", |d| d.spec.replicas = Some(*size));
             if *roll { set_image(&mut sim, "web", &format!("v{i}")); }
             for _ in 0..*partial {
                 sim.settle();

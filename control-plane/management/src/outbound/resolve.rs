@@ -101,7 +101,7 @@ fn in_slice(slice: EndpointSlice, port_name: &str) -> Vec<Backend> {
     let port = slice.ports.iter().flatten().find(|port| port.name.as_deref().unwrap_or_default() == port_name);
     let Some(port) = port.and_then(|port| u16::try_from(port.port?).ok()) else { return Vec::new() };
     let mut ready = Vec::new();
-    for endpoint in slice.endpoints {
+    for endpoint in slice.endpoints.unwrap_or_default() {
         let is_ready = endpoint.conditions.and_then(|conditions| conditions.ready).unwrap_or(true);
         if is_ready && let Some(address) = endpoint.addresses.into_iter().next() {
             ready.push(Backend::new(address, port, endpoint.target_ref));

@@ -72,7 +72,7 @@ fn lasting_claims(pod: &Pod) -> impl Iterator<Item = String> {
 fn template_siblings(snapshot: &Snapshot, claim: &str) -> Vec<String> {
     let Some((_, ordinal)) = claim.rsplit_once('-') else { return Vec::new() };
     let claims_of_member = snapshot.stateful_sets.iter().map(|set| {
-        let templates = set.object.spec.iter().flat_map(|spec| spec.volume_claim_templates.iter().flatten());
+        let templates = set.object.spec.volume_claim_templates.iter().flatten();
         let names = templates.filter_map(|template| template.metadata.name.as_deref());
         names.map(|template| format!("{template}-{}-{ordinal}", set.name())).collect::<Vec<_>>()
     });

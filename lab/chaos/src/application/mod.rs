@@ -167,7 +167,7 @@ impl<'a> Application<'a> {
     /// A StatefulSet with `whenDeleted: Delete` also owns the claims that it found, and would take them along.
     fn disown_older_claims(&self, api: &Client, set: &StatefulSet, claims: &[PersistentVolumeClaim]) -> Result<()> {
         let is_at_risk = |claim: &PersistentVolumeClaim| self.is_older(claim) && is_claim_of(set, claim);
-        let policy = set.spec.as_ref().and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref());
+        let policy = set.spec.persistent_volume_claim_retention_policy.as_ref();
         let deletes_claims = policy.is_some_and(|policy| text(&policy.when_deleted) == "Delete");
         if !deletes_claims || !claims.iter().any(is_at_risk) {
             return Ok(());
@@ -245,16 +245,17 @@ fn is_claim_of(set: &StatefulSet, claim: &PersistentVolumeClaim) -> bool {
     let names_it = |template: &PersistentVolumeClaim| prefix == format!("{}-{}", template.name(), set.name());
     set.namespace() == claim.namespace()
         && ordinal.parse::<u32>().is_ok()
-        && set.spec.iter().flat_map(|spec| items(&spec.volume_claim_templates)).any(names_it)
+        && set.spec.volume_claim_templates.iter().flatten().any(names_it)
 }
 
 /// Whether it also has the ordinal of a current replica, and the labels that the controller gives its claims.
 fn is_claim_of_replica(set: &StatefulSet, claim: &PersistentVolumeClaim) -> bool {
-    let Some(spec) = set.spec.as_ref().filter(|_| is_claim_of(set, claim)) else { return false };
+    let spec = &set.spec;
     let first = spec.ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or(0);
     let ordinal = claim.name().rsplit('-').next().and_then(|ordinal| ordinal.parse::<i32>().ok());
     let label = |key: &String| claim.metadata.labels.as_ref()?.get(key);
-    ordinal.is_some_and(|ordinal| (0..spec.replicas.unwrap_or(1)).contains(&(ordinal - first)))
+    is_claim_of(set, claim)
+        && ordinal.is_some_and(|ordinal| (0..spec.replicas.unwrap_or(1)).contains(&(ordinal - first)))
         && spec.selector.match_labels.iter().flatten().all(|(key, value)| label(key) == Some(value))
 }
 

@@ -138,7 +138,7 @@ fn endpoint_problems(all: &Objects) -> Vec<Problem> {
         let pods = all.pods().filter(|pod| objects::selects(service, pod));
         let ready: BTreeSet<&str> =
             pods.filter(|pod| PodState::of(pod) == PodState::Ready).map(Metadata::uid).collect();
-        let endpoints = all.slices_of(service).flat_map(|slice| &slice.endpoints);
+        let endpoints = all.slices_of(service).flat_map(|slice| &slice.endpoints).flatten();
         let endpoints =
             endpoints.filter(|endpoint| endpoint.conditions.as_ref().and_then(|all| all.ready) == Some(true));
         let published =

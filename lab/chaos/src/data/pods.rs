@@ -55,7 +55,7 @@ pub(super) fn daemon_set(check: &DataCheck, token: &str, pod: Pod) -> DaemonSet 
     let labels = ObjectMeta { labels: pod.metadata.labels, ..ObjectMeta::default() };
     let template = PodTemplateSpec { metadata: Some(labels), spec: pod.spec };
     let spec = DaemonSetSpec { selector: selector(token), template, ..DaemonSetSpec::default() };
-    DaemonSet { metadata: metadata(check, token, ""), spec: Some(spec), status: None }
+    DaemonSet { metadata: metadata(check, token, ""), spec, status: None }
 }
 
 /// A client Pod that runs only the `setup` command. The end of its output is in its status if it fails.

@@ -214,7 +214,7 @@ fn service_port<'a>(service: &'a Service, given: Option<u16>, known: &Convention
 fn backends(service: &str, lookup: &impl Lookup) -> Result<Vec<Pod>> {
     let mut pods = Vec::new();
     let slices = lookup.list::<EndpointSlice>(&format!("kubernetes.io/service-name={service}"))?;
-    for endpoint in slices.iter().flat_map(|slice| &slice.endpoints) {
+    for endpoint in slices.iter().flat_map(|slice| &slice.endpoints).flatten() {
         if let Some(name) = endpoint.target_ref.as_ref().and_then(|target| target.name.as_ref())
             && pods.len() < DEFAULT_STREAM_REPLICAS
             && let Some(pod) = lookup.get::<Pod>(name)?

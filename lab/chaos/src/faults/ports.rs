@@ -433,7 +433,7 @@ fn service_of_endpoint(objects: &Objects, address: IpAddr, port: Port) -> Option
     };
     objects.of::<Service>().find_map(|service| {
         let spec = objects::service_spec(service);
-        let slice = objects.slices_of(service).find(|slice| slice.endpoints.iter().any(is_own))?;
+        let slice = objects.slices_of(service).find(|slice| slice.endpoints.iter().flatten().any(is_own))?;
         let target = items(&slice.ports).find(|target| target_port(target) == Some(port))?;
         let declared = items(&spec.ports).find(|declared| text(&declared.name) == text(&target.name))?;
         let cluster_ip = objects::cluster_ips(service).into_iter().find(|own| own.is_ipv4() == address.is_ipv4())?;
@@ -471,7 +471,7 @@ pub(crate) fn service_backends(
     for slice in objects.slices_of(object) {
         let ports = items(&slice.ports).filter(|target| selected.contains(&text(&target.name)));
         let ports: BTreeSet<Port> = ports.filter_map(target_port).collect();
-        for backend in slice.endpoints.iter().filter_map(|endpoint| endpoint_backend(objects, endpoint)) {
+        for backend in slice.endpoints.iter().flatten().filter_map(|endpoint| endpoint_backend(objects, endpoint)) {
             backends.entry(backend.name.clone()).or_insert(backend).ports.ports.extend(&ports);
         }
     }

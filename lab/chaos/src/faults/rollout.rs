@@ -106,14 +106,14 @@ impl ContainerImage {
 /// Whether a change of the workload's template replaces all of its Pods.
 pub(crate) fn rolls_out(workload: &AnyObject) -> bool {
     match workload {
-        AnyObject::Deployment(deployment) => deployment.spec.as_ref().and_then(|spec| spec.paused) != Some(true),
+        AnyObject::Deployment(deployment) => deployment.spec.paused != Some(true),
         AnyObject::StatefulSet(set) => {
-            let strategy = set.spec.as_ref().and_then(|spec| spec.update_strategy.clone()).unwrap_or_default();
+            let strategy = set.spec.update_strategy.clone().unwrap_or_default();
             let partition = strategy.rolling_update.and_then(|update| update.partition).unwrap_or(0);
             text(&strategy.type_) != "OnDelete" && partition == 0
         }
         AnyObject::DaemonSet(set) => {
-            let strategy = set.spec.as_ref().and_then(|spec| spec.update_strategy.as_ref());
+            let strategy = set.spec.update_strategy.as_ref();
             strategy.is_none_or(|strategy| text(&strategy.type_) != "OnDelete")
         }
         _ => false,

@@ -137,7 +137,7 @@ impl Graph {
 
     pub fn pods_of(&self, service: &Service) -> Vec<&Pod> {
         // A Service without a selector, such as Patroni's, has only its endpoints.
-        let endpoints = self.0.slices_of(service).flat_map(|slice| &slice.endpoints);
+        let endpoints = self.0.slices_of(service).flat_map(|slice| &slice.endpoints).flatten();
         let addresses = endpoints.flat_map(|endpoint| &endpoint.addresses);
         let addresses: Vec<IpAddr> = addresses.filter_map(|address| address.parse().ok()).collect();
         let serves = |pod: &&Pod| {

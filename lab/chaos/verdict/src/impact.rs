@@ -23,7 +23,7 @@ const TOLERANCE: Seconds = 1e-6;
 
 impl Storage {
     pub fn of(pod: &Pod, owner: Option<&AnyObject>) -> Self {
-        let set = owner.and_then(|owner| owner.downcast_ref::<StatefulSet>()?.spec.as_ref());
+        let set = owner.and_then(AnyObject::downcast_ref::<StatefulSet>).map(|set| &set.spec);
         let of_volume = |volume: &Volume| {
             let read_only = match volume {
                 Volume { persistent_volume_claim: Some(claim), .. } => claim.read_only,

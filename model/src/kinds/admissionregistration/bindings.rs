@@ -1,11 +1,12 @@
 //! ValidatingAdmissionPolicyBinding and MutatingAdmissionPolicyBinding.
 
 use jiff::Timestamp;
-use k8s_openapi::api::admissionregistration::v1::{MatchResources, ParamRef, ValidatingAdmissionPolicyBinding};
+use k8s_openapi::api::admissionregistration::v1::{
+    MatchResources, MutatingAdmissionPolicyBinding, ParamRef, ValidatingAdmissionPolicyBinding,
+};
 use serde_json::Value;
 
 use super::matching;
-use crate::admission::MutatingAdmissionPolicyBinding;
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Strategy};
 use crate::validate::common::{required_name, required_one_of, unique};
@@ -19,21 +20,21 @@ impl Strategy for ValidatingAdmissionPolicyBinding {
     const INFO: ResourceInfo = super::info(COLUMNS);
 
     fn set_defaults(&mut self) {
-        self.spec.get_or_insert_default().match_resources.iter_mut().for_each(matching::set_defaults);
+        self.spec.match_resources.iter_mut().for_each(matching::set_defaults);
     }
 
     standard_methods!(spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
-        let Some(spec) = &self.spec else { return };
-        binding(&table::text(&spec.policy_name), spec.param_ref.as_ref(), spec.match_resources.as_ref(), out);
-        actions(spec.validation_actions.as_deref().unwrap_or_default(), out);
+        let spec = &self.spec;
+        binding(&spec.policy_name, spec.param_ref.as_ref(), spec.match_resources.as_ref(), out);
+        actions(&spec.validation_actions, out);
     }
 
     fn row(&self, now: Timestamp) -> Vec<String> {
-        let spec = self.spec.clone().unwrap_or_default();
+        let spec = self.spec.clone();
         let age = table::age_of(&self.metadata, now);
-        vec![table::name(&self.metadata), table::text(&spec.policy_name), param_cell(spec.param_ref), age]
+        vec![table::name(&self.metadata), spec.policy_name, param_cell(spec.param_ref), age]
     }
 }
 

@@ -2,12 +2,12 @@
 
 use jiff::Timestamp;
 use k8s_openapi::api::admissionregistration::v1::{
-    AuditAnnotation, MatchResources, ParamKind, ValidatingAdmissionPolicy, Validation, Variable,
+    AuditAnnotation, MatchResources, MutatingAdmissionPolicy, Mutation, ParamKind, ValidatingAdmissionPolicy,
+    Validation, Variable,
 };
 use serde_json::Value;
 
 use super::{FAILURE_POLICIES, REINVOCATION_POLICIES, matching};
-use crate::admission::{MutatingAdmissionPolicy, Mutation};
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Strategy, Subresource};
 use crate::validate::common::{self, at_most, at_most_bytes, each, required, required_name, required_one_of, unique};

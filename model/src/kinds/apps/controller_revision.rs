@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::ControllerRevision;
+use serde_json::Value;
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
@@ -14,14 +15,16 @@ const COLUMNS: &[Column] =
 impl Strategy for ControllerRevision {
     const INFO: ResourceInfo = ResourceInfo::new(Scope::Namespaced, 2, COLUMNS);
 
+    fn set_defaults(&mut self) {
+        self.revision.get_or_insert(0);
+    }
+
     fn validate(&self, out: &mut Vec<FieldError>) {
-        not_negative(out, &Path::new("revision"), Some(self.revision));
-        match &self.data {
-            None => out.push(FieldError::required(&Path::new("data"), "data is mandatory")),
-            Some(data) if !data.0.is_object() => {
-                out.push(FieldError::invalid(&Path::new("data"), data.0.clone(), "must be a JSON object"));
-            }
-            Some(_) => {}
+        not_negative(out, &Path::new("revision"), self.revision);
+        match &self.data.0 {
+            Value::Null => out.push(FieldError::required(&Path::new("data"), "data is mandatory")),
+            Value::Object(_) => {}
+            other => out.push(FieldError::invalid(&Path::new("data"), other.clone(), "must be a JSON object")),
         }
     }
 
@@ -40,7 +43,7 @@ impl Strategy for ControllerRevision {
         vec![
             table::name(&self.metadata),
             table::or_none(controller.unwrap_or_default()),
-            self.revision.to_string(),
+            self.revision.unwrap_or(0).to_string(),
             table::age_of(&self.metadata, now),
         ]
     }

@@ -34,7 +34,7 @@ impl Strategy for DaemonSet {
     };
 
     fn set_defaults(&mut self) {
-        let Some(spec) = self.spec.as_mut() else { return };
+        let spec = &mut self.spec;
         spec.revision_history_limit.get_or_insert(10);
         let strategy = spec.update_strategy.get_or_insert_default();
         if matches!(strategy.type_.as_deref(), None | Some("" | "RollingUpdate")) {
@@ -50,10 +50,7 @@ impl Strategy for DaemonSet {
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let path = Path::new("spec");
-        let Some(s) = &self.spec else {
-            out.push(FieldError::required(&path, ""));
-            return;
-        };
+        let s = &self.spec;
         not_negative(out, &path.child("minReadySeconds"), s.min_ready_seconds.map(i64::from));
         not_negative(out, &path.child("revisionHistoryLimit"), s.revision_history_limit.map(i64::from));
         workload_template(&s.selector, &s.template, "daemonset", &path, out);
@@ -63,14 +60,12 @@ impl Strategy for DaemonSet {
     }
 
     fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
-        if let (Some(old), Some(new)) = (&old.spec, &self.spec) {
-            immutable(out, &Path::new("spec.selector"), &new.selector, &old.selector);
-        }
+        immutable(out, &Path::new("spec.selector"), &self.spec.selector, &old.spec.selector);
     }
 
     fn row(&self, now: Timestamp) -> Vec<String> {
-        let (spec, status) = (self.spec.as_ref(), self.status.clone().unwrap_or_default());
-        let [containers, images] = table::containers(spec.map(|s| &s.template));
+        let (spec, status) = (&self.spec, self.status.clone().unwrap_or_default());
+        let [containers, images] = table::containers(Some(&spec.template));
         vec![
             table::name(&self.metadata),
             status.desired_number_scheduled.to_string(),
@@ -78,11 +73,11 @@ impl Strategy for DaemonSet {
             status.number_ready.to_string(),
             status.updated_number_scheduled.unwrap_or(0).to_string(),
             status.number_available.unwrap_or(0).to_string(),
-            table::labels(spec.and_then(|s| s.template.spec.as_ref()?.node_selector.as_ref())),
+            table::labels(spec.template.spec.as_ref().and_then(|pod| pod.node_selector.as_ref())),
             table::age_of(&self.metadata, now),
             containers,
             images,
-            table::selector(&spec.map(|s| s.selector.clone()).unwrap_or_default()),
+            table::selector(&spec.selector),
         ]
     }
 }

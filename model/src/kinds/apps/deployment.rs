@@ -31,7 +31,7 @@ impl Strategy for Deployment {
     };
 
     fn set_defaults(&mut self) {
-        let Some(spec) = self.spec.as_mut() else { return };
+        let spec = &mut self.spec;
         spec.replicas.get_or_insert(1);
         spec.revision_history_limit.get_or_insert(10);
         spec.progress_deadline_seconds.get_or_insert(600);
@@ -43,10 +43,7 @@ impl Strategy for Deployment {
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let path = Path::new("spec");
-        let Some(s) = &self.spec else {
-            out.push(FieldError::required(&path, ""));
-            return;
-        };
+        let s = &self.spec;
         not_negative(out, &path.child("replicas"), s.replicas.map(i64::from));
         not_negative(out, &path.child("minReadySeconds"), s.min_ready_seconds.map(i64::from));
         not_negative(out, &path.child("revisionHistoryLimit"), s.revision_history_limit.map(i64::from));
@@ -64,23 +61,21 @@ impl Strategy for Deployment {
     }
 
     fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
-        if let (Some(old), Some(new)) = (&old.spec, &self.spec) {
-            immutable(out, &Path::new("spec.selector"), &new.selector, &old.selector);
-        }
+        immutable(out, &Path::new("spec.selector"), &self.spec.selector, &old.spec.selector);
     }
 
     fn row(&self, now: Timestamp) -> Vec<String> {
-        let (spec, status) = (self.spec.as_ref(), self.status.clone().unwrap_or_default());
-        let [containers, images] = table::containers(spec.map(|s| &s.template));
+        let (spec, status) = (&self.spec, self.status.clone().unwrap_or_default());
+        let [containers, images] = table::containers(Some(&spec.template));
         vec![
             table::name(&self.metadata),
-            format!("{}/{}", status.ready_replicas.unwrap_or(0), spec.and_then(|s| s.replicas).unwrap_or(1)),
+            format!("{}/{}", status.ready_replicas.unwrap_or(0), spec.replicas.unwrap_or(1)),
             status.updated_replicas.unwrap_or(0).to_string(),
             status.available_replicas.unwrap_or(0).to_string(),
             table::age_of(&self.metadata, now),
             containers,
             images,
-            table::selector(&spec.map(|s| s.selector.clone()).unwrap_or_default()),
+            table::selector(&spec.selector),
         ]
     }
 }

@@ -31,7 +31,7 @@ impl Strategy for ReplicaSet {
     };
 
     fn set_defaults(&mut self) {
-        let Some(spec) = self.spec.as_mut() else { return };
+        let spec = &mut self.spec;
         spec.replicas.get_or_insert(1);
         if let Some(s) = spec.template.as_mut().and_then(|t| t.spec.as_mut()) {
             pod_spec(s);
@@ -42,10 +42,7 @@ impl Strategy for ReplicaSet {
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let path = Path::new("spec");
-        let Some(s) = &self.spec else {
-            out.push(FieldError::required(&path, ""));
-            return;
-        };
+        let s = &self.spec;
         not_negative(out, &path.child("replicas"), s.replicas.map(i64::from));
         not_negative(out, &path.child("minReadySeconds"), s.min_ready_seconds.map(i64::from));
         match &s.template {
@@ -55,9 +52,7 @@ impl Strategy for ReplicaSet {
     }
 
     fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
-        if let (Some(old), Some(new)) = (&old.spec, &self.spec) {
-            immutable(out, &Path::new("spec.selector"), &new.selector, &old.selector);
-        }
+        immutable(out, &Path::new("spec.selector"), &self.spec.selector, &old.spec.selector);
     }
 
     fn fields(&self) -> Vec<(&'static str, String)> {
@@ -65,17 +60,17 @@ impl Strategy for ReplicaSet {
     }
 
     fn row(&self, now: Timestamp) -> Vec<String> {
-        let (spec, status) = (self.spec.as_ref(), self.status.as_ref());
-        let [containers, images] = table::containers(spec.and_then(|s| s.template.as_ref()));
+        let (spec, status) = (&self.spec, self.status.as_ref());
+        let [containers, images] = table::containers(spec.template.as_ref());
         vec![
             table::name(&self.metadata),
-            spec.and_then(|s| s.replicas).unwrap_or(1).to_string(),
+            spec.replicas.unwrap_or(1).to_string(),
             status.map_or(0, |s| s.replicas).to_string(),
             status.and_then(|s| s.ready_replicas).unwrap_or(0).to_string(),
             table::age_of(&self.metadata, now),
             containers,
             images,
-            table::selector(&spec.map(|s| s.selector.clone()).unwrap_or_default()),
+            table::selector(&spec.selector),
         ]
     }
 }

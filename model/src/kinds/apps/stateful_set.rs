@@ -35,7 +35,7 @@ impl Strategy for StatefulSet {
     };
 
     fn set_defaults(&mut self) {
-        let Some(spec) = self.spec.as_mut() else { return };
+        let spec = &mut self.spec;
         spec.replicas.get_or_insert(1);
         spec.revision_history_limit.get_or_insert(10);
         defaults::text(&mut spec.pod_management_policy, "OrderedReady");
@@ -69,10 +69,7 @@ impl Strategy for StatefulSet {
             out.push(FieldError::invalid(&Path::new("metadata.name"), name, &why));
         }
         let path = Path::new("spec");
-        let Some(s) = &self.spec else {
-            out.push(FieldError::required(&path, ""));
-            return;
-        };
+        let s = &self.spec;
         if let Some(policy) = s.pod_management_policy.as_deref().filter(|p| !matches!(*p, "OrderedReady" | "Parallel"))
         {
             let why = "must be 'OrderedReady' or 'Parallel'";
@@ -103,9 +100,7 @@ impl Strategy for StatefulSet {
             volume_claim_templates: s.volume_claim_templates.clone(),
             ..StatefulSetSpec::default()
         };
-        if let (Some(old), Some(new)) = (&old.spec, &self.spec)
-            && !semantically_equal(&immutable(old), &immutable(new))
-        {
+        if !semantically_equal(&immutable(&old.spec), &immutable(&self.spec)) {
             out.push(FieldError::forbidden(
                 &Path::new("spec"),
                 "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', \
@@ -122,12 +117,12 @@ impl Strategy for StatefulSet {
     }
 
     fn row(&self, now: Timestamp) -> Vec<String> {
-        let spec = self.spec.as_ref();
+        let spec = &self.spec;
         let ready = self.status.as_ref().and_then(|s| s.ready_replicas).unwrap_or(0);
-        let [containers, images] = table::containers(spec.map(|s| &s.template));
+        let [containers, images] = table::containers(Some(&spec.template));
         vec![
             table::name(&self.metadata),
-            format!("{ready}/{}", spec.and_then(|s| s.replicas).unwrap_or(1)),
+            format!("{ready}/{}", spec.replicas.unwrap_or(1)),
             table::age_of(&self.metadata, now),
             containers,
             images,

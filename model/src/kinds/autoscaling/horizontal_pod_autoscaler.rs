@@ -46,7 +46,7 @@ impl Strategy for HorizontalPodAutoscaler {
     }
 
     fn set_defaults(&mut self) {
-        let Some(spec) = self.spec.as_mut() else { return };
+        let spec = &mut self.spec;
         spec.min_replicas.get_or_insert(1);
         if spec.metrics.as_ref().is_none_or(Vec::is_empty) {
             let average_utilization = Some(DEFAULT_CPU_UTILIZATION);
@@ -62,10 +62,7 @@ impl Strategy for HorizontalPodAutoscaler {
     standard_methods!(prepare_create, copy_status, spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
-        match &self.spec {
-            Some(spec) => super::validation::spec(spec, &Path::new("spec"), out),
-            None => out.push(FieldError::required(&Path::new("spec"), "")),
-        }
+        super::validation::spec(&self.spec, &Path::new("spec"), out);
     }
 
     fn warnings(manifest: &Value, out: &mut Vec<String>) {
@@ -86,7 +83,7 @@ impl Strategy for HorizontalPodAutoscaler {
     }
 
     fn row(&self, now: Timestamp) -> Vec<String> {
-        let (spec, status) = (self.spec.clone().unwrap_or_default(), self.status.as_ref());
+        let (spec, status) = (&self.spec, self.status.as_ref());
         let current = status.and_then(|s| s.current_metrics.as_deref()).unwrap_or_default();
         let targets: Vec<String> = spec.metrics.iter().flatten().map(|metric| progress(metric, current)).collect();
         vec![

@@ -39,7 +39,7 @@ impl Strategy for CronJob {
     };
 
     fn set_defaults(&mut self) {
-        let Some(spec) = self.spec.as_mut() else { return };
+        let spec = &mut self.spec;
         crate::defaults::text(&mut spec.concurrency_policy, "Allow");
         spec.suspend.get_or_insert(false);
         spec.successful_jobs_history_limit.get_or_insert(3);
@@ -57,7 +57,7 @@ impl Strategy for CronJob {
             out.push(FieldError::invalid(&Path::new("metadata.name"), name, &why));
         }
         let path = Path::new("spec");
-        let Some(spec) = &self.spec else { return out.push(FieldError::required(&path, "")) };
+        let spec = &self.spec;
         if spec.schedule.is_empty() {
             out.push(FieldError::required(&path.child("schedule"), ""));
         } else if let Err(why) = Schedule::parse(&spec.schedule) {
@@ -98,15 +98,15 @@ impl Strategy for CronJob {
     }
 
     fn row(&self, now: Timestamp) -> Vec<String> {
-        let (spec, status) = (self.spec.as_ref(), self.status.as_ref());
-        let job = spec.and_then(|s| s.job_template.spec.as_ref());
+        let (spec, status) = (&self.spec, self.status.as_ref());
+        let job = spec.job_template.spec.as_ref();
         let [containers, images] = table::containers(job.map(|job| &job.template));
         let last = status.and_then(|s| s.last_schedule_time.as_ref());
         vec![
             table::name(&self.metadata),
-            spec.map(|s| s.schedule.clone()).unwrap_or_default(),
-            table::or_none(spec.and_then(|s| s.time_zone.clone()).unwrap_or_default()),
-            if spec.is_some_and(|s| s.suspend == Some(true)) { "True" } else { "False" }.to_owned(),
+            spec.schedule.clone(),
+            table::or_none(spec.time_zone.clone().unwrap_or_default()),
+            if spec.suspend == Some(true) { "True" } else { "False" }.to_owned(),
             status.and_then(|s| s.active.as_ref()).map_or(0, Vec::len).to_string(),
             table::or_none(last.map(|time| table::elapsed(Some(time.0), now)).unwrap_or_default()),
             table::age_of(&self.metadata, now),

@@ -28,6 +28,8 @@ impl Strategy for EndpointSlice {
         ResourceInfo { has_generation: true, ..ResourceInfo::new(Scope::Namespaced, 2, COLUMNS) };
 
     fn set_defaults(&mut self) {
+        // Clients generated for earlier versions of Kubernetes require the field.
+        self.endpoints.get_or_insert_default();
         for port in self.ports.iter_mut().flatten() {
             port.name.get_or_insert_default();
             port.protocol.get_or_insert_with(|| "TCP".to_owned());
@@ -40,7 +42,7 @@ impl Strategy for EndpointSlice {
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         required_one_of(out, &Path::new("addressType"), &self.address_type, &["FQDN", "IPv4", "IPv6"]);
-        let all = &self.endpoints;
+        let all = self.endpoints.as_deref().unwrap_or_default();
         if all.len() > MAX_ENDPOINTS {
             out.push(FieldError::too_many(&Path::new("endpoints"), all.len(), MAX_ENDPOINTS));
         } else {
@@ -82,7 +84,7 @@ impl Strategy for EndpointSlice {
 
     fn row(&self, now: Timestamp) -> Vec<String> {
         let ports = self.ports.iter().flatten().map(|p| p.port.map_or_else(|| table::text(&p.name), |n| n.to_string()));
-        let addresses: Vec<String> = self.endpoints.iter().flat_map(|e| &e.addresses).cloned().collect();
+        let addresses: Vec<String> = self.endpoints.iter().flatten().flat_map(|e| &e.addresses).cloned().collect();
         vec![
             table::name(&self.metadata),
             self.address_type.clone(),

@@ -25,14 +25,14 @@ impl Strategy for FlowSchema {
     const INFO: ResourceInfo = super::info(COLUMNS);
 
     fn set_defaults(&mut self) {
-        let precedence = &mut self.spec.get_or_insert_default().matching_precedence;
+        let precedence = &mut self.spec.matching_precedence;
         *precedence = precedence.filter(|value| *value != 0).or(Some(1000));
     }
 
     standard_methods!(prepare_create, copy_status, spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
-        let Some(spec) = &self.spec else { return };
+        let spec = &self.spec;
         let path = Path::new("spec");
         let lowest = if self.metadata.name.as_deref() == Some("exempt") { 1 } else { 2 };
         let why = format!("must be between {lowest} and 10000");
@@ -53,9 +53,9 @@ impl Strategy for FlowSchema {
     }
 
     fn row(&self, now: Timestamp) -> Vec<String> {
-        let spec = self.spec.clone().unwrap_or_default();
+        let spec = self.spec.clone();
         let mut conditions = self.status.iter().flat_map(|status| &status.conditions).flatten();
-        let dangling = conditions.find(|condition| condition.type_.as_deref() == Some("Dangling"));
+        let dangling = conditions.find(|condition| condition.type_ == "Dangling");
         vec![
             table::name(&self.metadata),
             spec.priority_level_configuration.name,

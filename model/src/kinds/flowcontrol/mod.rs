@@ -17,8 +17,8 @@ const fn info(columns: &'static [Column]) -> ResourceInfo {
     }
 }
 
-fn condition_types<'a>(types: impl Iterator<Item = &'a Option<String>>, out: &mut Vec<FieldError>) {
-    let types: Vec<String> = types.map(crate::table::text).collect();
+fn condition_types<'a>(types: impl Iterator<Item = &'a String>, out: &mut Vec<FieldError>) {
+    let types: Vec<String> = types.cloned().collect();
     let list = Path::new("status.conditions");
     for (i, type_) in types.iter().enumerate() {
         required(out, &list.index(i).child("type"), type_);

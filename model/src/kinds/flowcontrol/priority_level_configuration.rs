@@ -25,7 +25,7 @@ impl Strategy for PriorityLevelConfiguration {
     const INFO: ResourceInfo = super::info(COLUMNS);
 
     fn set_defaults(&mut self) {
-        let spec = self.spec.get_or_insert_default();
+        let spec = &mut self.spec;
         if let Some(exempt) = &mut spec.exempt {
             exempt.nominal_concurrency_shares.get_or_insert(0);
             exempt.lendable_percent.get_or_insert(0);
@@ -33,7 +33,7 @@ impl Strategy for PriorityLevelConfiguration {
         let Some(limited) = &mut spec.limited else { return };
         limited.nominal_concurrency_shares.get_or_insert(30);
         limited.lendable_percent.get_or_insert(0);
-        if let Some(queuing) = &mut limited.limit_response.get_or_insert_default().queuing {
+        if let Some(queuing) = &mut limited.limit_response.queuing {
             let QueuingConfiguration { hand_size, queue_length_limit, queues } = queuing;
             for (field, default) in [(hand_size, 8), (queue_length_limit, 50), (queues, 64)] {
                 *field = field.filter(|value| *value != 0).or(Some(default));
@@ -44,7 +44,7 @@ impl Strategy for PriorityLevelConfiguration {
     standard_methods!(prepare_create, copy_status, spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
-        let Some(spec) = &self.spec else { return };
+        let spec = &self.spec;
         let path = Path::new("spec");
         one_of(out, &path.child("type"), Some(&spec.type_), &["Exempt", "Limited"]);
         if (self.metadata.name.as_deref() == Some("exempt")) != (spec.type_ == "Exempt") {
@@ -63,9 +63,7 @@ impl Strategy for PriorityLevelConfiguration {
                 shares(limited.nominal_concurrency_shares, limited.lendable_percent, &limited_path, out);
                 let borrowing = limited.borrowing_limit_percent.map(i64::from);
                 not_negative(out, &limited_path.child("borrowingLimitPercent"), borrowing);
-                if let Some(response) = &limited.limit_response {
-                    limit_response(response, &limited_path.child("limitResponse"), out);
-                }
+                limit_response(&limited.limit_response, &limited_path.child("limitResponse"), out);
             }
             (None, "Limited") => out.push(FieldError::required(&limited_path, "")),
             (None, _) => {}
@@ -79,9 +77,9 @@ impl Strategy for PriorityLevelConfiguration {
     }
 
     fn row(&self, now: Timestamp) -> Vec<String> {
-        let spec = self.spec.clone().unwrap_or_default();
+        let spec = self.spec.clone();
         let limited = spec.limited.unwrap_or_default();
-        let queuing = limited.limit_response.and_then(|response| response.queuing).unwrap_or_default();
+        let queuing = limited.limit_response.queuing.unwrap_or_default();
         let cell = |value: Option<i32>| value.map_or_else(|| table::NONE.to_owned(), |value| value.to_string());
         vec![
             table::name(&self.metadata),

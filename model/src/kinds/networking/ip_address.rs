@@ -19,9 +19,7 @@ impl Strategy for IPAddress {
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let path = Path::new("spec.parentRef");
-        let Some(parent) = self.spec.as_ref().map(|spec| &spec.parent_ref) else {
-            return out.push(FieldError::required(&path, ""));
-        };
+        let parent = &self.spec.parent_ref;
         name_or_empty(out, &path.child("group"), parent.group.as_deref(), names::check_dns1123_subdomain);
         required_name(out, &path.child("resource"), &parent.resource, names::check_path_segment);
         required_name(out, &path.child("name"), &parent.name, names::check_path_segment);
@@ -29,12 +27,11 @@ impl Strategy for IPAddress {
     }
 
     fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
-        let [new, old] = [self, old].map(|address| address.spec.as_ref().map(|spec| &spec.parent_ref));
-        immutable(out, &Path::new("spec.parentRef"), &new, &old);
+        immutable(out, &Path::new("spec.parentRef"), &self.spec.parent_ref, &old.spec.parent_ref);
     }
 
     fn row(&self, _: Timestamp) -> Vec<String> {
-        let parent = self.spec.clone().unwrap_or_default().parent_ref;
+        let parent = &self.spec.parent_ref;
         let resource = format!("{}.{}", parent.resource, table::text(&parent.group)).to_ascii_lowercase();
         let namespace = table::text(&parent.namespace);
         let mut parts = vec![resource.trim_end_matches('.'), &namespace, &parent.name];

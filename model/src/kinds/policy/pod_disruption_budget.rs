@@ -1,7 +1,7 @@
 //! PodDisruptionBudget.
 
 use jiff::Timestamp;
-use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::field::{FieldError, Path};
@@ -31,7 +31,17 @@ impl Strategy for PodDisruptionBudget {
         self.spec.get_or_insert_default();
     }
 
-    standard_methods!(prepare_create, copy_status, spec_changed);
+    fn prepare_create(&mut self) {
+        self.status = Some(PodDisruptionBudgetStatus {
+            current_healthy: Some(0),
+            desired_healthy: Some(0),
+            disruptions_allowed: Some(0),
+            expected_pods: Some(0),
+            ..Default::default()
+        });
+    }
+
+    standard_methods!(copy_status, spec_changed);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let Some(spec) = &self.spec else { return };
@@ -58,7 +68,7 @@ impl Strategy for PodDisruptionBudget {
             table::name(&self.metadata),
             cell(spec.min_available),
             cell(spec.max_unavailable),
-            self.status.as_ref().map_or(0, |status| status.disruptions_allowed).to_string(),
+            self.status.as_ref().and_then(|status| status.disruptions_allowed).unwrap_or(0).to_string(),
             table::age_of(&self.metadata, now),
         ]
     }

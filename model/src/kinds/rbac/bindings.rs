@@ -26,8 +26,8 @@ const fn info(scope: Scope) -> ResourceInfo {
 }
 
 fn set_defaults(role: &mut RoleRef, subjects: Option<&mut Vec<Subject>>) {
-    if role.api_group.is_empty() {
-        GROUP.clone_into(&mut role.api_group);
+    if role.api_group.as_deref().is_none_or(str::is_empty) {
+        role.api_group = Some(GROUP.to_owned());
     }
     for subject in subjects.into_iter().flatten() {
         if subject.api_group.as_deref().is_none_or(str::is_empty) {
@@ -38,7 +38,7 @@ fn set_defaults(role: &mut RoleRef, subjects: Option<&mut Vec<Subject>>) {
 
 fn validate(role: &RoleRef, subjects: Option<&[Subject]>, scope: Scope, out: &mut Vec<FieldError>) {
     let path = Path::new("roleRef");
-    one_of(out, &path.child("apiGroup"), Some(&role.api_group), &[GROUP]);
+    one_of(out, &path.child("apiGroup"), role.api_group.as_deref(), &[GROUP]);
     let kinds: &[&str] = if scope == Scope::Namespaced { &["Role", "ClusterRole"] } else { &["ClusterRole"] };
     one_of(out, &path.child("kind"), Some(&role.kind), kinds);
     required_name(out, &path.child("name"), &role.name, check_path_segment);

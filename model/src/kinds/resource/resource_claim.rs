@@ -21,13 +21,13 @@ impl Strategy for ResourceClaim {
         ResourceInfo { subresources: &[Subresource::Status], ..ResourceInfo::new(Scope::Namespaced, 3, CLAIM_COLUMNS) };
 
     fn set_defaults(&mut self) {
-        set_defaults(&mut self.spec);
+        set_defaults(self.spec.get_or_insert_default());
     }
 
     standard_methods!(prepare_create, copy_status);
 
     fn validate(&self, out: &mut Vec<FieldError>) {
-        validate_spec(&self.spec, &Path::new("spec"), out);
+        validate_spec(self.spec.as_ref(), &Path::new("spec"), out);
         let Some(status) = &self.status else { return };
         let (path, consumers) = (Path::new("status.reservedFor"), status.reserved_for.as_deref().unwrap_or_default());
         at_most(out, &path, consumers.len(), MAX_CONSUMERS);
@@ -66,16 +66,18 @@ impl Strategy for ResourceClaimTemplate {
     const INFO: ResourceInfo = ResourceInfo::new(Scope::Namespaced, 3, TEMPLATE_COLUMNS);
 
     fn set_defaults(&mut self) {
-        self.spec.metadata.get_or_insert_default();
-        set_defaults(&mut self.spec.spec);
+        let template = self.spec.get_or_insert_default();
+        template.metadata.get_or_insert_default();
+        set_defaults(template.spec.get_or_insert_default());
     }
 
     fn validate(&self, out: &mut Vec<FieldError>) {
-        if let Some(metadata) = &self.spec.metadata {
+        let Some(template) = &self.spec else { return };
+        if let Some(metadata) = &template.metadata {
             meta::labels(metadata.labels.as_ref(), &Path::new("spec.metadata.labels"), out);
             meta::annotations(metadata.annotations.as_ref(), &Path::new("spec.metadata.annotations"), out);
         }
-        validate_spec(&self.spec.spec, &Path::new("spec.spec"), out);
+        validate_spec(template.spec.as_ref(), &Path::new("spec.spec"), out);
     }
 
     fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
@@ -109,8 +111,8 @@ fn set_defaults(spec: &mut ResourceClaimSpec) {
     }
 }
 
-fn validate_spec(spec: &ResourceClaimSpec, path: &Path, out: &mut Vec<FieldError>) {
-    let Some(devices) = &spec.devices else { return };
+fn validate_spec(spec: Option<&ResourceClaimSpec>, path: &Path, out: &mut Vec<FieldError>) {
+    let Some(devices) = spec.and_then(|spec| spec.devices.as_ref()) else { return };
     let path = path.child("devices");
     let requests = path.child("requests");
     at_most(out, &requests, devices.requests.iter().flatten().count(), MAX_ITEMS);

@@ -25,17 +25,19 @@ impl Strategy for PriorityClass {
     const INFO: ResourceInfo = ResourceInfo { short_names: &["pc"], ..ResourceInfo::new(Scope::Cluster, 2, COLUMNS) };
 
     fn set_defaults(&mut self) {
+        self.value.get_or_insert(0);
         self.preemption_policy.get_or_insert_with(|| "PreemptLowerPriority".to_owned());
     }
 
     fn validate(&self, out: &mut Vec<FieldError>) {
         let name = self.metadata.name.as_deref().unwrap_or_default();
+        let value = self.value.unwrap_or(0);
         if name.starts_with("system-") {
-            if !SYSTEM_PRIORITY_CLASSES.contains(&(name, self.value)) {
+            if !SYSTEM_PRIORITY_CLASSES.contains(&(name, value)) {
                 let why = "priority class names with 'system-' prefix are reserved for system use only";
                 out.push(FieldError::forbidden(&Path::new("metadata.name"), why));
             }
-        } else if self.value > MAX_USER_PRIORITY {
+        } else if value > MAX_USER_PRIORITY {
             let why = format!("maximum allowed value of a user defined priority is {MAX_USER_PRIORITY}");
             out.push(FieldError::forbidden(&Path::new("value"), &why));
         }
@@ -56,7 +58,7 @@ impl Strategy for PriorityClass {
     fn row(&self, now: Timestamp) -> Vec<String> {
         vec![
             table::name(&self.metadata),
-            self.value.to_string(),
+            self.value.unwrap_or(0).to_string(),
             self.global_default.unwrap_or(false).to_string(),
             table::age_of(&self.metadata, now),
             table::text(&self.preemption_policy),

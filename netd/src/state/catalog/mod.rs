@@ -414,7 +414,7 @@ fn source_ranges<A: Address>(service: &Service) -> Option<Vec<A::Network>> {
 
 fn slice_record<A: Address>(slice: &EndpointSlice) -> SliceRecord<A> {
     let ports = slice.ports.iter().flatten();
-    let endpoints = slice.endpoints.iter().filter_map(|endpoint| {
+    let endpoints = slice.endpoints.iter().flatten().filter_map(|endpoint| {
         let conditions = endpoint.conditions.clone().unwrap_or_default();
         Some(EndpointRecord {
             address: endpoint.addresses.first()?.parse().ok()?,

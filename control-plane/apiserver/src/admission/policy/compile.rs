@@ -1,9 +1,8 @@
 //! Compiles the expressions of a policy.
 
 use k8s_openapi::api::admissionregistration::v1::{
-    MatchCondition, MatchResources, ParamKind, ValidatingAdmissionPolicySpec, Variable,
+    MatchCondition, MatchResources, MutatingAdmissionPolicySpec, ParamKind, ValidatingAdmissionPolicySpec, Variable,
 };
-use trellis_model::admission::MutatingAdmissionPolicySpec;
 use trellis_model::field::Path;
 use trellis_model::{AnyObject, FieldError, Resource};
 

@@ -23,10 +23,10 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
 use k8s_openapi::api::admissionregistration::v1::{
-    MatchResources, ParamKind, ParamRef, ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,
+    MatchResources, MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, ParamKind, ParamRef,
+    ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,
 };
 use serde_json::json;
-use trellis_model::admission::{MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding};
 use trellis_model::{Resource, Typed};
 use trellis_store::Versioned;
 
@@ -96,10 +96,9 @@ impl Policies {
 
         let mut bindings = Bindings::new();
         for stored in &lists[3] {
-            let Some(spec) = decoded(stored).and_then(|b: ValidatingAdmissionPolicyBinding| b.spec) else { continue };
-            let actions = spec.validation_actions.unwrap_or_default();
-            let binding = Binding::new(stored, spec.match_resources.as_ref(), spec.param_ref, actions);
-            bindings.entry(spec.policy_name.unwrap_or_default()).or_default().push(binding);
+            let Some(spec) = decoded(stored).map(|b: ValidatingAdmissionPolicyBinding| b.spec) else { continue };
+            let binding = Binding::new(stored, spec.match_resources.as_ref(), spec.param_ref, spec.validation_actions);
+            bindings.entry(spec.policy_name).or_default().push(binding);
         }
         let validating = Policy::all(&lists[2], bindings, |p: ValidatingAdmissionPolicy| p.spec.map(Spec::Validating));
         Self { mutating, validating }

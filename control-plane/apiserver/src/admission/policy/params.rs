@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::admissionregistration::v1::{ParamKind, ParamRef, ValidatingAdmissionPolicy};
+use k8s_openapi::api::admissionregistration::v1::{
+    MutatingAdmissionPolicy, ParamKind, ParamRef, ValidatingAdmissionPolicy,
+};
 use serde_json::Value;
-use trellis_model::admission::MutatingAdmissionPolicy;
 use trellis_model::rbac::{Access, ResourceAccess};
 use trellis_model::selector::LabelSelector;
 use trellis_model::{AnyObject, Resource};
@@ -97,16 +98,14 @@ fn find(ops: &Ops, kind: Resource, namespace: &str, reference: &ParamRef) -> Res
 
 /// The policy's name and the parameters of a binding that has them.
 fn reference(object: &AnyObject) -> Option<(&str, &ParamRef)> {
-    let (policy, reference) = match object {
+    match object {
         AnyObject::MutatingAdmissionPolicyBinding(b) => {
-            b.spec.as_ref().map(|spec| (&spec.policy_name, &spec.param_ref))?
+            let spec = b.spec.as_ref()?;
+            spec.policy_name.as_deref().zip(spec.param_ref.as_ref())
         }
-        AnyObject::ValidatingAdmissionPolicyBinding(b) => {
-            b.spec.as_ref().map(|spec| (&spec.policy_name, &spec.param_ref))?
-        }
-        _ => return None,
-    };
-    Some((policy.as_deref()?, reference.as_ref()?))
+        AnyObject::ValidatingAdmissionPolicyBinding(b) => Some((&b.spec.policy_name, b.spec.param_ref.as_ref()?)),
+        _ => None,
+    }
 }
 
 fn param_kind(object: &AnyObject) -> Option<ParamKind> {

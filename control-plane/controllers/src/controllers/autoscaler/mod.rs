@@ -84,7 +84,8 @@ impl Controller for AutoscalerController {
             self.states.remove(key);
             return Plan::default();
         };
-        let (Some(samples), Some(spec)) = (&self.samples, &autoscaler.object.spec) else { return Plan::default() };
+        let Some(samples) = &self.samples else { return Plan::default() };
+        let spec = &autoscaler.object.spec;
         let state = self.states.entry(key.clone()).or_default();
         if state.uid != autoscaler.uid() {
             *state = State { uid: autoscaler.uid().to_owned(), ..State::default() };
@@ -270,6 +271,7 @@ impl Evaluation<'_> {
             reason: Some(reason.to_owned()),
             message: Some(message),
             last_transition_time: None,
+            observed_generation: None,
         };
         conditions::set(&mut self.status.conditions, condition, self.now.time())
     }

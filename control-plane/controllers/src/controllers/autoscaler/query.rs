@@ -56,7 +56,7 @@ impl Query {
         if super::is_paused(&autoscaler.object, target) || target.selector.is_none() {
             return Vec::new();
         }
-        let metrics = autoscaler.object.spec.iter().flat_map(|spec| &spec.metrics).flatten();
+        let metrics = autoscaler.object.spec.metrics.iter().flatten();
         metrics.filter_map(|metric| Self::of(AdapterMetric::of(metric)?, target, cache).ok()).collect()
     }
 

@@ -129,7 +129,7 @@ impl InputSource for SampleSource {
         for autoscaler in cache.all::<HorizontalPodAutoscaler>() {
             let Ok(target) = Target::of(autoscaler, cache) else { continue };
             queries.extend(Query::all(autoscaler, &target, cache));
-            let mut metrics = autoscaler.object.spec.iter().flat_map(|spec| &spec.metrics).flatten();
+            let mut metrics = autoscaler.object.spec.metrics.iter().flatten();
             if metrics.any(|metric| ResourceMetric::of(metric).is_some()) {
                 nodes.extend(target.pods(cache).filter_map(|pod| node_of(pod)).map(str::to_owned));
             }

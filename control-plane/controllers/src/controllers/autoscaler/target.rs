@@ -26,8 +26,6 @@ pub struct Target {
 
 #[derive(Debug, thiserror::Error)]
 pub enum TargetError {
-    #[error("the autoscaler has no spec")]
-    NoSpec,
     #[error("kind {kind:?} in {version:?} cannot be scaled")]
     Kind { kind: String, version: String },
     #[error("{0} not found")]
@@ -49,7 +47,7 @@ pub fn kind_of(reference: &CrossVersionObjectReference, cache: &Cache) -> Option
 }
 
 fn key_of(autoscaler: &Item<HorizontalPodAutoscaler>, cache: &Cache) -> Result<ObjectKey, TargetError> {
-    let reference = &autoscaler.object.spec.as_ref().ok_or(TargetError::NoSpec)?.scale_target_ref;
+    let reference = &autoscaler.object.spec.scale_target_ref;
     let Some(kind) = kind_of(reference, cache).filter(|kind| kind.is_custom() || kind.has(Subresource::Scale)) else {
         let version = reference.api_version.clone().unwrap_or_default();
         return Err(TargetError::Kind { kind: reference.kind.clone(), version });

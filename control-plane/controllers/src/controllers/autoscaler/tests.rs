@@ -38,7 +38,7 @@ fn deliver(sim: &mut Sim, millicores: impl IntoIterator<Item = u64>) {
 }
 
 fn replicas(sim: &Sim) -> i32 {
-    sim.find::<Deployment>("default", "web").unwrap().spec.unwrap().replicas.unwrap()
+    sim.find::<Deployment>("default", "web").unwrap().spec.replicas.unwrap()
 }
 
 /// One round after so many seconds; returns the replicas.
@@ -279,7 +279,7 @@ fn a_target_that_a_person_scaled_to_zero_stays_there() {
     let (mut sim, query) = scalable_to_zero("External", "AverageValue");
     assert_eq!(answer(&mut sim, &query, "0"), 0);
     for size in [1, 0] {
-        sim.update("default", "web", |web: &mut Deployment| web.spec.as_mut().unwrap().replicas = Some(size));
+        sim.update("default", "web", |web: &mut Deployment| web.spec.replicas = Some(size));
         sim.run();
         assert_eq!(answer(&mut sim, &query, "10"), size);
     }
@@ -290,8 +290,6 @@ fn a_target_that_a_person_scaled_to_zero_stays_there() {
 fn raising_the_minimum_wakes_the_target() {
     let (mut sim, query) = scalable_to_zero("External", "AverageValue");
     assert_eq!(answer(&mut sim, &query, "0"), 0);
-    sim.update("default", "web", |autoscaler: &mut HorizontalPodAutoscaler| {
-        autoscaler.spec.as_mut().unwrap().min_replicas = Some(2)
-    });
+    sim.update("default", "web", |autoscaler: &mut HorizontalPodAutoscaler| autoscaler.spec.min_replicas = Some(2));
     assert_eq!(answer(&mut sim, &query, "0"), 2);
 }

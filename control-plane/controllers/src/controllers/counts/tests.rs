@@ -81,7 +81,7 @@ fn a_changed_condition_a_lost_node_and_a_new_generation_do_not_wait() {
     start(&mut sim, 7);
     sim.pass(INTERVAL / 2);
     // Only the Deployment writes here, so its interval ends after the ReplicaSet's.
-    sim.update::<Deployment>("default", "web", |web| web.spec.as_mut().unwrap().revision_history_limit = Some(3));
+    sim.update::<Deployment>("default", "web", |web| web.spec.revision_history_limit = Some(3));
     step(&mut sim);
     let web = sim.get_deployment("web");
     assert_eq!(web.status.unwrap().observed_generation, web.metadata.generation);
@@ -100,7 +100,7 @@ fn a_rolling_update_never_waits() {
     let mut sim = starting(12);
     sim.run();
     sim.update::<Deployment>("default", "web", |web| {
-        web.spec.as_mut().unwrap().template.spec.as_mut().unwrap().containers[0].image = Some("next".into());
+        web.spec.template.spec.as_mut().unwrap().containers[0].image = Some("next".into());
     });
     step(&mut sim);
     let has_old_pods = |sim: &Sim| sim.list::<ReplicaSet>().iter().all(|set| set.status.as_ref().unwrap().replicas > 0);

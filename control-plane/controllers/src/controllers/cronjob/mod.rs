@@ -52,7 +52,7 @@ impl Controller for CronJobController {
         let (cache, reported) = (cx.cache, self.reported.remove(key));
         let counting_from = self.counting_from.remove(key);
         let Some(cron) = cache.by_key::<CronJob>(key).filter(|cron| !cron.deleting()) else { return Plan::default() };
-        let Some(spec) = &cron.object.spec else { return Plan::default() };
+        let spec = &cron.object.spec;
         let jobs = cache.owned_by::<Job>(cron.uid());
         let last_run = cron.object.status.as_ref().and_then(|status| status.last_schedule_time.as_ref());
         let previous = last_run.or(cron.object.metadata.creation_timestamp.as_ref());

@@ -64,7 +64,7 @@ fn only_the_latest_missed_run_starts_and_only_within_the_deadline() {
         let mut sim = cluster(json!({"suspend": true, "startingDeadlineSeconds": deadline}));
         wait(&mut sim, 500 * 60 + 30);
         assert!(runs(&sim).is_empty());
-        sim.update::<CronJob>("default", "c", |cron| cron.spec.as_mut().unwrap().suspend = Some(false));
+        sim.update::<CronJob>("default", "c", |cron| cron.spec.suspend = Some(false));
         sim.run();
         assert_eq!(runs(&sim), want, "{deadline}");
         let missed = sim.list::<Event>().iter().any(|event| event.reason.as_deref() == Some("MissSchedule"));

@@ -81,7 +81,7 @@ impl Recount for DaemonSet {
         if self.status.as_ref()?.updated_number_scheduled.unwrap_or(0) != counts.active || counts.replaced > 0 {
             return None;
         }
-        let (available, wait) = counts.available(self.spec.as_ref()?.min_ready_seconds, now);
+        let (available, wait) = counts.available(self.spec.min_ready_seconds, now);
         let mut set = self.clone();
         let status = set.status.as_mut()?;
         status.number_ready = counts.ready;
@@ -101,7 +101,7 @@ fn adopters(pod: &Item<PodSummary>, cache: &Cache) -> Vec<ObjectKey> {
         return Vec::new();
     }
     let sets = cache.in_namespace::<DaemonSet>(pod.namespace()).filter(|set| {
-        let selector = set.object.spec.as_ref().and_then(|s| LabelSelector::from_k8s(&s.selector).ok());
+        let selector = LabelSelector::from_k8s(&set.object.spec.selector).ok();
         selector.is_some_and(|selector| selector.matches(&pod.object.metadata.labels))
     });
     sets.map(|set| set.key()).collect()

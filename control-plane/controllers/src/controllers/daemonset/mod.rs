@@ -67,7 +67,7 @@ pub fn plan(
     now: &Now,
     random: &mut dyn FnMut() -> u64,
 ) -> Plan {
-    let Some(spec) = set.object.spec.as_ref() else { return Plan::default() };
+    let spec = &set.object.spec;
     let Ok(selector) = LabelSelector::from_k8s(&spec.selector) else { return Plan::default() };
     let owner = Owner::of(set, COMPONENT);
     let history = History::of(owner, cache, REVISION_LABEL);

@@ -30,7 +30,7 @@ fn rolling(unavailable: Value, surge: Value) -> Value {
 
 fn set_image(sim: &mut Sim, image: &str) {
     sim.update("default", "log", |set: &mut DaemonSet| {
-        set.spec.as_mut().unwrap().template.spec.as_mut().unwrap().containers[0].image = Some(image.to_owned());
+        set.spec.template.spec.as_mut().unwrap().containers[0].image = Some(image.to_owned());
     });
 }
 
@@ -115,7 +115,7 @@ fn a_broken_update_stops_at_its_limit_and_rolls_back() {
         set_image(&mut sim, "v1");
         sim.converge();
         assert_eq!(images(&sim), ["v1"; 4]);
-        assert_eq!(sim.list::<ControllerRevision>().iter().map(|r| r.revision).max(), Some(3));
+        assert_eq!(sim.list::<ControllerRevision>().iter().filter_map(|r| r.revision).max(), Some(3));
     }
 }
 

@@ -80,7 +80,7 @@ fn adopters(set: &Item<ReplicaSet>, cache: &Cache) -> Vec<ObjectKey> {
         return Vec::new();
     }
     let deployments = cache.in_namespace::<Deployment>(set.namespace()).filter(|deployment| {
-        let selector = deployment.object.spec.as_ref().and_then(|s| LabelSelector::from_k8s(&s.selector).ok());
+        let selector = LabelSelector::from_k8s(&deployment.object.spec.selector).ok();
         selector.is_some_and(|s| !s.is_everything() && s.matches(&set.object.metadata.labels))
     });
     deployments.map(|deployment| deployment.key()).collect()

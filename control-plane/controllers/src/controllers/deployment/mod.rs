@@ -79,12 +79,12 @@ impl Working {
     }
     /// spec.replicas as planned.
     pub(crate) fn replicas(&self) -> i32 {
-        self.next.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1)
+        self.next.spec.replicas.unwrap_or(1)
     }
     /// Pods there are or may be any moment: the ReplicaSet's last spec, or what is left of an
     /// earlier one.
     pub(crate) fn possible(&self) -> i32 {
-        let spec = self.item.object.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1);
+        let spec = self.item.object.spec.replicas.unwrap_or(1);
         spec.max(self.replicas()).max(self.active)
     }
     /// Pods known available, of those that the planned spec keeps. The status may still count some that were evicted or
@@ -141,7 +141,7 @@ impl Rollout<'_> {
 
 /// Plans the next step of a Deployment.
 pub fn plan(input: &Input<'_>, now: &Now) -> Plan {
-    let Some(spec) = input.deployment.object.spec.clone() else { return Plan::default() };
+    let spec = input.deployment.object.spec.clone();
     let Ok(selector) = LabelSelector::from_k8s(&spec.selector) else { return Plan::default() };
     if !input.deployment.deleting() && !selector.is_everything() {
         let writes = claim(input, &selector);
@@ -187,8 +187,10 @@ fn begin<'a>(input: &Input<'a>, spec: DeploymentSpec, now: Now) -> Rollout<'a> {
         let age = |w: &Working| w.item.object.metadata.creation_timestamp.clone();
         age(a).cmp(&age(b)).then_with(|| a.name().cmp(b.name()))
     });
-    let of = |is: fn(Option<&ReplicaSetSpec>, &PodTemplateSpec) -> bool| {
-        sets.iter().position(|w| is(w.item.object.spec.as_ref(), &spec.template))
+    // Templates that differ only in a field that is no longer read are equal. The one in use has the highest number.
+    let of = |is: fn(&ReplicaSetSpec, &PodTemplateSpec) -> bool| {
+        let equal = sets.iter().enumerate().filter(|(_, w)| is(&w.item.object.spec, &spec.template));
+        equal.min_by_key(|(_, w)| std::cmp::Reverse(revision::number(&w.item.object))).map(|(i, _)| i)
     };
     let at = of(revision::same_template).or_else(|| of(revision::alike_template));
     let at = at.or_else(|| revision::find_admitted(&mut sets, input.deployment, &spec.template));

@@ -33,15 +33,14 @@ const NOT_COPIED: [&str; 7] =
 const HISTORY_BYTES: usize = 2_000;
 
 /// Whether a ReplicaSet is of this template: equal but for the hash label.
-pub fn same_template(spec: Option<&ReplicaSetSpec>, template: &PodTemplateSpec) -> bool {
-    spec.and_then(|s| s.template.as_ref()).is_some_and(|t| without_hash(t) == without_hash(template))
+pub fn same_template(spec: &ReplicaSetSpec, template: &PodTemplateSpec) -> bool {
+    spec.template.as_ref().is_some_and(|t| without_hash(t) == without_hash(template))
 }
 
 /// The same for one that was written otherwise and says no more: nothing is to be rolled out for `cpu: 1` in place of
 /// `1000m`.
-pub fn alike_template(spec: Option<&ReplicaSetSpec>, template: &PodTemplateSpec) -> bool {
-    spec.and_then(|s| s.template.as_ref())
-        .is_some_and(|t| semantically_equal(&without_hash(t), &without_hash(template)))
+pub fn alike_template(spec: &ReplicaSetSpec, template: &PodTemplateSpec) -> bool {
+    spec.template.as_ref().is_some_and(|t| semantically_equal(&without_hash(t), &without_hash(template)))
 }
 
 /// Finds and marks the ReplicaSet that was created from `template` and changed by admission. Another one would be
@@ -55,7 +54,7 @@ pub(super) fn find_admitted(
     let name = format!("{}-{}", deployment.name(), pod_template_hash(&without_hash(template), collisions));
     let index = sets.iter().position(|set| set.name() == name)?;
     let set = &mut sets[index].next;
-    let admitted = pod_template_hash(set.spec.as_ref()?.template.as_ref()?, None);
+    let admitted = pod_template_hash(set.spec.template.as_ref()?, None);
     let is_as_created = set.metadata.generation == Some(1) || annotation(set, ADMITTED) == Some(admitted.as_str());
     if !is_as_created {
         return None;
@@ -94,9 +93,7 @@ pub(crate) fn sync_existing(r: &mut Rollout<'_>) {
     let min_ready = r.spec.min_ready_seconds;
     let Some(new) = &mut r.new else { return };
     annotate(&mut new.next, &from, next_number);
-    if let Some(spec) = &mut new.next.spec {
-        spec.min_ready_seconds = min_ready;
-    }
+    new.next.spec.min_ready_seconds = min_ready;
     let number = number(&new.next);
     let name = new.name().to_owned();
     set_deployment_number(r, number);
@@ -150,8 +147,8 @@ pub(crate) fn create(r: &mut Rollout<'_>, replicas: i32) {
         return;
     }
     let number = next_number(r);
-    let mut set = ReplicaSet { metadata: own_meta(r, &name), spec: Some(set_spec(r, &hash, replicas)), status: None };
-    set.metadata.labels = set.spec.as_ref().and_then(|s| s.template.as_ref()?.metadata.as_ref()?.labels.clone());
+    let mut set = ReplicaSet { metadata: own_meta(r, &name), spec: set_spec(r, &hash, replicas), status: None };
+    set.metadata.labels = set.spec.template.as_ref().and_then(|template| template.metadata.as_ref()?.labels.clone());
     let from = r.deployment.object.metadata.annotations.clone().unwrap_or_default();
     annotate(&mut set, &from, number);
     set_sizes(&mut set, r.wanted(), r.wanted() + max_surge(&r.spec));

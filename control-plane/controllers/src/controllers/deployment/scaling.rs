@@ -36,9 +36,7 @@ fn sizes(r: &Rollout<'_>) -> (i32, i32) {
 }
 
 fn resize(set: &mut ReplicaSet, size: i32, desired: i32, max: i32) {
-    if let Some(spec) = &mut set.spec {
-        spec.replicas = Some(size);
-    }
+    set.spec.replicas = Some(size);
     revision::set_sizes(set, desired, max);
 }
 

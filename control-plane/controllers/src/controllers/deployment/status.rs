@@ -80,7 +80,7 @@ fn failure(r: &Rollout<'_>, next: &mut DeploymentStatus) {
             let text = |t: &Option<String>| t.clone().unwrap_or_default();
             set(r, next, FAILURE, "True", &text(&c.reason), text(&c.message));
         }
-        None => next.conditions.iter_mut().for_each(|all| all.retain(|c| c.type_ != FAILURE)),
+        None => next.conditions.iter_mut().for_each(|all| all.retain(|c| c.type_.as_deref() != Some(FAILURE))),
     }
 }
 
@@ -88,7 +88,7 @@ fn progress(r: &Rollout<'_>, before: &DeploymentStatus, next: &mut DeploymentSta
     let limit = r.spec.progress_deadline_seconds.unwrap_or(NO_DEADLINE);
     if limit == NO_DEADLINE {
         if let Some(list) = &mut next.conditions {
-            list.retain(|c| c.type_ != PROGRESSING);
+            list.retain(|c| c.type_.as_deref() != Some(PROGRESSING));
         }
         return None;
     }
@@ -173,7 +173,9 @@ pub(crate) fn pause_condition(r: &mut Rollout<'_>) {
 /// Sets a condition; its update time moves only with its content.
 fn set(r: &Rollout<'_>, status: &mut DeploymentStatus, type_: &str, value: &str, reason: &str, message: String) {
     let same = conditions::find(status.conditions.as_ref(), type_).is_some_and(|c| {
-        c.status == value && c.reason.as_deref() == Some(reason) && c.message.as_deref() == Some(message.as_str())
+        c.status.as_deref() == Some(value)
+            && c.reason.as_deref() == Some(reason)
+            && c.message.as_deref() == Some(message.as_str())
     });
     if !same {
         write(r, status, type_, value, reason, message);
@@ -187,8 +189,8 @@ fn touch(r: &Rollout<'_>, status: &mut DeploymentStatus, value: &str, reason: &s
 
 fn write(r: &Rollout<'_>, status: &mut DeploymentStatus, type_: &str, value: &str, reason: &str, message: String) {
     let new = DeploymentCondition {
-        type_: type_.to_owned(),
-        status: value.to_owned(),
+        type_: Some(type_.to_owned()),
+        status: Some(value.to_owned()),
         reason: Some(reason.to_owned()),
         message: Some(message),
         last_update_time: Some(r.now.time()),

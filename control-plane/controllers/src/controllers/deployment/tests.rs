@@ -18,7 +18,7 @@ fn numbers(replicas: i32, surge: &str, unavailable: &str) -> (i32, i32) {
         Ok(n) => IntOrString::Int(n),
         Err(_) => IntOrString::String(t.into()),
     };
-    let mut spec = deployment("d", replicas, "1m").spec.unwrap();
+    let mut spec = deployment("d", replicas, "1m").spec;
     spec.strategy = Some(strategy(parse(surge), parse(unavailable)));
     (max_surge(&spec), max_unavailable(&spec))
 }
@@ -38,7 +38,7 @@ fn percentages_round_as_in_kubernetes() {
 fn pods_that_went_a_moment_ago_are_not_available() {
     let status = ReplicaSetStatus { replicas: 3, available_replicas: Some(3), ..Default::default() };
     let spec = ReplicaSetSpec { replicas: Some(3), ..Default::default() };
-    let set = ReplicaSet { spec: Some(spec), status: Some(status), ..Default::default() };
+    let set = ReplicaSet { spec, status: Some(status), ..Default::default() };
     let item = Arc::new(Item { revision: 1, object: set.clone() });
     let with = |active| Working { item: item.clone(), next: set.clone(), active, living: 3 }.available();
     assert_eq!((with(3), with(1)), (3, 1), "their ReplicaSet has not told of it yet");
@@ -47,20 +47,40 @@ fn pods_that_went_a_moment_ago_are_not_available() {
 #[test]
 fn templates_are_equal_but_for_the_hash_label() {
     let d = deployment("d", 1, "1m");
-    let template = d.spec.unwrap().template;
+    let template = d.spec.template;
     let mut with = template.clone();
     with.metadata.as_mut().unwrap().labels.as_mut().unwrap().insert(revision::HASH_LABEL.into(), "abc".into());
     let spec = k8s_openapi::api::apps::v1::ReplicaSetSpec { template: Some(with.clone()), ..Default::default() };
-    assert!(revision::same_template(Some(&spec), &template));
+    assert!(revision::same_template(&spec, &template));
     with.spec.as_mut().unwrap().containers[0].image = Some("other".into());
     let spec = k8s_openapi::api::apps::v1::ReplicaSetSpec { template: Some(with), ..Default::default() };
-    assert!(!revision::same_template(Some(&spec), &template));
-    assert!(!revision::alike_template(Some(&spec), &template));
+    assert!(!revision::same_template(&spec, &template));
+    assert!(!revision::alike_template(&spec, &template));
     let mut written_out = template.clone();
     written_out.spec.as_mut().unwrap().host_network = Some(false);
     let spec = k8s_openapi::api::apps::v1::ReplicaSetSpec { template: Some(written_out), ..Default::default() };
-    assert!(!revision::same_template(Some(&spec), &template));
-    assert!(revision::alike_template(Some(&spec), &template), "nothing is to be rolled out");
+    assert!(!revision::same_template(&spec, &template));
+    assert!(revision::alike_template(&spec, &template), "nothing is to be rolled out");
+}
+
+/// Release 0.9 stored `workloadRef`, so a rollout that only added it left two ReplicaSets that now read as equal.
+#[test]
+fn of_two_replica_sets_with_the_template_the_one_in_use_stays() {
+    let mut sim = Sim::with_nodes(1);
+    let set_hostname = |spec: &mut PodTemplateSpec| spec.spec.as_mut().unwrap().hostname = Some("second".into());
+    sim.create(deployment("web", 1, "1m"));
+    sim.run();
+    let first = sim.all(Resource::ReplicaSet)[0].name().to_owned();
+    sim.pass(std::time::Duration::from_secs(2));
+    sim.update("default", "web", |web: &mut Deployment| set_hostname(&mut web.spec.template));
+    sim.run();
+    let names = |sim: &Sim| sim.pods().into_iter().map(|pod| pod.metadata.name).collect::<Vec<_>>();
+    let before = names(&sim);
+
+    sim.update("default", &first, |set: &mut ReplicaSet| set_hostname(set.spec.template.as_mut().unwrap()));
+    sim.restart_leader();
+    sim.run();
+    assert_eq!((names(&sim), before.len()), (before, 1));
 }
 
 /// A cluster in which a policy sets the field at `path` of each new object of `resource`.
@@ -85,7 +105,7 @@ fn a_template_that_admission_changes_rolls_out_once_but_an_edited_one_is_replace
     let hostnames = |sim: &Sim| sim.pods().into_iter().filter_map(|pod| pod.spec?.hostname).collect::<Vec<_>>();
     sim.create(deployment("web", 1, "1m"));
     sim.run();
-    sim.update("default", "web", |web: &mut Deployment| web.spec.as_mut().unwrap().replicas = Some(2));
+    sim.update("default", "web", |web: &mut Deployment| web.spec.replicas = Some(2));
     sim.restart_leader();
     sim.run();
     let status = sim.get_deployment("web").status.unwrap();
@@ -94,7 +114,7 @@ fn a_template_that_admission_changes_rolls_out_once_but_an_edited_one_is_replace
 
     let name = sim.all(Resource::ReplicaSet)[0].name().to_owned();
     sim.update("default", &name, |set: &mut ReplicaSet| {
-        let template = set.spec.as_mut().unwrap().template.as_mut().unwrap();
+        let template = set.spec.template.as_mut().unwrap();
         template.spec.as_mut().unwrap().hostname = Some("edited".into());
     });
     sim.run();
@@ -115,7 +135,7 @@ fn replica_sets_that_admission_takes_out_of_the_selector_are_created_with_backof
 
 #[test]
 fn a_pod_that_admission_takes_out_of_its_selector_is_refused() {
-    let spec = deployment("web", 1, "1m").spec.unwrap();
+    let spec = deployment("web", 1, "1m").spec;
     let usual = json!({"selector": spec.selector, "template": spec.template});
     let mut job = usual.clone();
     job["manualSelector"] = true.into();
@@ -147,7 +167,7 @@ fn a_pod_that_admission_takes_out_of_its_selector_is_refused() {
 fn a_controller_revision_that_admission_changes_is_created_once() {
     for kind in ["StatefulSet", "DaemonSet"] {
         let mut sim = mutating("controllerrevisions", "/data/spec/template/spec/hostname");
-        let spec = deployment("web", 1, "1m").spec.unwrap();
+        let spec = deployment("web", 1, "1m").spec;
         sim.apply(json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"namespace": "default", "name": "web"},
             "spec": {"selector": spec.selector, "template": spec.template}}));
         sim.run();

@@ -90,7 +90,7 @@ fn statuses(sim: &Sim) -> Vec<String> {
 
 fn set_image(sim: &mut Sim) {
     sim.update("default", "web", |d: &mut Deployment| {
-        d.spec.as_mut().unwrap().template.spec.as_mut().unwrap().containers[0].image = Some("v2".into());
+        d.spec.template.spec.as_mut().unwrap().containers[0].image = Some("v2".into());
     });
     sim.run();
 }

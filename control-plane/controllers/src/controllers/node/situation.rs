@@ -119,9 +119,9 @@ impl<'a> Subject<'a> {
 
     /// Whether a controller would create it again, and leave the choice of its node to the scheduler.
     pub(super) fn is_rescheduled(self) -> bool {
-        let of_set = || self.owner::<ReplicaSet>()?.object.spec.as_ref()?.template.as_ref();
+        let of_set = || self.owner::<ReplicaSet>()?.object.spec.template.as_ref();
         let of_controller = || self.owner::<ReplicationController>()?.object.spec.as_ref()?.template.as_ref();
-        let of_stateful_set = || Some(&self.owner::<StatefulSet>()?.object.spec.as_ref()?.template);
+        let of_stateful_set = || Some(&self.owner::<StatefulSet>()?.object.spec.template);
         let of_job = || Some(&self.owner::<Job>()?.object.spec.as_ref()?.template);
         let template = of_set().or_else(of_controller).or_else(of_stateful_set).or_else(of_job);
         let node_name = template.and_then(|template| template.spec.as_ref()?.node_name.as_deref());
@@ -129,7 +129,7 @@ impl<'a> Subject<'a> {
     }
 
     fn replica(self) -> Replica {
-        let of_deployment = self.deployment().and_then(|deployment| deployment.spec.as_ref()?.replicas);
+        let of_deployment = self.deployment().and_then(|deployment| deployment.spec.replicas);
         let replicas = of_deployment.or_else(|| Some(self.replica_spec()?.replicas));
         let has_host_volume = self.volumes().any(|volume| host_data::is_unpinned(&volume.object));
         Replica {
@@ -213,7 +213,8 @@ impl<'a> Subject<'a> {
 
     /// Of the Pod's ReplicaSet or ReplicationController; `None` if it has neither.
     pub(super) fn replica_spec(self) -> Option<ReplicaSpec> {
-        let of_set = || self.owner::<ReplicaSet>()?.object.spec.as_ref().map(|s| (s.replicas, s.min_ready_seconds));
+        let of_set =
+            || self.owner::<ReplicaSet>().map(|set| (set.object.spec.replicas, set.object.spec.min_ready_seconds));
         let of_controller =
             || self.owner::<ReplicationController>()?.object.spec.as_ref().map(|s| (s.replicas, s.min_ready_seconds));
         let (replicas, min_ready_seconds) = of_set().or_else(of_controller)?;

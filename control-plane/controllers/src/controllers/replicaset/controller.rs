@@ -155,7 +155,7 @@ fn adopters<T: Replicated>(pod: &Item<PodSummary>, cache: &Cache) -> Vec<ObjectK
         return Vec::new();
     }
     let sets = cache.in_namespace::<T>(pod.namespace()).filter(|set| {
-        let selector = T::view(set).object.spec.as_ref().and_then(|s| LabelSelector::from_k8s(&s.selector).ok());
+        let selector = LabelSelector::from_k8s(&T::view(set).object.spec.selector).ok();
         selector.is_some_and(|s| !s.is_everything() && s.matches(&pod.object.metadata.labels))
     });
     sets.map(|set| set.key()).collect()
@@ -187,7 +187,7 @@ impl RelatedPods for Siblings<'_> {
     }
 
     fn has_predecessor_on(&self, node: &str) -> bool {
-        let template = self.set.object.spec.as_ref().and_then(|spec| spec.template.as_ref()?.spec.as_ref());
+        let template = self.set.object.spec.template.as_ref().and_then(|template| template.spec.as_ref());
         let volumes = template.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let mut claims = volumes.filter_map(|volume| volume.persistent_volume_claim.as_ref());
         let is_kept = |claim: &str| {

@@ -102,7 +102,7 @@ impl RelatedPods for Vec<Arc<Item<PodSummary>>> {
 /// Plans one step towards the wanted number of Pods. `random` gives the names' suffixes.
 pub fn plan(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64) -> Plan {
     let mut plan = Plan::default();
-    let Some(spec) = input.set.object.spec.as_ref() else { return plan };
+    let spec = &input.set.object.spec;
     let Ok(selector) = LabelSelector::from_k8s(&spec.selector) else { return plan };
     let mut failure = None;
     if !input.set.deleting() && !selector.is_everything() {
@@ -235,13 +235,13 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
 }
 
 fn named_node<'a>(input: &Input<'a>) -> Option<&'a str> {
-    input.set.object.spec.as_ref()?.template.as_ref()?.spec.as_ref()?.node_name.as_deref()
+    input.set.object.spec.template.as_ref()?.spec.as_ref()?.node_name.as_deref()
 }
 
 /// The node that the template names, if its Pods would be gone as soon as they are made: nothing would
 /// limit how many are.
 fn barred_node(input: &Input<'_>) -> Option<String> {
-    let mut spec = input.set.object.spec.as_ref()?.template.as_ref()?.spec.clone()?;
+    let mut spec = input.set.object.spec.template.as_ref()?.spec.clone()?;
     let node = spec.node_name.take().filter(|n| !n.is_empty())?;
     // As admission completes them; any time limit bars a lost node.
     defaults::tolerations(&mut spec, false);
@@ -250,7 +250,7 @@ fn barred_node(input: &Input<'_>) -> Option<String> {
 
 /// spec.replicas as a count.
 fn wanted(set: &Item<ReplicaSet>) -> usize {
-    let replicas = set.object.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1);
+    let replicas = set.object.spec.replicas.unwrap_or(1);
     usize::try_from(replicas).unwrap_or(0)
 }
 
@@ -274,7 +274,7 @@ fn event(kind: Resource, set: &Item<ReplicaSet>, reason: &'static str, message: 
 }
 
 fn new_pod(kind: Resource, set: &Item<ReplicaSet>, replaces: Option<&str>, random: u64) -> AnyObject {
-    let template = set.object.spec.as_ref().and_then(|s| s.template.clone()).unwrap_or_default();
+    let template = set.object.spec.template.clone().unwrap_or_default();
     let prefix = format!("{}-", set.name());
     let mut metadata = template.metadata.unwrap_or_default();
     metadata.name = Some(names::generated_name(&prefix, random));

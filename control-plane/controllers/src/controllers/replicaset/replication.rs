@@ -13,7 +13,7 @@ use crate::reconcile::{Item, Write};
 impl Replicated for ReplicationController {
     fn view(item: &Arc<Item<Self>>) -> Arc<Item<ReplicaSet>> {
         let ReplicationController { metadata, spec, status } = item.object.clone();
-        let spec = spec.map(|spec| ReplicaSetSpec {
+        let spec = spec.map_or_else(ReplicaSetSpec::default, |spec| ReplicaSetSpec {
             min_ready_seconds: spec.min_ready_seconds,
             replicas: spec.replicas,
             selector: LabelSelector { match_labels: spec.selector, match_expressions: None },
@@ -22,7 +22,7 @@ impl Replicated for ReplicationController {
         // The planner reads only the conditions, and `translate` detects an unchanged status.
         let conditions = status.and_then(|status| status.conditions).map(|all| {
             let convert = |ReplicationControllerCondition { last_transition_time, message, reason, status, type_ }| {
-                ReplicaSetCondition { last_transition_time, message, reason, status, type_ }
+                ReplicaSetCondition { last_transition_time, message, reason, status: Some(status), type_: Some(type_) }
             };
             all.into_iter().map(convert).collect()
         });
@@ -33,6 +33,7 @@ impl Replicated for ReplicationController {
     fn translate(item: &Item<Self>, write: Write) -> Write {
         let Write::Update { object: AnyObject::ReplicaSet(view), .. } = write else { return write };
         let convert = |ReplicaSetCondition { last_transition_time, message, reason, status, type_ }| {
+            let (status, type_) = (status.unwrap_or_default(), type_.unwrap_or_default());
             ReplicationControllerCondition { last_transition_time, message, reason, status, type_ }
         };
         let status = view.status.map(|status| ReplicationControllerStatus {

@@ -15,12 +15,12 @@ pub const FAILURE: &str = "ReplicaFailure";
 /// The status of this moment, and when a ready Pod will become available by time alone.
 pub fn compute(input: &Input<'_>, now: &Now) -> (ReplicaSetStatus, Option<Duration>) {
     let (set, counts) = (&input.set.object, input.counts);
-    let spec = set.spec.as_ref();
-    let template_labels = spec.and_then(|spec| spec.template.as_ref()?.metadata.as_ref()?.labels.as_ref());
+    let spec = &set.spec;
+    let template_labels = spec.template.as_ref().and_then(|template| template.metadata.as_ref()?.labels.as_ref());
     let labelled = counts.active_with(|labels| {
         template_labels.into_iter().flatten().all(|(key, value)| labels.label(key) == Some(value.as_str()))
     });
-    let (available, again) = counts.available(spec.and_then(|spec| spec.min_ready_seconds), now);
+    let (available, again) = counts.available(spec.min_ready_seconds, now);
     let status = ReplicaSetStatus {
         conditions: set.status.as_ref().and_then(|s| s.conditions.clone()),
         observed_generation: set.metadata.generation,
@@ -36,7 +36,7 @@ pub fn compute(input: &Input<'_>, now: &Now) -> (ReplicaSetStatus, Option<Durati
 /// The condition of a ReplicaSet whose Pods cannot be made.
 pub fn failure(set: &Item<ReplicaSet>) -> Option<&ReplicaSetCondition> {
     let conditions = set.object.status.as_ref().and_then(|s| s.conditions.as_ref());
-    conditions.into_iter().flatten().find(|c| c.type_ == FAILURE)
+    conditions.into_iter().flatten().find(|c| c.type_.as_deref() == Some(FAILURE))
 }
 
 /// Whether the status says already that Pods cannot be made for this reason.
@@ -47,12 +47,12 @@ pub fn tells_failure(set: &Item<ReplicaSet>, message: &str) -> bool {
 /// Says why Pods cannot be made, or no longer that they cannot.
 pub fn set_failure(status: &mut ReplicaSetStatus, message: Option<String>, now: &Now) {
     let mut list = status.conditions.take().unwrap_or_default();
-    let told = |c: &ReplicaSetCondition| c.type_ == FAILURE && c.message == message;
+    let told = |c: &ReplicaSetCondition| c.type_.as_deref() == Some(FAILURE) && c.message == message;
     if message.is_none() || !list.iter().any(told) {
-        list.retain(|c| c.type_ != FAILURE);
+        list.retain(|c| c.type_.as_deref() != Some(FAILURE));
         list.extend(message.map(|message| ReplicaSetCondition {
-            type_: FAILURE.to_owned(),
-            status: "True".to_owned(),
+            type_: Some(FAILURE.to_owned()),
+            status: Some("True".to_owned()),
             reason: Some("FailedCreate".to_owned()),
             message: Some(message),
             last_transition_time: Some(now.time()),

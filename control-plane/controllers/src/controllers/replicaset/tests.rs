@@ -127,7 +127,7 @@ fn it_adopts_orphans_releases_strangers_and_counts_the_rest() {
 fn no_pods_are_made_for_a_named_node_that_would_not_keep_them() {
     let mut sim = Sim::new();
     let mut d = deployment("web", 2, "1m");
-    d.spec.as_mut().unwrap().template.spec.as_mut().unwrap().node_name = Some("n0".into());
+    d.spec.template.spec.as_mut().unwrap().node_name = Some("n0".into());
     sim.create(d);
     let failures = |sim: &Sim| {
         let AnyObject::ReplicaSet(set) = sim.all(Resource::ReplicaSet).remove(0) else { unreachable!() };

@@ -69,7 +69,7 @@ fn record(ip: &str, service: &Item<Service>) -> IPAddress {
     };
     IPAddress {
         metadata: ObjectMeta { name: Some(ip.to_owned()), labels, ..ObjectMeta::default() },
-        spec: Some(IPAddressSpec { parent_ref }),
+        spec: IPAddressSpec { parent_ref },
     }
 }
 
@@ -212,7 +212,7 @@ mod tests {
             sim.chaos(seed, 40, |_| {});
             sim.converge();
             let used = |service: Service| Some((service.spec?.cluster_ip?, service.metadata.name?));
-            let recorded = |address: IPAddress| Some((address.metadata.name?, address.spec?.parent_ref.name));
+            let recorded = |address: IPAddress| Some((address.metadata.name?, address.spec.parent_ref.name));
             let recorded: BTreeMap<_, _> = sim.list().into_iter().filter_map(recorded).collect();
             assert_eq!(recorded, sim.list().into_iter().filter_map(used).collect());
             assert_eq!(recorded["10.96.0.77"], "new");

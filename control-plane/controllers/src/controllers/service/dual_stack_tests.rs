@@ -65,7 +65,7 @@ fn slices(sim: &Sim) -> Value {
     let mut found: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for slice in sim.list::<EndpointSlice>() {
         if slice.metadata.labels.as_ref().unwrap()[SERVICE_NAME] == "web" {
-            let pods = slice.endpoints.into_iter().map(|endpoint| endpoint.target_ref.unwrap().name.unwrap());
+            let pods = slice.endpoints.unwrap().into_iter().map(|endpoint| endpoint.target_ref.unwrap().name.unwrap());
             found.entry(slice.address_type).or_default().extend(pods);
         }
     }
@@ -221,7 +221,7 @@ fn a_node_that_cannot_carry_ipv6_gets_it_only_as_a_last_resort() {
         sim.converge();
         let mut ready = Vec::new();
         for slice in sim.list::<EndpointSlice>() {
-            for endpoint in slice.endpoints {
+            for endpoint in slice.endpoints.unwrap() {
                 if endpoint.conditions.unwrap().ready == Some(true) {
                     ready
                         .extend(endpoint.target_ref.map(|pod| format!("{}/{}", pod.name.unwrap(), slice.address_type)));

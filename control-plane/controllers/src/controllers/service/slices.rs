@@ -83,7 +83,7 @@ pub(super) fn plan(desired: Desired<'_>, existing: &[&Slice], random: &mut dyn F
         metadata: ObjectMeta { labels: Some(labels.clone()), ..metadata.clone() },
         address_type: group.address_type.name().into(),
         ports: (!group.ports.is_empty()).then(|| group.ports.clone()),
-        endpoints,
+        endpoints: Some(endpoints),
     };
 
     let (mut writes, mut new) = (Vec::new(), Vec::new());
@@ -143,10 +143,10 @@ fn distribute<'a>(
     }
     let mut unplaced: BTreeMap<_, &Endpoint> = group.endpoints.iter().map(|e| (identity(e), e)).collect();
     let draft = |slice: &'a Slice| {
-        let current = &slice.object.endpoints;
+        let current = slice.object.endpoints.as_deref().unwrap_or_default();
         let kept = current.iter().filter_map(|endpoint| unplaced.remove(&identity(endpoint)));
         let endpoints: Vec<Endpoint> = kept.take(MAX_ENDPOINTS).cloned().collect();
-        let changed = endpoints != *current || slice.object.metadata.labels.as_ref() != Some(labels);
+        let changed = endpoints != current || slice.object.metadata.labels.as_ref() != Some(labels);
         Draft { slice, endpoints, changed }
     };
     let mut drafts: Vec<Draft<'a>> = slices.into_iter().map(draft).collect();

@@ -48,7 +48,7 @@ fn slices(sim: &Sim, service: &str) -> Vec<EndpointSlice> {
 /// The endpoints of `web` by Pod name. Fails if one is listed twice.
 fn by_pod(sim: &Sim) -> BTreeMap<String, Endpoint> {
     let mut all = BTreeMap::new();
-    for endpoint in slices(sim, "web").into_iter().flat_map(|slice| slice.endpoints) {
+    for endpoint in slices(sim, "web").into_iter().flat_map(|slice| slice.endpoints.unwrap()) {
         let name = endpoint.target_ref.clone().unwrap().name.unwrap();
         assert_eq!(all.insert(name, endpoint), None);
     }
@@ -75,7 +75,7 @@ fn conditions_follow_the_pods() {
     sim.create(web_service());
     sim.settle();
     let [placeholder] = &slices(&sim, "web")[..] else { panic!("one slice") };
-    assert!(placeholder.endpoints.is_empty() && placeholder.ports.is_none());
+    assert!(placeholder.endpoints.as_ref().unwrap().is_empty() && placeholder.ports.is_none());
 
     for name in ["ready", "unready", "terminating", "finished", "no-ip", "loopback"] {
         sim.create(web_pod(name, json!({})));
@@ -120,7 +120,10 @@ fn named_ports_are_resolved_for_each_pod() {
     sim.create(web_pod("udp", json!({"containers": [container(8080, "UDP")]})));
     sim.converge();
     let port_of = |slice: EndpointSlice| {
-        (slice.endpoints[0].target_ref.clone().unwrap().name.unwrap(), slice.ports.and_then(|ports| ports[0].port))
+        (
+            slice.endpoints.as_ref().unwrap()[0].target_ref.clone().unwrap().name.unwrap(),
+            slice.ports.and_then(|ports| ports[0].port),
+        )
     };
     let ports: BTreeMap<_, _> = slices(&sim, "web").into_iter().map(port_of).collect();
     assert_eq!(json!(ports), json!({"main": 8080, "sidecar": 9090, "udp": null}));
@@ -178,7 +181,7 @@ fn slices_hold_a_hundred_endpoints_and_one_pod_rewrites_one() {
         sim.settle();
         let after = slices(sim, "web");
         let rewritten = after.iter().filter(|slice| !before.contains(slice)).count();
-        let mut sizes: Vec<usize> = after.iter().map(|slice| slice.endpoints.len()).collect();
+        let mut sizes: Vec<usize> = after.iter().map(|slice| slice.endpoints.as_ref().unwrap().len()).collect();
         sizes.sort_unstable();
         before = after;
         (rewritten, sizes)
@@ -190,8 +193,10 @@ fn slices_hold_a_hundred_endpoints_and_one_pod_rewrites_one() {
     };
     add(&mut sim, "new");
     assert_eq!(step(&mut sim), (1, vec![51, 100, 100]));
-    let full = slices(&sim, "web").into_iter().find(|slice| slice.endpoints.len() == 100).unwrap();
-    let member = |i: usize| key(Resource::Pod, full.endpoints[i].target_ref.as_ref().unwrap().name.as_ref().unwrap());
+    let full = slices(&sim, "web").into_iter().find(|slice| slice.endpoints.as_ref().unwrap().len() == 100).unwrap();
+    let member = |i: usize| {
+        key(Resource::Pod, full.endpoints.as_ref().unwrap()[i].target_ref.as_ref().unwrap().name.as_ref().unwrap())
+    };
     sim.report(&member(0), "Pending", |_| {});
     assert_eq!(step(&mut sim), (1, vec![51, 100, 100]));
     sim.delete(&member(1));
@@ -214,7 +219,7 @@ fn edits_are_reverted_and_a_deleted_service_takes_its_dependents_along() {
         "metadata": {"namespace": "default", "name": "owned", "ownerReferences": [owner]}}));
     sim.run();
     let name = slices(&sim, "web").pop().unwrap().metadata.name.unwrap();
-    sim.update::<EndpointSlice>("default", &name, |slice| slice.endpoints.clear());
+    sim.update::<EndpointSlice>("default", &name, |slice| slice.endpoints = Some(Vec::new()));
     sim.delete(&key(Resource::Endpoints, "web"));
     sim.settle();
     assert_eq!((by_pod(&sim).len(), listed(&sim)[0].len()), (1, 1));
@@ -238,7 +243,7 @@ fn endpoints_of_a_selectorless_service_are_mirrored() {
     assert_eq!(json!(mirrored["IPv4"].ports), json!([{"name": "", "port": 5432, "protocol": "TCP"}]));
     let expected = json!([{"addresses": ["192.0.2.1"], "conditions": {"ready": true}, "hostname": "primary"},
         {"addresses": ["192.0.2.2"], "conditions": {"ready": false}}]);
-    assert_eq!((json!(mirrored["IPv4"].endpoints), mirrored["IPv6"].endpoints.len()), (expected, 1));
+    assert_eq!((json!(mirrored["IPv4"].endpoints), mirrored["IPv6"].endpoints.as_ref().unwrap().len()), (expected, 1));
 
     for (skip, count) in [("true", 0), ("false", 2)] {
         let labels = [("endpointslice.kubernetes.io/skip-mirror".to_owned(), skip.to_owned())];
@@ -270,7 +275,7 @@ fn the_api_servers_slice_is_named_kubernetes_once_that_name_is_free() {
         sim.delete(&key(Resource::EndpointSlice, "kubernetes"));
         sim.converge();
         assert_eq!(names(&sim), ["kubernetes"], "{case}");
-        assert_eq!(slices(&sim, "kubernetes")[0].endpoints[0].addresses, ["192.0.2.1"], "{case}");
+        assert_eq!(slices(&sim, "kubernetes")[0].endpoints.as_ref().unwrap()[0].addresses, ["192.0.2.1"], "{case}");
     }
 }
 
@@ -362,7 +367,7 @@ fn endpoints_converge_through_rollouts_failures_and_lost_leaders() {
             step += 1;
             match step {
                 100 => sim.update::<Deployment>("default", "web", |d| {
-                    d.spec.as_mut().unwrap().template.spec.as_mut().unwrap().containers[0].image = Some("v2".into());
+                    d.spec.template.spec.as_mut().unwrap().containers[0].image = Some("v2".into());
                 }),
                 200 => {
                     sim.delete(&key(Resource::Service, "web"));

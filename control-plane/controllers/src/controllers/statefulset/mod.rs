@@ -63,7 +63,7 @@ impl<'a> Replica<'a> {
 
 /// Plans the next step towards the spec.
 pub fn plan(set: &Item<StatefulSet>, cache: &Cache, backoff: &mut FailureBackoff, now: &Now) -> Plan {
-    let Some(spec) = set.object.spec.as_ref() else { return Plan::default() };
+    let spec = &set.object.spec;
     let Ok(selector) = LabelSelector::from_k8s(&spec.selector) else { return Plan::default() };
     let owner = Owner::of(set, COMPONENT);
     let ordinal_of = |pod: &Item<PodSummary>| {

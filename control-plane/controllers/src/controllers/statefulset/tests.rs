@@ -178,11 +178,11 @@ fn a_rollback_replaces_the_broken_pod_and_reuses_its_revision() {
     sim.converge();
     assert_eq!(images(&sim), ["v1"; 3]);
     assert_eq!(uids::<Pod>(&sim)[..2], before[..2]);
-    assert_eq!(sim.find::<ControllerRevision>("default", &first).unwrap().revision, 3);
+    assert_eq!(sim.find::<ControllerRevision>("default", &first).unwrap().revision, Some(3));
 
     set_image(&mut sim, "v2");
     sim.converge();
-    let mut numbers: Vec<i64> = sim.list::<ControllerRevision>().iter().map(|r| r.revision).collect();
+    let mut numbers: Vec<i64> = sim.list::<ControllerRevision>().iter().filter_map(|r| r.revision).collect();
     numbers.sort_unstable();
     assert_eq!(numbers, [3, 4], "the one in use and one more");
 }

@@ -82,7 +82,7 @@ fn workload(kind: &str, name: &str, is_fenced: bool) -> Value {
 }
 
 fn scale(sim: &mut Sim, replicas: i32) {
-    sim.update::<Deployment>("default", "db", |db| db.spec.as_mut().unwrap().replicas = Some(replicas));
+    sim.update::<Deployment>("default", "db", |db| db.spec.replicas = Some(replicas));
 }
 
 fn set_out_of_service(sim: &mut Sim, node: &str, is_down: bool) {

@@ -67,7 +67,7 @@ impl<'a> History<'a> {
     /// Finds or creates the revision of `template`, and makes it the newest.
     pub fn latest(&self, template: &PodTemplateSpec, mut collisions: Option<i32>) -> Latest {
         let newest = self.revisions.last();
-        let next = newest.map_or(1, |revision| revision.object.revision.saturating_add(1));
+        let next = newest.map_or(1, |revision| revision.object.revision.unwrap_or(0).saturating_add(1));
         let same = |revision: &&Arc<Item<ControllerRevision>>| {
             template_of(revision).is_some_and(|recorded| semantically_equal(&recorded, template))
         };
@@ -81,7 +81,8 @@ impl<'a> History<'a> {
         if let Some(found) = self.revisions.iter().rev().find(same).or_else(admitted) {
             let hash = found.label(self.hash_label).map_or_else(|| pod_template_hash(template, None), str::to_owned);
             let superseded = newest.is_some_and(|newest| newest.object.revision > found.object.revision);
-            let write = superseded.then(|| found.update(ControllerRevision { revision: next, ..found.object.clone() }));
+            let write =
+                superseded.then(|| found.update(ControllerRevision { revision: Some(next), ..found.object.clone() }));
             return Latest { name: found.name().to_owned(), hash, collisions, write };
         }
         loop {
@@ -118,12 +119,12 @@ impl<'a> History<'a> {
             owner_references: Some(vec![controller_ref(self.owner.kind, self.owner.meta)]),
             ..ObjectMeta::default()
         };
-        ControllerRevision { metadata, revision, data: Some(RawExtension(workload::revision_data(template))) }
+        ControllerRevision { metadata, revision: Some(revision), data: RawExtension(workload::revision_data(template)) }
     }
 }
 
 fn template_of(revision: &Item<ControllerRevision>) -> Option<PodTemplateSpec> {
-    let template = workload::revision_template(&revision.object.data.as_ref()?.0)?;
+    let template = workload::revision_template(&revision.object.data.0)?;
     let json = serde_json::json!({"template": template}).to_string();
     PodTemplate::from_json(json.as_bytes()).ok()?.template
 }

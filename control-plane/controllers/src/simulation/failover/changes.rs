@@ -62,7 +62,7 @@ impl Change {
 
     pub fn apply(&self, sim: &mut Sim) {
         sim.update("default", &self.app.name(), |deployment: &mut Deployment| {
-            let spec = deployment.spec.as_mut().unwrap();
+            let spec = &mut deployment.spec;
             match self.edit {
                 Edit::Image(image) => spec.template.spec.as_mut().unwrap().containers[0].image = Some(image.into()),
                 Edit::Scale(replicas) => spec.replicas = Some(replicas),

@@ -121,7 +121,7 @@ impl Run<'_> {
     fn endpoints(&self, app: App) -> (Vec<&Endpoint>, bool) {
         let name = app.name();
         let slices = self.sim.engine.cache().all::<EndpointSlice>().filter(|slice| slice.name().starts_with(&name));
-        let all = slices.flat_map(|slice| &slice.object.endpoints);
+        let all = slices.flat_map(|slice| &slice.object.endpoints).flatten();
         let serving = all.filter(|endpoint| endpoint.conditions.as_ref().unwrap().serving == Some(true));
         let (ready, others): (Vec<_>, _) = serving.partition(|e| e.conditions.as_ref().unwrap().ready == Some(true));
         if ready.is_empty() { (others, false) } else { (ready, true) }

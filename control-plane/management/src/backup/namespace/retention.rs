@@ -16,7 +16,7 @@ const RETAINED: &str = "trellis.dev/retained-by-restore";
 /// Whether a StatefulSet deletes claims, when it is deleted or scaled down.
 fn has_deleting_set(contents: &Contents) -> bool {
     let sets = contents.all::<StatefulSet>();
-    let mut policies = sets.filter_map(|set| set.spec.as_ref()?.persistent_volume_claim_retention_policy.as_ref());
+    let mut policies = sets.filter_map(|set| set.spec.persistent_volume_claim_retention_policy.as_ref());
     policies
         .any(|policy| policy.when_deleted.as_deref() == Some(DELETE) || policy.when_scaled.as_deref() == Some(DELETE))
 }

@@ -144,10 +144,10 @@ fn check_object(object: &AnyObject, current: &Contents) -> Option<String> {
 /// How many Pods the workload wants at most. An autoscaler or a lost node may have lowered that since the backup.
 fn desired(object: &AnyObject) -> Option<i32> {
     match object {
-        AnyObject::Deployment(deployment) => deployment.spec.as_ref()?.replicas,
-        AnyObject::ReplicaSet(set) => set.spec.as_ref()?.replicas,
+        AnyObject::Deployment(deployment) => deployment.spec.replicas,
+        AnyObject::ReplicaSet(set) => set.spec.replicas,
         AnyObject::ReplicationController(set) => set.spec.as_ref()?.replicas,
-        AnyObject::StatefulSet(set) => set.spec.as_ref()?.replicas,
+        AnyObject::StatefulSet(set) => set.spec.replicas,
         AnyObject::DaemonSet(set) => {
             let status = set.status.as_ref().filter(|status| status.observed_generation >= set.metadata.generation)?;
             Some(status.desired_number_scheduled)

@@ -67,7 +67,7 @@ pub(super) fn belongs(ops: &VolumeOps, active: &ActivePod, node: &str) -> bool {
 fn uses_host_network(ops: &VolumeOps, namespaces: &BTreeSet<String>) -> bool {
     const FIELD: &str = r#""hostNetwork":true"#;
     let store = ops.ops().store();
-    let has_claims = |set: &StatefulSet| set.spec.as_ref().is_some_and(|spec| spec.volume_claim_templates.is_some());
+    let has_claims = |set: &StatefulSet| set.spec.volume_claim_templates.is_some();
     namespaces.iter().any(|name| {
         snapshot::list::<Pod>(store, Some(name), FIELD).iter().any(|pod| claims_of(&pod.object).next().is_some())
             || snapshot::list::<StatefulSet>(store, Some(name), FIELD).iter().any(|set| has_claims(&set.object))

@@ -77,7 +77,8 @@ impl NodeContents {
             let may_select = |pod: &&Pod| {
                 pod.namespace() == budget.namespace() && labels.is_none_or(|labels| pod.has_labels(labels))
             };
-            budget.status.as_ref().is_none_or(|status| status.disruptions_allowed <= 0) && pods.iter().any(may_select)
+            budget.status.as_ref().is_none_or(|status| status.disruptions_allowed.unwrap_or(0) <= 0)
+                && pods.iter().any(may_select)
         };
         let is_local = |volume: &PersistentVolume| {
             let Some(spec) = &volume.spec else { return false };
@@ -201,7 +202,7 @@ impl Component {
     /// Whether a rollout stops all old Pods first.
     pub fn is_recreated(&self, all: &Objects) -> bool {
         let owner = all.get::<Deployment>(&self.workload.namespace, &self.workload.name).filter(|_| self.rolls_out);
-        let strategy = owner.and_then(|owner| owner.spec.as_ref()?.strategy.as_ref()?.type_.as_deref());
+        let strategy = owner.and_then(|owner| owner.spec.strategy.as_ref()?.type_.as_deref());
         strategy == Some("Recreate")
     }
 

@@ -49,7 +49,8 @@ pub(super) fn claim(sim: &mut Sim, mode: &str, mut source: Value) {
 
 /// How many endpoints are ready, and how many are serving.
 fn endpoints(sim: &Sim) -> (usize, usize) {
-    let of_pods = sim.list::<EndpointSlice>().into_iter().flat_map(|s| s.endpoints).filter(|e| e.target_ref.is_some());
+    let of_pods =
+        sim.list::<EndpointSlice>().into_iter().flat_map(|s| s.endpoints.unwrap()).filter(|e| e.target_ref.is_some());
     let all: Vec<_> = of_pods.filter_map(|endpoint| endpoint.conditions).collect();
     (all.iter().filter(|c| c.ready == Some(true)).count(), all.iter().filter(|c| c.serving == Some(true)).count())
 }

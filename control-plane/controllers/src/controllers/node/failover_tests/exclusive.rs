@@ -100,7 +100,7 @@ fn the_annotations_follow_the_nodes_and_the_strategy() {
     sim.create(crate::simulation::node("n1", "4", "8Gi"));
     sim.run();
     assert_eq!(annotations(&sim), (true, 1));
-    sim.update("default", "web", |deployment: &mut Deployment| deployment.spec.as_mut().unwrap().strategy = None);
+    sim.update("default", "web", |deployment: &mut Deployment| deployment.spec.strategy = None);
     sim.run();
     assert_eq!(annotations(&sim), (true, 0));
 }

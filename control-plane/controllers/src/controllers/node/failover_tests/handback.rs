@@ -102,7 +102,7 @@ fn an_early_exclusive_replacement_from_before_an_upgrade_ends_with_one_pod() {
         run(&mut sim, "Deployment", 1, json!({}));
         let (node, original, replacement) = fail_over(&mut sim);
         sim.update("default", "web", |deployment: &mut Deployment| {
-            deployment.spec.as_mut().unwrap().strategy = serde_json::from_value(json!({"type": "Recreate"})).unwrap();
+            deployment.spec.strategy = serde_json::from_value(json!({"type": "Recreate"})).unwrap();
         });
         sim.restart_leader();
         wait(&mut sim, 10);
@@ -126,7 +126,7 @@ fn a_pod_that_was_scaled_away_does_not_return() {
         run(&mut sim, "Deployment", 1, json!({"strategy": {"type": strategy}}));
         let (node, original, _) = if strategy == "Recreate" { hand_over(&mut sim) } else { fail_over(&mut sim) };
         for replicas in [0, 1] {
-            sim.update("default", "web", |d: &mut Deployment| d.spec.as_mut().unwrap().replicas = Some(replicas));
+            sim.update("default", "web", |d: &mut Deployment| d.spec.replicas = Some(replicas));
             sim.run();
         }
         revive(&mut sim, &node);

@@ -99,7 +99,7 @@ fn addresses_in(family: IpFamily, service: &Item<Service>, cache: &Cache) -> BTr
 fn nodes_with_endpoints<'a>(service: &Item<Service>, family: IpFamily, cache: &'a Cache) -> BTreeSet<&'a str> {
     let slices = slices::of_service(cache, &service.key()).filter(|slice| slice.label(HEADLESS_LABEL).is_none());
     let slices = slices.filter(|slice| slice.object.address_type == family.name());
-    let serving = slices.flat_map(|slice| &slice.object.endpoints).filter(|endpoint| {
+    let serving = slices.flat_map(|slice| &slice.object.endpoints).flatten().filter(|endpoint| {
         endpoint.conditions.as_ref().is_none_or(|state| state.ready != Some(false) || state.serving == Some(true))
     });
     serving.filter_map(|endpoint| endpoint.node_name.as_deref()).collect()

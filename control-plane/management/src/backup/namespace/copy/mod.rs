@@ -197,7 +197,7 @@ impl Copier<'_> {
                 None
             }
             AnyObject::CronJob(cron) => {
-                let was_suspended = cron.spec.get_or_insert_default().suspend.replace(true) == Some(true);
+                let was_suspended = cron.spec.suspend.replace(true) == Some(true);
                 (!was_suspended).then(|| "is suspended, so that it does not repeat the original's work".to_owned())
             }
             AnyObject::Secret(secret) if tokens::is_token(secret) => {

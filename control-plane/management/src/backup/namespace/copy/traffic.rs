@@ -99,7 +99,7 @@ pub(super) fn adapt_endpoints(object: &mut AnyObject, saved: &Contents) -> Optio
         .collect();
     let before = object.clone();
     if let AnyObject::EndpointSlice(slice) = object {
-        slice.endpoints.retain(|endpoint| !endpoint.addresses.iter().any(|ip| originals.contains(ip)));
+        slice.endpoints.as_mut()?.retain(|endpoint| !endpoint.addresses.iter().any(|ip| originals.contains(ip)));
     } else if let AnyObject::Endpoints(endpoints) = object {
         endpoints.subsets.as_mut()?.retain_mut(|subset| {
             for list in [&mut subset.addresses, &mut subset.not_ready_addresses] {

@@ -80,9 +80,8 @@ impl Reversal {
 
     fn new(object: &AnyObject, change: Change) -> Self {
         let mut pods = Vec::new();
-        if let AnyObject::StatefulSet(set) = object
-            && let Some(spec) = &set.spec
-        {
+        if let AnyObject::StatefulSet(set) = object {
+            let spec = &set.spec;
             let first = i64::from(spec.ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or(0));
             let ordinals = first..first + i64::from(spec.replicas.unwrap_or(1));
             pods.extend(ordinals.map(|ordinal| format!("{}-{ordinal}", object.name())));
