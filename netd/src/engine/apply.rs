@@ -1,10 +1,9 @@
 //! Runs the subsystems in order after a batch of events.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use super::Engine;
-use super::ipv6::{self, Ipv6};
+use super::family::{Family, each_family, withdraw_ipv6};
 use crate::kernel::{KernelError, conntrack, sysctl};
 use crate::state::cluster::Kind;
 use crate::state::inputs::Inputs;
@@ -12,6 +11,7 @@ use crate::state::interfaces::Host;
 use crate::state::ipam::Ipam;
 use crate::state::stack::Stack;
 use crate::subsystems::Change;
+use crate::subsystems::ipv6::Uplink;
 use crate::subsystems::pods::{self, ReuseEvent};
 
 /// Borrows only the fields of [`Inputs`], so that a subsystem can be borrowed mutably at the same time.
@@ -43,20 +43,16 @@ impl Engine {
         let mut pass = Ok(());
         if self.cluster.is_complete() {
             // Before the routes and endpoints of a returning node, so that no new connection meets the old rules.
-            if self.lost.sync(inputs!(self), &mut self.conntrack) {
-                self.resync |= self.fast_path.forget().is_err();
-            }
-            if let Some(ipv6) = &mut self.ipv6 {
-                ipv6.lost.sync(inputs!(self), &mut self.conntrack);
-            }
+            each_family!(self, |family| {
+                if family.lost.sync(inputs!(self), &mut self.conntrack) && !family.is_ipv6() {
+                    self.resync |= self.fast_path.forget().is_err();
+                }
+            });
             if self.resync || !admitted.is_empty() || self.needs_pass() {
                 pass = self.kernel_pass().map_err(Arc::new);
             }
             self.sync_services();
-            self.lost.probe(&mut self.conntrack);
-            if let Some(ipv6) = &mut self.ipv6 {
-                ipv6.lost.probe(&mut self.conntrack);
-            }
+            each_family!(self, |family| family.lost.probe(&mut self.conntrack));
             match &pass {
                 Ok(()) => self.note_applied(),
                 Err(error) => tracing::error!(%error, "cannot apply all changes to the kernel; trying again"),
@@ -70,18 +66,20 @@ impl Engine {
     /// Starts or ends IPv6 when the node's range has changed, which it does only while no Pod has an address in it.
     fn follow_ipv6_range(&mut self) -> Result<(), KernelError> {
         let range = self.pods.ipv6_stack().map(Stack::cidr);
-        if let Some(old) = self.ipv6.as_ref().filter(|old| Some(old.cidr) != range) {
+        let uplink = self.v6.as_ref().and_then(|family| family.uplink.as_ref());
+        if let Some(old) = uplink.filter(|old| Some(old.pods) != range) {
             self.pods.set_ipv6_ready(false);
-            ipv6::withdraw(&mut self.rtnl, Some(old.gateway))?;
+            withdraw_ipv6(&mut self.rtnl, Some(old.gateway))?;
             self.ipv6_listeners.close();
-            self.ipv6 = None;
+            self.v6 = None;
             self.resync = true;
         }
-        if let (None, Some(stack)) = (&self.ipv6, self.pods.ipv6_stack()) {
+        if let (None, Some(stack)) = (&self.v6, self.pods.ipv6_stack()) {
             tracing::info!(cidr = %stack.cidr(), "the node has an IPv6 range");
             self.flows.open_ipv6()?;
             let events = self.paths.channels.events.clone();
-            self.ipv6 = Some(Box::new(Ipv6::open(stack, events, self.ipv6_listeners.clone())?));
+            let uplink = Uplink::open(stack.cidr(), stack.gateway())?;
+            self.v6 = Some(Box::new(Family::open(Some(uplink), events, self.ipv6_listeners.clone())?));
             // Before the next Pod is admitted, because the pass finds out whether it can have IPv6.
             self.resync = true;
             self.propagate_pod_changes();
@@ -114,7 +112,7 @@ impl Engine {
         if self.pods.has_changed() {
             self.notify(Change::LocalPods);
         }
-        if self.policy.is_dirty() {
+        if self.v4.policy.is_dirty() {
             self.cluster.remember_local(self.pods.ipam.iter().flat_map(Ipam::in_use).map(|(uid, _)| uid));
         }
     }
@@ -122,12 +120,9 @@ impl Engine {
     /// Whether the desired state of a dirty subsystem changed. Usually it has not: every node hears of every Pod.
     pub(super) fn needs_pass(&mut self) -> bool {
         let inputs = inputs!(self);
-        self.pods.needs_sync()
-            || self.tunnel.needs_sync(inputs)
-            || self.routes.needs_sync(inputs, &self.tunnel)
-            || self.masquerade.needs_sync(inputs, &self.tunnel)
-            || self.policy.needs_sync(inputs)
-            || self.ipv6.as_mut().is_some_and(|ipv6| ipv6.needs_sync(inputs, &self.tunnel))
+        let mut is_needed = self.pods.needs_sync() || self.tunnel.needs_sync(inputs);
+        each_family!(self, |family| is_needed = is_needed || family.needs_sync(inputs, &self.tunnel));
+        is_needed
     }
 
     /// Updates policy, the tunnel, masquerading, links and routes, and invalidates the fast path's flow cache.
@@ -142,99 +137,100 @@ impl Engine {
             }
             Err(error) => {
                 self.resync = true;
-                self.policy.invalidate();
-                if let Some(ipv6) = &mut self.ipv6 {
-                    ipv6.policy.invalidate();
-                }
+                each_family!(self, |family| family.policy.invalidate());
                 Err(error)
             }
         }
     }
 
-    /// A Pod's policy is committed before its link exists. Returns the number of repairs.
+    /// Both policies of a Pod are committed before its link exists. Returns the number of repairs.
     fn sync_subsystems(&mut self, resync: bool) -> Result<u64, KernelError> {
         let mut host = Host::read(&mut self.rtnl, self.config.advertise)?;
-        if let Some(ipv6) = &mut self.ipv6 {
+        if self.v6.is_some() {
             host.read_ipv6(&mut self.rtnl)?;
-            ipv6.services.set_host(&host);
         }
-        self.services.set_host(&host);
+        each_family!(self, |family| family.services.set_host(&host));
         self.virtual_ips.set_host(&host);
         sysctl::set("ipv4/ip_forward", "1")?;
         let mut repairs = self.fast_path.tend(&host.links, host.underlay.map(|(index, _)| index), resync);
-        let removed = self.pods.removed_addresses();
-        repairs += self.policy.sync(inputs!(self), &host, &removed, &mut self.conntrack, resync)?;
-        // The new policy must not wait for the steps below, which can take a second.
-        self.fast_path.forget()?;
-        if let Some(ipv6) = &mut self.ipv6 {
-            if resync {
-                repairs += self.pods.close_ipv4_only_links(&host)?;
-            }
-            let removed = self.pods.removed_addresses();
-            repairs += ipv6.sync_policy(inputs!(self), &host, &removed, &mut self.conntrack, resync)?;
-        }
-        if self.policy.is_recording() {
-            self.flows.sync(inputs!(self), self.ipv6.as_ref().is_some_and(|ipv6| ipv6.policy.is_recording()));
-        }
+        repairs += self.sync_policies(&host, resync)?;
         if resync {
             conntrack::tune();
         }
         self.tunnel.sync(inputs!(self), &mut host, &mut self.rtnl, resync)?;
-        repairs += self.masquerade.sync(inputs!(self), &self.tunnel, &mut self.conntrack, resync);
-        repairs += self.pods.sync(&mut host, resync)?;
-        self.paths.sync_link(inputs!(self), &mut host, &mut self.rtnl);
-        if resync {
-            self.adjuster.sync(inputs!(self), &host, &mut self.rtnl);
-            self.virtual_ips.set_forwards_only_pods(self.adjuster.forwards_only_pods);
-        }
-        let mut failures = Vec::new();
-        repairs += self.routes.sync(inputs!(self), &host, &self.tunnel, &mut self.rtnl, &mut failures)?;
-        self.pods.blame_routes::<Ipv4Addr>(failures);
-        Ok(repairs + self.connect_ipv6(&host, resync)?)
+        Ok(repairs + self.connect(&mut host, resync)?)
     }
 
-    /// The part of a pass that follows the IPv6 policy and the IPv4 links. Returns the number of repairs.
-    fn connect_ipv6(&mut self, host: &Host, resync: bool) -> Result<u64, KernelError> {
-        let Some(ipv6) = &mut self.ipv6 else { return Ok(0) };
-        let is_ready = ipv6.sync_uplink(host, &self.tunnel, &mut self.rtnl, resync);
-        self.pods.set_ipv6_ready(is_ready);
-        if !is_ready {
-            return Ok(0);
+    fn sync_policies(&mut self, host: &Host, resync: bool) -> Result<u64, KernelError> {
+        let mut repairs = 0;
+        each_family!(self, |family| {
+            if resync && family.is_ipv6() {
+                repairs += self.pods.close_ipv4_only_links(host)?;
+            }
+            let removed = self.pods.removed_addresses();
+            repairs += family.sync_policy(inputs!(self), host, &removed, &mut self.conntrack, resync)?;
+            if !family.is_ipv6() {
+                // The new policy must not wait for the later steps, which can take a second.
+                self.fast_path.forget()?;
+            }
+        });
+        if self.v4.policy.is_recording() {
+            self.flows.sync(inputs!(self), self.v6.as_ref().is_some_and(|family| family.policy.is_recording()));
         }
-        let mut repairs = ipv6.masquerade.sync(inputs!(self), &self.tunnel, &mut self.conntrack, resync);
-        repairs += self.pods.sync_ipv6(host)?;
-        if resync {
-            ipv6.adjuster.sync(inputs!(self), host, &mut self.rtnl);
-        }
-        let mut failures = Vec::new();
-        repairs += ipv6.routes.sync(inputs!(self), host, &self.tunnel, &mut self.rtnl, &mut failures)?;
-        self.pods.blame_routes::<Ipv6Addr>(failures);
+        Ok(repairs)
+    }
+
+    /// IPv4 creates the Pods' links, and IPv6 adds its addresses to them.
+    fn connect(&mut self, host: &mut Host, resync: bool) -> Result<u64, KernelError> {
+        let mut repairs = 0;
+        each_family!(self, |family| {
+            let is_ready = family.sync_uplink(host, &self.tunnel, &mut self.rtnl, resync);
+            if family.is_ipv6() {
+                self.pods.set_ipv6_ready(is_ready);
+            }
+            if is_ready {
+                repairs += family.masquerade.sync(inputs!(self), &self.tunnel, &mut self.conntrack, resync);
+                if family.is_ipv6() {
+                    repairs += self.pods.sync_ipv6(host)?;
+                } else {
+                    repairs += self.pods.sync(host, resync)?;
+                    self.paths.sync_link(inputs!(self), host, &mut self.rtnl);
+                }
+                if resync {
+                    family.adjuster.sync(inputs!(self), host, &mut self.rtnl);
+                    if !family.is_ipv6() {
+                        self.virtual_ips.set_forwards_only_pods(family.adjuster.forwards_only_pods);
+                    }
+                }
+                let mut failures = Vec::new();
+                repairs += family.routes.sync(inputs!(self), host, &self.tunnel, &mut self.rtnl, &mut failures)?;
+                self.pods.blame_routes(failures);
+            }
+        });
         Ok(repairs)
     }
 
     /// Runs apart from the kernel pass, so that endpoint churn lists no links and flushes no flows.
     fn sync_services(&mut self) {
         if let Some(avoided) = self.paths.sync(inputs!(self), &self.tunnel) {
-            self.services.set_avoided(avoided.cidrs.clone());
-            if let Some(ipv6) = &mut self.ipv6 {
-                ipv6.services.set_avoided(avoided.cidrs.clone());
-            }
+            each_family!(self, |family| family.services.set_avoided(avoided.cidrs.clone()));
             self.virtual_ips.set_avoided(avoided);
         }
         let changed = self.cluster.services.take_changed();
         let changed_ipv6 = self.cluster.ipv6_services.take_changed();
         let listed = super::has_listed(&self.listed, &Kind::OPTIONAL);
-        let mut repairs = self.services.sync(inputs!(self), &changed, listed, &mut self.conntrack);
-        if let Some(ipv6) = &mut self.ipv6 {
-            repairs += ipv6.services.sync(inputs!(self), &changed_ipv6, listed, &mut self.conntrack);
-        }
+        let mut repairs = 0;
+        each_family!(self, |family| {
+            let changed = if family.is_ipv6() { &changed_ipv6 } else { &changed };
+            repairs += family.services.sync(inputs!(self), changed, listed, &mut self.conntrack);
+        });
         // After the rules, so that a name never resolves to a ClusterIP that does not work yet.
         let names = changed.union(&changed_ipv6).map(String::as_str);
         self.zone.sync_both(&self.cluster.services, &self.cluster.ipv6_services, names);
         if !changed.is_empty() {
             self.notify(Change::Catalog);
         }
-        self.virtual_ips.sync(inputs!(self), self.services.is_in_sync());
+        self.virtual_ips.sync(inputs!(self), self.v4.services.is_in_sync());
         self.count_repairs(repairs);
     }
 

@@ -12,25 +12,25 @@
 //! this run or an earlier one. Until they have been listed in this run the engine is not synced: the
 //! saved state may be older than the kernel, so policy is only added.
 //!
-//! On a dual-stack node, `ipv6` has a second instance of each subsystem that handles addresses.
+//! The subsystems that handle addresses form a `Family`. A dual-stack node has two, and runs each phase for both.
 //!
 //! This thread never waits for a write to the disk, except when it stops.
 
 mod apply;
 mod checkpoint;
 mod event;
-mod ipv6;
+mod family;
 #[cfg(test)]
 mod tests;
 
 pub use self::event::{Event, Outputs, Status};
-pub(crate) use self::ipv6::withdraw as withdraw_ipv6;
+pub(crate) use self::family::withdraw_ipv6;
 pub use crate::state::inputs::Config;
 pub use crate::subsystems::pods::{AttachedPod, Attachment, EngineError};
 pub use crate::subsystems::routes::Unrouted;
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
@@ -40,7 +40,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use trellis_gossip::View;
 
 use self::checkpoint::CheckpointWriter;
-use self::ipv6::Ipv6;
+use self::family::{Family, each_family};
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
 use crate::kernel::rtnl::Rtnl;
@@ -50,15 +50,10 @@ use crate::state::store::{Store, StoreError};
 use crate::subsystems::dns::SharedZone;
 use crate::subsystems::fast_path::FastPath;
 use crate::subsystems::flows::Recorder;
-use crate::subsystems::host::Adjuster;
 use crate::subsystems::ipv6::Problem;
-use crate::subsystems::lost::Resetter;
-use crate::subsystems::masquerade::Masquerader;
 use crate::subsystems::paths::{self, Paths};
 use crate::subsystems::pods::{PendingAttach, Pods};
-use crate::subsystems::policy::Enforcer;
-use crate::subsystems::routes::Routes;
-use crate::subsystems::services::{Listeners, Proxy};
+use crate::subsystems::services::Listeners;
 use crate::subsystems::tunnel::Tunnel;
 use crate::subsystems::{Change, Subsystem, virtual_ips};
 
@@ -89,19 +84,14 @@ pub struct Engine {
     rtnl: Rtnl,
     conntrack: Conntrack,
     pods: Pods,
-    routes: Routes,
+    v4: Family<Ipv4Addr>,
+    v6: Option<Box<Family<Ipv6Addr>>>,
     tunnel: Tunnel,
-    policy: Enforcer,
-    masquerade: Masquerader,
-    services: Proxy,
-    lost: Resetter,
-    adjuster: Adjuster,
     paths: Paths,
     virtual_ips: virtual_ips::Planner,
     zone: SharedZone,
     flows: Recorder,
     fast_path: FastPath,
-    ipv6: Option<Box<Ipv6>>,
     ipv6_listeners: Listeners,
 
     /// The next pass compares everything with the kernel.
@@ -158,19 +148,14 @@ impl Engine {
             rtnl: Rtnl::open()?,
             conntrack: Conntrack::open()?,
             pods: Pods::open(config.clone(), store.clone(), store.load_ipam()?, netns.into())?,
-            routes: Routes::default(),
+            v4: Family::open(None, paths.channels.events.clone(), Listeners::default())?,
+            v6: None,
             tunnel: Tunnel::open(store.clone())?,
-            policy: Enforcer::open()?,
-            masquerade: Masquerader::open()?,
-            services: Proxy::open(Listeners::default())?,
-            lost: Resetter::open()?,
-            adjuster: Adjuster::open(paths.channels.events.clone())?,
             paths,
             virtual_ips: virtual_ips::Planner::default(),
             zone,
             flows: Recorder::open()?,
             fast_path: FastPath::new(config.short_path),
-            ipv6: None,
             ipv6_listeners: Listeners::default(),
             checkpoint: CheckpointWriter::new(store),
             config,
@@ -192,13 +177,13 @@ impl Engine {
             gossip_port_claimed: engine.gossip_port_claimed.subscribe(),
             nftables_drift: engine.nftables_drift.subscribe(),
             applied: engine.applied.subscribe(),
-            unrouted: engine.routes.watch_unrouted(),
+            unrouted: engine.v4.routes.watch_unrouted(),
             tunnel: engine.tunnel.watch_unpublished(),
             virtual_ips: engine.virtual_ips.watch(),
-            health_checks: engine.services.listeners.health_checks.subscribe(),
+            health_checks: engine.v4.services.listeners.health_checks.subscribe(),
             ipv6_health_checks: engine.ipv6_listeners.health_checks.subscribe(),
             ipv6_loopback_ports: engine.ipv6_listeners.loopback_ports.subscribe(),
-            loopback_ports: engine.services.listeners.loopback_ports.subscribe(),
+            loopback_ports: engine.v4.services.listeners.loopback_ports.subscribe(),
             zone: engine.zone.clone(),
             flows: engine.flows.clone(),
         };
@@ -321,13 +306,15 @@ impl Engine {
     }
 
     fn is_policy_intact(&mut self) -> bool {
-        self.policy.is_intact() && self.ipv6.as_mut().is_none_or(|ipv6| ipv6.policy.is_intact())
+        let mut is_intact = true;
+        each_family!(self, |family| is_intact = is_intact && family.policy.is_intact());
+        is_intact
     }
 
     /// Schedules a resync if another program has changed nftables since the last call.
     fn check_nftables(&mut self) {
         let own = self.subsystems().map(|subsystem| subsystem.commits()).fold(0, u32::wrapping_add);
-        let foreign = self.policy.nft.generation().ok().map(|all| all.wrapping_sub(own));
+        let foreign = self.v4.policy.nft.generation().ok().map(|all| all.wrapping_sub(own));
         if std::mem::replace(&mut self.foreign_generation, foreign) != foreign || foreign.is_none() {
             self.resync = true;
             self.notify(Change::Nftables);
@@ -343,8 +330,8 @@ impl Engine {
             self.fast_path.look_again();
         }
         self.resync |= std::mem::take(&mut self.resync_at_tick);
-        self.resync |= self.pods.retry_failed() || self.routes.needs_retry() || self.fast_path.is_ready();
-        self.resync |= self.ipv6.as_ref().is_some_and(|ipv6| ipv6.needs_retry());
+        self.resync |= self.pods.retry_failed() || self.fast_path.is_ready();
+        each_family!(self, |family| self.resync |= family.needs_retry());
         if self.api_answered.take_if(|at| at.elapsed() >= API_FRESH).is_some() {
             self.notify(Change::Liveness);
         }
@@ -409,18 +396,9 @@ impl Engine {
     }
 
     fn subsystems(&mut self) -> impl Iterator<Item = &mut dyn Subsystem> {
-        let ipv4: [&mut dyn Subsystem; 9] = [
-            &mut self.policy,
-            &mut self.tunnel,
-            &mut self.masquerade,
-            &mut self.adjuster,
-            &mut self.routes,
-            &mut self.paths,
-            &mut self.services,
-            &mut self.virtual_ips,
-            &mut self.lost,
-        ];
-        ipv4.into_iter().chain(self.ipv6.iter_mut().flat_map(|ipv6| ipv6.subsystems()))
+        let shared: [&mut dyn Subsystem; 3] = [&mut self.tunnel, &mut self.paths, &mut self.virtual_ips];
+        let ipv6 = self.v6.iter_mut().flat_map(|family| family.subsystems());
+        shared.into_iter().chain(self.v4.subsystems()).chain(ipv6)
     }
 
     fn notify(&mut self, change: Change) {
@@ -431,7 +409,7 @@ impl Engine {
 
     fn status(&self) -> Status {
         let ipv6_cidr = self.cluster.nodes.get(&self.config.node_name).and_then(|node| node.ipv6_cidr);
-        let ipv6_problem = match &self.ipv6 {
+        let ipv6_problem = match &self.v6 {
             Some(_) if ipv6_cidr.is_some() && self.pods.has_outdated_ipv6_range() => Some(&Problem::OutdatedRange),
             Some(ipv6) => ipv6.problem.as_ref(),
             None if ipv6_cidr.is_some() && !self.pods.kernel_has_ipv6() => Some(&Problem::NoKernelSupport),

@@ -4,8 +4,6 @@
 use nix::sched::{CloneFlags, unshare};
 use serde_json::json;
 
-use std::net::Ipv4Addr;
-
 use super::*;
 use crate::subsystems::pods::ATTACH_TIMEOUT;
 use crate::subsystems::services;
@@ -43,7 +41,7 @@ fn connections_are_judged_again_when_somebody_changed_the_table() {
         let look = |engine: &mut Engine| {
             engine.resync = true;
             engine.kernel_pass().unwrap();
-            engine.policy.connections_checked
+            engine.v4.policy.connections_checked
         };
         engine.pods.ipam = Some(Ipam::new(OLD.parse().unwrap()));
         engine.listed.extend(Kind::ALL);
@@ -51,9 +49,9 @@ fn connections_are_judged_again_when_somebody_changed_the_table() {
         // Caution puts off the judgement, so that it is seen to be due.
         engine.listed.clear();
         assert!(look(&mut engine), "nobody changed anything");
-        engine.policy.nft.delete().unwrap();
+        engine.v4.policy.nft.delete().unwrap();
         assert!(!look(&mut engine));
-        assert!(engine.policy.nft.read().unwrap().is_some(), "repaired");
+        assert!(engine.v4.policy.nft.read().unwrap().is_some(), "repaired");
         assert!(!look(&mut engine), "still due");
         engine.listed.extend(Kind::ALL);
         assert!(look(&mut engine));
@@ -95,7 +93,7 @@ fn a_kernel_that_refuses_to_masquerade_is_told_of_once_and_hinders_nothing() {
         let mut commands = owner.stdin.take().unwrap();
         std::io::Write::write_all(&mut commands, b"add table inet trellis-nat { flags owner; }\n").unwrap();
         let deadline = Instant::now() + Duration::from_secs(10);
-        while engine.masquerade.nft.read().unwrap().is_none() {
+        while engine.v4.masquerade.nft.read().unwrap().is_none() {
             assert!(Instant::now() < deadline, "nft makes no table that has an owner");
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -103,17 +101,17 @@ fn a_kernel_that_refuses_to_masquerade_is_told_of_once_and_hinders_nothing() {
         let look = |engine: &mut Engine| {
             engine.resync = true;
             engine.kernel_pass().unwrap();
-            assert!(!engine.needs_pass() && engine.policy.nft.read().unwrap().is_some());
+            assert!(!engine.needs_pass() && engine.v4.policy.nft.read().unwrap().is_some());
         };
         let log = logged(|| (0..3).for_each(|_| look(&mut engine)));
         assert_eq!(log.matches("cannot set up masquerading").count(), 1, "{log}");
         drop(commands);
         owner.wait().unwrap();
         look(&mut engine);
-        assert!(engine.masquerade.nft.read().unwrap().is_none(), "not asked again at once");
-        engine.masquerade.retry_at = None;
+        assert!(engine.v4.masquerade.nft.read().unwrap().is_none(), "not asked again at once");
+        engine.v4.masquerade.retry_at = None;
         look(&mut engine);
-        assert!(!engine.masquerade.nft.read().unwrap().unwrap().chains.is_empty(), "the positive control");
+        assert!(!engine.v4.masquerade.nft.read().unwrap().unwrap().chains.is_empty(), "the positive control");
         assert_eq!(engine.repairs, 0);
     });
 }
@@ -194,7 +192,7 @@ fn while_pods_are_attached_only_a_changed_filter_is_looked_at_before_the_tick() 
         assert!(looks_after(&mut engine, Event::KernelChanged), "in quiet times");
         engine.resync_at_tick = true;
         assert!(!looks_after(&mut engine, Event::KernelChanged));
-        engine.policy.nft.delete().unwrap();
+        engine.v4.policy.nft.delete().unwrap();
         assert!(looks_after(&mut engine, Event::KernelChanged));
         assert!(looks_after(&mut engine, Event::Tick));
         assert!(!looks_after(&mut engine, Event::Tick), "once");
@@ -215,13 +213,13 @@ fn endpoint_churn_causes_no_kernel_pass() {
         engine.check_nftables();
         engine.work();
         for n in 1..5 {
-            let commits = engine.services.commits();
+            let commits = engine.v4.services.commits();
             let slice = json!({"metadata": {"labels": {"kubernetes.io/service-name": "web"}}, "addressType": "IPv4",
                                "ports": [{"port": 80}], "endpoints": [{"addresses": [format!("10.244.2.{n}")]}]});
             change(&mut engine, Kind::EndpointSlice, slice);
             assert!(!engine.resync && !engine.needs_pass());
             engine.work();
-            assert_eq!(engine.services.commits(), commits + 1);
+            assert_eq!(engine.v4.services.commits(), commits + 1);
             engine.on_event(Event::NftablesChanged);
             assert!(!engine.resync, "netd's own transaction is not drift");
         }

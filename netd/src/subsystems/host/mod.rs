@@ -3,8 +3,6 @@
 
 pub(crate) mod obstacles;
 
-use std::net::Ipv4Addr;
-
 use crate::kernel::family::{Address, Network};
 use crate::kernel::routing::RULE_PRIORITY;
 use crate::kernel::rtnl::Rtnl;
@@ -20,7 +18,7 @@ const COMMENT_PREFIX: &str = "trellis-netd: ";
 const TAILSCALE_TABLE: u32 = 52;
 
 /// The state of this subsystem.
-pub(crate) struct Adjuster<A: Address = Ipv4Addr> {
+pub(crate) struct Adjuster<A: Address> {
     /// Another program may have changed nftables.
     verify: bool,
     /// Docker's policy drops the forwarded packets that have no Pod address.

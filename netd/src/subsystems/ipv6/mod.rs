@@ -82,7 +82,8 @@ impl Desired {
 /// The state of this subsystem.
 pub(crate) struct Uplink {
     /// The node's Pod range.
-    pods: Ipv6Network,
+    pub(crate) pods: Ipv6Network,
+    pub(crate) gateway: Ipv6Addr,
     table: Table<Ipv6Addr>,
     /// `None` unless the last pass succeeded.
     applied: Option<Desired>,
@@ -97,8 +98,8 @@ impl Subsystem for Uplink {
 }
 
 impl Uplink {
-    pub(crate) fn open(pods: Ipv6Network) -> Result<Self, KernelError> {
-        Ok(Self { pods, table: guard::open_table()?, applied: None })
+    pub(crate) fn open(pods: Ipv6Network, gateway: Ipv6Addr) -> Result<Self, KernelError> {
+        Ok(Self { pods, gateway, table: guard::open_table()?, applied: None })
     }
 
     /// Must run after the tunnel, and before a Pod's link gets IPv6.

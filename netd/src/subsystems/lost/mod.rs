@@ -12,7 +12,6 @@ mod table;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 pub(crate) use table::open_twin;
@@ -30,7 +29,7 @@ use crate::subsystems::{Change, Subsystem};
 const BACKOFF: Duration = Duration::from_secs(2);
 
 /// The state of this subsystem. Errors are only logged: Pods work without it.
-pub(crate) struct Resetter<A: Address = Ipv4Addr> {
+pub(crate) struct Resetter<A: Address> {
     dirty: bool,
     /// The kernel's table may differ from `written`.
     verify: bool,

@@ -1,6 +1,5 @@
 //! Keeps the masquerade table in the kernel, if the kernel supports NAT.
 
-use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use super::Masquerade;
@@ -17,7 +16,7 @@ use crate::subsystems::{Change, Subsystem};
 const BACKOFF: Duration = Duration::from_secs(60);
 
 /// The state of this subsystem.
-pub(crate) struct Masquerader<A: Address = Ipv4Addr> {
+pub(crate) struct Masquerader<A: Address> {
     dirty: bool,
     pub(crate) nft: Table<A>,
     /// What the last pass tried to write.

@@ -28,7 +28,7 @@ pub(crate) use self::reuse::forgotten;
 pub use self::reuse::{Proposal, ReuseEvent};
 use self::writer::AllocationWriter;
 use crate::kernel::KernelError;
-use crate::kernel::family::Address;
+use crate::kernel::family::{Address, Network};
 use crate::kernel::rtnl::Rtnl;
 use crate::state::inputs::Config;
 use crate::state::ipam::Ipam;
@@ -160,9 +160,9 @@ impl Pods {
     }
 
     /// A Pod whose own route has failed is not connected.
-    pub(crate) fn blame_routes<A: Address>(&mut self, failures: Vec<(A::Network, KernelError)>) {
+    pub(crate) fn blame_routes<N: Network>(&mut self, failures: Vec<(N, KernelError)>) {
         for (destination, error) in failures {
-            let mut pods = self.ipam.iter().filter_map(Stack::<A>::of).flat_map(Stack::pods);
+            let mut pods = self.ipam.iter().filter_map(Stack::<N::Address>::of).flat_map(Stack::pods);
             if let Some((uid, _)) = pods.find(|(_, address)| address.host() == destination) {
                 self.failed.insert(uid.to_owned(), Arc::new(error));
             }

@@ -2,7 +2,6 @@
 //! changes; most changes in a cluster concern remote Pods that no policy selects.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use trellis_model::policy::{Compiler, PodPolicy, PodView};
@@ -34,7 +33,7 @@ struct Cache<A: Address> {
 }
 
 /// The state of this subsystem.
-pub(crate) struct Enforcer<A: Address = Ipv4Addr> {
+pub(crate) struct Enforcer<A: Address> {
     dirty: bool,
     pub(crate) nft: Table<A>,
     /// The kernel's table, as last read or written.
@@ -253,6 +252,7 @@ fn compile<A: Address>(cluster: &Cluster, here: &BTreeMap<String, A>) -> BTreeMa
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::net::Ipv4Addr;
     use std::time::Instant;
 
     use serde_json::json;

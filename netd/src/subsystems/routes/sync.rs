@@ -30,7 +30,7 @@ pub struct Unrouted {
 }
 
 /// The state of this subsystem.
-pub(crate) struct Routes<A: Address = Ipv4Addr> {
+pub(crate) struct Routes<A: Address> {
     dirty: bool,
     /// `None` unless the last pass succeeded completely.
     applied: Option<DesiredRoutes<A>>,

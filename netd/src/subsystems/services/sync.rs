@@ -1,7 +1,6 @@
 //! Keeps the Service table in the kernel, and removes the state that points to former endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use ipnetwork::Ipv4Network;
@@ -59,7 +58,7 @@ impl Listeners {
 }
 
 /// The state of this subsystem.
-pub(crate) struct Proxy<A: Address = Ipv4Addr> {
+pub(crate) struct Proxy<A: Address> {
     topology_dirty: bool,
     pods_dirty: bool,
     /// Another program may have modified the table.

@@ -1,19 +1,18 @@
-//! The second instance of each subsystem, on a node that has an IPv6 range.
+//! The subsystems of which a node has one for each address family.
 //!
-//! A node without one opens no socket and writes nothing to the kernel for IPv6.
+//! A node without an IPv6 range opens no socket and writes nothing to the kernel for IPv6.
 
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 
-use ipnetwork::Ipv6Network;
-
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
+use crate::kernel::family::Address;
 use crate::kernel::rtnl::Rtnl;
 use crate::state::inputs::Inputs;
 use crate::state::interfaces::Host;
 use crate::state::node_events::NodeEvents;
-use crate::state::stack::Stack;
+use crate::state::stack;
 use crate::subsystems::host::Adjuster;
 use crate::subsystems::ipv6::{Problem, Uplink};
 use crate::subsystems::lost::Resetter;
@@ -24,82 +23,92 @@ use crate::subsystems::services::{Listeners, Proxy};
 use crate::subsystems::tunnel::Tunnel;
 use crate::subsystems::{Subsystem, host, ipv6, lost, masquerade, policy, services};
 
-pub(super) struct Ipv6 {
-    pub(super) cidr: Ipv6Network,
-    pub(super) gateway: Ipv6Addr,
-    /// As of the last pass.
-    pub(super) problem: Option<Problem>,
-    pub(super) policy: Enforcer<Ipv6Addr>,
-    /// Why this pass could not write the policy table.
-    policy_error: Option<KernelError>,
-    uplink: Uplink,
-    pub(super) masquerade: Masquerader<Ipv6Addr>,
-    pub(super) adjuster: Adjuster<Ipv6Addr>,
-    pub(super) routes: Routes<Ipv6Addr>,
-    pub(super) services: Proxy<Ipv6Addr>,
-    pub(super) lost: Resetter<Ipv6Addr>,
+/// Runs one phase for IPv4, and then for IPv6 if the node has it. A closure could not take both types.
+macro_rules! each_family {
+    ($engine:ident, |$family:ident| $phase:expr) => {{
+        let $family = &mut $engine.v4;
+        $phase;
+        if let Some($family) = $engine.v6.as_deref_mut() {
+            $phase;
+        }
+    }};
 }
 
-impl Ipv6 {
-    pub(super) fn open(
-        stack: Stack<'_, Ipv6Addr>,
-        events: NodeEvents,
-        listeners: Listeners,
-    ) -> Result<Self, KernelError> {
+pub(super) use each_family;
+
+pub(super) struct Family<A: Address> {
+    pub(super) policy: Enforcer<A>,
+    pub(super) masquerade: Masquerader<A>,
+    pub(super) adjuster: Adjuster<A>,
+    pub(super) routes: Routes<A>,
+    pub(super) services: Proxy<A>,
+    pub(super) lost: Resetter<A>,
+    /// IPv4 needs none, because the node has that family already.
+    pub(super) uplink: Option<Uplink>,
+    /// Why the last pass left this family out. Always `None` for IPv4, whose failures end the pass.
+    pub(super) problem: Option<Problem>,
+    /// Why this pass could not write the policy table.
+    policy_error: Option<KernelError>,
+}
+
+impl<A: stack::Family> Family<A> {
+    pub(super) fn open(uplink: Option<Uplink>, events: NodeEvents, listeners: Listeners) -> Result<Self, KernelError> {
         Ok(Self {
-            cidr: stack.cidr(),
-            gateway: stack.gateway(),
-            problem: None,
             policy: Enforcer::open()?,
-            policy_error: None,
-            uplink: Uplink::open(stack.cidr())?,
             masquerade: Masquerader::open()?,
             adjuster: Adjuster::open(events)?,
             routes: Routes::default(),
             services: Proxy::open(listeners)?,
             lost: Resetter::open()?,
+            uplink,
+            problem: None,
+            policy_error: None,
         })
     }
 
-    pub(super) fn subsystems(&mut self) -> [&mut dyn Subsystem; 7] {
-        [
+    pub(super) fn is_ipv6(&self) -> bool {
+        A::IS_IPV6
+    }
+
+    pub(super) fn subsystems(&mut self) -> impl Iterator<Item = &mut dyn Subsystem> {
+        let common: [&mut dyn Subsystem; 6] = [
             &mut self.policy,
-            &mut self.uplink,
             &mut self.masquerade,
             &mut self.adjuster,
             &mut self.routes,
             &mut self.services,
             &mut self.lost,
-        ]
+        ];
+        common.into_iter().chain(self.uplink.as_mut().map(|uplink| uplink as &mut dyn Subsystem))
     }
 
     pub(super) fn needs_sync(&mut self, inputs: &Inputs<'_>, tunnel: &Tunnel) -> bool {
-        if self.problem.is_some() && !has_pods(inputs) {
-            // Each resync tries again.
-            return false;
+        if self.problem.is_some() {
+            // Each resync tries the rest again.
+            return has_pods::<A>(inputs) && self.policy.needs_sync(inputs);
         }
-        self.policy.needs_sync(inputs)
-            || (self.problem.is_none()
-                && (self.routes.needs_sync(inputs, tunnel) || self.masquerade.needs_sync(inputs, tunnel)))
+        self.routes.needs_sync(inputs, tunnel)
+            || self.masquerade.needs_sync(inputs, tunnel)
+            || self.policy.needs_sync(inputs)
     }
 
     pub(super) fn needs_retry(&self) -> bool {
         self.problem.is_none() && self.routes.needs_retry()
     }
 
-    /// The first part of a pass; returns the number of repairs. As for IPv4, a failure ends the pass. But while no Pod has
-    /// IPv6 it is only a [`Problem`], so that the node still starts IPv4 Pods.
+    /// Returns the number of repairs. A failure ends the pass. But while no Pod has IPv6, one in that family is only a
+    /// [`Problem`], so that the node still starts IPv4 Pods.
     pub(super) fn sync_policy(
         &mut self,
         inputs: &Inputs<'_>,
         host: &Host,
-        removed: &BTreeSet<Ipv6Addr>,
+        removed: &BTreeSet<A>,
         conntrack: &mut Conntrack,
         resync: bool,
     ) -> Result<u64, KernelError> {
         self.policy_error = None;
         match self.policy.sync(inputs, host, removed, conntrack, resync) {
-            Err(error) if !has_pods(inputs) => {
+            Err(error) if A::IS_IPV6 && !has_pods::<A>(inputs) => {
                 self.policy_error = Some(error);
                 Ok(0)
             }
@@ -107,11 +116,12 @@ impl Ipv6 {
         }
     }
 
-    /// The second part. Returns whether the Pods' links and routes can follow.
+    /// Returns whether the Pods' links and routes can follow.
     pub(super) fn sync_uplink(&mut self, host: &Host, tunnel: &Tunnel, rtnl: &mut Rtnl, resync: bool) -> bool {
+        let Some(uplink) = &mut self.uplink else { return true };
         let problem = match self.policy_error.take() {
             Some(error) => Some(Problem::Kernel(error)),
-            None => self.uplink.sync(host, tunnel, rtnl, resync).err(),
+            None => uplink.sync(host, tunnel, rtnl, resync).err(),
         };
         let text = |problem: &Option<Problem>| problem.as_ref().map(ToString::to_string);
         if text(&problem) != text(&self.problem) {
@@ -125,12 +135,12 @@ impl Ipv6 {
     }
 }
 
-fn has_pods(inputs: &Inputs<'_>) -> bool {
-    inputs.stack::<Ipv6Addr>().is_some_and(|stack| stack.pods().next().is_some())
+fn has_pods<A: Address>(inputs: &Inputs<'_>) -> bool {
+    inputs.stack::<A>().is_some_and(|stack| stack.pods().next().is_some())
 }
 
 /// Removes from the kernel all that netd makes for IPv6, apart from the Pods' links. Idempotent.
-pub(crate) fn withdraw(rtnl: &mut Rtnl, gateway: Option<Ipv6Addr>) -> Result<(), KernelError> {
+pub(crate) fn withdraw_ipv6(rtnl: &mut Rtnl, gateway: Option<Ipv6Addr>) -> Result<(), KernelError> {
     host::withdraw::<Ipv6Addr>(rtnl)?;
     ipv6::withdraw(rtnl, gateway)?;
     for open in [services::open_twin::<Ipv6Addr>, lost::open_twin, masquerade::open_twin, policy::open_twin] {
