@@ -7,7 +7,7 @@ use ipnetwork::Ipv4Network;
 use netlink_packet_core::NetlinkSerializable;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST};
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope};
+use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope, CacheInfo};
 use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState};
 use netlink_packet_route::route::{
@@ -25,6 +25,9 @@ pub const ROUTE_PROTOCOL: u8 = 84;
 
 /// IPv6 stores this metric for a route that is given none. It is 0 in a [`Route`], as for IPv4.
 pub(super) const DEFAULT_IPV6_METRIC: u32 = 1024;
+
+/// The loopback interface has this index in every network namespace.
+pub(crate) const LOOPBACK_INDEX: u32 = 1;
 
 /// A hardware address.
 pub type Mac = [u8; 6];
@@ -50,6 +53,24 @@ pub struct Link {
     pub carrier: bool,
     /// Packets that it has received and sent since it was made.
     pub packets: u64,
+    /// What kind of device it is.
+    pub kind: LinkKind,
+    /// The index of the bridge or bond whose port it is.
+    pub master: Option<u32>,
+}
+
+/// The kinds of interface that netd tells apart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum LinkKind {
+    /// A network card, a port of a switch chip, a bond or a VLAN.
+    Physical,
+    /// A Linux bridge.
+    Bridge,
+    /// One end of a veth pair.
+    Veth,
+    /// Loopback, a tunnel, or any other virtual device.
+    #[default]
+    Other,
 }
 
 /// An address on an interface.
@@ -294,6 +315,14 @@ fn address_message<N: Network>(index: u32, network: N) -> AddressMessage {
     if N::Address::IS_IPV6 {
         // Usable at once, like an IPv4 address.
         message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute));
+    }
+    if let IpAddr::V6(address) = network.ip().into()
+        && (address.is_unicast_link_local() || index == LOOPBACK_INDEX)
+    {
+        // The node's next hop or gateway. Deprecated, it is not chosen as the source of the node's other traffic.
+        let mut lifetimes = CacheInfo::default();
+        lifetimes.ifa_valid = u32::MAX;
+        message.attributes.push(AddressAttribute::CacheInfo(lifetimes));
     }
     message
 }

@@ -7,11 +7,15 @@ use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkHeader, LinkMessa
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState};
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteType};
 
-use nix::libc::{IFLA_ADDRESS, IFLA_IFALIAS, IFLA_IFNAME, IFLA_MTU, IFLA_OPERSTATE, IFLA_STATS64};
+use nix::libc::{
+    IFLA_ADDRESS, IFLA_IFALIAS, IFLA_IFNAME, IFLA_INFO_KIND, IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU, IFLA_OPERSTATE,
+    IFLA_STATS64,
+};
 
 use super::KernelError;
+use super::attributes::Reader;
 use super::family::Address;
-use super::rtnl::{DEFAULT_IPV6_METRIC, Link, LinkAddress, Neighbour, Route, Rtnl, Target};
+use super::rtnl::{DEFAULT_IPV6_METRIC, Link, LinkAddress, LinkKind, Neighbour, Route, Rtnl, Target};
 
 impl Rtnl {
     /// All interfaces.
@@ -91,7 +95,8 @@ impl Rtnl {
 
 /// What is read of an interface. The other forty attributes are most of the work, and what a newer kernel
 /// says in them cannot fail here.
-const LINK_ATTRIBUTES: [u16; 6] = [IFLA_IFNAME, IFLA_MTU, IFLA_ADDRESS, IFLA_OPERSTATE, IFLA_STATS64, IFLA_IFALIAS];
+const LINK_ATTRIBUTES: [u16; 7] =
+    [IFLA_MASTER, IFLA_IFNAME, IFLA_MTU, IFLA_ADDRESS, IFLA_OPERSTATE, IFLA_STATS64, IFLA_IFALIAS];
 
 fn link(payload: &[u8]) -> Result<Link, DecodeError> {
     let header = LinkHeader::parse(payload)?;
@@ -100,6 +105,14 @@ fn link(payload: &[u8]) -> Result<Link, DecodeError> {
         up: header.flags.contains(LinkFlags::Up),
         carrier: header.flags.contains(LinkFlags::LowerUp),
         ..Link::default()
+    };
+    let info = Reader(&payload[header.buffer_len()..]).nested(IFLA_LINKINFO);
+    found.kind = match info.and_then(|info| info.string(IFLA_INFO_KIND)) {
+        None if header.flags.contains(LinkFlags::Loopback) => LinkKind::Other,
+        None | Some("dsa" | "bond" | "team" | "vlan") => LinkKind::Physical,
+        Some("bridge") => LinkKind::Bridge,
+        Some("veth") => LinkKind::Veth,
+        Some(_) => LinkKind::Other,
     };
     for raw in NlasIterator::new(&payload[header.buffer_len()..]) {
         let raw = raw?;
@@ -112,6 +125,7 @@ fn link(payload: &[u8]) -> Result<Link, DecodeError> {
             LinkAttribute::Address(bytes) => found.mac = bytes.as_slice().try_into().ok(),
             LinkAttribute::OperState(state) => found.operational = state == State::Up,
             LinkAttribute::Stats64(stats) => found.packets = stats.rx_packets.saturating_add(stats.tx_packets),
+            LinkAttribute::Controller(index) => found.master = Some(index),
             LinkAttribute::IfAlias(alias) => found.alias = Some(alias),
             _ => {}
         }

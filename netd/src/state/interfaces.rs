@@ -8,12 +8,11 @@ use trellis_proto::pod_link::is_host_interface;
 
 use crate::kernel::KernelError;
 use crate::kernel::family::Address;
+pub(crate) use crate::kernel::rtnl::LOOPBACK_INDEX;
 use crate::kernel::rtnl::{Link, LinkAddress, Rtnl};
 
 /// It has the prefix of Pods' interfaces, which firewalls may match.
 pub(crate) const PROBE_INTERFACE: &str = "trl-probe";
-/// The loopback interface has this index in every network namespace.
-pub(crate) const LOOPBACK_INDEX: u32 = 1;
 /// Used until the underlay interface is found.
 const FALLBACK_MTU: u32 = 1500;
 const LINK_LOCAL_PREFIX: u8 = 64;

@@ -189,6 +189,7 @@ mod tests {
             operational: true,
             carrier: true,
             packets,
+            ..Link::default()
         }
     }
 

@@ -12,7 +12,7 @@ use ipnetwork::Ipv6Network;
 use thiserror::Error;
 use trellis_model::tunnel::Device;
 
-use self::guard::Guard;
+use self::guard::{Guard, Physical};
 use crate::kernel::family::{Address, Mapping};
 use crate::kernel::rtnl::{ROUTE_PROTOCOL, Rtnl};
 use crate::kernel::table::Table;
@@ -57,6 +57,7 @@ struct Desired {
     tunnel: Option<(Device, u32, BTreeSet<Ipv4Addr>)>,
     is_encrypted: bool,
     mtu: u32,
+    physical: Vec<Physical>,
 }
 
 impl Desired {
@@ -75,6 +76,7 @@ impl Desired {
             tunnel: tunnel.device().map(|(device, index)| (device, index, endpoints)),
             is_encrypted,
             mtu: host.mtu,
+            physical: Physical::among(&host.links, host.underlay.map(|(index, _)| index)),
         }
     }
 }
@@ -87,6 +89,8 @@ pub(crate) struct Uplink {
     table: Table<Ipv6Addr>,
     /// `None` unless the last pass succeeded.
     applied: Option<Desired>,
+    /// The addresses that this process has written.
+    written: BTreeSet<Ipv6Addr>,
 }
 
 impl Subsystem for Uplink {
@@ -99,7 +103,7 @@ impl Subsystem for Uplink {
 
 impl Uplink {
     pub(crate) fn open(pods: Ipv6Network, gateway: Ipv6Addr) -> Result<Self, KernelError> {
-        Ok(Self { pods, gateway, table: guard::open_table()?, applied: None })
+        Ok(Self { pods, gateway, table: guard::open_table()?, applied: None, written: BTreeSet::new() })
     }
 
     /// Must run after the tunnel, and before a Pod's link gets IPv6.
@@ -115,6 +119,7 @@ impl Uplink {
             underlay: desired.underlay.as_ref().map(|(_, name, next_hop)| (name.as_str(), next_hop.ip())),
             is_encrypted: desired.is_encrypted,
             is_host,
+            physical: &desired.physical,
         };
         guard.sync(&mut self.table)?;
         if desired.mtu < MIN_MTU {
@@ -126,8 +131,9 @@ impl Uplink {
         if is_disabled("lo") {
             return Err(Problem::LoopbackDisabled);
         }
+        self.add_address(rtnl, LOOPBACK_INDEX, self.gateway.host())?;
         match &desired.underlay {
-            Some((index, name, next_hop)) if !is_disabled(name) => add_next_hop(rtnl, *index, *next_hop)?,
+            Some((index, name, next_hop)) if !is_disabled(name) => self.add_address(rtnl, *index, *next_hop)?,
             Some((_, name, _)) if desired.needs_underlay => return Err(Problem::UnderlayDisabled(name.clone())),
             _ => {}
         }
@@ -144,6 +150,18 @@ impl Uplink {
         Ok(())
     }
 
+    /// An address that is there already is replaced once, to set its lifetimes. Doing so at each resync would notify every
+    /// program that watches addresses.
+    fn add_address(&mut self, rtnl: &mut Rtnl, index: u32, network: Ipv6Network) -> Result<(), KernelError> {
+        let addresses = rtnl.addresses_of::<Ipv6Addr>()?;
+        let exists = addresses.iter().any(|address| address.index == index && address.network.ip() == network.ip());
+        if !exists || !self.written.contains(&network.ip()) {
+            rtnl.add_address_of(index, network)?;
+            self.written.insert(network.ip());
+        }
+        Ok(())
+    }
+
     fn overlapping_network(&self, host: &Host) -> Option<Ipv6Network> {
         let all_pods = Mapping::of(self.pods.ip()).all_pods()?;
         let others = host.ipv6_addresses.iter().filter(|address| address.index != LOOPBACK_INDEX);
@@ -153,15 +171,6 @@ impl Uplink {
 
 fn is_disabled(interface: &str) -> bool {
     !sysctl::get(&format!("ipv6/conf/{interface}/disable_ipv6")).is_ok_and(|value| value == "0")
-}
-
-/// Replacing the address would notify every program that watches addresses, at each resync.
-fn add_next_hop(rtnl: &mut Rtnl, index: u32, next_hop: Ipv6Network) -> Result<(), KernelError> {
-    let addresses = rtnl.addresses_of::<Ipv6Addr>()?;
-    if addresses.iter().any(|address| address.index == index && address.network.ip() == next_hop.ip()) {
-        return Ok(());
-    }
-    rtnl.add_address_of(index, next_hop)
 }
 
 /// Undoes this subsystem's work, and removes netd's IPv6 routes and the Pods' `gateway`. Idempotent.

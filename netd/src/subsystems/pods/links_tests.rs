@@ -21,6 +21,7 @@ fn interface(index: u32, name: &str, mtu: u32) -> Link {
         operational: false,
         carrier: false,
         packets: 0,
+        ..Link::default()
     }
 }
 

@@ -172,8 +172,7 @@ mod tests {
         let mut planner = Planner::default();
         for carrier in [true, false, true] {
             let (name, mac) = ("eth1".to_owned(), Some([2, 0, 0, 0, 0, 1]));
-            let link =
-                Link { index: 3, name, up: true, mtu: 1500, mac, alias: None, operational: false, carrier, packets: 0 };
+            let link = Link { index: 3, name, up: true, mtu: 1500, mac, carrier, ..Link::default() };
             let address = LinkAddress { index: 3, network: "192.0.2.11/24".parse().unwrap() };
             planner.set_host(&Host {
                 ipv6_addresses: Vec::new(),

@@ -1,6 +1,8 @@
 //! What IPv6 changes about the node itself, and nodes or Pods on which it is not available.
 
 use std::io::ErrorKind::TimedOut;
+use std::net::{Ipv6Addr, SocketAddrV6, UdpSocket};
+use std::os::fd::AsRawFd;
 
 use trellis_netd::engine::Event;
 use trellis_netd::state::cluster::Kind;
@@ -17,6 +19,25 @@ fn route_through_n1(pair: &Pair, outside: &Netns) {
     run(outside, &format!("ip route add 2001:db8:1::/64 via {AS_SEEN_OUTSIDE6}"));
 }
 
+const NEIGHBOR: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, 0, 0, 9);
+
+/// A machine at [`NEIGHBOR`] on the nodes' link, in a subnet that n2 reaches through n1. The underlay is the only
+/// interface that counts as physical in a namespace.
+fn neighbor(pair: &Pair) -> Netns {
+    let neighbor = Netns::new();
+    let fd = neighbor.fd();
+    let path = format!("/proc/{}/fd/{}", std::process::id(), fd.as_raw_fd());
+    run(&pair.n2.netns, "ip link add link eth0 name guest type macvlan");
+    run(&pair.n2.netns, &format!("ip link set guest netns {path}"));
+    run(&neighbor, "ip link set guest up");
+    run(&neighbor, &format!("ip address add {NEIGHBOR}/64 dev guest nodad"));
+    run(&neighbor, "ip route add 2001:db8:1::/64 via 2001:db8:2::1");
+    run(&pair.n1.netns, "ip address add 2001:db8:2::1/64 dev eth0 nodad");
+    run(&pair.n2.netns, "ip route add 2001:db8:2::/64 via 2001:db8:1::1");
+    serve(&neighbor, "neighbor", 80);
+    neighbor
+}
+
 fn await_problem(node: &TestNode, expected: Option<&str>) {
     node.send(Event::KernelChanged);
     eventually(&format!("the problem {expected:?}"), LIMIT, || match (node.status().ipv6_problem, expected) {
@@ -25,27 +46,39 @@ fn await_problem(node: &TestNode, expected: Option<&str>) {
     });
 }
 
+/// When the machine's owner turns IPv6 forwarding on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Router {
+    Never,
+    Before,
+    Later,
+}
+
 #[test]
-fn a_host_forwards_only_the_clusters_traffic_and_a_router_stays_one() {
-    for is_router in [false, true] {
-        let Some(mut pair) = Pair::new("a_host_forwards_only_the_clusters_traffic_and_a_router_stays_one") else {
-            return;
-        };
+fn only_a_router_forwards_between_physical_interfaces() {
+    for router in [Router::Never, Router::Before, Router::Later] {
+        let Some(mut pair) = Pair::new("only_a_router_forwards_between_physical_interfaces") else { return };
         let outside = outside(&pair);
         route_through_n1(&pair, &outside);
-        set_sysctl(&pair.n1.netns, "all/forwarding", if is_router { "1" } else { "0" });
+        let _neighbor = neighbor(&pair);
+        set_sysctl(&pair.n1.netns, "all/forwarding", if router == Router::Before { "1" } else { "0" });
         turn_on(&pair, "auto");
-        assert_eq!(sysctl(&pair.n1.netns, "lan0/accept_ra"), if is_router { "1" } else { "2" });
+        assert_eq!(sysctl(&pair.n1.netns, "lan0/accept_ra"), if router == Router::Before { "1" } else { "2" });
+        if router == Router::Later {
+            set_sysctl(&pair.n1.netns, "all/forwarding", "1");
+        }
 
         // A new process must not take its own forwarding for the administrator's.
         pair.n1.stop();
         nft(&pair.n1, "flush ruleset");
         pair.n1.start();
         await_problem(&pair.n1, None);
+        assert_eq!(tcp(&pair.n2.netns, OUTSIDE6, 80), "outside 2001:db8:1::2", "{router:?}: lan0 is virtual");
+        let is_router = router != Router::Never;
         if is_router {
-            assert_eq!(tcp(&pair.n2.netns, OUTSIDE6, 80), "outside 2001:db8:1::2");
+            assert_eq!(tcp(&pair.n2.netns, NEIGHBOR, 80), "neighbor 2001:db8:1::2", "{router:?}");
         } else {
-            assert_eq!(failure(&pair.n2.netns, OUTSIDE6, 80), Some(TimedOut));
+            assert_eq!(failure(&pair.n2.netns, NEIGHBOR, 80), Some(TimedOut));
         }
 
         pair.n1.stop();
@@ -56,6 +89,55 @@ fn a_host_forwards_only_the_clusters_traffic_and_a_router_stays_one() {
         let left = run(&pair.n1.netns, "ip -6 address") + &run(&pair.n1.netns, "ip -6 route");
         assert!(!left.contains("fd42:") && !left.contains("fe80::ac1e:b"), "{left}");
     }
+}
+
+#[test]
+fn guests_on_a_bridge_keep_their_ipv6_even_if_it_is_the_underlay() {
+    let Some(pair) = Pair::new("guests_on_a_bridge_keep_their_ipv6_even_if_it_is_the_underlay") else { return };
+    let (node, guest) = (&pair.n1.netns, pair.n1.outside());
+    let address = pair.n1.address;
+    run(node, "ip link add br0 type bridge nf_call_ip6tables 1");
+    run(node, "ip link set br0 up");
+    run(node, "ip link set eth0 master br0");
+    run(node, "ip link set lan0 master br0");
+    run(node, "ip -4 address flush dev eth0");
+    run(node, &format!("ip address add {address}/24 dev br0"));
+    run(&guest, "ip link set eth0 address 02:00:00:00:00:09");
+    run(&guest, &format!("ip address add {OUTSIDE6}/64 dev eth0 nodad"));
+    run(&pair.n2.netns, "ip address add 2001:db8::2/64 dev eth0 nodad");
+    serve(&guest, "guest", 80);
+    turn_on(&pair, "auto");
+    eventually("the guard knows the bridge", LIMIT, || nft(&pair.n1, "list table ip6 trellis-guard").contains("br0"));
+    assert_eq!(tcp(&pair.n2.netns, OUTSIDE6, 80), "guest 2001:db8::2");
+}
+
+#[test]
+fn a_link_local_router_answers_the_node_as_before() {
+    let Some(pair) = Pair::new("a_link_local_router_answers_the_node_as_before") else { return };
+    let (node, router) = (&pair.n1.netns, &pair.n2.netns);
+    run(node, "ip -6 address flush dev eth0");
+    run(node, "ip address add fe80::f000:0:0:1/64 dev eth0 nodad");
+    run(node, "ip route add fe80::/64 dev eth0 metric 300");
+    run(router, "ip address add fe80::1/64 dev eth0 nodad");
+    // As release 0.9 left it.
+    run(node, "ip address add fe80::ac1e:b/64 dev eth0 nodad noprefixroute");
+    serve(router, "router", 53);
+    let ask_router = || {
+        let socket = node.run(|| {
+            let socket = UdpSocket::bind("[::]:0").unwrap();
+            let scope = nix::net::if_::if_nametoindex("eth0").unwrap();
+            socket.connect(SocketAddrV6::new("fe80::1".parse().unwrap(), 53, 0, scope)).unwrap();
+            socket
+        });
+        socket.set_read_timeout(Some(LIMIT)).unwrap();
+        udp(&socket).unwrap()
+    };
+    turn_on(&pair, "auto");
+    assert_eq!(ask_router(), "router fe80::f000:0:0:1");
+    assert!(run(node, "ip -6 address show dev lo deprecated").contains(&gateway(1).to_string()));
+
+    run(node, "ip address del fe80::f000:0:0:1/64 dev eth0");
+    assert_eq!(ask_router(), "router fe80::ac1e:b", "replies reach the only link-local address");
 }
 
 #[test]
