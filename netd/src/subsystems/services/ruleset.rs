@@ -173,13 +173,16 @@ pub(super) fn base_chains<A: Address>(
     let output = vec![vec![dispatch(SOURCE_RANGES)], vec![dispatch(Scope::Internal.frontends())], vec![goto(SERVICES)]];
     let mut services = vec![vec![dispatch(Scope::Any.frontends())]];
     services.extend(closed_ranges.iter().map(|range| vec![Expr::In(Field::Destination, *range), goto(NO_ENDPOINTS)]));
-    // The endpoint is the node itself.
-    let mut input =
-        vec![vec![Expr::MarkUnset(SERVICE_MARK), Expr::Verdict(Verdict::Accept)], vec![Expr::ClearMark(SERVICE_MARK)]];
+    // The endpoint is the node itself. Other programs' marks can have the same bit, as wg-quick's 0xca6c does, so a packet
+    // that was not translated is left alone.
+    let mut input = vec![
+        vec![Expr::MarkUnset(SERVICE_MARK), Expr::Verdict(Verdict::Accept)],
+        vec![Expr::Translated, Expr::ClearMark(SERVICE_MARK)],
+    ];
     input.extend(for_each_protocol(&[Expr::VerdictMap(ORIGINAL_KEY.into(), AFFINITY_TIMEOUTS)]));
     let mut postrouting = input.clone();
     postrouting.push(vec![is_hairpin.clone(), Expr::Snat(gateway)]);
-    let is_passing = [Expr::NotIn(Field::Source, pods), Expr::NotIn(Field::Destination, pods)];
+    let is_passing = [Expr::Translated, Expr::NotIn(Field::Source, pods), Expr::NotIn(Field::Destination, pods)];
     if let Some(all_pods) = Mapping::of(gateway).all_pods() {
         let to = |range, rest: &[Expr<A>]| [&is_passing[..], &[Expr::In(Field::Destination, range)], rest].concat();
         if let Some(Subnet { interface, address, outside }) = subnet {

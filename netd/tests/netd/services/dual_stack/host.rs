@@ -9,7 +9,7 @@ use trellis_netd::state::cluster::Kind;
 use trellis_netd::state::store::Store;
 
 use super::fixture::*;
-use crate::support::{NODES, Netns, TestNode, eventually, node_object};
+use crate::support::{AS_SEEN_OUTSIDE, NODES, Netns, OUTSIDE, TestNode, eventually, node_object};
 
 /// Gives the nodes' link an IPv6 subnet, and routes between it and the machine outside through n1.
 fn route_through_n1(pair: &Pair, outside: &Netns) {
@@ -225,4 +225,21 @@ fn after_a_change_of_range_no_new_pod_gets_the_old_one() {
     let [client, web] = ["client", "web"].map(|name| pod(&pair, &pair.n1, name));
     assert_eq!(web.ip().segments()[0], 0xfd99);
     expect(&client.netns, web.ip(), TARGET_PORT, "web", client.ip());
+}
+
+#[test]
+fn another_programs_packet_mark_is_neither_changed_nor_masqueraded() {
+    let Some(pair) = Pair::new("another_programs_packet_mark_is_neither_changed_nor_masqueraded") else { return };
+    turn_on(&pair, "auto");
+    let outside = outside(&pair);
+    route_through_n1(&pair, &outside);
+    expose(&pair, serde_json::json!({}), &[]);
+    run(&pair.n2.netns, &format!("ip route add {OUTSIDE} via {}", pair.n1.address));
+    run(&outside, &format!("ip route add {} via {AS_SEEN_OUTSIDE}", pair.n2.address));
+    let mark = "chain early { type filter hook prerouting priority -150; tcp dport 80 mark set 0xca6c; }";
+    let check = "chain late { type filter hook postrouting priority 200; tcp dport 80 mark != 0xca6c counter; }";
+    nft(&pair.n1, &format!("table inet vpn {{ {mark}; {check}; }}"));
+    assert_eq!(tcp(&pair.n2.netns, OUTSIDE, 80), format!("outside {}", pair.n2.address));
+    assert_eq!(tcp(&pair.n2.netns, OUTSIDE6, 80), "outside 2001:db8:1::2");
+    assert!(nft(&pair.n1, "list table inet vpn").contains("packets 0 "));
 }
