@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::Engine;
 use super::family::{Family, each_family, withdraw_ipv6};
 use crate::kernel::{KernelError, conntrack, sysctl};
-use crate::state::cluster::Kind;
+use crate::state::cluster::{Hop, Kind};
 use crate::state::inputs::Inputs;
 use crate::state::interfaces::Host;
 use crate::state::ipam::Ipam;
@@ -13,6 +13,7 @@ use crate::state::stack::Stack;
 use crate::subsystems::Change;
 use crate::subsystems::ipv6::Uplink;
 use crate::subsystems::pods::{self, ReuseEvent};
+use crate::subsystems::policy::Gateways;
 
 /// Borrows only the fields of [`Inputs`], so that a subsystem can be borrowed mutably at the same time.
 macro_rules! inputs {
@@ -162,6 +163,10 @@ impl Engine {
     }
 
     fn sync_policies(&mut self, host: &Host, resync: bool) -> Result<u64, KernelError> {
+        if let Some(ipv6) = &mut self.v6 {
+            let is_tunneled = |node| matches!(self.tunnel.hop(node), Some(Hop::Tunnel { .. }));
+            ipv6.policy.set_gateways(Gateways::new(inputs!(self), is_tunneled));
+        }
         let mut repairs = 0;
         each_family!(self, |family| {
             if resync && family.is_ipv6() {

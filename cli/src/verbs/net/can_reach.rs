@@ -77,11 +77,12 @@ impl Running {
         Some(Self { address: address_in(&self.view, family)?, ..self.clone() })
     }
 
-    /// Over IPv6, a node reaches Pods from its gateway address, which it has even without an address of its own.
+    /// A node without an IPv6 address of its own reaches Pods from its gateway address.
     async fn as_client(&self, session: &Session, family: IpFamily) -> Result<Option<Self>, CliError> {
         if self.view.host_network
             && family == IpFamily::V6
             && let Some(node) = if_readable(session.get_typed::<Node>("", &self.node).await)?
+            && dual_stack::node_address(&node).is_none()
         {
             let gateway = dual_stack::node_pod_range(&node).map(|range| range.network().to_bits() + 1);
             return Ok(gateway.map(|bits| Self { address: Ipv6Addr::from_bits(bits).into(), ..self.clone() }));

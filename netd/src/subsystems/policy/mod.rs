@@ -37,11 +37,13 @@
 //! After a restart the kernel may know more than netd's file: [`plan_keeping`] leaves it the policy
 //! of the Pods it is told to keep.
 
+mod gateways;
 mod plan;
 pub(crate) mod recording;
 mod sync;
 mod table;
 
+pub(crate) use gateways::Gateways;
 pub use plan::{ActualTable, SetContent, Step, after, plan, plan_keeping, rebuild};
 pub use recording::{Outcome, Record};
 pub(crate) use sync::Enforcer;

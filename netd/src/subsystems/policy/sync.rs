@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use trellis_model::policy::{Compiler, PodPolicy, PodView};
 
-use super::{ActualTable, Ruleset};
+use super::{ActualTable, Gateways, Ruleset};
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
 use crate::kernel::family::Address;
@@ -45,6 +45,7 @@ pub(crate) struct Enforcer<A: Address> {
     pub(crate) connections_checked: bool,
     /// The kernel refused the rules that count flows, and accepted the table without them.
     cannot_record: bool,
+    gateways: Gateways,
 }
 
 impl<A: Address> Subsystem for Enforcer<A> {
@@ -75,7 +76,16 @@ impl<A: Address> Enforcer<A> {
             applied: None,
             connections_checked: false,
             cannot_record: false,
+            gateways: Gateways::default(),
         })
+    }
+
+    /// Takes effect with the next [`Self::sync`].
+    pub(crate) fn set_gateways(&mut self, gateways: Gateways) {
+        if self.gateways != gateways {
+            self.gateways = gateways;
+            self.cache = None;
+        }
     }
 
     pub(crate) fn is_dirty(&self) -> bool {
@@ -177,7 +187,10 @@ impl<A: Address> Enforcer<A> {
         if let Some(cache) = self.cache.as_ref().filter(|cache| cache.inputs == version && cache.here == here) {
             return Arc::clone(&cache.compiled);
         }
-        let policies = compile(inputs.cluster, &here);
+        let mut policies = compile(inputs.cluster, &here);
+        for policy in policies.values_mut() {
+            self.gateways.apply(&mut policy.ingress);
+        }
         let mut ruleset = Ruleset::build(policies.iter().map(|(address, policy)| (*address, policy)))
             .with_local(here.values().copied())
             .with_dns(inputs.cluster.services.dns_address().and_then(|address| A::from_ip(address.into())));

@@ -71,6 +71,39 @@ fn a_new_policy_ends_connections_and_an_ip_block_is_of_one_family() {
 }
 
 #[test]
+fn an_ip_block_takes_a_node_ports_client_for_its_node_and_not_for_a_pod() {
+    let Some(pair) = Pair::new("an_ip_block_takes_a_node_ports_client_for_its_node_and_not_for_a_pod") else { return };
+    turn_on(&pair, "auto");
+    let (client, web) = (pod(&pair, &pair.n1, "client"), pod(&pair, &pair.n2, "web"));
+    let outside = outside(&pair);
+    expose(&pair, json!({}), &[&web]);
+    let internal = json!({"type": "InternalIP", "address": AS_SEEN_OUTSIDE6});
+    let publish = |json: &mut serde_json::Value| json["status"]["addresses"].as_array_mut().unwrap().push(internal);
+    pair.put(Kind::Node, &edited(dual_stack_node(0), publish));
+    for (block, admits_outside, admits_pod) in [
+        (json!({"cidr": "fd42::/96"}), false, true),
+        (json!({"cidr": "::/0", "except": ["fd42::/96"]}), true, false),
+        (json!({"cidr": "::/0", "except": ["2001:db8::/64"]}), false, true),
+        (json!({"cidr": "2001:db8::/64"}), true, false),
+        (json!({"cidr": format!("{}/128", gateway(1))}), true, false),
+    ] {
+        let spec = json!({"podSelector": {"matchLabels": {"app": "web"}}, "ingress": [{"from": [{"ipBlock": block}]}]});
+        pair.put(Kind::NetworkPolicy, &policy_object("web", spec));
+        for (from, to, port, is_admitted) in [
+            (&outside, AS_SEEN_OUTSIDE6, 30080, admits_outside),
+            (&pair.n1.netns, web.ip(), TARGET_PORT, admits_outside),
+            (&client.netns, web.ip(), TARGET_PORT, admits_pod),
+        ] {
+            if is_admitted {
+                assert!(tcp(from, to, port).starts_with("web "), "{block}");
+            } else {
+                assert_eq!(failure(from, to, port), Some(TimedOut), "{block}: {to}");
+            }
+        }
+    }
+}
+
+#[test]
 fn another_programs_packet_mark_admits_nothing_in_a_cluster_without_ipv6_services() {
     let test = "another_programs_packet_mark_admits_nothing_in_a_cluster_without_ipv6_services";
     let Some(pair) = Pair::new(test) else { return };
