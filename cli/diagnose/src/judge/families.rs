@@ -5,6 +5,7 @@ use trellis_model::dual_stack::{self, IpFamily};
 use trellis_model::k8s_openapi::api::core::v1::{Node, Pod, Service};
 use trellis_model::k8s_openapi::api::discovery::v1::EndpointSlice;
 use trellis_model::service::{self, FamilyPolicy};
+use trellis_model::virtual_ip;
 
 use super::pod_info;
 use crate::context::Context;
@@ -92,11 +93,14 @@ pub(super) fn of_slices(cx: Context<'_>, service: &Service, slices: &[&EndpointS
     unserved.filter_map(explain).collect()
 }
 
-/// The built-in load balancer's IPv6 addresses are those of the nodes. Returns the fix if no node can lend one.
+/// The built-in load balancer's IPv6 addresses are those of the nodes. Returns the fix if it cannot have one.
 pub(super) fn load_balancer_remedy(cx: Context<'_>, service: &Service) -> Option<&'static str> {
     let spec = service.spec();
     if spec.load_balancer_class.is_some() || !service::families(spec).contains(&IpFamily::V6) {
         return None;
+    }
+    if virtual_ip::address(service).is_some() {
+        return Some("virtual IPs are IPv4 only, so add a second Service with ipFamilies: [IPv6]");
     }
     let serves = |node: &Node| {
         let has_address = dual_stack::node_pod_range(node).and(dual_stack::node_address(node)).is_some();

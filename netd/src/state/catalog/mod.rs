@@ -68,6 +68,10 @@ pub struct ServiceRecord<A: Address = Ipv4Addr> {
     /// addresses are still listed for a moment although a new port may be another Service's.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unassigned_ports: Vec<(u8, u16)>,
+    /// Those addresses are the nodes' own, and each node has others that serve it too. Only in IPv6, where the published
+    /// one changes whenever a router announces a better prefix.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub on_all_addresses: bool,
     /// Clients that may use the load balancer addresses; `None` allows all.
     pub source_ranges: Option<Vec<A::Network>>,
     /// The timeout of ClientIP session affinity, if that is enabled.
@@ -101,6 +105,7 @@ derive_default!(ServiceRecord {
     external_ips,
     load_balancer_ips,
     unassigned_ports,
+    on_all_addresses,
     source_ranges,
     affinity_seconds,
     internal_local,
@@ -368,6 +373,7 @@ fn service_record<A: Address>(key: &str, service: &Service) -> ServiceRecord<A> 
         external_ips: spec.external_ips.iter().flatten().filter_map(|ip| ip.parse().ok()).collect(),
         load_balancer_ips: ingress.filter_map(|ingress| ingress.ip.as_ref()?.parse().ok()).collect(),
         unassigned_ports: unassigned_ports(service).unwrap_or_default(),
+        on_all_addresses: A::IS_IPV6 && unassigned_ports(service).is_some(),
         source_ranges: source_ranges::<A>(service),
         affinity_seconds: is(&spec.session_affinity, "ClientIP").then(|| timeout.unwrap_or(DEFAULT_AFFINITY_SECONDS)),
         internal_local: is(&spec.internal_traffic_policy, "Local"),

@@ -64,6 +64,8 @@ pub(super) enum Exposure {
     HostPort,
     LoadBalancer,
     ExternalIp,
+    /// A load balancer, on an address of the node that it does not publish.
+    UnlistedAddress,
 }
 
 /// A request to serve a frontend.
@@ -207,6 +209,12 @@ pub(super) fn of_service<A: Address>(key: &str, catalog: &Catalog<A>, topology: 
                 let any = external.any.clone().filter(|_| !is_peer);
                 let target = Target { any, source_ranges: service.source_ranges.clone(), ..external.clone() };
                 claim(Exposure::LoadBalancer, *address, port.protocol, port.port, target);
+            }
+        }
+        if service.on_all_addresses && service.load_balancer_ips.iter().any(|ip| topology.addresses.contains(ip)) {
+            for address in topology.addresses.iter().filter(|address| !service.load_balancer_ips.contains(address)) {
+                let target = Target { source_ranges: service.source_ranges.clone(), ..external.clone() };
+                claim(Exposure::UnlistedAddress, *address, port.protocol, port.port, target);
             }
         }
     }

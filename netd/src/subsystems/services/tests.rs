@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4, TcpStream};
 use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
@@ -105,6 +105,39 @@ fn an_external_ip_is_not_served_while_it_is_a_virtual_ip() {
             assert_eq!(claims.iter().map(|claim| claim.frontend.address.octets()[3]).collect::<Vec<_>>(), expected);
         }
     }
+}
+
+#[test]
+fn a_node_that_the_built_in_load_balancer_lists_serves_it_on_each_ipv6_address() {
+    let [fixed, global, peer] = ["fd00::1", "2001:db8::1", "2001:db8::2"].map(|ip| ip.parse::<Ipv6Addr>().unwrap());
+    let topology: Topology<Ipv6Addr> = Topology {
+        name: "n1".into(),
+        pod_cidr: "fd42::af4:100/120".parse().unwrap(),
+        gateway: "fd42::af4:101".parse().unwrap(),
+        addresses: BTreeSet::from([fixed, global]),
+        peers: BTreeSet::from([peer]),
+        dead: BTreeMap::new(),
+        avoided: Vec::new(),
+    };
+    let served = |listed: Ipv6Addr, assigned: Option<&str>| {
+        let condition = assigned.map(|ports| {
+            json!({"type": "trellis.dev/LoadBalancerPortsAssigned", "status": "True", "reason": "Assigned",
+                   "message": ports, "lastTransitionTime": "2026-01-01T00:00:00Z"})
+        });
+        let spec = json!({"type": "LoadBalancer", "clusterIP": "fd43::9", "clusterIPs": ["fd43::9"],
+                          "ports": [{"port": 80}], "loadBalancerSourceRanges": ["fd00::/64"]});
+        let status = json!({"conditions": Vec::from_iter(condition), "loadBalancer": {"ingress": [{"ip": listed}]}});
+        let mut catalog = Catalog::<Ipv6Addr>::default();
+        catalog.set_service(KEY, Some(&serde_json::from_value(json!({"spec": spec, "status": status})).unwrap()));
+        let mut claims = frontends::of_service(KEY, &catalog, &topology);
+        claims.retain(|claim| claim.rank.0 != Exposure::ClusterIp);
+        assert!(claims.iter().all(|claim| claim.target.source_ranges.is_some()));
+        Vec::from_iter(claims.iter().map(|claim| claim.frontend.address))
+    };
+    assert_eq!(served(global, Some("80/TCP")), [global, fixed]);
+    assert_eq!(served(global, None), [global], "another controller's address");
+    assert!(served(global, Some("81/TCP")).is_empty(), "another Service's port");
+    assert!(served(peer, Some("80/TCP")).is_empty(), "the node is excluded");
 }
 
 #[test]

@@ -237,3 +237,23 @@ fn a_node_that_cannot_carry_ipv6_gets_it_only_as_a_last_resort() {
     assert_eq!(ready_after(&mut sim, "n1", "False"), "a/IPv4 b/IPv4 b/IPv6");
     assert!(ingress(&sim, "web").contains(&"2001:db8::11".to_owned()));
 }
+
+#[test]
+fn load_balancers_of_different_families_share_a_port() {
+    let mut sim = cluster();
+    add_service(&mut sim, "four", json!({"type": "LoadBalancer", "ipFamilies": ["IPv4"]}));
+    add_service(&mut sim, "six", json!({"type": "LoadBalancer", "ipFamilies": ["IPv6"]}));
+    add_service(&mut sim, "third", json!({"type": "LoadBalancer", "ipFamilyPolicy": "RequireDualStack"}));
+    assert_eq!(ingress(&sim, "four"), ["192.0.2.0", "192.0.2.1", "192.0.2.2"]);
+    assert_eq!(ingress(&sim, "six"), ["2001:db8::10", "2001:db8::11"]);
+    assert!(ingress(&sim, "third").is_empty());
+
+    sim.update::<Service>("default", "four", |service| {
+        let spec = service.spec.as_mut().unwrap();
+        spec.ip_family_policy = Some("RequireDualStack".into());
+        spec.ip_families = Some(vec!["IPv4".into(), "IPv6".into()]);
+    });
+    sim.converge();
+    assert_eq!(ingress(&sim, "six"), ["2001:db8::10", "2001:db8::11"], "an edit takes no other Service's port");
+    assert!(ingress(&sim, "four").is_empty());
+}

@@ -1,10 +1,14 @@
-//! Assigns the nodes' ports, written like `80/TCP`, to LoadBalancer Services.
+//! Assigns the nodes' ports, written like `80/TCP`, to LoadBalancer Services. Two can have the same port if they have
+//! no address family in common.
 //!
 //! The assignment is recorded in a condition, so that it depends neither on the spec, which an edit can change to
 //! another Service's port, nor on the addresses, of which there may be none for a while.
 
+use std::net::IpAddr;
+
 use k8s_openapi::api::core::v1::Service;
-use trellis_model::service::ServiceType;
+use trellis_model::dual_stack::IpFamily;
+use trellis_model::service::{ServiceType, families};
 use trellis_model::virtual_ip;
 
 use super::ownership::Ownership;
@@ -84,10 +88,24 @@ fn conflict(service: &Item<Service>, port: &String, is_held: bool, cache: &Cache
     }
     let age = |service: &Item<Service>| (cache.meta(&service.key()).map(|meta| meta.created), service.key());
     let holder = cache.indexed(&BY_PORT, port).filter(|other| other.uid() != service.uid()).find(|other| {
-        // Two transactions in flight can assign the same free port. The older Service then keeps it.
-        let has_priority = !is_held || age(other) < age(service);
+        let shared = shared_families(service, other);
+        // Two transactions in flight can assign the same free port. The older Service then keeps it, unless it has only
+        // just been given the other's family.
+        let rank = |service: &Item<Service>| (!is_published_in(service, &shared), age(service));
+        let has_priority = !shared.is_empty() && (!is_held || rank(other) < rank(service));
         let holds = || assigned(other).contains(port) && Ownership::of(&other.object, cache) != Ownership::Foreign;
         node_ports(other).contains(port) || (has_priority && holds())
     })?;
     Some(format!("Port {port} of the nodes is used by {}; choose another port", holder.key()))
+}
+
+fn shared_families(one: &Item<Service>, other: &Item<Service>) -> Vec<IpFamily> {
+    let of = |service: &Item<Service>| service.object.spec.as_ref().map(families).unwrap_or_default();
+    let others = of(other);
+    of(one).into_iter().filter(|family| others.contains(family)).collect()
+}
+
+fn is_published_in(service: &Item<Service>, families: &[IpFamily]) -> bool {
+    let mut addresses = ingress(&service.object).iter().filter_map(|entry| entry.ip.as_ref()?.parse::<IpAddr>().ok());
+    addresses.any(|address| families.contains(&IpFamily::of(address)))
 }
