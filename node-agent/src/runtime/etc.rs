@@ -4,10 +4,9 @@ use k8s_openapi::api::core::v1::Pod;
 use std::{
     fs,
     io::{self, Read},
-    net::IpAddr,
+    net::{IpAddr, Ipv6Addr},
     os::unix::fs::PermissionsExt,
     path::Path,
-    sync::Once,
 };
 
 /// resolv.conf's own limits (Kubernetes: three servers).
@@ -127,7 +126,6 @@ pub fn resolv_conf(pod: &Pod, node: &str, cluster_dns: &[String]) -> String {
 
 fn wanted_resolv(pod: &Pod, node: &str, cluster_dns: &[String]) -> Resolv {
     let spec = pod.spec.as_ref();
-    let host_network = host_network(pod);
     let (mut servers, mut search, mut options): Resolv = match dns_policy(pod) {
         "None" => Default::default(),
         _ if uses_cluster_dns(pod) && !cluster_dns.is_empty() => {
@@ -136,8 +134,7 @@ fn wanted_resolv(pod: &Pod, node: &str, cluster_dns: &[String]) -> Resolv {
             let search = own.into_iter().chain(parse_resolv(node).1).collect();
             (cluster_dns.to_vec(), search, vec!["ndots:5".to_owned()])
         }
-        _ if host_network => parse_resolv(node),
-        _ => without_loopback(parse_resolv(node)),
+        _ => parse_resolv(node),
     };
     if let Some(config) = spec.and_then(|s| s.dns_config.as_ref()) {
         servers.extend(config.nameservers.iter().flatten().cloned());
@@ -183,34 +180,41 @@ fn unique(mut items: Vec<String>) -> Vec<String> {
     items
 }
 
-/// The node's file; for a Pod with a network of its own systemd-resolved's, where the node's names no
-/// server that such a Pod can reach.
-fn node_resolv(host_network: bool, read: impl Fn(&str) -> io::Result<String>) -> String {
-    let own = read(NODE_RESOLV).unwrap_or_default();
-    if host_network || parse_resolv(&own).0.iter().any(|s| !is_loopback(s)) {
-        return own;
-    }
-    read(RESOLVED).unwrap_or(own)
+/// The node's resolv.conf, as far as it is of use to one Pod.
+struct NodeResolv {
+    text: String,
+    /// The servers that were left out.
+    unreachable: Vec<String>,
 }
 
-fn is_loopback(server: &str) -> bool {
-    server.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+/// For a Pod with a network of its own, systemd-resolved's file stands in if the node's names no server that it can reach.
+fn node_resolv(pod: &Pod, pod_ips: &[String], read: impl Fn(&str) -> io::Result<String>) -> NodeResolv {
+    let mut file = read(NODE_RESOLV).unwrap_or_default();
+    if host_network(pod) {
+        return NodeResolv { text: file, unreachable: Vec::new() };
+    }
+    let has_ipv6 = pod_ips.iter().any(|ip| ip.parse::<Ipv6Addr>().is_ok());
+    if !parse_resolv(&file).0.iter().any(|server| is_reachable(server, has_ipv6)) {
+        file = read(RESOLVED).unwrap_or(file);
+    }
+    let mut usable = NodeResolv { text: String::new(), unreachable: Vec::new() };
+    for line in file.lines() {
+        match parse_resolv(line).0.pop() {
+            Some(server) if !is_reachable(&server, has_ipv6) => usable.unreachable.push(server),
+            _ => usable.text += &format!("{line}\n"),
+        }
+    }
+    usable
 }
 
-/// The node's loopback addresses lead nowhere in a Pod.
-fn without_loopback((servers, search, options): Resolv) -> Resolv {
-    let (lost, servers): (Vec<_>, Vec<_>) = servers.into_iter().partition(|s| is_loopback(s));
-    if !lost.is_empty() {
-        static TOLD: Once = Once::new();
-        TOLD.call_once(|| {
-            let lost = lost.join(", ");
-            tracing::warn!(
-                "{NODE_RESOLV} names DNS servers that Pods cannot reach ({lost}): they are left out for Pods; \
-                 name one that Pods can reach there or with --cluster-dns"
-            );
-        });
+/// In a Pod, loopback and IPv6 link-local addresses mean its own interfaces. An IPv4 link-local one is routed.
+fn is_reachable(server: &str, has_ipv6: bool) -> bool {
+    let address = server.split_once('%').map_or(server, |(address, _interface)| address);
+    match address.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
+        Ok(ip) if ip.is_loopback() || ip.is_unspecified() => false,
+        Ok(IpAddr::V6(ip)) => has_ipv6 && !ip.is_unicast_link_local(),
+        Ok(IpAddr::V4(_)) | Err(_) => true,
     }
-    (servers, search, options)
 }
 
 /// Servers, search domains, options.
@@ -234,15 +238,23 @@ fn parse_resolv(text: &str) -> Resolv {
     (servers, search, options)
 }
 
+/// What a Pod's resolv.conf lacks.
+pub struct Omitted {
+    /// A warning for each list that did not fit.
+    pub over_limit: Vec<String>,
+    /// The node's servers, if the Pod needs one and can reach none.
+    pub unreachable: Vec<String>,
+}
+
 /// Writes the three files into `dir`. In place, not by rename: running containers have bound them.
-/// Returns warnings about what did not fit into resolv.conf.
-pub fn write(dir: &Path, pod: &Pod, pod_ips: &[String], cluster_dns: &[String]) -> io::Result<Vec<String>> {
+pub fn write(dir: &Path, pod: &Pod, pod_ips: &[String], cluster_dns: &[String]) -> io::Result<Omitted> {
     fs::create_dir_all(dir)?;
-    let node_resolv = node_resolv(host_network(pod), |path| fs::read_to_string(path));
+    let node = node_resolv(pod, pod_ips, |path| fs::read_to_string(path));
     write_hosts(dir, pod, pod_ips)?;
-    write_changed(&dir.join("resolv.conf"), &resolv_conf(pod, &node_resolv, cluster_dns))?;
+    write_changed(&dir.join("resolv.conf"), &resolv_conf(pod, &node.text, cluster_dns))?;
     write_changed(&dir.join("hostname"), &format!("{}\n", hostname(pod)))?;
-    Ok(within_limits(wanted_resolv(pod, &node_resolv, cluster_dns)).1)
+    let ((servers, ..), over_limit) = within_limits(wanted_resolv(pod, &node.text, cluster_dns));
+    Ok(Omitted { over_limit, unreachable: if servers.is_empty() { node.unreachable } else { Vec::new() } })
 }
 
 /// Writes only hosts, which undoes the containers' edits.
@@ -347,6 +359,21 @@ mod tests {
     }
 
     #[test]
+    fn a_pod_is_told_only_the_ipv6_servers_that_it_can_reach() {
+        let p = pod(serde_json::json!({"containers": [], "dnsPolicy": "Default"}));
+        let addresses = ["10.244.1.7".to_owned(), "fd42::af4:107".to_owned()];
+        let told = |own: &str, pod_ips: &[String]| {
+            let node = node_resolv(&p, pod_ips, |_| Ok(own.to_owned()));
+            (resolv_conf(&p, &node.text, &[]), node.unreachable.join(" "))
+        };
+        let own = "nameserver fe80::1%eth0\nnameserver ::\nnameserver 2001:db8::1\nnameserver 192.0.2.1\n";
+        assert_eq!(told(own, &addresses).0, "nameserver 2001:db8::1\nnameserver 192.0.2.1\n");
+        assert_eq!(told(own, &addresses[..1]).0, "nameserver 192.0.2.1\n");
+        let local = "nameserver fe80::1\nnameserver ::ffff:127.0.0.1\n";
+        assert_eq!(told(local, &addresses), (String::new(), "fe80::1 ::ffff:127.0.0.1".to_owned()));
+    }
+
+    #[test]
     fn a_pod_is_told_no_dns_server_on_the_nodes_loopback() {
         let stub = "nameserver 127.0.0.53\noptions edns0 trust-ad\nsearch lan\n";
         let resolved = "nameserver 192.0.2.1\nsearch lan\n";
@@ -362,7 +389,7 @@ mod tests {
                 NODE_RESOLV => Ok(own.to_owned()),
                 _ => other.map(str::to_owned).ok_or(io::ErrorKind::NotFound.into()),
             };
-            let told = |p: &Pod| resolv_conf(p, &node_resolv(host_network(p), read), &[]);
+            let told = |p: &Pod| resolv_conf(p, &node_resolv(p, &[], read).text, &[]);
             assert_eq!(told(&pod(serde_json::json!({"containers": []}))), of_pod, "{own}");
             let on_node = told(&pod(serde_json::json!({"containers": [], "hostNetwork": true})));
             assert_eq!(parse_resolv(&on_node), parse_resolv(own), "the node's network has the node's loopback");

@@ -102,6 +102,12 @@ pub(super) fn of_recovered<'a>(cx: Context<'a>, pod: &'a Pod, all: &[Suspect<'a>
 
 impl<'a> Client<'_, 'a> {
     fn dns(&self, names_a_service: bool, lookups_fail: bool) -> Option<Finding> {
+        if (lookups_fail || self.error.is_some())
+            && let Some(warning) = self.cx.warning(self.pod.uid(), &["NoReachableResolver"])
+        {
+            let fix = "set dnsPolicy: ClusterFirst, or name a server in dnsConfig.nameservers";
+            return Some(Finding::new(Reason::NoClusterDns, "the Pod has no DNS server", fix).with([warning.to_owned()]));
+        }
         let spec = self.pod.spec();
         let (cause, fix) = match text(&spec.dns_policy) {
             "Default" => ("its dnsPolicy is Default, which means the node's resolvers", "set dnsPolicy: ClusterFirst"),

@@ -13,8 +13,16 @@ pub async fn write_etc(step: &Step, pod_ips: &[String]) -> Result<(), String> {
     let servers = cluster_nameservers(step).await;
     let dir = step.dir.etc();
     let written = etc::write(&dir, &step.pod, pod_ips, &servers);
-    for warning in written.map_err(|error| format!("{}: {error}", dir.display()))? {
+    let omitted = written.map_err(|error| format!("{}: {error}", dir.display()))?;
+    for warning in omitted.over_limit {
         step.note(true, "DNSConfigForming", warning, None);
+    }
+    if !omitted.unreachable.is_empty() {
+        let message = format!(
+            "The Pod cannot reach the node's resolvers ({}): they are on loopback or link-local, or need IPv6, which it lacks",
+            omitted.unreachable.join(", ")
+        );
+        step.note(true, "NoReachableResolver", message, None);
     }
     Ok(())
 }

@@ -138,7 +138,7 @@ fn the_etc_files_have_the_kubelets_content() {
     let resolv = etc::resolv_conf(&pod, "search lan.\noptions ndots:1 edns0\noptions ndots:2\n", &[]);
     assert!(resolv.starts_with("search lan\n") && resolv.ends_with("options edns0 ndots:2 rotate\n"), "{resolv}");
     let dir = tempfile::tempdir().unwrap();
-    let warnings = etc::write(dir.path(), &pod, &[], &["10.96.0.10".into()]).unwrap();
+    let warnings = etc::write(dir.path(), &pod, &[], &["10.96.0.10".into()]).unwrap().over_limit;
     let expected = "Nameserver limits were exceeded, some nameservers have been omitted, \
                     the applied nameserver line is: 10.96.0.10 192.0.2.1 192.0.2.2";
     assert_eq!(warnings, [expected]);
