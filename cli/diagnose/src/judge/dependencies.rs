@@ -106,7 +106,9 @@ impl<'a> Client<'_, 'a> {
             && let Some(warning) = self.cx.warning(self.pod.uid(), &["NoReachableResolver"])
         {
             let fix = "set dnsPolicy: ClusterFirst, or name a server in dnsConfig.nameservers";
-            return Some(Finding::new(Reason::NoClusterDns, "the Pod has no DNS server", fix).with([warning.to_owned()]));
+            return Some(
+                Finding::new(Reason::NoClusterDns, "the Pod has no DNS server", fix).with([warning.to_owned()]),
+            );
         }
         let spec = self.pod.spec();
         let (cause, fix) = match text(&spec.dns_policy) {

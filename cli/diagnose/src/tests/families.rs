@@ -1,4 +1,5 @@
 use trellis_model::dual_stack::IpFamily;
+use trellis_model::virtual_ip;
 
 use super::*;
 use crate::gather::pods::Listens;
@@ -145,4 +146,25 @@ fn a_load_balancer_needs_a_node_with_an_ipv6_address() {
     assert_says(&of(&["IPv4"], json!([])).findings[0], "builtin-load-balancer");
     let half = of(&["IPv4", "IPv6"], json!([{"ip": "192.0.2.1"}]));
     assert!(half.warnings.concat().contains("has no IPv6 address; give a node"), "{:?}", half.warnings);
+}
+
+#[test]
+fn a_virtual_ip_is_named_as_the_reason_for_no_ipv6_address() {
+    let condition = |type_: &str, message: &str| json!({"type": type_, "status": "True", "reason": "R", "message": message, "lastTransitionTime": "2026-01-01T00:00:00Z"});
+    let conditions = [condition(virtual_ip::ASSIGNED, "192.0.2.1"), condition(virtual_ip::HELD, "n2")];
+    let status = json!({"conditions": conditions, "loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
+    let spec = json!({"type": "LoadBalancer", "selector": {"app": "web"}, "ports": [{"port": 80}], "ipFamilies": ["IPv4", "IPv6"]});
+    let service = object(Resource::Service, "web", json!({"spec": spec, "status": status}));
+    let found = report(&Case::new(&[service, object(Resource::Pod, "web", ready("web", &BOTH)), node()]));
+    assert!(found.warnings.concat().contains("virtual IPs are IPv4 only"), "{:?}", found.warnings);
+}
+
+#[test]
+fn a_failed_lookup_is_explained_by_resolvers_that_the_pod_cannot_reach() {
+    let mut client = crashed(json!({}));
+    client["spec"]["dnsPolicy"] = "Default".into();
+    let event = json!({"involvedObject": {"uid": "app"}, "type": "Warning", "reason": "NoReachableResolver", "message": "fe80::1"});
+    let case = Case::of_pod(client, &[object(Resource::Event, "e", event)]);
+    let found = report(&case.with_log("dial tcp: lookup example.org on [::1]:53: no such host"));
+    assert!(found.findings.iter().any(|finding| finding.cause.contains("has no DNS server")), "{:?}", reasons(&found));
 }
