@@ -87,6 +87,11 @@ pub enum Event {
         /// The answer.
         reply: oneshot::Sender<Result<Attachment, EngineError>>,
     },
+    /// CNI plugins have run for a Pod that has not started. An `Attach` follows.
+    PluginsRan {
+        /// The Pod.
+        uid: String,
+    },
     /// Disconnect a Pod.
     Detach {
         /// The Pod.

@@ -281,6 +281,7 @@ impl Engine {
             Event::Attach { uid, reply } => {
                 self.pods.attaching.push(PendingAttach { uid, since: Instant::now(), reply });
             }
+            Event::PluginsRan { uid } => self.pods.on_plugins_ran(&uid),
             Event::Detach { uid, reply } => {
                 self.cluster.forget_local(&uid);
                 self.pods.detach(&uid, reply);

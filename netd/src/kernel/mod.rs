@@ -11,6 +11,7 @@ pub mod conntrack;
 pub mod events;
 pub mod family;
 pub(crate) mod packet;
+mod route_watch;
 pub(crate) mod routing;
 pub mod rtnl;
 mod rtnl_read;

@@ -126,7 +126,7 @@ pub enum Target<A: Address = Ipv4Addr> {
 /// An rtnetlink socket.
 #[derive(Debug)]
 pub struct Rtnl {
-    socket: NetlinkSocket,
+    pub(super) socket: NetlinkSocket,
 }
 
 impl Rtnl {

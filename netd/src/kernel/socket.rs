@@ -8,8 +8,8 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use netlink_packet_core::{NLM_F_DUMP_INTR, NLMSG_DONE, NLMSG_ERROR};
 use nix::sys::socket::{
-    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, sendto, setsockopt, socket,
-    sockopt,
+    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, getsockname, recv, sendto,
+    setsockopt, socket, sockopt,
 };
 use nix::sys::time::TimeVal;
 
@@ -26,6 +26,17 @@ const HEADER_BYTES: usize = 16;
 
 /// Tries of a dump that kept being interrupted by changes.
 const DUMP_TRIES: usize = 8;
+
+/// Another process can keep notifications coming.
+const MAX_NOTIFICATIONS: usize = 10_000;
+
+/// A message that no request of this socket asked for.
+pub(super) struct Notification<'a> {
+    pub(super) kind: u16,
+    /// The port of the socket whose request caused it, or 0.
+    pub(super) sender: u32,
+    pub(super) payload: &'a [u8],
+}
 
 /// One received message, without its header.
 #[derive(Debug)]
@@ -124,6 +135,28 @@ impl NetlinkSocket {
         any
     }
 
+    pub(super) fn subscribe(&self, groups: u32) -> nix::Result<()> {
+        let own: NetlinkAddr = getsockname(self.fd.as_raw_fd())?;
+        bind(self.fd.as_raw_fd(), &NetlinkAddr::new(own.pid(), groups))
+    }
+
+    /// Visits the notifications that wait. Returns false if some may have been missed.
+    pub(super) fn notifications(&mut self, mut visit: impl FnMut(Notification<'_>)) -> bool {
+        let mut is_complete = true;
+        for _ in 0..MAX_NOTIFICATIONS {
+            match recv(self.fd.as_raw_fd(), &mut self.buffer, MsgFlags::MSG_DONTWAIT) {
+                Ok(length) => {
+                    for (header, payload) in Messages::new(&self.buffer[..length]) {
+                        visit(Notification { kind: header.kind, sender: header.port, payload });
+                    }
+                }
+                Err(nix::errno::Errno::ENOBUFS) => is_complete = false,
+                Err(_) => return is_complete,
+            }
+        }
+        false
+    }
+
     fn send(&self, bytes: &[u8]) -> io::Result<()> {
         let kernel = NetlinkAddr::new(0, 0);
         let sent = sendto(self.fd.as_raw_fd(), bytes, &kernel, MsgFlags::empty())?;
@@ -152,7 +185,7 @@ impl NetlinkSocket {
         loop {
             let length = self.receive()?;
             for (header, payload) in Messages::new(&self.buffer[..length]) {
-                // Left-overs of a request that timed out.
+                // A notification, or what is left of a request that timed out.
                 if header.sequence != sequence {
                     continue;
                 }
@@ -180,6 +213,7 @@ struct Header {
     kind: u16,
     flags: u16,
     sequence: u32,
+    port: u32,
 }
 
 /// The messages in one datagram.
@@ -204,7 +238,7 @@ impl<'a> Iterator for Messages<'a> {
         let word =
             |at: usize| u32::from_ne_bytes([self.rest[at], self.rest[at + 1], self.rest[at + 2], self.rest[at + 3]]);
         let length = (word(0) as usize).clamp(HEADER_BYTES, self.rest.len());
-        let header = Header { kind: half(4), flags: half(6), sequence: word(8) };
+        let header = Header { kind: half(4), flags: half(6), sequence: word(8), port: word(12) };
         let payload = &self.rest[HEADER_BYTES..length];
         self.rest = &self.rest[length.next_multiple_of(4).min(self.rest.len())..];
         Some((header, payload))

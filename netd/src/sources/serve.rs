@@ -133,7 +133,13 @@ impl PodNetworkService {
 #[tonic::async_trait]
 impl PodNetwork for PodNetworkService {
     async fn attach(&self, request: Request<AttachRequest>) -> Result<Response<AttachReply>, Status> {
-        let uid = required(request.into_inner().pod_uid)?;
+        let request = request.into_inner();
+        let uid = required(request.pod_uid)?;
+        // Only the `trellis` CNI plugin names no Pod.
+        if request.after_plugins || request.pod.is_empty() {
+            let event = Event::PluginsRan { uid: uid.clone() };
+            self.events.send(event).await.map_err(|_| Status::unavailable("netd is stopping"))?;
+        }
         let attach = || self.ask(|reply| Event::Attach { uid: uid.clone(), reply });
         let mut answer = attach().await?;
         if matches!(answer, Err(EngineError::Address(_))) {
@@ -160,7 +166,7 @@ impl PodNetwork for PodNetworkService {
         let status = self.ask(|reply| Event::Status { reply }).await?;
         let attached = status.attached.into_iter().map(|pod| Attached {
             pod_uid: pod.uid,
-            addresses: addresses(pod.address, pod.ipv6),
+            addresses: addresses(pod.address, pod.ipv6).split_off(usize::from(pod.has_removed_ipv4)),
             interface: pod.interface,
             netns_held: pod.netns_held,
         });

@@ -1,6 +1,6 @@
 //! What somebody else changes in the kernel is put right again; and a node of another subnet.
 
-use std::{fs, net::Ipv4Addr, process::Command, time::Duration};
+use std::{fs, process::Command, time::Duration};
 
 use serde_json::json;
 
@@ -41,19 +41,6 @@ fn neighbours_routes_and_settings_come_back_within_five_seconds() {
         n1.netns.rtnl(move |rtnl| {
             let index = rtnl.link(&name).unwrap().unwrap().index;
             rtnl.set_neighbour(Neighbour { index, address: a_ip, mac: WRONG_MAC }).unwrap();
-        });
-    });
-    broken("the gateway's hardware address in the Pod", &|| {
-        a.rtnl(|rtnl| {
-            let index = rtnl.link("eth0").unwrap().unwrap().index;
-            let gateway: Ipv4Addr = "10.244.1.1".parse().unwrap();
-            rtnl.set_neighbour(Neighbour { index, address: gateway, mac: WRONG_MAC }).unwrap();
-        });
-    });
-    broken("the default route in the Pod", &|| {
-        a.rtnl(|rtnl| {
-            let default = rtnl.routes().unwrap().into_iter().find(|r| r.destination.prefix() == 0).unwrap();
-            rtnl.delete_route(&default).unwrap();
         });
     });
     broken("a node's route led astray", &|| {

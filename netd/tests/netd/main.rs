@@ -5,6 +5,7 @@ mod drift;
 mod masquerade;
 mod node;
 mod other_software;
+mod pod_namespace;
 mod process;
 mod restarts;
 mod services;

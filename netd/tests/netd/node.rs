@@ -257,7 +257,7 @@ fn drift_is_repaired_within_five_seconds_and_counted() {
         return;
     }
     let (n1, n2) = TestNode::two();
-    let (a, a_ip) = n1.attach("a", json!({}));
+    let (a, _) = n1.attach("a", json!({}));
     let (b, b_ip) = n2.attach("b", json!({"app": "web"}));
     b.echo(80);
     b.echo(81);
@@ -286,12 +286,6 @@ fn drift_is_repaired_within_five_seconds_and_counted() {
         });
     });
     broken("link deleted", &|| n1.netns.rtnl(|rtnl| rtnl.delete_link(&host_interface("a")).unwrap()));
-    broken("address deleted inside the Pod", &|| {
-        a.rtnl(move |rtnl| {
-            let index = rtnl.link("eth0").unwrap().unwrap().index;
-            rtnl.delete_address(index, a_ip.into()).unwrap();
-        });
-    });
     broken("gateway's address deleted", &|| {
         n1.netns.rtnl(|rtnl| rtnl.delete_address(1, "10.244.1.1/32".parse().unwrap()).unwrap());
     });

@@ -15,8 +15,10 @@ pub fn kube_system(adjust: bool) -> Incoming {
     edited(namespace_object("kube-system"), |json| json["metadata"]["annotations"] = annotations)
 }
 
-pub fn shell(netns: &Netns, script: &'static str) -> String {
-    let output = netns.run(move || Command::new("sh").args(["-ec", script]).output().unwrap());
+pub fn shell(netns: &Netns, script: &str) -> String {
+    let mut command = Command::new("sh");
+    command.args(["-ec", script]);
+    let output = netns.run(move || command.output().unwrap());
     assert!(output.status.success(), "{script}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }

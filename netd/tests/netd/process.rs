@@ -166,7 +166,8 @@ fn hand_over(daemon: &Daemon, uid: &str, descriptors: &[OwnedFd]) -> String {
 fn attach(daemon: &Daemon, uid: &str) -> Result<String, tonic::Status> {
     runtime().block_on(async {
         let channel = dial(&daemon.run_dir().join("netd/attach.sock")).await;
-        let request = AttachRequest { pod_uid: uid.into(), namespace: "default".into(), pod: uid.into() };
+        let request =
+            AttachRequest { pod_uid: uid.into(), namespace: "default".into(), pod: uid.into(), after_plugins: false };
         let reply = PodNetworkClient::new(channel).attach(request).await?.into_inner();
         Ok(reply.addresses.concat())
     })

@@ -109,6 +109,11 @@ pub enum Event {
         /// The Pod's addresses.
         addresses: Vec<String>,
     },
+    /// The Pod has taken some of its addresses off its interfaces, or put them back.
+    AddressesRemoved {
+        /// All that are missing now.
+        addresses: Vec<String>,
+    },
     /// netd refused or cannot be reached; it is tried again.
     NetworkFailed {
         /// What is wrong, for people.

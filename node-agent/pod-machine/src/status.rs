@@ -41,7 +41,7 @@ pub fn build(machine: &Machine, pod: &Pod, host_ips: &[impl AsRef<str>]) -> PodS
         // A finished Pod keeps showing the address it had.
         old.pod_ips.iter().flatten().map(|p| p.ip.clone()).collect()
     } else {
-        machine.addresses.clone()
+        machine.addresses.iter().filter(|address| !machine.removed_addresses.contains(address)).cloned().collect()
     };
     let has_stopped = machine.has_stopped();
     let statuses = |wanted: fn(Role) -> bool| -> Option<Vec<ContainerStatus>> {

@@ -41,7 +41,7 @@ use tokio::{
 };
 use trellis_model::evacuation::must_withdraw_stop;
 use trellis_model::failover::must_confirm_start;
-use trellis_proto::netd::StatusReply;
+use trellis_proto::netd::{Attached, StatusReply};
 use trellis_proto::service::{ALIVE, Watchdog, notify};
 
 /// How long a Pod without a living shim waits for the control plane before it is started from
@@ -354,14 +354,23 @@ impl Manager {
         };
         network.send_if_modified(|now| std::mem::replace(now, ready.clone()) != ready);
         let Ok(status) = held else { return };
-        let held: HashMap<&str, bool> = status.attached.iter().map(|a| (a.pod_uid.as_str(), a.netns_held)).collect();
+        let held: HashMap<&str, &Attached> = status.attached.iter().map(|pod| (pod.pod_uid.as_str(), pod)).collect();
         for (uid, mailbox) in &self.workers {
             let Some(view) = self.ctx.registry.get(uid) else { continue };
             let host_network = view.pod.spec.as_ref().and_then(|s| s.host_network).unwrap_or(false);
-            if view.attached && !host_network && held.get(uid.as_str()) != Some(&true) {
+            if !view.attached || host_network {
+                continue;
+            }
+            // A full mailbox gets its message with the next look.
+            let Some(pod) = held.get(uid.as_str()).filter(|pod| pod.netns_held) else {
                 tracing::info!(uid, "netd lost the Pod's network namespace; passing it again");
-                // A full mailbox gets it with the next look.
                 drop(mailbox.try_send(Message::Reattach));
+                continue;
+            };
+            let removed = view.addresses.iter().filter(|address| !pod.addresses.contains(address));
+            let addresses: Vec<String> = removed.cloned().collect();
+            if addresses != view.removed_addresses {
+                drop(mailbox.try_send(Message::Event(Event::AddressesRemoved { addresses })));
             }
         }
         if !self.synced || self.detaching.as_ref().is_some_and(|task| !task.is_finished()) {

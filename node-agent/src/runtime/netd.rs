@@ -90,17 +90,10 @@ impl Netd {
     }
 
     /// Hands over the netns, then awaits addresses, routes and policy.
-    pub async fn attach(
-        &self,
-        uid: &str,
-        namespace: &str,
-        pod: &str,
-        fds: (OwnedFd, OwnedFd),
-    ) -> Result<AttachReply, NetdError> {
-        let (path, id) = (self.handoff.clone(), uid.to_owned());
+    pub async fn attach(&self, request: AttachRequest, fds: (OwnedFd, OwnedFd)) -> Result<AttachReply, NetdError> {
+        let (path, id) = (self.handoff.clone(), request.pod_uid.clone());
         let handed = tokio::task::spawn_blocking(move || handoff(&path, &id, &fds.0, &fds.1)).await;
         handed.map_err(|e| NetdError::Call(e.to_string()))??;
-        let request = AttachRequest { pod_uid: uid.into(), namespace: namespace.into(), pod: pod.into() };
         let mut client = PodNetworkClient::new(self.channel.clone());
         Ok(client.attach(request).await.map_err(|e| self.failed(&e))?.into_inner())
     }
@@ -168,7 +161,7 @@ impl Netd {
 pub(crate) fn reattach(run_dir: &Path, uid: &str) -> std::io::Result<()> {
     let attach = async {
         let netd = Netd::new(run_dir)?;
-        let request = AttachRequest { pod_uid: uid.into(), ..AttachRequest::default() };
+        let request = AttachRequest { pod_uid: uid.into(), after_plugins: true, ..AttachRequest::default() };
         let reply = PodNetworkClient::new(netd.channel.clone()).attach(request).await;
         reply.map(drop).map_err(|status| netd.failed(&status))
     };

@@ -39,6 +39,8 @@ pub struct PodView {
     pub containers: Vec<ContainerView>,
     /// Its addresses.
     pub addresses: Vec<String>,
+    /// Those of them that it has taken off its interfaces.
+    pub removed_addresses: Vec<String>,
     /// It has a sandbox with a network.
     pub attached: bool,
 }

@@ -174,7 +174,9 @@ impl Pods {
                     Ok(address) => {
                         // A running Pod keeps its families. After a reboot it has an address, but no link.
                         let can_change = ipam.has_ipv6(address) != self.ipv6.is_for_new_pods();
-                        if can_change && (!had || matches!(self.rtnl.link(&host_interface(&uid)), Ok(None))) {
+                        let has_record = self.sandboxes.get(&uid).is_some_and(|sandbox| sandbox.record.is_some());
+                        let mut has_no_link = || matches!(self.rtnl.link(&host_interface(&uid)), Ok(None));
+                        if can_change && (!had || !has_record && has_no_link()) {
                             ipam.set_ipv6(address, self.ipv6.is_for_new_pods());
                             allocated = true;
                         }

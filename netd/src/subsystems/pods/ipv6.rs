@@ -5,11 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 
 use nix::errno::Errno;
 
 use super::Pods;
-use super::links::{DesiredLinks, PodLink, Step, host_interface, is_host_interface};
+use super::links::{DesiredLinks, Inside, PodLink, Step, host_interface, is_host_interface};
+use super::record::Record;
 use crate::kernel::family::{Address, Mapping};
 use crate::kernel::rtnl::Target;
 use crate::kernel::{KernelError, sysctl};
@@ -24,20 +26,12 @@ pub(super) struct State {
     pub(super) is_ready: bool,
     /// The Node no longer has the range that some Pods' addresses are in, as after the restore of an older backup.
     is_outdated: bool,
-    /// Pods whose own namespace the next pass reads.
-    pub(super) inspect: BTreeSet<String>,
     applied: Option<DesiredLinks<Ipv6Addr>>,
 }
 
 impl State {
     pub(super) fn new() -> Self {
-        Self {
-            kernel_has_ipv6: sysctl::has_ipv6(),
-            is_ready: false,
-            is_outdated: false,
-            inspect: BTreeSet::new(),
-            applied: None,
-        }
+        Self { kernel_has_ipv6: sysctl::has_ipv6(), is_ready: false, is_outdated: false, applied: None }
     }
 
     /// With new Pods in it, an outdated range would never be left.
@@ -129,9 +123,14 @@ impl Pods {
             mtu: self.mtu,
             gone: BTreeSet::new(),
         };
-        let inspect = std::mem::take(&mut self.ipv6.inspect);
         let links: BTreeMap<_, _> = host.links.iter().map(|link| (link.name.clone(), link.clone())).collect();
-        let actual = self.read_links(&desired, links, &host.ipv6_addresses, &inspect)?;
+        let mut actual = self.read_links(links, &host.ipv6_addresses)?;
+        for pod in desired.pods.iter().filter(|pod| actual.host.contains_key(&host_interface(&pod.uid))) {
+            match self.read_if_pending(&pod.uid) {
+                Ok(inside) => actual.pods.extend(inside.map(|inside| (pod.uid.clone(), inside))),
+                Err(error) => drop(self.failed.insert(pod.uid.clone(), Arc::new(error))),
+            }
+        }
         let steps = super::links::plan(&desired, &actual);
         self.execute_all(&steps, &desired)?;
         for step in &steps {
@@ -141,7 +140,15 @@ impl Pods {
         }
         let is_unchanged = self.ipv6.applied.as_ref() == Some(&desired) && self.failed.is_empty();
         self.ipv6.applied = self.failed.is_empty().then_some(desired);
-        Ok(if is_unchanged { steps.len() as u64 } else { 0 })
+        Ok(if is_unchanged { steps.iter().filter(|step| step.is_repair()).count() as u64 } else { 0 })
+    }
+
+    /// `None` unless IPv6 is all that is left to set up in the Pod.
+    fn read_if_pending(&mut self, uid: &str) -> Result<Option<Inside<Ipv6Addr>>, KernelError> {
+        let Some(sandbox) = self.sandboxes.get_mut(uid) else { return Ok(None) };
+        let is_due = |record: &&Record| record.setup::<Ipv6Addr>().pending && !record.setup::<Ipv4Addr>().pending;
+        let Some(record) = sandbox.record.as_ref().filter(is_due).cloned() else { return Ok(None) };
+        Ok(sandbox.read()?.map(|side| Inside { side, record }))
     }
 
     /// A Pod that has turned IPv6 off in its own namespace, by a sysctl or a small MTU, runs with IPv4 alone.

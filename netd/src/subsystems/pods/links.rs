@@ -8,6 +8,8 @@
 //! ```
 //! No bridge, no ARP: both sides know each other's hardware address. The gateway is the node's
 //! first pod address, which also stands on its loopback interface so that it answers. IPv6 is laid out alike.
+//!
+//! The node's side is repaired at any time, and the Pod's only as its [`Record`] allows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,8 +17,9 @@ use std::net::Ipv4Addr;
 
 pub use trellis_proto::pod_link::{HOST_MAC, POD_INTERFACE, host_interface, is_host_interface, pod_mac};
 
+use super::record::{Part, PodSide, Record};
 use crate::kernel::family::{Address, Network, derive_default};
-use crate::kernel::rtnl::{Link, Mac, Neighbour, Route, Target};
+use crate::kernel::rtnl::{Link, Mac, Neighbour};
 
 /// `RTPROT_KERNEL`: the route to the subnet of an interface's address.
 const SUBNET_ROUTE_PROTOCOL: u8 = 2;
@@ -64,27 +67,19 @@ pub struct ActualLinks<A: Address = Ipv4Addr> {
     /// Addresses on the loopback interface.
     pub loopback: Vec<A::Network>,
     /// What was looked at inside Pods; a Pod that is not here was not looked at.
-    pub pods: BTreeMap<String, PodSide<A>>,
+    pub pods: BTreeMap<String, Inside<A>>,
 }
 
 derive_default!(ActualLinks { host, neighbours, loopback, pods });
 
 /// What is, inside a Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PodSide<A: Address = Ipv4Addr> {
-    /// eth0, if there is one.
-    pub link: Option<Link>,
-    /// Is the loopback interface up?
-    pub loopback_up: bool,
-    /// Addresses of eth0.
-    pub addresses: Vec<A::Network>,
-    /// Permanent neighbours on eth0.
-    pub neighbours: Vec<Neighbour<A>>,
-    /// Routes of the main table.
-    pub routes: Vec<Route<A>>,
+pub struct Inside<A: Address = Ipv4Addr> {
+    /// Its interface, addresses and routes.
+    pub side: PodSide<A>,
+    /// Up to date with `side`.
+    pub record: Record,
 }
-
-derive_default!(PodSide { link, loopback_up, addresses, neighbours, routes });
 
 /// One change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,11 +90,11 @@ pub enum Step<A: Address = Ipv4Addr> {
     GatewayAddress(A),
     /// Make the pair.
     Create(PodLink<A>),
-    /// Set lo up inside the Pod.
-    PodLoopback(String),
+    /// Set the MTU of eth0.
+    PodMtu(String, u32),
     /// Give eth0 its address.
     PodAddress(PodLink<A>),
-    /// Set eth0 up, with its MTU.
+    /// Set eth0 up.
     PodUp(String),
     /// Tell the Pod where its gateway is.
     PodNeighbour(String),
@@ -109,6 +104,8 @@ pub enum Step<A: Address = Ipv4Addr> {
     PodDefaultRoute(String),
     /// A route to the node through eth0.
     PodNodeRoute(String, A),
+    /// Record that the steps before it are done.
+    PodRecord(String, Record),
     /// Set the host side up, with its MTU and settings.
     HostUp(PodLink<A>),
     /// Tell the node where the Pod is.
@@ -116,12 +113,18 @@ pub enum Step<A: Address = Ipv4Addr> {
 }
 
 impl<A: Address> Step<A> {
+    /// Whether it counts as a repair when the desired state has not changed.
+    pub(super) fn is_repair(&self) -> bool {
+        !matches!(self, Self::PodNodeRoute(..) | Self::PodRecord(..))
+    }
+
     /// The Pod that it is about.
     pub fn pod(&self) -> Option<&str> {
         match self {
             Self::Delete(_) | Self::GatewayAddress(_) => None,
             Self::Create(pod) | Self::PodAddress(pod) | Self::HostUp(pod) | Self::HostNeighbour(pod) => Some(&pod.uid),
-            Self::PodLoopback(uid)
+            Self::PodMtu(uid, _)
+            | Self::PodRecord(uid, _)
             | Self::PodUp(uid)
             | Self::PodNeighbour(uid)
             | Self::PodGatewayRoute(uid)
@@ -139,7 +142,8 @@ impl<A: Address> fmt::Display for Step<A> {
             Self::Create(pod) => {
                 write!(f, "add veth {} for pod {} ({})", host_interface(&pod.uid), pod.uid, pod.address)
             }
-            Self::PodLoopback(uid) => write!(f, "pod {uid}: set lo up"),
+            Self::PodMtu(uid, mtu) => write!(f, "pod {uid}: set the MTU of eth0 to {mtu}"),
+            Self::PodRecord(uid, _) => write!(f, "pod {uid}: record the setup"),
             Self::PodAddress(pod) => write!(f, "pod {}: add address {} to eth0", pod.uid, pod.address.host()),
             Self::PodUp(uid) => write!(f, "pod {uid}: set eth0 up"),
             Self::PodNeighbour(uid) => write!(f, "pod {uid}: set the gateway's hardware address"),
@@ -190,11 +194,7 @@ fn plan_pod<A: Address>(
         steps.push(Step::Create(pod.clone()));
     }
     if let Some(inside) = inside {
-        let inside = if host.is_none() { &PodSide::default() } else { inside };
-        plan_inside(pod, gateway, desired.mtu, host, inside, steps);
-        if let Some(node) = desired.node.filter(|node| is_diverted(inside, *node)) {
-            steps.push(Step::PodNodeRoute(pod.uid.clone(), node));
-        }
+        plan_inside(pod, gateway, desired, inside, steps);
     }
     if !host.is_some_and(|link| link.up && link.mtu == desired.mtu && link.alias.as_deref() == Some(pod.uid.as_str())) {
         steps.push(Step::HostUp(pod.clone()));
@@ -220,38 +220,41 @@ fn is_diverted<A: Address>(inside: &PodSide<A>, address: A) -> bool {
 fn plan_inside<A: Address>(
     pod: &PodLink<A>,
     gateway: A,
-    mtu: u32,
-    host: Option<&Link>,
-    inside: &PodSide<A>,
+    desired: &DesiredLinks<A>,
+    inside: &Inside<A>,
     steps: &mut Vec<Step<A>>,
 ) {
     let uid = || pod.uid.clone();
-    if !inside.loopback_up {
-        steps.push(Step::PodLoopback(uid()));
+    let side = &inside.side;
+    let mut record = inside.record.clone();
+    let is_pending = record.setup::<A>().pending;
+    if !A::IS_IPV6 && (is_pending || side.link.is_some() && record.mtu != desired.mtu) {
+        let mtu = record.mtu_for(desired.mtu);
+        // A new link is created with the node's.
+        if side.link.as_ref().map_or(desired.mtu, |link| link.mtu) != mtu {
+            steps.push(Step::PodMtu(uid(), mtu));
+        }
+        record.mtu = desired.mtu;
     }
-    if !inside.addresses.iter().any(|network| network.ip() == pod.address && network.prefix() == A::BITS) {
-        steps.push(Step::PodAddress(pod.clone()));
+    let owed = record.owed(side, pod.address, gateway);
+    steps.extend(owed.iter().map(|part| match part {
+        Part::Address => Step::PodAddress(pod.clone()),
+        Part::Up => Step::PodUp(uid()),
+        Part::Neighbour => Step::PodNeighbour(uid()),
+        Part::Gateway => Step::PodGatewayRoute(uid()),
+        Part::Default => Step::PodDefaultRoute(uid()),
+    }));
+    record.setup_mut::<A>().pending = false;
+    if let Some(node) = desired.node
+        && record.node != Some(node.into())
+        && is_diverted(side, node)
+        && (owed.contains(&Part::Gateway) || !side.missing(pod.address, gateway).contains(&Part::Gateway))
+    {
+        steps.push(Step::PodNodeRoute(uid(), node));
+        record.node = Some(node.into());
     }
-    let index = inside.link.as_ref().map(|link| link.index);
-    // A Pod may set a smaller one than it was given, for a tunnel of its own.
-    let is_own = |link: &Link| link.mtu < mtu && host.is_some_and(|host| link.mtu < host.mtu);
-    if !inside.link.as_ref().is_some_and(|link| link.up && (link.mtu == mtu || is_own(link))) {
-        steps.push(Step::PodUp(uid()));
-    }
-    let knows =
-        index.is_some_and(|index| inside.neighbours.contains(&Neighbour { index, address: gateway, mac: HOST_MAC }));
-    if !knows {
-        steps.push(Step::PodNeighbour(uid()));
-    }
-    let to_gateway = |route: &Route<A>| {
-        route.destination == gateway.host() && index.is_some_and(|index| route.target == Target::Link(index))
-    };
-    if !inside.routes.iter().any(to_gateway) {
-        steps.push(Step::PodGatewayRoute(uid()));
-    }
-    // Any will do: a Pod that sends everything through a tunnel means it.
-    if !inside.routes.iter().any(|route| route.destination.prefix() == 0) {
-        steps.push(Step::PodDefaultRoute(uid()));
+    if record != inside.record {
+        steps.push(Step::PodRecord(uid(), record));
     }
 }
 

@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::kernel::rtnl::ROUTE_PROTOCOL;
+use crate::kernel::rtnl::{ROUTE_PROTOCOL, Route, Target};
 use proptest::prelude::*;
 
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 1);
@@ -53,14 +53,31 @@ struct Kernel {
 
 impl Kernel {
     fn new(held: &[u8]) -> Self {
-        let pods = held.iter().map(|n| (pod(*n).uid, PodSide::default())).collect();
+        let new = || Inside { side: PodSide::default(), record: Record::new(1500) };
+        let pods = held.iter().map(|n| (pod(*n).uid, new())).collect();
         Self { actual: ActualLinks { pods, ..ActualLinks::default() }, next: 10, mtu: 1500 }
     }
 
     fn side(&mut self, uid: &str) -> (&mut PodSide, u32) {
-        let side = self.actual.pods.get_mut(uid).unwrap();
+        let side = &mut self.actual.pods.get_mut(uid).unwrap().side;
         let index = side.link.as_ref().map_or(0, |link| link.index);
         (side, index)
+    }
+
+    /// Inspects every Pod, and carries out one plan.
+    fn settle(&mut self, desired: &DesiredLinks) -> Vec<Step> {
+        self.mtu = desired.mtu;
+        for pod in &desired.pods {
+            let Inside { side, record } = self.actual.pods.get_mut(&pod.uid).unwrap();
+            match &side.link {
+                Some(link) => record.observe_mtu(link.mtu, desired.mtu),
+                None => record.on_link_lost(),
+            }
+            record.observe(side, pod.address, GATEWAY);
+        }
+        let steps = plan(desired, &self.actual);
+        steps.iter().for_each(|step| self.execute(step));
+        steps
     }
 
     fn execute(&mut self, step: &Step) {
@@ -80,18 +97,12 @@ impl Kernel {
                 self.next += 1;
                 let host = interface(self.next, &name, mtu);
                 assert!(self.actual.host.insert(name, host).is_none());
-                *self.side(&pod.uid).0 = PodSide {
-                    link: Some(interface(2, POD_INTERFACE, mtu)),
-                    ..PodSide { loopback_up: true, ..PodSide::default() }
-                };
+                self.side(&pod.uid).0.link = Some(interface(2, POD_INTERFACE, mtu));
             }
-            Step::PodLoopback(uid) => self.side(uid).0.loopback_up = true,
-            Step::PodAddress(pod) => self.side(&pod.uid).0.addresses.push(pod.address.into()),
-            Step::PodUp(uid) => {
-                let link = self.side(uid).0.link.as_mut().unwrap();
-                link.up = true;
-                link.mtu = mtu;
-            }
+            Step::PodMtu(uid, mtu) => self.side(uid).0.link.as_mut().unwrap().mtu = *mtu,
+            Step::PodRecord(uid, record) => self.actual.pods.get_mut(uid).unwrap().record = record.clone(),
+            Step::PodAddress(pod) => self.side(&pod.uid).0.addresses.push(pod.address),
+            Step::PodUp(uid) => self.side(uid).0.link.as_mut().unwrap().up = true,
             Step::PodNeighbour(uid) => {
                 let (side, index) = self.side(uid);
                 side.neighbours.push(Neighbour { index, address: GATEWAY, mac: HOST_MAC });
@@ -144,10 +155,10 @@ fn only_a_second_interface_in_the_nodes_subnet_adds_a_route_to_the_node() {
         let destination = destination.parse().unwrap();
         let route = Route { destination, target: Target::Link(9), source: None, metric: 0, protocol };
         kernel.side("uid-7").0.routes.push(route);
-        let steps = plan(&desired, &kernel.actual);
-        assert_eq!(steps, Vec::from_iter(is_needed.then(|| Step::PodNodeRoute("uid-7".into(), NODE))));
-        steps.iter().for_each(|step| kernel.execute(step));
-        assert_eq!(plan(&desired, &kernel.actual), []);
+        assert_eq!(kernel.settle(&desired).contains(&Step::PodNodeRoute("uid-7".into(), NODE)), is_needed);
+        assert_eq!(kernel.settle(&desired), []);
+        kernel.side("uid-7").0.routes.retain(|route| route.destination != NODE.host());
+        assert_eq!(kernel.settle(&desired), [], "the Pod may delete it");
     }
 }
 
@@ -161,12 +172,12 @@ fn a_new_pod_takes_these_steps() {
         [
             "add address 10.244.1.1/32 to lo".to_owned(),
             format!("add veth {name} for pod uid-7 (10.244.1.7)"),
-            "pod uid-7: set lo up".into(),
             "pod uid-7: add address 10.244.1.7/32 to eth0".into(),
             "pod uid-7: set eth0 up".into(),
             "pod uid-7: set the gateway's hardware address".into(),
             "pod uid-7: set the route to the gateway".into(),
             "pod uid-7: set the default route".into(),
+            "pod uid-7: record the setup".into(),
             format!("set {name} up"),
             format!("set the hardware address of 10.244.1.7 on {name}"),
         ]
@@ -185,12 +196,9 @@ fn both_ends_follow_the_underlays_mtu_but_for_a_pods_own_smaller_one() {
     let mut kernel = Kernel::new(&[7, 8]);
     let mut wanted = desired(&[7, 8], &[]);
     let settle = |kernel: &mut Kernel, wanted: &DesiredLinks| {
-        kernel.mtu = wanted.mtu;
-        for step in plan(wanted, &kernel.actual) {
-            kernel.execute(&step);
-        }
-        assert_eq!(plan(wanted, &kernel.actual), vec![]);
-        ["uid-7", "uid-8"].map(|uid| kernel.actual.pods[uid].link.as_ref().unwrap().mtu)
+        kernel.settle(wanted);
+        assert_eq!(kernel.settle(wanted), vec![]);
+        ["uid-7", "uid-8"].map(|uid| kernel.actual.pods[uid].side.link.as_ref().unwrap().mtu)
     };
     assert_eq!(settle(&mut kernel, &wanted), [1500, 1500]);
     kernel.side("uid-8").0.link.as_mut().unwrap().mtu = 1300;
@@ -201,42 +209,50 @@ fn both_ends_follow_the_underlays_mtu_but_for_a_pods_own_smaller_one() {
 }
 
 proptest! {
-    /// From any state, also after anything was taken away, one plan leads to where planning again
-    /// yields nothing.
+    /// After any damage, one plan leads to where planning again yields nothing, and each Pod is as it left itself.
     #[test]
-    fn planning_again_yields_nothing(
-        first in proptest::collection::btree_set(2u8..8, 0..5),
-        second in proptest::collection::btree_set(2u8..8, 0..5),
-        damage in proptest::collection::vec((2u8..8, 0u8..8), 0..6),
+    fn one_plan_repairs_the_node_and_undoes_nothing_in_a_pod(
+        damage in proptest::collection::vec((2u8..5, 0u8..9), 0..12),
+        stays in proptest::collection::btree_set(2u8..5, 0..4),
     ) {
-        let mut kernel = Kernel::new(&[2, 3, 4, 5, 6, 7]);
-        let first: Vec<u8> = first.into_iter().collect();
-        let second: Vec<u8> = second.into_iter().collect();
-        let wanted = desired(&first, &[]);
-        for step in plan(&wanted, &kernel.actual) {
-            kernel.execute(&step);
-        }
-        prop_assert_eq!(plan(&wanted, &kernel.actual), vec![]);
+        let mut kernel = Kernel::new(&[2, 3, 4]);
+        let wanted = desired(&[2, 3, 4], &[]);
+        kernel.settle(&wanted);
         for (n, what) in damage {
-            let name = host_interface(&pod(n).uid);
-            let Some(link) = kernel.actual.host.get_mut(&name) else { continue };
-            let side = kernel.actual.pods.get_mut(&pod(n).uid).unwrap();
+            let PodLink { uid, address } = pod(n);
+            let name = host_interface(&uid);
+            let view = |side: &PodSide| (side.missing(address, GATEWAY), side.link.as_ref().map(|link| link.mtu));
+            let side = &mut kernel.actual.pods.get_mut(&uid).unwrap().side;
             match what {
-                0 => { kernel.actual.host.remove(&name); side.link = None; }
-                1 => link.up = false,
-                2 => kernel.actual.neighbours.clear(),
-                3 => side.addresses.clear(),
-                4 => side.routes.clear(),
-                5 => side.loopback_up = false,
-                6 => side.link.as_mut().into_iter().for_each(|link| link.mtu = 9000),
-                _ => kernel.actual.loopback.clear(),
+                0 => kernel.actual.host.get_mut(&name).unwrap().up = false,
+                1 => kernel.actual.neighbours.clear(),
+                2 => kernel.actual.loopback.clear(),
+                3 => { side.addresses.clear(); side.routes.clear(); }
+                4 => side.routes.retain(|route| route.destination.prefix() > 0),
+                5 => side.neighbours.clear(),
+                6 => side.link.as_mut().unwrap().mtu = 1300,
+                7 => *side = PodSide { link: Some(interface(2, POD_INTERFACE, 1400)), ..PodSide::default() },
+                _ => {}
             }
+            let before = view(side);
+            if what == 8 {
+                *side = PodSide::default();
+                kernel.actual.host.remove(&name);
+            }
+            kernel.settle(&wanted);
+            prop_assert_eq!(kernel.settle(&wanted), vec![]);
+            prop_assert!(kernel.actual.host[&name].up);
+            let (mut missing, mtu) = view(&kernel.actual.pods[&uid].side);
+            // A new link gets no neighbour without an address.
+            if before.0.contains(&Part::Address) && !before.0.contains(&Part::Neighbour) {
+                missing.remove(&Part::Neighbour);
+            }
+            prop_assert_eq!((missing, mtu), before);
         }
-        let gone: Vec<u8> = first.iter().copied().filter(|n| !second.contains(n)).collect();
-        let wanted = desired(&second, &gone);
-        for step in plan(&wanted, &kernel.actual) {
-            kernel.execute(&step);
-        }
-        prop_assert_eq!(plan(&wanted, &kernel.actual), vec![]);
+        let (stays, gone): (Vec<u8>, Vec<u8>) = (2..5).partition(|n| stays.contains(n));
+        let wanted = desired(&stays, &gone);
+        kernel.settle(&wanted);
+        prop_assert_eq!(kernel.actual.host.len(), stays.len());
+        prop_assert_eq!(kernel.settle(&wanted), vec![]);
     }
 }

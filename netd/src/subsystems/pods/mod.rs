@@ -4,14 +4,16 @@
 mod attach;
 mod ipv6;
 pub mod links;
+pub mod record;
 mod replies;
 mod reuse;
+mod sandbox;
 mod saving;
 mod veth;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,6 +28,7 @@ use self::links::{DesiredLinks, host_interface};
 pub use self::replies::{AttachedPod, Attachment, EngineError};
 pub(crate) use self::reuse::forgotten;
 pub use self::reuse::{Proposal, ReuseEvent};
+use self::sandbox::Sandbox;
 use self::writer::AllocationWriter;
 use crate::kernel::KernelError;
 use crate::kernel::family::{Address, Network};
@@ -34,13 +37,6 @@ use crate::state::inputs::Config;
 use crate::state::ipam::Ipam;
 use crate::state::stack::Stack;
 use crate::state::store::Store;
-
-/// The descriptors that the agent handed over for one Pod.
-struct Sandbox {
-    /// Keeps the namespace alive until the Pod is detached.
-    _netns: OwnedFd,
-    rtnl: Rtnl,
-}
 
 /// An Attach request that has not been answered.
 pub(crate) struct PendingAttach {
@@ -128,9 +124,16 @@ impl Pods {
 
     /// The Pod's namespace is read with the Attach that follows, or at the next resync.
     pub(crate) fn hand_over(&mut self, uid: String, netns: OwnedFd, rtnl: Rtnl) {
-        self.sandboxes.insert(uid.clone(), Sandbox { _netns: netns, rtnl });
+        self.sandboxes.insert(uid.clone(), Sandbox::new(netns, rtnl));
         self.vanished.remove(&uid);
         self.inspect.insert(uid);
+    }
+
+    /// The Attach that follows also restores an eth0 that was hidden from Multus.
+    pub(crate) fn on_plugins_ran(&mut self, uid: &str) {
+        if let Some(sandbox) = self.sandboxes.get_mut(uid) {
+            sandbox.follows_plugins = true;
+        }
     }
 
     /// Makes the next pass read every Pod's namespace.
@@ -169,11 +172,17 @@ impl Pods {
         }
     }
 
+    fn has_removed_address<A: Address>(&self, uid: &str) -> bool {
+        let record = self.sandboxes.get(uid).and_then(|sandbox| sandbox.record.as_ref());
+        record.is_some_and(|record| record.has_removed_address::<A>())
+    }
+
     pub(crate) fn attached(&self) -> Vec<AttachedPod> {
         let describe = |(uid, address): (&str, Ipv4Addr)| AttachedPod {
             uid: uid.into(),
             address,
-            ipv6: self.ipv6_address(address),
+            ipv6: self.ipv6_address(address).filter(|_| !self.has_removed_address::<Ipv6Addr>(uid)),
+            has_removed_ipv4: self.has_removed_address::<Ipv4Addr>(uid),
             interface: host_interface(uid),
             netns_held: self.sandboxes.contains_key(uid),
         };

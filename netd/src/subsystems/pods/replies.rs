@@ -62,7 +62,9 @@ pub struct AttachedPod {
     pub uid: String,
     /// Its address.
     pub address: Ipv4Addr,
-    /// Its second address, if it is dual stack.
+    /// The Pod has taken that address off its interfaces.
+    pub has_removed_ipv4: bool,
+    /// Its second address, if it is dual stack and has not removed it.
     pub ipv6: Option<Ipv6Addr>,
     /// The node's side of its veth pair.
     pub interface: String,

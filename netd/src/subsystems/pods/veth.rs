@@ -1,16 +1,16 @@
 //! Carries out the plan of [`super::links`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use trellis_proto::pod_link::HIDDEN_POD_INTERFACE;
-
 use super::Pods;
 use super::links::{
-    ActualLinks, DesiredLinks, HOST_MAC, POD_INTERFACE, PodLink, PodSide, Step, host_interface, is_host_interface,
+    ActualLinks, DesiredLinks, HOST_MAC, Inside, POD_INTERFACE, PodLink, Step, host_interface, is_host_interface,
 };
+use super::sandbox::{Addressing, Outside};
 use crate::kernel::family::Address;
 use crate::kernel::rtnl::{Link, LinkAddress, Neighbour, ROUTE_PROTOCOL, Route, Rtnl, Target};
 use crate::kernel::{KernelError, short, sysctl};
@@ -35,18 +35,25 @@ impl Pods {
 
     fn sync_links(&mut self, host: &mut Host) -> Result<u64, KernelError> {
         let Some(ipam) = &self.ipam else { return Ok(0) };
+        let gateway = ipam.gateway();
         let desired = DesiredLinks {
             pods: ipam.in_use().map(|(uid, address)| PodLink { uid: uid.into(), address }).collect(),
-            gateway: Some(ipam.gateway()),
+            gateway: Some(gateway),
             node: Some(self.config.advertise),
             mtu: self.mtu,
             gone: self.removed.keys().cloned().collect(),
         };
-        let has_ipv6 = ipam.ipv6_prefix().is_some();
         let links = host.links.drain(..).map(|link| (link.name.clone(), link)).collect();
-        let actual = self.read_links(&desired, links, &host.addresses, &self.inspect.clone())?;
-        if has_ipv6 {
-            self.ipv6.inspect = actual.pods.keys().cloned().collect();
+        let mut actual = self.read_links(links, &host.addresses)?;
+        for pod in &desired.pods {
+            let link = actual.host.get(&host_interface(&pod.uid));
+            // Both ends get a new MTU at once: the smaller one drops what the other lets through.
+            if link.is_none_or(|link| link.mtu != self.mtu) || self.inspect.contains(&pod.uid) {
+                match self.inspect_pod(pod, gateway, link) {
+                    Ok(inside) => actual.pods.extend(inside.map(|inside| (pod.uid.clone(), inside))),
+                    Err(error) => drop(self.failed.insert(pod.uid.clone(), Arc::new(error))),
+                }
+            }
         }
         let steps = super::links::plan(&desired, &actual);
         self.execute_all(&steps, &desired)?;
@@ -54,40 +61,43 @@ impl Pods {
         self.removed.clear();
         let desired = DesiredLinks { gone: BTreeSet::new(), ..desired };
         let unchanged = self.applied.as_ref() == Some(&desired);
-        let repaired = steps.iter().filter(|step| !matches!(step, Step::PodNodeRoute(..)));
+        let repaired = steps.iter().filter(|step| step.is_repair());
         let repairs = if unchanged && self.failed.is_empty() { repaired.count() as u64 } else { 0 };
         self.applied = self.failed.is_empty().then_some(desired);
         Ok(repairs)
     }
 
-    /// Looks inside the Pods in `inspect`, and those whose link is about to change.
+    /// Reads the node's side.
     pub(super) fn read_links<A: Address>(
         &mut self,
-        desired: &DesiredLinks<A>,
         links: BTreeMap<String, Link>,
         addresses: &[LinkAddress<A>],
-        inspect: &BTreeSet<String>,
     ) -> Result<ActualLinks<A>, KernelError> {
         let loopback = addresses.iter().filter(|address| address.index == LOOPBACK_INDEX);
-        let mut actual = ActualLinks {
+        Ok(ActualLinks {
             host: links,
             neighbours: self.rtnl.neighbours_of()?,
             loopback: loopback.map(|address| address.network).collect(),
             pods: BTreeMap::new(),
+        })
+    }
+
+    fn inspect_pod(
+        &mut self,
+        pod: &PodLink,
+        gateway: Ipv4Addr,
+        link: Option<&Link>,
+    ) -> Result<Option<Inside>, KernelError> {
+        let ipv6 = self.ipv6_address(pod.address).zip(self.ipv6_stack());
+        let outside = Outside {
+            link,
+            mtu: self.mtu,
+            ipv4: Addressing { address: pod.address, gateway },
+            ipv6: ipv6.map(|(address, stack)| Addressing { address, gateway: stack.gateway() }),
         };
-        for pod in &desired.pods {
-            // Both ends get a new MTU at once: the smaller one drops what the other lets through.
-            let changes = actual.host.get(&host_interface(&pod.uid)).is_none_or(|link| link.mtu != self.mtu);
-            if (changes || inspect.contains(&pod.uid))
-                && let Some(sandbox) = self.sandboxes.get_mut(&pod.uid)
-            {
-                match read_pod_side(&mut sandbox.rtnl) {
-                    Ok(side) => actual.pods.extend(side.map(|side| (pod.uid.clone(), side))),
-                    Err(error) => drop(self.failed.insert(pod.uid.clone(), Arc::new(error))),
-                }
-            }
-        }
-        Ok(actual)
+        let Some(sandbox) = self.sandboxes.get_mut(&pod.uid) else { return Ok(None) };
+        let side = sandbox.inspect(&outside, &mut self.rtnl)?;
+        Ok(side.zip(sandbox.record.clone()).map(|(side, record)| Inside { side, record }))
     }
 
     pub(super) fn execute_all<A: Address>(
@@ -133,23 +143,23 @@ impl Pods {
                 }
                 self.rtnl.set_neighbour(Neighbour { index, address: pod.address, mac: pod.mac() })
             }
-            Step::PodLoopback(uid) => match self.sandboxes.get_mut(uid) {
-                Some(sandbox) => sandbox.rtnl.set_link(LOOPBACK_INDEX, true, None, None),
-                None => Ok(()),
-            },
+            Step::PodRecord(uid, record) => self.sandboxes.get_mut(uid).map_or(Ok(()), |sandbox| sandbox.save(record)),
+            Step::PodMtu(uid, mtu) => self.inside(uid, |rtnl, index| rtnl.set_link(index, false, Some(*mtu), None)),
             Step::PodAddress(pod) => {
-                self.inside(&pod.uid, |rtnl, index, _| rtnl.add_address_of(index, pod.address.host()))
+                self.inside(&pod.uid, |rtnl, index| rtnl.add_address_of(index, pod.address.host()))
             }
-            Step::PodUp(uid) => self.inside(uid, |rtnl, index, mtu| rtnl.set_link(index, true, Some(mtu), None)),
-            Step::PodNeighbour(uid) => self
-                .inside(uid, |rtnl, index, _| rtnl.set_neighbour(Neighbour { index, address: gateway, mac: HOST_MAC })),
-            Step::PodGatewayRoute(uid) => self
-                .inside(uid, |rtnl, index, _| rtnl.set_route_of(&pod_route::<A>(gateway.host(), Target::Link(index)))),
-            Step::PodNodeRoute(uid, node) => self.inside(uid, |rtnl, index, _| {
-                rtnl.set_route_of(&pod_route(node.host(), Target::Gateway(gateway, index)))
-            }),
-            Step::PodDefaultRoute(uid) => self
-                .inside(uid, |rtnl, index, _| rtnl.set_route_of(&pod_route(A::ANY, Target::Gateway(gateway, index)))),
+            Step::PodUp(uid) => self.inside(uid, |rtnl, index| rtnl.set_link(index, true, None, None)),
+            Step::PodNeighbour(uid) => {
+                self.inside(uid, |rtnl, index| rtnl.set_neighbour(Neighbour { index, address: gateway, mac: HOST_MAC }))
+            }
+            Step::PodGatewayRoute(uid) => {
+                self.inside(uid, |rtnl, index| rtnl.set_route_of(&pod_route::<A>(gateway.host(), Target::Link(index))))
+            }
+            Step::PodNodeRoute(uid, node) => self
+                .inside(uid, |rtnl, index| rtnl.set_route_of(&pod_route(node.host(), Target::Gateway(gateway, index)))),
+            Step::PodDefaultRoute(uid) => {
+                self.inside(uid, |rtnl, index| rtnl.set_route_of(&pod_route(A::ANY, Target::Gateway(gateway, index))))
+            }
         }
     }
 
@@ -184,8 +194,9 @@ impl Pods {
         let deadline = Instant::now() + CARRIER_TIMEOUT;
         loop {
             let host = self.rtnl.link(&name)?.is_some_and(|link| link.operational);
-            let inside = sandbox.rtnl.link(POD_INTERFACE)?.is_some_and(|link| link.operational);
-            if host && inside {
+            // The Pod may have set its end down, or renamed it.
+            let Some(inside) = sandbox.rtnl.link(POD_INTERFACE)?.filter(|link| link.up) else { return Ok(()) };
+            if host && inside.operational {
                 return Ok(());
             }
             if Instant::now() >= deadline {
@@ -199,11 +210,11 @@ impl Pods {
     fn inside(
         &mut self,
         uid: &str,
-        act: impl FnOnce(&mut Rtnl, u32, u32) -> Result<(), KernelError>,
+        act: impl FnOnce(&mut Rtnl, u32) -> Result<(), KernelError>,
     ) -> Result<(), KernelError> {
         let Some(sandbox) = self.sandboxes.get_mut(uid) else { return Ok(()) };
         let index = index_of(&mut sandbox.rtnl, POD_INTERFACE)?;
-        act(&mut sandbox.rtnl, index, self.mtu)
+        act(&mut sandbox.rtnl, index)
     }
 }
 
@@ -219,29 +230,6 @@ fn repair_rp_filter(links: &[Link]) -> Result<u64, KernelError> {
         }
     }
     Ok(repairs)
-}
-
-/// `None` while the agent hides the interface from Multus.
-fn read_pod_side<A: Address>(rtnl: &mut Rtnl) -> Result<Option<PodSide<A>>, KernelError> {
-    let links = rtnl.links()?;
-    if links.iter().any(|link| link.name == HIDDEN_POD_INTERFACE) {
-        return Ok(None);
-    }
-    let link = links.iter().find(|link| link.name == POD_INTERFACE).cloned();
-    let loopback_up = links.iter().any(|link| link.index == LOOPBACK_INDEX && link.up);
-    let index = link.as_ref().map(|link| link.index);
-    Ok(Some(PodSide {
-        addresses: rtnl
-            .addresses_of::<A>()?
-            .into_iter()
-            .filter(|address| Some(address.index) == index)
-            .map(|address| address.network)
-            .collect(),
-        neighbours: rtnl.neighbours_of()?,
-        routes: rtnl.routes_of()?,
-        link,
-        loopback_up,
-    }))
 }
 
 fn index_of(rtnl: &mut Rtnl, name: &str) -> Result<u32, KernelError> {

@@ -1,7 +1,7 @@
 //! Services and host ports, with real packets between network namespaces.
 
 mod custom_dns;
-mod dual_stack;
+pub(crate) mod dual_stack;
 pub(crate) mod fixture;
 mod lost_pods;
 mod reuse;

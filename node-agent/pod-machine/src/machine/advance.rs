@@ -242,6 +242,7 @@ impl Machine {
                 self.network_touched = false;
                 self.attached = false;
                 self.network = Step::new();
+                self.removed_addresses.clear();
                 let had = std::mem::take(&mut self.addresses);
                 // Nothing was had when an agent before this one had let go already.
                 if e.then == Then::Keep && !had.is_empty() {

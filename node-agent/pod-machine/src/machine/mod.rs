@@ -89,6 +89,8 @@ pub struct Machine {
     pub terminations: Vec<Termination>,
     /// The Pod's IP addresses, while it has a network.
     pub addresses: Vec<String>,
+    /// Those of them that the Pod has taken off its interfaces. Its status leaves them out.
+    pub removed_addresses: Vec<String>,
     /// What a finished Pod had: status goes on showing it, as in Kubernetes.
     pub(crate) released: Vec<String>,
     pub(crate) start_time: Timestamp,
@@ -152,6 +154,7 @@ impl Machine {
             replace_at: Duration::ZERO,
             terminations: Vec::new(),
             addresses: Vec::new(),
+            removed_addresses: Vec::new(),
             released: Vec::new(),
             start_time: now.wall,
             deadline_exceeded: false,
@@ -238,6 +241,7 @@ impl Machine {
                 self.attached = true;
                 self.addresses = addresses;
             }
+            Event::AddressesRemoved { addresses } => self.removed_addresses = addresses,
             Event::NetworkFailed { message } => {
                 self.network.failed(now);
                 out.push(sandbox_failure(&format!("cannot attach the Pod to the network: {message}")));

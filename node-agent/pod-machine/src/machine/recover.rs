@@ -48,6 +48,8 @@ pub struct Persisted {
     /// What netd gave: probes go on by them before netd has answered again.
     #[serde(default)]
     addresses: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    removed_addresses: Vec<String>,
     /// What it had when it finished.
     #[serde(default)]
     released: Vec<String>,
@@ -217,6 +219,7 @@ impl Machine {
                 || self.ending.as_ref().is_some_and(|e| e.then == Then::Recreate),
             attached: self.attached,
             addresses: self.addresses.clone(),
+            removed_addresses: self.removed_addresses.clone(),
             released: self.released.clone(),
             ending: ending.map(|e| PersistedEnding { remove: e.then == Then::Remove, kill_at: e.kill_at }),
             level_4_rules: true,
@@ -284,6 +287,7 @@ impl Machine {
         m.released.clone_from(&saved.released);
         if shim.is_some() {
             m.addresses.clone_from(&saved.addresses);
+            m.removed_addresses.clone_from(&saved.removed_addresses);
             m.attached = saved.attached;
         }
         for p in &saved.containers {

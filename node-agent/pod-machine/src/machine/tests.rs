@@ -1162,3 +1162,19 @@ fn a_rejected_pod_has_a_reason_and_no_containers() {
     assert_eq!((status.reason.as_deref(), status.container_statuses), (Some("OutOfcpu"), None));
     assert_eq!((status.conditions, status.host_ip), (None, None));
 }
+
+#[test]
+fn the_status_leaves_out_the_addresses_that_the_pod_has_removed() {
+    let mut m = running(RestartPolicy::Always);
+    m.on_event(Event::NetworkAttached { addresses: vec!["10.244.1.7".into(), "fd42::af4:107".into()] }, at(1.0));
+    let shown = |m: &Machine| {
+        let status = status::build(m, &Pod::default(), &["172.30.0.1"]);
+        status.pod_ips.into_iter().flatten().map(|entry| entry.ip).collect::<Vec<_>>()
+    };
+    m.on_event(Event::AddressesRemoved { addresses: vec!["fd42::af4:107".into()] }, at(2.0));
+    assert_eq!(shown(&m), ["10.244.1.7"]);
+    let again = Machine::recover(m.plan.clone(), m.snapshot().unwrap(), Some(&ShimReport::default()), at(3.0));
+    assert_eq!(shown(&again), ["10.244.1.7"], "also after the agent's restart");
+    m.on_event(Event::AddressesRemoved { addresses: Vec::new() }, at(4.0));
+    assert_eq!(shown(&m), ["10.244.1.7", "fd42::af4:107"]);
+}

@@ -4,7 +4,7 @@ use std::os::fd::AsFd;
 
 use trellis_cni::{Sandbox, Warning};
 use trellis_model::cni::FAILED_REASON;
-use trellis_proto::netd::AttachReply;
+use trellis_proto::netd::{AttachReply, AttachRequest};
 
 use super::Step;
 
@@ -25,8 +25,7 @@ pub(super) async fn add(step: &Step, reply: &AttachReply) -> anyhow::Result<()> 
     let has_plugins = step.ctx.cni.add(sandbox, &warn).await.inspect_err(|error| report(step, error))?;
     if has_plugins {
         // netd inspects the Pod again, and keeps the node reachable if a new interface is in the node's subnet.
-        let name = step.pod.metadata.name.as_deref().unwrap_or_default();
-        step.ctx.netd.attach(step.uid(), step.namespace(), name, fds).await?;
+        step.ctx.netd.attach(AttachRequest { after_plugins: true, ..step.attach_request() }, fds).await?;
     }
     Ok(())
 }

@@ -88,6 +88,15 @@ impl Step {
         if self.host_network() { self.ctx.host_ips(&self.pod) } else { self.addresses.clone() }
     }
 
+    fn attach_request(&self) -> trellis_proto::netd::AttachRequest {
+        trellis_proto::netd::AttachRequest {
+            pod_uid: self.uid().into(),
+            namespace: self.namespace().into(),
+            pod: self.pod.metadata.name.clone().unwrap_or_default(),
+            after_plugins: false,
+        }
+    }
+
     pub(crate) fn record(&self, container: &str, change: impl FnOnce(&mut crate::evidence::ContainerHistory)) {
         self.ctx.registry.history.update(self.uid(), container, change);
     }

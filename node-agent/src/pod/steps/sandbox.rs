@@ -118,8 +118,7 @@ pub async fn attach(step: Step) -> Event {
 
 async fn attach_network(step: &Step) -> anyhow::Result<Vec<String>> {
     let fds = step.shim.netns().await?;
-    let name = step.pod.metadata.name.as_deref().unwrap_or_default();
-    let reply = step.ctx.netd.attach(step.uid(), step.namespace(), name, fds).await?;
+    let reply = step.ctx.netd.attach(step.attach_request(), fds).await?;
     cni::add(step, &reply).await?;
     // Attached once more, under containers that run: what they wrote into these files is theirs.
     let is_written = reply.addresses == step.addresses && step.dir.etc().join("hostname").exists();

@@ -449,6 +449,7 @@ impl Worker {
             pod: self.pod.clone(),
             containers: containers.collect(),
             addresses: self.machine.addresses.clone(),
+            removed_addresses: self.machine.removed_addresses.clone(),
             attached: self.machine.sandbox_ready() && !self.machine.is_kept(),
         });
     }

@@ -1,6 +1,6 @@
 //! IPv6 between Pods, through Services and to the outside, on nodes that have no IPv6 between them.
 
-mod fixture;
+pub(crate) mod fixture;
 mod host;
 mod policy;
 
