@@ -50,6 +50,7 @@ pub fn cannot_masquerade(test: &str) -> bool {
 type Job = Box<dyn FnOnce() + Send>;
 
 /// A network namespace with a thread in it.
+#[derive(Clone)]
 pub struct Netns {
     jobs: std_mpsc::SyncSender<Job>,
 }
