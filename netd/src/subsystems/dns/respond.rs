@@ -5,6 +5,7 @@ use hickory_proto::rr::{DNSClass, Name, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinEncodable, BinEncoder};
 use rand::seq::SliceRandom;
 
+use super::wire;
 use super::zone::{self, Lookup, Zone};
 
 /// The largest UDP message sent or advertised. It needs no fragmentation on any usual link.
@@ -72,6 +73,10 @@ impl Response {
 
     /// Appends the answer of the node's resolvers; without one the result is SERVFAIL.
     pub fn complete(mut self, upstream: Option<Message>) -> Self {
+        // musl ends its search at a failure, before it has tried the name itself.
+        if !upstream.as_ref().is_some_and(wire::is_answer) && self.is_cluster_name_with_search_domain() {
+            return self.with_code(ResponseCode::NXDomain);
+        }
         let Some(upstream) = upstream else { return self.with_code(ResponseCode::ServFail) };
         // The zone is not signed, so an answer that begins with one of its aliases is not authenticated.
         self.message.metadata.authentic_data =
@@ -80,6 +85,13 @@ impl Response {
         self.message.authorities = upstream.authorities;
         self.message.additionals = upstream.additionals;
         self.with_code(upstream.metadata.response_code)
+    }
+
+    /// Whether the question is like `web.shop.svc.cluster.local.lan`.
+    fn is_cluster_name_with_search_domain(&self) -> bool {
+        let Some(query) = self.message.queries.first() else { return false };
+        let name = query.name.to_lowercase().to_ascii();
+        name.trim_end_matches('.').contains(&format!(".{}.", zone::DOMAIN))
     }
 
     /// Replaces the contents of `out`. If records do not fit, the additional section goes first, without the TC bit.

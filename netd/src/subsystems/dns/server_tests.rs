@@ -98,6 +98,26 @@ async fn resolver(respond: fn(&Message) -> Vec<Message>) -> (SocketAddr, Seen) {
 }
 
 #[tokio::test]
+async fn a_search_for_a_cluster_name_goes_on_when_the_resolvers_fail() {
+    let (refusing, _) = resolver(|query| {
+        let mut response = answer(query, 0..0);
+        response.metadata.response_code = ResponseCode::Refused;
+        vec![response]
+    })
+    .await;
+    let (working, _) = resolver(|query| vec![answer(query, 1..2)]).await;
+    for (resolvers, searched, other) in [
+        (vec![], "NXDomain", "ServFail"),
+        (vec![refusing], "NXDomain", "Refused"),
+        (vec![working], "192.0.2.1", "192.0.2.1"),
+    ] {
+        let (address, _) = server(&resolvers).await;
+        assert_eq!(summary(&udp(address, "db.shop.svc.Cluster.Local.lan").await), searched);
+        assert_eq!(summary(&udp(address, "db.lan").await), other);
+    }
+}
+
+#[tokio::test]
 async fn udp_and_tcp_follow_the_zone() {
     let (address, zone) = server(&[]).await;
     let name = "db.shop.svc.cluster.local";
