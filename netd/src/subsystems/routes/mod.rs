@@ -23,6 +23,7 @@ use ipnetwork::Ipv4Network;
 use crate::kernel::family::{Address, derive_default};
 use crate::kernel::rtnl::{ROUTE_PROTOCOL, Route, Target};
 use crate::state::cluster::Hop;
+use crate::state::interfaces::LOOPBACK_INDEX;
 use crate::subsystems::tunnel::OnLink;
 
 /// Of the route that is left when the kernel has dropped the one over the underlay's interface.
@@ -48,7 +49,7 @@ pub struct ActualRoutes<A: Address = Ipv4Addr> {
     pub routes: Vec<Route<A>>,
     /// Interface indices by name.
     pub interfaces: BTreeMap<String, u32>,
-    /// The underlay interface and its network.
+    /// The underlay interface and its network, while it is up and has the node's address.
     pub underlay: Option<(u32, A::Network)>,
 }
 
@@ -140,7 +141,13 @@ fn resolve<A: Address>(
             let target = via.map_or(Target::Link(*index), |via| Target::OnLink(A::next_hop(via), *index));
             Route { source: A::from_ip((*gateway).into()).or(desired.gateway), ..route(target) }
         }
-        Hop::Services => route(Target::Link(actual.underlay?.0)),
+        // The route only lets the node's own packets reach the rules that translate them, so any interface will do.
+        Hop::Services => match actual.underlay {
+            Some((index, _)) => route(Target::Link(index)),
+            // IPv6 turns a route over loopback into an unreachable one.
+            None if A::IS_IPV6 => return None,
+            None => route(Target::Link(LOOPBACK_INDEX)),
+        },
         Hop::Nowhere => unreachable(destination, 0),
     })
 }
@@ -208,6 +215,20 @@ mod tests {
                 prop_assert_eq!(plan(wanted, &actual), vec![]);
             }
             prop_assert!(actual.routes.contains(&kernel().routes[0]), "others' routes stay");
+        }
+    }
+
+    #[test]
+    fn services_have_a_route_without_the_underlay() {
+        let routes = BTreeMap::from([("10.96.0.0/16".parse().unwrap(), Hop::Services)]);
+        let desired: DesiredRoutes = DesiredRoutes { routes, ..DesiredRoutes::default() };
+        let mut actual = kernel();
+        for (underlay, expected) in [(None, "dev 1"), (kernel().underlay, "dev 2")] {
+            actual.underlay = underlay;
+            let steps = plan(&desired, &actual);
+            let listed: Vec<String> = steps.iter().map(ToString::to_string).collect();
+            assert_eq!(listed, [format!("set route 10.96.0.0/16 {expected}")]);
+            execute(&steps, &mut actual);
         }
     }
 

@@ -81,7 +81,10 @@ impl<A: Family> Routes<A> {
         self.underlay = host.underlay.map(|(index, _)| index);
         let (desired, pathless) = desired(inputs, tunnel, source(inputs, host), self.underlay);
         let interfaces = host.links.iter().map(|link| (link.name.clone(), link.index)).collect();
-        let actual = ActualRoutes { routes: rtnl.routes_of()?, interfaces, underlay: host.next_hop_network::<A>() };
+        // The kernel refuses routes over an interface that is down.
+        let is_up = |index: u32| host.links.iter().any(|link| link.index == index && link.up);
+        let underlay = host.next_hop_network::<A>().filter(|(index, _)| is_up(*index));
+        let actual = ActualRoutes { routes: rtnl.routes_of()?, interfaces, underlay };
         let steps = super::plan(&desired, &actual);
         let mut complete = true;
         for step in &steps {
