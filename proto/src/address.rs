@@ -16,6 +16,10 @@ use crate::node_config::{MemberAddress, NodeConfig};
 /// Optional metadata of `Join`: the machine's subnet in CIDR notation, which must not overlap the cluster's ranges.
 pub const SUBNET_METADATA_KEY: &str = "trellis-node-subnet";
 
+/// The MTU of the route by which netd keeps an offline machine's address usable on that machine. It tells that route
+/// from a real address without netlink, which the control plane may not use.
+pub const OFFLINE_ROUTE_MTU: u32 = 65_084;
+
 const POLL_PERIOD: Duration = Duration::from_secs(2);
 /// Any port will do: connecting a UDP socket sends nothing.
 const DISCARD_PORT: u16 = 9;
@@ -24,7 +28,15 @@ const DISCARD_PORT: u16 = 9;
 #[must_use]
 pub fn is_assigned(ip: IpAddr) -> bool {
     // With `ip_nonlocal_bind` any address can be bound, but only a local one can be a source.
-    UdpSocket::bind((ip, 0)).and_then(|socket| socket.connect((ip, DISCARD_PORT))).is_ok()
+    let Ok(socket) = UdpSocket::bind((ip, 0)) else { return false };
+    if socket.connect((ip, DISCARD_PORT)).is_err() {
+        return false;
+    }
+    #[cfg(target_os = "linux")]
+    if rustix::net::sockopt::ip_mtu(&socket) == Ok(OFFLINE_ROUTE_MTU) {
+        return false;
+    }
+    true
 }
 
 /// The address that the kernel would send from to `destination`, unless that is a loopback address.

@@ -35,7 +35,7 @@ use crate::state::store::Store;
 use crate::subsystems::host::obstacles;
 use crate::subsystems::paths::{self, Prober};
 use crate::subsystems::virtual_ips::{Reporter, Speaker};
-use crate::subsystems::{dns, services};
+use crate::subsystems::{dns, offline, services};
 
 /// Runs a node's Pod network, Services, DNS, NetworkPolicy and gossip.
 #[derive(Parser)]
@@ -170,7 +170,11 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let held = arguments.run_dir.join("netd/virtual-ips.json");
     let speaker = Speaker::resume(running.outputs.virtual_ips.clone(), &held).await?;
     let mut may_restart = false;
+    let has_other_nodes = running.outputs.has_other_nodes.clone();
     let done = tokio::select! {
+        biased;
+        // First, so that gossip can bind the address at once.
+        never = offline::run(running.advertise, &arguments.config_dir, has_other_nodes) => match never {},
         done = serve_node(&arguments, node.clone(), &key, &running, speaker.reporter(), gossip_thread.handle()) => done,
         () = address::changed(&arguments.config_dir, &node) => {
             stopping();
@@ -373,7 +377,7 @@ async fn member(
     machine.remember(store.load_heard()?);
     views.send_replace(machine.view());
     let port = loop {
-        // The address may be given to the interface a moment after us.
+        // The address may come later. Unless `offline` stands in for it, the node does not start until then.
         match gossip_thread.spawn(GossipPort::bind(running.advertise)).await? {
             Ok(port) => break port,
             Err(error) => {

@@ -16,7 +16,7 @@ use crate::sources::gossip_port;
 use crate::state::interfaces::is_own_link;
 use crate::state::stack::Stack;
 use crate::state::store::Store;
-use crate::subsystems::{host, lost, masquerade, policy, services, tunnel, virtual_ips};
+use crate::subsystems::{host, lost, masquerade, offline, policy, services, tunnel, virtual_ips};
 
 /// What was taken out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,6 +43,7 @@ pub fn withdraw(store: &Store) -> Result<Withdrawn, KernelError> {
         rtnl.delete_route(&route)?;
         done.routes += 1;
     }
+    done.routes += offline::withdraw(&mut rtnl)?;
     for link in rtnl.links()?.into_iter().filter(|link| is_own_link(&link.name)) {
         rtnl.delete_link(&link.name)?;
         done.links += 1;

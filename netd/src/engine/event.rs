@@ -134,6 +134,8 @@ pub struct Outputs {
     pub pod_cidr: watch::Receiver<Option<Ipv4Network>>,
     /// Underlay addresses of all known Nodes, as gossip's seeds.
     pub nodes: watch::Receiver<Vec<IpAddr>>,
+    /// Whether the cluster has another Node, according to the API or the saved state.
+    pub has_other_nodes: watch::Receiver<bool>,
     /// Whether this node has had a Pod that binds the gossip port.
     pub gossip_port_claimed: watch::Receiver<bool>,
     /// Changes when nftables was changed by anything but the engine.

@@ -107,6 +107,7 @@ pub struct Engine {
     repairs: u64,
     applied: watch::Sender<u64>,
     node_addresses: watch::Sender<Vec<IpAddr>>,
+    has_other_nodes: watch::Sender<bool>,
     gossip_port_claimed: watch::Sender<bool>,
     nftables_drift: watch::Sender<()>,
     has_features: watch::Sender<bool>,
@@ -139,6 +140,7 @@ impl Engine {
         let paths = Paths::default();
         let netns = std::fs::File::open("/proc/thread-self/ns/net").map_err(StartError::Netns)?;
         let engine = Self {
+            has_other_nodes: watch::Sender::new(has_other_nodes(&cluster, &config)),
             has_features: watch::Sender::new(cluster.features().is_some()),
             cluster,
             listed: BTreeSet::new(),
@@ -174,6 +176,7 @@ impl Engine {
         let outputs = Outputs {
             pod_cidr: engine.pods.watch_pod_cidr(),
             nodes: engine.node_addresses.subscribe(),
+            has_other_nodes: engine.has_other_nodes.subscribe(),
             gossip_port_claimed: engine.gossip_port_claimed.subscribe(),
             nftables_drift: engine.nftables_drift.subscribe(),
             applied: engine.applied.subscribe(),
@@ -367,6 +370,12 @@ impl Engine {
                 if *self.node_addresses.borrow() != addresses {
                     self.node_addresses.send_replace(addresses);
                 }
+                let has_others = has_other_nodes(&self.cluster, &self.config);
+                if *self.has_other_nodes.borrow() != has_others {
+                    self.has_other_nodes.send_replace(has_others);
+                    // A boot without an address depends on it.
+                    self.checkpoint.urgent = true;
+                }
             }
             Kind::Namespace => {
                 self.notify(Change::Namespaces);
@@ -434,6 +443,10 @@ impl Wake for Unpark {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }
+}
+
+fn has_other_nodes(cluster: &Cluster, config: &Config) -> bool {
+    cluster.nodes.keys().any(|name| *name != config.node_name)
 }
 
 fn has_listed(listed: &BTreeSet<Kind>, kinds: &[Kind]) -> bool {

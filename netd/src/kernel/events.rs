@@ -3,9 +3,11 @@
 //! What changed is not read: an event means "look again" (level, not edge). A full buffer
 //! (ENOBUFS) means the same.
 
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 
 use nix::sys::socket::SockProtocol;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 
 use super::KernelError;
 use super::socket::NetlinkSocket;
@@ -50,5 +52,30 @@ impl Events {
 impl AsFd for Events {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.fd()
+    }
+}
+
+impl AsRawFd for Events {
+    fn as_raw_fd(&self) -> RawFd {
+        self.as_fd().as_raw_fd()
+    }
+}
+
+/// A subscription for a task.
+pub(crate) struct AsyncEvents(AsyncFd<Events>);
+
+#[allow(deprecated, reason = "the replacement is unsafe, and the socket cannot be closed behind AsyncFd's back")]
+impl AsyncEvents {
+    pub(crate) fn open(source: Source) -> Result<Self, KernelError> {
+        let events = AsyncFd::with_interest(Events::open(source)?, Interest::READABLE);
+        events.map(Self).map_err(KernelError::refused("watch", "kernel events"))
+    }
+
+    /// Returns when something has changed since the last call. Cancel safe.
+    pub(crate) async fn changed(&mut self) -> Result<(), KernelError> {
+        let mut ready = self.0.readable_mut().await.map_err(KernelError::refused("wait for", "kernel events"))?;
+        ready.get_inner_mut().drain();
+        ready.clear_ready();
+        Ok(())
     }
 }

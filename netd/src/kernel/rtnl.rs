@@ -11,8 +11,10 @@ use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessa
 use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState};
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
+    RouteType,
 };
+use nix::libc::RT_TABLE_LOCAL;
 use nix::sys::socket::SockProtocol;
 
 use super::KernelError;
@@ -247,6 +249,23 @@ impl Rtnl {
         ignore(done, &[nix::errno::Errno::ESRCH, nix::errno::Errno::ENODEV])
     }
 
+    /// Makes the kernel treat an address as this machine's, on the interface `index`, without assigning it. The route
+    /// of an assigned address takes precedence.
+    pub(crate) fn set_local_route(&mut self, address: Ipv4Addr, index: u32, mtu: u32) -> Result<(), KernelError> {
+        let mut message = local_route_message(address);
+        message.attributes.push(RouteAttribute::Oif(index));
+        message.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)]));
+        let request = RouteNetlinkMessage::NewRoute(message);
+        self.change("set", || format!("local route to {address}"), request, NLM_F_CREATE | NLM_F_REPLACE)
+    }
+
+    /// Undoes [`Self::set_local_route`]; a route that is gone already is fine.
+    pub(crate) fn delete_local_route(&mut self, address: Ipv4Addr) -> Result<(), KernelError> {
+        let request = RouteNetlinkMessage::DelRoute(local_route_message(address));
+        let done = self.change("delete", || format!("local route to {address}"), request, 0);
+        ignore(done, &[nix::errno::Errno::ESRCH])
+    }
+
     fn change(
         &mut self,
         verb: &'static str,
@@ -346,6 +365,21 @@ fn route_address(address: impl Address) -> RouteAddress {
         IpAddr::V4(address) => RouteAddress::Inet(address),
         IpAddr::V6(address) => RouteAddress::Inet6(address),
     }
+}
+
+fn local_route_message(address: Ipv4Addr) -> RouteMessage {
+    let route: Route = Route {
+        destination: address.into(),
+        target: Target::Other,
+        source: None,
+        metric: u32::MAX,
+        protocol: ROUTE_PROTOCOL,
+    };
+    let mut message = route_message(&route);
+    message.header.table = RT_TABLE_LOCAL;
+    message.header.kind = RouteType::Local;
+    message.header.scope = RouteScope::Host;
+    message
 }
 
 fn route_message<A: Address>(route: &Route<A>) -> RouteMessage {

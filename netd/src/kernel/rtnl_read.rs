@@ -73,13 +73,22 @@ impl Rtnl {
 
     /// All routes of one family in the main table.
     pub fn routes_of<A: Address>(&mut self) -> Result<Vec<Route<A>>, KernelError> {
+        self.routes_in(RouteHeader::RT_TABLE_MAIN)
+    }
+
+    /// All IPv4 routes of the local table.
+    pub(crate) fn local_routes(&mut self) -> Result<Vec<Route>, KernelError> {
+        self.routes_in(nix::libc::RT_TABLE_LOCAL)
+    }
+
+    fn routes_in<A: Address>(&mut self, table: u8) -> Result<Vec<Route<A>>, KernelError> {
         let mut request = RouteMessage::default();
         request.header.address_family = A::FAMILY.into();
         let mut messages = self.list("list routes", RouteNetlinkMessage::GetRoute(request), RouteMessage::parse)?;
         // A kernel that lacks the family answers with the routes of all others.
         messages.retain(|found| found.header.address_family == A::FAMILY.into());
-        let main = messages.iter().filter(|message| message.header.table == RouteHeader::RT_TABLE_MAIN);
-        Ok(main.filter_map(route).collect())
+        let in_table = messages.iter().filter(|message| message.header.table == table);
+        Ok(in_table.filter_map(route).collect())
     }
 
     fn list<T>(

@@ -11,6 +11,7 @@ pub(crate) mod host;
 pub(crate) mod ipv6;
 pub(crate) mod lost;
 pub mod masquerade;
+pub(crate) mod offline;
 pub(crate) mod paths;
 pub mod pods;
 pub mod policy;

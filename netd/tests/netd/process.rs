@@ -1,5 +1,7 @@
 //! The real binary on two nodes without a control plane: sockets, descriptors, gossip over UDP.
 
+mod offline;
+
 use std::io::IoSlice;
 use std::net::UdpSocket;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -37,6 +39,7 @@ impl Daemon {
     fn start(&mut self) {
         let folder = self.folder.path().to_owned();
         let child = self.netns.run(move || {
+            let notify = folder.join("notify.sock");
             Command::new(env!("CARGO_BIN_EXE_trellis-netd"))
                 .arg("--config-dir")
                 .arg(folder.join("etc"))
@@ -45,6 +48,7 @@ impl Daemon {
                 .arg("--run-dir")
                 .arg(folder.join("run"))
                 .env("RUST_LOG", "info")
+                .envs(notify.exists().then_some(("NOTIFY_SOCKET", notify)))
                 .spawn()
                 .unwrap()
         });

@@ -85,8 +85,10 @@ impl Host for Kernel {
     }
 
     fn source_in(&self, subnet: &Subnet) -> Option<Ipv4Addr> {
-        let first_host = Ipv4Addr::from_bits(subnet.network.to_bits() | 1);
-        match source_for((first_host, DISCARD_PORT))? {
+        // One of two hosts may be the lost address that netd keeps local, which is its own source.
+        let hosts = [1, 2].map(|host| Ipv4Addr::from_bits(subnet.network.to_bits() | host));
+        let mut sources = hosts.into_iter().filter_map(|host| source_for((host, DISCARD_PORT)));
+        match sources.find(|source| is_assigned(*source))? {
             IpAddr::V4(ip) => Some(ip),
             IpAddr::V6(_) => None,
         }

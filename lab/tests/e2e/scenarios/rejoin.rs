@@ -2,6 +2,7 @@
 
 mod addresses;
 mod expiry;
+mod offline;
 
 use serde_json::{Value, json};
 use trellis_lab_core::backend::Backend;
@@ -17,6 +18,7 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("rejoin_after_members_swapped_addresses", addresses::swapped),
     Scenario::new("rejoin_after_one_member_and_then_all_machines_moved", addresses::three_members).long(),
     Scenario::new("rejoin_after_the_only_member_and_its_worker_moved", addresses::single_member).long(),
+    Scenario::new("rejoin_after_the_only_node_worked_offline", offline::only_node).long(),
     Scenario::new("rejoin_is_awaited_by_why_and_the_status_check", expiry::is_reported).long(),
 ];
 

@@ -11,6 +11,7 @@ use crate::kernel::socket::frame;
 
 pub(super) const POLICY_ACCEPT: u32 = 1;
 pub(super) const ELEMENT_INTERVAL_END: u32 = 1;
+const TABLE_OWNER: u32 = 2;
 const DATA_VERDICT: u32 = 0xffff_ff00;
 /// An attribute's length has 16 bits, and an element takes up to about 100 bytes. An even number keeps the two
 /// bounds of an interval together.
@@ -77,6 +78,11 @@ impl Batch {
         for name in &update.delete_sets {
             self.push(Message::DeleteSet, 0, |set| set.string(2, name));
         }
+    }
+
+    /// `NFTA_TABLE_*`: flags 2.
+    pub(super) fn add_owned_table(&mut self) {
+        self.push(Message::NewTable, NLM_F_CREATE, |table| table.numbers(&[(2, TABLE_OWNER)]));
     }
 
     pub(super) fn delete_table(&mut self) {

@@ -45,6 +45,7 @@ const TCP_OPTIONS: u32 = 1;
 const TCP_OPTION_MSS: u8 = 2;
 const CHECKSUM_INET: u32 = 1;
 const UDP_CHECKSUM_OFFSET: u32 = 6;
+const ARP_SENDER_OFFSET: u32 = 14;
 const INTERFACE_NAME_BYTES: usize = 16;
 
 /// The bits of [`Expr::State`].
@@ -171,6 +172,8 @@ pub enum Expr<A: Address = Ipv4Addr> {
     In(Field, A::Network),
     /// The address is not in the network.
     NotIn(Field, A::Network),
+    /// `arp saddr ip ADDRESS`, in the `arp` family.
+    ArpSenderIs(Ipv4Addr),
     /// `meta l4proto N`
     ProtocolIs(u8),
     /// `th dport N`
@@ -263,6 +266,10 @@ impl<A: Address> Expr<A> {
             }
             Self::In(field, network) => in_network::<A>(list, *field, Comparison::Equal, *network),
             Self::NotIn(field, network) => in_network::<A>(list, *field, Comparison::NotEqual, *network),
+            Self::ArpSenderIs(address) => {
+                simple(list, "payload", &[(1, REGISTER), (2, NETWORK_HEADER), (3, ARP_SENDER_OFFSET), (4, 4)]);
+                compare(list, Comparison::Equal, &address.octets());
+            }
             Self::ProtocolIs(protocol) => {
                 meta(list, META_L4PROTO);
                 compare(list, Comparison::Equal, &[*protocol]);

@@ -44,6 +44,8 @@ pub enum Family {
     Inet = 1,
     /// IPv4.
     Ip = 2,
+    /// ARP.
+    Arp = 3,
     /// IPv6.
     Ip6 = 10,
 }
@@ -53,6 +55,7 @@ impl fmt::Display for Family {
         f.write_str(match self {
             Self::Inet => "inet",
             Self::Ip => "ip",
+            Self::Arp => "arp",
             Self::Ip6 => "ip6",
         })
     }
@@ -203,6 +206,16 @@ impl<A: Address> Table<A> {
         let mut batch = Batch::new(self.id);
         batch.update(update);
         self.transact("update", batch)
+    }
+
+    /// Makes the table anew, with these chains. No other handle can change it, and the kernel deletes it when this one
+    /// is closed, also by a crash.
+    pub(crate) fn create_owned(&mut self, chains: Vec<Chain<A>>) -> Result<(), KernelError> {
+        let mut batch = Batch::new(self.id);
+        batch.delete_table();
+        batch.add_owned_table();
+        batch.update(&Update { write_chains: chains, ..Update::default() });
+        self.transact("create", batch)
     }
 
     /// Deletes the table, if it exists.
