@@ -24,7 +24,7 @@ use super::progress::ANY_SUCCESSOR;
 
 /// While a heartbeat is overdue, the timer is advanced this often per heartbeat interval.
 const TICKS_PER_HEARTBEAT: u32 = 4;
-/// Terms without a steady leader that do not lengthen the timeout.
+/// Terms in a row without a leader that do not lengthen the timeout.
 const FREE_TERMS: u64 = 2;
 const MAX_DOUBLINGS: u64 = 2;
 /// The candidate saves its vote, the voters save theirs, and the winner saves its victory before anybody hears of it.
@@ -60,10 +60,12 @@ struct Timer {
     silence: Duration,
     /// The round trip to the candidate that this member waits for, if that is far away.
     candidate_round_trip: Duration,
-    /// When a leader was last heard, and since when it has been heard without a gap.
-    heard: Option<(Instant, Instant)>,
-    /// The last term that had a steady leader; `None` before the first tick.
-    steady_term: Option<u64>,
+    /// When a leader was last heard.
+    heard: Option<Instant>,
+    /// The latest term that this member has seen; `None` before the first.
+    term: Option<u64>,
+    /// The terms that it has seen begin since it last heard a leader. Those that it missed may have had one.
+    leaderless_terms: u64,
     /// A pre-vote has restarted the timer since this member last heard a leader or campaigned.
     has_deferred: bool,
     /// This member has campaigned or voted since it last heard a leader.
@@ -84,7 +86,8 @@ impl Timer {
             silence: Duration::ZERO,
             candidate_round_trip: Duration::ZERO,
             heard: None,
-            steady_term: None,
+            term: None,
+            leaderless_terms: 0,
             has_deferred: false,
             is_electing: false,
             resigned_term: None,
@@ -95,11 +98,9 @@ impl Timer {
     fn on_leader(&mut self, term: u64, now: Instant) {
         self.restart(now);
         (self.has_deferred, self.is_electing) = (false, false);
-        let since = self.heard.filter(|(last, _)| now - *last < self.timeout).map_or(now, |(_, since)| since);
-        self.heard = Some((now, since));
-        if now - since >= self.timeout {
-            self.steady_term = Some(term);
-        }
+        self.heard = Some(now);
+        self.term = self.term.max(Some(term));
+        self.leaderless_terms = 0;
     }
 
     /// Gives the candidate the time to win.
@@ -124,7 +125,7 @@ impl Timer {
 
     /// A member that has just started may have heard its leader a moment before.
     fn since_leader(&self, now: Instant) -> Duration {
-        now.saturating_duration_since(self.heard.map_or(self.started, |(last, _)| last))
+        now.saturating_duration_since(self.heard.unwrap_or(self.started))
     }
 
     /// How long to sleep. Nothing can become due soon after a heartbeat, so an idle member wakes less often.
@@ -140,9 +141,12 @@ impl Timer {
         let elapsed = now.saturating_duration_since(self.last_tick);
         self.silence += if elapsed > self.pause + self.tick { self.tick * 2 } else { elapsed };
         self.last_tick = now;
+        if self.term.is_some_and(|seen| term > seen) {
+            self.leaderless_terms += 1;
+        }
+        self.term = self.term.max(Some(term));
         // Elections that keep failing are too slow for their timeout.
-        let failed_terms = term.saturating_sub(*self.steady_term.get_or_insert(term));
-        let backoff = 1 << failed_terms.saturating_sub(FREE_TERMS).min(MAX_DOUBLINGS);
+        let backoff = 1 << self.leaderless_terms.saturating_sub(FREE_TERMS).min(MAX_DOUBLINGS);
         let stagger = if turn.candidates > 2 { self.spread / 2 } else { self.spread };
         let for_disks = if self.is_electing { turn.sync_time * SYNCS_PER_ELECTION } else { Duration::ZERO };
         // The pre-vote of each member arrives before the next one's turn.
@@ -302,7 +306,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
         let turn = Turn { sync_time, delay, round_trip, ..turn(inner.id, &voters, last_leader) };
         let (due, heard) = {
             let mut timer = inner.election.timer();
-            (timer.on_tick(term, turn, now), timer.heard.map(|(last, _)| last))
+            (timer.on_tick(term, turn, now), timer.heard)
         };
         // Before any election, so that the hooks know it when this member's term begins.
         let silent_since = heard.filter(|last| now - *last > inner.tuning.election_max);
@@ -337,7 +341,7 @@ mod tests {
     fn timer(now: Instant) -> Timer {
         let tuning = Tuning { heartbeat: ms(200), election_min: ms(300), election_max: ms(500), ..Tuning::default() };
         let mut timer = Timer::new(&tuning, now);
-        timer.steady_term = Some(1);
+        timer.term = Some(1);
         timer
     }
 
@@ -422,15 +426,26 @@ mod tests {
     }
 
     #[test]
-    fn failed_terms_lengthen_the_timeout_until_a_leader_is_steady() {
+    fn failed_terms_lengthen_the_timeout_until_a_leader_is_heard() {
         let mut timer = timer(Instant::now());
         let waits = [1, 1, 2, 3, 4, 5, 6].map(|term| until_election(&mut timer, term, FIRST).as_millis());
         assert_eq!(waits, [800, 800, 800, 800, 1_600, 3_200, 3_200], "a failed pre-vote keeps the term");
         timer.on_leader(7, timer.last_tick);
-        assert_eq!(until_election(&mut timer, 7, FIRST), ms(3_200), "heard only once");
-        for _ in 0..7 {
-            timer.on_leader(7, timer.last_tick + ms(150));
-        }
         assert_eq!(until_election(&mut timer, 7, FIRST), ms(800));
+    }
+
+    #[test]
+    fn short_terms_do_not_lengthen_the_timeout() {
+        let mut timer = timer(Instant::now());
+        for term in 2..10 {
+            assert!(!timer.on_tick(term, FIRST, timer.last_tick));
+            timer.on_leader(term, timer.last_tick);
+            assert_eq!(until_election(&mut timer, term, FIRST), ms(800), "term {term}");
+        }
+    }
+
+    #[test]
+    fn terms_that_a_member_missed_do_not_count_as_failed() {
+        assert_eq!(until_election(&mut timer(Instant::now()), 9, FIRST), ms(800));
     }
 }
