@@ -9,6 +9,8 @@ mod framework_tests;
 #[cfg(test)]
 mod pause_tests;
 #[cfg(test)]
+mod refusal_tests;
+#[cfg(test)]
 mod sim_tests;
 #[cfg(test)]
 mod stored_workload_tests;

@@ -39,6 +39,8 @@ pub struct OwnerCounts {
     pub stopping: i32,
     /// See [`PodSummary::replaced`].
     pub replaced: i32,
+    /// See [`PodSummary::refused`]; without those that are being deleted.
+    pub refused: i32,
     /// Active, created for a lost Pod, and not bound yet.
     pub unbound_replacements: i32,
     /// Active and ready according to their status.
@@ -126,6 +128,7 @@ impl OwnerCounts {
         self.terminating += count(item.deleting() && !pod.is_finished() && !pod.replaced);
         self.stopping += count(has_grace && pod.awaits_stop);
         self.replaced += count(pod.replaced);
+        self.refused += count(pod.refused && !item.deleting());
         self.unbound_replacements +=
             count(active && pod.node.is_none() && node_loss::replaces(&pod.metadata).is_some());
         self.reported_ready += count(active && pod.ready);

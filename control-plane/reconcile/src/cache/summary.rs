@@ -60,6 +60,8 @@ pub struct PodSummary {
     pub serving: bool,
     /// See [`evacuation::is_stopped`].
     pub stopped_by_shutdown: bool,
+    /// Its node did not admit it: it has failed with a reason, and never had containers.
+    pub refused: bool,
     /// See [`LocalData::of`].
     pub local_data: Option<LocalData>,
     /// See [`storage::detach::is_awaited_by`].
@@ -154,6 +156,9 @@ impl PodSummary {
         let replaced = node_loss::is_replaced(&pod);
         let leaves_failed_disk =
             disruption == Some(Evacuation::DiskFailure.reason()) && !replaced && !is_finished(&pod);
+        let has_failed_with_reason = status.is_some_and(|s| {
+            s.phase.as_deref() == Some("Failed") && s.reason.as_deref().is_some_and(|r| r != node_loss::NODE_LOST)
+        });
         let awaits_detach = storage::detach::is_awaited_by(&pod) && !is_finished(&pod);
         Self {
             node: spec.and_then(|s| s.node_name.clone()).filter(|name| !name.is_empty()),
@@ -180,6 +185,7 @@ impl PodSummary {
             serving: condition("Ready")
                 .is_some_and(|c| c.status == "True" || c.reason.as_deref() == Some(node_loss::AGENT_SILENT)),
             stopped_by_shutdown: evacuation::is_stopped(&pod),
+            refused: has_failed_with_reason && containers.is_empty(),
             local_data: spec.and_then(LocalData::of),
             awaits_detach,
             awaits_stop: workload::awaits_stop(&pod) || leaves_failed_disk || awaits_detach,

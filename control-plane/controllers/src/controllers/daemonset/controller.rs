@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet};
-use k8s_openapi::api::core::v1::{Node, Taint};
+use k8s_openapi::api::core::v1::Node;
+use trellis_model::Resource;
 use trellis_model::selector::LabelSelector;
 
 use super::COMPONENT;
 use crate::controllers::workload::settled::{Recount, Settled};
-use crate::controllers::workload::{Failures, Owner, nonzero};
+use crate::controllers::workload::{Failures, Owner, nonzero, taints};
 use crate::reconcile::cache::OwnerCounts;
 use crate::reconcile::{
     Cache, Change, Context, Controller, Item, Now, ObjectKey, Plan, PodSummary, Priority, Watch, Written,
@@ -49,6 +50,7 @@ impl Controller for DaemonSetController {
             }
             _ => change.is::<Node>(),
         };
+        self.failures.backoff.observe(Resource::DaemonSet, change, cx);
         self.settled.observe(change, cx.cache, adopters);
         if matters || change.is::<ControllerRevision>() {
             self.settled.clear();
@@ -89,10 +91,6 @@ impl Recount for DaemonSet {
         status.number_unavailable = nonzero(status.desired_number_scheduled - available);
         Some((set, wait))
     }
-}
-
-fn taints(node: &Node) -> &[Taint] {
-    node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default()
 }
 
 /// The DaemonSets that would adopt a Pod.

@@ -1,5 +1,6 @@
 //! A Job's Pods: their state, their backoff, and how they are made.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,8 @@ const IGNORED_FAILURE_COUNT: &str = "batch.kubernetes.io/job-index-ignored-failu
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
 const FIRST_BACKOFF: Duration = Duration::from_secs(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
+/// The backoff follows from the Pods that exist, and reaches its maximum with this many.
+const REFUSED_PODS_KEPT: usize = 7;
 /// The part of a generated name before its random suffix.
 const MAX_PREFIX_BYTES: usize = 58;
 
@@ -120,6 +123,14 @@ pub fn remaining_backoff(all: &[Arc<Item<PodSummary>>], now: &Now) -> Duration {
     let failed: Vec<_> = in_state(State::Failed).filter(|pod| finish_time(&pod.object) > last_success).collect();
     let last = failed.iter().max_by_key(|pod| finish_time(&pod.object).cloned());
     last.map_or(Duration::ZERO, |pod| backoff_after(pod, failed.len(), now))
+}
+
+/// The counted Pods that their node did not admit, except for the latest. They have no logs to keep.
+pub fn old_refusals(all: &[Arc<Item<PodSummary>>]) -> impl Iterator<Item = &Arc<Item<PodSummary>>> {
+    let mut refused: Vec<_> =
+        all.iter().filter(|pod| pod.object.refused && !is_tracked(pod) && !pod.deleting()).collect();
+    refused.sort_by_key(|pod| Reverse((finish_time(&pod.object).cloned(), pod.revision)));
+    refused.into_iter().skip(REFUSED_PODS_KEPT)
 }
 
 pub fn new_pod(job: &Item<Job>, spec: &JobSpec, index: Option<i32>, failures: Failures, random: u64) -> Pod {

@@ -153,6 +153,8 @@ impl<'a> Planner<'a> {
         } else if all_counted {
             self.scale(random);
         }
+        let old_refusals = members::old_refusals(self.input.pods).take(self.burst);
+        self.plan.writes.extend(old_refusals.filter_map(|pod| pods::delete(pod, self.now)));
     }
 
     fn is_suspended(&self) -> bool {

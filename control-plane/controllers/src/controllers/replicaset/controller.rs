@@ -12,6 +12,7 @@ use trellis_model::{AnyObject, Resource, Typed, node_loss};
 
 use super::{Input, RelatedPods};
 use crate::controllers::node::situation::Subject;
+use crate::controllers::workload::FailureBackoff;
 use crate::controllers::{counts, pods};
 use crate::reconcile::builtin::ready_status;
 use crate::reconcile::{
@@ -49,6 +50,7 @@ pub struct Replicator<T> {
     refused: HashMap<ObjectKey, String>,
     /// The lost Pods that were removed without a replacement, as by fencing, until their owner has nothing to write.
     fenced: HashMap<ObjectKey, Vec<String>>,
+    backoff: FailureBackoff,
 }
 
 impl<T: Replicated> Controller for Replicator<T> {
@@ -82,6 +84,7 @@ impl<T: Replicated> Controller for Replicator<T> {
         {
             self.fenced.entry(owner).or_default().push(pod.name().to_owned());
         }
+        self.backoff.observe(T::RESOURCE, change, cx);
         // Pods on a lost node do not count as ready.
         if change.flips_node_lost() {
             let cache = cx.cache;
@@ -98,7 +101,7 @@ impl<T: Replicated> Controller for Replicator<T> {
         let orphans: Vec<_> = cache.orphan_pods(&key.namespace).cloned().collect();
         let related = Siblings { cache, set };
         let input = Input { kind, set, counts, orphans: &orphans, refused: refused.as_deref(), related: &related };
-        let mut plan = super::plan(&input, cx.now, &mut || cx.random());
+        let mut plan = super::plan(&input, &mut self.backoff, cx.now, &mut || cx.random());
         if !fenced.is_empty() && !plan.writes.is_empty() {
             mark_replacements(&mut plan, &fenced);
             self.fenced.insert(key.clone(), fenced);

@@ -5,10 +5,11 @@
 //! revision can rely on never being overtaken.
 //!
 //! Cost of a plan: O(Pods without controller in the namespace). Its own Pods are only counted, unless some must be
-//! released, deleted, or replaced after the loss of a node.
+//! released, deleted, or replaced after the loss of a node or a node's refusal.
 
 mod controller;
 pub mod rank;
+mod refused;
 pub(crate) mod replacement;
 mod replication;
 pub mod status;
@@ -29,6 +30,7 @@ use trellis_store::MAX_OBJECT_BYTES;
 
 use self::replacement::Chains;
 use super::pods;
+use super::workload::FailureBackoff;
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::cache::OwnerCounts;
 use crate::reconcile::{
@@ -100,7 +102,7 @@ impl RelatedPods for Vec<Arc<Item<PodSummary>>> {
 }
 
 /// Plans one step towards the wanted number of Pods. `random` gives the names' suffixes.
-pub fn plan(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64) -> Plan {
+pub fn plan(input: &Input<'_>, backoff: &mut FailureBackoff, now: &Now, random: &mut dyn FnMut() -> u64) -> Plan {
     let mut plan = Plan::default();
     let spec = &input.set.object.spec;
     let Ok(selector) = LabelSelector::from_k8s(&spec.selector) else { return plan };
@@ -115,7 +117,7 @@ pub fn plan(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64) -> Pl
         let untold = input.refused.filter(|why| !status::tells_failure(input.set, why));
         failure = match untold {
             Some(why) => Some(why.to_owned()),
-            None => scale(input, now, random, &mut plan),
+            None => scale(input, backoff, now, random, &mut plan),
         };
         if plan.writes.iter().any(|write| matches!(write, Write::Create(_))) {
             // The condition stays until the Pods exist, because the status may be committed without them.
@@ -162,17 +164,23 @@ fn claim(input: &Input<'_>, selector: &LabelSelector, writes: &mut Vec<Write>) {
 }
 
 /// Makes or deletes Pods; answers why missing ones cannot be made.
-fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &mut Plan) -> Option<String> {
+fn scale(
+    input: &Input<'_>,
+    backoff: &mut FailureBackoff,
+    now: &Now,
+    random: &mut dyn FnMut() -> u64,
+    plan: &mut Plan,
+) -> Option<String> {
     let (counts, wanted) = (input.counts, wanted(input.set));
     let [replicas, stopping] = [counts.active, counts.stopping].map(|count| usize::try_from(count).unwrap_or(0));
     let present = replicas + stopping;
-    let needs_pods = replicas > wanted || counts.unbound_replacements > 0 || counts.replaced > 0;
+    let needs_pods = replicas > wanted || counts.unbound_replacements > 0 || counts.replaced > 0 || counts.refused > 0;
     let owned = if needs_pods { input.related.owned() } else { Vec::new() };
     let active: Vec<&Arc<Item<PodSummary>>> = owned.iter().filter(|p| pods::active(p)).collect();
     // The scheduler keeps these off their original's node, which may be the only one that suits them.
     let redundant = replacement::redundant(&active);
     let unscheduled = active.iter().filter(|pod| node_of(pod).is_none() && redundant.contains(pod.name()));
-    let obsolete: Vec<Write> = unscheduled.filter_map(|pod| pods::delete(pod, now)).take(BURST).collect();
+    let mut obsolete: Vec<Write> = unscheduled.filter_map(|pod| pods::delete(pod, now)).take(BURST).collect();
     let chains = Chains::new(&owned);
     let is_back = |pod: &Item<PodSummary>| node_of(pod).is_some_and(|node| !input.related.is_lost(node));
     // If the original's node is lost again, a new Pod must still not run beside the replacement that is stopping.
@@ -189,6 +197,11 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
         replacements.iter().any(|other| is_stopping(other)) && !replacements.iter().any(|other| pods::active(other))
     };
     let present = present + owned.iter().filter(|pod| keeps_place(pod)).count();
+    let refused = refused::sort(input.set.uid(), &owned, wanted.saturating_sub(present), backoff, now.mono);
+    refused.waiting.iter().for_each(|due| plan.requeue(*due));
+    let present = present + refused.waiting.len();
+    obsolete.extend(refused.to_delete.into_iter().filter_map(|pod| pods::delete(pod, now)));
+    obsolete.truncate(BURST);
     if !obsolete.is_empty() {
         plan.writes.extend(obsolete);
         tell(input, plan, "SuccessfulDelete", "Deleted pod");

@@ -106,8 +106,13 @@ fn it_adopts_orphans_releases_strangers_and_counts_the_rest() {
     let counts = w.cache.pod_counts("default", "set");
     let now = w.now();
     let kind = Resource::ReplicaSet;
-    let claim =
-        plan(&Input { kind, set: &set, counts, orphans: &orphans, refused: None, related: &owned }, &now, &mut || 1);
+    let mut backoff = FailureBackoff::default();
+    let claim = plan(
+        &Input { kind, set: &set, counts, orphans: &orphans, refused: None, related: &owned },
+        &mut backoff,
+        &now,
+        &mut || 1,
+    );
     assert_eq!(claim.writes.len(), 3, "a check, an adoption, a release: {claim:?}");
     // Then, with one own Pod, two are missing; every write hangs on the ReplicaSet's revision.
     let mut n = 0;
@@ -115,8 +120,12 @@ fn it_adopts_orphans_releases_strangers_and_counts_the_rest() {
         n += 1;
         n
     };
-    let scaled =
-        plan(&Input { kind, set: &set, counts, orphans: &[], refused: None, related: &orphans }, &now, &mut random);
+    let scaled = plan(
+        &Input { kind, set: &set, counts, orphans: &[], refused: None, related: &orphans },
+        &mut backoff,
+        &now,
+        &mut random,
+    );
     let creates = scaled.writes.iter().filter(|w| matches!(w, Write::Create(_))).count();
     assert_eq!(creates, 2);
     assert!(scaled.writes.iter().any(|w| w.key() == set.key()));

@@ -4,8 +4,8 @@ use std::collections::{HashMap, HashSet};
 
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet};
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
-use trellis_model::AnyObject;
 use trellis_model::node_loss::REPLACES;
+use trellis_model::{AnyObject, Resource};
 
 use super::{COMPONENT, split_ordinal};
 use crate::controllers::workload::{Failures, Owner};
@@ -71,6 +71,7 @@ impl Controller for StatefulSetController {
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
         self.track_lost(change, cx.cache);
+        self.failures.backoff.observe(Resource::StatefulSet, change, cx);
         if change.flips_node_lost() {
             let cache = cx.cache;
             cache.pods_on(&change.key.name).flat_map(|pod| set_of_pod(pod, cache)).for_each(|key| cx.enqueue(key));

@@ -3,6 +3,11 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use k8s_openapi::api::core::v1::{Node, Taint};
+use trellis_model::Resource;
+
+use crate::reconcile::{Change, Context, ObjectKey};
+
 const FIRST: Duration = Duration::from_secs(1);
 const MAX: Duration = Duration::from_secs(300);
 /// A slot without a failure for this long starts over.
@@ -33,6 +38,28 @@ impl FailureBackoff {
         self.slots.insert(key, Failure { pod_uid: pod_uid.to_owned(), delay, due: now + delay });
         now + delay
     }
+
+    /// Ends the delay of the failed Pods on a node that was lost, has returned, or whose taints have changed, as when
+    /// its pressure ends: their replacements may well run. `owner_kind` is the kind that the caller reconciles.
+    pub(crate) fn observe(&mut self, owner_kind: Resource, change: &Change, cx: &mut Context<'_>) {
+        let is_retainted = match (change.before::<Node>(), change.after::<Node>()) {
+            (Some(old), Some(new)) => taints(&old.object) != taints(&new.object),
+            _ => false,
+        };
+        if self.slots.is_empty() || !(is_retainted || change.flips_node_lost()) {
+            return;
+        }
+        let cache = cx.cache;
+        for pod in cache.pods_on(&change.key.name).filter(|pod| pod.object.is_finished()) {
+            let Some(owner) = pod.controller().filter(|owner| owner.kind == owner_kind.name()) else { continue };
+            self.slots.retain(|_, failure| failure.pod_uid != pod.uid());
+            cx.enqueue(ObjectKey::new(owner_kind, pod.namespace(), owner.name.as_str()));
+        }
+    }
+}
+
+pub(crate) fn taints(node: &Node) -> &[Taint] {
+    node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default()
 }
 
 #[cfg(test)]
