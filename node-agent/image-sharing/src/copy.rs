@@ -56,7 +56,7 @@ pub enum CopyError {
 }
 
 /// An entry of the catalog, and the nodes that have its image.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Location {
     claim: ImageClaim,
     /// The entry.

@@ -29,14 +29,16 @@ struct Download {
     delivered: u64,
 }
 
-/// Requests the blob; its bytes follow as the stream is polled.
+/// Requests the blob from `offset` on; its bytes follow as the stream is polled.
 pub(crate) async fn blob(
     remote: &Arc<Remote>,
     digest: &str,
     size: u64,
+    offset: u64,
 ) -> Result<impl Stream<Item = io::Result<Bytes>> + use<>, RemoteError> {
     let (remote, digest) = (Arc::clone(remote), digest.to_owned());
-    let mut download = Download { remote, digest, size, response: None, complete: false, position: 0, delivered: 0 };
+    let mut download =
+        Download { remote, digest, size, response: None, complete: false, position: 0, delivered: offset };
     download.request().await?;
     Ok(stream::try_unfold(download, |mut download| async move {
         let chunk = download.next().await?;
@@ -59,12 +61,17 @@ impl Download {
     async fn next(&mut self) -> io::Result<Option<Bytes>> {
         let mut failures = 0;
         loop {
-            let error = match self.read().await {
-                Ok(chunk) => return Ok(chunk),
-                Err(error) => error,
+            let requested = if self.response.is_some() { Ok(()) } else { self.request().await };
+            let (error, is_final) = match requested {
+                // A request that timed out has been repeated for long enough.
+                Err(error) => (registry::chain(&error), error.is_timeout()),
+                Ok(()) => match self.read().await {
+                    Ok(chunk) => return Ok(chunk),
+                    Err(error) => (error, false),
+                },
             };
             failures += 1;
-            if failures == ATTEMPTS {
+            if is_final || failures == ATTEMPTS {
                 return Err(io::Error::other(format!("download failed at byte {}: {error}", self.delivered)));
             }
             tracing::info!(digest = self.digest, offset = self.delivered, error, "download interrupted; resuming");
@@ -75,9 +82,6 @@ impl Download {
 
     /// The next bytes that were not delivered yet.
     async fn read(&mut self) -> Result<Option<Bytes>, String> {
-        if self.response.is_none() {
-            self.request().await.map_err(|e| registry::chain(&e))?;
-        }
         while let Some(response) = &mut self.response {
             let Some(seen) = self.delivered.checked_sub(self.position) else {
                 return Err("the registry sent the wrong range".to_owned());

@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{ImageError, ImageStore};
+use crate::{ImageError, ImageStore, partial};
 
 /// When images go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,6 +142,8 @@ impl ImageStore {
     /// # Errors
     /// The disk's.
     pub fn collect(&self, limits: &Limits, in_use: impl FnOnce() -> BTreeSet<String>) -> Result<Collected, ImageError> {
+        let lacks_room = self.disk()?.used_percent() >= limits.high_percent;
+        partial::expire(&self.shared.folder, if lacks_room { Duration::ZERO } else { partial::MAX_AGE });
         let before = self.disk()?;
         let mut done = Collected { removed: Vec::new(), before, after: before, missing_bytes: 0 };
         if before.used_percent() < limits.high_percent && limits.max_age.is_none() {

@@ -10,7 +10,7 @@ use oci_client::Reference;
 use reqwest::Url;
 use serde::Deserialize;
 
-use crate::{Auth, HUB, ImageError};
+use crate::{Auth, HUB, HUB_IN_CONFIG, ImageError};
 
 /// Where Docker and containerd reach Docker Hub, and so the name that allow-lists have.
 const HUB_HOST: &str = "registry-1.docker.io";
@@ -32,9 +32,15 @@ struct Host {
     /// PEM certificates to trust besides the system's.
     ca_file: Option<PathBuf>,
     insecure: bool,
-    /// For this host as a mirror; a registry gets the Pod's pull secret.
+    /// For this host as a mirror, and as a registry for Pods that have no pull secret for it.
     username: Option<String>,
     password: String,
+}
+
+impl Host {
+    fn credentials(&self) -> Option<Auth> {
+        Some(Auth::Basic { user: self.username.clone()?, password: self.password.clone() })
+    }
 }
 
 /// How a server's certificate is checked.
@@ -94,6 +100,15 @@ impl Hosts {
         Ok(hosts)
     }
 
+    /// The node's own credentials for the image's registry.
+    pub fn credentials(&self, image: &Reference) -> Option<Auth> {
+        let of = |name: &str| self.registries.get(name)?.credentials();
+        match image.registry() {
+            HUB => of(HUB).or_else(|| of(HUB_HOST)).or_else(|| of(HUB_IN_CONFIG)),
+            registry => of(registry),
+        }
+    }
+
     /// The mirrors of the image's registry, and the registry itself.
     pub fn endpoints(&self, image: &Reference, auth: &Auth, insecure: &[String]) -> (Vec<Endpoint>, Endpoint) {
         let settings = |name: &str| self.registries.get(name).cloned().unwrap_or_default();
@@ -116,8 +131,7 @@ impl Hosts {
             let api = if prefix.split('/').any(|part| part == "v2") { "" } else { "/v2" };
             mirror.path = format!("{prefix}{api}/{}", image.repository());
             mirror.schemes = if url.scheme() == "http" { &["http"] } else { mirror.schemes };
-            mirror.auth =
-                settings.username.map_or(Auth::Anonymous, |user| Auth::Basic { user, password: settings.password });
+            mirror.auth = settings.credentials().unwrap_or_default();
             mirror.upstream = Some(image.registry().to_owned());
             mirror
         });

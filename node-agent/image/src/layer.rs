@@ -16,6 +16,8 @@ use crate::{
 
 /// Inflating in small steps is slow.
 const BUFFER_BYTES: usize = 256 << 10;
+/// 512 MiB, as in containerd. Only a layer that was compressed with such a window needs that much memory.
+const ZSTD_WINDOW_LOG_MAX: u32 = 29;
 
 /// What a finished layer amounts to.
 #[derive(Debug)]
@@ -83,7 +85,11 @@ pub(crate) fn decompress<'a>(mut source: impl Read + 'a) -> io::Result<(Compress
     let source = BufReader::with_capacity(BUFFER_BYTES, io::Cursor::new(head).chain(source));
     let reader: Box<dyn Read> = match compression {
         Compression::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(source)),
-        Compression::Zstd => Box::new(zstd::stream::read::Decoder::with_buffer(source)?),
+        Compression::Zstd => {
+            let mut decoder = zstd::stream::read::Decoder::with_buffer(source)?;
+            decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
+            Box::new(decoder)
+        }
         Compression::None => Box::new(source),
     };
     Ok((compression, reader))
@@ -202,6 +208,16 @@ mod tests {
             let directory = tempfile::tempdir().unwrap();
             let unpacked = unpack_into(&blob[..], directory.path(), &Limits::default()).unwrap();
             assert_eq!((unpacked.diff_id, unpacked.blob_digest), (sha256(&tar), sha256(&blob)));
+        }
+    }
+
+    #[test]
+    fn a_zstd_window_may_have_512_mib() {
+        for (window_log, is_accepted) in [(29_u8, true), (30, false)] {
+            // A frame without a content size, and its only block: one raw byte.
+            let frame = [0x28, 0xb5, 0x2f, 0xfd, 0, (window_log - 10) << 3, 0x09, 0, 0, b'x'];
+            let (_, mut reader) = decompress(&frame[..]).unwrap();
+            assert_eq!(reader.read_to_end(&mut Vec::new()).is_ok(), is_accepted, "{window_log}");
         }
     }
 }

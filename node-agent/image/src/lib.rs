@@ -29,6 +29,7 @@ mod manifest;
 #[doc(hidden)] // Public for the fuzz targets.
 pub mod members;
 mod name;
+mod partial;
 mod pipe;
 mod platform;
 mod pull;

@@ -4,6 +4,8 @@
 //! the pull before anything is visible. A layer that the node has and the caller may read is not
 //! fetched, and nothing at all of an image whose tag still means what it meant the last time.
 
+mod fetch;
+
 use std::{
     collections::{BTreeMap, HashMap},
     io,
@@ -13,8 +15,7 @@ use std::{
 use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, stream};
 use oci_client::{Reference, errors::OciDistributionError};
 use sha2::{Digest, Sha256};
-use tokio::sync::{Mutex as AsyncMutex, oneshot};
-use tokio_util::io::{StreamReader, SyncIoBridge};
+use tokio::sync::Mutex as AsyncMutex;
 
 use crate::{
     Image, ImageConfiguration, ImageError, ImageStore, RegistryFailure,
@@ -31,7 +32,6 @@ use crate::{
         access::{Origin, PUBLIC, Reader, grant_for},
         read_config,
     },
-    unpack::UnpackError,
 };
 
 /// Layers of one image fetched at once; the store bounds unpacking over all images besides.
@@ -193,7 +193,21 @@ impl Pull<'_> {
             tracing::warn!(image = self.name, mirror = mirror.host, reason, "cannot pull from a mirror");
             failures += &format!("; mirror {}: {reason}", mirror.host);
         }
-        self.try_endpoint(&registry, action).await.map_err(|mut error| {
+        let mut result = None;
+        if *self.auth == Auth::Anonymous
+            && let Some(auth) = hosts.credentials(&self.reference)
+        {
+            match self.try_endpoint(&Endpoint { auth, ..registry.clone() }, action).await {
+                // The image may be public.
+                Err(ImageError::Refused { .. }) => failures += "; it refused the user in this node's registries.json",
+                other => result = Some(other),
+            }
+        }
+        let result = match result {
+            Some(result) => result,
+            None => self.try_endpoint(&registry, action).await,
+        };
+        result.map_err(|mut error| {
             if let ImageError::Registry { reason, .. } | ImageError::Refused { reason, .. } = &mut error {
                 reason.push_str(&failures);
             }
@@ -221,9 +235,9 @@ impl Pull<'_> {
 
     async fn resolve(&self, remote: Arc<Remote>, grant: String) -> Result<Resolved, ImageError> {
         let origin = Origin::verified(grant);
-        let digest = match remote.digest(self.which()).await.map_err(|e| self.refused("manifest", e))? {
-            Some(digest) if digest.starts_with("sha256:") => digest,
-            _ => self.document(&remote, self.which()).await?.1,
+        let digest = match self.digest(&remote).await? {
+            Some(digest) => digest,
+            None => self.document(&remote, self.which()).await?.1,
         };
         Ok(Resolved { name: self.reference.whole(), digest, origin })
     }
@@ -231,11 +245,23 @@ impl Pull<'_> {
     async fn download(&self, remote: Arc<Remote>, grant: String) -> Result<Arc<Image>, ImageError> {
         // Dated before the download, during which the tag may move.
         let (remote, origin) = (&remote, Origin::verified(grant.clone()));
-        if let Some(image) = self.unchanged(remote, &origin).await? {
+        let mut served = None;
+        if self.store.shared.served(&self.reference.whole()).is_some() {
+            served = self.digest(remote).await?;
+        }
+        if let Some(digest) = served.clone()
+            && let Some(image) = self.store.confirm(&self.resolved(digest, &origin)).await?
+        {
             return Ok(image);
         }
-        let (manifest, manifest_digest, served) = self.manifest(remote).await?;
-        let config = self.config(remote, &manifest.config).await?;
+        let (manifest, manifest_digest, served) = match self.manifest(remote).await {
+            Ok(found) => found,
+            Err(error) => return self.without_download(remote, served, &origin, error).await,
+        };
+        let config = match self.config(remote, &manifest.config).await {
+            Ok(config) => config,
+            Err(error) => return self.without_download(remote, Some(served), &origin, error).await,
+        };
         let found = layer::digest(Sha256::new_with_prefix(&config));
         if found != manifest.config.digest {
             return Err(self.wrong_digest("configuration", found, &manifest.config.digest));
@@ -266,16 +292,37 @@ impl Pull<'_> {
         self.reference.digest().or(self.reference.tag()).unwrap_or("latest")
     }
 
-    /// The node's own image, if the registry says that it still has the same under this name.
-    async fn unchanged(&self, remote: &Remote, origin: &Origin) -> Result<Option<Arc<Image>>, ImageError> {
-        let name = self.reference.whole();
-        if self.store.shared.served(&name).is_none() {
-            return Ok(None);
+    /// What the name stands for, if the registry tells that without a download.
+    async fn digest(&self, remote: &Remote) -> Result<Option<String>, ImageError> {
+        let digest = remote.digest(self.which()).await.map_err(|e| self.refused("manifest", e))?;
+        Ok(digest.filter(|digest| digest.starts_with("sha256:")))
+    }
+
+    fn resolved(&self, digest: String, origin: &Origin) -> Resolved {
+        Resolved { name: self.reference.whole(), digest, origin: origin.clone() }
+    }
+
+    /// If `error` is a rate limit, the node may still have the image, under this or another tag of the repository.
+    /// `served` is the name's digest, if that is known already.
+    async fn without_download(
+        &self,
+        remote: &Remote,
+        mut served: Option<String>,
+        origin: &Origin,
+        error: ImageError,
+    ) -> Result<Arc<Image>, ImageError> {
+        if error.registry_failure() != Some(RegistryFailure::DownloadLimited) {
+            return Err(error);
         }
-        match remote.digest(self.which()).await.map_err(|e| self.refused("manifest", e))? {
-            Some(digest) => self.store.confirm(&Resolved { name, digest, origin: origin.clone() }).await,
-            None => Ok(None),
+        let (shared, name) = (Arc::clone(&self.store.shared), self.reference.whole());
+        // For a name that it has pulled before, the node has just asked.
+        if served.is_none() && shared.served(&name).is_none() {
+            served = self.digest(remote).await?;
         }
+        let Some(digest) = served else { return Err(error.with_failure(RegistryFailure::LookupLimited)) };
+        let resolved = self.resolved(digest.clone(), origin);
+        blocking(move || shared.name_by_digest(&name, &digest)).await?;
+        self.store.confirm(&resolved).await?.ok_or(error)
     }
 
     /// The image's manifest and its digest, of an index the one for this machine; and the digest of what the
@@ -325,7 +372,7 @@ impl Pull<'_> {
             return Err(self.malformed(reason));
         }
         let blob =
-            download::blob(remote, &descriptor.digest, size).await.map_err(|e| self.refused("configuration", e))?;
+            download::blob(remote, &descriptor.digest, size, 0).await.map_err(|e| self.refused("configuration", e))?;
         match at_most(blob, size).await {
             Ok((bytes, true)) => Ok(bytes),
             Ok((_, false)) => {
@@ -399,50 +446,6 @@ impl Pull<'_> {
         Ok(held)
     }
 
-    async fn fetch(
-        &self,
-        remote: &Arc<Remote>,
-        descriptor: &Descriptor,
-        diff_id: &str,
-        progress: &Arc<Mutex<Progress>>,
-    ) -> Result<Held, ImageError> {
-        let shared = Arc::clone(&self.store.shared);
-        let slot = Arc::clone(&shared.slots).acquire_owned().await;
-        let size = u64::try_from(descriptor.size).unwrap_or(0);
-        let blob = download::blob(remote, &descriptor.digest, size).await.map_err(|e| self.refused("layer", e))?;
-        // Where nobody waits for it any more, the layer ends early, and gives its place to another.
-        let (_waiting, nobody_waits) = oneshot::channel::<()>();
-        let blob = blob.take_until(nobody_waits);
-        let counted = {
-            let (progress, tell) = (Arc::clone(progress), Arc::clone(&self.on_progress));
-            blob.inspect_ok(move |chunk| update(&progress, &tell, |p| p.received_bytes += chunk.len() as u64))
-        };
-        let reader = SyncIoBridge::new(StreamReader::new(Box::pin(counted.map_err(io::Error::other))));
-        let (name, expected) = (self.name.to_owned(), diff_id.to_owned());
-        let registry = self.reference.registry().to_owned();
-        let (blob_digest, layer_digest) = (descriptor.digest.clone(), descriptor.digest.clone());
-        blocking(move || {
-            let _slot = slot;
-            let place = shared.ingest();
-            let unpacked =
-                layer::unpack_into(reader, &place, &shared.options.limits).map_err(|source| match source {
-                    UnpackError::Stream(e) => {
-                        let reason = format!("layer {layer_digest}: {}", registry::chain(&e));
-                        ImageError::Registry { name: name.clone(), registry, failure: RegistryFailure::Other, reason }
-                    }
-                    source => ImageError::Unpack { name: name.clone(), layer: layer_digest.clone(), source },
-                })?;
-            let verified = verify(&name, &unpacked, &blob_digest, &expected);
-            // Given back from here: when nobody waits for it any more, it is let go.
-            let done = verified.and_then(|()| shared.install(&place, &expected, &unpacked));
-            if place.exists() {
-                trellis_sandbox::remove_tree(&place).map_err(ImageError::io(place))?;
-            }
-            done
-        })
-        .await
-    }
-
     fn tell(&self, progress: &Mutex<Progress>, change: impl FnOnce(&mut Progress)) {
         update(progress, &self.on_progress, change);
     }
@@ -454,6 +457,8 @@ impl Pull<'_> {
     fn refused(&self, what: &str, error: RemoteError) -> ImageError {
         match error {
             RemoteError::Registry(error) => self.registry(&error),
+            RemoteError::Limited(error) => self.registry(&error).with_failure(RegistryFailure::DownloadLimited),
+            RemoteError::Broken(error) => self.registry(&error.into()),
             RemoteError::TooLong { size: Some(size), limit } => {
                 self.malformed(format!("its {what} has {size} bytes, the limit is {limit}"))
             }

@@ -1,4 +1,4 @@
-//! What to do when a registry answers 429 or 503.
+//! How long a registry has asked this node to stay away.
 
 use std::{
     collections::HashMap,
@@ -8,10 +8,6 @@ use std::{
 
 use jiff::Timestamp;
 
-/// Retries of one request.
-const RETRIES: u32 = 3;
-/// A pull waits this long at most; for longer delays it fails, and the Pod's back-off takes over.
-const WAIT_MAX: Duration = Duration::from_secs(30);
 /// A longer `Retry-After` is cut to this.
 const DELAY_MAX: Duration = Duration::from_secs(3600);
 const HOSTS_MAX: usize = 1024;
@@ -25,26 +21,32 @@ pub(crate) fn retry_after(header: &str, now: Timestamp) -> Option<Duration> {
     seconds.map(|seconds| Duration::from_secs(seconds).min(DELAY_MAX))
 }
 
-/// How long to wait before the next retry; `None` to give up.
-pub(crate) fn wait(retry_after: Option<Duration>, retries: u32) -> Option<Duration> {
-    (retries < RETRIES).then(|| retry_after.unwrap_or(Duration::from_secs(1 << retries))).filter(|d| *d <= WAIT_MAX)
+/// What a request counts against. Docker Hub limits only the downloads of manifests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Quota {
+    /// HEAD and tokens. A registry that limits these limits everything.
+    Requests,
+    Manifests,
+    Blobs,
 }
 
 /// Until when each registry has asked a user to stay away. Later pulls respect it too.
 #[derive(Default)]
-pub(crate) struct Blocked(Mutex<HashMap<String, Instant>>);
+pub(crate) struct Blocked(Mutex<HashMap<(String, Quota), Instant>>);
 
 impl Blocked {
-    pub fn block(&self, key: &str, delay: Duration) {
+    pub fn block(&self, key: &str, quota: Quota, delay: Duration) {
         let (mut all, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
         all.retain(|_, until| *until > now);
         if all.len() < HOSTS_MAX {
-            all.insert(key.to_owned(), now + delay);
+            all.insert((key.to_owned(), quota), now + delay);
         }
     }
 
-    pub fn remaining(&self, key: &str) -> Option<Duration> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(key)?.checked_duration_since(Instant::now())
+    pub fn remaining(&self, key: &str, quota: Quota) -> Option<Duration> {
+        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let until = [quota, Quota::Requests].into_iter().filter_map(|quota| all.get(&(key.to_owned(), quota))).max()?;
+        until.checked_duration_since(Instant::now())
     }
 }
 
@@ -54,11 +56,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retry_after_is_seconds_or_a_date_and_bounds_the_wait() {
+    fn retry_after_is_seconds_or_a_date() {
         let read = |text| retry_after(text, "2025-01-01T00:00:00Z".parse().unwrap()).map(|d| d.as_secs());
         let texts = ["7", "Wed, 01 Jan 2025 00:00:20 GMT", "Tue, 31 Dec 2024 00:00:00 GMT", "99999999999", "soon"];
         assert_eq!(texts.map(read), [Some(7), Some(20), Some(0), Some(3600), None]);
-        assert_eq!([0, 1, 2, 3].map(|n| wait(None, n).map(|d| d.as_secs())), [Some(1), Some(2), Some(4), None]);
-        assert_eq!((wait(Some(WAIT_MAX), 0), wait(Some(WAIT_MAX * 2), 0)), (Some(WAIT_MAX), None));
     }
 }

@@ -22,8 +22,20 @@ pub enum RegistryFailure {
     PlainHttp,
     /// Its certificate is not trusted.
     Certificate,
+    /// Its rate limit refuses the download of something that the node lacks.
+    DownloadLimited,
+    /// Its rate limit does not even let the node learn what the name stands for.
+    LookupLimited,
     /// It is unreachable, or reported another error.
     Other,
+}
+
+impl RegistryFailure {
+    /// Whether it says nothing against the image, the credentials or the node's settings.
+    #[must_use]
+    pub fn is_outage(self) -> bool {
+        matches!(self, Self::DownloadLimited | Self::LookupLimited | Self::Other)
+    }
 }
 
 impl ImageError {
@@ -35,6 +47,13 @@ impl ImageError {
             Self::Registry { failure, .. } => Some(*failure),
             _ => None,
         }
+    }
+
+    pub(crate) fn with_failure(mut self, new: RegistryFailure) -> Self {
+        if let Self::Registry { failure, .. } = &mut self {
+            *failure = new;
+        }
+        self
     }
 }
 
@@ -74,7 +93,7 @@ pub(crate) fn explain(name: &str, registry: &str, auth: &Auth, error: &OciDistri
         (RegistryFailure::Other, _) if is_unreachable(error) && crate::relay::is_offline_lab() => {
             format!("{words}; this lab is offline, so use `trellis image import` for images from outside it")
         }
-        (RegistryFailure::Other, _) => words,
+        (RegistryFailure::DownloadLimited | RegistryFailure::LookupLimited | RegistryFailure::Other, _) => words,
     };
     match kind {
         RegistryFailure::Credentials => ImageError::Refused { name, registry, reason },

@@ -19,6 +19,7 @@
 //! against a limit (Docker Hub 100 in six hours for all behind one address), and not this question.
 
 mod challenge;
+mod retry;
 
 use std::{
     collections::HashMap,
@@ -38,7 +39,7 @@ use oci_client::{
 };
 use reqwest::{
     Client, Method, Response, StatusCode, Url,
-    header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, HeaderValue, LOCATION, RANGE, RETRY_AFTER},
+    header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, HeaderValue, LOCATION, RANGE},
     redirect::Policy,
 };
 
@@ -46,7 +47,7 @@ use crate::{
     Auth,
     hosts::{Endpoint, Trust},
     pull::IDENTITY_TOKEN_USER,
-    rate_limit::{self, Blocked},
+    rate_limit::{Blocked, Quota},
     registry,
     relay::{CONTENT_HEADER, Relay},
     tls,
@@ -72,6 +73,12 @@ pub(crate) enum RemoteError {
     /// The registry, the token server or the network.
     #[error(transparent)]
     Registry(#[from] Error),
+    /// HTTP 429, now or a short while ago.
+    #[error(transparent)]
+    Limited(Error),
+    /// A body broke off.
+    #[error(transparent)]
+    Broken(reqwest::Error),
     /// It is longer than it may be; with its size, where the registry told.
     #[error("longer than {limit} bytes")]
     TooLong { size: Option<u64>, limit: u64 },
@@ -82,10 +89,18 @@ impl RemoteError {
     /// shown more often than need be may lock the user out.
     fn is_for_all_methods(&self) -> bool {
         match self {
-            Self::Registry(Error::RequestError(error)) => error.is_connect(),
+            Self::Registry(Error::RequestError(error)) => error.is_connect() || error.is_timeout(),
             Self::Registry(Error::AuthenticationFailure(_) | Error::UnauthorizedError { .. }) => true,
             _ => false,
         }
+    }
+
+    pub fn is_timeout(&self) -> bool {
+        matches!(self, Self::Registry(Error::RequestError(error)) if error.is_timeout())
+    }
+
+    fn with_status(status: StatusCode, error: Error) -> Self {
+        if status == StatusCode::TOO_MANY_REQUESTS { Self::Limited(error) } else { Self::Registry(error) }
     }
 }
 
@@ -104,6 +119,7 @@ fn is_here(registry: &str) -> bool {
 /// What stays the same through a request's redirects and challenges.
 struct Query {
     method: Method,
+    quota: Quota,
     accept: String,
     offset: u64,
     /// The value of [`CONTENT_HEADER`].
@@ -111,12 +127,13 @@ struct Query {
 }
 
 impl Query {
-    fn new(method: Method, accept: &str) -> Self {
-        Self { method, accept: accept.to_owned(), offset: 0, content: None }
+    fn new(method: Method, quota: Quota, accept: &str) -> Self {
+        Self { method, quota, accept: accept.to_owned(), offset: 0, content: None }
     }
 
     fn manifest(method: Method) -> Self {
-        Self::new(method, &MANIFEST_TYPES.join(", "))
+        let quota = if method == Method::HEAD { Quota::Requests } else { Quota::Manifests };
+        Self::new(method, quota, &MANIFEST_TYPES.join(", "))
     }
 }
 
@@ -144,6 +161,8 @@ pub(crate) struct Remote {
     /// Registry and user, which is what registries count requests by.
     rate_limit_key: String,
     responded: AtomicBool,
+    /// Plain HTTP is tried next if there is no response.
+    has_fallback: bool,
 }
 
 impl Remote {
@@ -191,6 +210,7 @@ impl Remote {
             blocked,
             rate_limit_key: format!("{registry} {user}"),
             responded: AtomicBool::new(false),
+            has_fallback: endpoint.schemes.last().is_some_and(|last| *last != scheme),
         })
     }
 
@@ -212,7 +232,12 @@ impl Remote {
             query.content = self.content(&digest, size);
             which = digest;
         }
-        let response = self.ask(&query, &format!("manifests/{which}")).await?;
+        let path = format!("manifests/{which}");
+        self.until_whole(|| self.read_manifest(&query, &path)).await
+    }
+
+    async fn read_manifest(&self, query: &Query, path: &str) -> Result<(Vec<u8>, Option<String>), RemoteError> {
+        let response = self.ask(query, path).await?;
         let digest = promised(&response);
         Ok((whole(response, MANIFEST_MAX_BYTES).await?, digest))
     }
@@ -234,8 +259,14 @@ impl Remote {
 
     /// Requests a blob from `offset` on; the registry may send all of it.
     pub async fn blob(&self, digest: &str, size: u64, offset: u64) -> Result<Response, RemoteError> {
-        let query = Query { offset, content: self.content(digest, size), ..Query::new(Method::GET, "*/*") };
-        self.ask(&query, &format!("blobs/{digest}")).await
+        let query =
+            Query { offset, content: self.content(digest, size), ..Query::new(Method::GET, Quota::Blobs, "*/*") };
+        let path = format!("blobs/{digest}");
+        let response = self.ask(&query, &path).await?;
+        if response.status() != StatusCode::RANGE_NOT_SATISFIABLE {
+            return Ok(response);
+        }
+        self.ask(&Query { offset: 0, ..query }, &path).await
     }
 
     fn content(&self, digest: &str, size: u64) -> Option<String> {
@@ -243,10 +274,10 @@ impl Remote {
     }
 
     async fn ask(&self, query: &Query, path: &str) -> Result<Response, RemoteError> {
-        if let Some(left) = self.blocked.remaining(&self.rate_limit_key) {
+        if let Some(left) = self.blocked.remaining(&self.rate_limit_key, query.quota) {
             let why =
                 format!("rate limited (HTTP 429); the registry accepts requests again in {} s", left.as_secs() + 1);
-            return Err(Error::GenericError(Some(why)).into());
+            return Err(RemoteError::Limited(Error::GenericError(Some(why))));
         }
         let mut url = parsed(&format!("{}/{path}", self.base))?;
         if let Some(upstream) = &self.upstream {
@@ -257,6 +288,9 @@ impl Remote {
         loop {
             let known = self.authorizations.lock().unwrap_or_else(PoisonError::into_inner).clone();
             let response = self.follow(query, url, &known).await?;
+            if response.status() == StatusCode::RANGE_NOT_SATISFIABLE && query.offset > 0 {
+                return Ok(response);
+            }
             if response.status() != StatusCode::UNAUTHORIZED {
                 return good(response, &requested).await;
             }
@@ -295,7 +329,7 @@ impl Remote {
             if let Some(content) = &query.content {
                 request = request.header(CONTENT_HEADER, content);
             }
-            let response = self.send_with_retries(request.build()?).await?;
+            let response = self.send_with_retries(request.build()?, query.quota).await?;
             match sent_on(&response) {
                 Some(next) => url = next,
                 None => return Ok(response),
@@ -313,33 +347,6 @@ impl Remote {
         }
         request.headers_mut().remove(CONTENT_HEADER);
         Ok(self.http.execute(request).await?)
-    }
-
-    /// Sends a request again after 429, and after 503 with `Retry-After`.
-    async fn send_with_retries(&self, request: reqwest::Request) -> Result<Response, RemoteError> {
-        let mut retries = 0;
-        loop {
-            // Only a streamed body cannot be cloned, and none is sent here.
-            let copy =
-                request.try_clone().ok_or_else(|| Error::GenericError(Some("cannot repeat a request".into())))?;
-            let response = self.send(copy).await?;
-            self.responded.store(true, Ordering::Relaxed);
-            let header = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
-            let delay = header.and_then(|text| rate_limit::retry_after(text, jiff::Timestamp::now()));
-            let limited = response.status() == StatusCode::TOO_MANY_REQUESTS;
-            if !(limited || response.status() == StatusCode::SERVICE_UNAVAILABLE && delay.is_some()) {
-                return Ok(response);
-            }
-            let Some(wait) = rate_limit::wait(delay, retries) else {
-                if let Some(delay) = delay.filter(|_| limited) {
-                    self.blocked.block(&self.rate_limit_key, delay);
-                }
-                return Ok(response);
-            };
-            tracing::info!(host = origin(request.url()), seconds = wait.as_secs(), "the registry is busy; waiting");
-            tokio::time::sleep(wait).await;
-            retries += 1;
-        }
     }
 }
 
@@ -391,13 +398,13 @@ async fn good(response: Response, requested: &Url) -> Result<Response, RemoteErr
     }
     let message = beginning(response).await;
     if redirected {
-        return Err(registry::redirect_failed(&url, status.as_u16(), &message).into());
+        return Err(RemoteError::with_status(status, registry::redirect_failed(&url, status.as_u16(), &message)));
     }
-    Err(match serde_json::from_str::<OciEnvelope>(&message) {
+    let error = match serde_json::from_str::<OciEnvelope>(&message) {
         Ok(envelope) if status.is_client_error() => Error::RegistryError { envelope, url },
         _ => Error::ServerError { code: status.as_u16(), url, message },
-    }
-    .into())
+    };
+    Err(RemoteError::with_status(status, error))
 }
 
 async fn whole(response: Response, limit: u64) -> Result<Vec<u8>, RemoteError> {
@@ -405,7 +412,7 @@ async fn whole(response: Response, limit: u64) -> Result<Vec<u8>, RemoteError> {
     if size.is_some_and(|size| size > limit) {
         return Err(RemoteError::TooLong { size, limit });
     }
-    let stream = response.bytes_stream().map_err(Error::from);
+    let stream = response.bytes_stream().map_err(RemoteError::Broken);
     match at_most(stream, limit).await? {
         (all, true) => Ok(all),
         (_, false) => Err(RemoteError::TooLong { size, limit }),

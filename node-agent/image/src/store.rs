@@ -28,6 +28,7 @@ use crate::{
     ImageError,
     layer::{self, Unpacked},
     lent::{self, Lent},
+    partial,
     rate_limit::Blocked,
     unpack::Limits,
 };
@@ -59,8 +60,10 @@ pub struct Image {
     pub id: String,
     /// Digest of its manifest, the latest if it came with several.
     pub manifest_digest: String,
-    /// Digests of the manifests that it came with before: a container may know it by one of them.
+    /// Digests of its indexes, and of the manifests that it came with before: a container may know it by one of them.
     pub earlier_manifests: Vec<String>,
+    /// By name, the digest of the manifest or index that its registry had there.
+    pub served: BTreeMap<String, String>,
     /// In full form, sorted.
     pub names: Vec<String>,
     /// Uncompressed size of all layers.
@@ -349,6 +352,22 @@ impl Shared {
         Some((record.id.clone(), record.served.get(name)?.clone()))
     }
 
+    /// Gives the full name to the image that has come from its repository with this digest, if there is one. Blocking.
+    pub fn name_by_digest(&self, name: &str, digest: &str) -> Result<(), ImageError> {
+        let wanted = records::repo_digest(&crate::parse(name)?, digest);
+        let mut index = self.index();
+        let found = index.by_id.values().find(|record| record.repo_digests.contains(&wanted));
+        let Some(mut record) = found.cloned() else { return Ok(()) };
+        record.names.insert(name.to_owned());
+        record.served.insert(name.to_owned(), digest.to_owned());
+        record.list_indexes();
+        records::write(&self.record(&record.id)?, &record)?;
+        let older = index.give(&record.names, &record.id);
+        index.by_id.insert(record.id.clone(), record);
+        write_older(&self.folder, &index, &older);
+        Ok(())
+    }
+
     /// Holds the layer if its folder is complete.
     pub fn hold(self: &Arc<Self>, diff_id: &str) -> Option<Held> {
         let mut index = self.index();
@@ -452,7 +471,7 @@ impl Shared {
             }
         }
         served.extend(new.served);
-        let record = Record {
+        let mut record = Record {
             version: 1,
             id: new.id.clone(),
             manifest_digest: new.manifest_digest,
@@ -474,6 +493,7 @@ impl Shared {
             spare,
             config: new.config,
         };
+        record.list_indexes();
         let image = self.image(&record)?;
         // Before the names leave the older images: whatever fails, each leads to an image.
         records::write(&self.record(&new.id)?, &record)?;
@@ -490,6 +510,7 @@ impl Shared {
             id: record.id.clone(),
             manifest_digest: record.manifest_digest.clone(),
             earlier_manifests: record.earlier_manifests.iter().cloned().collect(),
+            served: record.served.clone(),
             names: record.names.iter().cloned().collect(),
             size_bytes: record.size_bytes,
             layers: record.diff_ids.iter().map(|d| self.layer(d)).collect::<Result<_, _>>()?,
@@ -514,12 +535,12 @@ pub(crate) fn parse_config(name: &str, config: &serde_json::Value) -> Result<Ima
         .map_err(|e| ImageError::Malformed { name: name.to_owned(), reason: format!("image configuration: {e}") })
 }
 
-/// Writes the records of images that lost a name to a newer one. Nothing fails where that cannot be:
+/// Writes the records of images that lost a name to a newer one, or were brought up to date. Nothing fails where that cannot be:
 /// of two records with one name the newer has it at the next start.
 fn write_older(folder: &Path, index: &Index, ids: &BTreeSet<String>) {
     for record in ids.iter().filter_map(|id| index.by_id.get(id)) {
         if let Err(error) = records::path_of(folder, &record.id).and_then(|path| records::write(&path, record)) {
-            tracing::warn!(image = %record.id, %error, "cannot record that an image's tag moved to a newer image");
+            tracing::warn!(image = %record.id, %error, "cannot update an image's record");
         }
     }
 }
@@ -528,7 +549,10 @@ fn load(folder: &Path) -> Result<Index, ImageError> {
     let mut index = Index::default();
     let mut older = BTreeSet::new();
     // A crash may have left a name with the image that had it before, too: the newest record has it.
-    for record in records::read(folder)? {
+    for mut record in records::read(folder)? {
+        if record.list_indexes() {
+            older.insert(record.id.clone());
+        }
         for (diff_id, bytes) in record.diff_ids.iter().zip(&record.layer_bytes) {
             let implied = record.implied.get(diff_id).cloned().unwrap_or_default();
             let complete = record.complete_layers.contains(diff_id);
@@ -564,7 +588,7 @@ fn sweep(folder: &Path, index: &Index) -> Result<(), ImageError> {
         for entry in fs::read_dir(&dir).map_err(ImageError::io(&dir))? {
             let path = entry.map_err(ImageError::io(&dir))?.path();
             let may_be_mounted = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&retired));
-            if used.contains(&path) || may_be_mounted {
+            if used.contains(&path) || may_be_mounted || partial::is_partial(&path) {
                 continue;
             }
             let is_dir = path.is_dir() && !path.is_symlink();

@@ -53,6 +53,7 @@ impl Fixture {
             id: String::new(),
             manifest_digest: String::new(),
             earlier_manifests: vec![],
+            served: Default::default(),
             names: vec![],
             size_bytes: 0,
             layers: vec![self.at("base"), self.at("top")],

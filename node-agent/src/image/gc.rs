@@ -97,6 +97,7 @@ mod tests {
             id: "sha256:c".into(),
             manifest_digest: "sha256:m2".into(),
             earlier_manifests: vec!["sha256:m1".into()],
+            served: Default::default(),
             names: vec![],
             size_bytes: 0,
             layers: vec![],

@@ -150,15 +150,19 @@ pub fn reason(error: &ImageError) -> &'static str {
     }
 }
 
-/// `imageID` in status: the manifest's digest under the image's name where there is one.
+/// `imageID` in status: the repository with the digest that its registry served for the name, which may be an index's.
+/// An import has its manifest's.
 pub fn status_id(image: &Image, full_name: &str) -> String {
     if image.manifest_digest.is_empty() {
         return image.id.clone();
     }
-    let name = full_name.split('@').next().unwrap_or(full_name);
+    let (name, digest) = match full_name.split_once('@') {
+        Some(pinned) => pinned,
+        None => (full_name, image.served.get(full_name).unwrap_or(&image.manifest_digest).as_str()),
+    };
     let colon = name.rfind(':').filter(|c| name.rfind('/').is_none_or(|slash| *c > slash));
     let repository = colon.map_or(name, |c| &name[..c]);
-    format!("{repository}@{}", image.manifest_digest)
+    format!("{repository}@{digest}")
 }
 
 /// What a Pod's owner reads about a failed pull.
@@ -353,6 +357,7 @@ mod tests {
             id: "sha256:c".into(),
             manifest_digest: "sha256:m".into(),
             earlier_manifests: vec![],
+            served: [("r:5000/a/b:2".into(), "sha256:index".into())].into(),
             names: vec![],
             size_bytes: 0,
             layers: vec![],
@@ -363,5 +368,7 @@ mod tests {
         };
         assert_eq!(status_id(&image, "r:5000/a/b:1"), "r:5000/a/b@sha256:m");
         assert_eq!(status_id(&image, "r:5000/a/b@sha256:m"), "r:5000/a/b@sha256:m");
+        assert_eq!(status_id(&image, "r:5000/a/b:2"), "r:5000/a/b@sha256:index");
+        assert_eq!(status_id(&image, "r:5000/a/b:1@sha256:index"), "r:5000/a/b@sha256:index");
     }
 }

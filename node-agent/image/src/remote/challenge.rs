@@ -1,6 +1,6 @@
 //! Answers a registry's `WWW-Authenticate` challenge with the password or a token.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use oci_client::errors::OciDistributionError as Error;
 use reqwest::{
@@ -9,7 +9,7 @@ use reqwest::{
 };
 
 use super::{Query, Remote, RemoteError, beginning, origin, parsed, whole};
-use crate::registry;
+use crate::{rate_limit::Quota, registry};
 
 /// Tokens have one or two kilobytes, with many claims some ten.
 const TOKEN_MAX_BYTES: u64 = 1 << 20;
@@ -29,10 +29,15 @@ impl Remote {
                 found.map(|(_, value)| value.to_unescaped())
             };
             let realm = param("realm").unwrap_or_default();
-            // There the repository may have another name, and only that registry knows it.
-            let scopes = param("scope").filter(|_| !own);
-            let scopes = scopes.unwrap_or_else(|| format!("repository:{}:pull", self.repository));
-            return match self.token(&realm, param("service"), &scopes, own).await {
+            let service = param("service");
+            let named = param("scope").unwrap_or_default();
+            let usual = format!("repository:{}:pull", self.repository);
+            let mut scopes: BTreeSet<&str> = named.split_whitespace().collect();
+            // At another registry the repository may have another name, which only that one knows.
+            if own || scopes.is_empty() {
+                scopes.insert(&usual);
+            }
+            return match self.until_whole(|| self.token(&realm, service.as_deref(), &scopes, own)).await {
                 // Says nothing about the user's credentials, which it has not seen.
                 Err(RemoteError::Registry(Error::AuthenticationFailure(_))) if !own => Ok(None),
                 shown => shown.map(Some),
@@ -45,8 +50,8 @@ impl Remote {
     async fn token(
         &self,
         realm: &str,
-        service: Option<String>,
-        scopes: &str,
+        service: Option<&str>,
+        scopes: &BTreeSet<&str>,
         own: bool,
     ) -> Result<HeaderValue, RemoteError> {
         let mut url = parsed(realm)?;
@@ -57,25 +62,29 @@ impl Remote {
             return Err(Error::AuthenticationFailure(why).into());
         }
         let realm = url.clone();
-        for scope in scopes.split_whitespace() {
+        for scope in scopes {
             url.query_pairs_mut().append_pair("scope", scope);
         }
         if let Some(service) = service {
-            url.query_pairs_mut().append_pair("service", &service);
+            url.query_pairs_mut().append_pair("service", service);
         }
         let response = if let Some(token) = refresh_token {
             // The same parameters, as a form. No redirect is followed: it would carry the token elsewhere.
             let grant = [("grant_type", "refresh_token"), ("client_id", "trellis"), ("refresh_token", token.as_str())];
             url.query_pairs_mut().extend_pairs(grant);
             let request = self.http.post(realm).header(CONTENT_TYPE, "application/x-www-form-urlencoded");
-            self.send_with_retries(request.body(url.query().unwrap_or_default().to_owned()).build()?).await?
+            self.send_with_retries(request.body(url.query().unwrap_or_default().to_owned()).build()?, Quota::Requests)
+                .await?
         } else {
             let shown: HashMap<_, _> = password.map(|password| (origin(&url), password.clone())).into_iter().collect();
-            self.follow(&Query::new(Method::GET, "*/*"), url, &shown).await?
+            self.follow(&Query::new(Method::GET, Quota::Requests, "*/*"), url, &shown).await?
         };
         let status = response.status();
         if status != StatusCode::OK {
-            return Err(registry::no_token(status.as_u16(), beginning(response).await).into());
+            return Err(RemoteError::with_status(
+                status,
+                registry::no_token(status.as_u16(), beginning(response).await),
+            ));
         }
         let bytes = whole(response, TOKEN_MAX_BYTES).await.map_err(|e| match e {
             RemoteError::TooLong { .. } => Error::RegistryTokenDecodeError(format!("the answer is {e}")).into(),

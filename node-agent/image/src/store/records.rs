@@ -19,7 +19,7 @@ pub(super) struct Record {
     pub(super) version: u32,
     pub(super) id: String,
     pub(super) manifest_digest: String,
-    /// Releases before kept the latest only.
+    /// Also the indexes; see [`Record::list_indexes`]. Releases before kept the latest only.
     #[serde(default)]
     pub(super) earlier_manifests: BTreeSet<String>,
     pub(super) names: BTreeSet<String>,
@@ -69,6 +69,15 @@ impl Record {
         self.names.remove(name);
         self.served.remove(name);
         self.named_at.remove(name);
+    }
+
+    /// A container's `imageID` has a digest from `served`. The image must stay while it runs, also when the name has moved
+    /// on, and under 0.9.0, which compares only the manifests. Returns whether any was new.
+    pub(super) fn list_indexes(&mut self) -> bool {
+        let before = self.earlier_manifests.len();
+        let indexes = self.served.values().filter(|digest| **digest != self.manifest_digest);
+        self.earlier_manifests.extend(indexes.cloned());
+        self.earlier_manifests.len() > before
     }
 
     /// Brings a record of a release before 0.5.0 up to date, in memory.

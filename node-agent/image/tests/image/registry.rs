@@ -2,6 +2,7 @@
 //! do not know HEAD, ones that hold layers back, and ones that never stop talking.
 
 mod private_layers;
+mod retries;
 mod tags;
 mod transport;
 
@@ -42,6 +43,16 @@ enum Answer {
     SentOn(String),
     /// This, and nothing besides.
     Bare(&'static str),
+    /// The head of this body and so many of its bytes.
+    Cut(Vec<u8>, usize),
+    /// The connection is closed without a response.
+    Closed,
+    /// 429 for an hour, except to HEAD.
+    Limited(Vec<u8>),
+    /// The next of these for each request, and the last for ever.
+    InTurn(Arc<Mutex<Vec<Answer>>>),
+    /// From the offset that is asked for, which is recorded.
+    Ranged(Vec<u8>, Arc<Mutex<Vec<usize>>>),
     /// The connection breaks twice; `offsets` records where each request wanted to start.
     Breaking {
         body: Vec<u8>,
@@ -65,6 +76,8 @@ struct Registry {
     gets: AtomicU64,
     /// Answers the next request with 429 and this Retry-After.
     retry_after: Mutex<Option<u32>>,
+    /// The scope in its challenge, if that is not the usual one. A token request must have both.
+    scope: Mutex<Option<&'static str>>,
 }
 
 /// `user:secret`
@@ -78,9 +91,9 @@ impl Registry {
         let paths: HashMap<_, _> = paths.into_iter().collect();
         let repository = paths.keys().find_map(|path| path.strip_prefix("/v2/")?.split('/').next());
         let repository = repository.unwrap_or_default().to_owned();
-        let (sent, heads, gets, retry_after) = Default::default();
+        let (sent, heads, gets, retry_after, scope) = Default::default();
         let registry =
-            Arc::new(Self { name, paths: Mutex::new(paths), repository, wants, sent, heads, gets, retry_after });
+            Arc::new(Self { name, paths: Mutex::new(paths), repository, wants, sent, heads, gets, retry_after, scope });
         let serving = Arc::clone(&registry);
         tokio::spawn(async move {
             while let Ok((peer, _)) = listener.accept().await {
@@ -139,7 +152,9 @@ impl Registry {
         if path.starts_with("/token?") && self.answer("/token").is_none() {
             let scope = format!("scope=repository%3A{}%3Apull", self.repository);
             assert!(path.contains(&scope) && path.contains("service=here"), "{path}");
+            let lacks_scope = self.scope.lock().unwrap().is_some_and(|own| !path.contains(&format!("scope={own}")));
             let (status, body) = match self.wants {
+                _ if lacks_scope => ("403 Forbidden", String::new()),
                 Some(wanted) if wanted != shown => ("401 Unauthorized", r#"{"details": "who are you"}"#.to_owned()),
                 _ => ("200 OK", format!(r#"{{"token": "{token}"}}"#)),
             };
@@ -147,7 +162,8 @@ impl Registry {
         }
         if self.wants.is_some() && shown != bearer && !path.starts_with("/token?") {
             let realm = format!("http://{}/token", self.name);
-            let scope = format!("repository:{}:pull", self.repository);
+            let usual = format!("repository:{}:pull", self.repository);
+            let scope = self.scope.lock().unwrap().map_or(usual, str::to_owned);
             let ask = format!("WWW-Authenticate: Bearer realm=\"{realm}\",service=\"here\",scope=\"{scope}\"\r\n");
             return self.say(&mut peer, method, "401 Unauthorized", &ask, b"{}").await;
         }
@@ -162,7 +178,31 @@ impl Registry {
         let to_head = self.answer("HEAD");
         let told = to_head.is_none() && path.contains("/manifests/");
         let answer = to_head.filter(|_| is_head).or_else(|| self.answer(path.split('?').next().unwrap()));
+        let answer = answer.map(|answer| match answer {
+            Answer::InTurn(answers) => {
+                let mut answers = answers.lock().unwrap();
+                if answers.len() > 1 { answers.remove(0) } else { answers[0].clone() }
+            }
+            Answer::Limited(body) if is_head => Answer::Whole(body),
+            other => other,
+        });
+        let range: Option<usize> =
+            head.lines().find_map(|l| l.strip_prefix("range: bytes=")?.strip_suffix('-')?.parse().ok());
         match &answer {
+            Some(Answer::Closed | Answer::InTurn(_)) => Ok(()),
+            Some(Answer::Cut(body, length)) => {
+                let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", body.len());
+                peer.write_all(&[head.as_bytes(), &body[..*length]].concat()).await
+            }
+            Some(Answer::Limited(_)) => {
+                self.say(&mut peer, method, "429 Too Many Requests", "Retry-After: 3600\r\n", b"").await
+            }
+            Some(Answer::Ranged(body, offsets)) => {
+                let start = range.unwrap_or(0);
+                offsets.lock().unwrap().push(start);
+                let range = format!("Content-Range: bytes {start}-{}/*\r\n", body.len() - 1);
+                self.say(&mut peer, method, "206 Partial Content", &range, &body[start..]).await
+            }
             None => {
                 let body = br#"{"errors": [{"code": "NAME_UNKNOWN"}]}"#;
                 self.say(&mut peer, method, "404 Not Found", "", body).await
@@ -181,7 +221,6 @@ impl Registry {
             }
             Some(Answer::Bare(status)) => self.say(&mut peer, method, status, "", b"").await,
             Some(Answer::Breaking { body, ranges, offsets }) => {
-                let range = head.lines().find_map(|l| l.strip_prefix("range: bytes=")?.strip_suffix('-')?.parse().ok());
                 offsets.lock().unwrap().push(range.unwrap_or(0));
                 let end = body.len() * offsets.lock().unwrap().len() / 3;
                 let (start, status) = match range.filter(|_| *ranges) {

@@ -2,7 +2,8 @@
 //!
 //! A copy of a tag may be out of date. A replacement, and any Pod that would start from a spare copy, therefore *checks*
 //! it with the registry first, and goes without that answer only if it does not come promptly. After a reboot, a Pod
-//! with the policy `Always` does the same with the image that it had.
+//! with the policy `Always` does the same with the image that it had. Any Pod goes without the answer if a rate limit
+//! withholds it.
 use super::{
     Step,
     container::pull_secrets,
@@ -102,12 +103,29 @@ impl Request<'_> {
             }
             None => self.find(full_name, access, may_check).await,
         };
+        let found = found.or_else(|error| self.despite_rate_limit(error, access));
         match &found {
             Ok((image, _)) => self.last_pull().record(Outcome::Image(image.id.clone())).await,
             Err(ImageError::Refused { .. }) => self.last_pull().record(Outcome::Refused).await,
             Err(_) => {}
         }
         found
+    }
+
+    /// This node's image, if only a rate limit keeps the registry from confirming it.
+    fn despite_rate_limit(&self, error: ImageError, access: &Access) -> Result<Found, ImageError> {
+        let was_refused = self.last_pull().outcome() == Some(Outcome::Refused);
+        if was_refused || error.registry_failure() != Some(RegistryFailure::LookupLimited) {
+            return Err(error);
+        }
+        let Some(image) = self.usable(access)? else { return Err(error) };
+        self.note_skipped(&image, &error.to_string());
+        Ok((image, Source::ThisNode))
+    }
+
+    fn note_skipped(&self, image: &Image, why: &str) {
+        let message = format!("Using an unchecked copy of image \"{}\" ({}): {why}", self.attempt.name, image.id);
+        self.step.note(true, "RegistrySkipped", message, self.container);
     }
 
     /// The image that the Pod had last, unless the registry has refused it, or has served it since the node booted.
@@ -200,12 +218,15 @@ impl Request<'_> {
         timeout: Duration,
     ) -> Result<Found, ImageError> {
         let is_always = self.attempt.policy == PullPolicy::Always;
-        let why = match self.resolve(full_name, access, timeout).await {
-            Some(Ok(resolved)) => {
-                return self.fetch_resolved(&resolved, access, location).await.inspect(|_| self.confirm());
-            }
+        let mut why = match self.resolve(full_name, access, timeout).await {
+            Some(Ok(resolved)) => match self.fetch_resolved(&resolved, access, location.clone()).await {
+                Err(error) if error.registry_failure() == Some(RegistryFailure::DownloadLimited) => {
+                    format!("the tag has moved to {}, which cannot be downloaded: {error}", resolved.digest())
+                }
+                found => return found.inspect(|_| self.confirm()),
+            },
             // With IfNotPresent, any other Pod would start despite a refusal.
-            Some(Err(error)) if is_always && error.registry_failure() != Some(RegistryFailure::Other) => {
+            Some(Err(error)) if is_always && !error.registry_failure().is_some_and(RegistryFailure::is_outage) => {
                 return Err(error);
             }
             Some(Err(error)) => error.to_string(),
@@ -214,12 +235,10 @@ impl Request<'_> {
         let latest = location.as_ref().map(|location| location.image.id.clone());
         let (image, source) = self.fetch(access, PullPolicy::Always, location, own).await?;
         if !matches!(source, Source::Registry) {
-            let mut message =
-                format!("Using an unchecked copy of image \"{}\" ({}): {why}", self.attempt.name, image.id);
             if let Some(latest) = latest.filter(|latest| *latest != image.id) {
-                message += &format!("; the tag has since moved to {latest}, which no node could provide");
+                why += &format!("; the tag has since moved to {latest}, which no node could provide");
             }
-            self.step.note(true, "RegistrySkipped", message, self.container);
+            self.note_skipped(&image, &why);
         }
         Ok((image, source))
     }

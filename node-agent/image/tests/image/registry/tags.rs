@@ -85,3 +85,24 @@ async fn a_stalled_copy_holds_up_no_pull() {
         pulled = pull => assert_eq!(pulled.id, image.id),
     }
 }
+
+/// 0.9.0 keeps a container's image only if `earlier_manifests` or `manifest_digest` has its `imageID`.
+#[tokio::test]
+async fn an_image_stays_known_by_its_index_when_the_tag_has_moved() {
+    let Answer::Whole(index) = &image()[0].1 else { panic!() };
+    let index = digest(index);
+    let (registry, directory) = (Registry::start(None, image()).await, tempfile::tempdir().unwrap());
+    let first = registry.pull_into(&registry.store(directory.path()), &Auth::Anonymous).await.unwrap();
+    assert_eq!((&first.served[&first.names[0]], &first.earlier_manifests[0]), (&index, &index));
+
+    let path = std::fs::read_dir(directory.path().join("s/images")).unwrap().next().unwrap().unwrap().path();
+    let read = || serde_json::from_slice::<serde_json::Value>(&std::fs::read(&path).unwrap()).unwrap();
+    let mut as_in_0_9 = read();
+    as_in_0_9["earlier_manifests"] = serde_json::json!([]);
+    std::fs::write(&path, as_in_0_9.to_string()).unwrap();
+    let store = registry.store(directory.path());
+    assert_eq!(read()["earlier_manifests"][0], index.as_str());
+    registry.paths.lock().unwrap().extend(image_with(b"moved"));
+    registry.pull_into(&store, &Auth::Anonymous).await.unwrap();
+    assert_eq!(read()["earlier_manifests"][0], index.as_str());
+}

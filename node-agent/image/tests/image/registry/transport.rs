@@ -69,7 +69,7 @@ async fn a_short_rate_limit_is_waited_out_and_a_long_one_remembered() {
         let error = registry.pull_into(&store, &Auth::Anonymous).await.unwrap_err().to_string();
         assert!(error.contains("429"), "{error}");
     }
-    assert_eq!(registry.asked(), (0, 1));
+    assert_eq!(registry.asked(), (2, 1), "only HEAD is asked again");
 }
 
 #[tokio::test]
@@ -86,6 +86,33 @@ async fn mirrors_are_tried_in_order_and_never_see_the_pull_secret() {
         assert_eq!(image.names, [format!("{}/web:1", origin.name)]);
         assert_eq!((empty.asked().1, origin.asked().1), (1, from_origin));
     }
+}
+
+#[tokio::test]
+async fn the_nodes_own_credentials_serve_pods_that_have_none() {
+    let private = Registry::start(Some(BOB), image()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let host = json!({"insecure": true, "username": "bob", "password": "secret"});
+    let store = configured(dir.path(), json!({&private.name: host}));
+    let pulled = private.pull_into(&store, &Auth::Anonymous).await.unwrap();
+    assert!(store.permits(&pulled.id, &[]));
+
+    let stale = json!({"insecure": true, "username": "<token>", "password": "stale"});
+    for (wants, works) in [("", true), (BOB, false)] {
+        let (registry, dir) = (Registry::start(Some(wants), image()).await, tempfile::tempdir().unwrap());
+        let store = configured(dir.path(), json!({&registry.name: stale}));
+        match registry.pull_into(&store, &Auth::Anonymous).await {
+            Ok(_) => assert!(works),
+            Err(error) => assert!(!works && error.to_string().contains("registries.json"), "{error}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_token_is_also_asked_for_the_scope_of_the_challenge() {
+    let registry = Registry::start(Some(""), image()).await;
+    *registry.scope.lock().unwrap() = Some("aws");
+    registry.pull(&Auth::Anonymous).await.unwrap();
 }
 
 #[tokio::test]
