@@ -1,10 +1,9 @@
 //! Why a Pod waits for a CSI driver or for the attachment of a volume, and why a volume stays on a lost node.
 
-use trellis_model::host_data;
 use trellis_model::k8s_openapi::api::core::v1::{Container, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use trellis_model::k8s_openapi::api::storage::v1::{CSIDriver, CSINode, VolumeAttachment};
 use trellis_model::node_loss::{self, FENCE_AFTER};
-use trellis_model::storage::detach::{self, DETACH_FENCES, Disk, Fencing, Obstacle};
+use trellis_model::storage::detach::{self, Disk, Fencing, Obstacle, Outlook};
 use trellis_model::storage::{self, csi};
 use trellis_model::taints::OUT_OF_SERVICE;
 use trellis_proto::csi::attachment_name;
@@ -15,7 +14,6 @@ use crate::object::{Named, Parts, items, text};
 use crate::report::{Finding, Reason};
 use crate::text::quoted;
 
-const REPLICA_OWNERS: [&str; 3] = ["ReplicaSet", "ReplicationController", "StatefulSet"];
 /// A container's start is dated by its node, and a VolumeAttachment by a member.
 const CLOCK_SKEW_SECONDS: i64 = 5;
 
@@ -50,7 +48,7 @@ pub(super) fn on_lost_node(cx: Context<'_>, pod: &Pod, node: &Node) -> Option<Fi
         csi::is_single_node(volume) && name.is_some_and(|name| csi::volumes_in_use(node).contains(&name))
     };
     let held = volumes_of(cx, pod).into_iter().filter(is_held);
-    let volume = held.min_by_key(|volume| fencing(cx, volume))?;
+    let volume = held.min_by_key(|volume| fencing_on(cx, volume, node.name()))?;
     node_loss::is_lost(pod).then(|| held_by(cx, pod, volume, node.name()))
 }
 
@@ -68,6 +66,17 @@ fn fencing(cx: Context<'_>, volume: &PersistentVolume) -> Option<Fencing> {
     match cx.get::<CSIDriver>(name) {
         Found::Unknown => None,
         found => Some(Fencing::of(name, found.object())),
+    }
+}
+
+/// What the declaration is worth on a node. An attachment that cannot be read is not blamed.
+fn fencing_on(cx: Context<'_>, volume: &PersistentVolume, node: &str) -> Option<Fencing> {
+    let declared = fencing(cx, volume)?;
+    let source = csi::source(volume)?;
+    let name = csi::unique_name(&source.driver, &source.volume_handle);
+    match cx.get::<VolumeAttachment>(&attachment_name(&source.driver, &source.volume_handle, node)) {
+        Found::Unknown => Some(declared),
+        found => Some(declared.on(cx.get::<Node>(node).object(), &name, found.object())),
     }
 }
 
@@ -112,49 +121,41 @@ fn held_by(cx: Context<'_>, pod: &Pod, volume: &PersistentVolume, holder: &str) 
         quoted(holder)
     );
     // Nothing is concluded about a driver that cannot be read.
-    let disks = fencing(cx, volume).map(|_| disks_of(cx, pod));
-    let explanation = disks.map(|disks| match detach::obstacle(pod.spec(), &disks) {
-        Some(Obstacle::UnfencedDriver(Disk { driver, .. })) => {
-            fix += &format!(". {}", detach::advice(&quoted(driver)));
-            format!("CSI driver {driver} lacks {DETACH_FENCES}, so not even {FENCE_AFTER} moves its volumes")
-        }
-        _ if node_loss::fence_after(&pod.metadata).is_some() => {
+    if fencing(cx, volume).is_none() {
+        return Finding::new(Reason::WaitingForAttachment, cause, fix);
+    }
+    let disks = disks_of(cx, pod, holder);
+    if let Some(Obstacle::UnfencedDriver(disk)) = detach::obstacle(pod.spec(), &disks) {
+        fix += &format!(". {}", detach::advice(&quoted(disk.driver)));
+    }
+    let explanation = match detach::outlook(pod, &disks) {
+        Outlook::Stays(reason) => reason,
+        Outlook::LeavesAfterTimer => {
             format!("it moves once every Pod that uses it there has been lost for its {FENCE_AFTER}")
         }
-        Some(Obstacle::NeedsFenceAfter(_)) => {
-            format!("this driver's volumes move only with Pods that have {FENCE_AFTER}")
-        }
-        Some(Obstacle::WritableVolume(name)) => {
-            format!("a detach would not keep the Pod from writing to its volume {name:?}")
-        }
-        None => obstacle_to_leaving(cx, pod),
-    });
-    Finding::new(Reason::WaitingForAttachment, cause, fix).with(explanation)
+        Outlook::Leaves => obstacle_to_leaving(cx),
+    };
+    Finding::new(Reason::WaitingForAttachment, cause, fix).with([explanation])
 }
 
 /// A claim whose volume or driver cannot be read is taken for a disk that a detach cuts off, so it is not blamed.
-fn disks_of<'a>(cx: Context<'a>, pod: &'a Pod) -> Vec<Disk<'a>> {
+fn disks_of<'a>(cx: Context<'a>, pod: &'a Pod, node: &str) -> Vec<Disk<'a>> {
     let disk = |claim: &'a str| {
         let Some(volume) = volume_of(cx, claim) else {
             return Some(Disk { claim, driver: "", fencing: Fencing::Detach });
         };
         let driver = &csi::source(volume)?.driver;
-        let fencing = fencing(cx, volume).unwrap_or(Fencing::Detach);
+        let fencing = fencing_on(cx, volume, node).unwrap_or(Fencing::Detach);
         csi::is_single_node(volume).then_some(Disk { claim, driver, fencing })
     };
     let claims = items(&pod.spec().volumes).filter_map(|volume| volume.persistent_volume_claim.as_ref());
     claims.filter_map(|source| disk(&source.claim_name)).collect()
 }
 
-/// For a Pod whose disks could follow it.
-fn obstacle_to_leaving(cx: Context<'_>, pod: &Pod) -> String {
-    let is_replica = pod.controller().is_some_and(|owner| REPLICA_OWNERS.contains(&owner.kind.as_str()));
+/// For a Pod that could leave with its disks.
+fn obstacle_to_leaving(cx: Context<'_>) -> String {
     let takes_pods = |node: &&Node| node::is_ready(node) && node.spec().unschedulable != Some(true);
-    if !is_replica {
-        "only the Pods of Deployments and StatefulSets leave a dead node with their volumes".to_owned()
-    } else if let Some(volume) = host_data::volumes(pod.spec()).next() {
-        format!("the Pod waits for its node, which has the data of its hostPath volume {:?}", volume.name)
-    } else if cx.list::<Node>().is_some_and(|nodes| !nodes.iter().any(takes_pods)) {
+    if cx.list::<Node>().is_some_and(|nodes| !nodes.iter().any(takes_pods)) {
         "no other node can run the Pod: all are cordoned or not Ready. It moves once one of them takes Pods".to_owned()
     } else {
         "it is detached only from a dead node, if every Pod that uses it there belongs to a Deployment or a \
@@ -174,7 +175,7 @@ pub(super) fn stale_mount(cx: Context<'_>, pod: &Pod) -> Option<Finding> {
         let statuses = items(&pod.status().container_statuses).filter(|status| users.contains(&status.name.as_str()));
         let mut starts = statuses.filter_map(|status| status.state.as_ref()?.running.as_ref()?.started_at.as_ref());
         let is_older = starts.any(|start| attached_at.duration_since(start.0).as_secs() > CLOCK_SKEW_SECONDS);
-        if !is_older || fencing(cx, volume) != Some(Fencing::Detach) {
+        if !is_older || fencing_on(cx, volume, node) != Some(Fencing::Detach) {
             return None;
         }
         let cause = format!("volume {} was detached while the Pod ran, so its mount has lost the disk", volume.name());

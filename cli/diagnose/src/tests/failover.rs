@@ -132,12 +132,15 @@ fn database(other: &Value, state: Value) -> Value {
     pod
 }
 
+const HELD: &str = "external-attacher/disk-test";
+
 /// The claim `data`, whose CSI volume is attached to `node`. `attachment` is the metadata of its VolumeAttachment.
 fn disk(node: &str, detach_fences: bool, attachment: &Value) -> Vec<AnyObject> {
     let claim = json!({"spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}});
     let volume = json!({"accessModes": ["ReadWriteOnce"], "csi": {"driver": "disk.test", "volumeHandle": "h"}});
     let annotations = json!({"trellis.dev/detach-fences": detach_fences.to_string()});
-    let attachment = json!({"metadata": attachment, "spec": {"attacher": "disk.test", "nodeName": node, "source": {}}});
+    let spec = json!({"attacher": "disk.test", "nodeName": node, "source": {}});
+    let attachment = json!({"metadata": attachment, "spec": spec, "status": {"attached": true}});
     vec![
         object(Resource::PersistentVolumeClaim, "data", claim),
         object(Resource::PersistentVolume, "pv", json!({"spec": volume, "status": {"phase": "Bound"}})),
@@ -151,17 +154,20 @@ fn a_lost_pod_names_the_volume_that_keeps_it_and_what_would_let_it_move() {
     let share = json!({"name": "other", "nfs": {"server": "nas", "path": "/"}});
     let on_host = json!({"name": "other", "hostPath": {"path": "/srv"}});
     let scratch = json!({"name": "other", "emptyDir": {}});
-    for (detach_fences, other, is_detaching, expected) in [
-        (false, &scratch, false, "trellis annotate csidriver disk.test trellis.dev/detach-fences=true"),
-        (true, &share, false, "would not keep the Pod from writing to its volume \"other\""),
-        (true, &on_host, false, "the data of its hostPath volume \"other\""),
-        (true, &scratch, false, "fits on one other node"),
-        (true, &scratch, true, "is still being detached"),
+    let held = json!({"finalizers": [HELD]});
+    let detaching = json!({"finalizers": [HELD], "deletionTimestamp": TIME});
+    for (detach_fences, other, attachment, expected) in [
+        (false, &scratch, &held, "trellis annotate csidriver disk.test trellis.dev/detach-fences=true"),
+        (true, &share, &held, "would not keep the Pod from writing to its volume \"other\""),
+        (true, &on_host, &held, "the data of its hostPath volume \"other\""),
+        (true, &scratch, &json!({}), "nothing proves a detach"),
+        (true, &scratch, &held, "fits on one other node"),
+        (true, &scratch, &detaching, "is still being detached"),
     ] {
         let mut pod = database(other, json!({"running": {}}));
         pod["spec"]["nodeName"] = "n2".into();
         pod["status"]["conditions"] = json!([{"type": CONDITION, "status": "True"}]);
-        let mut others = disk("n2", detach_fences, &json!({"deletionTimestamp": is_detaching.then_some(TIME)}));
+        let mut others = disk("n2", detach_fences, attachment);
         others.push(object(
             Resource::Node,
             "n2",
@@ -175,7 +181,9 @@ fn a_lost_pod_names_the_volume_that_keeps_it_and_what_would_let_it_move() {
 fn a_volume_that_was_attached_after_its_container_started_is_reported() {
     for (started_at, is_stale) in [("2025-12-31T23:00:00Z", true), (TIME, false)] {
         let pod = database(&json!({"name": "other", "emptyDir": {}}), json!({"running": {"startedAt": started_at}}));
-        let finding = Case::of_pod(pod, &disk("n1", true, &json!({"creationTimestamp": TIME}))).first().to_string();
+        let finding = Case::of_pod(pod, &disk("n1", true, &json!({"creationTimestamp": TIME, "finalizers": [HELD]})))
+            .first()
+            .to_string();
         assert_eq!(finding.contains("its mount has lost the disk"), is_stale, "{finding}");
     }
 }

@@ -147,7 +147,12 @@ impl Runner<'_> {
             Some(context) if context.is_trellis() => self.api.list("", "").ok(),
             Some(_) => None,
         };
-        Ok(Volumes { persistent: self.api.list::<PersistentVolume>("", "")?, drivers })
+        let attachments = match self.lab.remote() {
+            None => self.api.list("", "")?,
+            Some(context) if context.is_trellis() => self.api.list("", "").unwrap_or_default(),
+            Some(_) => Vec::new(),
+        };
+        Ok(Volumes { persistent: self.api.list::<PersistentVolume>("", "")?, drivers, attachments })
     }
 
     /// A database's URL is often in a Secret. The user need not have access to it.

@@ -116,7 +116,7 @@ impl<'a> Planner<'a> {
         let leaves = |other: &Pod| other.object.awaits_detach || self.is_removed_by_timer(other);
         let can_follow = |disk: Disk<'a>| {
             let mut users = self.unfinished().filter(|other| disk.is_used_by(other));
-            disk.is_released_by(self.input.node) || (disk.fencing() != Fencing::None && users.all(leaves))
+            disk.is_released_by(self.input.node) || (disk.fencing().allows_timer() && users.all(leaves))
         };
         self.disks(pod).all(can_follow) && !self.has_pinned_volume(pod)
     }

@@ -49,6 +49,8 @@ struct Nodes {
     is_single_node: bool,
     /// A detach cuts a node off, and the CSIDriver says so.
     detach_fences: bool,
+    /// The driver has no detach, whatever its CSIDriver says. Its attacher only marks attachments as attached.
+    lacks_detach: bool,
 }
 
 /// A Deployment with one replica and one volume. The driver of a fenced one lets its volumes move.
@@ -70,7 +72,17 @@ fn prepare(mode: &str, needs_attach: bool, is_fenced: bool) -> (Sim, Nodes) {
     sim.apply(csi_volume("pv", "handle", mode));
     sim.apply(claim("data", &spec(Some("csi"), mode)));
     let is_single_node = mode == "ReadWriteOnce";
-    (sim, Nodes { agents: Default::default(), needs_attach, is_fenced, is_single_node, detach_fences: false })
+    (
+        sim,
+        Nodes {
+            agents: Default::default(),
+            needs_attach,
+            is_fenced,
+            is_single_node,
+            detach_fences: false,
+            lacks_detach: false,
+        },
+    )
 }
 
 fn workload(kind: &str, name: &str, is_fenced: bool) -> Value {
@@ -100,7 +112,7 @@ fn attacher(sim: &mut Sim) {
         sim.update::<VolumeAttachment>("", attachment.metadata.name.as_deref().unwrap(), |attachment| {
             if attachment.metadata.deletion_timestamp.is_some() {
                 attachment.metadata.finalizers = None;
-            } else if attachment.metadata.finalizers.replace(vec!["example.com/attacher".into()]).is_some() {
+            } else if attachment.metadata.finalizers.replace(vec!["external-attacher/test".into()]).is_some() {
                 attachment.status.get_or_insert_default().attached = true;
             }
         });
@@ -108,8 +120,19 @@ fn attacher(sim: &mut Sim) {
 }
 
 impl Nodes {
+    fn attacher(&self, sim: &mut Sim) {
+        if !self.lacks_detach {
+            return attacher(sim);
+        }
+        for attachment in sim.list::<VolumeAttachment>() {
+            sim.update::<VolumeAttachment>("", attachment.metadata.name.as_deref().unwrap(), |attachment| {
+                attachment.status.get_or_insert_default().attached = true;
+            });
+        }
+    }
+
     fn set_detach_fences(&mut self, sim: &mut Sim, fences: bool) {
-        self.detach_fences = fences && self.needs_attach;
+        self.detach_fences = fences && self.needs_attach && !self.lacks_detach;
         sim.update::<CSIDriver>("", DRIVER, |driver| {
             driver.metadata.annotations = fences.then(|| [(DETACH_FENCES.to_owned(), "true".to_owned())].into());
         });
@@ -184,7 +207,7 @@ impl Nodes {
             sim.pass(Duration::from_secs(1));
             for _ in 0..6 {
                 sim.run();
-                attacher(sim);
+                self.attacher(sim);
                 (0..NODES.len()).for_each(|index| self.step(sim, index));
                 self.writers(sim);
             }

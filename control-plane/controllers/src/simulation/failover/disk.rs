@@ -27,11 +27,16 @@ pub(super) fn driver(nodes: usize) -> impl Iterator<Item = Value> {
     [driver].into_iter().chain(registrations)
 }
 
-/// Attaches at once. Without a finalizer, a detach is immediate too.
+/// Attaches and detaches at once.
 pub(super) fn attach(sim: &mut Sim) {
-    let pending = sim.engine.cache().all::<VolumeAttachment>().filter(|attachment| !is_attached(attachment));
+    let all = sim.engine.cache().all::<VolumeAttachment>();
+    let pending = all.filter(|attachment| attachment.deleting() || !is_attached(attachment));
     for name in pending.map(|attachment| attachment.name().to_owned()).collect::<Vec<_>>() {
-        sim.update("", &name, |new: &mut VolumeAttachment| new.status.get_or_insert_default().attached = true);
+        sim.update("", &name, |new: &mut VolumeAttachment| {
+            let is_wanted = new.metadata.deletion_timestamp.is_none();
+            new.metadata.finalizers = is_wanted.then(|| vec!["external-attacher/disk-test".to_owned()]);
+            new.status.get_or_insert_default().attached = is_wanted;
+        });
     }
 }
 

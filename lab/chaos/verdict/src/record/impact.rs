@@ -109,6 +109,11 @@ pub enum Anchor {
         driver: String,
         needs_fence_after: bool,
     },
+    /// A claim whose VolumeAttachment no attacher holds, although its driver is declared to fence.
+    UnprovenDetach {
+        claim: String,
+        driver: String,
+    },
     /// A claim whose CSI volume moves only with a Pod that has `fence-after`.
     NoFenceAfter(String),
     /// A claim that could move, and the name of a writable volume that a detach does not cut off.

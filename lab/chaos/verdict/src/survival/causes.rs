@@ -174,6 +174,10 @@ impl Anchor {
                     if *needs_fence_after { ", and give the Pod the annotation trellis.dev/fence-after" } else { "" };
                 return (attached(claim), format!("{}{timer}. Otherwise, replicate it.", detach::advice(driver)));
             }
+            Self::UnprovenDetach { claim, driver } => (
+                format!("{}: {}", attached(claim), detach::unproven(driver)),
+                "Use a driver whose detach cuts a node off from the disk, or replicate the data.",
+            ),
             Self::NoFenceAfter(claim) => {
                 (attached(claim), "Give the Pod the annotation trellis.dev/fence-after, which lets this volume move.")
             }

@@ -374,7 +374,7 @@ fn only_a_volume_on_the_lost_node_keeps_a_pod_from_moving() {
         let term = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": hosts}]});
         let spec = json!({"claimRef": {"namespace": "default", "name": "data"},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}});
-        Fate::of(&impact, &all, &Volumes { persistent: vec![typed(&json!({"spec": spec}))], drivers: None })
+        Fate::of(&impact, &all, &Volumes { persistent: vec![typed(&json!({"spec": spec}))], ..Volumes::default() })
     };
     let condition = |kind, status| Some(json!({"conditions": [{"type": kind, "status": status, "reason": "Full"}]}));
     assert_eq!(fate(&["n1"], None, ""), volume());
@@ -406,7 +406,7 @@ fn with_csi_volume(kind: &str, driver: Value, fence_after: Option<&str>, others:
     let spec = json!({"claimRef": {"namespace": "default", "name": "data"}, "accessModes": ["ReadWriteOnce"],
         "csi": {"driver": "disk.test", "volumeHandle": "1"}});
     let drivers = (!driver.is_null()).then(|| vec![typed(&driver)]);
-    let volumes = Volumes { persistent: vec![typed(&json!({"spec": spec}))], drivers };
+    let volumes = Volumes { persistent: vec![typed(&json!({"spec": spec}))], drivers, ..Volumes::default() };
     let mut impact = impact::assess(&all, &["n1".to_owned()]).remove(0);
     volumes.assess(&mut impact, &all);
     impact.fate = Some(Fate::of(&impact, &all, &volumes));
@@ -452,7 +452,7 @@ fn a_pod_that_waits_for_its_node_says_why_and_what_moves_it() {
         "spec": {"selector": {}, "strategy": {"type": "Recreate"}, "template": {}}});
     let all = Objects::with([dead, node("n2"), deployment, pod("a", "n1")]);
     for (drivers, is_trellis) in [(Some(Vec::new()), true), (None, false)] {
-        let volumes = Volumes { persistent: Vec::new(), drivers };
+        let volumes = Volumes { drivers, ..Volumes::default() };
         let mut impact = impact::assess(&all, &["n1".to_owned()]).remove(0);
         volumes.assess(&mut impact, &all);
         impact.fate = Some(Fate::of(&impact, &all, &volumes));

@@ -4,7 +4,7 @@ use trellis_model::{
     failover::{Replica, WaitReason},
     k8s_openapi::api::{
         core::v1::{Node, PersistentVolume, Pod, Volume},
-        storage::v1::CSIDriver,
+        storage::v1::{CSIDriver, VolumeAttachment},
     },
     storage::{
         csi,
@@ -24,6 +24,7 @@ pub struct Volumes {
     pub persistent: Vec<PersistentVolume>,
     /// `None` on a cluster that is not Trellis, which has other rules for CSI volumes.
     pub drivers: Option<Vec<CSIDriver>>,
+    pub attachments: Vec<VolumeAttachment>,
 }
 
 impl Volumes {
@@ -73,6 +74,9 @@ impl Volumes {
                 driver: driver.to_owned(),
                 needs_fence_after: !has_fence_after && !csi::requires_attach(self.driver(driver)),
             }),
+            Obstacle::UnprovenDetach(Disk { claim, driver, .. }) => {
+                Some(Anchor::UnprovenDetach { claim: claim.to_owned(), driver: driver.to_owned() })
+            }
             _ if has_fence_after => None,
             Obstacle::NeedsFenceAfter(disk) => Some(Anchor::NoFenceAfter(disk.claim.to_owned())),
             Obstacle::WritableVolume(other) => {
@@ -89,8 +93,15 @@ impl Volumes {
     fn disks<'a>(&'a self, pod: &'a Pod) -> Vec<Disk<'a>> {
         let disk = |volume: &'a Volume| {
             let (claim, bound) = self.bound_to(pod, volume)?;
-            let driver = &csi::source(bound)?.driver;
-            let fencing = Fencing::of(driver, self.driver(driver));
+            let source = csi::source(bound)?;
+            let driver = &source.driver;
+            let is_own = |attachment: &&VolumeAttachment| {
+                text(&attachment.spec.source.persistent_volume_name) == bound.name()
+                    && attachment.spec.node_name == text(&objects::pod_spec(pod).node_name)
+            };
+            let name = csi::unique_name(driver, &source.volume_handle);
+            let attachment = self.attachments.iter().find(is_own);
+            let fencing = Fencing::of(driver, self.driver(driver)).on(None, &name, attachment);
             csi::is_single_node(bound).then_some(Disk { claim, driver, fencing })
         };
         objects::volumes(pod).filter_map(disk).collect()

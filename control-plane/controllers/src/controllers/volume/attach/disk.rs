@@ -3,9 +3,10 @@
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Node};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 use trellis_model::storage::csi;
-use trellis_model::storage::detach::Fencing;
+use trellis_model::storage::detach::{self, Fencing};
 use trellis_proto::csi::attachment_name;
 
+use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Cache, Item, PodSummary};
 use crate::storage::volume_of;
 
@@ -14,6 +15,8 @@ use crate::storage::volume_of;
 pub(crate) struct Disk<'a> {
     /// The name of the Pod's claim.
     pub claim: &'a str,
+    /// The Pod's node.
+    node: Option<&'a Item<Node>>,
     source: &'a CSIPersistentVolumeSource,
     cache: &'a Cache,
 }
@@ -22,9 +25,10 @@ impl<'a> Disk<'a> {
     /// Leaves out ephemeral volumes, because a successor gets its own.
     pub fn all_of(pod: &'a Item<PodSummary>, cache: &'a Cache) -> impl Iterator<Item = Self> {
         pod.object.claims.iter().filter(|claim| !claim.ephemeral).filter_map(move |claim| {
+            let node = node_of(pod).and_then(|name| cache.get::<Node>("", name)).map(|node| &**node);
             let volume = &volume_of(cache, cache.get(pod.namespace(), &claim.name)?)?.object;
             let source = csi::source(volume)?;
-            csi::is_single_node(volume).then_some(Self { claim: &claim.name, source, cache })
+            csi::is_single_node(volume).then_some(Self { claim: &claim.name, node, source, cache })
         })
     }
 
@@ -32,9 +36,12 @@ impl<'a> Disk<'a> {
         &self.source.driver
     }
 
+    /// On the Pod's node.
     pub fn fencing(self) -> Fencing {
         let object = self.cache.get::<CSIDriver>("", self.driver());
-        Fencing::of(self.driver(), object.map(|driver| &driver.object))
+        let declared = Fencing::of(self.driver(), object.map(|driver| &driver.object));
+        let attachment = self.node.and_then(|node| self.attachment(node));
+        declared.on(self.node.map(|node| &node.object), &self.unique_name(), attachment.map(|item| &item.object))
     }
 
     pub fn is_used_by(self, pod: &Item<PodSummary>) -> bool {
@@ -51,10 +58,11 @@ impl<'a> Disk<'a> {
         !self.is_in_use(node) || self.is_detached_from(node)
     }
 
-    /// A missing VolumeAttachment alone proves nothing about a mounted volume, because a restore can lose the object.
+    /// A missing VolumeAttachment alone proves nothing about a mounted volume, because a restore can lose the object,
+    /// and one that no attacher holds vanishes without a detach.
     pub fn is_detached_from(self, node: &Item<Node>) -> bool {
-        let was_attached = is_listed_as_attached(node, &self.unique_name());
-        self.attachment(node).is_none() && (was_attached || !self.is_in_use(node))
+        let was_held = detach::was_held(&node.object, &self.unique_name());
+        self.attachment(node).is_none() && (was_held || !self.is_in_use(node))
     }
 
     fn is_in_use(self, node: &Item<Node>) -> bool {
@@ -75,10 +83,4 @@ impl<'a> Disk<'a> {
 pub(crate) fn holds_attachment(pod: &Item<PodSummary>, node: &Item<Node>, cache: &Cache) -> bool {
     Disk::all_of(pod, cache)
         .any(|disk| disk.is_in_use(node) && disk.attachment(node).is_some_and(|attachment| !attachment.deleting()))
-}
-
-/// Whether `status.volumesAttached` has this unique name.
-pub(super) fn is_listed_as_attached(node: &Item<Node>, name: &str) -> bool {
-    let mut listed = node.object.status.iter().flat_map(|status| status.volumes_attached.iter().flatten());
-    listed.any(|volume| volume.name == name)
 }

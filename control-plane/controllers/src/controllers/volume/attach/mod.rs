@@ -3,7 +3,7 @@
 //! A node keeps a volume for as long as it has a Pod for it or lists it in `volumesInUse`. There is no timeout. This
 //! controller removes the volume from that list only when the node's Pods can no longer write to it: the node is
 //! declared out of service, the driver has detached the volume, or they all had `fence-after`, that time has passed, and
-//! the driver's [`Fencing`] allows it.
+//! the driver's fencing allows it.
 
 mod disk;
 mod plan;
@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 use trellis_model::settings::{FENCE_MARGIN, Settings};
-use trellis_model::storage::detach::Fencing;
 use trellis_model::storage::{csi, volume_name};
 use trellis_model::{Resource, taints};
 use trellis_proto::patience::stretched;
@@ -172,6 +171,9 @@ impl Controller for AttachController {
         for (_, at) in stopped.iter().filter(|(_, at)| *at > cx.now.mono) {
             plan.requeue(*at);
         }
+        for node in volume.users().filter(|node| stopped.iter().all(|(other, _)| other.name() != node.name())) {
+            volume.report_unproven_detach(node, cx);
+        }
         volume.report_failures(&mut plan, cx);
         plan
     }
@@ -194,6 +196,6 @@ impl AttachController {
         let timers = self.unconfirmed_since.entry(node.name().to_owned()).or_default();
         let since = *timers.entry(volume.name.to_owned()).or_insert(cx.now.mono);
         let fenced_at = since + Duration::from_secs(seconds.into()) + stretched(self.settings.get(&FENCE_MARGIN));
-        (volume.fencing() != Fencing::None).then_some(fenced_at)
+        volume.fencing_on(node).allows_timer().then_some(fenced_at)
     }
 }

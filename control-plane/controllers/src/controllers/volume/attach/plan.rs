@@ -7,15 +7,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{AttachedVolume, Node};
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment, VolumeAttachmentSource, VolumeAttachmentSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_model::Resource;
+use trellis_model::accessors::{Parts, items};
 use trellis_model::storage::csi::{self, Assignment};
-use trellis_model::storage::detach::Fencing;
+use trellis_model::storage::detach::{self, Fencing};
+use trellis_model::taints::OUT_OF_SERVICE;
 use trellis_proto::csi::attachment_name;
 
-use super::disk::is_listed_as_attached;
 use super::{ATTACHMENTS_BY_VOLUME, COMPONENT, NODES_BY_VOLUME, VOLUME_ANNOTATION, VOLUMES_BY_NAME, is_ready};
 use crate::reconcile::builtin::{is_dead, node_of};
 use crate::reconcile::{Cache, Context, EventRecord, Item, Plan, PodSummary, Write};
@@ -89,23 +90,32 @@ impl<'a> CsiVolume<'a> {
         self.pods.iter().filter(move |user| user.node == node).map(|user| user.pod)
     }
 
-    /// Whether someone else has deleted the VolumeAttachment of a node that uses the volume, and the attacher has let it
-    /// go. `volumesAttached` proves that there was one: its absence alone could also follow from a restore.
+    /// Whether the VolumeAttachment of a node that uses the volume was deleted, and the attacher has let it go.
+    /// `volumesAttached` proves that there was one, and that the attacher held it.
     pub fn is_detached_from(&self, node: &Item<Node>) -> bool {
-        self.is_listed_as_attached(node) && !self.attached_nodes().any(|name| name == node.name())
+        self.has_lost_attachment(node) && detach::was_held(&node.object, self.name)
+    }
+
+    fn has_lost_attachment(&self, node: &Item<Node>) -> bool {
+        self.is_listed_as_attached(node) && self.attachment_on(node.name()).is_none()
     }
 
     fn is_listed_as_attached(&self, node: &Item<Node>) -> bool {
-        is_listed_as_attached(node, self.name)
+        items(&node.object.status().volumes_attached).any(|volume| volume.name == self.name)
     }
 
-    /// What its driver declares.
-    pub fn fencing(&self) -> Fencing {
+    fn attachment_on(&self, node: &str) -> Option<&'a Item<VolumeAttachment>> {
+        self.attachments.iter().copied().find(|attachment| attachment.object.spec.node_name == node)
+    }
+
+    /// What its driver declares, as far as that holds on this node.
+    pub fn fencing_on(&self, node: &Item<Node>) -> Fencing {
         let Some(source) = self.objects.first().and_then(|volume| csi::source(&volume.object)) else {
             return Fencing::None;
         };
         let driver = self.cache.get::<CSIDriver>("", &source.driver);
-        Fencing::of(&source.driver, driver.map(|driver| &driver.object))
+        let declared = Fencing::of(&source.driver, driver.map(|driver| &driver.object));
+        declared.on(Some(&node.object), self.name, self.attachment_on(node.name()).map(|item| &item.object))
     }
 
     /// Warns the Pods whose attachment has failed or is overdue, and requeues for one that is not due yet.
@@ -130,6 +140,25 @@ impl<'a> CsiVolume<'a> {
                 let pod = &user.pod.object.metadata;
                 cx.record(EventRecord::new(Resource::Pod, pod, COMPONENT, "FailedAttachVolume", message).warning());
             }
+        }
+    }
+
+    /// Tells the Pods that wait for a lost node why the driver's declaration does not take the volume from it.
+    pub fn report_unproven_detach(&self, node: &Item<Node>, cx: &mut Context<'_>) {
+        if is_ready(node) || self.fencing_on(node) != Fencing::Unproven || !self.is_single_node() {
+            return;
+        }
+        for user in self.pods.iter().filter(|user| user.pod.object.lost || user.node != node.name()) {
+            let Some(source) = csi::source(&user.volume.object) else { continue };
+            let message = format!(
+                "Volume {} stays on node {}, which may still write to it: {}. Start the node, or make sure that it is \
+                 off and give it the {OUT_OF_SERVICE} taint",
+                user.volume.name(),
+                node.name(),
+                detach::unproven(&source.driver)
+            );
+            let pod = &user.pod.object.metadata;
+            cx.record(EventRecord::new(Resource::Pod, pod, COMPONENT, "VolumeCannotMove", message).warning());
         }
     }
 
@@ -211,9 +240,9 @@ impl<'a> CsiVolume<'a> {
     /// that, by evicting the volume's Pods.
     fn is_to_be_cut_off(&self, name: &str) -> bool {
         let Some(node) = self.cache.get::<Node>("", name).filter(|node| is_dead(&node.object)) else { return false };
-        let is_enabled = self.fencing() == Fencing::Detach;
-        // Without that entry, nothing would prove the detach afterwards.
-        let is_provable = self.is_listed_as_attached(node) || !self.is_in_use(name);
+        let is_enabled = self.fencing_on(node) == Fencing::Detach;
+        // Without that record, nothing would prove the detach afterwards.
+        let is_provable = detach::was_held(&node.object, self.name) || !self.is_in_use(name);
         is_enabled && is_provable && self.is_single_node() && self.pods_on(name).all(|pod| pod.object.awaits_detach)
     }
 
@@ -262,7 +291,7 @@ impl<'a> CsiVolume<'a> {
         let is_missing = |node: &str| self.cache.get::<VolumeAttachment>("", &name_on(node)).is_none();
         // A new attachment would undo the driver's fencing of a lost node.
         let is_fenced =
-            |name: &str| self.in_use.get(name).is_some_and(|node| !is_ready(node) && self.is_detached_from(node));
+            |name: &str| self.in_use.get(name).is_some_and(|node| !is_ready(node) && self.has_lost_attachment(node));
         let user =
             self.waiting().find(|user| is_permitted(user.node) && is_missing(user.node) && !is_fenced(user.node))?;
         let attachment = VolumeAttachment {
@@ -295,9 +324,14 @@ impl<'a> CsiVolume<'a> {
         let mut nodes = listing.chain(attached.iter().filter_map(|name| self.cache.get::<Node>("", name)));
         nodes.find_map(|node| {
             let mut volumes = node.object.status.as_ref().and_then(|s| s.volumes_attached.clone()).unwrap_or_default();
+            let attachment = self.attachment_on(node.name());
+            let is_held = attachment.and_then(|item| detach::is_held(&item.object));
+            let held = attachment.filter(|_| is_held == Some(true));
+            let record = detach::record(self.name, held.map(|item| item.name()));
             match (volumes.iter().position(|volume| volume.name == self.name), attached.contains(node.name())) {
                 (Some(index), false) if !self.is_in_use(node.name()) => drop(volumes.remove(index)),
-                (None, true) => volumes.push(AttachedVolume { name: self.name.to_owned(), device_path: String::new() }),
+                (None, true) => volumes.push(record),
+                (Some(index), true) if is_held.is_some() && volumes[index] != record => volumes[index] = record,
                 _ => return None,
             }
             let mut new = node.object.clone();

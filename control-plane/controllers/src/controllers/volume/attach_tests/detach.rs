@@ -222,3 +222,86 @@ fn a_fenced_pod_with_a_local_volume_waits_for_its_node() {
     }
     assert_eq!((uids(&sim), hosts(&sim)), (before, vec!["n1".to_owned()]));
 }
+
+const UNPROVEN: &str = "nothing proves a detach";
+
+/// Like [`start`], on a driver that has no detach and is declared to fence all the same.
+fn start_without_detach(kind: &str, is_fenced: bool) -> (Sim, Nodes, usize) {
+    let (mut sim, mut nodes) = prepare("ReadWriteOnce", true, is_fenced);
+    nodes.lacks_detach = true;
+    nodes.set_detach_fences(&mut sim, true);
+    sim.apply(workload(kind, "db", is_fenced));
+    let first = nodes.wait(&mut sim, 1)[0];
+    (sim, nodes, first)
+}
+
+/// Neither time nor a new leader takes the volume from the lost node, and an administrator does.
+#[track_caller]
+fn assert_stays_until_declared_down(sim: &mut Sim, nodes: &mut Nodes, first: usize) {
+    for seconds in [1, 3600, 60] {
+        sim.pass(Duration::from_secs(seconds));
+        nodes.wait(sim, 2);
+        assert_eq!(assigned_node(sim), NODES[first]);
+        assert!(has_event(sim, "VolumeCannotMove", UNPROVEN));
+        sim.restart_leader();
+    }
+    nodes.declare_down(sim, first);
+    assert_moves(sim, nodes, first, 8);
+}
+
+#[test]
+fn a_pod_waits_if_no_attacher_holds_its_attachment() {
+    for (kind, is_fenced) in [("Deployment", false), ("StatefulSet", false), ("StatefulSet", true)] {
+        let (mut sim, mut nodes, first) = start_without_detach(kind, is_fenced);
+        assert!(!has_event(&sim, "VolumeCannotMove", ""));
+        assert_waits(&mut sim, &mut nodes, first);
+        nodes.cut_off(&mut sim, first);
+        assert_stays_until_declared_down(&mut sim, &mut nodes, first);
+    }
+}
+
+#[test]
+fn deleting_an_attachment_that_no_attacher_holds_releases_nothing() {
+    for kind in KINDS {
+        let (mut sim, mut nodes, first) = start_without_detach(kind, false);
+        nodes.cut_off(&mut sim, first);
+        nodes.wait(&mut sim, 1);
+        delete_attachment(&mut sim);
+        sim.restart_leader();
+        assert_stays_until_declared_down(&mut sim, &mut nodes, first);
+    }
+}
+
+/// Release 0.9.0 lists every attachment without a device path, whether it is held or not.
+fn forget_that_it_was_held(sim: &mut Sim, node: usize) {
+    sim.update::<Node>("", NODES[node], |node| {
+        node.status.as_mut().unwrap().volumes_attached.as_mut().unwrap()[0].device_path.clear();
+    });
+}
+
+#[test]
+fn an_attachment_that_ended_under_the_previous_release_proves_nothing() {
+    for kind in KINDS {
+        let (mut sim, mut nodes, first) = start(kind, &json!({}));
+        nodes.cut_off(&mut sim, first);
+        sim.run();
+        assert!(sim.list::<VolumeAttachment>()[0].metadata.deletion_timestamp.is_some(), "{kind}");
+        forget_that_it_was_held(&mut sim, first);
+        attacher(&mut sim);
+        sim.restart_leader();
+        assert_stays_until_declared_down(&mut sim, &mut nodes, first);
+    }
+}
+
+#[test]
+fn a_detach_that_began_under_the_previous_release_is_completed() {
+    for kind in KINDS {
+        let (mut sim, mut nodes, first) = start(kind, &json!({}));
+        nodes.cut_off(&mut sim, first);
+        sim.run();
+        forget_that_it_was_held(&mut sim, first);
+        sim.restart_leader();
+        assert_moves(&mut sim, &mut nodes, first, 5);
+        assert!(!has_event(&sim, "VolumeCannotMove", UNPROVEN), "{kind}");
+    }
+}
