@@ -75,6 +75,9 @@ pub trait Backend: Send + Sync {
     /// Power cut, and its disk is empty afterwards.
     fn wipe(&self, node: &str) -> Result<()>;
 
+    /// Whether the node's disk is known to have nothing of a cluster, as after [`Backend::wipe`].
+    fn is_wiped(&self, node: &str) -> Result<bool>;
+
     /// Fails if [`Backend::wipe`] would destroy more than the node's disk.
     fn check_wipe(&self) -> Result<()> {
         Ok(())

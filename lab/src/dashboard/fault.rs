@@ -66,6 +66,14 @@ impl Fault {
         }
     }
 
+    /// The node whose power the fault cuts.
+    pub fn stopped_node(&self) -> Option<&str> {
+        match self {
+            Self::Kill { node } | Self::Wipe { node } => Some(node),
+            _ => None,
+        }
+    }
+
     fn node(&self) -> Option<&str> {
         match self {
             Self::Partition { node } | Self::OneWay { node } | Self::Loss { node, .. } | Self::Delay { node, .. } => {
@@ -119,6 +127,7 @@ mod tests {
             name: name.to_owned(),
             control_plane: false,
             power: Power::On,
+            wiped: false,
             group: partitioned.contains(&name).then_some(0),
             faults: Vec::new(),
         };

@@ -7,7 +7,7 @@ mod fault;
 mod state;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     ffi::OsString,
     io::{BufRead, BufReader, Write},
     os::{
@@ -26,13 +26,14 @@ use serde_json::{Value, json};
 use trellis_lab_core::base::concurrency::lock;
 use trellis_lab_core::{
     Error, Result,
-    backend::{ChaosBackend, Namespaces, Vagrant},
+    backend::{ChaosBackend, Namespaces, Power, Vagrant},
     cluster::contexts,
     node::enter,
 };
 use trellis_proto::client::Contexts;
 
 use self::fault::{Fault, FaultError};
+use self::state::LabState;
 
 const NAMESPACES_POLL_PERIOD: Duration = Duration::from_millis(250);
 /// Each poll runs the hypervisor's command once for every VM.
@@ -55,6 +56,8 @@ struct Link {
     socket: Mutex<UnixStream>,
     /// What the running commands change: nodes by name, and the network as `None`.
     busy: Mutex<BTreeSet<Option<String>>>,
+    /// The power that nodes had before a kill or a wipe that is still running. Its steps would read as other faults.
+    stopping: Mutex<BTreeMap<String, Power>>,
 }
 
 pub fn of_namespaces(name: &str, port: u16) -> Result<ExitCode> {
@@ -70,7 +73,8 @@ fn run(target: Target, port: u16) -> Result<ExitCode> {
     let exe = std::env::current_exe().map_err(Error::io("find this program"))?;
     let (socket, theirs) = UnixStream::pair().map_err(Error::io("create a socket pair"))?;
     let requests = BufReader::new(socket.try_clone().map_err(Error::io("duplicate a socket"))?);
-    let link = Arc::new(Link { target, exe, socket: Mutex::new(socket), busy: Mutex::default() });
+    let link =
+        Arc::new(Link { target, exe, socket: Mutex::new(socket), busy: Mutex::default(), stopping: Mutex::default() });
     let server = link.server_command(port)?.stdin(OwnedFd::from(theirs)).spawn();
     let mut server = server.map_err(Error::io("start trellis dashboard"))?;
 
@@ -137,11 +141,20 @@ impl Link {
     fn report_state(&self) {
         // Locked first, so that an older state cannot follow a newer one.
         let mut socket = lock(&self.socket);
-        let state = match self.open().and_then(|lab| state::read(&*lab)) {
+        let state = match self.settled_state() {
             Ok(state) => json!(state),
             Err(error) => json!({"error": error.to_string(), "nodes": []}),
         };
         send(&mut socket, &json!({"state": state}));
+    }
+
+    fn settled_state(&self) -> Result<LabState> {
+        let stopping = lock(&self.stopping);
+        let mut state = state::read(&*self.open()?)?;
+        for node in &mut state.nodes {
+            node.power = stopping.get(&node.name).copied().unwrap_or(node.power);
+        }
+        Ok(state)
     }
 
     fn inject(&self, fault: Value) -> std::result::Result<(), FaultError> {
@@ -151,12 +164,19 @@ impl Link {
             return Err(FaultError::Busy(changed.unwrap_or_else(|| "the network".to_owned())));
         }
         let result = self.run_command(&fault);
+        if let Some(node) = fault.stopped_node() {
+            lock(&self.stopping).remove(node);
+        }
         lock(&self.busy).remove(&changed);
         result
     }
 
     fn run_command(&self, fault: &Fault) -> std::result::Result<(), FaultError> {
-        let arguments = fault.arguments(&state::read(&*self.open()?)?)?;
+        let before = state::read(&*self.open()?)?;
+        let arguments = fault.arguments(&before)?;
+        if let Some(node) = before.nodes.iter().find(|node| Some(node.name.as_str()) == fault.stopped_node()) {
+            lock(&self.stopping).insert(node.name.clone(), node.power);
+        }
         let target: Vec<OsString> = match &self.target {
             Target::Namespaces(name) => vec!["--name".into(), name.into()],
             Target::Vagrant(folder) => vec!["--vagrant".into(), "--vagrant-dir".into(), folder.into()],

@@ -18,6 +18,7 @@ pub(super) struct NodeState {
     pub name: String,
     pub control_plane: bool,
     pub power: Power,
+    pub wiped: bool,
     /// The group that `partition` put it in.
     pub group: Option<usize>,
     /// A few words for each network fault.
@@ -35,6 +36,7 @@ pub(super) fn read(lab: &dyn ChaosBackend) -> Result<LabState> {
             name: node.name.clone(),
             control_plane: node.is_control_plane(),
             power: lab.power(&node.name)?,
+            wiped: lab.is_wiped(&node.name)?,
             group,
             faults: describe(&wires, port, group),
         });

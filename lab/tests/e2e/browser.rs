@@ -117,6 +117,11 @@ impl Browser {
         self.wait_until(&format!("location.href === {} && document.readyState === 'complete'", json!(url)));
     }
 
+    pub fn resize(&mut self, width: u32, height: u32) {
+        let metrics = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
+        self.call("Emulation.setDeviceMetricsOverride", metrics);
+    }
+
     /// The value of a JavaScript expression; null if it throws.
     pub fn evaluate(&mut self, expression: &str) -> Value {
         let mut reply = self.request("Runtime.evaluate", json!({"expression": expression, "returnByValue": true}));

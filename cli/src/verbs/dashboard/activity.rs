@@ -1,4 +1,5 @@
-//! The recent changes that are worth a line: faults, node health, the leader, and Pods that fail or replace others.
+//! The recent changes that are worth a line: faults, node health, the leader, volumes that move, and Pods that fail or
+//! replace others.
 
 use std::collections::VecDeque;
 
@@ -46,6 +47,10 @@ struct Shown {
     nodes: Vec<Shown>,
     power: String,
     faults: Vec<String>,
+    wiped: bool,
+    previous: Option<String>,
+    mobility: String,
+    progress: Option<String>,
 }
 
 #[derive(Debug, Default)]
@@ -59,15 +64,27 @@ impl Activity {
     /// Returns whether the change of a store entry was recorded.
     pub fn observe(&mut self, key: &str, old: &Value, new: &Value) -> bool {
         let (Ok(old), Ok(new)) = (&Shown::deserialize(old), &Shown::deserialize(new)) else { return false };
-        let (changes, entries) = match key.split('/').next() {
-            Some("Pod") => (Vec::from_iter(pod_change(key, old, new)), &mut self.pods),
-            Some("Node") => (Vec::from_iter(node_change(old, new)), &mut self.cluster),
-            Some("cluster") => (Vec::from_iter(leader_change(old, new)), &mut self.cluster),
-            Some("lab") => (lab_changes(old, new), &mut self.cluster),
+        let changes = match key.split('/').next() {
+            Some("Pod") => Vec::from_iter(pod_change(key, old, new)),
+            Some("volume") => Vec::from_iter(volume_change(key, old, new)),
+            Some("Node") => Vec::from_iter(node_change(old, new)),
+            Some("cluster") => Vec::from_iter(leader_change(old, new)),
+            Some("lab") => lab_changes(old, new),
             _ => return false,
         };
+        self.record(changes)
+    }
+
+    /// Records a crash, the only fault that leaves no trace in the lab's state. Returns whether it was one.
+    pub fn observe_fault(&mut self, fault: &Value) -> bool {
+        let (Some(node), Some(daemon)) = (fault["node"].as_str(), fault["daemon"].as_str()) else { return false };
+        self.record(vec![Change::of_node(node, "fault", format!("Lab: {daemon} on {node} crashed"))])
+    }
+
+    fn record(&mut self, changes: Vec<Change>) -> bool {
         let first_id = self.next_id;
         for change in changes {
+            let entries = if change.key.starts_with("Node/") { &mut self.cluster } else { &mut self.pods };
             entries.push_front(Entry { id: self.next_id, time: Timestamp::now().as_millisecond(), change });
             entries.truncate(MAX_ENTRIES);
             self.next_id += 1;
@@ -95,6 +112,20 @@ fn pod_change(key: &str, old: &Shown, new: &Shown) -> Option<Change> {
     Some(Change { key: key.to_owned(), health: health.clone(), text: line })
 }
 
+fn volume_change(key: &str, old: &Shown, new: &Shown) -> Option<Change> {
+    let (name, node) = (&new.name, new.node.as_ref()?);
+    // One that follows is awaited only until its Pod is evicted.
+    let stays = |shown: &Shown| shown.progress.as_deref() == Some("awaited") && shown.mobility != "follows";
+    let (health, text) = if old.node != new.node {
+        ("ok", format!("Volume {name} moves from {} to {node}", new.previous.as_ref()?))
+    } else if stays(new) && !stays(old) {
+        ("bad", format!("Volume {name} stays on {node}, and its Pod waits"))
+    } else {
+        return None;
+    };
+    Some(Change { key: key.replacen("volume", "PersistentVolumeClaim", 1), health: health.to_owned(), text })
+}
+
 fn node_change(old: &Shown, Shown { name, health, status, .. }: &Shown) -> Option<Change> {
     (old.status != *status).then(|| Change::of_node(name, health, format!("Node {name}: {status}")))
 }
@@ -109,9 +140,11 @@ fn leader_change(old: &Shown, new: &Shown) -> Option<Change> {
 
 fn lab_changes(old: &Shown, new: &Shown) -> Vec<Change> {
     let mut changes = Vec::new();
-    for Shown { name, power, faults, .. } in &new.nodes {
+    for Shown { name, power, faults, wiped, .. } in &new.nodes {
         let Some(before) = old.nodes.iter().find(|before| before.name == *name) else { continue };
-        if before.power != *power {
+        if *wiped && !before.wiped {
+            changes.push(Change::of_node(name, "fault", format!("Lab: {name} is off, and its disk is wiped")));
+        } else if before.power != *power {
             let state = if power == "on" { "running" } else { power };
             changes.push(Change::of_node(name, "fault", format!("Lab: {name} is {state}")));
         }

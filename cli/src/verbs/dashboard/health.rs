@@ -12,13 +12,34 @@ use crate::verbs::cluster;
 
 /// A check lists the Nodes and commits an entry, so it is repeated sooner only when a member or a Node has changed.
 const CHECK_PERIOD: Duration = Duration::from_secs(15);
-const POLL_PERIOD: Duration = Duration::from_millis(500);
+const POLL_PERIOD: Duration = Duration::from_millis(250);
 
 pub(super) async fn poll(dashboard: Rc<Dashboard>) {
+    loop {
+        let leader = current_leader(&dashboard);
+        let leader_changes = async {
+            while current_leader(&dashboard) == leader {
+                sleep(POLL_PERIOD).await;
+            }
+        };
+        tokio::select! {
+            () = check_forever(&dashboard) => {}
+            () = leader_changes => {}
+        }
+        // What was found under another leader, or without one, is outdated, and a check from then may hang.
+        dashboard.store.borrow_mut().remove("health");
+    }
+}
+
+fn current_leader(dashboard: &Dashboard) -> Option<String> {
+    dashboard.store.borrow().get("cluster")?["leader"].as_str().map(str::to_owned)
+}
+
+async fn check_forever(dashboard: &Dashboard) {
     let mut checked_states = Vec::new();
     let mut due = Instant::now();
     loop {
-        let states = member_and_node_states(&dashboard);
+        let states = member_and_node_states(dashboard);
         let is_watched = dashboard.store.borrow().has_subscribers();
         if is_watched && (states != checked_states || Instant::now() >= due) {
             let entry = match cluster::health(&dashboard.session).await {

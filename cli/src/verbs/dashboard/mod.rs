@@ -18,6 +18,7 @@ mod server;
 mod sources;
 mod store;
 mod summary;
+mod volumes;
 
 use std::cell::RefCell;
 use std::net::Ipv4Addr;
@@ -56,6 +57,7 @@ struct Dashboard {
     access: Access,
     store: RefCell<Store>,
     policy_inputs: connections::Inputs,
+    volume_inputs: volumes::Inputs,
     secrets: redact::Secrets,
     lab: Option<Lab>,
 }
@@ -76,6 +78,7 @@ pub async fn run(session: Session, args: Args) -> Result<(), CliError> {
         access: Access::new(port),
         store: RefCell::new(store),
         policy_inputs: connections::Inputs::default(),
+        volume_inputs: volumes::Inputs::default(),
         secrets: redact::Secrets::default(),
         lab,
     });

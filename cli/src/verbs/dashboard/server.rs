@@ -48,7 +48,9 @@ const FILES: &[(&str, &str, &str)] = &[
     ("model.js", SCRIPT, include_str!("page/model.js")),
     ("nodes.js", SCRIPT, include_str!("page/nodes.js")),
     ("problems.js", SCRIPT, include_str!("page/problems.js")),
+    ("quorum.js", SCRIPT, include_str!("page/quorum.js")),
     ("sidebar.js", SCRIPT, include_str!("page/sidebar.js")),
+    ("volumes.js", SCRIPT, include_str!("page/volumes.js")),
 ];
 
 /// Never returns.
@@ -142,8 +144,11 @@ async fn inject_fault(dashboard: &Dashboard, request: Request<Incoming>) -> Resp
         Ok(fault) => fault,
         Err(error) => return response::text(StatusCode::BAD_REQUEST, format!("the body is not JSON: {error}")),
     };
-    match lab.inject(fault).await {
-        Ok(()) => response::json(&json!({})),
+    match lab.inject(fault.clone()).await {
+        Ok(()) => {
+            dashboard.store.borrow_mut().record_fault(&fault);
+            response::json(&json!({}))
+        }
         Err(error) => response::text(StatusCode::UNPROCESSABLE_ENTITY, error),
     }
 }

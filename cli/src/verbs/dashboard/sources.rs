@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use trellis_proto::api::{EventType, SampleRequest, StatusReply};
 use trellis_proto::patience::stretched;
 
-use super::{Dashboard, connections, details, health, is_forbidden, message, summary};
+use super::{Dashboard, connections, details, health, is_forbidden, message, summary, volumes};
 use crate::error::CliError;
 use crate::kinds::{Kind, builtin};
 use crate::session::Query;
@@ -43,11 +43,13 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const FORBIDDEN_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 pub(super) fn start(dashboard: &Rc<Dashboard>) {
-    let is_needed = |kind: &Kind| SHOWN.contains(&kind.name()) || connections::Inputs::uses(*kind);
+    let is_needed =
+        |kind: &Kind| SHOWN.contains(&kind.name()) || connections::Inputs::uses(*kind) || volumes::Inputs::uses(*kind);
     for kind in builtin::all().iter().filter(is_needed) {
         spawn_local(watch(Rc::clone(dashboard), kind));
     }
     spawn_local(connections::evaluate(Rc::clone(dashboard)));
+    spawn_local(volumes::evaluate(Rc::clone(dashboard)));
     spawn_local(poll_status(Rc::clone(dashboard)));
     spawn_local(health::poll(Rc::clone(dashboard)));
     spawn_local(poll_usage(Rc::clone(dashboard)));
@@ -76,6 +78,7 @@ async fn watch(dashboard: Rc<Dashboard>, kind: Kind) {
         if is_forbidden(&error) || error.is_not_found() || error.is_invalid() {
             dashboard.replace(kind, &[]);
             dashboard.policy_inputs.set_scope(kind, None);
+            dashboard.volume_inputs.set_known(kind, false);
             let state = if is_forbidden(&error) { "forbidden" } else { "unsupported" };
             dashboard.report(kind, json!({"state": state}));
             sleep(FORBIDDEN_RETRY_DELAY).await;
@@ -94,6 +97,7 @@ async fn follow(dashboard: &Dashboard, kind: Kind, namespace: Option<String>) ->
             Seen::All(objects) => {
                 dashboard.replace(kind, objects);
                 dashboard.policy_inputs.set_scope(kind, Some(&query));
+                dashboard.volume_inputs.set_known(kind, true);
                 dashboard.report(kind, json!({"state": "live", "namespace": query.namespace}));
             }
             Seen::Change(change) if change.event == EventType::Deleted => {
@@ -119,12 +123,14 @@ impl Dashboard {
             Some(summary) => self.store.borrow_mut().set(&key, summary),
             None => self.store.borrow_mut().remove(&key),
         }
-        self.policy_inputs.put(key, &typed);
+        self.policy_inputs.put(key.clone(), &typed);
+        self.volume_inputs.put(key, typed);
     }
 
     fn remove(&self, key: &str) {
         self.store.borrow_mut().remove(key);
         self.policy_inputs.remove(key);
+        self.volume_inputs.remove(key);
     }
 
     /// Replaces all objects of a kind. Those that are unchanged cause no delta.
@@ -132,6 +138,7 @@ impl Dashboard {
         let prefix = format!("{kind}/");
         let mut gone: BTreeSet<String> = self.store.borrow().with_prefix(&prefix).map(|(key, _)| key.clone()).collect();
         gone.extend(self.policy_inputs.keys_with_prefix(&prefix));
+        gone.extend(self.volume_inputs.keys_with_prefix(&prefix));
         for object in objects {
             gone.remove(&summary::key(kind, object));
             self.put(kind, object);
@@ -166,7 +173,10 @@ async fn poll_status(dashboard: Rc<Dashboard>) {
 
 fn status_summary(status: &StatusReply) -> Value {
     let leader = status.members.iter().find(|member| member.id == status.leader_id && status.leader_id != 0);
-    let members = status.members.iter().map(|member| json!({"name": member.name, "reachable": member.reachable}));
+    let members = status
+        .members
+        .iter()
+        .map(|member| json!({"name": member.name, "reachable": member.reachable, "votes": member.role != "learner"}));
     json!({
         "name": status.cluster_name,
         "leader": leader.map(|leader| &leader.name),

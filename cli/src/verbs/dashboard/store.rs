@@ -58,6 +58,13 @@ impl Store {
         self.changed.insert(key.to_owned());
     }
 
+    /// For a fault that the lab has injected.
+    pub fn record_fault(&mut self, fault: &Value) {
+        if self.activity.observe_fault(fault) {
+            self.set("activity", self.activity.to_json());
+        }
+    }
+
     pub fn get(&self, key: &str) -> Option<&Value> {
         self.entries.get(key)
     }

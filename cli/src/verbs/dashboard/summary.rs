@@ -9,7 +9,7 @@ use trellis_client::k8s_openapi::api::batch::v1::Job;
 use trellis_client::k8s_openapi::api::core::v1::{ContainerStatus, Node, PersistentVolumeClaim, Pod, Service};
 use trellis_client::object::{Named, Parts, items, text};
 use trellis_model::table::pod_status;
-use trellis_model::{AnyObject, Quantity, conditions, devices, node_loss, virtual_ip};
+use trellis_model::{AnyObject, Quantity, conditions, devices, node_loss, storage, virtual_ip};
 
 use crate::kinds::{Kind, builtin};
 use crate::session::identity;
@@ -172,6 +172,10 @@ fn pod(pod: &Pod, mut status: String) -> Summary {
         "restarts": containers.iter().filter_map(|(of, _)| *of).map(|of| i64::from(of.restart_count)).sum::<i64>(),
         "replaces": pod.annotation(node_loss::REPLACES),
     });
+    let claims: Vec<String> = storage::claims_of(pod).map(|(_, claim)| claim).collect();
+    if !claims.is_empty() {
+        fields["claims"] = json!(claims);
+    }
     if containers.iter().filter_map(|(of, _)| *of).any(|status| status.allocated_resources_status.is_some()) {
         fields["devices"] = json!(devices::held_by(pod));
     }

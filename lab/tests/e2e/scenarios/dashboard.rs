@@ -1,5 +1,9 @@
 //! `trellis dashboard` and `trellis-lab dashboard`, in a browser and over plain HTTP.
 
+mod faults;
+mod narrow;
+mod volumes;
+
 use std::{
     io::{BufRead, BufReader, Read, Write},
     net::TcpStream,
@@ -23,7 +27,8 @@ use crate::{
 pub const SCENARIOS: &[Scenario] = &[
     Scenario::new("dashboard_kills_a_node_and_shows_html_logs_as_text", in_a_browser).long().faults(),
     Scenario::new("dashboard_checks_token_host_and_origin_and_hides_secrets", over_http).no_faults(),
-    Scenario::new("dashboard_injects_every_fault_and_outlives_a_lost_quorum", every_fault).long(),
+    Scenario::new("dashboard_injects_every_fault_and_outlives_a_lost_quorum", faults::every_fault).long(),
+    Scenario::new("dashboard_shows_a_disk_move_and_pods_that_wait_for_theirs", volumes::move_or_wait).long(),
     Scenario::new("dashboard_shows_200_nodes_and_5000_pods", large_cluster).long().quiet(),
 ];
 
@@ -147,6 +152,23 @@ fn button(node: &str, action: &str) -> String {
     format!("{} [data-action={action}][aria-disabled=false]", card(node))
 }
 
+fn in_panel(action: &str) -> String {
+    format!("#details [data-action={action}][aria-disabled=false]")
+}
+
+fn open_node(browser: &mut Browser, node: &str) {
+    browser.click(&format!("#nodes [data-key='Node//{node}']"));
+    browser.wait_for_text("#details-title", node);
+}
+
+/// What the page asks before it wipes the node. The answer is no.
+fn wipe_question(browser: &mut Browser, node: &str) -> String {
+    open_node(browser, node);
+    browser.evaluate("window.confirm = (text) => { window.question = text; return false; }");
+    browser.click(&in_panel("wipe"));
+    browser.evaluate("question").as_str().unwrap().to_owned()
+}
+
 fn in_a_browser(cluster: &mut Cluster) -> Outcome {
     let cluster = &*cluster;
     cluster.wait_all_nodes_ready();
@@ -168,6 +190,7 @@ fn in_a_browser(cluster: &mut Cluster) -> Outcome {
         html_stays_text(cluster, browser);
         a_denied_connection_is_explained(cluster, browser);
         a_cause_has_one_row(cluster, browser);
+        narrow::everything_fits(cluster, browser);
         a_killed_nodes_pod_is_replaced(cluster, browser);
     });
     cluster.api.delete("Service", "default", "web", None).unwrap();
@@ -352,59 +375,6 @@ fn has_the_users_rights(cluster: &Cluster) {
     server.eventually("api/logs/default/leak/main/current", "\"unmasked\":true");
     trellis("delete rolebinding dashboard");
     trellis("config delete-context viewer");
-}
-
-fn every_fault(cluster: &mut Cluster) -> Outcome {
-    let cluster = &*cluster;
-    cluster.wait_all_nodes_ready();
-    with_browser(cluster, |browser| {
-        let wait_ready = |browser: &mut Browser| browser.wait_for(&format!("{}.ok:not(.down)", card("n5")));
-        for (fault, badge, undo) in
-            [("pause", "paused", button("n5", "resume")), ("partition", "partitioned", "#heal".to_owned())]
-        {
-            browser.click(&button("n5", fault));
-            browser.wait_for_text(&card("n5"), badge);
-            browser.wait_for_text(&card("n5"), "Unreachable");
-            browser.click(&undo);
-            wait_ready(browser);
-        }
-
-        browser.click("#nodes [data-key='Node//n5']");
-        for (action, badge) in [("loss", "10% loss"), ("delay", "100 ms delay"), ("one-way", "one-way partition")] {
-            browser.click(&format!("#details [data-action={action}]"));
-            browser.wait_for_text(&card("n5"), badge);
-            browser.wait_for(&format!("#details [data-action={action}][aria-disabled=false]"));
-        }
-        browser.click("#heal[aria-disabled=false]");
-        browser.wait_until("!document.querySelector('.badge.fault')");
-        wait_ready(browser);
-
-        let restarts = || cluster.lab.daemons("n5").unwrap().iter().map(|daemon| daemon.restarts).sum::<u32>();
-        let before = restarts();
-        browser.click("#details [data-action=crash]");
-        wait::until_true("the agent's restart", LIMIT, || restarts() > before).unwrap();
-        browser.evaluate("window.confirm = () => true");
-        browser.click("#details [data-action=wipe]");
-        // Until the page is drawn again, the button still looks idle.
-        browser.wait_for(&button("n5", "start"));
-        browser.wait_for("#details [data-action=wipe][aria-disabled=false]");
-        browser.click(&button("n5", "start"));
-        browser.wait_for(&button("n5", "kill"));
-        wait_ready(browser);
-
-        for node in ["n1", "n2"] {
-            browser.click(&button(node, "kill"));
-        }
-        browser.wait_for_text("#banners", "last known state");
-        for node in ["n1", "n2"] {
-            browser.click(&button(node, "start"));
-        }
-        browser.wait_for("#banners:empty");
-        cluster.wait_all_nodes_ready();
-        cluster.api.apply(&shell_pod("after", "true")).unwrap();
-        browser.wait_for(".pod[data-key='Pod/default/after']");
-        assert_eq!(browser.evaluate("toast.textContent"), "");
-    })
 }
 
 /// The nodes have no agents, so their Pods stay Pending. The lab is its own, because it is slow to empty.

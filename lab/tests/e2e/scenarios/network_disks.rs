@@ -33,13 +33,13 @@ pub const SCENARIOS: &[Scenario] = &[
 
 const SYNC: &str = "busybox sync";
 
-fn skip_without_loop_devices() -> Option<Outcome> {
+pub(super) fn skip_without_loop_devices() -> Option<Outcome> {
     let is_missing = !Path::new("/dev/loop-control").exists();
     is_missing.then(|| Outcome::Skipped("network disks need loop devices".to_owned()))
 }
 
 /// One member that runs no Pods, and two workers.
-fn small_lab(suffix: &str, flags: &[&str]) -> OwnLab {
+pub(super) fn small_lab(suffix: &str, flags: &[&str]) -> OwnLab {
     let lab = OwnLab::up_with(suffix, &[&["--control-planes", "1", "--workers", "2"], flags].concat());
     lab.import_web_image();
     lab.trellis(&["cordon", "n1"]).ok();
@@ -48,7 +48,7 @@ fn small_lab(suffix: &str, flags: &[&str]) -> OwnLab {
 }
 
 /// The Pod `NAME-0` is not root and has no `fsGroup`. Its claim `data-NAME-0` is at /data. Returns its node.
-fn start(lab: &OwnLab, name: &str, class: Option<&str>) -> String {
+pub(super) fn start(lab: &OwnLab, name: &str, class: Option<&str>) -> String {
     let container = json!({"name": "c", "image": web::IMAGE, "volumeMounts": [{"name": "data", "mountPath": "/data"}]});
     let claim = json!({"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"],
         "storageClassName": class, "resources": {"requests": {"storage": "32Mi"}}}});

@@ -1,5 +1,7 @@
 // Requests to the dashboard's server. Paths are relative, so each one carries the page's token.
 
+import { state } from './model.js';
+
 export class RequestError extends Error {
   constructor(status, message) {
     super(message);
@@ -13,12 +15,26 @@ async function request(path, options) {
   return response;
 }
 
+/** Aborts when a fault needs a connection. */
+let givingWay = new AbortController();
+
 export async function get(path, signal) {
-  return (await request(path, { signal })).json();
+  for (;;) {
+    const own = givingWay.signal;
+    try {
+      return await (await request(path, { signal: AbortSignal.any([own, signal].filter(Boolean)) })).json();
+    } catch (error) {
+      if (!own.aborted || signal?.aborted) throw error;
+    }
+  }
 }
 
+/** Reads that hang without a quorum can fill the browser's six connections, so they start again behind this request. */
 export async function post(path, body) {
-  await request(path, { method: 'POST', body: JSON.stringify(body) });
+  const response = request(path, { method: 'POST', body: JSON.stringify(body), priority: 'high' });
+  givingWay.abort();
+  givingWay = new AbortController();
+  await response;
 }
 
 /** Calls `onMessage` for each line of JSON, until the response ends. */
@@ -34,7 +50,23 @@ export async function stream(path, signal, onMessage) {
   }
 }
 
-export const sleep = (millis) => new Promise((resolve) => setTimeout(resolve, millis));
+/** Ends early if `signal` aborts. */
+export function sleep(millis, signal) {
+  return new Promise((resolve) => {
+    const end = () => {
+      clearTimeout(timer);
+      signal.removeEventListener('abort', end);
+      resolve();
+    };
+    const timer = setTimeout(end, signal.aborted ? 0 : millis);
+    signal.addEventListener('abort', end);
+  });
+}
+
+/** Like `repeat`, for a question to the cluster: it is asked again at once when the quorum is lost or returns. */
+export async function poll(signal, pauseMillis, task) {
+  while (!signal.aborted) await repeat(AbortSignal.any([signal, state.era.signal]), pauseMillis, task);
+}
 
 /**
  * Repeats `task` with a pause, until `signal` aborts. It stops while the tab is hidden, because browsers share six
@@ -53,6 +85,6 @@ export async function repeat(signal, pauseMillis, task) {
     await task(attempt.signal);
     signal.removeEventListener('abort', abort);
     document.removeEventListener('visibilitychange', abort);
-    if (!attempt.signal.aborted) await sleep(pauseMillis);
+    if (!attempt.signal.aborted) await sleep(pauseMillis, signal);
   }
 }

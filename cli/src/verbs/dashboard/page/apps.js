@@ -129,7 +129,9 @@ function drawArrows() {
     id, viewBox: '0 0 10 10', refX: 9, refY: 5, markerWidth: 9, markerHeight: 9, markerUnits: 'userSpaceOnUse',
     orient: 'auto',
   }, svg('path', { d: 'M0 0L10 5L0 10z' }));
-  const routes = arrows.map((arrow) => ({ arrow, ...route(arrow, boxes, origin.height) }));
+  const isStacked = getComputedStyle(byId('layers')).flexDirection === 'column';
+  const place = (arrow, index) => (isStacked ? routeBeside(arrow, index, boxes) : route(arrow, boxes, origin.height));
+  const routes = arrows.map((arrow, index) => ({ arrow, ...place(arrow, index) }));
   const group = (arrow, child) => svg('g', { class: arrow.isOwn ? 'edge own' : 'edge' }, child);
   fill(canvas, svg('defs', {}, head('head'), head('own-head')),
     routes.map(({ arrow, path }) =>
@@ -138,6 +140,18 @@ function drawArrows() {
 }
 
 const shorten = (ports) => (ports.length > 18 ? `${ports.slice(0, 17)}…` : ports);
+
+/** On a narrow screen the boxes form one column, and the arrows run in lanes to its right. */
+function routeBeside(arrow, index, boxes) {
+  const end = (key) => {
+    const box = boxes.get(key);
+    const touching = arrows.filter((each) => each.from === key || each.to === key);
+    return [box.x + box.width, box.y + (box.height * (touching.indexOf(arrow) + 1)) / (touching.length + 1)];
+  };
+  const [[x1, y1], [x2, y2]] = [end(arrow.from), end(arrow.to)];
+  const lane = x1 + 112 - 6 * (index % 7);
+  return { path: `M${x1} ${y1}H${lane}V${y2}H${x2}`, label: { x: x2 + 12, y: y2 - 4, class: 'beside' } };
+}
 
 /** Between neighbouring columns an arrow is direct. Longer ones pass above the boxes, and those that point left below. */
 function route(arrow, boxes, height) {

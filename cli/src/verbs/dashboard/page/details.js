@@ -1,10 +1,11 @@
 // The panel for the selected object.
 
-import { get, repeat } from './api.js';
+import { get, poll } from './api.js';
 import { byId, bytes, clock, count, fill, h, icon, redraw } from './dom.js';
 import { allFaults } from './faults.js';
 import { logViewer } from './logs.js';
-import { canInspect, parseKey, selectedApps, state } from './model.js';
+import { canInspect, claimKeys, nodeLooks, parseKey, selectedApps, state } from './model.js';
+import { claimFacts, claimNote } from './volumes.js';
 
 const POLL_MILLIS = 3000;
 /** `why` may open test connections, so it runs again only when the object changes, or this much later. */
@@ -34,7 +35,8 @@ function section(title, ...children) {
 function open(subject, view) {
   const { key, kind, namespace, name } = subject;
   const closed = new AbortController();
-  const opened = { key, closed, summary: h('div.summary'), related: h('div'), faults: h('div.faults'), version: '' };
+  const parts = { summary: h('div.summary'), volume: h('div'), related: h('div'), faults: h('div.faults') };
+  const opened = { key, closed, ...parts, version: '' };
   const pod = kind === 'Pod' && state.entries.get(key);
   const inspect = canInspect(kind);
   const source = kind === 'Cluster' ? state.entries.get('health') : state.diagnosis;
@@ -44,7 +46,10 @@ function open(subject, view) {
   const polled = (title, path, draw, pauseMillis = POLL_MILLIS, isDue = () => true) => {
     const body = h('div', {}, h('p.empty', {}, 'Loading…'));
     let failed = false;
-    repeat(closed.signal, pauseMillis, async (signal) => {
+    let failedIn = null;
+    poll(closed.signal, pauseMillis, async (signal) => {
+      if (failed && failedIn !== state.era) redraw(body, null, () => h('p.empty', {}, 'Loading…'));
+      failedIn = state.era;
       if (!isDue() && !failed) return;
       try {
         const answer = await get(`${path}/${key}`, signal);
@@ -71,6 +76,7 @@ function open(subject, view) {
         h('h2', { id: 'details-title', tabindex: -1 }, name)),
       h('button.action', { 'data-close': true, 'aria-label': 'Close the details' }, 'Close')),
     opened.summary,
+    kind === 'PersistentVolumeClaim' && section('Volume', opened.volume),
     machine && section('Faults', opened.faults),
     inspect && polled('Why', 'why', drawWhy, WHY_MIN_MILLIS, isWhyDue),
     !inspect && found.length > 0 && section('Why', drawWhy({ findings: found })),
@@ -100,17 +106,20 @@ function links(title, rows, note) {
 
 function update(opened, view) {
   const service = view.services.find((each) => each.key === opened.key);
-  const object = service ?? state.entries.get(opened.key);
   const { kind, name } = parseKey(opened.key);
+  const stored = service ?? state.entries.get(opened.key);
+  const object = stored && kind === 'Node' ? { ...stored, ...nodeLooks(stored, view) } : stored;
   const isGone = !object && state.entries.get(`source/${kind}`)?.state === 'live';
-  const line = [object?.health, object?.status, object?.problem, isGone];
+  const line = [object?.health, object?.status, object?.problem, isGone, view.isStale];
   opened.version = JSON.stringify([line, object?.restarts, service?.pods.length]);
   redraw(opened.summary, line, () => (object
     ? [icon(object.health), h('strong', {}, object.status), object.problem !== object.status && object.problem]
     : isGone && 'This object no longer exists.'));
 
   const machine = kind === 'Node' && view.lab?.nodes.find((node) => node.name === name);
-  if (machine) allFaults(opened.faults, machine);
+  if (machine) allFaults(opened.faults, machine, view);
+  const claim = view.claims.get(opened.key);
+  redraw(opened.volume, claim ?? null, () => claim && facts(claimFacts(claim)));
 
   const groups = [...relatives(opened.key, object, view), ...connections(view)];
   redraw(opened.related, groups, () => groups.map((group) => links(...group)));
@@ -120,11 +129,19 @@ function update(opened, view) {
 function relatives(key, object, view) {
   const podRows = (pods) => pods.map((pod) => [pod.key, pod.status]).sort();
   if (object?.kind === 'Service') return [['Pods', podRows(object.pods)]];
-  if (key.startsWith('Node/')) return [['Pods', podRows(view.pods.filter((pod) => `Node//${pod.node}` === key))]];
+  const claimRows = (claims) => claims.filter(Boolean).map((claim) => [claim.key, claimNote(claim)]).sort();
+  if (key.startsWith('Node/')) {
+    const isHere = ({ node }) => `Node//${node}` === key;
+    return [['Pods', podRows(view.pods.filter(isHere))], ['Volumes', claimRows([...view.claims.values()].filter(isHere))]];
+  }
+  if (view.claims.has(key)) return [['Pods', podRows(view.pods.filter((pod) => claimKeys(pod).includes(key)))]];
   if (object?.kind !== 'Pod') return [['Pods', podRows(view.apps.get(key)?.pods ?? [])]];
   const services = view.services.filter((service) => service.pods.includes(object));
   const keys = [object.node && `Node//${object.node}`, object.workload !== key && object.workload];
-  return [['Belongs to', [...keys.filter(Boolean), ...services.map((service) => service.key)].map((each) => [each])]];
+  return [
+    ['Claims', claimRows(claimKeys(object).map((each) => view.claims.get(each)))],
+    ['Belongs to', [...keys.filter(Boolean), ...services.map((service) => service.key)].map((each) => [each])],
+  ];
 }
 
 function connections(view) {

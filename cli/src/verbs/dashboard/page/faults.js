@@ -3,20 +3,35 @@
 import { post } from './api.js';
 import { byId, fill, h, reconcile, setText } from './dom.js';
 import { state } from './model.js';
+import { quorumAfterWipe } from './quorum.js';
+import { volumesAfterWipe } from './volumes.js';
 
-/** The keys of the buttons whose fault is being injected. */
-const running = new Set();
+/** A fault changes and moves its node's buttons, so the second half of a double click would hit another one. */
+const SETTLE_MILLIS = 1000;
+
+/** The labels of the faults that are being injected, by their button's key. */
+const running = new Map();
+/** The nodes whose buttons ignore clicks for now. */
+const settling = new Set();
+
+function settle(node) {
+  settling.add(node);
+  setTimeout(() => {
+    settling.delete(node);
+    state.changed();
+  }, SETTLE_MILLIS);
+}
 
 async function inject(key, label, fault) {
   if (running.has(key)) return;
-  running.add(key);
+  running.set(key, label);
   fill(byId('toast'));
   state.changed();
   try {
     await post('fault', fault);
   } catch (error) {
     const dismiss = h('button.action', { click: () => fill(byId('toast')) }, 'Dismiss');
-    fill(byId('toast'), h('span', {}, `${label} failed: ${error.message}`), dismiss);
+    fill(byId('toast'), h('span', {}, `${label}${fault.node ? ` on ${fault.node}` : ''} failed: ${error.message}`), dismiss);
   }
   running.delete(key);
   state.changed();
@@ -26,17 +41,19 @@ async function inject(key, label, fault) {
 function renderButtons(parent, node, buttons) {
   const create = () => h('button.action', {
     click({ currentTarget: { choice } }) {
-      if (choice.question && !confirm(choice.question)) return;
-      inject(`${node}/${choice.key}`, `${choice.label} on ${node}`, { ...choice.fault, node });
+      const key = `${node}/${choice.key}`;
+      if (settling.has(node) || running.has(key) || (choice.question && !confirm(choice.question))) return;
+      settle(node);
+      inject(key, choice.label, { ...choice.fault, node });
     },
   });
   reconcile(parent, buttons.filter(Boolean), create, (button, choice) => {
-    const isRunning = running.has(`${node}/${choice.key}`);
+    const runningLabel = running.get(`${node}/${choice.key}`);
     button.choice = choice;
     button.dataset.action = choice.fault.action;
     button.setAttribute('aria-label', `${choice.label}: ${node}`);
-    button.setAttribute('aria-disabled', isRunning);
-    setText(button, isRunning ? `${choice.label}…` : choice.label);
+    button.setAttribute('aria-disabled', Boolean(runningLabel) || settling.has(node));
+    setText(button, runningLabel ? `${runningLabel}…` : choice.label);
   });
 }
 
@@ -56,7 +73,18 @@ export function quickFaults(parent, machine) {
   if (machine || parent.firstChild) renderButtons(parent, machine?.name, machine ? powerChoices(machine) : []);
 }
 
-export function allFaults(parent, machine) {
+function wipeQuestion(node, { quorum, claims }) {
+  const isWhole = (kind) => {
+    const source = state.entries.get(`source/${kind}`);
+    return ['live', 'failed'].includes(source?.state) && !source.namespace;
+  };
+  const seesAll = !state.entries.get('session')?.namespace && ['PersistentVolumeClaim', 'PersistentVolume'].every(isWhole);
+  const own = [...claims.values()].filter((claim) => claim.node === node);
+  const effects = [quorumAfterWipe(quorum, node), ...volumesAfterWipe(own, seesAll)];
+  return [`Cut the power of ${node} and erase its disk?`, ...effects].filter(Boolean).join('\n\n');
+}
+
+export function allFaults(parent, machine, view) {
   const daemons = [machine.controlPlane && 'control-plane', 'node-agent', 'netd'].filter(Boolean);
   const whileOn = [
     choice('one-way', 'Drop outgoing packets', 'one-way'),
@@ -64,8 +92,7 @@ export function allFaults(parent, machine) {
     ...[100, 500].map((millis) => choice(`delay${millis}`, `Delay ${millis} ms`, 'delay', { millis })),
     ...daemons.map((daemon) => choice(daemon, `Crash ${daemon}`, 'crash', { daemon })),
   ];
-  const question = `Cut the power of ${machine.name} and erase its disk, including its volumes?`;
-  const wipe = { ...choice('wipe', 'Wipe disk', 'wipe'), question };
+  const wipe = { ...choice('wipe', 'Wipe disk', 'wipe'), question: wipeQuestion(machine.name, view) };
   renderButtons(parent, machine.name, [...powerChoices(machine), ...(machine.power === 'on' ? whileOn : []), wipe]);
 }
 

@@ -1,6 +1,6 @@
 // The list of connections that NetworkPolicies dropped.
 
-import { get, repeat, sleep } from './api.js';
+import { get, poll, sleep } from './api.js';
 import { byId, count, h, icon, plural, reconcile, redraw, setText } from './dom.js';
 import { state } from './model.js';
 
@@ -10,6 +10,7 @@ const POLL_MILLIS = 5000;
 const MILLIS_PER_NODE = 100;
 
 let answer = {};
+let answeredIn = null;
 let nodeCount = 0;
 let showAll = false;
 let hasStarted = false;
@@ -21,14 +22,16 @@ export function initFlows() {
   });
 }
 
-async function poll(signal) {
+async function readFlows(signal) {
+  if (answer.error && answeredIn !== state.era) answer = {};
+  answeredIn = state.era;
   try {
     answer = await get('flows', signal);
   } catch (error) {
     if (!signal.aborted) answer = { error: error.message };
   }
   state.changed();
-  await sleep(nodeCount * MILLIS_PER_NODE);
+  await sleep(nodeCount * MILLIS_PER_NODE, signal);
 }
 
 const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
@@ -53,7 +56,7 @@ export function renderFlows(view) {
   nodeCount = view.allNodes.length;
   if (!view.isLoading && !hasStarted) {
     hasStarted = true;
-    repeat(new AbortController().signal, POLL_MILLIS, poll);
+    poll(new AbortController().signal, POLL_MILLIS, readFlows);
   }
   const rows = (answer.rows ?? []).filter((row) => !state.namespace || row.namespaces.includes(state.namespace));
   setText(byId('flows-title'), rows.length ? `Denied connections (${count(rows.length)})` : 'Denied connections');

@@ -6,11 +6,13 @@ import { renderDetails } from './details.js';
 import { byId, count, findButton, h, icon, plural, redraw, setText } from './dom.js';
 import { initFaults, renderHeal } from './faults.js';
 import { initFlows, renderFlows } from './flows.js';
-import { apply, deriveView, state } from './model.js';
+import { apply, deriveView, nodeLooks, state } from './model.js';
 import { initNodes, renderNodes } from './nodes.js';
 import { withProblems } from './problems.js';
+import { remedy } from './quorum.js';
 import { initSidebar, renderSidebar } from './sidebar.js';
 
+const DOWN = ['NotReady', 'Unreachable', 'Off', 'Paused'];
 const RECONNECT_MILLIS = 1000;
 /** Changes from the server wait this many times as long as the last drawing took, which leaves time for input. */
 const IDLE_FACTOR = 5;
@@ -49,16 +51,18 @@ state.changed = () => {
 };
 
 function renderHeader(view) {
-  const { cluster, allNodes, problems } = view;
+  const { cluster, allNodes, problems, isStale } = view;
   const pods = view.pods.filter((pod) => pod.health !== 'done' && (pod.health !== 'lost' || pod.problem));
   const ready = (list, isReady) => [list.filter(isReady).length, list.length];
-  const nodes = ready(allNodes, (node) => !['NotReady', 'Unreachable'].includes(node.status));
-  const totals = [
+  const nodes = ready(allNodes, (node) => !DOWN.includes(nodeLooks(node, view).status));
+  const current = [
     allNodes.length > 0 && [nodes[0] === nodes[1] ? 'ok' : 'bad', `${nodes.map(count).join('/')} nodes`],
     [pods.every((pod) => pod.health === 'ok') ? 'ok' : 'pending',
       `${ready(pods, (pod) => pod.health === 'ok').map(count).join('/')} Pods`],
-    cluster.members && (cluster.leader ? ['ok', `Leader ${cluster.leader}`] : ['bad', 'No leader']),
-  ].filter((total) => total && !view.isLoading);
+    cluster.leader && ['ok', `Leader ${cluster.leader}`],
+  ];
+  const outdated = [['unknown', 'Nodes and Pods unknown'], !state.offline && ['bad', 'No leader']];
+  const totals = isStale ? outdated.filter(Boolean) : current.filter((total) => total && !view.isLoading);
   const worst = problems[0]?.health;
   redraw(byId('totals'), [totals, problems.length, worst], () => [
     totals.map(([health, text]) => h('span.total', {}, icon(health), text)),
@@ -76,10 +80,10 @@ function renderHeader(view) {
   renderHeal(view.lab);
   const banners = listBanners(view);
   redraw(byId('banners'), banners, () => banners.map(([health, text]) => h(`p.${health}`, {}, icon(health), text)));
-  document.body.classList.toggle('stale', banners.some(([health]) => health === 'bad'));
+  document.body.classList.toggle('stale', isStale);
 }
 
-function listBanners({ cluster, sources, lab }) {
+function listBanners({ cluster, sources, lab, quorum }) {
   if (state.offline) return [['bad', state.offline]];
   const outdated = 'The picture shows the last known state.';
   const plurals = (isIncluded) => sources.filter(isIncluded).map((source) => source.plural).sort().join(', ');
@@ -87,8 +91,9 @@ function listBanners({ cluster, sources, lab }) {
   const forbidden = plurals((source) => source.state === 'forbidden');
   const narrowed = !state.entries.get('session')?.namespace && sources.find((source) => source.namespace)?.namespace;
   const banners = [];
-  if (cluster.error) banners.push(['bad', `The control plane cannot be reached: ${cluster.error}. ${outdated}`]);
-  else if (cluster.members && !cluster.leader) banners.push(['bad', `The control plane has no leader. ${outdated}`]);
+  let trouble = cluster.error ? `cannot be reached: ${cluster.error}` : 'has no leader';
+  if (quorum.lacksMachines) trouble = 'has no quorum';
+  if (quorum.isLost) banners.push(['bad', `The control plane ${trouble}. ${remedy(quorum)} ${outdated}`]);
   else if (failed) banners.push(['pending', `Cannot watch ${failed.plural}: ${failed.error}. Retrying.`]);
   if (lab?.error) banners.push(['pending', `Cannot read the lab: ${lab.error}`]);
   const rights = [

@@ -1,5 +1,7 @@
 // The server's entries, the user's choices, and the view that follows from both. No DOM.
 
+import { quorumOf } from './quorum.js';
+
 const WORKLOAD_KINDS = ['Deployment', 'StatefulSet', 'DaemonSet', 'ReplicaSet', 'ReplicationController', 'Job'];
 
 export const state = {
@@ -12,16 +14,26 @@ export const state = {
   selected: '',
   /** The latest result of `why` for everything, with the entries from `before` it ran. */
   diagnosis: null,
+  /** Aborts when the quorum is lost or returns, which outdates every answer and every open request. */
+  era: new AbortController(),
   /** Set by main.js: draws the page in the next frame. */
   changed() {},
 };
 
+const currentQuorum = () => quorumOf(state.entries.get('cluster') ?? {}, state.entries.get('lab'));
+
 export function apply({ snapshot, entries }) {
+  const wasLost = currentQuorum().isLost;
   if (snapshot) state.entries.clear();
   for (const [key, value] of Object.entries(entries)) {
     if (value === null) state.entries.delete(key);
     else state.entries.set(key, value.kind ? Object.assign(value, { key }) : value);
   }
+  if (currentQuorum().isLost === wasLost) return;
+  const ended = state.era;
+  state.era = new AbortController();
+  state.diagnosis = null;
+  ended.abort();
 }
 
 export function parseKey(key) {
@@ -62,7 +74,12 @@ export function deriveView() {
   const services = matchServices(all('Service'), all('Pod'));
   const apps = groupApps(WORKLOAD_KINDS.flatMap(all), all('Pod'), services, connections.graph);
   const pods = all('Pod').filter(inNamespace);
-  const nodes = groupNodes(all('Node'), pods.filter(matches));
+  const claims = new Map(all('PersistentVolumeClaim').map((claim) => [claim.key, withVolume(claim)]));
+  const shownPods = pods.filter(matches);
+  const used = new Set(shownPods.flatMap(claimKeys));
+  const shownClaims = [...claims.values()].filter((claim) => inNamespace(claim) && (used.has(claim.key) || matches(claim)));
+  const nodes = groupNodes(all('Node'), shownPods, shownClaims);
+  const quorum = currentQuorum();
   const objects = [...all('Node'), ...WORKLOAD_KINDS.flatMap(all), ...all('PersistentVolumeClaim'), ...services];
   const isShown = (app) => inNamespace(app) && [app, ...app.services, ...app.pods].some(matches);
   return {
@@ -71,6 +88,10 @@ export function deriveView() {
     isLoading: !sources.length || sources.some((source) => source.state === 'loading'),
     cluster: state.entries.get('cluster') ?? {},
     lab: state.entries.get('lab'),
+    quorum,
+    /** Whether the picture is only the last known state. */
+    isStale: Boolean(state.offline) || quorum.isLost,
+    claims,
     namespaces: [...new Set([...apps.values()].map((app) => app.namespace))].filter(Boolean).sort(),
     allNodes: all('Node'),
     allPodCount: all('Pod').length,
@@ -78,11 +99,25 @@ export function deriveView() {
     services,
     apps,
     shownApps: [...apps.values()].filter(isShown).sort(byName),
-    nodes: nodes.filter((node) => node.pods.length || matches(node)),
+    nodes: nodes.filter((node) => node.pods.length || node.claims.length || matches(node)),
     objects: objects.filter(inNamespace),
     inNamespace,
     marks: markRelated(apps, services, connections.graph),
   };
+}
+
+function withVolume(claim) {
+  return { mobility: 'unknown', reason: '', ...claim, ...state.entries.get(`volume/${claim.namespace}/${claim.name}`) };
+}
+
+export const claimKeys = (pod) => (pod.claims ?? []).map((name) => `PersistentVolumeClaim/${pod.namespace}/${name}`);
+
+/** A node's own health and status, unless the lab or a lost quorum shows that they are outdated. */
+export function nodeLooks(node, { lab, isStale }) {
+  const power = lab?.nodes.find((machine) => machine.name === node.name)?.power ?? 'on';
+  if (node.health === 'bad' && !isStale) return node;
+  if (power !== 'on') return { health: 'bad', status: power === 'off' ? 'Off' : 'Paused' };
+  return isStale && node.name ? { health: 'unknown', status: 'Unknown' } : node;
 }
 
 function searchText(object) {
@@ -145,14 +180,19 @@ function groupApps(workloads, pods, services, graph) {
 }
 
 /** Includes the nodes that only Pods or the lab know of, and a place for Pods without a node. */
-function groupNodes(known, pods) {
-  const nodes = new Map(known.map((node) => [node.name, { ...node, pods: [] }]));
+function groupNodes(known, pods, claims) {
+  const nodes = new Map(known.map((node) => [node.name, { ...node, pods: [], claims: [] }]));
   const node = (name) => {
-    if (!nodes.has(name)) nodes.set(name, { ...parseKey(`Node//${name}`), health: 'unknown', status: '', pods: [] });
+    if (!nodes.has(name)) {
+      nodes.set(name, { ...parseKey(`Node//${name}`), health: 'unknown', status: '', pods: [], claims: [] });
+    }
     return nodes.get(name);
   };
   for (const machine of state.entries.get('lab')?.nodes ?? []) node(machine.name).machine = machine;
   for (const pod of pods) node(pod.node ?? '').pods.push(pod);
+  for (const claim of claims.sort(byKey)) {
+    if (claim.node) node(claim.node).claims.push(claim);
+  }
   for (const each of nodes.values()) each.pods.sort(byKey);
   return [...nodes.values()].sort((a, b) => Number(!a.name) - Number(!b.name) || byName(a, b));
 }

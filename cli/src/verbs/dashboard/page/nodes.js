@@ -1,8 +1,9 @@
-// Nodes as cards, with their Pods inside.
+// Nodes as cards, with their Pods and volumes inside.
 
 import { HEALTH, byId, bytes, fill, h, icon, plural, reconcile, redraw, setText } from './dom.js';
 import { quickFaults } from './faults.js';
-import { state } from './model.js';
+import { claimKeys, nodeLooks, state } from './model.js';
+import { claimLine, volumeButton } from './volumes.js';
 
 /** With more Pods or nodes than this in view, each Pod is one small square. */
 const MAX_DETAILED_PODS = 150;
@@ -36,6 +37,7 @@ function createCard(node) {
     usage: h('div.usage'),
     devices: h('div.devices'),
     pods: h('div.pods'),
+    volumes: h('div.volumes'),
     faults: h('div.faults'),
   };
   const label = node.name ? `Node ${node.name}` : 'Pods without a node';
@@ -43,24 +45,25 @@ function createCard(node) {
 }
 
 function updateCard(card, node, view, compact) {
-  const { head, usage, devices, pods, faults } = card.parts;
+  const { head, usage, devices, pods, volumes, faults } = card.parts;
+  const { health, status } = nodeLooks(node, view);
   const isDown = node.status === 'Unreachable' || (node.machine && node.machine.power !== 'on');
   const isSelected = node.key === state.selected;
-  const className = `node ${node.health} ${isDown ? 'down' : ''} ${node.name ? '' : 'unscheduled'}`;
+  const className = `node ${health} ${isDown ? 'down' : ''} ${node.name ? '' : 'unscheduled'}`;
   if (card.className !== className) card.className = className;
 
   const member = view.cluster.members?.find((each) => each.name === node.name);
-  const isLeader = view.cluster.leader === node.name;
+  const isLeader = !view.isStale && view.cluster.leader === node.name;
   const power = { off: 'powered off', paused: 'paused' }[node.machine?.power];
-  const injected = [power, ...(node.machine?.faults ?? [])].filter(Boolean);
+  const injected = [power, node.machine?.wiped && 'wiped', ...(node.machine?.faults ?? [])].filter(Boolean);
   const count = compact || !node.name ? plural(node.pods.length, 'Pod') : node.address;
-  redraw(head, [node.health, node.status, member, isLeader, injected, count, isSelected], () => {
+  redraw(head, [health, status, member, isLeader, injected, count, isSelected], () => {
     head.setAttribute('aria-current', isSelected);
     return [
       h('span.line', {},
-        node.name && icon(node.health),
+        node.name && icon(health),
         h('span.name', { title: node.name }, node.name || 'Not scheduled'),
-        h('span.status', {}, node.status)),
+        h('span.status', {}, status)),
       h('span.line.sub', {},
         isLeader && h('span.badge.leader', {}, '★ leader'),
         member && !isLeader && h('span.badge', { title: 'Member of the control plane' },
@@ -70,7 +73,7 @@ function updateCard(card, node, view, compact) {
     ];
   });
 
-  const used = !compact && !isDown && state.entries.get('usage')?.[node.name];
+  const used = !compact && !isDown && !view.isStale && state.entries.get('usage')?.[node.name];
   redraw(usage, used || null, () => used && [
     meter('CPU', used.millicores, node.millicores, `${used.millicores}m`),
     meter('Memory', used.memory, node.memory, bytes(used.memory)),
@@ -80,7 +83,10 @@ function updateCard(card, node, view, compact) {
     h(healthy < capacity ? 'span.badge.fault.bad' : 'span.badge', { title: resource },
       `${resource}: ${plugin.registered ? `${healthy}/${capacity} healthy` : 'no plugin'}`)));
   const create = (pod) => h('button', { 'data-key': pod.key });
-  reconcile(pods, node.pods, create, (button, pod) => updatePod(button, pod, view.marks.get(pod.key), compact));
+  reconcile(pods, node.pods, create, (button, pod) => updatePod(button, pod, view, compact));
+  const claims = compact ? [] : node.claims;
+  const summary = compact && node.claims.length > 0 && plural(node.claims.length, 'volume');
+  redraw(volumes, [claims, summary], () => [claims.map(volumeButton), summary && h('span.sub', {}, summary)]);
   quickFaults(faults, node.machine);
 }
 
@@ -91,9 +97,11 @@ function meter(label, used, all, amount) {
 }
 
 /** Runs for thousands of Pods on every change, so it first compares by identity. */
-function updatePod(button, pod, mark, compact) {
+function updatePod(button, pod, view, compact) {
+  const mark = view.marks.get(pod.key);
+  const claims = compact ? [] : claimKeys(pod).map((key) => view.claims.get(key)).filter(Boolean);
   const isSelected = pod.key === state.selected;
-  const looks = `${mark}${compact}${isSelected}`;
+  const looks = `${mark}${compact}${isSelected}${JSON.stringify(claims)}`;
   if (button.pod === pod && button.looks === looks) return;
   Object.assign(button, { pod, looks });
 
@@ -121,11 +129,12 @@ function updatePod(button, pod, mark, compact) {
     h('span.label', {},
       podName(pod),
       h('span.containers', {}, containers, h('span.note', {}, notes.filter(Boolean).join(' · '))),
+      claims.map((claim) => claimLine(pod, claim)),
       replacement && h('span.sub', {}, `replaces …${pod.replaces.slice(pod.replaces.lastIndexOf('-'))}`)),
     MARKS[mark] && h('span.mark', { role: 'img', 'aria-label': MARKS[mark].words }, MARKS[mark].symbol));
 }
 
-/** Replicas differ only in the end of their names, so that part is never cut off. */
+/** Replicas differ only in the end of their names, and the template's hash says nothing. */
 function podName({ name, labels }) {
   const [, start, end] = name.match(/^(.+)(-[^-]{1,6})$/) ?? [name, name, ''];
   return h('span.pod-name', {}, h('span.name', {}, start.replace(`-${labels?.['pod-template-hash']}`, '')), end);
@@ -135,7 +144,7 @@ function podName({ name, labels }) {
 function moveFocus(event) {
   const card = event.target.closest('.node');
   if (!card || event.altKey || event.ctrlKey || event.metaKey) return;
-  const items = [card.parts.head, ...card.querySelectorAll('.pod, .action')];
+  const items = [card.parts.head, ...card.querySelectorAll('.pod, .volume, .action')];
   const position = items.indexOf(event.target);
   const targets = {
     ArrowLeft: card.previousElementSibling?.parts.head,

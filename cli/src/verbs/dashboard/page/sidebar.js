@@ -1,6 +1,6 @@
 // The lists of problems and of recent activity.
 
-import { get, repeat } from './api.js';
+import { get, poll } from './api.js';
 import { byId, clock, count, h, icon, reconcile, redraw, setText } from './dom.js';
 import { parseKey, state } from './model.js';
 
@@ -11,7 +11,8 @@ const MAX_PODS_FOR_AUTOMATIC_DIAGNOSIS = 500;
 const DIAGNOSIS_MILLIS = 30000;
 
 let showAll = false;
-let isDiagnosing = false;
+/** The signal of the running check. */
+let diagnosing = null;
 let hasStartedDiagnosis = false;
 let podCount = 0;
 let announced = null;
@@ -21,21 +22,21 @@ export function initSidebar() {
     showAll = !showAll;
     state.changed();
   });
-  byId('diagnose').addEventListener('click', () => diagnose());
+  byId('diagnose').addEventListener('click', () => diagnose(state.era.signal));
 }
 
 async function diagnose(signal) {
-  if (isDiagnosing) return;
-  isDiagnosing = true;
+  if (diagnosing?.aborted === false) return;
+  diagnosing = signal;
   state.changed();
   try {
     const before = new Map(state.entries);
     const { problems, isComplete } = await get('diagnosis', signal);
     state.diagnosis = { problems, before, isComplete, time: Date.now() };
   } catch (error) {
-    if (!signal?.aborted) state.diagnosis = { error: error.message };
+    if (!signal.aborted) state.diagnosis = { error: error.message };
   }
-  isDiagnosing = false;
+  if (diagnosing === signal) diagnosing = null;
   state.changed();
 }
 
@@ -43,7 +44,7 @@ export function renderSidebar(view) {
   podCount = view.allPodCount;
   if (!view.isLoading && !hasStartedDiagnosis) {
     hasStartedDiagnosis = true;
-    repeat(new AbortController().signal, DIAGNOSIS_MILLIS, (signal) =>
+    poll(new AbortController().signal, DIAGNOSIS_MILLIS, (signal) =>
       podCount <= MAX_PODS_FOR_AUTOMATIC_DIAGNOSIS && diagnose(signal));
   }
   renderProblems(view);
@@ -56,7 +57,7 @@ function describeAffected(keys) {
   return `Also affects ${names.join(', ')}${more}`;
 }
 
-function renderProblems({ problems, pastProblems, isLoading, cluster }) {
+function renderProblems({ problems, pastProblems, isLoading, isStale, cluster }) {
   const rows = [...problems, ...pastProblems];
   setText(byId('problems-title'), problems.length ? `Problems (${count(problems.length)})` : 'Problems');
   reconcile(byId('problems'), showAll ? rows : rows.slice(0, FIRST_PROBLEMS), () => h('li'), (item, problem) => {
@@ -71,7 +72,7 @@ function renderProblems({ problems, pastProblems, isLoading, cluster }) {
   setText(byId('more-problems'), showAll ? 'Show fewer' : `Show all ${count(rows.length)}`);
 
   const health = state.entries.get('health');
-  const isCurrent = !isLoading && !state.offline && cluster.leader && health && !health.error;
+  const isCurrent = !isLoading && !isStale && cluster.leader && health && !health.error;
   const verdict = pastProblems.length ? 'No current failure found.' : 'No problem found.';
   const { error, time, isComplete } = state.diagnosis ?? {};
   const notes = [
@@ -80,8 +81,8 @@ function renderProblems({ problems, pastProblems, isLoading, cluster }) {
     isComplete === false && 'That check did not cover everything: choose a namespace with -n.',
   ];
   setText(byId('problems-note'), notes.filter(Boolean).join(' '));
-  byId('diagnose').setAttribute('aria-disabled', isDiagnosing);
-  setText(byId('diagnose'), isDiagnosing ? 'Checking…' : 'Check with why');
+  byId('diagnose').setAttribute('aria-disabled', Boolean(diagnosing));
+  setText(byId('diagnose'), diagnosing ? 'Checking…' : 'Check with why');
 }
 
 function renderActivity(entries) {

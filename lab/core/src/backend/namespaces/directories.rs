@@ -101,6 +101,13 @@ pub(super) fn erase(node: &NodeLayout) -> Result<()> {
     disk::sync(node)
 }
 
+/// Whether the node has not joined a cluster. A disk that is unmounted, or has lost its power, cannot tell.
+pub(super) fn lacks_identity(node: &NodeLayout) -> bool {
+    let config = node.path(CONFIG.link);
+    // Another command may unmount or mount the disk in between.
+    config.is_dir() && matches!(config.join("node.json").try_exists(), Ok(false)) && config.is_dir()
+}
+
 /// Copies all that the node has stored, in either layout. Its disk must be frozen.
 pub(super) fn copy(node: &NodeLayout, target: &NodeLayout) -> Result<()> {
     let mount_point = disk::mount_point(node);

@@ -425,6 +425,10 @@ impl Backend for Namespaces {
         directories::empty(&layout.path("run"))
     }
 
+    fn is_wiped(&self, node: &str) -> Result<bool> {
+        Ok(directories::lacks_identity(&self.layout.node(node)))
+    }
+
     fn partition(&self, groups: &[Vec<String>]) -> Result<()> {
         self.topology.routing.require_one_link("this fault")?;
         self.split(groups)

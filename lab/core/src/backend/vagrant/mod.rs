@@ -402,6 +402,10 @@ impl Backend for Vagrant {
         self.vagrant(&["destroy", "--force", node]).map(drop)
     }
 
+    fn is_wiped(&self, node: &str) -> Result<bool> {
+        Ok(self.recorded_machine(node)?.is_none())
+    }
+
     /// The provider deletes a VM's snapshots with it.
     fn check_wipe(&self) -> Result<()> {
         let snapshots = super::snapshot::names(&self.layout);
