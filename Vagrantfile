@@ -53,6 +53,11 @@ Vagrant.configure("2") do |config|
         trigger.name = "cluster"
         trigger.ruby { |env, machine| Trellis::Startup.after_provision(env, machine) }
       end
+      # Like `up`, these can be the first command after a reboot of the host.
+      definition.trigger.after %i[reload resume] do |trigger|
+        trigger.name = "the lab's helpers"
+        trigger.ruby { Trellis::Helpers.resume }
+      end
 
       scripts = Trellis::Provisioners
       tarball = Trellis::Release.tarball

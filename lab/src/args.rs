@@ -5,7 +5,7 @@ use std::{net::IpAddr, path::PathBuf};
 use clap::{Args as ClapArgs, Parser, Subcommand, builder::FalseyValueParser};
 use trellis_lab_core::{
     Error, Result,
-    backend::namespaces::outside::{Outbound, expose},
+    backend::{expose, namespaces::outside::Outbound},
     base::topology::{Mount, Storage},
 };
 
@@ -19,7 +19,7 @@ pub struct Args {
     #[arg(long, short = 'n', global = true, env = "TRELLIS_LAB")]
     pub name: Option<String>,
     /// Act on the Vagrant VMs (up, down, stop, list, snapshot, status, kill, shutdown, start, pause, resume, wipe,
-    /// partition, loss, delay, heal, exec, daemon, demo, dashboard, chaos)
+    /// partition, loss, delay, heal, exec, daemon, storage, expose, demo, dashboard, chaos)
     #[arg(long, global = true)]
     pub vagrant: bool,
     /// Directory that contains the Vagrantfile [default: $VAGRANT_CWD, or the current one]
@@ -248,9 +248,9 @@ pub enum Command {
     Relay,
     #[command(name = "device-plugin", hide = true)]
     DevicePlugin { count: usize },
-    #[command(name = trellis_lab_core::backend::namespaces::network_disks::plugin::DAEMON, hide = true)]
+    #[command(name = trellis_lab_core::backend::network_disks::plugin::DAEMON, hide = true)]
     DiskPlugin,
-    #[command(name = trellis_lab_core::backend::namespaces::network_disks::controller::NAME, hide = true)]
+    #[command(name = trellis_lab_core::backend::network_disks::controller::NAME, hide = true)]
     DiskController,
     #[command(name = "delay-line", hide = true)]
     DelayLine { node: String, millis: u64 },
@@ -262,6 +262,12 @@ pub enum Command {
     HostForward { node_port: u16 },
     #[command(name = "expose-forward", hide = true)]
     ExposeForward { cluster_ip: IpAddr },
+    #[command(name = expose::tunnel::SUBCOMMAND, hide = true)]
+    ExposeTunnel { address: std::net::SocketAddr },
+    #[command(name = "resume-helpers", hide = true)]
+    ResumeHelpers,
+    #[command(name = "remove-helpers", hide = true)]
+    RemoveHelpers,
     #[command(name = "node-spawn", hide = true)]
     NodeSpawn { spec: PathBuf },
     #[command(name = "node-init", hide = true)]

@@ -21,11 +21,13 @@ use trellis_lab_core::{
     Error, Result,
     backend::{
         Backend, ChaosBackend, Namespaces,
+        expose::{self, host_ports},
         namespaces::{
-            delay_line, network_disks,
-            outside::{self, Outbound, api_port, egress, expose, host_ports, registry, relay},
+            delay_line,
+            outside::{self, Outbound, api_port, egress, registry, relay},
             peer,
         },
+        network_disks,
     },
     base::{
         cgroup,
@@ -60,6 +62,7 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
     }
     match &args.command {
         Command::ChaosHelper { role, faults } => return role.run(*faults).map(|()| ExitCode::SUCCESS),
+        Command::ExposeTunnel { address } => return expose::tunnel::main(*address).map(|()| ExitCode::SUCCESS),
         Command::Up(up) if up.check => return check_topology(args.name.clone(), up).map(|()| ExitCode::SUCCESS),
         Command::Chaos(command) if command.is_check() => {
             let lab = open(args.name.as_deref().unwrap_or(DEFAULT_NAME)).ok().filter(|_| !args.vagrant);
@@ -95,7 +98,10 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::NodeInit { spec } => init::main(spec),
         Command::Peer { spec, command } => peer::main(spec, command),
         // These have run already, without root.
-        Command::Completion { .. } | Command::ChaosHelper { .. } => Ok(()),
+        Command::Completion { .. } | Command::ChaosHelper { .. } | Command::ExposeTunnel { .. } => Ok(()),
+        Command::ResumeHelpers | Command::RemoveHelpers => {
+            Err(Error::lacking("this command is for VMs", "add --vagrant"))
+        }
         Command::ChaosClient { faults: false } => chaos::client::main(),
         Command::ChaosClient { faults: true } => chaos::serve_faults(),
         Command::Chaos(command) if command.is_fresh() => return command.run(None),
@@ -108,12 +114,12 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::DelayLine { node, millis } => delay_line::main(&open(name)?, node, Duration::from_millis(*millis)),
         Command::DevicePlugin { count } => crate::device_plugin::main(*count),
         Command::DiskPlugin => network_disks::plugin::main(),
-        Command::DiskController => network_disks::controller::main(&Layout::of(name)),
+        Command::DiskController => network_disks::controller::main(&open(name)?),
         Command::ApiPort => api_port::main(open(name)?),
         Command::RegistryForward { port } => registry::forward::main(open(name)?, *port),
         Command::ExposeForward { cluster_ip } => expose::forward::main(open(name)?, *cluster_ip),
         Command::HostForward { node_port } => host_ports::main(open(name)?, *node_port),
-        Command::Expose(options) => expose_command::run(args.name.as_deref(), options),
+        Command::Expose(options) => expose_command::run(&expose_command::open_lab(args.name.as_deref())?, options),
         Command::Registry { port, stop: false } => registry::start(&open(name)?, *port).map(|host| println!("{host}")),
         Command::Registry { stop: true, .. } => registry::stop(&open(name)?).map(|()| println!("registry stopped")),
         Command::Dashboard { port } => return crate::dashboard::of_namespaces(name, *port),

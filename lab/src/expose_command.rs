@@ -9,30 +9,26 @@ use crate::{
 use trellis_lab_core::{
     Error, Result,
     backend::{
-        Namespaces,
-        namespaces::outside::{
-            expose::{self, Ports, Target},
-            host_ports,
-        },
+        Lifecycle, Namespaces,
+        expose::{self, Ports, Target, host_ports},
     },
 };
 
-pub fn run(name: Option<&str>, options: &Expose) -> Result<()> {
-    let lab = open_for_expose(name)?;
+pub fn run(lab: &dyn Lifecycle, options: &Expose) -> Result<()> {
     let ports = options.port.clone().unwrap_or_default();
     match &options.service {
-        Some(Target::Service(service)) => expose_service(&lab, service, &ports, options),
-        Some(Target::Host(service)) => expose_host(&lab, service, &ports, options),
+        Some(Target::Service(service)) => expose_service(lab, service, &ports, options),
+        Some(Target::Host(service)) => expose_host(lab, service, &ports, options),
         None => {
-            expose::list(&lab)?.iter().for_each(|exposed| println!("{exposed}"));
-            host_ports::list(&lab)?.iter().for_each(|port| println!("{port}"));
+            expose::list(lab)?.iter().for_each(|exposed| println!("{exposed}"));
+            host_ports::list(lab)?.iter().for_each(|port| println!("{port}"));
             Ok(())
         }
     }
 }
 
 /// Users of kubectl type `-n` for the Service's namespace.
-fn open_for_expose(name: Option<&str>) -> Result<Namespaces> {
+pub fn open_lab(name: Option<&str>) -> Result<Namespaces> {
     match (open(name.unwrap_or(DEFAULT_NAME)), name) {
         (Err(Error::NoLab { path, .. }), Some(name)) => Err(Error::Lacking {
             what: format!("lab {name:?} not found in {}", path.display()),
@@ -48,7 +44,7 @@ fn not_exposed(target: &str, ports: &Ports, options: &Expose) -> Error {
     Error::lacking(what, "`trellis-lab expose` lists what is")
 }
 
-fn expose_service(lab: &Namespaces, service: &str, ports: &Ports, options: &Expose) -> Result<()> {
+fn expose_service(lab: &dyn Lifecycle, service: &str, ports: &Ports, options: &Expose) -> Result<()> {
     if options.stop {
         let stopped = expose::stop(lab, &options.namespace, service, ports.local)?;
         if stopped.is_empty() {
@@ -64,7 +60,7 @@ fn expose_service(lab: &Namespaces, service: &str, ports: &Ports, options: &Expo
     Ok(())
 }
 
-fn expose_host(lab: &Namespaces, service: &str, ports: &Ports, options: &Expose) -> Result<()> {
+fn expose_host(lab: &dyn Lifecycle, service: &str, ports: &Ports, options: &Expose) -> Result<()> {
     if options.address != Ipv4Addr::LOCALHOST {
         let how = "Pods reach only the loopback interface this way; for other addresses, use `up --egress`";
         return Err(Error::lacking(format!("--address does not apply to host/{service}"), how));

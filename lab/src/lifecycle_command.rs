@@ -164,7 +164,6 @@ impl Command {
             Self::List(output) => print_labs(&list::all(&own_exe()?)?, output),
             Self::Add(add) => add.run(&open(name)?),
             Self::Remove(remove) => remove.run(&open(name)?),
-            Self::Storage { storage, class } => set_storage(&open(name)?, *storage, class),
             _ => self.run_on(&open(name)?),
         }
     }
@@ -177,7 +176,7 @@ impl Command {
             Self::List(output) => print_labs(&[list::summarize(lab)?], output),
             Self::Snapshot(command) => command.run(lab),
             Self::ResumeOnExit { nodes } => snapshot::resume_on_exit(lab, nodes),
-            Self::Storage { .. } => Err(trellis_lab_core::backend::namespaces::network_disks::unavailable_on_vms()),
+            Self::Storage { storage, class } => set_storage(lab, *storage, class),
             Self::Add(_) | Self::Remove(_) => Err(Error::lacking(
                 "add and remove are not available with --vagrant",
                 "change TRELLIS_WORKERS or the topology file, and use `vagrant up` or `vagrant destroy`",
@@ -213,7 +212,7 @@ pub fn start_all(lab: &dyn Lifecycle) -> Result<()> {
     Ok(())
 }
 
-pub fn set_storage(lab: &Namespaces, storage: Storage, classes: &[String]) -> Result<()> {
+pub fn set_storage(lab: &dyn Lifecycle, storage: Storage, classes: &[String]) -> Result<()> {
     let (lines, _) = timed(|progress| lifecycle::set_storage(lab, storage, classes, progress))?;
     lines.iter().for_each(|line| println!("{line}"));
     Ok(())

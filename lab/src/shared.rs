@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use trellis_lab_core::{
     Error, Result,
-    backend::{Backend, Namespaces, namespaces::network_disks},
+    backend::{Backend, Namespaces, network_disks},
     base::layout::Layout,
     cluster::up,
     lifecycle::status,

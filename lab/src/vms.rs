@@ -9,33 +9,23 @@ use std::{
 };
 
 use crate::{
-    args::{Args, Command, Expose, Nodes},
-    demo, lifecycle_command,
+    args::{Args, Command, Nodes, Up},
+    demo, expose_command, lifecycle_command,
     shared::{control_daemon, own_exe, partition, print_status, resume},
 };
 use trellis_lab_core::{
     Error, Result,
-    backend::{Backend, ChaosBackend, Power, Vagrant, namespaces::outside::expose::Target},
-    base::topology::Storage,
+    backend::{
+        Backend, ChaosBackend, Power, Vagrant,
+        expose::{self, Target, host_ports},
+        network_disks,
+    },
     cluster::kubeconfig,
     faults::state::{parse_delay, parse_percent},
 };
 
 /// Does what was asked.
 pub fn dispatch(args: &Args) -> Result<ExitCode> {
-    if let Command::Expose(Expose { service: Some(Target::Host(_)), .. }) = &args.command {
-        return Err(Error::lacking(
-            "Pods in VMs cannot reach this machine's loopback interface",
-            "let the server listen on this machine's address in the VMs' network, and connect to that",
-        ));
-    }
-    let chooses_storage = match &args.command {
-        Command::Up(up) => up.storage == Some(Storage::Network) || !up.class.is_empty(),
-        command => matches!(command, Command::Lifecycle(lifecycle_command::Command::Storage { .. })),
-    };
-    if chooses_storage {
-        return Err(trellis_lab_core::backend::namespaces::network_disks::unavailable_on_vms());
-    }
     let folder = vagrant_dir(args.vagrant_dir.clone(), std::env::var_os("VAGRANT_CWD"));
     let folder = folder.canonicalize().map_err(Error::io(folder.display().to_string()))?;
     let lab = Vagrant::open(&folder)?;
@@ -43,15 +33,32 @@ pub fn dispatch(args: &Args) -> Result<ExitCode> {
         Command::Up(up) if up.restore.is_some() => {
             Err(Error::lacking("--restore does not work with --vagrant", "run `sudo trellis cluster restore` on a VM"))
         }
-        Command::Up(up) => lab
-            .prepare(&up.mount)
-            .and_then(|()| lab.record_dual_stack(up.dual_stack))
-            .and_then(|()| lab.create())
-            .and_then(|()| lab.fetch_context()),
+        Command::Up(options) => up(&lab, options),
         Command::Down { .. } => lab.destroy().map(|()| kubeconfig::remove_merged(&lab.context(), &lab.cli())),
         Command::Status { output } => show_status(&lab, output),
         Command::Kill(Nodes { nodes }) => lab.kill_all(nodes),
+        Command::Lifecycle(command @ lifecycle_command::Command::Storage { .. }) => {
+            lab.fetch_context().and_then(|()| command.run_on(&lab))
+        }
         Command::Lifecycle(command) => command.run_on(&lab),
+        Command::Expose(options) => {
+            if options.service.is_some() && !options.stop {
+                lab.fetch_context()?;
+            }
+            if matches!(options.service, Some(Target::Service(_))) && !options.stop {
+                lab.prepare_tunnels()?;
+            }
+            expose_command::run(&lab, options)
+        }
+        Command::ExposeForward { cluster_ip } => expose::forward::main(lab, *cluster_ip),
+        Command::HostForward { node_port } => host_ports::main_for_vms(&lab, *node_port),
+        Command::DiskController => network_disks::controller::main(&lab),
+        Command::ResumeHelpers => {
+            // Without a running member, there is none to fetch.
+            let _ = lab.fetch_context();
+            lab.resume_helpers()
+        }
+        Command::RemoveHelpers => lab.remove_helpers(),
         Command::Start { all: true, .. } => lifecycle_command::start_all(&lab),
         Command::Start { nodes, .. } => lab.topology().select(nodes)?.iter().try_for_each(|node| lab.start(&node.name)),
         Command::Pause(Nodes { nodes }) => lab.pause_all(nodes),
@@ -75,10 +82,21 @@ pub fn dispatch(args: &Args) -> Result<ExitCode> {
         }
         _ => Err(Error::lacking(
             "this command is not available with --vagrant",
-            "use `vagrant ssh NODE` for a shell and logs, and a NodePort Service instead of expose",
+            "use `vagrant ssh NODE` for a shell and logs",
         )),
     };
     done.map(|()| ExitCode::SUCCESS)
+}
+
+fn up(lab: &Vagrant, options: &Up) -> Result<()> {
+    lab.prepare(&options.mount)?;
+    lab.record_dual_stack(options.dual_stack)?;
+    lab.create()?;
+    lab.fetch_context()?;
+    if options.storage.is_none() && options.class.is_empty() {
+        return Ok(());
+    }
+    lifecycle_command::set_storage(lab, options.storage.unwrap_or(lab.topology().storage), &options.class)
 }
 
 /// Without the flag, this is the directory that `vagrant` itself would use.

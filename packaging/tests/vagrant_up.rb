@@ -4,6 +4,7 @@
 #   halted    off                             silent    its control plane does not answer
 #   new       not in the cluster              unmarked  in it, but without the marker
 #   bare      without Trellis                 unplugged without its address
+#   learner   a member without a vote         lagging   a member that lacks the last log entry
 # No VM is in the roster, like those that release 0.7.0 created.
 require "fileutils"
 require "pathname"
@@ -39,8 +40,14 @@ Machine = Struct.new(:name) do
     when /token create/ then "trellis.v1.from-#{name}\n"
     when /\Acat .*config.json/ then JSON.generate(current: "trellis", contexts: { trellis: {} })
     when /get nodes/ then next_nodes
+    when /cluster members/ then members
     else ""
     end
+  end
+
+  def members
+    roles = Trellis::Topology.members.to_h { |node| [node.name, listed?(node.name, "learner") ? "learner" : "follower"] }
+    JSON.generate(members: roles.map { |name, role| { name:, role:, matchedLogIndex: listed?(name, "lagging") ? 1 : 2 } })
   end
 
   def next_nodes

@@ -63,6 +63,7 @@ module Trellis
     def init
       @machine.ui.info("Creating the cluster")
       @members.forget_cluster
+      Helpers.remove
       @members.record(@node)
       flags = node_flags
       flags << "--role control-plane" unless @node.worker?

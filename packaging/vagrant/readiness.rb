@@ -1,17 +1,16 @@
 require "json"
 
 module Trellis
-  # Waits at the end of `vagrant up` until the Nodes of the VMs that it has started are Ready.
+  # Waits at the end of `vagrant up` until the Nodes of the VMs that it has started are Ready, and their members vote.
   module Readiness
     extend self
 
     def wait(output, members, machines)
       # A VM without the worker role has no Node.
       workers = Topology.nodes.select(&:worker?).map(&:name)
-      machines = machines.select { |machine| workers.include?(machine.name.to_s) }
-      return if machines.empty?
-
-      poll(output, members, machines.sort_by(&:name).to_h { |machine| [machine.name.to_s, boot_id(machine)] })
+      nodes = machines.select { |machine| workers.include?(machine.name.to_s) }
+      poll(output, members, nodes.sort_by(&:name).to_h { |machine| [machine.name.to_s, boot_id(machine)] }) if nodes.any?
+      Voters.wait(output, members, Topology.members.map(&:name) & machines.map { |machine| machine.name.to_s })
     rescue Members::Halted => e
       # Not an error, because the members of a halted cluster may be started one by one.
       output.warn(e.message)

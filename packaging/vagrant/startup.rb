@@ -24,7 +24,7 @@ module Trellis
 
     # Runs around each of Vagrant's batches, which other commands than `up` use too.
     def around_batch(env)
-      yield.tap { finish_up(env) if @started.any? }
+      yield.tap { @started.any? ? finish_up(env) : Helpers.remove_if_destroyed }
     rescue Interrupt
       raise Refused, "Interrupted. #{RETRY if @started.any?}"
     rescue Vagrant::Errors::VagrantError => e
@@ -51,6 +51,7 @@ module Trellis
       machines = @started.sort_by { |machine| join_order.index(machine.name.to_s) }
       machines.each { |machine| Enrolment.new(machine, members).run }
       Readiness.wait(env.ui, members, machines)
+      Helpers.resume
     end
 
     # Vagrant does not wait for a VM that was already running, even if its boot never ended.

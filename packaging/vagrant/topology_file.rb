@@ -21,7 +21,7 @@ module Trellis
     NODE_FIELDS = MACHINE_FIELDS.merge(
       "roles" => TEXTS, "address" => /\A[\d.]+\z/, "labels" => Hash, "nat" => false, "devices" => 0
     ).freeze
-    STORAGE_ADVICE = "; install a CSI driver such as Longhorn in them"
+    STORAGE_ADVICE = "; run `trellis-lab --vagrant storage network` after `vagrant up`"
     # Below these keys, `010` and `yes` are text.
     TEXT_KEYS = %w[name labels box].freeze
 

@@ -25,6 +25,6 @@ module Trellis
 end
 
 %w[
-  box download enrolment guest host_context members mounts patches preflight providers provisioners readiness release
-  startup topology topology_file topology_rules wait
+  box download enrolment guest helpers host_context members mounts patches preflight providers provisioners readiness
+  release startup topology topology_file topology_rules voters wait
 ].each { |file| require_relative file }

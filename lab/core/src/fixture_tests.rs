@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use crate::{
-    backend::namespaces::outside::host_ports::HostPort,
+    backend::expose::host_ports::HostPort,
     base::{
         layout::{Layout, Outbound},
         topology::Limits,

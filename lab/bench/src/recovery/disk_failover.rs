@@ -9,7 +9,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab_core::backend::namespaces::network_disks;
+use trellis_lab_core::backend::network_disks;
 use trellis_model::Resource;
 
 use super::clients;

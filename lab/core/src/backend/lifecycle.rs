@@ -2,11 +2,15 @@
 
 use std::{process::Command, time::Duration};
 
-use super::ChaosBackend;
+use super::{ChaosBackend, Power};
 use crate::{
     Result,
     backend::snapshot::Snapshot,
-    base::{progress::Progress, topology::Node},
+    base::{
+        progress::Progress,
+        shared_network::SharedNetwork,
+        topology::{Node, Topology},
+    },
 };
 
 /// A backend whose machines can be stopped, started, saved and restored together.
@@ -16,6 +20,38 @@ pub trait Lifecycle: ChaosBackend {
 
     /// A command that runs `trellis-lab` for these machines.
     fn own_command(&self) -> Result<Command>;
+
+    /// A command that runs `program` where the lab's background processes run.
+    fn host_command(&self, program: &str) -> Result<Command> {
+        Ok(Command::new(program))
+    }
+
+    /// [`Lifecycle::own_command`] for a background process.
+    fn helper_command(&self) -> Result<Command>;
+
+    /// The nodes' network, if the host has an address in it.
+    fn shared_network(&self) -> Option<SharedNetwork> {
+        None
+    }
+
+    /// Whether a control-plane node is on or paused.
+    fn has_running_member(&self) -> Result<bool> {
+        for member in self.topology().control_planes() {
+            if self.power(&member.name)? != Power::Off {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Records the topology's storage and classes, and returns the lab with them.
+    fn store_storage(&self, topology: Topology) -> Result<Box<dyn Lifecycle>>;
+
+    /// Fails if the running node cannot mount network disks.
+    fn check_disk_plugin(&self, node: &str) -> Result<()>;
+
+    /// Keeps the plugin for network disks running on the node.
+    fn start_disk_plugin(&self, node: &str) -> Result<()>;
 
     /// Shuts all machines down. Containers get `grace` after their stop signal.
     fn stop_machines(&self, grace: Duration, progress: &Progress) -> Result<()>;

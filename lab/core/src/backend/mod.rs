@@ -3,10 +3,14 @@
 
 mod chaos;
 pub mod context;
+pub mod expose;
+mod helper;
 mod lifecycle;
 pub mod namespaces;
+pub mod network_disks;
 pub(crate) mod snapshot;
 mod target;
+mod to_host;
 mod vagrant;
 
 pub use chaos::{CHAOS_TIMING_FILE, ChaosBackend, chaos_lock};

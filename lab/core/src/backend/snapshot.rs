@@ -13,6 +13,7 @@ use trellis_proto::file::{self, FileError};
 use crate::{
     Error, Result,
     base::{layout::Layout, topology::Topology},
+    disk::images,
 };
 
 pub(crate) const MANIFEST: &str = "snapshot.json";
@@ -34,6 +35,9 @@ pub(crate) struct Manifest {
     /// The size of each network disk, by handle. Absent if the lab did not have their driver.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network_disk_bytes: Option<BTreeMap<String, u64>>,
+    /// The VMs that had a network disk attached.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vms_with_disks: Vec<String>,
 }
 
 /// One snapshot.
@@ -76,6 +80,29 @@ impl Snapshot {
 
     pub(crate) fn directory(&self) -> &Path {
         &self.directory
+    }
+
+    /// Notes the sizes of the network disks that were copied into it.
+    pub(crate) fn record_network_disks(&mut self) -> Result<()> {
+        let directory = self.directory.join(images::DIRECTORY);
+        if directory.exists() {
+            self.manifest.network_disk_bytes = Some(images::sizes_in(&directory)?);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn check_network_disks(&self) -> Result<()> {
+        let Some(expected) = &self.manifest.network_disk_bytes else { return Ok(()) };
+        let directory = self.directory.join(images::DIRECTORY);
+        if directory.exists() && images::sizes_in(&directory)? == *expected {
+            return Ok(());
+        }
+        Err(self.damaged(&directory))
+    }
+
+    pub(crate) fn damaged(&self, directory: &Path) -> Error {
+        let why = format!("files in {} are missing or truncated; the lab was not changed", directory.display());
+        Error::format(format!("snapshot {} is damaged", self.name()), why)
     }
 }
 

@@ -8,7 +8,7 @@
 //!   bin/                     the nodes' /opt/trellis/bin: the programs, or empty files to mount them on
 //!   underlay.pid             who holds the underlay's network namespace
 //!   relay.*, egress.*, expose-<port>.*, host-port-<port>.*   process IDs and logs of the helpers in [`crate::backend::namespaces::outside`]
-//!   disks/, disk-controller.*   see [`crate::backend::namespaces::network_disks`]
+//!   disks/, disk-controller.*   see [`crate::backend::network_disks`]
 //!   snapshots/<name>/        see [`crate::lifecycle::snapshot`]
 //!   peer/                    see [`crate::backend::namespaces::peer::create_disk`]
 //!   restoring/               a snapshot's copy, while it replaces `nodes`

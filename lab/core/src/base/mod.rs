@@ -15,6 +15,7 @@ pub mod process;
 pub mod programs;
 pub mod progress;
 pub mod remains;
+pub mod shared_network;
 pub mod text_file;
 pub mod toml_file;
 pub mod topology;

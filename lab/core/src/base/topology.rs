@@ -142,6 +142,10 @@ impl Node {
     pub fn is_control_plane(&self) -> bool {
         self.roles.contains(&Role::ControlPlane)
     }
+
+    pub(crate) fn is_worker(&self) -> bool {
+        self.roles.contains(&Role::Worker)
+    }
 }
 
 /// What the command line says beside the file.

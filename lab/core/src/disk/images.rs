@@ -14,6 +14,9 @@
 //!
 //! A plugin checks its link *after* it has made the device, and a detach fences *after* it has removed the link. So a
 //! node that was frozen halfway either sees the detach, or mounts a fenced device.
+//!
+//! A VM cannot see its link, which then only records the attachment. It reaches the disk through an NBD server, and the
+//! fence is the end of that server.
 
 use std::{
     collections::BTreeMap,
@@ -38,9 +41,16 @@ use crate::{
         files,
         layout::Layout,
         process::Process,
+        shared_network::SharedNetwork,
         wait,
     },
-    disk,
+    disk::{
+        self,
+        nbd::{
+            Export,
+            server::{self, Server},
+        },
+    },
 };
 
 /// The images' directory in that of the lab or of a snapshot.
@@ -72,6 +82,8 @@ pub struct Disk {
 #[derive(Clone, Debug)]
 pub struct Images {
     layout: Layout,
+    /// Set for VMs, whose disks are exported there.
+    network: Option<SharedNetwork>,
 }
 
 /// A handle comes from a PersistentVolume, which anyone may have written.
@@ -105,7 +117,11 @@ impl Images {
     /// Those of a lab, which may have none.
     #[must_use]
     pub fn of(layout: &Layout) -> Self {
-        Self { layout: layout.clone() }
+        Self { layout: layout.clone(), network: None }
+    }
+
+    pub(crate) fn exported_on(self, network: Option<SharedNetwork>) -> Self {
+        Self { network, ..self }
     }
 
     fn directory(&self) -> PathBuf {
@@ -161,6 +177,9 @@ impl Images {
     pub(crate) fn probe(&self) -> Result<()> {
         let scratch = files::Temporary::create(&self.layout.root)?;
         let image = format_in(scratch.path(), MIN_BYTES)?;
+        if self.network.is_some() {
+            return server::probe();
+        }
         let how = "load the kernel module `loop`, or use local volumes";
         let lacking = |error| Error::lacking(format!("network disks need loop devices ({error})"), how);
         LoopDevice::open(&image).map(drop).map_err(lacking)
@@ -192,13 +211,13 @@ impl Images {
         remove(&self.path(handle)?).map(|()| true)
     }
 
-    /// Fails while the disk is attached to another node.
-    pub(crate) fn attach(&self, handle: &str, node: &str) -> Result<()> {
+    /// Fails while the disk is attached to another node. Returns where a VM finds it.
+    pub(crate) fn attach(&self, handle: &str, node: &str) -> Result<Option<Export>> {
         let _lock = self.lock()?;
         let image = self.path(handle)?;
         let refusal = |why: String| Err(Error::format(format!("disk {handle}"), why));
         match self.attachments()?.get(handle) {
-            Some(holder) if holder == node => return Ok(()),
+            Some(holder) if holder == node => return self.export(handle),
             Some(holder) => return refusal(format!("it is attached to node {holder}, and can have only one node")),
             None => {}
         }
@@ -209,15 +228,37 @@ impl Images {
             return refusal(format!("{node} is not a node of the lab"));
         }
         // The last detach may have been interrupted.
-        fence(&image)?;
+        self.fence(handle, &image)?;
         let links = self.links_of(node);
         files::create_private(&links)?;
-        fs::hard_link(&image, links.join(file_name(handle)?)).map_err(Error::io(format!("attach {handle} to {node}")))
+        let linked = fs::hard_link(&image, links.join(file_name(handle)?));
+        linked.map_err(Error::io(format!("attach {handle} to {node}")))?;
+        self.export(handle)
+    }
+
+    fn export(&self, handle: &str) -> Result<Option<Export>> {
+        let Some(network) = self.network else { return Ok(None) };
+        Server::of(&self.layout, handle).start(&self.path(handle)?, network).map(Some)
+    }
+
+    /// Whether a node finds the attached disk by this publish context. It does not after a reboot of the host.
+    pub(crate) fn is_reachable_by(&self, handle: &str, context: Option<&BTreeMap<String, String>>) -> bool {
+        if self.network.is_none() {
+            return true;
+        }
+        Server::of(&self.layout, handle).running().is_some_and(|export| Some(&export.to_context()) == context)
+    }
+
+    fn fence(&self, handle: &str, image: &Path) -> Result<()> {
+        if self.network.is_some() { Server::of(&self.layout, handle).stop() } else { fence(image) }
     }
 
     /// Whether a node can write to the disk.
     pub(crate) fn is_in_use(&self, handle: &str) -> Result<bool> {
         let image = self.path(handle)?;
+        if self.network.is_some() {
+            return Server::of(&self.layout, handle).has_client();
+        }
         Ok(image.exists() && LoopDevice::find(&image)?.is_some())
     }
 
@@ -230,10 +271,18 @@ impl Images {
         }
         // While the link exists, an interrupted detach is repeated.
         self.thaw_one(node, &link);
-        fence(&link)?;
+        self.fence(handle, &link)?;
         remove(&link)?;
         let image = self.path(handle)?;
-        if image.exists() { fence(&image) } else { Ok(()) }
+        if image.exists() { self.fence(handle, &image) } else { Ok(()) }
+    }
+
+    /// The attacher must not run.
+    pub(crate) fn detach_all(&self) -> Result<()> {
+        if !self.is_enabled() {
+            return Ok(());
+        }
+        self.attachments()?.iter().try_for_each(|(handle, node)| self.detach(handle, node))
     }
 
     /// Runs `action` on the link of each disk that is attached to the node. One failure spares no other disk.
@@ -282,17 +331,19 @@ impl Images {
         Ok(Some(Mounted { device, path }))
     }
 
-    /// Copies all disks to the same place below `target`. The nodes must be paused or off, and the attacher waits.
-    pub(crate) fn copy_to(&self, target: &Path) -> Result<()> {
+    /// Copies all disks to the same place below `target`, and returns them. The nodes must be paused or off, and the
+    /// attacher waits.
+    pub(crate) fn copy_to(&self, target: &Path) -> Result<Vec<Disk>> {
         if !self.is_enabled() {
-            return Ok(());
+            return Ok(Vec::new());
         }
         let _lock = self.lock()?;
         let copies = target.join(DIRECTORY);
         files::create_private(&copies)?;
-        for disk in self.list()? {
+        let disks = self.list()?;
+        for disk in &disks {
             let image = self.path(&disk.name)?;
-            let mounted = disk.node.map(|node| self.mounted(&node, &image)).transpose()?.flatten();
+            let mounted = disk.node.as_ref().map(|node| self.mounted(node, &image)).transpose()?.flatten();
             if let Some(mounted) = &mounted {
                 freeze_file_system(&mounted.path, &mounted.device)?;
             }
@@ -302,7 +353,7 @@ impl Images {
             }
             copied?;
         }
-        Ok(())
+        Ok(disks)
     }
 
     /// Waits until no disk has a loop device, fenced or not. All nodes must be off.
@@ -318,6 +369,18 @@ impl Images {
         }
         Ok(())
     }
+}
+
+/// Replaces the disks below `root` with those below `staged`. Either side may have none. The restored disks are not attached: the attacher does that again.
+pub(crate) fn replace(root: &Path, staged: &Path) -> Result<()> {
+    let current = root.join(DIRECTORY);
+    let restored = staged.join(DIRECTORY);
+    // Once it exists, a repetition leaves `current` alone.
+    let replaced = staged.join("replaced-disks");
+    if !replaced.exists() {
+        if current.exists() { files::rename(&current, &replaced)? } else { files::create_private(&replaced)? }
+    }
+    if restored.exists() { files::rename(&restored, &current) } else { Ok(()) }
 }
 
 /// A disk's file system on a node.

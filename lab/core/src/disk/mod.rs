@@ -4,6 +4,7 @@
 
 pub mod csi;
 pub mod images;
+pub(crate) mod nbd;
 
 use std::{
     fs::{self, File},

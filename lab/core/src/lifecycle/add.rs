@@ -51,7 +51,7 @@ fn join(lab: &Namespaces, api: &Api, node: &Node, progress: &Progress) -> Result
     // Before the join, so that `start` has nothing else to complete after an interruption.
     update_contexts(lab)?;
     registry::publish(lab)?;
-    crate::backend::namespaces::outside::host_ports::publish(lab);
+    crate::backend::expose::host_ports::publish(lab);
     up::join(lab, api, node)?;
     progress.done(&format!("{} joined", node.name));
     if node.is_control_plane() {

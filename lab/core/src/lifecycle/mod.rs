@@ -102,8 +102,8 @@ fn start(lab: &dyn Lifecycle, progress: &Progress) -> Result<()> {
 }
 
 /// The API of a cluster that has a quorum. `None` in a lab of bare nodes.
-fn open_cluster(lab: &Namespaces) -> Result<Option<Api>> {
-    if !lab.layout().contexts().exists() {
+fn open_cluster(lab: &dyn Lifecycle) -> Result<Option<Api>> {
+    if !lab.lab_layout().contexts().exists() {
         return Ok(None);
     }
     let how = format!("run `{} start --all`", lab.command());
@@ -112,7 +112,7 @@ fn open_cluster(lab: &Namespaces) -> Result<Option<Api>> {
         return Err(refuse("is stopped"));
     }
     let running = nodes_with(lab, Power::On)?.into_iter().filter(|node| node.is_control_plane()).count();
-    let api = Api::open(&lab.layout().contexts())?;
+    let api = Api::open(&lab.lab_layout().contexts())?;
     // An interrupted `add` or `remove` leaves a control-plane node that is not a member, so the cluster has the last word.
     let has_majority = running > lab.topology().control_planes().count() / 2;
     match readiness::wait_for_leader(&api, if has_majority { readiness::ELECTION_TIMEOUT } else { Duration::ZERO }) {

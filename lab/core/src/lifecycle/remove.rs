@@ -70,7 +70,7 @@ pub fn remove_node(lab: &Namespaces, name: &str, removal: Removal, progress: &Pr
     update_contexts(&remaining)?;
     // A stale endpoint gets no traffic, because only its own node would use it.
     let _ = crate::backend::namespaces::outside::registry::publish(&remaining);
-    crate::backend::namespaces::outside::host_ports::publish(&remaining);
+    crate::backend::expose::host_ports::publish(&remaining);
     Ok(deleted)
 }
 

@@ -111,6 +111,7 @@ fn save_to(exclusive: &Exclusive, target: &Path, progress: &Progress) -> Result<
         topology: lab.topology().clone(),
         disk_bytes: BTreeMap::new(),
         network_disk_bytes: None,
+        vms_with_disks: Vec::new(),
     };
     let mut snapshot = Snapshot { directory: directory.clone(), manifest };
     // Written first, so that the provider's part of an interrupted snapshot can be found.

@@ -9,7 +9,7 @@ use trellis_model::{
 use super::{Exclusive, open_cluster};
 use crate::{
     Error, Result,
-    backend::{Backend, Namespaces, namespaces::network_disks},
+    backend::{Lifecycle, network_disks},
     base::{
         progress::Progress,
         topology::{Storage, Topology, add_classes},
@@ -21,17 +21,22 @@ const MAX_NAMED_CLAIMS: usize = 5;
 
 /// Chooses what new claims get, also those that name one of `classes` or a class that an earlier call has added.
 /// Returns lines for the user.
-pub fn set_storage(lab: &Namespaces, storage: Storage, classes: &[String], progress: &Progress) -> Result<Vec<String>> {
-    let _exclusive = Exclusive::acquire(lab, progress)?;
-    let lab = lab.reload()?;
+pub fn set_storage(
+    lab: &dyn Lifecycle,
+    storage: Storage,
+    classes: &[String],
+    progress: &Progress,
+) -> Result<Vec<String>> {
+    let exclusive = Exclusive::acquire(lab, progress)?;
+    let lab = exclusive.lab.as_ref();
     let mut topology = Topology { storage, ..lab.topology().clone() };
     add_classes(&mut topology.storage_classes, classes)?;
     let bare = || Error::lacking(format!("lab {} has no cluster", topology.name), "create it without --bare");
-    let api = open_cluster(&lab)?.ok_or_else(bare)?;
+    let api = open_cluster(lab)?.ok_or_else(bare)?;
     if storage == Storage::Network {
-        network_disks::check(&lab)?;
+        network_disks::check(lab)?;
     }
-    let mut lines = network_disks::apply(&lab.store_topology(topology)?, progress)?;
+    let mut lines = network_disks::apply(lab.store_storage(topology)?.as_ref(), progress)?;
     lines.extend(note_on_existing_claims(&api.list_typed()?, storage));
     Ok(lines)
 }

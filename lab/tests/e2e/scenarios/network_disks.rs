@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use trellis_lab_core::{
     backend::{
         Backend,
-        namespaces::network_disks::{
+        network_disks::{
             CLASS, DRIVER, controller,
             images::{Disk, Images},
         },

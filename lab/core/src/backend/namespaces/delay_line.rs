@@ -2,10 +2,9 @@
 
 use std::{fs, time::Duration};
 
-use super::outside::Helper;
 use crate::{
     Error, Result,
-    backend::{Backend, Namespaces},
+    backend::{Backend, Namespaces, helper::Helper},
     base::{netns, wait},
     faults::{
         shaper::{Packets, Shape, Shaper},

@@ -2,14 +2,18 @@
 
 use std::{collections::BTreeMap, fs, process::Command, time::Duration};
 
-use super::{
-    Namespaces,
-    outside::{expose, host_ports, registry},
-};
+use super::{Namespaces, outside::registry, peer};
 use crate::{
     Error, Result,
-    backend::{Backend, Lifecycle, Power, snapshot::Snapshot},
-    base::{cgroup, concurrency::in_parallel, process::succeeded, progress::Progress, topology::Node},
+    backend::{Backend, Lifecycle, Power, expose, network_disks::plugin, snapshot::Snapshot},
+    base::{
+        cgroup,
+        concurrency::in_parallel,
+        layout::Layout,
+        process::succeeded,
+        progress::Progress,
+        topology::{Node, Topology},
+    },
     cluster::up,
     disk::{self, images::Images},
     machines::nodes_with,
@@ -21,15 +25,6 @@ impl Namespaces {
     pub fn needs_start(&self) -> Result<bool> {
         let is_interrupted = self.layout().restarting().exists() || self.is_restoring();
         Ok(is_interrupted || self.underlay().is_err() || !self.has_running_member()?)
-    }
-
-    pub(crate) fn has_running_member(&self) -> Result<bool> {
-        for member in self.topology().control_planes() {
-            if self.init(&member.name)?.is_some() {
-                return Ok(true);
-            }
-        }
-        Ok(false)
     }
 
     /// Does what systemd does for Pods when a machine shuts down.
@@ -54,6 +49,39 @@ impl Lifecycle for Namespaces {
         let mut command = Command::new(self.exe());
         command.args(["--name", &self.layout().name]);
         Ok(command)
+    }
+
+    /// In the lab's cgroups, so that `down` ends it.
+    fn host_command(&self, program: &str) -> Result<Command> {
+        let (mut command, _) = peer::command(self, self.exe(), "outside.helpers", program)?;
+        command.current_dir("/");
+        Ok(command)
+    }
+
+    fn helper_command(&self) -> Result<Command> {
+        let mut command = self.host_command(&self.exe().to_string_lossy())?;
+        command.args(["--name", &self.layout().name]);
+        // The default or relative directory must mean the same after the change to /.
+        let base = std::path::absolute(Layout::base()).map_err(Error::io("find the lab directory"))?;
+        command.env("TRELLIS_LAB_DIR", base);
+        Ok(command)
+    }
+
+    fn store_storage(&self, topology: Topology) -> Result<Box<dyn Lifecycle>> {
+        Ok(Box::new(self.store_topology(topology)?))
+    }
+
+    fn check_disk_plugin(&self, node: &str) -> Result<()> {
+        let output = self.run(node, &["/proc/1/exe", plugin::DAEMON, "--help"], &BTreeMap::new())?;
+        if output.code == 0 {
+            return Ok(());
+        }
+        let how = format!("run `{0} stop` and `{0} start --all`, and try again", self.command());
+        Err(Error::lacking(format!("node {node} was started by a trellis-lab without network disks"), how))
+    }
+
+    fn start_disk_plugin(&self, node: &str) -> Result<()> {
+        self.start_daemon(node, plugin::daemon())
     }
 
     fn stop_machines(&self, grace: Duration, progress: &Progress) -> Result<()> {
@@ -88,11 +116,8 @@ impl Lifecycle for Namespaces {
     }
 
     fn finish_start(&self) -> Result<()> {
-        for failure in expose::resume(self)? {
-            eprintln!("Warning: {failure}");
-        }
-        // A snapshot may be older than the host ports and the registry.
-        host_ports::publish(self);
+        expose::resume(self)?;
+        // A snapshot may be older than the registry.
         registry::publish(self)
     }
 

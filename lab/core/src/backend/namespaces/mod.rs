@@ -5,7 +5,6 @@ pub mod delay_line;
 mod directories;
 mod durability;
 mod lifecycle;
-pub mod network_disks;
 mod nodes;
 pub mod outside;
 pub mod peer;
@@ -26,7 +25,7 @@ use std::{
 };
 
 use self::outside::{egress, relay};
-use super::{Backend, Power};
+use super::{Backend, Power, network_disks};
 use crate::{
     Error, Result,
     base::{

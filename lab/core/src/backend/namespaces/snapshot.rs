@@ -8,10 +8,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{directories, network_disks, outside};
+use super::{directories, outside};
 use crate::{
     Error, Result,
-    backend::{Backend, Namespaces, Power, snapshot::Snapshot},
+    backend::{Backend, Namespaces, Power, network_disks, snapshot::Snapshot},
     base::{cgroup, concurrency::in_parallel, files, layout::NodeLayout, progress::Progress, topology::Node},
     client::contexts,
     disk::{
@@ -46,11 +46,7 @@ impl Namespaces {
                 snapshot.manifest.disk_bytes.insert(node.name.clone(), bytes);
             }
         }
-        let network_disks = snapshot.directory().join(images::DIRECTORY);
-        if network_disks.exists() {
-            snapshot.manifest.network_disk_bytes = Some(images::sizes_in(&network_disks)?);
-        }
-        Ok(())
+        snapshot.record_network_disks()
     }
 
     /// No copy begins before the last node has stopped, so no member forgets what another has heard from it.
@@ -139,7 +135,7 @@ impl Namespaces {
             for node in &self.reload()?.topology().nodes {
                 disk::unmount(&self.layout().node(&node.name))?;
             }
-            replace_network_disks(root, &staged)?;
+            images::replace(root, &staged)?;
             if root.join(NODES).exists() {
                 files::rename(&root.join(NODES), &replaced)?;
             }
@@ -164,37 +160,15 @@ impl Namespaces {
     }
 }
 
-/// Either side may have none. The restored disks are not attached: the attacher does that again.
-fn replace_network_disks(root: &Path, staged: &Path) -> Result<()> {
-    let current = root.join(images::DIRECTORY);
-    let restored = staged.join(images::DIRECTORY);
-    // Once it exists, a repetition leaves `current` alone.
-    let replaced = staged.join("replaced-disks");
-    if !replaced.exists() {
-        if current.exists() { files::rename(&current, &replaced)? } else { files::create_private(&replaced)? }
-    }
-    if restored.exists() { files::rename(&restored, &current) } else { Ok(()) }
-}
-
 /// Refuses a snapshot that has lost files, before anything is changed.
 fn check_complete(snapshot: &Snapshot) -> Result<()> {
-    let damaged = |directory: &Path| {
-        let why = format!("files in {} are missing or truncated; the lab was not changed", directory.display());
-        Err(Error::format(format!("snapshot {} is damaged", snapshot.name()), why))
-    };
     for node in &snapshot.topology().nodes {
         let saved = node_in(snapshot.directory(), &node.name);
         if !directories::is_complete(&saved, snapshot.manifest.disk_bytes.get(&node.name).copied()) {
-            return damaged(&saved.root);
+            return Err(snapshot.damaged(&saved.root));
         }
     }
-    let directory = snapshot.directory().join(images::DIRECTORY);
-    if let Some(expected) = &snapshot.manifest.network_disk_bytes
-        && !(directory.exists() && images::sizes_in(&directory)? == *expected)
-    {
-        return damaged(&directory);
-    }
-    Ok(())
+    snapshot.check_network_disks()
 }
 
 #[cfg(test)]
@@ -211,24 +185,6 @@ mod tests {
         assert_mounts(3, &["data/note"]);
         for level in [4, 5, 6, 7, 8, 9] {
             assert_mounts(level, &["data/note", "layers/root/upper/etc/note", "layers/root/upper/mnt/note"]);
-        }
-    }
-
-    #[test]
-    fn replacing_the_network_disks_can_be_repeated() {
-        for (before, saved) in [(Some("old"), Some("new")), (None, Some("new")), (Some("old"), None)] {
-            let dir = tempfile::tempdir().unwrap();
-            let staged = dir.path().join("restoring");
-            fs::create_dir(&staged).unwrap();
-            for (parent, text) in [(dir.path(), before), (&staged, saved)] {
-                let Some(text) = text else { continue };
-                fs::create_dir(parent.join(images::DIRECTORY)).unwrap();
-                fs::write(parent.join("disks/a.ext4"), text).unwrap();
-            }
-            for _ in 0..2 {
-                replace_network_disks(dir.path(), &staged).unwrap();
-                assert_eq!(fs::read_to_string(dir.path().join("disks/a.ext4")).ok().as_deref(), saved);
-            }
         }
     }
 

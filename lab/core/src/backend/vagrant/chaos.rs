@@ -19,19 +19,24 @@ use crate::{
 
 /// Where this program is copied to on a VM whose own `trellis-lab` has no client.
 const COPY: &str = "/usr/local/lib/trellis-lab-chaos";
+/// A shell word for the program that [`Vagrant::client_program`] has found or copied.
+pub(super) const FIND_PROGRAM: &str = "$(command -v /usr/local/lib/trellis-lab-chaos || command -v trellis-lab)";
 
 impl Vagrant {
-    fn client_program(&self, node: &str) -> Result<String> {
+    /// A `trellis-lab` of this version on the VM.
+    pub(super) fn client_program(&self, node: &str) -> Result<String> {
         // Another release's client would ignore the fields of a check that it does not know.
         let is_current = format!("$p --version 2>/dev/null | grep -qF ' {}'", env!("CARGO_PKG_VERSION"));
-        let script = format!("for p in trellis-lab {COPY}; do if {is_current}; then echo $p; break; fi; done");
+        let script = format!("p={FIND_PROGRAM} || exit 0; if {is_current}; then echo $p; fi");
         let found = self.as_root(node, &script)?;
         if !found.trim().is_empty() {
             return Ok(found.trim().to_owned());
         }
         let what = format!("copy trellis-lab to {node}");
         let program = File::open("/proc/self/exe").map_err(Error::io(what.clone()))?;
-        let script = format!("sudo sh -ec 'cat >{COPY}; chmod 755 {COPY}; sync {COPY}; {COPY} --version'");
+        let script = format!(
+            "sudo sh -ec 'cat >{COPY}.new; chmod 755 {COPY}.new; {COPY}.new --version; mv {COPY}.new {COPY}; sync'"
+        );
         let output = self.ssh_command(node, &script).stdin(program).stdout(Stdio::null()).output();
         let output = output.map_err(Error::io(what.clone()))?;
         require_success(what, output, |stderr| format!(": {}", stderr.trim()))?;

@@ -9,8 +9,19 @@ use std::{fs, path::PathBuf, process::Command, time::Duration};
 use super::{Vagrant, provider::Act};
 use crate::{
     Error, Result,
-    backend::{Backend, Lifecycle, Power, snapshot::Snapshot},
-    base::{concurrency::in_parallel, files, progress::Progress, topology::Node},
+    backend::{
+        Backend, Lifecycle, Power,
+        expose::{self, host_ports},
+        network_disks,
+        snapshot::Snapshot,
+    },
+    base::{
+        concurrency::in_parallel,
+        files,
+        progress::Progress,
+        shared_network::SharedNetwork,
+        topology::{Node, Topology},
+    },
     client::contexts,
     machines::{nodes_with, unfinished_restore},
 };
@@ -58,13 +69,19 @@ impl Vagrant {
         }
         let nodes = self.nodes();
         let killed = in_parallel(&nodes, |node| self.kill(&node.name));
-        killed.and_then(|()| self.act_on(&nodes, Act::Revert(&tag))).map_err(|error| Error::Lacking {
+        let reverted = killed.and_then(|()| {
+            let with_disks = self.restore_disks()?;
+            self.act_on(&nodes, Act::Revert(&tag))?;
+            with_disks.iter().try_for_each(|node| self.kill(node))
+        });
+        reverted.map_err(|error| Error::Lacking {
             what: format!("cannot finish the restore: {error}"),
             how: format!("`{} start --all` tries again; to give up, delete {}", self.command(), marker.display()),
         })?;
         self.act_on(&nodes_with(self, Power::Off)?, Act::On)?;
         self.resume_all(&nodes_with(self, Power::Paused)?)?;
         fs::remove_file(&marker).map_err(Error::io(marker.display().to_string()))?;
+        self.discard_staged_disks()?;
         self.set_clocks(&nodes)?;
         self.heal()
     }
@@ -92,13 +109,34 @@ impl Vagrant {
 impl Lifecycle for Vagrant {
     fn reopen(&self) -> Result<Box<dyn Lifecycle>> {
         self.finish_restore()?;
-        Ok(Box::new(self.clone()))
+        Ok(Box::new(self.clone().with_recorded_storage()?))
     }
 
     fn own_command(&self) -> Result<Command> {
         let mut command = Command::new(std::env::current_exe().map_err(Error::io("find this program"))?);
         command.args(["--vagrant", "--vagrant-dir"]).arg(&self.folder);
         Ok(command)
+    }
+
+    fn helper_command(&self) -> Result<Command> {
+        self.registered_helper_command()
+    }
+
+    fn shared_network(&self) -> Option<SharedNetwork> {
+        Some(self.network())
+    }
+
+    fn store_storage(&self, topology: Topology) -> Result<Box<dyn Lifecycle>> {
+        self.record_storage(&topology)?;
+        Ok(Box::new(Self { topology, ..self.clone() }))
+    }
+
+    fn check_disk_plugin(&self, node: &str) -> Result<()> {
+        self.check_nbd(node)
+    }
+
+    fn start_disk_plugin(&self, node: &str) -> Result<()> {
+        self.install_disk_plugin(node)
     }
 
     /// The VMs' own systemd units set the containers' grace period.
@@ -132,7 +170,12 @@ impl Lifecycle for Vagrant {
             progress.done(&format!("Warning: the VMs have no cluster to wait for: {error}"));
         }
         progress.done(&format!("{} nodes started", self.topology.nodes.len()));
-        Ok(())
+        host_ports::resume(self);
+        network_disks::resume(self)
+    }
+
+    fn finish_start(&self) -> Result<()> {
+        expose::resume(self)
     }
 
     fn save_machines(&self, snapshot: &mut Snapshot, running: &[&Node]) -> Result<()> {
@@ -141,7 +184,11 @@ impl Lifecycle for Vagrant {
         }
         self.refuse_to_save_open_files()?;
         let tag = tag(snapshot);
-        let saved = self.act_on(running, Act::Pause).and_then(|()| self.act_on(&self.nodes(), Act::Save(&tag)));
+        self.sync_vms_with_disks(&running.iter().map(|node| node.name.as_str()).collect::<Vec<_>>())?;
+        let saved = self.act_on(running, Act::Pause).and_then(|()| {
+            self.act_on(&self.nodes(), Act::Save(&tag))?;
+            self.save_disks(snapshot)
+        });
         let resumed = self.resume_all(running).and_then(|()| self.set_clocks(running));
         saved.and(resumed)
     }
@@ -161,6 +208,7 @@ impl Lifecycle for Vagrant {
             }
         }
         progress.now("restoring the VMs");
+        self.stage_disks(snapshot)?;
         in_parallel(&self.nodes(), |node| self.kill(&node.name)).map_err(|error| Error::Lacking {
             what: format!("{what}: {error}"),
             how: format!("no VM was reverted; `{} start --all` starts those that lost power", self.command()),

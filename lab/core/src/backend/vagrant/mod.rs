@@ -6,10 +6,13 @@
 
 mod chaos;
 mod dual_stack;
+mod expose;
+mod helpers;
 mod lifecycle;
 mod mounts;
 mod power;
 mod provider;
+mod storage;
 mod wires;
 
 use std::{
@@ -23,7 +26,7 @@ use std::{
 };
 
 use self::provider::{Act, Provider};
-use super::{Backend, Power};
+use super::{Backend, Power, network_disks};
 use crate::{
     Error, Result,
     base::{
@@ -33,6 +36,7 @@ use crate::{
         http::{self, Response},
         layout::Layout,
         process::Output,
+        shared_network::SharedNetwork,
         topology::{Options, Topology, networks::refuse_sites},
         wait,
     },
@@ -96,7 +100,11 @@ impl Vagrant {
             return Err(Error::lacking(what, "unset TRELLIS_LAB_DIR, or set TRELLIS_CONTEXT to another name"));
         }
         fs::create_dir_all(&layout.root).map_err(Error::io(layout.root.display().to_string()))?;
-        Ok(Self { topology, folder: folder.to_owned(), state, layout })
+        Self { topology, folder: folder.to_owned(), state, layout }.with_recorded_storage()
+    }
+
+    pub(crate) fn network(&self) -> SharedNetwork {
+        SharedNetwork(self.topology.subnet)
     }
 
     /// Where contexts and archives of this lab lie.
@@ -231,6 +239,9 @@ impl Vagrant {
     /// reached it meanwhile.
     fn catch_up(&self, node: &str) -> Result<()> {
         self.wait_for_login(node)?;
+        if self.topology.node(node)?.is_worker() {
+            network_disks::start_for_node(self, node)?;
+        }
         self.apply_wires()
     }
 }
@@ -248,7 +259,10 @@ fn layout(name: &str, state: &Path, labs_are_named: bool) -> Layout {
 fn refuse_unsupported(topology: &Topology) -> Result<()> {
     refuse_sites(topology, OPTION)?;
     if topology.has_custom_storage() {
-        return Err(crate::backend::namespaces::network_disks::unavailable_on_vms());
+        return Err(Error::lacking(
+            "the Vagrantfile does not set up `storage` and `storage_classes`",
+            "remove them from the topology file, and run `trellis-lab --vagrant storage network` after `vagrant up`",
+        ));
     }
     if topology.routing.is_routed() || topology.nodes.iter().any(|node| node.devices > 0) {
         return Err(Error::lacking(
@@ -326,6 +340,7 @@ impl Backend for Vagrant {
 
     fn destroy(&self) -> Result<()> {
         self.vagrant(&["destroy", "--force"])?;
+        self.remove_helpers()?;
         self.forget_mounts()?;
         self.forget_dual_stack()?;
         trellis_sandbox::cleanup::remove_tree(&self.layout.root)

@@ -19,7 +19,7 @@ pub enum Storage {
     /// A directory on one node's disk.
     #[default]
     Local,
-    /// A [network disk](crate::backend::namespaces::network_disks).
+    /// A [network disk](crate::backend::network_disks).
     Network,
 }
 

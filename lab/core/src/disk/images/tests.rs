@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
-use std::os::unix::fs::FileExt;
+use std::{io::Read, net::TcpStream, os::unix::fs::FileExt};
 
 use super::*;
 
@@ -75,4 +75,53 @@ fn only_the_device_of_the_current_node_can_write() {
     assert_eq!(LoopDevice::all(&images.path("one").unwrap()).unwrap().len(), 3);
     drop((before_cut, after_boot, late));
     images.wait_until_released().unwrap();
+}
+
+#[test]
+fn replacing_the_network_disks_can_be_repeated() {
+    for (before, saved) in [(Some("old"), Some("new")), (None, Some("new")), (Some("old"), None)] {
+        let dir = tempfile::tempdir().unwrap();
+        let staged = dir.path().join("restoring");
+        fs::create_dir(&staged).unwrap();
+        for (parent, text) in [(dir.path(), before), (&staged, saved)] {
+            let Some(text) = text else { continue };
+            fs::create_dir(parent.join(DIRECTORY)).unwrap();
+            fs::write(parent.join("disks/a.ext4"), text).unwrap();
+        }
+        for _ in 0..2 {
+            replace(dir.path(), &staged).unwrap();
+            assert_eq!(fs::read_to_string(dir.path().join("disks/a.ext4")).ok().as_deref(), saved);
+        }
+    }
+}
+
+#[test]
+fn an_export_ends_with_its_attachment_and_returns_after_a_reboot() {
+    if server::probe().is_err() {
+        return eprintln!("SKIPPED: an_export_ends_with_its_attachment_and_returns_after_a_reboot: needs qemu-nbd");
+    }
+    let (directory, images) = lab();
+    let images = images.exported_on(Some(SharedNetwork("127.0.0.0/8".parse().unwrap())));
+    let attach = |node| images.attach("one", node).unwrap().unwrap().to_context();
+    let is_in_use = || images.is_in_use("one").unwrap();
+    let first = attach("a");
+    assert!(images.is_reachable_by("one", Some(&first)) && !images.is_reachable_by("one", None));
+    wait::until_true("no client", RELEASE_TIMEOUT, || !is_in_use()).unwrap();
+    let mut client = TcpStream::connect(&first["address"]).unwrap();
+    client.set_read_timeout(Some(RELEASE_TIMEOUT)).unwrap();
+    client.read_exact(&mut [0; 18]).unwrap();
+    assert!(is_in_use());
+    assert_eq!(attach("a"), first);
+
+    images.detach("one", "a").unwrap();
+    assert_eq!(client.read(&mut [0]).unwrap(), 0, "the connection has ended");
+    let second = attach("b");
+    assert_ne!(second["export"], first["export"]);
+    assert!(!images.is_reachable_by("one", Some(&first)));
+
+    Process::load(&directory.path().join("exports/one.pid")).unwrap().kill_and_wait().unwrap();
+    assert!(!images.is_reachable_by("one", Some(&second)));
+    assert_eq!(attach("b")["export"], second["export"]);
+    images.detach_all().unwrap();
+    assert_eq!(entries(&directory.path().join("exports")).unwrap(), Vec::<String>::new());
 }

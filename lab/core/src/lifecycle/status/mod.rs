@@ -13,7 +13,7 @@ use crate::{
     Result,
     backend::{
         Backend, Power,
-        namespaces::network_disks::{self, StorageStatus},
+        network_disks::{self, StorageStatus},
     },
     base::{layout::Layout, topology::Storage},
     client::{Api, api::condition},

@@ -15,7 +15,7 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use trellis_lab_core::{
     backend::{
         Backend,
-        namespaces::network_disks::{controller, images::Images},
+        network_disks::{controller, images::Images},
     },
     node::NODE_PATH,
 };

@@ -90,7 +90,9 @@ pub(super) fn start(lab: &Namespaces, underlay_pid: i32) -> Result<()> {
     let routes = format!("/proc/{underlay_pid}/net/route");
     // The default route is the last thing that slirp4netns configures.
     let is_configured = || fs::read_to_string(&routes).is_ok_and(|t| t.contains(&format!("{TAP}\t00000000\t")));
-    wait::until_true("the removal of the previous tap device", super::START_TIMEOUT, || !is_configured())?;
+    wait::until_true("the removal of the previous tap device", crate::backend::helper::START_TIMEOUT, || {
+        !is_configured()
+    })?;
     let mut command = helper.command(&program()?.to_string_lossy())?;
     command.args(["--configure", "--disable-host-loopback", "--enable-sandbox", "--enable-seccomp"]);
     command.arg(format!("--cidr={UPLINK}")).arg("--netns-type=path");

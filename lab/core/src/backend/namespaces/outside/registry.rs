@@ -16,14 +16,13 @@ use std::{
 use serde_json::json;
 use trellis_model::Resource;
 
-use super::{
-    Helper, find_program,
-    forward::{ServicePort, service_objects},
-    relay,
-};
+use super::{Helper, find_program, relay};
 use crate::{
     Error, Result,
-    backend::{Backend, Namespaces},
+    backend::{
+        Namespaces,
+        to_host::{ServicePort, service_objects},
+    },
     base::{http, layout::Outbound},
     client::Api,
 };
@@ -94,7 +93,7 @@ pub(super) fn resume(lab: &Namespaces) {
 pub fn stop(lab: &Namespaces) -> Result<()> {
     let _lock = lab.layout().lock()?;
     if port(lab).is_none() {
-        let what = format!("lab {} has no registry", lab.topology().name);
+        let what = format!("lab {} has no registry", lab.topology.name);
         return Err(Error::lacking(what, "there is nothing to stop"));
     }
     // First, so that the command can be repeated if the API does not answer.
@@ -121,7 +120,7 @@ pub fn publish(lab: &Namespaces) -> Result<()> {
     let Some(port) = port(lab).filter(|_| lab.layout().contexts().exists()) else { return Ok(()) };
     let api = Api::open(&lab.layout().contexts())?;
     let ports = [ServicePort { name: "http".to_owned(), port, node_port: port }];
-    for object in service_objects(lab.topology(), HOSTING_NAMESPACE, SERVICE, &ports) {
+    for object in service_objects(lab, HOSTING_NAMESPACE, SERVICE, &ports)? {
         api.apply(&object)?;
     }
     let hosting = format!("host: \"{}\"\nhostFromClusterNetwork: \"{SERVICE_HOST}:{port}\"\n", host(port));

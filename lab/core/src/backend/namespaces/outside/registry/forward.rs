@@ -6,17 +6,15 @@ use crate::{
     Result,
     backend::{
         Namespaces,
-        namespaces::outside::{
-            Helper,
-            forward::{self, Route},
-        },
+        helper::Helper,
+        to_host::{self, Route},
     },
 };
 
 const NAME: &str = "registry-forward";
 
 pub(super) fn start(lab: &Namespaces, port: u16) -> Result<()> {
-    forward::start(&Helper::new(lab, NAME), NAME, port)
+    to_host::start(&Helper::new(lab, NAME), NAME, port)
 }
 
 pub(super) fn stop(lab: &Namespaces) -> Result<()> {
@@ -27,5 +25,5 @@ pub(super) fn stop(lab: &Namespaces) -> Result<()> {
 pub fn main(lab: Namespaces, port: u16) -> Result<()> {
     let host = vec![SocketAddr::from((Ipv4Addr::LOCALHOST, port))];
     // While the registry does not run, another program of the host may have its port.
-    forward::run(lab, NAME, Route { node_port: port, host, is_open: super::is_running })
+    to_host::run(lab, NAME, Route { node_port: port, host, is_open: super::is_running })
 }

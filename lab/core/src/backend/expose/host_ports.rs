@@ -1,6 +1,6 @@
 //! `trellis-lab expose host/NAME PORT`: lets Pods reach a port on the host's loopback interface through a Service.
 //!
-//! Each port has a record in the lab's directory and a background process that listens on every node. The records
+//! Each port has a record in the lab's directory and a background process that the nodes reach. The records
 //! decide what is reachable; the Services follow them, also after a snapshot was restored.
 
 use std::{
@@ -14,14 +14,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use trellis_model::{Resource, apply::LAST_APPLIED};
 
-use super::{
-    Helper,
-    expose::Ports,
-    forward::{self, Route, ServicePort},
-};
+use super::Ports;
 use crate::{
     Error, Result,
-    backend::{Backend, Namespaces},
+    backend::{
+        Lifecycle, Namespaces, Vagrant,
+        helper::Helper,
+        to_host::{self, Route, ServicePort},
+    },
     base::text_file::read_json,
     client::Api,
 };
@@ -60,11 +60,11 @@ impl HostPort {
         self.namespace == namespace && self.service == service
     }
 
-    fn start(&self, lab: &Namespaces) -> Result<()> {
-        forward::start(&helper(lab, self.node_port), SUBCOMMAND, self.node_port)
+    fn start(&self, lab: &dyn Lifecycle) -> Result<()> {
+        to_host::start(&helper(lab, self.node_port), SUBCOMMAND, self.node_port)
     }
 
-    fn store(&self, lab: &Namespaces) -> Result<()> {
+    fn store(&self, lab: &dyn Lifecycle) -> Result<()> {
         let helper = helper(lab, self.node_port);
         let (part, record) = (helper.file("part"), helper.file("json"));
         let text = serde_json::to_vec(self).map_err(|e| Error::io("encode a host port")(e.into()))?;
@@ -73,7 +73,7 @@ impl HostPort {
     }
 
     /// Ends the process, and with it the open connections.
-    fn remove(&self, lab: &Namespaces) -> Result<()> {
+    pub(super) fn remove(&self, lab: &dyn Lifecycle) -> Result<()> {
         let helper = helper(lab, self.node_port);
         helper.stop()?;
         for extension in ["pid", "ready", "log"] {
@@ -95,16 +95,16 @@ fn helper_name(node_port: u16) -> String {
     format!("host-port-{node_port}")
 }
 
-fn helper(lab: &Namespaces, node_port: u16) -> Helper<'_> {
+fn helper(lab: &dyn Lifecycle, node_port: u16) -> Helper<'_> {
     Helper::new(lab, helper_name(node_port))
 }
 
-fn load(lab: &Namespaces, node_port: u16) -> Result<HostPort> {
+fn load(lab: &dyn Lifecycle, node_port: u16) -> Result<HostPort> {
     read_json(&helper(lab, node_port).file("json"))
 }
 
 /// The ports that were exposed and not stopped.
-pub fn list(lab: &Namespaces) -> Result<Vec<HostPort>> {
+pub fn list(lab: &dyn Lifecycle) -> Result<Vec<HostPort>> {
     let recorded = NODE_PORTS.filter(|port| helper(lab, *port).file("json").exists());
     recorded.map(|port| load(lab, port)).collect()
 }
@@ -136,18 +136,21 @@ fn plan(existing: &[HostPort], last_node_port: u16, namespace: &str, service: &s
 }
 
 /// Creates the Service, or adds a port to it. Repeating a request repairs what is missing.
-pub fn start(lab: &Namespaces, namespace: &str, service: &str, ports: &Ports) -> Result<HostPort> {
-    let _lock = lab.layout().lock()?;
+pub fn start(lab: &dyn Lifecycle, namespace: &str, service: &str, ports: &Ports) -> Result<HostPort> {
+    let _lock = lab.lab_layout().lock()?;
     let mut all = list(lab)?;
-    let last_file = lab.layout().root.join(LAST_NODE_PORT_FILE);
+    let last_file = lab.lab_layout().root.join(LAST_NODE_PORT_FILE);
     let last_node_port = fs::read_to_string(&last_file).ok().and_then(|text| text.parse().ok()).unwrap_or(0);
     let wanted = plan(&all, last_node_port, namespace, service, ports)?;
-    lab.underlay()?;
+    if !lab.has_running_member()? {
+        let how = format!("run `{} start --all`", lab.command());
+        return Err(Error::lacking(format!("lab {} is stopped", lab.topology().name), how));
+    }
     if !all.contains(&wanted) {
         fs::write(&last_file, wanted.node_port.to_string()).map_err(Error::io(last_file.display().to_string()))?;
         all.push(wanted.clone());
     }
-    let api = Api::open(&lab.layout().contexts())?;
+    let api = Api::open(&lab.lab_layout().contexts())?;
     apply_service(lab, &api, &all, namespace, service)?;
     wanted.store(lab)?;
     wanted.start(lab)?;
@@ -156,8 +159,8 @@ pub fn start(lab: &Namespaces, namespace: &str, service: &str, ports: &Ports) ->
 
 /// Ends access to `host_port` through the Service, or to all its ports if that is 0. Returns what was stopped.
 /// It works without the control plane.
-pub fn stop(lab: &Namespaces, namespace: &str, service: &str, host_port: u16) -> Result<Vec<HostPort>> {
-    let _lock = lab.layout().lock()?;
+pub fn stop(lab: &dyn Lifecycle, namespace: &str, service: &str, host_port: u16) -> Result<Vec<HostPort>> {
+    let _lock = lab.lab_layout().lock()?;
     let mut matching = list(lab)?;
     matching.retain(|port| port.is_of(namespace, service) && [0, port.host_port].contains(&host_port));
     matching.iter().try_for_each(|port| port.remove(lab))?;
@@ -168,20 +171,20 @@ pub fn stop(lab: &Namespaces, namespace: &str, service: &str, host_port: u16) ->
 }
 
 /// Starts the processes that do not run. A failure is only reported, because the lab is useful without them.
-pub(super) fn resume(lab: &Namespaces) {
+pub(crate) fn resume(lab: &dyn Lifecycle) {
     if let Err(error) = list(lab).and_then(|all| all.iter().try_for_each(|port| port.start(lab))) {
         eprintln!("Warning: Pods cannot reach the host's ports: {error}");
     }
 }
 
 /// Makes the Services match the records and the lab's present nodes. A failure is only reported.
-pub(crate) fn publish(lab: &Namespaces) {
-    if !lab.layout().contexts().exists() {
+pub(crate) fn publish(lab: &dyn Lifecycle) {
+    if !lab.lab_layout().contexts().exists() {
         return;
     }
     let warn = |error: Error| eprintln!("Warning: cannot update the Service of a host port: {error}");
     let update = || -> Result<()> {
-        let (api, all) = (Api::open(&lab.layout().contexts())?, list(lab)?);
+        let (api, all) = (Api::open(&lab.lab_layout().contexts())?, list(lab)?);
         delete_stale_services(&api, &all)?;
         let services: BTreeMap<_, _> = all.iter().map(|port| ((&port.namespace, &port.service), port)).collect();
         for port in services.into_values() {
@@ -211,7 +214,7 @@ fn delete_stale_services(api: &Api, all: &[HostPort]) -> Result<()> {
     Ok(())
 }
 
-fn apply_service(lab: &Namespaces, api: &Api, all: &[HostPort], namespace: &str, name: &str) -> Result<()> {
+fn apply_service(lab: &dyn Lifecycle, api: &Api, all: &[HostPort], namespace: &str, name: &str) -> Result<()> {
     for kind in KINDS {
         if api.wait(api.objects(kind, namespace).get_opt(name))?.is_some_and(|existing| !is_own(&existing)) {
             let how = "delete it, or expose the host's port under another name";
@@ -222,7 +225,7 @@ fn apply_service(lab: &Namespaces, api: &Api, all: &[HostPort], namespace: &str,
     let ports: Vec<ServicePort> = own
         .map(|port| ServicePort { name: format!("tcp-{}", port.port), port: port.port, node_port: port.node_port })
         .collect();
-    for (kind, mut object) in KINDS.into_iter().zip(forward::service_objects(lab.topology(), namespace, name, &ports)) {
+    for (kind, mut object) in KINDS.into_iter().zip(to_host::service_objects(lab, namespace, name, &ports)?) {
         object["metadata"]["labels"][LABEL] = json!(name);
         if api.wait(api.objects(kind, namespace).get_opt(name))?.is_none() {
             api.apply(&object)?;
@@ -234,12 +237,22 @@ fn apply_service(lab: &Namespaces, api: &Api, all: &[HostPort], namespace: &str,
     Ok(())
 }
 
-/// The body of the hidden `host-forward` subcommand. Runs until it is killed.
-pub fn main(lab: Namespaces, node_port: u16) -> Result<()> {
-    let port = load(&lab, node_port)?.host_port;
+fn route(lab: &dyn Lifecycle, node_port: u16) -> Result<Route> {
+    let port = load(lab, node_port)?.host_port;
     // Some development servers listen only on ::1.
     let host = vec![SocketAddr::from((Ipv4Addr::LOCALHOST, port)), SocketAddr::from((Ipv6Addr::LOCALHOST, port))];
-    forward::run(lab, &helper_name(node_port), Route { node_port, host, is_open: |_| true })
+    Ok(Route { node_port, host, is_open: |_| true })
+}
+
+/// The body of the hidden `host-forward` subcommand. Runs until it is killed.
+pub fn main(lab: Namespaces, node_port: u16) -> Result<()> {
+    let route = route(&lab, node_port)?;
+    to_host::run(lab, &helper_name(node_port), route)
+}
+
+/// [`main`] for VMs.
+pub fn main_for_vms(lab: &Vagrant, node_port: u16) -> Result<()> {
+    to_host::run_for_vms(lab, &helper_name(node_port), route(lab, node_port)?)
 }
 
 #[cfg(test)]

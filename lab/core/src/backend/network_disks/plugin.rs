@@ -20,6 +20,7 @@ use crate::{
     disk::{
         csi::node::{self, Plugin, internal},
         images,
+        nbd::{self, Export},
     },
     node::control::DaemonSpec,
 };
@@ -83,25 +84,36 @@ impl Plugin for DiskPlugin {
         if mode != AccessMode::SingleNodeWriter || !["", "ext4"].contains(&wanted.fs_type.as_str()) {
             return Err(Status::invalid_argument("a network disk has ext4, and is ReadWriteOnce or ReadWriteOncePod"));
         }
+        let export = Export::from_context(|key| request.publish_context.get(key));
         let link = Path::new(images::NODE_DIRECTORY).join(images::file_name(&request.volume_id).map_err(internal)?);
         let detached = || Status::not_found(format!("disk {} is not attached to {}", request.volume_id, self.node));
-        wait::until_true("the disk", stretched(ATTACH_TIMEOUT), || link.exists()).map_err(|_| detached())?;
+        if export.is_none() {
+            wait::until_true("the disk", stretched(ATTACH_TIMEOUT), || link.exists()).map_err(|_| detached())?;
+        }
 
         let _staging = lock(&self.staging);
         let target = Path::new(&request.staging_target_path);
         match node::mount_at(target)? {
-            Some(stale) if loop_device::is_fenced(&stale.source) => node::unmount(target)?,
+            Some(stale) if is_fenced(&stale.source) => release(target)?,
             Some(_) => return Ok(()),
             None => {}
+        }
+        let (flags, options) = mount_arguments(&wanted.mount_flags);
+        let mount_from = |device: &Path| {
+            let mounted = mount(Some(device), target, Some("ext4"), flags, Some(options.as_str()));
+            mounted
+                .map_err(|errno| internal(format!("cannot mount disk {} with {options}: {errno}", request.volume_id)))
+        };
+        if let Some(export) = export {
+            let device = nbd::device::connect(&export).map_err(internal)?;
+            return mount_from(&device).inspect_err(|_| disconnect(&device));
         }
         let device = LoopDevice::open(&link).map_err(internal)?;
         // From here on, a detach fences the device.
         if !link.exists() {
             return Err(detached());
         }
-        let (flags, options) = mount_arguments(&wanted.mount_flags);
-        let mounted = mount(Some(device.path()), target, Some("ext4"), flags, Some(options.as_str()));
-        mounted.map_err(|errno| internal(format!("cannot mount disk {} with {options}: {errno}", request.volume_id)))
+        mount_from(device.path())
     }
 
     fn unstage(&self, staging_path: &Path) -> Result<(), Status> {
@@ -112,13 +124,13 @@ impl Plugin for DiskPlugin {
             // It fails for a fenced disk, which must be unmounted all the same.
             let _ = rustix::fs::syncfs(root);
         }
-        node::unmount(staging_path)
+        release(staging_path)
     }
 
     fn publish(&self, request: NodePublishVolumeRequest) -> Result<(), Status> {
         let staging = Path::new(&request.staging_target_path);
         let target = Path::new(&request.target_path);
-        if node::mount_at(staging)?.is_none_or(|staged| loop_device::is_fenced(&staged.source)) {
+        if node::mount_at(staging)?.is_none_or(|staged| is_fenced(&staged.source)) {
             return Err(Status::failed_precondition(format!("disk {} is detached or not staged", request.volume_id)));
         }
         node::bind(&staging.join(images::VOLUME_ROOT), target)?;
@@ -130,6 +142,27 @@ impl Plugin for DiskPlugin {
         let flags = flags | MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
         let remounted = mount(None::<&str>, target, None::<&str>, flags, None::<&str>);
         remounted.map_err(|errno| internal(format!("cannot make {} read-only: {errno}", target.display())))
+    }
+}
+
+fn is_fenced(device: &Path) -> bool {
+    if nbd::device::is_device(device) { nbd::device::is_fenced(device) } else { loop_device::is_fenced(device) }
+}
+
+/// Unmounts a disk. A loop device then goes by itself.
+fn release(staging_path: &Path) -> Result<(), Status> {
+    let Some(staged) = node::mount_at(staging_path)? else { return Ok(()) };
+    node::unmount(staging_path)?;
+    if nbd::device::is_device(&staged.source) {
+        disconnect(&staged.source);
+    }
+    Ok(())
+}
+
+/// A failure leaves an unused device, and the detach ends its connection.
+fn disconnect(device: &Path) {
+    if let Err(error) = nbd::device::disconnect(device) {
+        eprintln!("cannot disconnect {}: {error}", device.display());
     }
 }
 

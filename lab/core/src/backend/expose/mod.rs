@@ -3,6 +3,8 @@
 //! Each published port has a background process (see [`forward`]) and a record in the lab's directory.
 
 pub mod forward;
+pub mod host_ports;
+pub mod tunnel;
 
 use std::{
     fmt, fs,
@@ -16,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use trellis_model::Resource;
 
-use super::Helper;
-use crate::{Error, Result, backend::Namespaces, base::text_file::read_json, client::Api};
+use super::{Lifecycle, helper::Helper};
+use crate::{Error, Result, base::text_file::read_json, client::Api};
 
 /// The `PORT` argument: `LOCAL`, `LOCAL:SERVICE_PORT` or `:SERVICE_PORT`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -108,11 +110,11 @@ impl Exposed {
         )
     }
 
-    fn helper<'a>(&self, lab: &'a Namespaces) -> Helper<'a> {
+    fn helper<'a>(&self, lab: &'a dyn Lifecycle) -> Helper<'a> {
         helper(lab, self.local_port)
     }
 
-    fn remove_files(&self, lab: &Namespaces) {
+    fn remove_files(&self, lab: &dyn Lifecycle) {
         for extension in ["pid", "json", "ready", "log"] {
             // What remains goes with the lab.
             let _ = fs::remove_file(self.helper(lab).file(extension));
@@ -126,24 +128,24 @@ impl fmt::Display for Exposed {
     }
 }
 
-fn helper(lab: &Namespaces, local_port: u16) -> Helper<'_> {
+fn helper(lab: &dyn Lifecycle, local_port: u16) -> Helper<'_> {
     Helper::new(lab, format!("expose-{local_port}"))
 }
 
 /// Publishes a Service. If it is published already as requested, returns that port.
-pub fn start(lab: &Namespaces, namespace: &str, name: &str, ports: &Ports) -> Result<Exposed> {
+pub fn start(lab: &dyn Lifecycle, namespace: &str, name: &str, ports: &Ports) -> Result<Exposed> {
     start_on(lab, namespace, name, loopback(), ports)
 }
 
 /// Like [`start`], on this address of the host.
 pub fn start_on(
-    lab: &Namespaces,
+    lab: &dyn Lifecycle,
     namespace: &str,
     name: &str,
     local_address: IpAddr,
     ports: &Ports,
 ) -> Result<Exposed> {
-    let api = Api::open(&lab.layout().contexts())?;
+    let api = Api::open(&lab.lab_layout().contexts())?;
     let service = api.wait(api.objects(Resource::Service, namespace).get_opt(name))?;
     let how = "`trellis get services -A` lists the Services; --namespace selects another namespace";
     let missing = || Error::lacking(format!("service {name:?} not found in namespace {namespace:?}"), how);
@@ -152,7 +154,7 @@ pub fn start_on(
     let (namespace, service) = (namespace.to_owned(), name.to_owned());
     let wanted = Exposed { namespace, service, port: address.port(), local_address, local_port: ports.local, https };
 
-    let _lock = lab.layout().lock()?;
+    let _lock = lab.lab_layout().lock()?;
     for other in list(lab)? {
         let is_same =
             (&other.namespace, &other.service, other.port) == (&wanted.namespace, &wanted.service, wanted.port);
@@ -160,7 +162,7 @@ pub fn start_on(
             return Ok(other);
         }
         if other.local_port == ports.local {
-            let how = "choose another port, or release this one with `trellis-lab expose --stop`";
+            let how = format!("choose another port, or release this one with `{} expose --stop`", lab.command());
             return Err(Error::lacking(format!("port {} is in use: {other}", ports.local), how));
         }
     }
@@ -181,37 +183,47 @@ pub fn start_on(
 }
 
 /// Created by the forwarding process once it serves.
-fn ready_file(lab: &Namespaces, local_port: u16) -> PathBuf {
+fn ready_file(lab: &dyn Lifecycle, local_port: u16) -> PathBuf {
     helper(lab, local_port).file("ready")
 }
 
-fn load(lab: &Namespaces, local_port: u16) -> Result<Exposed> {
+fn load(lab: &dyn Lifecycle, local_port: u16) -> Result<Exposed> {
     read_json(&helper(lab, local_port).file("json"))
 }
 
 /// The published ports, in order.
-pub fn list(lab: &Namespaces) -> Result<Vec<Exposed>> {
+pub fn list(lab: &dyn Lifecycle) -> Result<Vec<Exposed>> {
     let mut all = recorded(lab)?;
     all.retain(|exposed| exposed.helper(lab).process().is_some());
     Ok(all)
 }
 
-/// Publishes again what was published when the lab stopped. Returns why each of the others could not be.
-pub(crate) fn resume(lab: &Namespaces) -> Result<Vec<String>> {
-    let mut failures = Vec::new();
+/// Publishes again what was published when the lab stopped, and warns about what cannot be. The API must answer.
+pub(crate) fn resume(lab: &dyn Lifecycle) -> Result<()> {
     for exposed in recorded(lab)?.into_iter().filter(|exposed| exposed.helper(lab).process().is_none()) {
         let ports = Ports { local: exposed.local_port, service: Some(exposed.port.to_string()) };
         if let Err(error) = start_on(lab, &exposed.namespace, &exposed.service, exposed.local_address, &ports) {
-            failures.push(format!("{} is no longer published: {error}", exposed.url()));
+            eprintln!("Warning: {} is no longer published: {error}", exposed.url());
             exposed.remove_files(lab);
         }
     }
-    Ok(failures)
+    // A snapshot may be older than the host ports.
+    host_ports::publish(lab);
+    Ok(())
+}
+
+/// Stops publishing everything, in both directions, and leaves the Services alone.
+pub(crate) fn stop_all(lab: &dyn Lifecycle) -> Result<()> {
+    for exposed in recorded(lab)? {
+        exposed.helper(lab).stop()?;
+        exposed.remove_files(lab);
+    }
+    host_ports::list(lab)?.iter().try_for_each(|port| port.remove(lab))
 }
 
 /// Including the ports whose process has ended.
-fn recorded(lab: &Namespaces) -> Result<Vec<Exposed>> {
-    let root = &lab.layout().root;
+fn recorded(lab: &dyn Lifecycle) -> Result<Vec<Exposed>> {
+    let root = &lab.lab_layout().root;
     let entries = fs::read_dir(root).map_err(Error::io(root.display().to_string()))?;
     let mut ports: Vec<u16> = entries
         .filter_map(|entry| {
@@ -223,8 +235,8 @@ fn recorded(lab: &Namespaces) -> Result<Vec<Exposed>> {
 }
 
 /// Stops publishing a Service: on `local_port`, or on all its ports if that is 0. Returns what was stopped.
-pub fn stop(lab: &Namespaces, namespace: &str, name: &str, local_port: u16) -> Result<Vec<Exposed>> {
-    let _lock = lab.layout().lock()?;
+pub fn stop(lab: &dyn Lifecycle, namespace: &str, name: &str, local_port: u16) -> Result<Vec<Exposed>> {
+    let _lock = lab.lab_layout().lock()?;
     let mut matching = recorded(lab)?;
     matching.retain(|e| e.namespace == namespace && e.service == name && [0, e.local_port].contains(&local_port));
     for exposed in &matching {

@@ -16,7 +16,7 @@ pub mod controller;
 pub mod plugin;
 mod provisioner;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use serde::Serialize;
 use trellis_client::object::Named;
@@ -26,8 +26,8 @@ use trellis_proto::patience::stretched;
 pub use crate::base::topology::NETWORK_DISK_CLASS as CLASS;
 pub use crate::disk::images;
 use crate::{
-    Error, Result,
-    backend::{Backend, Namespaces, Power},
+    Result,
+    backend::{Lifecycle, Power},
     base::{
         concurrency::in_parallel,
         layout::Layout,
@@ -38,6 +38,7 @@ use crate::{
     client::Api,
     cluster::restore::Staged,
     disk::images::{Disk, Images},
+    machines::nodes_with,
 };
 
 /// The name of the CSI driver.
@@ -69,34 +70,23 @@ pub(crate) fn status(topology: &Topology, layout: &Layout) -> Result<StorageStat
     })
 }
 
-/// The error for a lab of VMs.
-#[must_use]
-pub fn unavailable_on_vms() -> Error {
-    Error::lacking(
-        "the lab's network disks and storage classes are not available with VMs",
-        "install a CSI driver such as Longhorn in them; see docs/storage/shared-storage.md",
-    )
+/// The lab's disks, attached in the way of its backend.
+pub(crate) fn images_of(lab: &dyn Lifecycle) -> Images {
+    Images::of(lab.lab_layout()).exported_on(lab.shared_network())
 }
 
 /// Fails if this machine or one of the lab's nodes cannot have network disks. It changes nothing.
-pub(crate) fn check(lab: &Namespaces) -> Result<()> {
-    Images::of(lab.layout()).probe()?;
-    in_parallel(&running_workers(lab)?, |node| {
-        let output = lab.run(node, &["/proc/1/exe", plugin::DAEMON, "--help"], &BTreeMap::new())?;
-        if output.code == 0 {
-            return Ok(());
-        }
-        let how = format!("run `{0} stop` and `{0} start --all`, and try again", lab.command());
-        Err(Error::lacking(format!("node {node} was started by a trellis-lab without network disks"), how))
-    })
+pub(crate) fn check(lab: &dyn Lifecycle) -> Result<()> {
+    images_of(lab).probe()?;
+    in_parallel(&running_workers(lab)?, |node| lab.check_disk_plugin(node))
 }
 
 /// Gives a new lab the storage of its topology. Returns lines for the user.
-pub fn set_up(lab: &Namespaces, backup: Option<&Staged>, progress: &Progress) -> Result<Vec<String>> {
+pub fn set_up(lab: &dyn Lifecycle, backup: Option<&Staged>, progress: &Progress) -> Result<Vec<String>> {
     // A backup of another lab can have the driver's objects, and its class as the default.
     let mut has_driver = false;
     if backup.is_some() {
-        let api = Api::open(&lab.layout().contexts())?;
+        let api = Api::open(&lab.lab_layout().contexts())?;
         has_driver = api.wait(api.objects(Resource::CSIDriver, "").get_opt(DRIVER))?.is_some();
         if has_driver {
             start_driver(lab, &api)?;
@@ -106,8 +96,8 @@ pub fn set_up(lab: &Namespaces, backup: Option<&Staged>, progress: &Progress) ->
 }
 
 /// Gives the cluster the storage that the lab's topology asks for. Returns lines for the user.
-pub fn apply(lab: &Namespaces, progress: &Progress) -> Result<Vec<String>> {
-    let api = Api::open(&lab.layout().contexts())?;
+pub fn apply(lab: &dyn Lifecycle, progress: &Progress) -> Result<Vec<String>> {
+    let api = Api::open(&lab.lab_layout().contexts())?;
     let topology = lab.topology();
     if topology.storage == Storage::Network {
         progress.now("starting the driver for network disks");
@@ -118,8 +108,8 @@ pub fn apply(lab: &Namespaces, progress: &Progress) -> Result<Vec<String>> {
     classes::apply(&api, topology)
 }
 
-fn start_driver(lab: &Namespaces, api: &Api) -> Result<()> {
-    let images = Images::of(lab.layout());
+fn start_driver(lab: &dyn Lifecycle, api: &Api) -> Result<()> {
+    let images = images_of(lab);
     if !images.is_enabled() {
         images.probe()?;
         images.enable()?;
@@ -127,17 +117,17 @@ fn start_driver(lab: &Namespaces, api: &Api) -> Result<()> {
     api.apply(&classes::driver())?;
     controller::start(lab)?;
     let workers = running_workers(lab)?;
-    in_parallel(&workers, |node| lab.start_daemon(node, plugin::daemon()))?;
+    in_parallel(&workers, |node| lab.start_disk_plugin(node))?;
     wait::until("the nodes to register the driver", stretched(REGISTRATION_TIMEOUT), || {
         match unregistered(api, &workers).map_err(|error| error.to_string())?.as_slice() {
             [] => Ok(()),
-            nodes => Err(format!("not on {}; see `{} logs NODE {}`", nodes.join(", "), lab.command(), plugin::DAEMON)),
+            nodes => Err(format!("not on {}; see the log of {} there", nodes.join(", "), plugin::DAEMON)),
         }
     })
 }
 
 /// The nodes whose agent runs. The others get the plugin when their agent starts. A paused node is an error.
-fn running_workers(lab: &Namespaces) -> Result<Vec<&str>> {
+fn running_workers(lab: &dyn Lifecycle) -> Result<Vec<&str>> {
     let mut workers = Vec::new();
     for node in &lab.topology().nodes {
         if lab.power(&node.name)? == Power::Off {
@@ -160,11 +150,22 @@ fn unregistered(api: &Api, workers: &[&str]) -> Result<Vec<String>> {
     Ok(nodes)
 }
 
-/// Starts what a worker needs for network disks, if the lab has the driver.
-pub(crate) fn start_for_node(lab: &Namespaces, node: &str) -> Result<()> {
-    if !Images::of(lab.layout()).is_enabled() {
+/// Starts whatever does not run, if the lab has the driver. Paused nodes are left out.
+pub(crate) fn resume(lab: &dyn Lifecycle) -> Result<()> {
+    if !images_of(lab).is_enabled() {
         return Ok(());
     }
-    lab.start_daemon(node, plugin::daemon())?;
+    controller::start(lab)?;
+    let mut workers = nodes_with(lab, Power::On)?;
+    workers.retain(|node| node.is_worker());
+    in_parallel(&workers, |node| lab.start_disk_plugin(&node.name))
+}
+
+/// Starts what a worker needs for network disks, if the lab has the driver.
+pub(crate) fn start_for_node(lab: &dyn Lifecycle, node: &str) -> Result<()> {
+    if !images_of(lab).is_enabled() {
+        return Ok(());
+    }
+    lab.start_disk_plugin(node)?;
     controller::start(lab)
 }

@@ -1,6 +1,6 @@
 //! Attaches each disk to the node of its VolumeAttachment, and detaches every other.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use serde_json::json;
 use trellis_client::{Api, Connection, object::Named};
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     Error, Result,
-    disk::{csi::objects, images::Images},
+    disk::{csi::objects, images::Images, nbd::Export},
 };
 
 /// One pass. A failure with one disk holds up no other.
@@ -31,8 +31,8 @@ pub(super) async fn reconcile(connection: &Connection, images: &Images) -> Resul
     let (deleted, wanted): (Vec<_>, Vec<_>) = attachments.iter().partition(|attachment| attachment.is_deleted());
 
     let mut outcome = Ok(());
-    // The names of the attachments whose disk is on their node.
-    let mut in_effect = BTreeSet::new();
+    // The handles of the disks that are on a node, by the name of their attachment.
+    let mut in_effect = BTreeMap::new();
     for (handle, node) in images.attachments()? {
         let name = attachment_name(DRIVER, &handle, &node);
         // A restore can lose a VolumeAttachment. Nobody has then asked to cut the node off.
@@ -48,14 +48,16 @@ pub(super) async fn reconcile(connection: &Connection, images: &Images) -> Resul
                 Err(error) => outcome = Err(error),
             }
         }
-        in_effect.insert(name);
+        in_effect.insert(name, handle);
     }
     // The control plane takes the end of the finalizer as proof that the node is fenced.
-    for attachment in deleted.into_iter().filter(|attachment| !in_effect.contains(attachment.name())) {
+    for attachment in deleted.into_iter().filter(|attachment| !in_effect.contains_key(attachment.name())) {
         outcome = outcome.and(attacher.release(attachment).await);
     }
     for attachment in wanted {
-        if !(in_effect.contains(attachment.name()) && objects::is_attached(attachment)) {
+        let context = attachment.status.as_ref().and_then(|status| status.attachment_metadata.as_ref());
+        let is_reachable = in_effect.get(attachment.name()).is_some_and(|disk| images.is_reachable_by(disk, context));
+        if !(is_reachable && objects::is_attached(attachment)) {
             outcome = outcome.and(attacher.attach(attachment.clone()).await);
         }
     }
@@ -87,7 +89,10 @@ impl Attacher<'_> {
             name => self.volumes.get_opt(name).await.map_err(api_error(format!("get PersistentVolume {name}")))?,
         };
         let status = match self.attach_disk(&attachment, volume.as_ref()) {
-            Ok(()) => json!({"attached": true, "attachError": null}),
+            Ok(export) => {
+                let context = export.as_ref().map(Export::to_context);
+                json!({"attached": true, "attachError": null, "attachmentMetadata": context})
+            }
             Err(error) => {
                 let message = error.to_string();
                 let reported = attachment.status.as_ref().and_then(|status| status.attach_error.as_ref());
@@ -103,7 +108,7 @@ impl Attacher<'_> {
         unless_outdated(patched, "update a VolumeAttachment").map(drop)
     }
 
-    fn attach_disk(&self, attachment: &VolumeAttachment, volume: Option<&PersistentVolume>) -> Result<()> {
+    fn attach_disk(&self, attachment: &VolumeAttachment, volume: Option<&PersistentVolume>) -> Result<Option<Export>> {
         let node = &attachment.spec.node_name;
         let invalid = |why: &str| Error::format(format!("VolumeAttachment {}", attachment.name()), why);
         let source = volume.and_then(csi::source).filter(|source| source.driver == DRIVER);
@@ -112,8 +117,8 @@ impl Attacher<'_> {
         if attachment.name() != attachment_name(DRIVER, handle, node) {
             return Err(invalid("only the control plane's VolumeAttachments are supported"));
         }
-        self.images.attach(handle, node)?;
+        let export = self.images.attach(handle, node)?;
         log(&format!("attached {handle} to {node}"));
-        Ok(())
+        Ok(export)
     }
 }

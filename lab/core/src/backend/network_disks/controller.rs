@@ -1,5 +1,5 @@
-//! The helper on the host that runs the provisioner and the attacher. It reaches the members through their Unix
-//! sockets, so network faults do not cut it off, as they would not cut off a cloud's API.
+//! The helper on the host that runs the provisioner and the attacher. Network faults are between nodes, so they
+//! do not cut it off, as they would not cut off a cloud's API.
 //!
 //! Both loops are level-triggered. A watch only wakes them, and each pass reads the API linearizably.
 
@@ -14,13 +14,12 @@ use futures::{FutureExt, StreamExt, stream};
 use trellis_client::{Connection, Retry, key_of};
 use trellis_model::Resource;
 
-use super::{attacher, provisioner};
+use super::{attacher, images_of, provisioner};
 use crate::{
     Error, Result,
-    backend::{Namespaces, namespaces::outside::Helper},
+    backend::{Lifecycle, helper::Helper},
     base::{layout::Layout, process::Process},
     client::Api,
-    disk::images::Images,
 };
 
 /// The name of the helper, and of the hidden subcommand that runs it.
@@ -45,18 +44,18 @@ pub fn process(layout: &Layout) -> Option<Process> {
 }
 
 /// Starts the helper, unless it runs or the lab has no network disks.
-pub fn start(lab: &Namespaces) -> Result<()> {
-    if !Images::of(lab.layout()).is_enabled() {
+pub fn start(lab: &dyn Lifecycle) -> Result<()> {
+    if !images_of(lab).is_enabled() {
         return Ok(());
     }
     // Nodes start concurrently, and each calls this.
-    let path = file(lab.layout(), "lock");
+    let path = file(lab.lab_layout(), "lock");
     let locked = File::create(&path).and_then(|lock| lock.lock().map(|()| lock));
     let _lock = locked.map_err(Error::io(format!("lock {}", path.display())))?;
-    if process(lab.layout()).is_some() {
+    if process(lab.lab_layout()).is_some() {
         return Ok(());
     }
-    let ready = file(lab.layout(), "ready");
+    let ready = file(lab.lab_layout(), "ready");
     // Left by an earlier process.
     let _ = fs::remove_file(&ready);
     let helper = Helper::new(lab, NAME);
@@ -69,8 +68,9 @@ pub fn stop(layout: &Layout) -> Result<()> {
 }
 
 /// The body of the hidden subcommand. Runs until it is killed.
-pub fn main(layout: &Layout) -> Result<()> {
-    let images = Images::of(layout);
+pub fn main(lab: &dyn Lifecycle) -> Result<()> {
+    let layout = lab.lab_layout();
+    let images = images_of(lab);
     images.remove_leftovers();
     let ready = file(layout, "ready");
     fs::write(&ready, "").map_err(Error::io(ready.display().to_string()))?;
